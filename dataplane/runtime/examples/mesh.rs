@@ -23,13 +23,13 @@ fn main() {
         let config =
             RuntimeConfig { cores: vec![cores[0], cores[1 % cores.len()]], spin, ..RuntimeConfig::default() };
         let runtime = Runtime::<u64>::start(config).expect("the runtime starts");
-        let answering = runtime.reactors()[1].spawn(|_, mesh| async move {
+        let echo_task = runtime.reactors()[1].spawn(|_, mesh| async move {
             loop {
                 let (from, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
                 pass(&mesh, from, message).await;
             }
         });
-        answering.expect("the reactor takes a task");
+        echo_task.expect("the reactor takes a task");
         let times = runtime.reactors()[0].call(|env, mesh| async move {
             let mut times = Vec::new();
             for _ in 0..BATCHES {

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::{BufPool, Clock, Env, Instant, ReactorId, Rng, Spawn};
 
-use crate::reactor::Engine;
+use crate::reactor::Reactor;
 use crate::reactor::task;
 use crate::stats::ReactorStats;
 
@@ -22,22 +22,22 @@ pub struct ReactorEnv {
 
 struct Inner {
     id: ReactorId,
-    engine: Rc<Engine>,
+    reactor: Rc<Reactor>,
     buffers: BufPool,
     /// Lends its memory to the node's internal pools.
-    lender: BufPool,
+    internal_buffers: BufPool,
     socket_buffer_bytes: Option<u32>,
 }
 
 impl ReactorEnv {
     pub(crate) fn new(
         id: ReactorId,
-        engine: Rc<Engine>,
+        reactor: Rc<Reactor>,
         buffers: BufPool,
-        lender: BufPool,
+        internal_buffers: BufPool,
         socket_buffer_bytes: Option<u32>,
     ) -> Self {
-        Self { inner: Rc::new(Inner { id, engine, buffers, lender, socket_buffer_bytes }) }
+        Self { inner: Rc::new(Inner { id, reactor, buffers, internal_buffers, socket_buffer_bytes }) }
     }
 
     pub(crate) fn socket_buffer_bytes(&self) -> Option<u32> {
@@ -53,11 +53,11 @@ impl ReactorEnv {
     /// Returns this reactor's statistics.
     #[must_use]
     pub fn stats(&self) -> &Arc<ReactorStats> {
-        &self.inner.engine.stats
+        &self.inner.reactor.stats
     }
 
-    pub(crate) fn engine(&self) -> &Rc<Engine> {
-        &self.inner.engine
+    pub(crate) fn reactor(&self) -> &Rc<Reactor> {
+        &self.inner.reactor
     }
 }
 
@@ -67,29 +67,29 @@ impl Env for ReactorEnv {
     }
 
     fn pool(&self, plan: PoolPlan) -> BufPool {
-        BufPool::borrowing(plan, &self.inner.lender)
+        BufPool::borrowing(plan, &self.inner.internal_buffers)
     }
 }
 
 impl Rng for ReactorEnv {
     fn random_u64(&self) -> u64 {
-        self.inner.engine.random_u64()
+        self.inner.reactor.random_u64()
     }
 }
 
 impl Spawn for ReactorEnv {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        task::spawn(&self.inner.engine, task);
+        task::spawn(&self.inner.reactor, task);
     }
 
     fn yield_task(&self, cx: &mut Context<'_>) {
-        self.inner.engine.yield_queue.push(cx.waker());
+        self.inner.reactor.yield_queue.push(cx.waker());
     }
 }
 
 impl Clock for ReactorEnv {
     fn now(&self) -> Instant {
-        Instant(self.inner.engine.now_ns())
+        Instant(self.inner.reactor.now_ns())
     }
 
     fn wall_ms(&self) -> u64 {
@@ -99,20 +99,23 @@ impl Clock for ReactorEnv {
     }
 
     fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> + Unpin + 'static {
-        sleep_until(&self.inner.engine, deadline.0)
+        sleep_until(&self.inner.reactor, deadline.0)
     }
 }
 
 /// Sleeps until `deadline_ns` on the monotonic clock.
-pub(crate) fn sleep_until(engine: &Rc<Engine>, deadline_ns: u64) -> impl Future<Output = ()> + Unpin + use<> {
-    Sleep { engine: Rc::clone(engine), deadline_ns, number: None }
+pub(crate) fn sleep_until(
+    reactor: &Rc<Reactor>,
+    deadline_ns: u64,
+) -> impl Future<Output = ()> + Unpin + use<> {
+    Sleep { reactor: Rc::clone(reactor), deadline_ns, timer_id: None }
 }
 
 struct Sleep {
-    engine: Rc<Engine>,
+    reactor: Rc<Reactor>,
     deadline_ns: u64,
     /// The number of the timer, once there is one.
-    number: Option<u64>,
+    timer_id: Option<u64>,
 }
 
 impl Future for Sleep {
@@ -120,12 +123,13 @@ impl Future for Sleep {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let deadline = self.deadline_ns;
-        if self.engine.now_ns() >= deadline {
+        if self.reactor.now_ns() >= deadline {
             return Poll::Ready(());
         }
-        let kept = self.number.is_some_and(|number| self.engine.update_timer(deadline, number, cx.waker()));
-        if !kept {
-            self.number = Some(self.engine.add_timer(deadline, cx.waker().clone()));
+        let updated =
+            self.timer_id.is_some_and(|timer_id| self.reactor.update_timer(deadline, timer_id, cx.waker()));
+        if !updated {
+            self.timer_id = Some(self.reactor.add_timer(deadline, cx.waker().clone()));
         }
         Poll::Pending
     }
@@ -133,8 +137,8 @@ impl Future for Sleep {
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        if let Some(number) = self.number {
-            self.engine.remove_timer(self.deadline_ns, number);
+        if let Some(timer_id) = self.timer_id {
+            self.reactor.remove_timer(self.deadline_ns, timer_id);
         }
     }
 }

@@ -20,10 +20,10 @@ use crate::env::ReactorEnv;
 use crate::memory::{BufferMemory, Slab};
 use crate::messaging::doorbell::Doorbell;
 use crate::messaging::inbox::{Inbox, Job};
-use crate::messaging::mesh::{self, Ends, MeshEnd};
-use crate::messaging::reply::{NoReply, Promise, Reply, reply, spawn_blocking};
+use crate::messaging::mesh::{self, Endpoints, MeshEnd};
+use crate::messaging::reply::{NoReply, Reply, ReplySender, reply, spawn_blocking};
 use crate::reactor::poller::Poller;
-use crate::reactor::{Engine, RingPlan};
+use crate::reactor::{Reactor, RingConfig};
 use crate::stats::ReactorStats;
 use crate::sys::topology;
 use crate::uring::SlabRange;
@@ -94,15 +94,15 @@ impl<M: Send + 'static> Clone for ReactorHandle<M> {
 }
 
 /// The state passed to a reactor's thread.
-struct Parts<M: Send + 'static> {
+struct ReactorInit<M: Send + 'static> {
     id: ReactorId,
     core: usize,
     config: Arc<RuntimeConfig>,
     buffers: BufPool,
     /// Lends its memory to the node's internal pools.
-    lender: BufPool,
-    ring_plan: RingPlan,
-    ends: Ends<M>,
+    internal_buffers: BufPool,
+    ring_config: RingConfig,
+    endpoints: Endpoints<M>,
     inbox: Arc<Inbox<M>>,
     doorbell: Arc<Doorbell>,
     stats: Arc<ReactorStats>,
@@ -126,42 +126,43 @@ impl<M: Send + 'static> Runtime<M> {
         #[cfg(target_arch = "x86_64")]
         crate::crc::install();
         let kernel = |reactor| move |source| StartError::Kernel { reactor, source };
-        let bells = (0..count)
+        let doorbells = (0..count)
             .map(|at| Doorbell::new().map(Arc::new).map_err(kernel(at)))
             .collect::<Result<Vec<_>, _>>()?;
         let config = Arc::new(config);
         let (pools, slabs, memory) = buffers(&config)?;
         let (started, starting) = mpsc::channel();
         let mut runtime = Self { handles: Vec::with_capacity(count), threads: Vec::with_capacity(count) };
-        let ends = mesh::links(bells.clone(), config.link_capacity);
-        for (at, ((doorbell, ends), (buffers, lender))) in bells.into_iter().zip(ends).zip(pools).enumerate()
+        let endpoints = mesh::links(doorbells.clone(), config.link_capacity);
+        for (at, ((doorbell, endpoints), (buffers, internal_buffers))) in
+            doorbells.into_iter().zip(endpoints).zip(pools).enumerate()
         {
-            let parts = Parts {
+            let init = ReactorInit {
                 id: ReactorId(at as u16),
                 core: config.cores[at],
                 config: Arc::clone(&config),
                 buffers,
-                lender,
-                ring_plan: RingPlan {
+                internal_buffers,
+                ring_config: RingConfig {
                     depth: config.ring_depth,
                     workers_max: config.ring_workers_max,
                     slabs: Arc::clone(&slabs),
                     memory: Arc::clone(&memory),
                 },
-                ends,
+                endpoints,
                 inbox: Arc::new(Inbox::new(config.inbox_capacity, Arc::clone(&doorbell))),
                 doorbell,
                 stats: Arc::default(),
             };
             runtime.handles.push(ReactorHandle {
-                id: parts.id,
-                inbox: Arc::clone(&parts.inbox),
-                stats: Arc::clone(&parts.stats),
+                id: init.id,
+                inbox: Arc::clone(&init.inbox),
+                stats: Arc::clone(&init.stats),
             });
             let started = started.clone();
             let thread = std::thread::Builder::new()
                 .name(format!("reactor-{at}"))
-                .spawn(move || guard(|| run_reactor(parts, &started)))
+                .spawn(move || abort_on_panic(|| run_reactor(init, &started)))
                 .map_err(kernel(at))?;
             runtime.threads.push(thread);
         }
@@ -232,17 +233,17 @@ impl<M: Send + 'static> ReactorHandle<M> {
         T: Send + 'static,
         F: Future<Output = T> + 'static,
     {
-        let (promise, answer) = reply();
-        let (refusal, refused) = reply();
+        let (sender, receiver) = reply();
+        let (error_sender, error_receiver) = reply();
         let job: Job<M> = Box::new(move |env, mesh| {
-            let (env_there, mesh_there) = (env.clone(), mesh.clone());
-            env.spawn(boxed(answering(promise, async move { begin(env_there, mesh_there).await })));
+            let (task_env, task_mesh) = (env.clone(), mesh.clone());
+            env.spawn(boxed(reply_with(sender, async move { begin(task_env, task_mesh).await })));
         });
         match self.inbox.push(job) {
-            Ok(()) => answer,
+            Ok(()) => receiver,
             Err(reason) => {
-                refusal.settle(Err(reason));
-                refused
+                error_sender.send(Err(reason));
+                error_receiver
             }
         }
     }
@@ -254,15 +255,15 @@ fn boxed(task: impl Future<Output = ()> + 'static) -> Pin<Box<dyn Future<Output 
     Box::pin(task)
 }
 
-/// Runs `task` and settles `promise` with its result, a panic included.
-async fn answering<T>(promise: Promise<T>, task: impl Future<Output = T>) {
+/// Runs `task` and settles `sender` with its result, a panic included.
+async fn reply_with<T>(sender: ReplySender<T>, task: impl Future<Output = T>) {
     let mut task = pin!(task);
     let result = std::future::poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx))) {
         Ok(poll) => poll.map(Ok),
         Err(_) => Poll::Ready(Err(NoReply::Panicked)),
     })
     .await;
-    promise.settle(result);
+    sender.send(result);
 }
 
 /// The result of [`buffers`].
@@ -282,27 +283,27 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
         let slabs = config.cores.iter().map(|core| memory::map_on(bytes, node(core)));
         slabs.collect::<io::Result<Vec<_>>>().map_err(|source| StartError::Memory { bytes, source })
     };
-    let (hosts, own) = (map()?, map()?);
+    let (hosts, internal) = (map()?, map()?);
     let registers = |slabs: &[Slab]| match config.register {
         BufferRegistration::Hugepages => slabs.iter().all(|slab| slab.huge),
         BufferRegistration::Always => true,
         BufferRegistration::Never => false,
     };
-    let registered = [&hosts, &own].into_iter().take_while(|slabs| registers(slabs));
+    let registered = [&hosts, &internal].into_iter().take_while(|slabs| registers(slabs));
     let ranges = registered.flatten().map(Slab::range).collect();
-    let known = |slabs: &[Slab]| slabs.iter().map(|slab| (slab.range(), slab.huge)).collect();
-    let memory = BufferMemory { hosts: known(&hosts), own: known(&own) };
+    let ranges_of = |slabs: &[Slab]| slabs.iter().map(|slab| (slab.range(), slab.huge)).collect();
+    let memory = BufferMemory { hosts: ranges_of(&hosts), internal: ranges_of(&internal) };
     let mut numbers = 0..;
     let mut pools = |slabs: Vec<Slab>| {
         let pools = slabs.into_iter().zip(&mut numbers);
         pools.map(|(slab, number)| BufPool::on_slab(plan, slab.pages, number)).collect::<Vec<_>>()
     };
-    let (hosts, own) = (pools(hosts), pools(own));
-    Ok((hosts.into_iter().zip(own).collect(), ranges, Arc::new(memory)))
+    let (hosts, internal) = (pools(hosts), pools(internal));
+    Ok((hosts.into_iter().zip(internal).collect(), ranges, Arc::new(memory)))
 }
 
 /// Aborts the process if `body` panics. The panic hook has already printed the cause.
-fn guard(body: impl FnOnce()) {
+fn abort_on_panic(body: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(body)).is_err() {
         // Standard error may be stalled or closed, and neither may delay the abort for long.
         let last_line =
@@ -313,12 +314,12 @@ fn guard(body: impl FnOnce()) {
 }
 
 /// The body of a reactor's thread.
-fn run_reactor<M: Send + 'static>(parts: Parts<M>, started: &mpsc::Sender<Result<(), StartError>>) {
-    let reactor = usize::from(parts.id.0);
-    if let Err(error) = sys::pin_thread(parts.core) {
-        tracing::warn!(reactor, core = parts.core, %error, "cannot pin a reactor to its core; it runs unpinned");
+fn run_reactor<M: Send + 'static>(init: ReactorInit<M>, started: &mpsc::Sender<Result<(), StartError>>) {
+    let reactor = usize::from(init.id.0);
+    if let Err(error) = sys::pin_thread(init.core) {
+        tracing::warn!(reactor, core = init.core, %error, "cannot pin a reactor to its core; it runs unpinned");
     }
-    sys::set_timer_slack_least();
+    sys::minimize_timer_slack();
     let executor = LocalExecutorBuilder::new(Placement::Unbound)
         .name(&format!("reactor-{reactor}"))
         .io_memory(GLOMMIO_MEMORY_BYTES)
@@ -328,27 +329,32 @@ fn run_reactor<M: Send + 'static>(parts: Parts<M>, started: &mpsc::Sender<Result
         Ok(executor) => executor,
         Err(error) => {
             let _ = started.send(Err(StartError::Executor { reactor, reason: error.to_string() }));
-            parts.inbox.end();
+            init.inbox.close();
             return;
         }
     };
-    let inbox = Arc::clone(&parts.inbox);
+    let inbox = Arc::clone(&init.inbox);
     executor.run(async move {
-        let engine = match Engine::new(Arc::clone(&parts.doorbell), Arc::clone(&parts.stats), parts.ring_plan)
+        let state = match Reactor::new(Arc::clone(&init.doorbell), Arc::clone(&init.stats), init.ring_config)
         {
-            Ok(engine) => Rc::new(engine),
+            Ok(state) => Rc::new(state),
             Err(source) => {
                 let _ = started.send(Err(StartError::Kernel { reactor, source }));
                 return;
             }
         };
-        let env =
-            ReactorEnv::new(parts.id, engine, parts.buffers, parts.lender, parts.config.socket_buffer_bytes);
-        let mesh = MeshEnd::new(parts.ends, parts.stats);
-        let poller = Poller::new(env, mesh, parts.inbox, parts.config.spin);
+        let env = ReactorEnv::new(
+            init.id,
+            state,
+            init.buffers,
+            init.internal_buffers,
+            init.config.socket_buffer_bytes,
+        );
+        let mesh = MeshEnd::new(init.endpoints, init.stats);
+        let poller = Poller::new(env, mesh, init.inbox, init.config.spin);
         let _ = started.send(Ok(()));
         poller.await;
     });
     drop(executor);
-    inbox.end();
+    inbox.close();
 }

@@ -56,17 +56,17 @@ fn memory_disk() {
 #[test]
 fn file_disks() {
     for direct in [true, false] {
-        let folder = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let options = OpenOptions { direct, ..OpenOptions::default() };
         for (name, ring_depth) in [("deep", 512), ("shallow", 2)] {
-            let open = OpenDevice::create(&folder.path().join(name), disk::BYTES_MIN, options).unwrap();
+            let open = OpenDevice::create(&dir.path().join(name), disk::BYTES_MIN, options).unwrap();
             let config = RuntimeConfig { ring_depth, buffer_bytes: 16 << 20, ..RuntimeConfig::default() };
             let runtime = Runtime::<()>::start(config).unwrap();
-            let answer = runtime.reactors()[0].call(|env, _| {
+            let reply = runtime.reactors()[0].call(|env, _| {
                 let device = open.attach(&env).unwrap();
                 resizable(env, device)
             });
-            answer.wait().unwrap();
+            reply.wait().unwrap();
         }
     }
 }
@@ -75,7 +75,7 @@ fn file_disks() {
 fn links() {
     for (reactors, spin) in [(1, SHORT), (2, Spin::NEVER), (3, SHORT)] {
         let runtime = runtime::<u64>(reactors, spin);
-        let answers: Vec<_> = runtime
+        let replies: Vec<_> = runtime
             .reactors()
             .iter()
             .map(|reactor| {
@@ -85,8 +85,8 @@ fn links() {
                 })
             })
             .collect();
-        for (answer, reactor) in answers.into_iter().zip(runtime.reactors()) {
-            assert_eq!(answer.wait(), Ok(reactor.id()));
+        for (reply, reactor) in replies.into_iter().zip(runtime.reactors()) {
+            assert_eq!(reply.wait(), Ok(reactor.id()));
         }
         runtime.reactors()[0].call(|_, end| mesh::links_are_bounded(end)).wait().unwrap();
     }

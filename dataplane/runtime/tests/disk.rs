@@ -24,13 +24,13 @@ const READ_ONLY: OpenOptions =
     OpenOptions { read_only: true, direct: true, block_bytes_max: 4096, passthrough: false };
 
 /// Reports why a test is skipped. In the gate this is a failure, because a skip would go unnoticed there.
-fn not_tested(why: &str) {
-    assert!(std::env::var_os("ASHLAR_GATE").is_none(), "{why}, and the gate has to test it");
-    eprintln!("not tested: {why}");
+fn skip(reason: &str) {
+    assert!(std::env::var_os("ASHLAR_GATE").is_none(), "{reason}, and the gate has to test it");
+    eprintln!("not tested: {reason}");
 }
 
 /// A folder on a disk rather than in memory, so that direct I/O has a chance.
-fn folder() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
 
@@ -56,15 +56,15 @@ where
     F: Future<Output = T> + 'static,
 {
     let runtime = runtime::<()>(1, SHORT);
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let disk = device.attach(&env).unwrap();
         test(env, disk).await
     });
-    answer.wait().unwrap()
+    reply.wait().unwrap()
 }
 
 /// Checks the behaviour required of every device that stores data.
-async fn behaves(env: ReactorEnv, disk: Device) {
+async fn check_data_path(env: ReactorEnv, disk: Device) {
     let info = disk.info();
     let block = info.block_bytes as usize;
     assert_eq!(info.size_bytes, 4 * MIB);
@@ -110,30 +110,30 @@ async fn behaves(env: ReactorEnv, disk: Device) {
 }
 
 #[test]
-fn memory_and_files_behave_alike() {
-    let folder = folder();
+fn memory_and_file_disks_store_data() {
+    let dir = temp_dir();
     for (name, options) in [("direct", OpenOptions::default()), ("cached", CACHED)] {
-        let path = folder.path().join(name);
+        let path = dir.path().join(name);
         let device = OpenDevice::create(&path, 4 * MIB, options).unwrap();
-        with(device, behaves);
+        with(device, check_data_path);
         let bytes = std::fs::read(&path).unwrap();
         assert_eq!(bytes.len() as u64, 4 * MIB);
         assert_eq!(bytes[0], 7, "the data is in the file");
     }
     let runtime = runtime::<()>(1, SHORT);
-    let memory = runtime.reactors()[0].call(|env, _| behaves(env, Device::memory(4 * MIB)));
+    let memory = runtime.reactors()[0].call(|env, _| check_data_path(env, Device::memory(4 * MIB)));
     memory.wait().unwrap();
 }
 
 #[test]
 fn a_tmpfs_file_is_read_and_written_synchronously() {
-    let Ok(folder) = tempfile::tempdir_in("/dev/shm") else {
-        not_tested("there is no /dev/shm");
+    let Ok(dir) = tempfile::tempdir_in("/dev/shm") else {
+        skip("there is no /dev/shm");
         return;
     };
-    let path = folder.path().join("image");
+    let path = dir.path().join("image");
     let device = OpenDevice::create(&path, 4 * MIB, OpenOptions::default()).unwrap();
-    with(device.clone(), behaves);
+    with(device.clone(), check_data_path);
     with(device, move |env, disk| async move {
         write(&env, &disk, 4096, 4096, 5).await.unwrap();
         assert_eq!(read(&env, &disk, 4096, 4096).await.unwrap(), [5; 4096]);
@@ -145,14 +145,14 @@ fn a_tmpfs_file_is_read_and_written_synchronously() {
         std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(MIB).unwrap();
         assert!(!disk.read_now(2 * MIB, &mut out));
         let error = read(&env, &disk, 2 * MIB, 4096).await.unwrap_err();
-        assert!(matches!(&error, DiskError::Medium(what) if what.contains("cut short")), "{error}");
+        assert!(matches!(&error, DiskError::Medium(cause) if cause.contains("cut short")), "{error}");
     });
 }
 
 #[test]
-fn registered_buffers_are_used_like_others() {
-    let folder = folder();
-    let device = OpenDevice::create(&folder.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
+fn io_works_with_registered_buffers() {
+    let dir = temp_dir();
+    let device = OpenDevice::create(&dir.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
     let config = RuntimeConfig {
         cores: vec![0, 0],
         buffer_bytes: 1 << 20,
@@ -162,35 +162,35 @@ fn registered_buffers_are_used_like_others() {
     let runtime = Runtime::<()>::start(config).unwrap();
     for reactor in runtime.reactors() {
         let device = device.clone();
-        let answer = reactor.call(|env, _| async move {
+        let reply = reactor.call(|env, _| async move {
             let disk = device.attach(&env).unwrap();
             disk.write_zeroes(ByteRange { start: 0, len: 4 * MIB }, true, Durability::Cached).await.unwrap();
-            behaves(env.clone(), disk.clone()).await;
-            let own = env.pool(PoolPlan { limits: [1, 0, 0, 0, 0] });
-            let mut data = own.alloc(4096).await;
+            check_data_path(env.clone(), disk.clone()).await;
+            let internal = env.pool(PoolPlan { limits: [1, 0, 0, 0, 0] });
+            let mut data = internal.alloc(4096).await;
             assert!(data.slab() >= Some(2), "internal slabs are numbered after the host slabs");
             data.fill(9);
             disk.write(4096, data.freeze(), Durability::Cached).await.unwrap();
-            assert_eq!(disk.read(4096, own.alloc(4096).await).await.unwrap()[..], [9; 4096]);
+            assert_eq!(disk.read(4096, internal.alloc(4096).await).await.unwrap()[..], [9; 4096]);
         });
-        answer.wait().unwrap();
+        reply.wait().unwrap();
     }
 }
 
 #[test]
 fn more_operations_than_slots_all_complete() {
-    let folder = folder();
-    let device = OpenDevice::create(&folder.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
+    let dir = temp_dir();
+    let device = OpenDevice::create(&dir.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
     let config = RuntimeConfig { ring_depth: 4, buffer_bytes: 8 << 20, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).unwrap();
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let disk = device.attach(&env).unwrap();
         let left = std::rc::Rc::new(std::cell::Cell::new(200));
         for at in 0..200_u64 {
-            let (disk, left, there) = (disk.clone(), left.clone(), env.clone());
+            let (disk, left, task_env) = (disk.clone(), left.clone(), env.clone());
             env.spawn(async move {
-                write(&there, &disk, at * 4096, 4096, at as u8).await.unwrap();
-                assert_eq!(read(&there, &disk, at * 4096, 4096).await.unwrap(), [at as u8; 4096]);
+                write(&task_env, &disk, at * 4096, 4096, at as u8).await.unwrap();
+                assert_eq!(read(&task_env, &disk, at * 4096, 4096).await.unwrap(), [at as u8; 4096]);
                 left.set(left.get() - 1);
             });
         }
@@ -199,19 +199,19 @@ fn more_operations_than_slots_all_complete() {
         }
         (env.stats().disk_waited.get(), env.stats().disk_submitted.get())
     });
-    let (waited, submitted) = answer.wait().unwrap();
+    let (waited, submitted) = reply.wait().unwrap();
     assert!(waited > 0);
     assert_eq!(submitted, 400);
 }
 
 #[test]
-fn a_write_goes_on_when_its_future_is_dropped_and_waiters_are_not_lost() {
-    let folder = folder();
-    let device = OpenDevice::create(&folder.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
+fn dropping_futures_cancels_no_submitted_write_and_loses_no_waiter() {
+    let dir = temp_dir();
+    let device = OpenDevice::create(&dir.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
     let config =
         RuntimeConfig { ring_depth: 2, buffer_bytes: 1 << 20, spin: Spin::NEVER, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).unwrap();
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let disk = device.attach(&env).unwrap();
         let mut futures: Vec<_> = (0..8_u64)
             .map(|at| {
@@ -235,13 +235,13 @@ fn a_write_goes_on_when_its_future_is_dropped_and_waiters_are_not_lost() {
         assert_eq!((got[0], got[4096], got[7 * 4096]), (1, 2, 8));
         assert_eq!(env.buffers().free_count(), free + 8, "buffers come back");
     });
-    answer.wait().unwrap();
+    reply.wait().unwrap();
 }
 
 #[test]
-fn a_reactor_that_always_polls_makes_way_for_the_kernels_threads() {
-    let folder = folder();
-    let device = OpenDevice::create(&folder.path().join("disk"), MIB, OpenOptions::default()).unwrap();
+fn a_busy_polling_reactor_sleeps_while_kernel_workers_run() {
+    let dir = temp_dir();
+    let device = OpenDevice::create(&dir.path().join("disk"), MIB, OpenOptions::default()).unwrap();
     let runtime = runtime::<()>(1, Spin::Always);
     let parks = runtime.reactors()[0].call(|env, _| async move {
         let disk = device.attach(&env).unwrap();
@@ -255,34 +255,34 @@ fn a_reactor_that_always_polls_makes_way_for_the_kernels_threads() {
 }
 
 #[test]
-fn reads_and_writes_begin_with_the_call_and_are_small() {
-    let folder = folder();
-    let device = OpenDevice::create(&folder.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
+fn read_and_write_futures_are_eager_and_small() {
+    let dir = temp_dir();
+    let device = OpenDevice::create(&dir.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
     let config = RuntimeConfig { buffer_bytes: 1 << 20, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).unwrap();
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let disk = device.attach(&env).unwrap();
         let free = env.buffers().free_count();
-        let asked_late = disk.write(0, filled(&env, 4096, 7).freeze(), Durability::Cached);
-        let never_asked = disk.read(8192, filled(&env, 4096, 0));
+        let polled_late = disk.write(0, filled(&env, 4096, 7).freeze(), Durability::Cached);
+        let never_polled = disk.read(8192, filled(&env, 4096, 0));
         // Every enclosing future contains and moves these futures.
-        assert!(size_of_val(&asked_late) <= 48 && size_of_val(&never_asked) <= 48);
+        assert!(size_of_val(&polled_late) <= 48 && size_of_val(&never_polled) <= 48);
         write(&env, &disk, 4096, 4096, 8).await.unwrap();
         assert_eq!(env.stats().disk_submitted.get(), 3);
-        drop(never_asked);
-        asked_late.await.unwrap();
+        drop(never_polled);
+        polled_late.await.unwrap();
         assert_eq!(read(&env, &disk, 0, 4096).await.unwrap(), [7; 4096]);
         while env.buffers().free_count() < free {
             ashlar_env::spawn::yield_now().await;
         }
     });
-    answer.wait().unwrap();
+    reply.wait().unwrap();
 }
 
 #[test]
 fn shutdown_drains_submitted_operations() {
-    let folder = folder();
-    let path = folder.path().join("image");
+    let dir = temp_dir();
+    let path = dir.path().join("image");
     let device = OpenDevice::create(&path, 4 * MIB, OpenOptions::default()).unwrap();
     let runtime = runtime::<()>(1, SHORT);
     let (began, begun) = std::sync::mpsc::channel();
@@ -306,8 +306,8 @@ fn shutdown_drains_submitted_operations() {
 
 #[test]
 fn a_resize_preserves_data_and_truncates_the_rest() {
-    let folder = folder();
-    let path = folder.path().join("image");
+    let dir = temp_dir();
+    let path = dir.path().join("image");
     let device = OpenDevice::create(&path, 4 * MIB, OpenOptions::default()).unwrap();
     let test = |env: ReactorEnv, disk: Device| async move {
         write(&env, &disk, 0, 4096, 1).await.unwrap();
@@ -330,10 +330,10 @@ fn a_resize_preserves_data_and_truncates_the_rest() {
 
 #[test]
 fn a_hole_takes_no_space() {
-    let folder = folder();
-    let path = folder.path().join("image");
+    let dir = temp_dir();
+    let path = dir.path().join("image");
     let device = OpenDevice::create(&path, 4 * MIB, OpenOptions::default()).unwrap();
-    let frees = with(device, |env, disk| async move {
+    let can_discard = with(device, |env, disk| async move {
         for at in 0..4 {
             write(&env, &disk, at * MIB, MIB as usize, 1).await.unwrap();
         }
@@ -343,14 +343,14 @@ fn a_hole_takes_no_space() {
         disk.info().discard_granularity_bytes > 0
     });
     use std::os::unix::fs::MetadataExt;
-    let taken = std::fs::metadata(&path).unwrap().blocks() * 512;
-    assert!(!frees || taken < MIB, "{taken} bytes are still taken");
+    let used_bytes = std::fs::metadata(&path).unwrap().blocks() * 512;
+    assert!(!can_discard || used_bytes < MIB, "{used_bytes} bytes are still taken");
 }
 
 #[test]
 fn only_written_ranges_of_a_file_are_allocated() {
-    let folder = folder();
-    let path = folder.path().join("image");
+    let dir = temp_dir();
+    let path = dir.path().join("image");
     std::fs::write(&path, []).unwrap();
     std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(16 << 20).unwrap();
     let device = OpenDevice::open(&path, OpenOptions::default()).unwrap();
@@ -372,13 +372,13 @@ fn only_written_ranges_of_a_file_are_allocated() {
 #[test]
 fn an_externally_truncated_file_is_an_error_not_zeros() {
     for options in [OpenOptions::default(), CACHED] {
-        let folder = folder();
-        let path = folder.path().join("image");
+        let dir = temp_dir();
+        let path = dir.path().join("image");
         let device = OpenDevice::create(&path, 4 * MIB, options).unwrap();
         with(device, move |env, disk| async move {
             std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(MIB).unwrap();
             let error = read(&env, &disk, 2 * MIB, 4096).await.unwrap_err();
-            assert!(matches!(&error, DiskError::Medium(what) if what.contains("cut short")), "{error}");
+            assert!(matches!(&error, DiskError::Medium(cause) if cause.contains("cut short")), "{error}");
             let error = read(&env, &disk, MIB - 4096, 8192).await.unwrap_err();
             assert!(matches!(&error, DiskError::Medium(_)), "{error}");
             assert!(read(&env, &disk, MIB - 4096, 4096).await.is_ok());
@@ -389,23 +389,23 @@ fn an_externally_truncated_file_is_an_error_not_zeros() {
 /// A loop device over a file, for as long as this value lives.
 struct Loop {
     path: PathBuf,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Loop {
     fn new(size_bytes: u64) -> Option<Self> {
-        let folder = folder();
-        let backing = folder.path().join("backing");
+        let dir = temp_dir();
+        let backing = dir.path().join("backing");
         std::fs::File::create(&backing).unwrap().set_len(size_bytes).unwrap();
         let set_up =
             Command::new("losetup").args(["--find", "--show", "--direct-io=on"]).arg(&backing).output();
         match set_up {
             Ok(output) if output.status.success() => {
                 let path = PathBuf::from(String::from_utf8(output.stdout).unwrap().trim());
-                Some(Self { path, _folder: folder })
+                Some(Self { path, _dir: dir })
             }
             _ => {
-                not_tested("loop devices need root");
+                skip("loop devices need root");
                 None
             }
         }
@@ -419,7 +419,7 @@ impl Drop for Loop {
 }
 
 /// Reopens a device that a reactor used. The kernel releases it some time after the reactor stops.
-fn open_again(path: &Path, options: OpenOptions) -> OpenDevice {
+fn reopen(path: &Path, options: OpenOptions) -> OpenDevice {
     let until = Instant::now() + Duration::from_secs(30);
     loop {
         match OpenDevice::open(path, options) {
@@ -432,18 +432,18 @@ fn open_again(path: &Path, options: OpenOptions) -> OpenDevice {
 }
 
 #[test]
-fn a_block_device_behaves_and_is_opened_once() {
+fn a_block_device_stores_data_and_is_opened_exclusively() {
     let Some(device) = Loop::new(4 * MIB) else { return };
     let open = OpenDevice::open(&device.path, OpenOptions::default()).unwrap();
     let twice = OpenDevice::open(&device.path, OpenOptions::default());
     assert!(matches!(twice, Err(OpenError::InUse { .. })), "{twice:?}");
     with(open, |env, disk| async move {
-        behaves(env, disk.clone()).await;
+        check_data_path(env, disk.clone()).await;
         assert_eq!(disk.resize(64 * MIB).await, Err(DiskError::OutOfRange));
         disk.resize(2 * MIB).await.unwrap();
         assert_eq!(disk.info().size_bytes, 2 * MIB);
     });
-    let reader = open_again(&device.path, READ_ONLY);
+    let reader = reopen(&device.path, READ_ONLY);
     with(reader, |env, disk| async move {
         assert!(disk.info().read_only);
         assert_eq!(read(&env, &disk, 0, 4096).await.unwrap(), [7; 4096]);
@@ -453,26 +453,26 @@ fn a_block_device_behaves_and_is_opened_once() {
 
 #[test]
 fn an_image_is_served_by_one_process_at_a_time() {
-    let folder = folder();
-    let path = folder.path().join("image");
+    let dir = temp_dir();
+    let path = dir.path().join("image");
     let device = OpenDevice::create(&path, MIB, OpenOptions::default()).unwrap();
     assert!(matches!(OpenDevice::open(&path, OpenOptions::default()), Err(OpenError::InUse { .. })));
     assert!(matches!(OpenDevice::open(&path, READ_ONLY), Err(OpenError::InUse { .. })));
     drop(device);
-    let readers = [open_again(&path, READ_ONLY), open_again(&path, READ_ONLY)];
+    let readers = [reopen(&path, READ_ONLY), reopen(&path, READ_ONLY)];
     assert!(matches!(OpenDevice::open(&path, OpenOptions::default()), Err(OpenError::InUse { .. })));
     drop(readers);
-    open_again(&path, OpenOptions::default());
+    reopen(&path, OpenOptions::default());
 }
 
 #[test]
 fn a_failed_open_reports_the_cause_and_changes_nothing() {
-    let folder = folder();
-    let at = |name: &str| folder.path().join(name);
+    let dir = temp_dir();
+    let at = |name: &str| dir.path().join(name);
     let open = |path: &Path| OpenDevice::open(path, OpenOptions::default());
     assert!(matches!(open(&at("missing")), Err(OpenError::NotFound { .. })));
     assert!(!at("missing").exists());
-    assert!(matches!(open(folder.path()), Err(OpenError::NotADisk { .. })));
+    assert!(matches!(open(dir.path()), Err(OpenError::NotADisk { .. })));
     assert!(matches!(open(Path::new("/dev/null")), Err(OpenError::NotADisk { .. })));
     std::fs::write(at("tiny"), [1; 100]).unwrap();
     let tiny = open(&at("tiny"));
@@ -489,19 +489,19 @@ fn a_failed_open_reports_the_cause_and_changes_nothing() {
 }
 
 #[test]
-fn a_full_file_system_is_no_failure_of_the_device() {
+fn a_full_file_system_does_not_latch_the_device() {
     // A file system of its own that fills up: only root can mount one.
-    let folder = folder();
+    let dir = temp_dir();
     let mounted = Command::new("mount")
         .args(["-t", "tmpfs", "-o", "size=1m", "tmpfs"])
-        .arg(folder.path())
+        .arg(dir.path())
         .status()
         .is_ok_and(|status| status.success());
     if !mounted {
-        not_tested("mounting a file system needs root");
+        skip("mounting a file system needs root");
         return;
     }
-    let device = OpenDevice::create(&folder.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
+    let device = OpenDevice::create(&dir.path().join("image"), 4 * MIB, OpenOptions::default()).unwrap();
     let result = std::panic::catch_unwind(|| {
         with(device, |env, disk| async move {
             let mut full = Ok(());
@@ -514,14 +514,14 @@ fn a_full_file_system_is_no_failure_of_the_device() {
             disk.flush().await.unwrap();
         });
     });
-    Command::new("umount").arg(folder.path()).status().unwrap();
+    Command::new("umount").arg(dir.path()).status().unwrap();
     result.unwrap();
 }
 
 #[test]
-fn null_forgets_and_reads_zeros() {
+fn the_null_disk_discards_writes_and_reads_zeros() {
     let runtime = runtime::<()>(1, SHORT);
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let disk = Device::null(MIB + 100);
         assert_eq!(disk.info().size_bytes, MIB);
         assert!(disk.share().is_none());
@@ -530,5 +530,5 @@ fn null_forgets_and_reads_zeros() {
         disk.write(MIB - 512, Buf::zeroes(512), Durability::Fua).await.unwrap();
         assert_eq!(write(&env, &disk, MIB, 512, 1).await, Err(DiskError::OutOfRange));
     });
-    answer.wait().unwrap();
+    reply.wait().unwrap();
 }

@@ -19,7 +19,7 @@ fn resident_kib() -> u64 {
 }
 
 #[test]
-fn an_idle_runtime_takes_neither_time_nor_memory() {
+fn an_idle_runtime_uses_no_cpu_and_little_memory() {
     let config =
         RuntimeConfig { cores: vec![0, 1, 0, 1], buffer_bytes: 256 << 20, ..RuntimeConfig::default() };
     let runtime = Runtime::<u64>::start(config).unwrap();

@@ -59,7 +59,7 @@ fn pattern(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn bytes_come_back_whole_from_a_slow_and_a_fast_peer() {
+fn echo_is_intact_with_tiny_writes_and_backpressure() {
     for spin in [Spin::NEVER, SHORT] {
         let runtime = runtime::<()>(1, spin);
         let address = echo_server(&runtime);
@@ -143,10 +143,10 @@ fn a_connection_moves_to_another_reactor() {
 }
 
 #[test]
-fn two_reactors_talk() {
+fn two_reactors_exchange_data_over_tcp() {
     let runtime = runtime::<()>(2, SHORT);
     let address = echo_server(&runtime);
-    let answer = runtime.reactors()[1].call(move |env, _| async move {
+    let reply = runtime.reactors()[1].call(move |env, _| async move {
         let stream = env.connect(address).await.unwrap();
         assert_eq!(stream.peer_addr(), address);
         let sent = pattern(10_000);
@@ -166,14 +166,14 @@ fn two_reactors_talk() {
         }
         got == sent
     });
-    assert_eq!(answer.wait(), Ok(true));
+    assert_eq!(reply.wait(), Ok(true));
 }
 
 #[test]
-fn many_parts_go_out_in_order() {
+fn vectored_sends_preserve_order() {
     let runtime = runtime::<()>(2, SHORT);
     let address = echo_server(&runtime);
-    let answer = runtime.reactors()[1].call(move |env, _| async move {
+    let reply = runtime.reactors()[1].call(move |env, _| async move {
         let stream = env.connect(address).await.unwrap();
         let bytes = pattern(3000);
         let empty: &[u8] = &[];
@@ -193,13 +193,13 @@ fn many_parts_go_out_in_order() {
         assert_eq!(poll_fn(|cx| stream.poll_send(cx, &parts[..2001])).await, Ok(1));
         got == bytes
     });
-    assert_eq!(answer.wait(), Ok(true));
+    assert_eq!(reply.wait(), Ok(true));
 }
 
 #[test]
 fn shutdown_and_reset_are_reported() {
     let runtime = runtime::<()>(1, SHORT);
-    let answer = runtime.reactors()[0].call(|env: ReactorEnv, _| async move {
+    let reply = runtime.reactors()[0].call(|env: ReactorEnv, _| async move {
         let listener = env.listen(ANY.parse().unwrap()).unwrap();
         let address = listener.local_addr();
         let (near, far) = pair(&env, &listener, address).await;
@@ -226,7 +226,7 @@ fn shutdown_and_reset_are_reported() {
         let broken: Result<(), NetError> = broken.await;
         assert_eq!(broken, Err(NetError::Reset));
     });
-    assert_eq!(answer.wait(), Ok(()));
+    assert_eq!(reply.wait(), Ok(()));
 }
 
 async fn pair(
@@ -255,7 +255,7 @@ fn timer(local: SocketAddr, peer: SocketAddr) -> Option<(u8, u64)> {
 }
 
 #[test]
-fn a_silent_peer_is_probed() {
+fn an_idle_connection_has_a_keepalive_timer() {
     let runtime = runtime::<()>(1, SHORT);
     let address = echo_server(&runtime);
     let mut peer = StdStream::connect(address).unwrap();
@@ -272,9 +272,9 @@ fn a_silent_peer_is_probed() {
 }
 
 #[test]
-fn a_waiting_receiver_learns_of_a_shutdown_by_another_task() {
+fn a_shutdown_by_another_task_wakes_the_receiver() {
     let runtime = runtime::<()>(1, Spin::NEVER);
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let listener = env.listen(ANY.parse().unwrap()).unwrap();
         let (near, _far) = pair(&env, &listener, listener.local_addr()).await;
         let near = std::rc::Rc::new(near);
@@ -282,13 +282,13 @@ fn a_waiting_receiver_learns_of_a_shutdown_by_another_task() {
         env.spawn(async move { other.shutdown() });
         recv(&near, &mut [0; 8]).await
     });
-    assert_eq!(answer.wait().unwrap(), Ok(0));
+    assert_eq!(reply.wait().unwrap(), Ok(0));
 }
 
 #[test]
-fn unavailable_addresses_are_refused() {
+fn listen_and_connect_fail_on_unavailable_addresses() {
     let runtime = runtime::<()>(1, SHORT);
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let listener = env.listen(ANY.parse().unwrap()).unwrap();
         let taken = env.listen(listener.local_addr()).err();
         assert!(matches!(taken, Some(NetError::CannotListen(_))), "{taken:?}");
@@ -297,10 +297,10 @@ fn unavailable_addresses_are_refused() {
         assert!(matches!(foreign, Some(NetError::CannotListen(_))), "{foreign:?}");
         let address = listener.local_addr();
         drop(listener);
-        let nobody = env.connect(address).await.err();
-        assert!(matches!(nobody, Some(NetError::Unreachable(_))), "{nobody:?}");
+        let refused = env.connect(address).await.err();
+        assert!(matches!(refused, Some(NetError::Unreachable(_))), "{refused:?}");
         // The address can be reused immediately.
         env.listen(address).map(drop)
     });
-    assert_eq!(answer.wait(), Ok(Ok(())));
+    assert_eq!(reply.wait(), Ok(Ok(())));
 }

@@ -53,9 +53,9 @@ fn a_sleep_ends_at_its_deadline_asleep_or_spinning() {
 }
 
 #[test]
-fn an_abandoned_sleep_wakes_nobody() {
+fn a_dropped_sleep_is_cancelled() {
     let runtime = runtime::<()>(1, SHORT);
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let mut long = env.sleep_until(env.now().plus(Duration::from_secs(3600)));
         let mut short = env.sleep_until(env.now().plus(Duration::from_millis(1)));
         poll_fn(|cx| {
@@ -67,7 +67,7 @@ fn an_abandoned_sleep_wakes_nobody() {
         env.sleep_until(env.now()).await;
         env.random_u64() != env.random_u64()
     });
-    assert_eq!(answer.wait(), Ok(true));
+    assert_eq!(reply.wait(), Ok(true));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn a_ping_wakes_a_sleeping_reactor_every_time() {
 }
 
 #[test]
-fn a_reactor_reaches_itself() {
+fn a_reactor_can_send_to_itself() {
     let runtime = runtime::<u32>(1, Spin::NEVER);
     let got = runtime.reactors()[0].call(|env, mesh| async move {
         let sender = mesh.clone();
@@ -167,7 +167,7 @@ fn a_wake_from_another_thread_arrives_asleep_or_spinning() {
         let (wakers, woken) = mpsc::channel::<Waker>();
         let flag = Arc::new(AtomicU32::new(0));
         let seen = Arc::clone(&flag);
-        let answer = runtime.reactors()[0].call(move |_, _| async move {
+        let reply = runtime.reactors()[0].call(move |_, _| async move {
             for round in 1..=500 {
                 poll_fn(|cx| {
                     if seen.load(Ordering::SeqCst) >= round {
@@ -187,7 +187,7 @@ fn a_wake_from_another_thread_arrives_asleep_or_spinning() {
                 waker.wake();
             }
         });
-        answer.wait().unwrap();
+        reply.wait().unwrap();
         waking.join().unwrap();
     }
 }
@@ -206,20 +206,20 @@ fn a_task_that_never_waits_does_not_block_shutdown() {
 }
 
 #[test]
-fn an_idle_reactor_takes_no_processor_time() {
+fn an_idle_reactor_does_not_poll() {
     let runtime = runtime::<()>(2, Spin::Adaptive(Duration::from_micros(50)));
     std::thread::sleep(Duration::from_millis(50));
-    let turns = || runtime.reactors().iter().map(|r| r.stats().iterations.get()).sum::<u64>();
-    let before = turns();
+    let iterations = || runtime.reactors().iter().map(|r| r.stats().iterations.get()).sum::<u64>();
+    let before = iterations();
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(turns(), before, "an idle reactor takes no turn");
+    assert_eq!(iterations(), before, "an idle reactor takes no turn");
 }
 
 #[test]
-fn a_trickle_of_work_does_not_make_it_spin() {
+fn a_reactor_does_not_spin_for_infrequent_work() {
     let runtime = runtime::<()>(1, Spin::Adaptive(Duration::from_micros(200)));
     let reactor = &runtime.reactors()[0];
-    let turns = reactor.call(|env, _| async move {
+    let iterations = reactor.call(|env, _| async move {
         for _ in 0..20 {
             env.sleep_until(env.now().plus(Duration::from_millis(2))).await;
         }
@@ -230,11 +230,11 @@ fn a_trickle_of_work_does_not_make_it_spin() {
         env.stats().iterations.get() - before
     });
     // Spinning for 200 us would take hundreds of iterations each time.
-    assert!(turns.wait().unwrap() < 20 * 20);
+    assert!(iterations.wait().unwrap() < 20 * 20);
 }
 
 #[test]
-fn frequent_work_keeps_it_awake() {
+fn a_reactor_does_not_sleep_between_frequent_work() {
     // Short work that arrives well within the maximum spin, so sleeping never pays off.
     let runtime = runtime::<u64>(2, Spin::Adaptive(Duration::from_millis(20)));
     runtime.reactors()[1]
@@ -248,22 +248,22 @@ fn frequent_work_keeps_it_awake() {
     std::thread::sleep(Duration::from_millis(300));
     let parks = || runtime.reactors().iter().map(|reactor| reactor.stats().parks.get()).sum::<u64>();
     let before = parks();
-    let answer = runtime.reactors()[0].call(|_, mesh| async move {
+    let reply = runtime.reactors()[0].call(|_, mesh| async move {
         for message in 0..500 {
             send(&mesh, ReactorId(1), message).await;
             recv(&mesh).await;
         }
     });
-    answer.wait().unwrap();
+    reply.wait().unwrap();
     let slept = parks() - before;
     assert!(slept < 100, "slept {slept} times in 500 round trips");
 }
 
 #[test]
-fn time_goes_on_while_it_sleeps() {
+fn the_clock_is_refreshed_after_a_sleep() {
     let runtime = runtime::<Instant>(2, Spin::NEVER);
     let (began, has_begun) = mpsc::channel();
-    let age = runtime.reactors()[1].call(move |env, mesh| async move {
+    let elapsed = runtime.reactors()[1].call(move |env, mesh| async move {
         let before = env.now();
         began.send(()).unwrap();
         let (_, sent) = recv(&mesh).await;
@@ -275,14 +275,14 @@ fn time_goes_on_while_it_sleeps() {
     runtime.reactors()[0]
         .spawn(|_, mesh| async move { send(&mesh, ReactorId(1), Instant::now()).await })
         .unwrap();
-    let (passed, _) = age.wait().unwrap();
+    let (passed, _) = elapsed.wait().unwrap();
     assert!(passed >= Duration::from_millis(25), "{passed:?}");
 }
 
 #[test]
-fn tasks_take_turns_while_one_never_waits() {
+fn a_busy_task_does_not_starve_timers() {
     let runtime = runtime::<()>(1, SHORT);
-    let answer = runtime.reactors()[0].call(|env, _| async move {
+    let reply = runtime.reactors()[0].call(|env, _| async move {
         let done = std::rc::Rc::new(std::cell::Cell::new(false));
         let stop = done.clone();
         env.spawn(async move {
@@ -297,7 +297,7 @@ fn tasks_take_turns_while_one_never_waits() {
         done.set(true);
         env.now().since(start)
     });
-    assert!(answer.wait().unwrap() < Duration::from_millis(500));
+    assert!(reply.wait().unwrap() < Duration::from_millis(500));
 }
 
 #[test]
@@ -314,7 +314,7 @@ fn a_panic_in_a_call_is_only_reported_to_the_caller() {
 }
 
 #[test]
-fn a_full_inbox_refuses() {
+fn a_full_inbox_rejects_requests() {
     let runtime: Runtime<()> =
         Runtime::start(RuntimeConfig { inbox_capacity: 1, buffer_bytes: 0, ..RuntimeConfig::default() })
             .unwrap();
@@ -347,10 +347,10 @@ fn a_shutdown_drops_tasks_and_fails_pending_calls() {
     let dropped = Arc::new(AtomicU32::new(0));
     let runtime = runtime::<()>(2, SHORT);
     let reactor = runtime.reactors()[0].clone();
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     for _ in 0..3 {
         let mark = Dropped(Arc::clone(&dropped));
-        answers.push(reactor.call(|env, _| async move {
+        replies.push(reactor.call(|env, _| async move {
             let _mark = mark;
             env.sleep_until(ashlar_env::Instant::FAR_FUTURE).await;
         }));
@@ -359,15 +359,15 @@ fn a_shutdown_drops_tasks_and_fails_pending_calls() {
     let start = Instant::now();
     runtime.shutdown();
     assert!(start.elapsed() < Duration::from_secs(5));
-    for answer in answers {
-        assert_eq!(answer.wait(), Err(NoReply::Stopped));
+    for reply in replies {
+        assert_eq!(reply.wait(), Err(NoReply::Stopped));
     }
     assert_eq!(dropped.load(Ordering::SeqCst), 3);
     assert_eq!(reactor.spawn(|_, _| async {}), Err(NoReply::Stopped));
 }
 
 #[test]
-fn a_runtime_needs_a_core_and_lives_with_one_it_may_not_use() {
+fn startup_requires_a_core_and_tolerates_an_unusable_one() {
     let none = Runtime::<()>::start(RuntimeConfig { cores: vec![], ..RuntimeConfig::default() });
     assert!(matches!(none, Err(StartError::NoCores)));
     let config = RuntimeConfig { cores: vec![1000], buffer_bytes: 0, ..RuntimeConfig::default() };

@@ -42,8 +42,8 @@ fn open(path: &str, passthrough: bool) -> Result<OpenDevice, String> {
 
 fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Backend, String> {
     let backend = open.backend();
-    if let Some(why) = open.fallback_reason() {
-        println!("{path}: {backend}, because {why}");
+    if let Some(reason) = open.fallback_reason() {
+        println!("{path}: {backend}, because {reason}");
     }
     // Test both registered and unregistered buffers.
     let register = if spin == Spin::NEVER { BufferRegistration::Never } else { BufferRegistration::Always };
@@ -64,23 +64,23 @@ fn read_on_second_reactor(open: OpenDevice) -> Result<Backend, String> {
     let (backend, owned) = (open.backend(), open.clone());
     let config = RuntimeConfig { cores: vec![0, 0], buffer_bytes: BUFFER_BYTES, ..RuntimeConfig::default() };
     let runtime = Runtime::<()>::start(config).map_err(|error| error.to_string())?;
-    let is_over = Arc::new(AtomicBool::new(false));
-    let until = Arc::clone(&is_over);
-    let wrote = runtime.reactors()[0].call(|env, _| write_and_keep(env, owned, until));
+    let is_done = Arc::new(AtomicBool::new(false));
+    let until = Arc::clone(&is_done);
+    let wrote = runtime.reactors()[0].call(|env, _| write_and_hold(env, owned, until));
     let ran = wrote.wait().map_err(|error| error.to_string()).flatten().and_then(|()| {
-        let read = runtime.reactors()[1].call(|env, _| read_together(env, open));
+        let read = runtime.reactors()[1].call(|env, _| read_concurrently(env, open));
         read.wait().map_err(|error| error.to_string()).flatten()
     });
-    is_over.store(true, Ordering::Relaxed);
+    is_done.store(true, Ordering::Relaxed);
     // Stop the driving reactor first, as a stopping node does. The next open must still find the device free.
     std::thread::sleep(STOPPING);
     runtime.shutdown();
     ran.map(|()| backend)
 }
 
-/// Fills each block with its number, then holds the device until `is_over` is set: a controller can be read
+/// Fills each block with its number, then holds the device until `is_done` is set: a controller can be read
 /// only while a reactor drives it.
-async fn write_and_keep(env: ReactorEnv, open: OpenDevice, is_over: Arc<AtomicBool>) -> Result<(), String> {
+async fn write_and_hold(env: ReactorEnv, open: OpenDevice, is_done: Arc<AtomicBool>) -> Result<(), String> {
     let device = open.attach(&env).map_err(|error| error.to_string())?;
     for block in 0..SHARED_READ_BLOCKS {
         let mut data = env.buffers().alloc(BLOCK_BYTES).await;
@@ -90,7 +90,7 @@ async fn write_and_keep(env: ReactorEnv, open: OpenDevice, is_over: Arc<AtomicBo
     }
     let clock = env.clone();
     env.spawn(async move {
-        while !is_over.load(Ordering::Relaxed) {
+        while !is_done.load(Ordering::Relaxed) {
             clock.sleep_until(clock.now().plus(Duration::from_millis(1))).await;
         }
         drop(device);
@@ -99,7 +99,7 @@ async fn write_and_keep(env: ReactorEnv, open: OpenDevice, is_over: Arc<AtomicBo
 }
 
 /// Reads all the blocks concurrently, several times. Holds the device until the reactor stops.
-async fn read_together(env: ReactorEnv, open: OpenDevice) -> Result<(), String> {
+async fn read_concurrently(env: ReactorEnv, open: OpenDevice) -> Result<(), String> {
     let device = open.attach_read_only(&env).map_err(|error| error.to_string())?;
     for _ in 0..20 {
         let mut reads = Vec::new();

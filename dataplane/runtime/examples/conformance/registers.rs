@@ -23,14 +23,14 @@ struct AlignedBuf([u8; TRANSFER_MAX as usize * BLOCK_BYTES]);
 /// One thread of a host.
 struct Host<'a> {
     device: &'a File,
-    ledger: &'a Mutex<VolumeChecker>,
+    checker: &'a Mutex<VolumeChecker>,
     number: u32,
     random: Prng,
 }
 
 impl Host<'_> {
-    fn book<T>(&self, entry: impl FnOnce(&mut VolumeChecker) -> T) -> T {
-        entry(&mut self.ledger.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_checker<T>(&self, entry: impl FnOnce(&mut VolumeChecker) -> T) -> T {
+        entry(&mut self.checker.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Issues one command and checks its result.
@@ -40,13 +40,16 @@ impl Host<'_> {
         let (start, data) = (lba * BLOCK_BYTES as u64, &mut buf.0[..blocks as usize * BLOCK_BYTES]);
         let failed = |error: std::io::Error| format!("lba={lba}: {error}");
         if self.random.below(2) == 0 {
-            let ticket = self.book(|ledger| ledger.begin_write(self.number, lba, data, false));
+            let ticket = self.with_checker(|checker| checker.begin_write(self.number, lba, data, false));
             self.device.write_all_at(data, start).map_err(failed)?;
-            self.book(|ledger| ledger.end_write(ticket, WriteEnd::Done)).map_err(|wrong| wrong.to_string())
+            self.with_checker(|checker| checker.end_write(ticket, WriteEnd::Done))
+                .map_err(|violation| violation.to_string())
         } else {
-            let ticket = self.book(|ledger| ledger.begin_read(lba, blocks));
+            let ticket = self.with_checker(|checker| checker.begin_read(lba, blocks));
             self.device.read_exact_at(data, start).map_err(failed)?;
-            self.book(|ledger| ledger.end_read(ticket, data)).map(drop).map_err(|wrong| wrong.to_string())
+            self.with_checker(|checker| checker.end_read(ticket, data))
+                .map(drop)
+                .map_err(|violation| violation.to_string())
         }
     }
 
@@ -70,12 +73,12 @@ pub fn run(seconds: u64, paths: &[String]) -> Result<u64, String> {
         opened.map_err(|error| format!("{path}: {error}"))
     };
     let devices = paths.iter().map(open).collect::<Result<Vec<File>, String>>()?;
-    let ledger = Mutex::new(VolumeChecker::new(1, BLOCK_BYTES as u32, true));
+    let checker = Mutex::new(VolumeChecker::new(1, BLOCK_BYTES as u32, true));
     let end = Instant::now() + Duration::from_secs(seconds);
     std::thread::scope(|scope| {
         let hosts = (0..THREADS * devices.len() as u32).map(|number| {
             let device = &devices[(number / THREADS) as usize];
-            let host = Host { device, ledger: &ledger, number, random: Prng::new(u64::from(number)) };
+            let host = Host { device, checker: &checker, number, random: Prng::new(u64::from(number)) };
             scope.spawn(move || host.run(end))
         });
         let hosts: Vec<_> = hosts.collect();

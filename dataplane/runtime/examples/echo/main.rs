@@ -33,16 +33,16 @@ fn main() {
             let mut rates = Vec::new();
             for round in 0..rounds {
                 let ours = || client::run(reactor.address, client_core, count, depth, ROUND);
-                let theirs = || {
+                let baseline = || {
                     let server = plain::Server::start(server_core);
                     client::run(server.address, client_core, count, depth, ROUND)
                 };
                 // Each goes first in turn.
                 let pair = if round % 2 == 0 {
                     let first = ours();
-                    (first, theirs())
+                    (first, baseline())
                 } else {
-                    let first = theirs();
+                    let first = baseline();
                     (ours(), first)
                 };
                 rates.push(pair);
@@ -60,11 +60,11 @@ fn quantile(values: impl Iterator<Item = f64>, part: f64) -> f64 {
 
 fn report(connections: usize, depth: usize, rates: &[(f64, f64)]) {
     let ours = quantile(rates.iter().map(|pair| pair.0), 1.0);
-    let theirs = quantile(rates.iter().map(|pair| pair.1), 1.0);
+    let baseline = quantile(rates.iter().map(|pair| pair.1), 1.0);
     let ratio = |part| quantile(rates.iter().map(|pair| pair.0 / pair.1), part);
     println!(
-        "{connections:11}  {depth:5}  {ours:9.0}  {theirs:7.0}  {:.3}   {:.3} [{:.3} {:.3}]",
-        ours / theirs,
+        "{connections:11}  {depth:5}  {ours:9.0}  {baseline:7.0}  {:.3}   {:.3} [{:.3} {:.3}]",
+        ours / baseline,
         ratio(0.5),
         ratio(0.25),
         ratio(0.75)

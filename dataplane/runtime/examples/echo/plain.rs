@@ -57,14 +57,14 @@ fn serve(listener: &TcpListener, stop: &AtomicBool) {
                 }
             } else {
                 let (stream, session) = &mut sessions[token];
-                turn(stream, session, &mut parts);
+                serve_ready(stream, session, &mut parts);
             }
         }
     }
 }
 
 /// Sends and receives until the socket would block. A short read means that it is drained.
-fn turn(stream: &mut TcpStream, session: &mut Session, parts: &mut Vec<std::io::IoSlice<'static>>) {
+fn serve_ready(stream: &mut TcpStream, session: &mut Session, parts: &mut Vec<std::io::IoSlice<'static>>) {
     let mut emptied = false;
     loop {
         while session.is_due() {
@@ -77,9 +77,9 @@ fn turn(stream: &mut TcpStream, session: &mut Session, parts: &mut Vec<std::io::
         if emptied {
             return;
         }
-        let room = session.room();
-        let wanted = room.len();
-        match stream.read(room) {
+        let free_space = session.free_space();
+        let wanted = free_space.len();
+        match stream.read(free_space) {
             Ok(0) => return,
             Ok(len) => {
                 session.received(len);

@@ -51,7 +51,7 @@ async fn serve(stream: TcpStream) {
                 Err(_) => return,
             }
         }
-        match poll_fn(|cx| stream.poll_recv(cx, &mut [IoSliceMut::new(session.room())])).await {
+        match poll_fn(|cx| stream.poll_recv(cx, &mut [IoSliceMut::new(session.free_space())])).await {
             Ok(len @ 1..) => session.received(len),
             _ => return,
         }

@@ -31,7 +31,7 @@ impl Session {
     }
 
     /// Returns the free part of the receive buffer.
-    pub fn room(&mut self) -> &mut [u8] {
+    pub fn free_space(&mut self) -> &mut [u8] {
         &mut self.buffer[self.filled..]
     }
 

@@ -48,7 +48,7 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
     let queue = Queue::read(&sysfs(metadata.rdev()));
     let volatile_cache = queue.write_back.unwrap_or(true) || !options.direct;
     let ignores_fua = volatile_cache && ashlar_nvme::ignores_fua(&identity::of_block(&file));
-    let frees = !options.read_only && queue.discard_max_bytes > 0;
+    let can_discard = !options.read_only && queue.discard_max_bytes > 0;
     Ok(Arc::new(Shared {
         file,
         name: path.display().to_string(),
@@ -62,12 +62,16 @@ pub(super) fn open(path: &Path, options: OpenOptions) -> Result<Arc<Shared>, Ope
         volatile_cache,
         ignores_fua,
         read_only: options.read_only,
-        discard_granularity_bytes: if frees { queue.discard_granularity_bytes.max(block_bytes) } else { 0 },
+        discard_granularity_bytes: if can_discard {
+            queue.discard_granularity_bytes.max(block_bytes)
+        } else {
+            0
+        },
         // Punching a hole in a block device is a write-zeroes that may unmap. It fails if the device lacks
         // that command.
-        discard_zeroes: frees && queue.write_zeroes_max_bytes > 0,
+        discard_zeroes: can_discard && queue.write_zeroes_max_bytes > 0,
         size_bytes: AtomicU64::new(size_bytes - size_bytes % u64::from(block_bytes)),
-        lacks: AtomicU8::new(0),
+        unsupported: AtomicU8::new(0),
         failure: OnceLock::new(),
     }))
 }
@@ -86,8 +90,8 @@ fn sysfs(rdev: u64) -> PathBuf {
 }
 
 impl Queue {
-    fn read(folder: &Path) -> Self {
-        let text = |name: &str| std::fs::read_to_string(folder.join(name)).ok();
+    fn read(dir: &Path) -> Self {
+        let text = |name: &str| std::fs::read_to_string(dir.join(name)).ok();
         let number = |name: &str| text(name).and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or(0);
         Self {
             write_back: text("write_cache").map(|text| text.trim() != "write through"),
@@ -103,22 +107,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_is_read_and_a_missing_one_promises_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        assert_eq!(Queue::read(folder.path()), Queue::default());
+    fn queue_attributes_are_parsed_and_default_when_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(Queue::read(dir.path()), Queue::default());
         for (name, text) in [
             ("write_cache", "write through\n"),
             ("discard_granularity", "4096\n"),
             ("discard_max_bytes", "2147450880\n"),
             ("write_zeroes_max_bytes", "0\n"),
         ] {
-            std::fs::write(folder.path().join(name), text).unwrap();
+            std::fs::write(dir.path().join(name), text).unwrap();
         }
-        let queue = Queue::read(folder.path());
+        let queue = Queue::read(dir.path());
         assert_eq!(queue.write_back, Some(false));
         assert_eq!(queue.discard_granularity_bytes, 4096);
         assert_eq!((queue.discard_max_bytes, queue.write_zeroes_max_bytes), (2_147_450_880, 0));
-        std::fs::write(folder.path().join("write_cache"), "write back\n").unwrap();
-        assert_eq!(Queue::read(folder.path()).write_back, Some(true));
+        std::fs::write(dir.path().join("write_cache"), "write back\n").unwrap();
+        assert_eq!(Queue::read(dir.path()).write_back, Some(true));
     }
 }

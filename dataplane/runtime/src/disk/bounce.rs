@@ -37,7 +37,7 @@ impl Bounce {
 
     /// Saves the pool for reuse once no controller can access it. Outstanding buffers return to it when
     /// dropped.
-    pub(super) fn give_back(self) {
+    pub(super) fn recycle(self) {
         SPARE.lock().expect("no panic while held").push(self);
     }
 }
@@ -53,7 +53,7 @@ mod tests {
         let late = first.pool.try_alloc(4096).unwrap();
         let other = Bounce::take().unwrap();
         assert_ne!(other.range.address, address);
-        first.give_back();
+        first.recycle();
         let again = Bounce::take().unwrap();
         drop(late);
         assert_eq!((again.range.address, again.pool.free_count()), (address, all));

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use ashlar_nvme::{ControllerInfo, NamespaceInfo};
 
 /// The identifying attributes in a disk's sysfs directory.
-const NAMES: [&str; 8] = [
+const ATTRIBUTES: [&str; 8] = [
     "wwid",
     "serial",
     "device/wwid",
@@ -22,7 +22,7 @@ const NAMES: [&str; 8] = [
 const BLOCK_DEVICES: &str = "/sys/dev/block";
 
 /// Returns the sysfs directory of an open block device.
-fn described(block: &File) -> Option<PathBuf> {
+fn sysfs_dir(block: &File) -> Option<PathBuf> {
     let number = block.metadata().ok()?.rdev();
     Some(Path::new(BLOCK_DEVICES).join(format!("{}:{}", libc::major(number), libc::minor(number))))
 }
@@ -30,21 +30,21 @@ fn described(block: &File) -> Option<PathBuf> {
 /// Returns true if an open block device has been removed from the kernel.
 pub(super) fn is_gone(block: &File) -> bool {
     // Without sysfs mounted, a missing directory proves nothing.
-    Path::new(BLOCK_DEVICES).exists() && described(block).is_some_and(|folder| !folder.exists())
+    Path::new(BLOCK_DEVICES).exists() && sysfs_dir(block).is_some_and(|dir| !dir.exists())
 }
 
 /// Returns a block device's identity; empty if it reports none.
 pub(super) fn of_block(block: &File) -> String {
-    let folder = described(block).and_then(|folder| std::fs::canonicalize(folder).ok());
-    folder.map_or(String::new(), |folder| in_folder(&folder))
+    let dir = sysfs_dir(block).and_then(|dir| std::fs::canonicalize(dir).ok());
+    dir.map_or(String::new(), |dir| from_sysfs(&dir))
 }
 
-fn in_folder(folder: &Path) -> String {
+fn from_sysfs(dir: &Path) -> String {
     let text = |path: PathBuf| std::fs::read_to_string(path).ok();
-    let part = text(folder.join("partition"));
+    let part = text(dir.join("partition"));
     // A partition is identified by its disk, in the parent directory.
-    let disk = if part.is_some() { folder.parent().unwrap_or(folder) } else { folder };
-    let names = NAMES.iter().filter_map(|name| text(disk.join(name)));
+    let disk = if part.is_some() { dir.parent().unwrap_or(dir) } else { dir };
+    let names = ATTRIBUTES.iter().filter_map(|name| text(disk.join(name)));
     let part = part.map(|number| format!("partition {number}"));
     let names: Vec<_> = names.chain(part).map(|name| name.trim().to_owned()).collect();
     names.into_iter().filter(|name| !name.is_empty()).collect::<Vec<_>>().join(", ")
@@ -66,21 +66,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_and_its_partitions_are_named_by_what_the_kernel_knows() {
-        let folder = tempfile::tempdir().unwrap();
-        let (disk, part) = (folder.path().join("sda"), folder.path().join("sda/sda2"));
+    fn disk_and_partition_identities_come_from_sysfs() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, part) = (dir.path().join("sda"), dir.path().join("sda/sda2"));
         std::fs::create_dir_all(disk.join("device")).unwrap();
         std::fs::create_dir(&part).unwrap();
-        assert_eq!(in_folder(&disk), "");
+        assert_eq!(from_sysfs(&disk), "");
         std::fs::write(disk.join("device/wwid"), "naa.5000c500a1b2c3d4\n").unwrap();
         std::fs::write(disk.join("device/model"), "DISK  \n").unwrap();
         std::fs::write(part.join("partition"), "2\n").unwrap();
-        assert_eq!(in_folder(&disk), "naa.5000c500a1b2c3d4, DISK");
-        assert_eq!(in_folder(&part), "naa.5000c500a1b2c3d4, DISK, partition 2");
+        assert_eq!(from_sysfs(&disk), "naa.5000c500a1b2c3d4, DISK");
+        assert_eq!(from_sysfs(&part), "naa.5000c500a1b2c3d4, DISK, partition 2");
     }
 
     #[test]
-    fn a_namespace_is_named_by_its_controller_and_its_own_names() {
+    fn a_namespace_identity_includes_its_controller_and_unique_ids() {
         let mut page = [0; 4096];
         (page[0], page[130], page[104], page[127]) = (8, 9, 0xAB, 1);
         let info = NamespaceInfo::parse(&page).unwrap();

@@ -19,11 +19,11 @@ use ashlar_env::volume::EXTENTS_MAX;
 use super::open::OpenDevice;
 use super::{check_range, identity};
 use crate::messaging::reply::spawn_blocking;
-use crate::reactor::Engine;
-use crate::reactor::helper;
+use crate::reactor::Reactor;
+use crate::reactor::blocking;
 use crate::sys;
-use crate::uring::Run;
-use crate::uring::op::{Held, Kind, Op};
+use crate::uring::RingFuture;
+use crate::uring::op::{Kind, Op, OpBuffer};
 
 /// The bounce buffers per size class that a device may use for misaligned data.
 const BOUNCE: PoolPlan = PoolPlan { limits: [16, 8, 4, 4, 4] };
@@ -55,7 +55,7 @@ pub(crate) struct Shared {
     pub(crate) discard_zeroes: bool,
     pub(crate) size_bytes: AtomicU64,
     /// Operations found to be unsupported: [`NO_PUNCH`], [`NO_ZERO_RANGE`], [`NO_PREALLOCATE`].
-    pub(crate) lacks: AtomicU8,
+    pub(crate) unsupported: AtomicU8,
     /// The first failure to write or flush.
     pub(crate) failure: OnceLock<String>,
 }
@@ -96,16 +96,16 @@ impl Shared {
     }
 
     /// Permanently fails all further writes, because the device's contents are unknown.
-    pub(crate) fn latch(&self, what: String) -> DiskError {
-        if self.failure.set(what.clone()).is_ok() {
-            tracing::error!(device = self.name, failure = what, "a device failed; no more writes go to it");
+    pub(crate) fn latch(&self, cause: String) -> DiskError {
+        if self.failure.set(cause.clone()).is_ok() {
+            tracing::error!(device = self.name, failure = cause, "a device failed; no more writes go to it");
         }
-        DiskError::Medium(what)
+        DiskError::Medium(cause)
     }
 
     pub(crate) fn check_writable(&self) -> Result<(), DiskError> {
-        if let Some(what) = self.failure.get() {
-            return Err(DiskError::Latched(what.clone()));
+        if let Some(cause) = self.failure.get() {
+            return Err(DiskError::Latched(cause.clone()));
         }
         if self.read_only { Err(DiskError::ReadOnly) } else { Ok(()) }
     }
@@ -134,7 +134,7 @@ impl Shared {
 #[cfg(test)]
 impl Shared {
     /// Creates the state of a 1 MiB file, for tests.
-    pub(crate) fn of(file: File) -> Self {
+    pub(crate) fn for_test(file: File) -> Self {
         Self {
             file,
             name: "disk".into(),
@@ -150,7 +150,7 @@ impl Shared {
             discard_granularity_bytes: 4096,
             discard_zeroes: true,
             size_bytes: AtomicU64::new(1 << 20),
-            lacks: AtomicU8::new(0),
+            unsupported: AtomicU8::new(0),
             failure: OnceLock::new(),
         }
     }
@@ -177,22 +177,22 @@ impl Deref for Target {
 /// One reactor's handle to a file or block device.
 #[derive(Clone)]
 pub(crate) struct KernelDisk {
-    engine: Rc<Engine>,
+    reactor: Rc<Reactor>,
     shared: Rc<Target>,
     bounce: BufPool,
 }
 
 impl KernelDisk {
-    pub(crate) fn new(engine: Rc<Engine>, shared: Arc<Shared>) -> Self {
-        Self { engine, shared: Target::new(shared), bounce: BufPool::on_heap(BOUNCE) }
+    pub(crate) fn new(reactor: Rc<Reactor>, shared: Arc<Shared>) -> Self {
+        Self { reactor, shared: Target::new(shared), bounce: BufPool::on_heap(BOUNCE) }
     }
 
     pub(crate) fn share(&self) -> OpenDevice {
         OpenDevice::shared(Arc::clone(&self.shared.0))
     }
 
-    fn run(&self, kind: Kind, start: u64, held: Held) -> Run<Op> {
-        Run::new(Rc::clone(&self.engine), Op::new(Rc::clone(&self.shared), kind, start, held))
+    fn run(&self, kind: Kind, start: u64, buffer: OpBuffer) -> RingFuture<Op> {
+        RingFuture::new(Rc::clone(&self.reactor), Op::new(Rc::clone(&self.shared), kind, start, buffer))
     }
 
     /// Writes synchronously to a memory-backed file. On false, the caller retries through the ring, which
@@ -204,37 +204,37 @@ impl KernelDisk {
     fn begin_write(&self, start: u64, data: Buf, durability: Durability) -> Transfer<()> {
         if durability == Durability::Fua && self.shared.ignores_fua {
             let disk = self.clone();
-            return Transfer::Copies(Box::pin(async move {
+            return Transfer::Boxed(Box::pin(async move {
                 disk.begin_write(start, data, Durability::Cached).await?;
                 disk.sync().await
             }));
         }
         let kind = Kind::Write(durability);
         if data.as_ptr().addr().is_multiple_of(self.shared.memory_align_bytes as usize) {
-            return Transfer::Runs(self.run(kind, start, Held::Carries(data)), drop);
+            return Transfer::InFlight(self.run(kind, start, OpBuffer::Write(data)), drop);
         }
         let disk = self.clone();
-        Transfer::Copies(Box::pin(async move {
+        Transfer::Boxed(Box::pin(async move {
             // Waiting here while holding `data` cannot deadlock: holders of bounce buffers wait only for the
             // device.
             let mut copy = disk.bounce.alloc(data.len()).await;
             memcpy::copy(CopyPath::Bounce, &mut copy, &data);
             drop(data);
-            disk.run(kind, start, Held::Carries(copy.freeze())).await.1
+            disk.run(kind, start, OpBuffer::Write(copy.freeze())).await.1
         }))
     }
 
     /// Calls `fallocate`. If the device does not support `mode`, this and all later such calls return
     /// [`DiskError::Unsupported`].
-    async fn allocate(&self, mode: i32, lack: u8, range: ByteRange) -> Result<(), DiskError> {
-        if self.shared.lacks.load(Ordering::Relaxed) & lack != 0 {
+    async fn allocate(&self, mode: i32, flag: u8, range: ByteRange) -> Result<(), DiskError> {
+        if self.shared.unsupported.load(Ordering::Relaxed) & flag != 0 {
             return Err(DiskError::Unsupported);
         }
         let mode = mode | libc::FALLOC_FL_KEEP_SIZE;
         let kind = Kind::Allocate { mode, len: range.len };
-        let (_, result) = self.run(kind, range.start, Held::Nothing).await;
+        let (_, result) = self.run(kind, range.start, OpBuffer::None).await;
         if result == Err(DiskError::Unsupported) {
-            self.shared.lacks.fetch_or(lack, Ordering::Relaxed);
+            self.shared.unsupported.fetch_or(flag, Ordering::Relaxed);
         }
         if result.is_ok() && self.shared.writes_through() {
             return self.sync().await;
@@ -270,7 +270,7 @@ impl KernelDisk {
 
     async fn sync(&self) -> Result<(), DiskError> {
         self.shared.check_writable()?;
-        self.run(Kind::Sync, 0, Held::Nothing).await.1
+        self.run(Kind::Sync, 0, OpBuffer::None).await.1
     }
 }
 
@@ -300,11 +300,11 @@ fn disk_error(shared: &Shared, error: &std::io::Error) -> DiskError {
 /// an async block would reserve space for all its arguments.
 enum Transfer<T> {
     /// Completed synchronously; `None` once the result has been returned.
-    Ended(Option<Result<T, DiskError>>),
+    Ready(Option<Result<T, DiskError>>),
     /// Submitted to the ring. The function converts the buffer into the output.
-    Runs(Run<Op>, fn(Held) -> T),
+    InFlight(RingFuture<Op>, fn(OpBuffer) -> T),
     /// A boxed multi-step operation, such as a bounce copy followed by a write.
-    Copies(Pin<Box<dyn Future<Output = Result<T, DiskError>>>>),
+    Boxed(Pin<Box<dyn Future<Output = Result<T, DiskError>>>>),
 }
 
 impl<T: Unpin> Future for Transfer<T> {
@@ -312,20 +312,20 @@ impl<T: Unpin> Future for Transfer<T> {
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         match self.get_mut() {
-            Self::Ended(result) => {
+            Self::Ready(result) => {
                 Poll::Ready(result.take().expect("a future is not polled after completion"))
             }
-            Self::Runs(run, give) => {
-                let (held, result) = ready!(Pin::new(run).poll(cx));
-                Poll::Ready(result.map(|()| give(held)))
+            Self::InFlight(run, convert) => {
+                let (buffer, result) = ready!(Pin::new(run).poll(cx));
+                Poll::Ready(result.map(|()| convert(buffer)))
             }
-            Self::Copies(copies) => copies.as_mut().poll(cx),
+            Self::Boxed(future) => future.as_mut().poll(cx),
         }
     }
 }
 
-fn filled(held: Held) -> BufMut {
-    let Held::Fills(buf) = held else { panic!("a read gives its buffer back") };
+fn into_read_buffer(buffer: OpBuffer) -> BufMut {
+    let OpBuffer::Read(buf) = buffer else { panic!("a read gives its buffer back") };
     buf
 }
 
@@ -348,9 +348,9 @@ impl Disk for KernelDisk {
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
         let checked = self.shared.check_range(start, buf.len() as u64);
         if checked.is_err() || buf.is_empty() || self.read_now(start, &mut buf) {
-            return Transfer::Ended(Some(checked.map(|()| buf)));
+            return Transfer::Ready(Some(checked.map(|()| buf)));
         }
-        Transfer::Runs(self.run(Kind::Read, start, Held::Fills(buf)), filled)
+        Transfer::InFlight(self.run(Kind::Read, start, OpBuffer::Read(buf)), into_read_buffer)
     }
 
     fn write(
@@ -362,7 +362,7 @@ impl Disk for KernelDisk {
         let shared = &self.shared;
         let checked = shared.check_writable().and_then(|()| shared.check_range(start, data.len() as u64));
         if checked.is_err() || data.is_empty() || self.write_now(start, &data) {
-            return Transfer::Ended(Some(checked));
+            return Transfer::Ready(Some(checked));
         }
         self.begin_write(start, data, durability)
     }
@@ -394,7 +394,7 @@ impl Disk for KernelDisk {
                 return disk.zero(range, true).await;
             }
             let shared = Arc::clone(&disk.shared.0);
-            let done = helper::run(&disk.engine, move || {
+            let done = blocking::run(&disk.reactor, move || {
                 sys::fs::block_discard(&shared.file, range.start, range.len)
                     .map_err(|error| disk_error(&shared, &error))
             });
@@ -463,7 +463,7 @@ impl Disk for KernelDisk {
             if shared.is_block {
                 return Ok(Box::from([DiskExtent { range, allocated: true }]));
             }
-            let found = helper::run(&disk.engine, move || {
+            let found = blocking::run(&disk.reactor, move || {
                 sys::fs::runs(&shared.file, range.start, range.end(), EXTENTS_MAX)
                     .map_err(|error| disk_error(&shared, &error))
             });
@@ -477,11 +477,11 @@ impl Disk for KernelDisk {
             disk.shared.check_writable()?;
             check_range(0, size_bytes, disk.shared.block_bytes, u64::MAX)?;
             let shared = Arc::clone(&disk.shared.0);
-            let done = helper::run(&disk.engine, move || {
+            let done = blocking::run(&disk.reactor, move || {
                 let failed = |error: std::io::Error| disk_error(&shared, &error);
                 if shared.is_block {
-                    let there = super::block::size_bytes(&shared.file).map_err(failed)?;
-                    if size_bytes > there {
+                    let device_bytes = super::block::size_bytes(&shared.file).map_err(failed)?;
+                    if size_bytes > device_bytes {
                         return Err(DiskError::OutOfRange);
                     }
                 } else {

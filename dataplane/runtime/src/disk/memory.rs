@@ -10,7 +10,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::volume::EXTENTS_MAX;
 
 use super::check_range;
-use crate::memory::mapping::{PIECE_BYTES, Piece};
+use crate::memory::mapping::{MAPPING_BYTES, Mapping};
 
 const BLOCK_BYTES: u32 = 512;
 
@@ -18,7 +18,7 @@ const BLOCK_BYTES: u32 = 512;
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Chunks in one region.
-const REGION_CHUNKS: usize = PIECE_BYTES / CHUNK_BYTES;
+const REGION_CHUNKS: usize = MAPPING_BYTES / CHUNK_BYTES;
 
 /// Regions in one table: 256 MiB.
 const TABLE_REGIONS: usize = 128;
@@ -26,7 +26,7 @@ const TABLE_REGIONS: usize = 128;
 /// Maximum number of chunks (4 GiB) examined by one allocation query.
 const ALLOCATION_CHUNKS_MAX: usize = 65536;
 
-const TABLE_BYTES: u64 = TABLE_REGIONS as u64 * PIECE_BYTES as u64;
+const TABLE_BYTES: u64 = TABLE_REGIONS as u64 * MAPPING_BYTES as u64;
 
 const _: () = assert!(REGION_CHUNKS == u32::BITS as usize);
 
@@ -34,18 +34,18 @@ const _: () = assert!(REGION_CHUNKS == u32::BITS as usize);
 /// backed by one hugepage, which doubles the speed of random access. Other regions are not, because one small
 /// write would commit the whole hugepage.
 struct Region {
-    piece: Piece,
+    mapping: Mapping,
     /// Bitmap of allocated chunks.
-    there: u32,
+    allocated: u32,
 }
 
 impl Region {
     fn has(&self, chunk: usize) -> bool {
-        self.there >> chunk & 1 != 0
+        self.allocated >> chunk & 1 != 0
     }
 
     fn chunk_mut(&mut self, chunk: usize) -> &mut [u8] {
-        &mut self.piece[chunk * CHUNK_BYTES..(chunk + 1) * CHUNK_BYTES]
+        &mut self.mapping[chunk * CHUNK_BYTES..(chunk + 1) * CHUNK_BYTES]
     }
 }
 
@@ -64,7 +64,7 @@ impl Chunks {
     fn get(&self, at: usize) -> Option<&[u8]> {
         let region = self.region(at).filter(|region| region.has(at % REGION_CHUNKS))?;
         let start = at % REGION_CHUNKS * CHUNK_BYTES;
-        Some(&region.piece[start..start + CHUNK_BYTES])
+        Some(&region.mapping[start..start + CHUNK_BYTES])
     }
 
     fn get_mut(&mut self, at: usize) -> Option<&mut [u8]> {
@@ -76,7 +76,7 @@ impl Chunks {
     }
 
     /// Returns chunk `at` for a write at `offset`, allocating it zeroed if necessary.
-    fn get_or_zeros(&mut self, at: usize, offset: usize) -> Result<&mut [u8], DiskError> {
+    fn get_or_allocate(&mut self, at: usize, offset: usize) -> Result<&mut [u8], DiskError> {
         let (region, chunk) = (at / REGION_CHUNKS, at % REGION_CHUNKS);
         let table = region / TABLE_REGIONS;
         if table >= self.tables.len() {
@@ -86,11 +86,12 @@ impl Chunks {
         let slot = &mut table[region % TABLE_REGIONS];
         if slot.is_none() {
             let from_beginning = chunk == 0 && offset == 0;
-            let piece = Piece::map(from_beginning).map_err(|error| DiskError::Medium(error.to_string()))?;
-            *slot = Some(Region { piece, there: 0 });
+            let mapping =
+                Mapping::map(from_beginning).map_err(|error| DiskError::Medium(error.to_string()))?;
+            *slot = Some(Region { mapping, allocated: 0 });
         }
         let region = slot.as_mut().expect("inserted above");
-        region.there |= 1 << chunk;
+        region.allocated |= 1 << chunk;
         Ok(region.chunk_mut(chunk))
     }
 
@@ -99,11 +100,11 @@ impl Chunks {
         let Some(Some(table)) = self.tables.get_mut(region / TABLE_REGIONS) else { return };
         let slot = &mut table[region % TABLE_REGIONS];
         let Some(region) = slot.as_mut().filter(|region| region.has(chunk)) else { return };
-        region.there &= !(1 << chunk);
-        if region.there == 0 {
+        region.allocated &= !(1 << chunk);
+        if region.allocated == 0 {
             *slot = None;
         } else {
-            region.piece.give_back(chunk * CHUNK_BYTES..(chunk + 1) * CHUNK_BYTES);
+            region.mapping.decommit(chunk * CHUNK_BYTES..(chunk + 1) * CHUNK_BYTES);
         }
     }
 
@@ -180,7 +181,7 @@ impl MemoryDisk {
         for (chunk, offset, len) in parts(start, data.len() as u64) {
             let (part, tail) = rest.split_at(len);
             // law: allows copy_from_slice, because this memory is the device
-            chunks.get_or_zeros(chunk, offset)?[offset..offset + len].copy_from_slice(part);
+            chunks.get_or_allocate(chunk, offset)?[offset..offset + len].copy_from_slice(part);
             rest = tail;
         }
         Ok(())
@@ -196,13 +197,13 @@ impl MemoryDisk {
                 at = (at / TABLE_BYTES + 1) * TABLE_BYTES;
                 continue;
             }
-            let here = at;
-            at = ((here / PIECE_BYTES as u64 + 1) * PIECE_BYTES as u64).min(end);
-            if at - here == PIECE_BYTES as u64 {
-                chunks.remove_region((here / PIECE_BYTES as u64) as usize);
+            let region_start = at;
+            at = ((region_start / MAPPING_BYTES as u64 + 1) * MAPPING_BYTES as u64).min(end);
+            if at - region_start == MAPPING_BYTES as u64 {
+                chunks.remove_region((region_start / MAPPING_BYTES as u64) as usize);
                 continue;
             }
-            for (chunk, offset, len) in parts(here, at - here) {
+            for (chunk, offset, len) in parts(region_start, at - region_start) {
                 if len == CHUNK_BYTES {
                     chunks.remove(chunk);
                 } else if let Some(bytes) = chunks.get_mut(chunk) {
@@ -311,7 +312,7 @@ impl Disk for MemoryDisk {
     fn allocated_bytes(&self) -> Option<u64> {
         let chunks = self.inner.chunks.borrow();
         let regions = chunks.tables.iter().flatten().flat_map(|table| table.iter().flatten());
-        Some(regions.map(|region| u64::from(region.there.count_ones())).sum::<u64>() * CHUNK_BYTES as u64)
+        Some(regions.map(|region| u64::from(region.allocated.count_ones())).sum::<u64>() * CHUNK_BYTES as u64)
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
@@ -427,7 +428,7 @@ mod tests {
         disk.set_size(4 * CHUNK).unwrap();
         disk.fill(0, &mut got).unwrap();
         assert!(got[512..].iter().all(|&byte| byte == 0));
-        let kept = disk
+        let remaining = disk
             .inner
             .chunks
             .borrow()
@@ -436,9 +437,9 @@ mod tests {
             .flatten()
             .flatten()
             .flatten()
-            .map(|region| region.there.count_ones())
+            .map(|region| region.allocated.count_ones())
             .sum::<u32>();
-        assert_eq!(kept, 1);
+        assert_eq!(remaining, 1);
     }
 
     #[test]
@@ -457,8 +458,8 @@ mod tests {
     }
 
     #[test]
-    fn regions_come_and_go_as_they_are_written_and_cleared() {
-        const REGION: u64 = PIECE_BYTES as u64;
+    fn regions_are_allocated_on_write_and_freed_when_empty() {
+        const REGION: u64 = MAPPING_BYTES as u64;
         let disk = MemoryDisk::new(4 * REGION);
         let regions = |disk: &MemoryDisk| {
             disk.inner
@@ -478,7 +479,7 @@ mod tests {
         assert_eq!(regions(&disk), 1);
         disk.zero(ByteRange { start: REGION - CHUNK, len: CHUNK }).unwrap();
         assert_eq!(regions(&disk), 0, "a region is freed with its last chunk");
-        let mut got = vec![9; 3 * PIECE_BYTES];
+        let mut got = vec![9; 3 * MAPPING_BYTES];
         disk.fill(0, &mut got).unwrap();
         assert!(got.iter().all(|&byte| byte == 0));
     }

@@ -83,7 +83,7 @@ impl Device {
 }
 
 /// Dispatches an operation to the device's backend.
-macro_rules! pass {
+macro_rules! dispatch {
     ($device:expr, $disk:ident => $operation:expr) => {{
         let device = $device.clone();
         async move {
@@ -200,11 +200,11 @@ impl Disk for Device {
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        pass!(self, disk => disk.flush())
+        dispatch!(self, disk => disk.flush())
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        pass!(self, disk => disk.discard(range))
+        dispatch!(self, disk => disk.discard(range))
     }
 
     fn write_zeroes(
@@ -213,26 +213,26 @@ impl Disk for Device {
         free: bool,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        pass!(self, disk => disk.write_zeroes(range, free, durability))
+        dispatch!(self, disk => disk.write_zeroes(range, free, durability))
     }
 
     fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        pass!(self, disk => disk.preallocate(range))
+        dispatch!(self, disk => disk.preallocate(range))
     }
 
     fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
-        pass!(self, disk => disk.probe())
+        dispatch!(self, disk => disk.probe())
     }
 
     fn allocation(
         &self,
         range: ByteRange,
     ) -> impl Future<Output = Result<Box<[DiskExtent]>, DiskError>> + 'static {
-        pass!(self, disk => disk.allocation(range))
+        dispatch!(self, disk => disk.allocation(range))
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        pass!(self, disk => disk.resize(size_bytes))
+        dispatch!(self, disk => disk.resize(size_bytes))
     }
 }
 

@@ -29,7 +29,7 @@ use super::bounce::Bounce;
 use super::open::OpenDevice;
 use super::{check_range, identity, make_durable};
 use crate::memory::BufferMemory;
-use crate::uring::op::Held;
+use crate::uring::op::OpBuffer;
 use crate::vfio::controller::{Controller, Core};
 use crate::vfio::namespaces::Latch;
 
@@ -40,7 +40,7 @@ const HEALTH_INTERVAL_NS: u64 = 60_000_000_000;
 const RETURN_INTERVAL_NS: u64 = 1_000_000;
 
 /// The interval at which the driver's counters are published.
-const COUNT_INTERVAL_NS: u64 = 1_000_000_000;
+const PUBLISH_INTERVAL_NS: u64 = 1_000_000_000;
 
 /// A namespace of an open controller, not yet attached to a reactor.
 #[derive(Clone, Debug)]
@@ -68,19 +68,19 @@ impl OpenNamespace {
     pub(crate) fn info(&self) -> DiskInfo {
         let (info, controller) = (&self.info, &self.controller);
         let block_bytes = 1 << info.block_shift;
-        let frees = controller.info.deallocate && !self.read_only;
+        let can_discard = controller.info.deallocate && !self.read_only;
         DiskInfo {
             size_bytes: self.size_bytes(),
             block_bytes,
             physical_block_bytes: info.physical_bytes.max(block_bytes),
             volatile_cache: controller.volatile_cache,
             read_only: self.read_only,
-            discard_granularity_bytes: if frees {
+            discard_granularity_bytes: if can_discard {
                 info.deallocate_blocks.saturating_mul(block_bytes)
             } else {
                 0
             },
-            discard_zeroes: frees
+            discard_zeroes: can_discard
                 && controller.info.write_zeroes
                 && info.deallocated_zeroes
                 && info.zeroes_deallocate,
@@ -101,7 +101,7 @@ impl OpenNamespace {
     }
 
     /// Makes this handle read-only.
-    pub(crate) fn for_reading(self) -> Self {
+    pub(crate) fn into_read_only(self) -> Self {
         Self { read_only: true, ..self }
     }
 
@@ -110,8 +110,8 @@ impl OpenNamespace {
     }
 
     fn check_writable(&self) -> Result<(), DiskError> {
-        if let Some(what) = self.latch.get() {
-            return Err(DiskError::Latched(what.clone()));
+        if let Some(cause) = self.latch.get() {
+            return Err(DiskError::Latched(cause.clone()));
         }
         if self.read_only { Err(DiskError::ReadOnly) } else { Ok(()) }
     }
@@ -124,23 +124,23 @@ impl OpenNamespace {
             return if only_reads { Ok(()) } else { self.check_writable() };
         };
         let at = if operation == Operation::Flush { String::new() } else { format!(" at byte {start}") };
-        let what = format!("{operation:?} on {}/{}{at}: {error}", self.controller.address, self.nsid);
+        let cause = format!("{operation:?} on {}/{}{at}: {error}", self.controller.address, self.nsid);
         if operation.is_optional() {
-            tracing::debug!(what, "an NVMe controller did not do what can be left, or had in another way");
+            tracing::debug!(cause, "an NVMe controller did not do what can be left, or had in another way");
         }
         Err(match error.disposition(operation) {
             Disposition::Rejected(error) => error,
-            Disposition::Failed => DiskError::Medium(what),
-            Disposition::Latched => self.latch(what),
+            Disposition::Failed => DiskError::Medium(cause),
+            Disposition::Latched => self.latch(cause),
         })
     }
 
-    fn latch(&self, what: String) -> DiskError {
-        if self.latch.set(what.clone()).is_ok() {
+    fn latch(&self, cause: String) -> DiskError {
+        if self.latch.set(cause.clone()).is_ok() {
             let (pci, nsid) = (self.controller.address, self.nsid);
-            tracing::error!(%pci, nsid, failure = what, "a device failed; no more writes go to it");
+            tracing::error!(%pci, nsid, failure = cause, "a device failed; no more writes go to it");
         }
-        DiskError::Medium(what)
+        DiskError::Medium(cause)
     }
 }
 
@@ -152,7 +152,7 @@ pub(crate) struct NvmeDevice {
     /// The time of the next health query.
     next_health_ns: Cell<u64>,
     /// The time at which to publish the driver's counters next.
-    count_ns: Cell<u64>,
+    next_publish_ns: Cell<u64>,
     /// The thread that returns the controller to the kernel. An error if no thread could be started and the
     /// controller was returned synchronously.
     returning: RefCell<Option<io::Result<JoinHandle<()>>>>,
@@ -192,26 +192,26 @@ struct OpInfo {
 enum Slot {
     Free,
     Running(Op),
-    Done(Held, Result<(), DiskError>),
+    Done(OpBuffer, Result<(), DiskError>),
 }
 
 struct Op {
-    asked: OpInfo,
-    held: Held,
+    info: OpInfo,
+    buffer: OpBuffer,
     /// The number of outstanding commands.
-    left: usize,
+    parts_left: usize,
     error: Option<IoError>,
     /// True if the controller may still access the buffer, whose memory must then never be reused.
-    keep: bool,
+    leak_buffer: bool,
     waker: Option<Waker>,
     abandoned: bool,
 }
 
 /// Wakers to call and buffers to drop after the borrow is released.
 #[derive(Default)]
-struct Ended {
+struct Deferred {
     wakers: Vec<Waker>,
-    buffers: Vec<Held>,
+    buffers: Vec<OpBuffer>,
 }
 
 impl NvmeDevice {
@@ -240,7 +240,7 @@ impl NvmeDevice {
             core.map_for_dma(memory).and_then(|()| core.platform.map_for_dma(bounce.range, bounce.huge));
         if let Err(error) = mapped {
             // No command with data has been submitted yet.
-            bounce.give_back();
+            bounce.recycle();
             // Stop the controller on another thread, so that the reactor is not blocked.
             let _ = std::thread::Builder::new().name("nvme-return".into()).spawn(move || drop(core));
             return Err(io::Error::other(format!("{}: {error}", controller.address)));
@@ -259,7 +259,7 @@ impl NvmeDevice {
             inner: inner.into(),
             bounce,
             next_health_ns: Cell::new(0),
-            count_ns: Cell::new(0),
+            next_publish_ns: Cell::new(0),
             returning: RefCell::default(),
         })
     }
@@ -280,19 +280,19 @@ impl NvmeDevice {
         if !inner.backlog.is_empty() || inner.core.outstanding() > 0 {
             return false;
         }
-        let drives = inner.core.drives();
-        if drives {
+        let is_owner = inner.core.is_owner();
+        if is_owner {
             self.controller.is_closing.store(true, Ordering::Relaxed);
             inner.core.shut_down(Instant(now_ns));
         }
-        if inner.core.is_over() {
-            let (controller, open) = (Arc::clone(&self.controller), inner.core.platform.hand_over());
+        if inner.core.is_stopped() {
+            let (controller, open) = (Arc::clone(&self.controller), inner.core.platform.take_resources());
             let thread = std::thread::Builder::new().name("nvme-return".into()).spawn(move || {
-                if drives {
+                if is_owner {
                     controller.drop_read_queues();
                 }
                 drop(open);
-                controller.gone.fetch_or(drives, Ordering::Relaxed);
+                controller.gone.fetch_or(is_owner, Ordering::Relaxed);
             });
             *returning = Some(thread);
         }
@@ -306,20 +306,20 @@ impl NvmeDevice {
 
     /// Polls the controller once. Returns true if there was any work.
     pub(crate) fn poll(&self, now_ns: u64) -> bool {
-        let mut ended = Ended::default();
-        let worked = {
+        let mut deferred = Deferred::default();
+        let did_work = {
             let mut inner = self.inner.borrow_mut();
             let Inner { core, .. } = &mut *inner;
-            let mut worked = core.poll(Instant(now_ns));
+            let mut did_work = core.poll(Instant(now_ns));
             while let Some(outcome) = inner.core.pop_outcome() {
-                inner.end_part(outcome, &mut ended);
-                worked = true;
+                inner.complete_part(outcome, &mut deferred);
+                did_work = true;
             }
             if !inner.backlog.is_empty() {
-                inner.feed(now_ns, &mut ended);
+                inner.submit_backlog(now_ns, &mut deferred);
             }
             let Inner { core, .. } = &mut *inner;
-            worked |= core.needs_doorbell();
+            did_work |= core.needs_doorbell();
             core.ring_doorbell();
             while let Some(event) = inner.core.pop_event() {
                 if event == Event::Ended(EndReason::Gone) {
@@ -327,20 +327,20 @@ impl NvmeDevice {
                     inner.core.platform.release();
                     self.controller.drop_read_queues();
                 }
-                self.note(&event, inner.core.counters());
+                self.record_event(&event, inner.core.counters());
             }
-            if now_ns >= self.count_ns.get() {
-                self.count_ns.set(now_ns + COUNT_INTERVAL_NS);
-                self.controller.count(inner.core.counters());
+            if now_ns >= self.next_publish_ns.get() {
+                self.next_publish_ns.set(now_ns + PUBLISH_INTERVAL_NS);
+                self.controller.publish_counters(inner.core.counters());
             }
             if now_ns >= self.next_health_ns.get() {
                 self.next_health_ns.set(now_ns + HEALTH_INTERVAL_NS);
                 inner.core.request_health();
             }
-            worked
+            did_work
         };
-        ended.wakers.into_iter().for_each(Waker::wake);
-        worked
+        deferred.wakers.into_iter().for_each(Waker::wake);
+        did_work
     }
 
     /// Returns the time at which to poll again if no interrupt arrives.
@@ -352,8 +352,8 @@ impl NvmeDevice {
     }
 
     /// Records an event in the metrics and logs it.
-    fn note(&self, event: &Event, counters: Counters) {
-        self.controller.count(counters);
+    fn record_event(&self, event: &Event, counters: Counters) {
+        self.controller.publish_counters(counters);
         if let Event::Health(health) = event {
             *self.controller.health.lock().expect("no panic while held") = Some(**health);
         }
@@ -367,8 +367,10 @@ impl NvmeDevice {
             Event::Health(health) if health.critical_warning == 0 => tracing::debug!(%pci, ?health, "health"),
             Event::Health(health) => tracing::warn!(%pci, ?health, "an NVMe controller warns of its health"),
             Event::Ended(EndReason::Closed) => tracing::info!(%pci, "an NVMe controller was shut down"),
-            Event::Ended(why) => tracing::error!(%pci, "an NVMe controller is not used any more: {why}"),
-            Event::Reset(why) => tracing::warn!(%pci, why, "an NVMe controller is reset"),
+            Event::Ended(reason) => {
+                tracing::error!(%pci, "an NVMe controller is not used any more: {reason}")
+            }
+            Event::Reset(reason) => tracing::warn!(%pci, reason, "an NVMe controller is reset"),
             Event::QueueReset(_)
             | Event::SpuriousCompletion
             | Event::NamespaceChanged(_)
@@ -379,8 +381,8 @@ impl NvmeDevice {
     }
 
     /// Starts an operation made of `parts` and returns its slot.
-    fn start(&self, now_ns: u64, asked: OpInfo, held: Held, parts: impl Iterator<Item = Part>) -> usize {
-        let mut ended = Ended::default();
+    fn start(&self, now_ns: u64, info: OpInfo, buffer: OpBuffer, parts: impl Iterator<Item = Part>) -> usize {
+        let mut deferred = Deferred::default();
         let slot = {
             let mut inner = self.inner.borrow_mut();
             let slot = inner.free.pop().unwrap_or_else(|| {
@@ -389,18 +391,26 @@ impl NvmeDevice {
             });
             let before = inner.backlog.len();
             inner.backlog.extend(parts.map(|part| Part { slot, ..part }));
-            let left = inner.backlog.len() - before;
-            assert!(left > 0, "an operation has a part");
-            let op = Op { asked, held, left, error: None, keep: false, waker: None, abandoned: false };
+            let parts_left = inner.backlog.len() - before;
+            assert!(parts_left > 0, "an operation has a part");
+            let op = Op {
+                info,
+                buffer,
+                parts_left,
+                error: None,
+                leak_buffer: false,
+                waker: None,
+                abandoned: false,
+            };
             inner.slots[slot] = Slot::Running(op);
-            inner.feed(now_ns, &mut ended);
+            inner.submit_backlog(now_ns, &mut deferred);
             slot
         };
-        ended.wakers.into_iter().for_each(Waker::wake);
+        deferred.wakers.into_iter().for_each(Waker::wake);
         slot
     }
 
-    fn poll_done(&self, slot: usize, waker: &Waker) -> Poll<(Held, Result<(), DiskError>)> {
+    fn poll_done(&self, slot: usize, waker: &Waker) -> Poll<(OpBuffer, Result<(), DiskError>)> {
         let mut inner = self.inner.borrow_mut();
         match &mut inner.slots[slot] {
             Slot::Running(op) => {
@@ -411,11 +421,11 @@ impl NvmeDevice {
                 Poll::Pending
             }
             state => {
-                let Slot::Done(held, result) = std::mem::replace(state, Slot::Free) else {
+                let Slot::Done(buffer, result) = std::mem::replace(state, Slot::Free) else {
                     panic!("an outcome is taken once");
                 };
                 inner.free.push(slot);
-                Poll::Ready((held, result))
+                Poll::Ready((buffer, result))
             }
         }
     }
@@ -442,10 +452,10 @@ impl NvmeDevice {
     async fn run(
         self: Rc<Self>,
         now_ns: u64,
-        asked: OpInfo,
-        held: Held,
+        info: OpInfo,
+        buffer: OpBuffer,
         parts: impl Iterator<Item = Part>,
-    ) -> (Held, Result<(), DiskError>) {
+    ) -> (OpBuffer, Result<(), DiskError>) {
         struct Running(Rc<NvmeDevice>, Option<usize>);
         impl Drop for Running {
             fn drop(&mut self) {
@@ -454,7 +464,7 @@ impl NvmeDevice {
                 }
             }
         }
-        let slot = self.start(now_ns, asked, held, parts);
+        let slot = self.start(now_ns, info, buffer, parts);
         let mut running = Running(self, Some(slot));
         let done = poll_fn(|cx| running.0.poll_done(slot, cx.waker())).await;
         running.1 = None;
@@ -475,9 +485,9 @@ impl Drop for NvmeDevice {
         if !is_closed || outcomes.any(|outcome| outcome.memory == BufferState::Held) {
             std::mem::forget(std::mem::take(&mut inner.slots));
         } else if !inner.holds_memory {
-            self.bounce.clone().give_back();
+            self.bounce.clone().recycle();
         }
-        if inner.core.drives() {
+        if inner.core.is_owner() {
             self.controller.drop_read_queues();
         }
     }
@@ -485,18 +495,21 @@ impl Drop for NvmeDevice {
 
 impl Inner {
     /// Submits commands from the backlog while the controller accepts them.
-    fn feed(&mut self, now_ns: u64, ended: &mut Ended) {
+    fn submit_backlog(&mut self, now_ns: u64, deferred: &mut Deferred) {
         while let Some(part) = self.backlog.front().copied() {
             match self.submit(part, now_ns) {
                 Ok(()) => {}
                 Err(SubmitError::NotReady | SubmitError::Full) => return,
-                Err(refused) => {
-                    let error = match refused {
-                        SubmitError::Ended(why) => IoError::Ended(why),
-                        _ => IoError::Status(refusal(&refused)),
+                Err(submit_error) => {
+                    let error = match submit_error {
+                        SubmitError::Ended(reason) => IoError::Ended(reason),
+                        _ => IoError::Status(status_for(&submit_error)),
                     };
                     let token = part.slot as u64;
-                    self.end_part(Outcome { token, result: Err(error), memory: BufferState::Free }, ended);
+                    self.complete_part(
+                        Outcome { token, result: Err(error), memory: BufferState::Free },
+                        deferred,
+                    );
                 }
             }
             self.backlog.pop_front();
@@ -508,10 +521,10 @@ impl Inner {
         let Slot::Running(op) = &self.slots[part.slot] else {
             panic!("a part belongs to an operation in flight")
         };
-        let address = match &op.held {
-            Held::Nothing => None,
-            Held::Fills(buf) => Some(buf[part.offset..].as_ptr().addr()),
-            Held::Carries(buf) => Some(buf[part.offset..].as_ptr().addr()),
+        let address = match &op.buffer {
+            OpBuffer::None => None,
+            OpBuffer::Read(buf) => Some(buf[part.offset..].as_ptr().addr()),
+            OpBuffer::Write(buf) => Some(buf[part.offset..].as_ptr().addr()),
         };
         self.runs.clear();
         if let Some(address) = address {
@@ -522,42 +535,42 @@ impl Inner {
         self.core.submit(Instant(now_ns), &request)
     }
 
-    fn end_part(&mut self, outcome: Outcome, ended: &mut Ended) {
+    fn complete_part(&mut self, outcome: Outcome, deferred: &mut Deferred) {
         let slot = outcome.token as usize;
         let Slot::Running(op) = &mut self.slots[slot] else {
             panic!("a completed command belongs to a running operation")
         };
-        op.left -= 1;
-        op.keep |= outcome.memory == BufferState::Held;
-        self.holds_memory |= op.keep;
+        op.parts_left -= 1;
+        op.leak_buffer |= outcome.memory == BufferState::Held;
+        self.holds_memory |= op.leak_buffer;
         if let Err(error) = outcome.result {
             op.error.get_or_insert(error);
         }
-        if op.left > 0 {
+        if op.parts_left > 0 {
             return;
         }
         let Slot::Running(mut op) = std::mem::replace(&mut self.slots[slot], Slot::Free) else {
             panic!("a completed command belongs to a running operation");
         };
-        if op.keep {
-            op.held.write_off();
-            ended.buffers.push(std::mem::replace(&mut op.held, Held::Nothing));
+        if op.leak_buffer {
+            op.buffer.write_off();
+            deferred.buffers.push(std::mem::replace(&mut op.buffer, OpBuffer::None));
         }
         // Also for abandoned operations: a failed write must make later flushes fail.
-        let result = op.asked.open.result_of(op.asked.operation, op.asked.start, op.error.as_ref());
+        let result = op.info.open.result_of(op.info.operation, op.info.start, op.error.as_ref());
         if op.abandoned {
             self.free.push(slot);
-            ended.buffers.push(op.held);
+            deferred.buffers.push(op.buffer);
         } else {
-            self.slots[slot] = Slot::Done(op.held, result);
-            ended.wakers.extend(op.waker);
+            self.slots[slot] = Slot::Done(op.buffer, result);
+            deferred.wakers.extend(op.waker);
         }
     }
 }
 
 /// Maps a request that the driver rejected to an NVMe status.
-fn refusal(refused: &SubmitError) -> ashlar_nvme::Status {
-    match refused {
+fn status_for(submit_error: &SubmitError) -> ashlar_nvme::Status {
+    match submit_error {
         SubmitError::NoNamespace => ashlar_nvme::Status::new(0, 0x0B),
         SubmitError::OutOfRange => ashlar_nvme::Status::new(0, 0x80),
         SubmitError::Unsupported => ashlar_nvme::Status::new(0, 0x01),
@@ -592,10 +605,10 @@ impl NvmeDisk {
     /// Splits a range into commands.
     fn parts(&self, operation: Operation, start: u64, len: u64) -> impl Iterator<Item = Part> + use<> {
         let (nsid, shift) = (self.open.nsid, self.open.info.block_shift);
-        let most = self.open.controller.info.blocks_max(operation, shift);
+        let max = self.open.controller.info.blocks_max(operation, shift);
         let boundary = if operation.has_data() { self.open.info.boundary_blocks } else { 0 };
         let first = start >> shift;
-        pieces(first, len >> shift, most, boundary).map(move |piece| Part {
+        pieces(first, len >> shift, max, boundary).map(move |piece| Part {
             slot: 0,
             nsid,
             operation,
@@ -611,31 +624,31 @@ impl NvmeDisk {
         operation: Operation,
         start: u64,
         len: u64,
-        held: Held,
-    ) -> (Held, Result<(), DiskError>) {
+        buffer: OpBuffer,
+    ) -> (OpBuffer, Result<(), DiskError>) {
         let parts = self.parts(operation, start, len);
-        let asked = OpInfo { open: Rc::clone(&self.open), operation, start };
-        Rc::clone(&self.device).run(crate::sys::monotonic_ns(), asked, held, parts).await
+        let info = OpInfo { open: Rc::clone(&self.open), operation, start };
+        Rc::clone(&self.device).run(crate::sys::monotonic_ns(), info, buffer, parts).await
     }
 
     /// Returns true if the memory is mapped for DMA and aligned as the controller requires.
-    fn reaches(&self, address: usize, len: usize) -> bool {
+    fn is_dma_capable(&self, address: usize, len: usize) -> bool {
         let mut inner = self.device.inner.borrow_mut();
         let Inner { core, runs, .. } = &mut *inner;
-        let mut reached = core.platform.runs(address, len, runs).is_some();
-        if !reached {
+        let mut is_mapped = core.platform.runs(address, len, runs).is_some();
+        if !is_mapped {
             if let Err(error) = core.platform.map_on_demand(address, len) {
                 let pci = self.open.controller.address;
                 tracing::info!(%pci, %error, "an NVMe controller reaches no more of the node's own buffers; data there are copied");
             }
-            reached = core.platform.runs(address, len, runs).is_some();
+            is_mapped = core.platform.runs(address, len, runs).is_some();
         }
-        let any_byte = runs.len() == 1 && self.open.controller.info.supports_byte_alignment();
-        reached && (address.is_multiple_of(4) || any_byte)
+        let allows_unaligned = runs.len() == 1 && self.open.controller.info.supports_byte_alignment();
+        is_mapped && (address.is_multiple_of(4) || allows_unaligned)
     }
 
     async fn write_data(&self, start: u64, data: Buf, durability: Durability) -> Result<(), DiskError> {
-        let data = if self.reaches(data.as_ptr().addr(), data.len()) {
+        let data = if self.is_dma_capable(data.as_ptr().addr(), data.len()) {
             data
         } else {
             // Waiting here while holding `data` cannot deadlock: holders of bounce buffers wait only for the
@@ -645,19 +658,21 @@ impl NvmeDisk {
             copy.freeze()
         };
         let (operation, len) = (Operation::Write { fua: durability == Durability::Fua }, data.len() as u64);
-        self.run(operation, start, len, Held::Carries(data)).await.1
+        self.run(operation, start, len, OpBuffer::Write(data)).await.1
     }
 
     /// Issues Write Zeroes, optionally with deallocation. If the controller does not support it, this and all
     /// later calls return [`DiskError::Unsupported`].
-    async fn make_zeroes(&self, range: ByteRange, free: bool, fua: bool) -> Result<(), DiskError> {
+    async fn write_zeroes_command(&self, range: ByteRange, free: bool, fua: bool) -> Result<(), DiskError> {
         let controller = &self.open.controller;
-        if !controller.info.write_zeroes || controller.lacks_zeroes.load(Ordering::Relaxed) {
+        if !controller.info.write_zeroes || controller.write_zeroes_unsupported.load(Ordering::Relaxed) {
             return Err(DiskError::Unsupported);
         }
         let operation = Operation::WriteZeroes { fua, deallocate: free };
-        let (_, result) = self.run(operation, range.start, range.len, Held::Nothing).await;
-        if result == Err(DiskError::Unsupported) && !controller.lacks_zeroes.swap(true, Ordering::Relaxed) {
+        let (_, result) = self.run(operation, range.start, range.len, OpBuffer::None).await;
+        if result == Err(DiskError::Unsupported)
+            && !controller.write_zeroes_unsupported.swap(true, Ordering::Relaxed)
+        {
             let pci = controller.address;
             tracing::info!(%pci, "an NVMe controller does not write zeros by itself: they are sent to it");
         }
@@ -665,7 +680,7 @@ impl NvmeDisk {
     }
 
     async fn zero(&self, range: ByteRange, free: bool, durability: Durability) -> Result<(), DiskError> {
-        match self.make_zeroes(range, free, durability == Durability::Fua).await {
+        match self.write_zeroes_command(range, free, durability == Durability::Fua).await {
             Err(DiskError::Unsupported) => {}
             result => return result,
         }
@@ -692,16 +707,19 @@ impl Disk for NvmeDisk {
             if buf.is_empty() {
                 return Ok(buf);
             }
-            let (len, reached) = (buf.len(), disk.reaches(buf.as_ptr().addr(), buf.len()));
-            let (own, mut given) =
-                if reached { (buf, None) } else { (disk.device.bounce.pool.alloc(len).await, Some(buf)) };
-            let (held, result) = disk.run(Operation::Read, start, len as u64, Held::Fills(own)).await;
+            let (len, is_mapped) = (buf.len(), disk.is_dma_capable(buf.as_ptr().addr(), buf.len()));
+            let (dma_buf, mut original) =
+                if is_mapped { (buf, None) } else { (disk.device.bounce.pool.alloc(len).await, Some(buf)) };
+            let (buffer, result) =
+                disk.run(Operation::Read, start, len as u64, OpBuffer::Read(dma_buf)).await;
             result?;
-            let Held::Fills(own) = held else { panic!("a read that succeeded gives its buffer back") };
-            match given.take() {
-                None => Ok(own),
+            let OpBuffer::Read(dma_buf) = buffer else {
+                panic!("a read that succeeded gives its buffer back")
+            };
+            match original.take() {
+                None => Ok(dma_buf),
                 Some(mut buf) => {
-                    memcpy::copy(CopyPath::Bounce, &mut buf, &own);
+                    memcpy::copy(CopyPath::Bounce, &mut buf, &dma_buf);
                     Ok(buf)
                 }
             }
@@ -745,9 +763,9 @@ impl Disk for NvmeDisk {
                 offset: 0,
                 len: 0,
             };
-            let asked = OpInfo { open: Rc::clone(&disk.open), operation: Operation::Flush, start: 0 };
+            let info = OpInfo { open: Rc::clone(&disk.open), operation: Operation::Flush, start: 0 };
             let device = Rc::clone(&disk.device);
-            device.run(crate::sys::monotonic_ns(), asked, Held::Nothing, std::iter::once(flush)).await.1
+            device.run(crate::sys::monotonic_ns(), info, OpBuffer::None, std::iter::once(flush)).await.1
         }
     }
 
@@ -764,9 +782,9 @@ impl Disk for NvmeDisk {
                 // If Write Zeroes is unsupported, callers that need zeros write them; a hint does not justify
                 // that. Use FUA because no flush may follow: the controller would count as having unflushed
                 // data, and be abandoned if it fails.
-                return disk.make_zeroes(range, true, true).await;
+                return disk.write_zeroes_command(range, true, true).await;
             }
-            disk.run(Operation::Deallocate, range.start, range.len, Held::Nothing).await.1
+            disk.run(Operation::Deallocate, range.start, range.len, OpBuffer::None).await.1
         }
     }
 

@@ -13,7 +13,7 @@ use ashlar_env::disk::DiskInfo;
 use super::backend::Backend;
 use super::kernel::{KernelDisk, Shared};
 use super::nvme::{NvmeDevice, OpenNamespace};
-use super::passthrough::{self, OpenGeneric, PassthroughDisk, Unfit};
+use super::passthrough::{self, OpenGeneric, PassthroughDisk, Unsuitable};
 use super::probe::DiskNames;
 use super::{Device, block};
 use crate::env::ReactorEnv;
@@ -299,27 +299,27 @@ impl OpenDevice {
     /// The kernel refuses to create the reactor's ring, or the controller has no free I/O queue.
     pub fn attach_read_only(mut self, env: &ReactorEnv) -> io::Result<Device> {
         if let Opened::Namespace(namespace) = self.opened {
-            self.opened = Opened::Namespace(namespace.for_reading());
+            self.opened = Opened::Namespace(namespace.into_read_only());
         }
         self.attach_as(env, false)
     }
 
-    /// Attaches the device. For a VFIO namespace, `drives` makes this reactor the controller's owner.
-    fn attach_as(self, env: &ReactorEnv, drives: bool) -> io::Result<Device> {
-        let engine = env.engine();
+    /// Attaches the device. For a VFIO namespace, `is_owner` makes this reactor the controller's owner.
+    fn attach_as(self, env: &ReactorEnv, is_owner: bool) -> io::Result<Device> {
+        let reactor = env.reactor();
         match self.opened {
             Opened::Kernel(shared) => {
-                engine.attach_ring()?;
-                Ok(Device::kernel(KernelDisk::new(Rc::clone(engine), shared)))
+                reactor.attach_ring()?;
+                Ok(Device::kernel(KernelDisk::new(Rc::clone(reactor), shared)))
             }
             Opened::Generic(generic) => {
-                engine.attach_commands()?;
-                Ok(Device::passthrough(PassthroughDisk::new(Rc::clone(engine), generic)))
+                reactor.attach_passthrough_ring()?;
+                Ok(Device::passthrough(PassthroughDisk::new(Rc::clone(reactor), generic)))
             }
             Opened::Namespace(namespace) => {
                 let controller = namespace.controller();
-                let take = if drives { NvmeDevice::new } else { NvmeDevice::reader };
-                let device = engine.attach_device(
+                let take = if is_owner { NvmeDevice::new } else { NvmeDevice::reader };
+                let device = reactor.attach_device(
                     |device| device.is(controller),
                     |slabs| take(Arc::clone(controller), slabs),
                 )?;
@@ -336,12 +336,16 @@ fn select_backend(
     options: OpenOptions,
 ) -> Result<(Opened, Option<String>), OpenError> {
     let found = match options {
-        OpenOptions { passthrough: false, .. } => Err(Unfit::Because(
+        OpenOptions { passthrough: false, .. } => Err(Unsuitable::Reason(
             "its [[device]] does not say `backend = \"auto\"`, nor its name /dev/ng...".into(),
         )),
         // Other processes may write to it through the page cache.
-        OpenOptions { read_only: true, .. } => Err(Unfit::Because("it is opened for reading only".into())),
-        OpenOptions { direct: false, .. } => Err(Unfit::Because("its data go through the page cache".into())),
+        OpenOptions { read_only: true, .. } => {
+            Err(Unsuitable::Reason("it is opened for reading only".into()))
+        }
+        OpenOptions { direct: false, .. } => {
+            Err(Unsuitable::Reason("its data go through the page cache".into()))
+        }
         _ => passthrough::find(&block),
     };
     match found {
@@ -349,10 +353,10 @@ fn select_backend(
             tracing::info!(device = block.name, "used by NVMe commands, past the kernel's block layer");
             Ok((Opened::Generic(generic), None))
         }
-        Err(Unfit::InUse) => Err(OpenError::InUse { path: path.to_owned() }),
-        Err(Unfit::Because(why)) => {
-            tracing::info!(device = block.name, why, "used by its block device, not by NVMe commands");
-            Ok((Opened::Kernel(block), Some(why)))
+        Err(Unsuitable::InUse) => Err(OpenError::InUse { path: path.to_owned() }),
+        Err(Unsuitable::Reason(reason)) => {
+            tracing::info!(device = block.name, reason, "used by its block device, not by NVMe commands");
+            Ok((Opened::Kernel(block), Some(reason)))
         }
     }
 }
@@ -363,10 +367,9 @@ fn open_namespace(path: &Path, namespace: PciPath, options: OpenOptions) -> Resu
         VfioError::InUse => OpenError::InUse { path: path.to_owned() },
         source => OpenError::Controller { path: path.to_owned(), source },
     })?;
-    let (nsid, info) = controller
-        .namespaces
-        .find(namespace.namespace)
-        .map_err(|why| OpenError::Controller { path: path.to_owned(), source: VfioError::Unusable(why) })?;
+    let (nsid, info) = controller.namespaces.find(namespace.namespace).map_err(|reason| {
+        OpenError::Controller { path: path.to_owned(), source: VfioError::Unusable(reason) }
+    })?;
     let block_bytes = 1 << info.block_shift;
     if block_bytes > options.block_bytes_max {
         return Err(OpenError::BlockTooLarge { path: path.to_owned(), block_bytes });
@@ -433,7 +436,8 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
     // Punching a hole beyond the end changes nothing and shows whether holes are supported.
     let is_memory = sys::fs::is_in_memory(&file);
     let reserves_on_write = sys::fs::reserves_on_write(&file);
-    let frees = !options.read_only && sys::fs::punch_hole(&file, metadata.len(), u64::from(unit)).is_ok();
+    let can_discard =
+        !options.read_only && sys::fs::punch_hole(&file, metadata.len(), u64::from(unit)).is_ok();
     Ok(OpenDevice::shared(Arc::new(Shared {
         file,
         name: path.display().to_string(),
@@ -449,10 +453,10 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
         // separate flush tells the two apart, so that a full file system does not latch the device.
         ignores_fua: direct.is_none() && reserves_on_write,
         read_only: options.read_only,
-        discard_granularity_bytes: if frees { unit } else { 0 },
-        discard_zeroes: frees,
+        discard_granularity_bytes: if can_discard { unit } else { 0 },
+        discard_zeroes: can_discard,
         size_bytes: AtomicU64::new(size_bytes),
-        lacks: AtomicU8::new(0),
+        unsupported: AtomicU8::new(0),
         failure: OnceLock::new(),
     })))
 }

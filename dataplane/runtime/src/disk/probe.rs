@@ -59,13 +59,13 @@ impl DiskNames {
     }
 
     fn of_block(number: u64) -> Self {
-        fs::canonicalize(sysfs(number)).map(|folder| Self::in_folder(&folder)).unwrap_or_default()
+        fs::canonicalize(sysfs(number)).map(|dir| Self::from_sysfs(&dir)).unwrap_or_default()
     }
 
-    /// Returns the names of the disk or partition that sysfs describes in `folder`.
-    fn in_folder(folder: &Path) -> Self {
-        let start_sectors = number(&folder.join("start"));
-        let disk = if start_sectors.is_some() { folder.parent().unwrap_or(folder) } else { folder };
+    /// Returns the names of the disk or partition that sysfs describes in `dir`.
+    fn from_sysfs(dir: &Path) -> Self {
+        let start_sectors = number(&dir.join("start"));
+        let disk = if start_sectors.is_some() { dir.parent().unwrap_or(dir) } else { dir };
         let named = |(kind, file): &(&str, &str)| Some(format!("{kind} {}", text(&disk.join(file))?));
         let mut persistent: Vec<_> = NAME_ATTRIBUTES.iter().filter_map(named).collect();
         if let Some(backing) = text(&disk.join("loop/backing_file")) {
@@ -80,7 +80,7 @@ impl DiskNames {
         }
         // The sysfs inode changes when a disk is added again, `diskseq` (Linux 5.15) also with its medium.
         let boot = text(Path::new("/proc/sys/kernel/random/boot_id"));
-        let attachment = boot.zip(fs::metadata(folder).ok()).map(|(boot, metadata)| {
+        let attachment = boot.zip(fs::metadata(dir).ok()).map(|(boot, metadata)| {
             format!("{boot}/{}/{}", metadata.ino(), number(&disk.join("diskseq")).unwrap_or(0))
         });
         Self { persistent, attachment }
@@ -162,19 +162,18 @@ pub fn unclaimed_block_devices() -> Vec<PathBuf> {
 
 fn unclaimed_in(class: &Path, mounts: &str) -> Vec<PathBuf> {
     let mounted: BTreeSet<_> = mounts.lines().filter_map(|line| line.split(' ').nth(2)).collect();
-    let is_unclaimed = |folder: &PathBuf| {
-        let is_set = |name| number(&folder.join(name)).is_some_and(|value| value > 0);
+    let is_unclaimed = |dir: &PathBuf| {
+        let is_set = |name| number(&dir.join(name)).is_some_and(|value| value > 0);
         is_set("size")
             && !is_set("hidden")
             && !is_set("dm/suspended")
-            && !fs::read_dir(folder.join("holders")).is_ok_and(|mut holders| holders.next().is_some())
-            && text(&folder.join("dev")).is_some_and(|number| !mounted.contains(&*number))
+            && !fs::read_dir(dir.join("holders")).is_ok_and(|mut holders| holders.next().is_some())
+            && text(&dir.join("dev")).is_some_and(|number| !mounted.contains(&*number))
     };
-    let folders = fs::read_dir(class).into_iter().flatten().flatten().map(|entry| entry.path());
+    let dirs = fs::read_dir(class).into_iter().flatten().flatten().map(|entry| entry.path());
     // sysfs writes `!` for the `/` of a name such as `cciss/c0d0`.
-    let path =
-        |folder: PathBuf| Some(Path::new("/dev").join(folder.file_name()?.to_str()?.replace('!', "/")));
-    let mut paths: Vec<_> = folders.filter(is_unclaimed).filter_map(path).collect();
+    let path = |dir: PathBuf| Some(Path::new("/dev").join(dir.file_name()?.to_str()?.replace('!', "/")));
+    let mut paths: Vec<_> = dirs.filter(is_unclaimed).filter_map(path).collect();
     paths.sort();
     paths
 }
@@ -207,14 +206,14 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let files = [("sda/device/wwid", "naa.5\n"), ("sda/serial", "\n"), ("sda/sda2/start", "2048\n")];
         write(root.path(), &files);
-        let [disk, part] = ["sda", "sda/sda2"].map(|name| DiskNames::in_folder(&root.path().join(name)));
+        let [disk, part] = ["sda", "sda/sda2"].map(|name| DiskNames::from_sysfs(&root.path().join(name)));
         assert_eq!(disk.persistent, ["wwid naa.5"]);
         assert_eq!(part.persistent, ["wwid naa.5 at byte 1048576"]);
         assert_ne!(disk.attachment, part.attachment);
     }
 
     #[test]
-    fn disks_that_others_use_are_not_listed() {
+    fn claimed_disks_are_not_listed() {
         let root = tempfile::tempdir().unwrap();
         for (minor, name) in ["free", "empty", "mounted", "member", "hidden"].into_iter().enumerate() {
             write(&root.path().join(name), &[("size", "8\n"), ("dev", &format!("8:{minor}\n"))]);

@@ -5,17 +5,17 @@ use std::ops::{Deref, DerefMut, Range};
 use std::ptr::{self, NonNull};
 
 /// The size of a piece, and its alignment, in bytes.
-pub(crate) const PIECE_BYTES: usize = 2 << 20;
+pub(crate) const MAPPING_BYTES: usize = 2 << 20;
 
 /// A zeroed mapping. Memory is committed on write.
-pub(crate) struct Piece {
+pub(crate) struct Mapping {
     memory: NonNull<u8>,
 }
 
-impl Piece {
-    /// Maps a piece. If `whole` is set, the kernel may back it with one transparent hugepage.
-    pub(crate) fn map(whole: bool) -> io::Result<Self> {
-        let bytes = 2 * PIECE_BYTES;
+impl Mapping {
+    /// Maps a piece. If `allow_hugepage` is set, the kernel may back it with one transparent hugepage.
+    pub(crate) fn map(allow_hugepage: bool) -> io::Result<Self> {
+        let bytes = 2 * MAPPING_BYTES;
         let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
         // SAFETY: a fresh anonymous mapping touches no memory that exists.
         let memory = unsafe { libc::mmap(ptr::null_mut(), bytes, access, flags, -1, 0) };
@@ -23,28 +23,28 @@ impl Piece {
             return Err(io::Error::last_os_error());
         }
         let memory = memory.cast::<u8>();
-        let before = memory.addr().next_multiple_of(PIECE_BYTES) - memory.addr();
+        let before = memory.addr().next_multiple_of(MAPPING_BYTES) - memory.addr();
         // SAFETY: the piece lies within the mapping, which is twice its size.
-        let piece = unsafe { memory.add(before) };
-        let after = PIECE_BYTES - before;
+        let mapping = unsafe { memory.add(before) };
+        let after = MAPPING_BYTES - before;
         // SAFETY: the ranges before and after the piece belong to this mapping and are not referenced.
         unsafe {
             if before > 0 {
                 libc::munmap(memory.cast(), before);
             }
             if after > 0 {
-                libc::munmap(piece.add(PIECE_BYTES).cast(), after);
+                libc::munmap(mapping.add(MAPPING_BYTES).cast(), after);
             }
         }
-        if whole {
+        if allow_hugepage {
             // SAFETY: this advice does not change the contents. A kernel without hugepages rejects it.
-            unsafe { libc::madvise(piece.cast(), PIECE_BYTES, libc::MADV_HUGEPAGE) };
+            unsafe { libc::madvise(mapping.cast(), MAPPING_BYTES, libc::MADV_HUGEPAGE) };
         }
-        Ok(Self { memory: NonNull::new(piece).expect("the kernel maps nothing at 0") })
+        Ok(Self { memory: NonNull::new(mapping).expect("the kernel maps nothing at 0") })
     }
 
     /// Releases the whole pages in `range` to the kernel. They read as zeros afterwards.
-    pub(crate) fn give_back(&mut self, range: Range<usize>) {
+    pub(crate) fn decommit(&mut self, range: Range<usize>) {
         let part = &mut self[range];
         let len = part.len();
         // SAFETY: the memory is exclusively borrowed, anonymous and private: it reads as zeros from now on.
@@ -56,29 +56,29 @@ impl Piece {
 }
 
 // SAFETY: the piece owns its memory exclusively, like a `Box`.
-unsafe impl Send for Piece {}
+unsafe impl Send for Mapping {}
 
-impl Deref for Piece {
+impl Deref for Mapping {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
         // SAFETY: the mapping has this length, is always initialised, and lives as long as the borrowed
         // `self`.
-        unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), PIECE_BYTES) }
+        unsafe { std::slice::from_raw_parts(self.memory.as_ptr(), MAPPING_BYTES) }
     }
 }
 
-impl DerefMut for Piece {
+impl DerefMut for Mapping {
     fn deref_mut(&mut self) -> &mut [u8] {
         // SAFETY: as for `deref`, and `self` is borrowed exclusively.
-        unsafe { std::slice::from_raw_parts_mut(self.memory.as_ptr(), PIECE_BYTES) }
+        unsafe { std::slice::from_raw_parts_mut(self.memory.as_ptr(), MAPPING_BYTES) }
     }
 }
 
-impl Drop for Piece {
+impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: the mapping is ours, and no borrow of it is left.
-        unsafe { libc::munmap(self.memory.as_ptr().cast(), PIECE_BYTES) };
+        unsafe { libc::munmap(self.memory.as_ptr().cast(), MAPPING_BYTES) };
     }
 }
 
@@ -87,15 +87,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_is_aligned_zero_and_zero_again() {
-        for whole in [false, true] {
-            let mut piece = Piece::map(whole).unwrap();
-            assert!(piece.as_ptr().addr().is_multiple_of(PIECE_BYTES));
-            assert!(piece.iter().all(|&byte| byte == 0));
-            piece.fill(7);
-            piece.give_back(65536..131_072);
-            assert!(piece[..65536].iter().chain(&piece[131_072..]).all(|&byte| byte == 7));
-            assert!(piece[65536..131_072].iter().all(|&byte| byte == 0));
+    fn a_mapping_is_aligned_and_reads_as_zeros_after_decommit() {
+        for allow_hugepage in [false, true] {
+            let mut mapping = Mapping::map(allow_hugepage).unwrap();
+            assert!(mapping.as_ptr().addr().is_multiple_of(MAPPING_BYTES));
+            assert!(mapping.iter().all(|&byte| byte == 0));
+            mapping.fill(7);
+            mapping.decommit(65536..131_072);
+            assert!(mapping[..65536].iter().chain(&mapping[131_072..]).all(|&byte| byte == 7));
+            assert!(mapping[65536..131_072].iter().all(|&byte| byte == 0));
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct BufferMemory {
     /// The slabs for host data.
     pub(crate) hosts: Vec<(SlabRange, bool)>,
     /// The slabs for the node's internal use, which may never be fully used.
-    pub(crate) own: Vec<(SlabRange, bool)>,
+    pub(crate) internal: Vec<(SlabRange, bool)>,
 }
 
 /// Maps `bytes` (rounded up) from reserved hugepages if there are enough, otherwise on demand with
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slab_is_on_its_node() {
+    fn a_slab_prefers_its_numa_node() {
         let slab = map_on(1 << 20, Some(0)).unwrap();
         let Ok(maps) = std::fs::read_to_string("/proc/self/numa_maps") else {
             return eprintln!("this kernel knows no memory nodes");
@@ -84,18 +84,18 @@ mod tests {
         }
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let address = slab.range().address;
-        let has_it = |line: &&str| {
+        let contains_slab = |line: &&str| {
             let range = line.split(' ').next().and_then(|range| range.split_once('-'));
             let number = |text| usize::from_str_radix(text, 16).ok();
             range.is_some_and(|(start, end)| number(start) <= Some(address) && number(end) > Some(address))
         };
-        let mut lines = maps.lines().skip_while(|line| !has_it(line));
+        let mut lines = maps.lines().skip_while(|line| !contains_slab(line));
         let flags = lines.find(|line| line.starts_with("VmFlags:")).unwrap();
         assert!(flags.contains(" hg"), "{flags}");
     }
 
     #[test]
-    fn a_slab_makes_a_pool() {
+    fn a_slab_backs_a_buffer_pool() {
         let plan = ashlar_env::buf::PoolPlan::for_bytes(1 << 20);
         let slab = map(plan.total_bytes()).unwrap();
         assert!(slab.pages.len() * ALIGN_BYTES >= plan.total_bytes());

@@ -28,7 +28,7 @@ impl Doorbell {
     pub(crate) fn ring(&self) {
         fence(Ordering::SeqCst);
         if self.sleeping.load(Ordering::Relaxed) && self.sleeping.swap(false, Ordering::Relaxed) {
-            sys::raise_eventfd(self.event.as_fd());
+            sys::signal_eventfd(self.event.as_fd());
         }
     }
 
@@ -39,7 +39,7 @@ impl Doorbell {
     }
 
     /// Withdraws the sleep announcement.
-    pub(crate) fn awake(&self) {
+    pub(crate) fn cancel_sleep(&self) {
         self.sleeping.store(false, Ordering::Relaxed);
     }
 

@@ -17,7 +17,7 @@ pub(crate) type Job<M> = Box<dyn FnOnce(&ReactorEnv, &MeshEnd<M>) + Send>;
 pub(crate) struct Inbox<M> {
     jobs: ArrayQueue<Job<M>>,
     stop: AtomicBool,
-    ended: AtomicBool,
+    closed: AtomicBool,
     doorbell: Arc<Doorbell>,
 }
 
@@ -26,19 +26,19 @@ impl<M> Inbox<M> {
         Self {
             jobs: ArrayQueue::new(capacity.max(1)),
             stop: AtomicBool::new(false),
-            ended: AtomicBool::new(false),
+            closed: AtomicBool::new(false),
             doorbell,
         }
     }
 
     /// Queues a request and wakes the reactor.
     pub(crate) fn push(&self, job: Job<M>) -> Result<(), NoReply> {
-        if self.ended.load(Ordering::SeqCst) {
+        if self.closed.load(Ordering::SeqCst) {
             return Err(NoReply::Stopped);
         }
         self.jobs.push(job).map_err(|_| NoReply::Busy)?;
         self.doorbell.ring();
-        if self.ended.load(Ordering::SeqCst) {
+        if self.closed.load(Ordering::SeqCst) {
             self.clear();
         }
         Ok(())
@@ -59,20 +59,20 @@ impl<M> Inbox<M> {
     }
 
     /// Runs the queued requests. Returns true if there were any.
-    pub(crate) fn turn(&self, env: &ReactorEnv, mesh: &MeshEnd<M>) -> bool {
-        let mut worked = false;
+    pub(crate) fn poll(&self, env: &ReactorEnv, mesh: &MeshEnd<M>) -> bool {
+        let mut did_work = false;
         // Run only the requests queued so far, so that a busy sender cannot monopolize the reactor.
         for _ in 0..self.jobs.len() {
             let Some(job) = self.jobs.pop() else { break };
             job(env, mesh);
-            worked = true;
+            did_work = true;
         }
-        worked
+        did_work
     }
 
     /// Marks the reactor as stopped and fails all queued requests.
-    pub(crate) fn end(&self) {
-        self.ended.store(true, Ordering::SeqCst);
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::SeqCst);
         self.clear();
     }
 

@@ -21,37 +21,37 @@ use crate::stats::ReactorStats;
 const CAPACITY_MIN: usize = 2;
 
 /// Set while the sender of a link waits for space.
-type Mark = Arc<AtomicBool>;
+type FullFlag = Arc<AtomicBool>;
 
 /// One reactor's ends of all its links, before they move to its thread.
-pub(crate) struct Ends<M> {
-    here: ReactorId,
-    senders: Vec<(Producer<M>, Mark)>,
-    receivers: Vec<(Consumer<M>, Mark)>,
-    bells: Arc<[Arc<Doorbell>]>,
+pub(crate) struct Endpoints<M> {
+    local_id: ReactorId,
+    senders: Vec<(Producer<M>, FullFlag)>,
+    receivers: Vec<(Consumer<M>, FullFlag)>,
+    doorbells: Arc<[Arc<Doorbell>]>,
 }
 
-/// Creates the links between `bells.len()` reactors, each holding `capacity` messages.
-pub(crate) fn links<M>(bells: Vec<Arc<Doorbell>>, capacity: usize) -> Vec<Ends<M>> {
-    let bells: Arc<[Arc<Doorbell>]> = bells.into();
-    let count = bells.len();
-    let mut ends: Vec<Ends<M>> = (0..count)
-        .map(|here| Ends {
-            here: ReactorId(here as u16),
+/// Creates the links between `doorbells.len()` reactors, each holding `capacity` messages.
+pub(crate) fn links<M>(doorbells: Vec<Arc<Doorbell>>, capacity: usize) -> Vec<Endpoints<M>> {
+    let doorbells: Arc<[Arc<Doorbell>]> = doorbells.into();
+    let count = doorbells.len();
+    let mut endpoints: Vec<Endpoints<M>> = (0..count)
+        .map(|local_id| Endpoints {
+            local_id: ReactorId(local_id as u16),
             senders: Vec::with_capacity(count),
             receivers: Vec::with_capacity(count),
-            bells: Arc::clone(&bells),
+            doorbells: Arc::clone(&doorbells),
         })
         .collect();
     for from in 0..count {
         for to in 0..count {
             let (producer, consumer) = RingBuffer::new(capacity.max(CAPACITY_MIN));
-            let mark = Mark::default();
-            ends[from].senders.push((producer, Arc::clone(&mark)));
-            ends[to].receivers.push((consumer, mark));
+            let full_flag = FullFlag::default();
+            endpoints[from].senders.push((producer, Arc::clone(&full_flag)));
+            endpoints[to].receivers.push((consumer, full_flag));
         }
     }
-    ends
+    endpoints
 }
 
 /// One reactor's end of the links to all reactors.
@@ -66,39 +66,39 @@ impl<M> Clone for MeshEnd<M> {
 }
 
 struct Inner<M> {
-    here: ReactorId,
+    local_id: ReactorId,
     senders: Vec<Sender<M>>,
-    receivers: RefCell<Vec<(Consumer<M>, Mark)>>,
+    receivers: RefCell<Vec<(Consumer<M>, FullFlag)>>,
     /// The link to poll first, rotated so that no link starves the others.
     next: Cell<usize>,
     receiver: RefCell<Option<Waker>>,
     waiters: Cell<usize>,
-    bells: Arc<[Arc<Doorbell>]>,
+    doorbells: Arc<[Arc<Doorbell>]>,
     stats: Arc<ReactorStats>,
 }
 
 struct Sender<M> {
     queue: RefCell<Producer<M>>,
-    mark: Mark,
+    full_flag: FullFlag,
     waiting: RefCell<Vec<Waker>>,
 }
 
 impl<M> MeshEnd<M> {
-    pub(crate) fn new(ends: Ends<M>, stats: Arc<ReactorStats>) -> Self {
-        let senders = ends
+    pub(crate) fn new(endpoints: Endpoints<M>, stats: Arc<ReactorStats>) -> Self {
+        let senders = endpoints
             .senders
             .into_iter()
-            .map(|(queue, mark)| Sender { queue: queue.into(), mark, waiting: RefCell::default() })
+            .map(|(queue, full_flag)| Sender { queue: queue.into(), full_flag, waiting: RefCell::default() })
             .collect();
         Self {
             inner: Rc::new(Inner {
-                here: ends.here,
+                local_id: endpoints.local_id,
                 senders,
-                receivers: ends.receivers.into(),
+                receivers: endpoints.receivers.into(),
                 next: Cell::new(0),
                 receiver: RefCell::default(),
                 waiters: Cell::new(0),
-                bells: ends.bells,
+                doorbells: endpoints.doorbells,
                 stats,
             }),
         }
@@ -115,7 +115,7 @@ impl<M> MeshEnd<M> {
     }
 
     /// Wakes the tasks that can proceed. Returns true if there were any.
-    pub(crate) fn turn(&self) -> bool {
+    pub(crate) fn poll(&self) -> bool {
         if !self.has_work() {
             return false;
         }
@@ -140,7 +140,7 @@ impl<M> MeshEnd<M> {
 
 impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
     fn local_id(&self) -> ReactorId {
-        self.inner.here
+        self.inner.local_id
     }
 
     fn reactors(&self) -> u16 {
@@ -155,13 +155,13 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
             return Err(message);
         }
         inner.stats.mesh_sent.add(1);
-        if to == inner.here {
+        if to == inner.local_id {
             // The running task keeps this reactor awake now, but perhaps not for another iteration.
             if let Some(waker) = inner.receiver.borrow_mut().take() {
                 waker.wake();
             }
         } else {
-            inner.bells[at].ring();
+            inner.doorbells[at].ring();
         }
         Ok(())
     }
@@ -172,7 +172,7 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         if !sender.queue.borrow().is_full() {
             return Poll::Ready(());
         }
-        sender.mark.store(true, Ordering::Relaxed);
+        sender.full_flag.store(true, Ordering::Relaxed);
         fence(Ordering::SeqCst);
         if !sender.queue.borrow().is_full() {
             return Poll::Ready(());
@@ -191,11 +191,11 @@ impl<M: Send + 'static> Mesh<M> for MeshEnd<M> {
         let count = receivers.len();
         for step in 0..count {
             let from = (inner.next.get() + step) % count;
-            let (queue, mark) = &mut receivers[from];
+            let (queue, full_flag) = &mut receivers[from];
             let Ok(message) = queue.pop() else { continue };
             inner.next.set((from + 1) % count);
-            if mark.load(Ordering::Relaxed) && mark.swap(false, Ordering::Relaxed) {
-                inner.bells[from].ring();
+            if full_flag.load(Ordering::Relaxed) && full_flag.swap(false, Ordering::Relaxed) {
+                inner.doorbells[from].ring();
             }
             return Poll::Ready((ReactorId(from as u16), message));
         }

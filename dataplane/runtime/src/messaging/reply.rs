@@ -38,25 +38,25 @@ pub struct Reply<T> {
 }
 
 /// The sending side of a reply. If dropped unused, it replies with [`NoReply::Stopped`].
-pub(crate) struct Promise<T> {
+pub(crate) struct ReplySender<T> {
     shared: Arc<Shared<T>>,
 }
 
-pub(crate) fn reply<T>() -> (Promise<T>, Reply<T>) {
+pub(crate) fn reply<T>() -> (ReplySender<T>, Reply<T>) {
     let shared = Arc::new(Shared { state: Mutex::new(State::Waiting(None)), done: Condvar::new() });
-    (Promise { shared: Arc::clone(&shared) }, Reply { shared })
+    (ReplySender { shared: Arc::clone(&shared) }, Reply { shared })
 }
 
 /// Runs the blocking `call` on a new thread, so that the calling thread stays responsive. The reply is an
 /// error if the thread cannot be started or the call panics.
 pub fn spawn_blocking<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> Reply<T> {
-    let (promise, answer) = reply();
-    let _ = std::thread::Builder::new().name("blocking".into()).spawn(move || promise.settle(Ok(call())));
-    answer
+    let (sender, receiver) = reply();
+    let _ = std::thread::Builder::new().name("blocking".into()).spawn(move || sender.send(Ok(call())));
+    receiver
 }
 
-impl<T> Promise<T> {
-    pub(crate) fn settle(self, result: Result<T, NoReply>) {
+impl<T> ReplySender<T> {
+    pub(crate) fn send(self, result: Result<T, NoReply>) {
         self.finish(result);
     }
 
@@ -74,7 +74,7 @@ impl<T> Promise<T> {
     }
 }
 
-impl<T> Drop for Promise<T> {
+impl<T> Drop for ReplySender<T> {
     fn drop(&mut self) {
         self.finish(Err(NoReply::Stopped));
     }
@@ -95,13 +95,13 @@ impl<T> Reply<T> {
         }
     }
 
-    /// Blocks like [`Self::wait`] for at most `time`. Returns `None` on timeout; a later reply is dropped.
-    pub fn wait_timeout(self, time: Duration) -> Option<Result<T, NoReply>> {
+    /// Blocks like [`Self::wait`] for at most `timeout`. Returns `None` on timeout; a later reply is dropped.
+    pub fn wait_timeout(self, timeout: Duration) -> Option<Result<T, NoReply>> {
         let state = self.shared.state.lock().unwrap_or_else(PoisonError::into_inner);
-        let waits = |state: &mut State<T>| matches!(state, State::Waiting(_));
-        let waited = self.shared.done.wait_timeout_while(state, time, waits);
-        let (mut state, over) = waited.unwrap_or_else(PoisonError::into_inner);
-        (!over.timed_out()).then(|| take(&mut state))
+        let is_pending = |state: &mut State<T>| matches!(state, State::Waiting(_));
+        let waited = self.shared.done.wait_timeout_while(state, timeout, is_pending);
+        let (mut state, wait) = waited.unwrap_or_else(PoisonError::into_inner);
+        (!wait.timed_out()).then(|| take(&mut state))
     }
 }
 
@@ -130,17 +130,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_arrives_and_a_broken_promise_shows() {
-        let (promise, answer) = reply();
-        std::thread::spawn(move || promise.settle(Ok(7)));
-        assert_eq!(answer.wait(), Ok(7));
-        let (promise, answer) = reply::<()>();
-        drop(promise);
-        assert_eq!(answer.wait(), Err(NoReply::Stopped));
+    fn a_reply_is_delivered_and_a_dropped_sender_is_an_error() {
+        let (sender, receiver) = reply();
+        std::thread::spawn(move || sender.send(Ok(7)));
+        assert_eq!(receiver.wait(), Ok(7));
+        let (sender, receiver) = reply::<()>();
+        drop(sender);
+        assert_eq!(receiver.wait(), Err(NoReply::Stopped));
         assert_eq!(spawn_blocking(|| 7).wait(), Ok(7));
         assert_eq!(spawn_blocking(|| 7).wait_timeout(Duration::from_secs(60)), Some(Ok(7)));
-        let (promise, answer) = reply::<()>();
-        assert_eq!(answer.wait_timeout(Duration::from_millis(1)), None);
-        promise.settle(Ok(()));
+        let (sender, receiver) = reply::<()>();
+        assert_eq!(receiver.wait_timeout(Duration::from_millis(1)), None);
+        sender.send(Ok(()));
     }
 }

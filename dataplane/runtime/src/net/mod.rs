@@ -21,16 +21,16 @@ use socket2::Socket;
 
 use crate::env::ReactorEnv;
 use crate::net::readiness::Readiness;
-use crate::reactor::Engine;
+use crate::reactor::Reactor;
 
 /// Calls of `accept` after which a listener yields, so that a flood of connections does not stall I/O.
-const ACCEPTS_PER_TURN: u32 = 32;
+const ACCEPT_BATCH: u32 = 32;
 
 /// Least time between two warnings that a listener cannot accept.
 const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The kernel's limit on iovecs per call.
-const PARTS_MAX: usize = libc::UIO_MAXIOV as usize;
+const IOVECS_MAX: usize = libc::UIO_MAXIOV as usize;
 
 /// A connection that no reactor owns yet. Sent to another reactor, it is adopted there.
 #[derive(Debug)]
@@ -48,30 +48,30 @@ impl Accepted {
 }
 
 /// A descriptor in the epoll set of its reactor.
-struct Watched {
+struct Registered {
     fd: Socket,
     token: u64,
     state: Rc<Readiness>,
-    engine: Rc<Engine>,
+    reactor: Rc<Reactor>,
 }
 
-impl Watched {
-    fn new(engine: &Rc<Engine>, fd: Socket, state: Readiness) -> io::Result<Self> {
+impl Registered {
+    fn new(reactor: &Rc<Reactor>, fd: Socket, state: Readiness) -> io::Result<Self> {
         let state = Rc::new(state);
-        let token = engine.watch(fd.as_fd(), Rc::clone(&state))?;
-        Ok(Self { fd, token, state, engine: Rc::clone(engine) })
+        let token = reactor.watch(fd.as_fd(), Rc::clone(&state))?;
+        Ok(Self { fd, token, state, reactor: Rc::clone(reactor) })
     }
 }
 
-impl Drop for Watched {
+impl Drop for Registered {
     fn drop(&mut self) {
-        self.engine.unwatch(self.token);
+        self.reactor.unwatch(self.token);
     }
 }
 
 /// A connected TCP stream of this reactor.
 pub struct TcpStream {
-    socket: Watched,
+    socket: Registered,
     peer: SocketAddr,
     local: SocketAddr,
     closed: Cell<bool>,
@@ -79,7 +79,7 @@ pub struct TcpStream {
 
 /// A listening TCP socket of this reactor. One task accepts at a time.
 pub struct TcpListener {
-    socket: Watched,
+    socket: Registered,
     local: SocketAddr,
     /// Calls of `accept` since the last yield.
     accepts: Cell<u32>,
@@ -102,33 +102,33 @@ impl Net for ReactorEnv {
     type Accepted = Accepted;
 
     fn listen(&self, address: SocketAddr) -> Result<TcpListener, NetError> {
-        let refused = |error: io::Error| match exhausted(&error) {
+        let listen_error = |error: io::Error| match is_exhausted(&error) {
             true => NetError::Exhausted(error.to_string()),
             false => NetError::CannotListen(format!("{address}: {error}")),
         };
         let buffer_bytes = self.socket_buffer_bytes();
         let configure =
             |fd: &Socket| buffer_bytes.map_or(Ok(()), |bytes| socket::set_buffer_bytes(fd, bytes));
-        let fd = socket::listen(address, configure).map_err(refused)?;
-        let local = fd.local_addr().and_then(socket::ip_address).map_err(refused)?;
-        let socket = Watched::new(self.engine(), fd, Readiness::new()).map_err(refused)?;
+        let fd = socket::listen(address, configure).map_err(listen_error)?;
+        let local = fd.local_addr().and_then(socket::ip_address).map_err(listen_error)?;
+        let socket = Registered::new(self.reactor(), fd, Readiness::new()).map_err(listen_error)?;
         Ok(TcpListener { socket, local, accepts: Cell::new(0), warned: Cell::new(None) })
     }
 
     fn adopt(&self, accepted: Accepted) -> Result<TcpStream, NetError> {
         let Accepted { fd, peer } = accepted;
-        stream(self.engine(), fd, peer, Readiness::new()).map_err(|error| net_error(&error))
+        stream(self.reactor(), fd, peer, Readiness::new()).map_err(|error| net_error(&error))
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<TcpStream, NetError> {
-        let unreachable = |error: io::Error| match exhausted(&error) {
+        let unreachable = |error: io::Error| match is_exhausted(&error) {
             true => NetError::Exhausted(error.to_string()),
             false => NetError::Unreachable(format!("{address}: {error}")),
         };
         let fd = socket::open(address).map_err(unreachable)?;
         let state = Readiness::new();
         state.await_connection();
-        let socket = Watched::new(self.engine(), fd, state).map_err(unreachable)?;
+        let socket = Registered::new(self.reactor(), fd, state).map_err(unreachable)?;
         if !socket::connect(&socket.fd, address).map_err(unreachable)? {
             poll_fn(|cx| {
                 if socket.state.writable() {
@@ -150,15 +150,15 @@ impl Net for ReactorEnv {
     }
 }
 
-fn stream(engine: &Rc<Engine>, fd: Socket, peer: SocketAddr, state: Readiness) -> io::Result<TcpStream> {
+fn stream(reactor: &Rc<Reactor>, fd: Socket, peer: SocketAddr, state: Readiness) -> io::Result<TcpStream> {
     fd.set_tcp_nodelay(true)?;
     socket::enable_keepalive(&fd)?;
     let local = fd.local_addr().and_then(socket::ip_address)?;
-    let socket = Watched::new(engine, fd, state)?;
+    let socket = Registered::new(reactor, fd, state)?;
     Ok(TcpStream { socket, peer, local, closed: false.into() })
 }
 
-fn exhausted(error: &io::Error) -> bool {
+fn is_exhausted(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
         Some(libc::EMFILE | libc::ENFILE | libc::ENOBUFS | libc::ENOMEM | libc::ENOSPC)
@@ -166,7 +166,7 @@ fn exhausted(error: &io::Error) -> bool {
 }
 
 fn net_error(error: &io::Error) -> NetError {
-    if exhausted(error) {
+    if is_exhausted(error) {
         return NetError::Exhausted(error.to_string());
     }
     match error.raw_os_error() {
@@ -178,7 +178,7 @@ fn net_error(error: &io::Error) -> NetError {
 }
 
 /// Returns true if `accept` failed for one waiting connection, not for the listener (see `accept(2)`).
-fn is_of_one_connection(error: &io::Error) -> bool {
+fn is_connection_error(error: &io::Error) -> bool {
     use libc::{
         ECONNABORTED, ECONNRESET, EHOSTDOWN, EHOSTUNREACH, EINTR, ENETDOWN, ENETUNREACH, EPROTO, ETIMEDOUT,
     };
@@ -206,7 +206,7 @@ impl TcpListener {
                 state.wait_readable(cx);
                 return Poll::Pending;
             }
-            if self.accepts.replace(self.accepts.get() + 1) == ACCEPTS_PER_TURN {
+            if self.accepts.replace(self.accepts.get() + 1) == ACCEPT_BATCH {
                 self.accepts.set(0);
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
@@ -216,7 +216,7 @@ impl TcpListener {
                 // Not an IP address family. This cannot happen; the socket is closed.
                 Ok((_, None)) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => state.drained(true),
-                Err(error) if is_of_one_connection(&error) => {}
+                Err(error) if is_connection_error(&error) => {}
                 // The error may last. The caller pauses, and connections wait in the backlog meanwhile.
                 Err(error) => {
                     if self.warned.get().is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
@@ -252,7 +252,7 @@ impl Stream for TcpStream {
     }
 
     fn poll_recv(&self, cx: &mut Context<'_>, bufs: &mut [IoSliceMut<'_>]) -> Poll<Result<usize, NetError>> {
-        let count = bufs.len().min(PARTS_MAX);
+        let count = bufs.len().min(IOVECS_MAX);
         let bufs = &mut bufs[..count];
         let wanted: usize = bufs.iter().map(|buf| buf.len()).sum();
         if wanted == 0 || self.closed.get() {
@@ -280,12 +280,12 @@ impl Stream for TcpStream {
 
     fn poll_send(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<Result<usize, NetError>> {
         let empty = bufs.iter().take_while(|buf| buf.is_empty()).count();
-        let bufs = &bufs[empty..bufs.len().min(empty + PARTS_MAX)];
-        let offered: usize = bufs.iter().map(|buf| buf.len()).sum();
+        let bufs = &bufs[empty..bufs.len().min(empty + IOVECS_MAX)];
+        let total_bytes: usize = bufs.iter().map(|buf| buf.len()).sum();
         if self.closed.get() {
             return Poll::Ready(Err(NetError::Reset));
         }
-        if offered == 0 {
+        if total_bytes == 0 {
             return Poll::Ready(Ok(0));
         }
         let state = &self.socket.state;
@@ -296,7 +296,7 @@ impl Stream for TcpStream {
             }
             match socket::send(&self.socket.fd, bufs) {
                 Ok(n) => {
-                    if n < offered {
+                    if n < total_bytes {
                         state.filled();
                     }
                     return Poll::Ready(Ok(n));

@@ -60,7 +60,7 @@ impl Readiness {
     }
 
     /// Records epoll events and wakes the waiting tasks.
-    pub(crate) fn note(&self, events: EventFlags) {
+    pub(crate) fn on_events(&self, events: EventFlags) {
         if events.intersects(END_EVENTS) {
             self.ended.set(true);
         }
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_event_does_not_reach_the_next_user_of_an_entry() {
+    fn a_stale_token_does_not_match_a_reused_entry() {
         let mut registry = Registry::default();
         let first = registry.add(Rc::new(Readiness::new()));
         registry.remove(first);
@@ -176,13 +176,13 @@ mod tests {
     }
 
     #[test]
-    fn a_short_read_ends_reading_unless_the_peer_has_finished() {
+    fn a_short_read_clears_readiness_unless_the_peer_has_closed() {
         let state = Readiness::new();
         state.drained(false);
         assert!(!state.readable());
-        state.note(EventFlags::IN);
+        state.on_events(EventFlags::IN);
         assert!(state.readable());
-        state.note(EventFlags::IN | EventFlags::RDHUP);
+        state.on_events(EventFlags::IN | EventFlags::RDHUP);
         state.drained(false);
         assert!(state.readable(), "the end of the stream is still to be read");
         state.drained(true);

@@ -1,6 +1,6 @@
 //! A reactor's event sources: its epoll set, timers and rings. One instance is shared by all its tasks.
 
-pub(crate) mod helper;
+pub(crate) mod blocking;
 pub(crate) mod poller;
 mod random;
 pub(crate) mod task;
@@ -21,29 +21,29 @@ use crate::disk::passthrough::Command;
 use crate::memory::BufferMemory;
 use crate::messaging::doorbell::Doorbell;
 use crate::net::readiness::{Readiness, Registry};
-use crate::reactor::helper::Helper;
+use crate::reactor::blocking::BlockingThread;
 use crate::reactor::random::Random;
-use crate::reactor::task::{ForeignWakes, Tasks};
+use crate::reactor::task::{RemoteWakeups, Tasks};
 use crate::reactor::timers::Timers;
 use crate::reactor::yield_queue::YieldQueue;
 use crate::stats::ReactorStats;
 use crate::sys;
 use crate::sys::epoll::{self, Epoll};
 use crate::uring::op::Op;
-use crate::uring::{Ring, SlabRange, Work};
+use crate::uring::{Ring, RingOp, SlabRange};
 
 /// The epoll token of the reactor's internal descriptors. Socket tokens are smaller.
-const TOKEN_OWN: u64 = u64::MAX;
+const INTERNAL_TOKEN: u64 = u64::MAX;
 
 /// Maximum number of epoll events per loop iteration.
-const EVENTS_PER_TURN: usize = 256;
+const EVENTS_PER_POLL: usize = 256;
 
 /// The epoll events of an eventfd. Edge-triggered, so it need not be read: every write is a new edge.
 const EVENTFD_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::ET);
 
 /// The configuration of a reactor's rings.
 #[derive(Clone, Debug)]
-pub(crate) struct RingPlan {
+pub(crate) struct RingConfig {
     /// Maximum number of operations in flight.
     pub(crate) depth: u32,
     /// Most kernel threads that work for the ring.
@@ -55,7 +55,7 @@ pub(crate) struct RingPlan {
 }
 
 /// The reactor's engine.
-pub(crate) struct Engine {
+pub(crate) struct Reactor {
     epoll: Epoll,
     registry: RefCell<Registry>,
     events: RefCell<Vec<Event>>,
@@ -67,43 +67,43 @@ pub(crate) struct Engine {
     /// Created for the first file or block device.
     ring: OnceCell<Ring<Op>>,
     /// Created for the first passthrough namespace.
-    commands: OnceCell<Ring<Command>>,
-    ring_plan: RingPlan,
+    passthrough_ring: OnceCell<Ring<Command>>,
+    ring_config: RingConfig,
     /// The controllers driven by this reactor. A controller with no other reference is closed.
     devices: RefCell<Vec<Rc<NvmeDevice>>>,
     /// Started on the first blocking call.
-    helper: OnceCell<Helper>,
+    blocking_thread: OnceCell<BlockingThread>,
     pub(crate) tasks: Tasks,
     pub(crate) yield_queue: YieldQueue,
-    pub(crate) foreign: Arc<ForeignWakes>,
+    pub(crate) remote_wakeups: Arc<RemoteWakeups>,
     pub(crate) doorbell: Arc<Doorbell>,
     pub(crate) stats: Arc<ReactorStats>,
 }
 
-impl Engine {
+impl Reactor {
     pub(crate) fn new(
         doorbell: Arc<Doorbell>,
         stats: Arc<ReactorStats>,
-        ring_plan: RingPlan,
+        ring_config: RingConfig,
     ) -> io::Result<Self> {
         let epoll = Epoll::new()?;
-        epoll.add(doorbell.event(), EVENTFD_EVENTS, TOKEN_OWN)?;
+        epoll.add(doorbell.event(), EVENTFD_EVENTS, INTERNAL_TOKEN)?;
         Ok(Self {
             epoll,
             registry: RefCell::default(),
-            events: RefCell::new(epoll::event_buffer(EVENTS_PER_TURN)),
+            events: RefCell::new(epoll::event_buffer(EVENTS_PER_POLL)),
             timers: RefCell::default(),
             next_timer_ns: Cell::new(u64::MAX),
             now_ns: Cell::new(sys::monotonic_ns()),
             random: RefCell::new(Random::new()),
             ring: OnceCell::new(),
-            commands: OnceCell::new(),
-            ring_plan,
+            passthrough_ring: OnceCell::new(),
+            ring_config,
             devices: RefCell::default(),
-            helper: OnceCell::new(),
+            blocking_thread: OnceCell::new(),
             tasks: Tasks::default(),
             yield_queue: YieldQueue::default(),
-            foreign: Arc::new(ForeignWakes::new(Arc::clone(&doorbell))),
+            remote_wakeups: Arc::new(RemoteWakeups::new(Arc::clone(&doorbell))),
             doorbell,
             stats,
         })
@@ -149,7 +149,7 @@ impl Engine {
     pub(crate) fn poll_sockets(&self) -> bool {
         let mut events = self.events.borrow_mut();
         let count = self.epoll.poll(&mut events);
-        self.note(&events, count)
+        self.dispatch(&events, count)
     }
 
     /// Sleeps in the kernel until a socket, ring or doorbell event arrives or a deadline passes.
@@ -167,13 +167,13 @@ impl Engine {
         // The woken tasks run before the next iteration reads the clock.
         self.read_clock();
         self.stats.asleep_ns.add(self.now_ns().saturating_sub(since));
-        self.note(&events, count);
+        self.dispatch(&events, count);
     }
 
     /// Dispatches epoll events to their sockets. Returns true if there were any. Internal events count too:
     /// consuming one removes the edge that would end a sleep, so a controller that completed a command since
     /// its last poll must be polled again first.
-    fn note(&self, events: &[Event], count: io::Result<usize>) -> bool {
+    fn dispatch(&self, events: &[Event], count: io::Result<usize>) -> bool {
         let events = match count {
             Ok(0) => return false,
             Ok(count) => &events[..count],
@@ -181,16 +181,16 @@ impl Engine {
         };
         self.stats.socket_events.add(events.len() as u64);
         let registry = self.registry.borrow();
-        let mut worked = false;
+        let mut did_work = false;
         for &Event { flags, data } in events {
             let token = data.u64();
             if let Some(state) = registry.get(token) {
-                state.note(flags);
-                worked = true;
+                state.on_events(flags);
+                did_work = true;
             }
-            worked |= token == TOKEN_OWN;
+            did_work |= token == INTERNAL_TOKEN;
         }
-        worked
+        did_work
     }
 
     // --- Timers ---
@@ -200,13 +200,13 @@ impl Engine {
         self.timers.borrow_mut().add(deadline_ns, waker)
     }
 
-    pub(crate) fn update_timer(&self, deadline_ns: u64, number: u64, waker: &Waker) -> bool {
-        self.timers.borrow_mut().update(deadline_ns, number, waker)
+    pub(crate) fn update_timer(&self, deadline_ns: u64, timer_id: u64, waker: &Waker) -> bool {
+        self.timers.borrow_mut().update(deadline_ns, timer_id, waker)
     }
 
     /// Cancels a timer. If it was the earliest, its deadline still causes one spurious wakeup.
-    pub(crate) fn remove_timer(&self, deadline_ns: u64, number: u64) {
-        let waker = self.timers.borrow_mut().remove(deadline_ns, number);
+    pub(crate) fn remove_timer(&self, deadline_ns: u64, timer_id: u64) {
+        let waker = self.timers.borrow_mut().remove(deadline_ns, timer_id);
         // Dropping a waker may drop a task, which may re-enter this function.
         drop(waker);
     }
@@ -217,38 +217,38 @@ impl Engine {
         if self.next_timer_ns.get() > now {
             return false;
         }
-        let mut worked = false;
+        let mut did_work = false;
         loop {
             let Some(waker) = self.timers.borrow_mut().pop_due(now) else { break };
             waker.wake();
-            worked = true;
+            did_work = true;
         }
         self.next_timer_ns.set(self.timers.borrow().next_ns().unwrap_or(u64::MAX));
-        worked
+        did_work
     }
 
     // --- Disks ---
 
     /// Creates the ring for files and block devices, unless it exists.
     pub(crate) fn attach_ring(&self) -> io::Result<()> {
-        self.make_ring(&self.ring)
+        self.ensure_ring(&self.ring)
     }
 
     /// Creates the ring for NVMe passthrough commands, unless it exists.
-    pub(crate) fn attach_commands(&self) -> io::Result<()> {
-        self.make_ring(&self.commands)
+    pub(crate) fn attach_passthrough_ring(&self) -> io::Result<()> {
+        self.ensure_ring(&self.passthrough_ring)
     }
 
-    fn make_ring<W: Work>(&self, place: &OnceCell<Ring<W>>) -> io::Result<()> {
-        if place.get().is_some() {
+    fn ensure_ring<W: RingOp>(&self, cell: &OnceCell<Ring<W>>) -> io::Result<()> {
+        if cell.get().is_some() {
             return Ok(());
         }
-        let ring = Ring::new(self.ring_plan.depth, &self.ring_plan.slabs, Arc::clone(&self.stats))?;
-        if let Some(workers_max) = self.ring_plan.workers_max {
+        let ring = Ring::new(self.ring_config.depth, &self.ring_config.slabs, Arc::clone(&self.stats))?;
+        if let Some(workers_max) = self.ring_config.workers_max {
             ring.limit_workers(workers_max);
         }
-        self.epoll.add(ring.event(), EVENTFD_EVENTS, TOKEN_OWN)?;
-        assert!(place.set(ring).is_ok(), "nothing else made a ring meanwhile");
+        self.epoll.add(ring.event(), EVENTFD_EVENTS, INTERNAL_TOKEN)?;
+        assert!(cell.set(ring).is_ok(), "nothing else made a ring meanwhile");
         Ok(())
     }
 
@@ -258,30 +258,30 @@ impl Engine {
     }
 
     /// Returns the ring for NVMe passthrough commands. Panics if none was attached.
-    pub(crate) fn attached_commands(&self) -> &Ring<Command> {
-        self.commands.get().expect("a disk is attached after the ring was made")
+    pub(crate) fn passthrough_ring(&self) -> &Ring<Command> {
+        self.passthrough_ring.get().expect("a disk is attached after the ring was made")
     }
 
     /// Submits queued operations and reaps completions. Returns true if there were any.
     #[inline]
-    pub(crate) fn turn_rings(&self) -> bool {
-        self.ring.get().is_some_and(Ring::turn) | self.commands.get().is_some_and(Ring::turn)
+    pub(crate) fn poll_rings(&self) -> bool {
+        self.ring.get().is_some_and(Ring::poll) | self.passthrough_ring.get().is_some_and(Ring::poll)
     }
 
     /// Operations queued or in the kernel.
-    pub(crate) fn rings_running(&self) -> u32 {
-        self.ring.get().map_or(0, Ring::running) + self.commands.get().map_or(0, Ring::running)
+    pub(crate) fn ring_ops_in_flight(&self) -> u32 {
+        self.ring.get().map_or(0, Ring::running) + self.passthrough_ring.get().map_or(0, Ring::running)
     }
 
     /// Returns true if a kernel worker thread is running an operation for this reactor.
-    pub(crate) fn awaits_threads(&self) -> bool {
-        self.ring.get().is_some_and(Ring::awaits_threads)
+    pub(crate) fn has_worker_ops(&self) -> bool {
+        self.ring.get().is_some_and(Ring::has_worker_ops)
     }
 
     /// Enables completion events. Returns false if work is already pending.
     pub(crate) fn prepare_rings_for_sleep(&self) -> bool {
         let ready = self.ring.get().is_none_or(Ring::prepare_sleep)
-            && self.commands.get().is_none_or(Ring::prepare_sleep);
+            && self.passthrough_ring.get().is_none_or(Ring::prepare_sleep);
         if !ready {
             self.wake_rings();
         }
@@ -291,27 +291,27 @@ impl Engine {
     /// Disables completion events.
     pub(crate) fn wake_rings(&self) {
         if let Some(ring) = self.ring.get() {
-            ring.awake();
+            ring.cancel_sleep();
         }
-        if let Some(ring) = self.commands.get() {
-            ring.awake();
+        if let Some(ring) = self.passthrough_ring.get() {
+            ring.cancel_sleep();
         }
     }
 
     // --- Controllers ---
 
-    /// Returns this reactor's controller that matches `is`, or creates one with `make`.
+    /// Returns this reactor's controller that matches `matches`, or creates one with `make`.
     pub(crate) fn attach_device(
         &self,
-        is: impl Fn(&NvmeDevice) -> bool,
+        matches: impl Fn(&NvmeDevice) -> bool,
         make: impl FnOnce(&BufferMemory) -> io::Result<NvmeDevice>,
     ) -> io::Result<Rc<NvmeDevice>> {
         let mut devices = self.devices.borrow_mut();
-        if let Some(known) = devices.iter().find(|device| is(device)) {
-            return Ok(Rc::clone(known));
+        if let Some(existing) = devices.iter().find(|device| matches(device)) {
+            return Ok(Rc::clone(existing));
         }
-        let device = Rc::new(make(&self.ring_plan.memory)?);
-        device.with_event(|event| self.epoll.add(event, EVENTFD_EVENTS, TOKEN_OWN))?;
+        let device = Rc::new(make(&self.ring_config.memory)?);
+        device.with_event(|event| self.epoll.add(event, EVENTFD_EVENTS, INTERNAL_TOKEN))?;
         devices.push(Rc::clone(&device));
         Ok(device)
     }
@@ -319,9 +319,9 @@ impl Engine {
     /// Polls all controllers. Returns true if there was any work.
     #[inline]
     pub(crate) fn poll_devices(&self) -> bool {
-        let (mut worked, mut is_closed) = (false, false);
+        let (mut did_work, mut is_closed) = (false, false);
         for device in self.devices.borrow().iter() {
-            worked |= device.poll(self.now_ns.get());
+            did_work |= device.poll(self.now_ns.get());
             is_closed |= Rc::strong_count(device) == 1 && device.close(self.now_ns.get());
         }
         if is_closed {
@@ -329,7 +329,7 @@ impl Engine {
                 |device: &Rc<NvmeDevice>| Rc::strong_count(device) > 1 || !device.close(self.now_ns.get());
             self.devices.borrow_mut().retain(is_open);
         }
-        worked
+        did_work
     }
 
     /// Closes all controllers and blocks until they have stopped. Called when the reactor exits.
@@ -345,11 +345,14 @@ impl Engine {
     }
 
     /// Returns the thread for blocking calls, starting it if necessary.
-    pub(crate) fn helper(&self) -> io::Result<&Helper> {
-        if self.helper.get().is_none() {
-            assert!(self.helper.set(Helper::start()?).is_ok(), "nothing else started a helper meanwhile");
+    pub(crate) fn blocking_thread(&self) -> io::Result<&BlockingThread> {
+        if self.blocking_thread.get().is_none() {
+            assert!(
+                self.blocking_thread.set(BlockingThread::start()?).is_ok(),
+                "nothing else started a helper meanwhile"
+            );
         }
-        Ok(self.helper.get().expect("it has just been started"))
+        Ok(self.blocking_thread.get().expect("it has just been started"))
     }
 }
 
@@ -360,16 +363,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_that_was_taken_keeps_the_reactor_from_sleeping() {
+    fn a_consumed_internal_event_counts_as_work() {
         let (doorbell, stats) = (Arc::new(Doorbell::new().unwrap()), Arc::default());
-        let plan = RingPlan { depth: 1, workers_max: None, slabs: Arc::new([]), memory: Arc::default() };
-        let engine = Engine::new(doorbell, stats, plan).unwrap();
-        assert!(!engine.poll_sockets());
+        let plan = RingConfig { depth: 1, workers_max: None, slabs: Arc::new([]), memory: Arc::default() };
+        let reactor = Reactor::new(doorbell, stats, plan).unwrap();
+        assert!(!reactor.poll_sockets());
         // A controller completes a command just after it was polled.
         let interrupt = sys::eventfd().unwrap();
-        engine.epoll.add(&interrupt, EVENTFD_EVENTS, TOKEN_OWN).unwrap();
-        sys::raise_eventfd(interrupt.as_fd());
-        assert!(engine.poll_sockets(), "there is no second event for it");
-        assert!(!engine.poll_sockets());
+        reactor.epoll.add(&interrupt, EVENTFD_EVENTS, INTERNAL_TOKEN).unwrap();
+        sys::signal_eventfd(interrupt.as_fd());
+        assert!(reactor.poll_sockets(), "there is no second event for it");
+        assert!(!reactor.poll_sockets());
     }
 }

@@ -64,10 +64,10 @@ pub(crate) struct Poller<M: Send + 'static> {
     inbox: Arc<Inbox<M>>,
     spin: SpinPolicy,
     /// The start time of the last iteration.
-    turn_ns: u64,
+    iteration_ns: u64,
     /// When the last work was seen.
-    worked_ns: u64,
-    /// True if the reactor has slept since `worked_ns`.
+    last_work_ns: u64,
+    /// True if the reactor has slept since `last_work_ns`.
     slept: bool,
     /// The task poll count at the last iteration.
     seen_polls: u64,
@@ -78,14 +78,14 @@ pub(crate) struct Poller<M: Send + 'static> {
 impl<M: Send + 'static> Poller<M> {
     /// Creates the poller for the current executor.
     pub(crate) fn new(env: ReactorEnv, mesh: MeshEnd<M>, inbox: Arc<Inbox<M>>, spin: Spin) -> Self {
-        let now = env.engine().read_clock();
+        let now = env.reactor().read_clock();
         Self {
             env,
             mesh,
             inbox,
             spin: SpinPolicy::new(spin),
-            turn_ns: now,
-            worked_ns: now,
+            iteration_ns: now,
+            last_work_ns: now,
             slept: false,
             seen_polls: 0,
             stopping_ns: None,
@@ -93,68 +93,68 @@ impl<M: Send + 'static> Poller<M> {
     }
 
     /// Polls every event source once. Returns true if there was work, or a task ran or is runnable.
-    fn turn(&mut self) -> bool {
-        let engine = self.env.engine();
-        let polls = engine.tasks.polls();
-        let mut worked = std::mem::replace(&mut self.seen_polls, polls) != polls;
-        worked |= engine.fire_timers();
-        worked |= engine.turn_rings();
-        worked |= engine.poll_devices();
-        worked |= engine.foreign.turn();
-        worked |= self.mesh.turn();
-        worked |= self.inbox.turn(&self.env, &self.mesh);
-        worked |= engine.poll_sockets();
-        worked |= engine.yield_queue.turn(engine.tasks.runnable() > 0);
-        worked || engine.tasks.runnable() > 0
+    fn poll_sources(&mut self) -> bool {
+        let reactor = self.env.reactor();
+        let polls = reactor.tasks.polls();
+        let mut did_work = std::mem::replace(&mut self.seen_polls, polls) != polls;
+        did_work |= reactor.fire_timers();
+        did_work |= reactor.poll_rings();
+        did_work |= reactor.poll_devices();
+        did_work |= reactor.remote_wakeups.poll();
+        did_work |= self.mesh.poll();
+        did_work |= self.inbox.poll(&self.env, &self.mesh);
+        did_work |= reactor.poll_sockets();
+        did_work |= reactor.yield_queue.poll(reactor.tasks.runnable() > 0);
+        did_work || reactor.tasks.runnable() > 0
     }
 
     /// Accounts the time since the last iteration as busy or idle.
-    fn account(&mut self, worked: bool) {
-        let engine = self.env.engine();
-        let now = engine.now_ns();
-        let passed = now.saturating_sub(self.turn_ns);
-        self.turn_ns = now;
-        engine.stats.iterations.add(1);
-        if worked {
-            engine.stats.busy_ns.add(passed);
+    fn account(&mut self, did_work: bool) {
+        let reactor = self.env.reactor();
+        let now = reactor.now_ns();
+        let elapsed_ns = now.saturating_sub(self.iteration_ns);
+        self.iteration_ns = now;
+        reactor.stats.iterations.add(1);
+        if did_work {
+            reactor.stats.busy_ns.add(elapsed_ns);
         } else {
-            engine.stats.idle_ns.add(passed);
+            reactor.stats.idle_ns.add(elapsed_ns);
         }
     }
 
     /// Sleeps until the next event, unless work is already pending.
     fn sleep(&mut self) {
-        let engine = self.env.engine();
-        engine.doorbell.announce_sleep();
-        let stays_awake = !engine.foreign.is_empty()
+        let reactor = self.env.reactor();
+        reactor.doorbell.announce_sleep();
+        let has_work = !reactor.remote_wakeups.is_empty()
             || self.mesh.has_work()
             || self.inbox.has_work()
-            || !engine.prepare_rings_for_sleep();
-        if !stays_awake {
-            engine.sleep();
+            || !reactor.prepare_rings_for_sleep();
+        if !has_work {
+            reactor.sleep();
             self.slept = true;
-            engine.wake_rings();
+            reactor.wake_rings();
         }
-        engine.doorbell.awake();
+        reactor.doorbell.cancel_sleep();
     }
 
     /// Cancels all tasks. Returns true once they are gone and their disk operations have completed, or the
     /// drain has timed out.
-    fn ended(&mut self, now_ns: u64) -> bool {
-        let engine = self.env.engine();
+    fn drain(&mut self, now_ns: u64) -> bool {
+        let reactor = self.env.reactor();
         if self.stopping_ns.is_none() {
             self.stopping_ns = Some(now_ns);
-            engine.tasks.end();
+            reactor.tasks.cancel_all();
         }
-        let running = engine.rings_running();
-        if engine.stats.tasks.get() == 0 && running == 0 {
+        let running = reactor.ring_ops_in_flight();
+        if reactor.stats.tasks.get() == 0 && running == 0 {
             return true;
         }
-        let late = self.stopping_ns.is_some_and(|since| now_ns - since >= DRAIN_MAX_NS);
-        if late {
+        let timed_out = self.stopping_ns.is_some_and(|since| now_ns - since >= DRAIN_MAX_NS);
+        if timed_out {
             tracing::error!(running, "disk operations do not end; the reactor ends without them");
         }
-        late
+        timed_out
     }
 }
 
@@ -163,21 +163,21 @@ impl<M: Send + 'static> Future for Poller<M> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let this = &mut *self;
-        let now = this.env.engine().read_clock();
-        let worked = this.turn();
-        if this.inbox.stopped() && this.ended(now) {
-            this.env.engine().close_devices();
+        let now = this.env.reactor().read_clock();
+        let did_work = this.poll_sources();
+        if this.inbox.stopped() && this.drain(now) {
+            this.env.reactor().close_devices();
             return Poll::Ready(());
         }
         // Time asleep is idle time.
-        this.account(worked && !this.slept);
-        let idle_ns = now.saturating_sub(this.worked_ns);
-        if worked {
-            this.worked_ns = now;
+        this.account(did_work && !this.slept);
+        let idle_ns = now.saturating_sub(this.last_work_ns);
+        if did_work {
+            this.last_work_ns = now;
             if std::mem::take(&mut this.slept) {
                 this.spin.slept(idle_ns);
             }
-        } else if this.spin.sleeps_after(idle_ns) || this.env.engine().awaits_threads() {
+        } else if this.spin.sleeps_after(idle_ns) || this.env.reactor().has_worker_ops() {
             this.sleep();
         }
         cx.waker().wake_by_ref();
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rare_work_ends_the_spinning_and_frequent_work_brings_it_back() {
+    fn spin_time_adapts_to_the_event_rate() {
         let mut spin = SpinPolicy::new(Spin::Adaptive(Duration::from_micros(50)));
         assert!(!spin.sleeps_after(49_999));
         assert!(spin.sleeps_after(50_000));

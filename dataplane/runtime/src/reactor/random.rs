@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_do_not_repeat_over_batches() {
+    fn numbers_do_not_repeat_across_batches() {
         let mut random = Random::new();
         let mut seen: Vec<u64> = (0..1000).map(|_| random.next_u64()).collect();
         seen.sort_unstable();

@@ -21,34 +21,34 @@ use crossbeam_queue::SegQueue;
 use glommio::TaskQueueHandle;
 
 use crate::messaging::doorbell::Doorbell;
-use crate::reactor::Engine;
+use crate::reactor::Reactor;
 
 /// A unique thread id; never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct ThreadNumber(u64);
+struct ThreadId(u64);
 
-impl ThreadNumber {
-    fn here() -> Self {
-        static GIVEN: AtomicU64 = AtomicU64::new(0);
+impl ThreadId {
+    fn current() -> Self {
+        static LAST_ID: AtomicU64 = AtomicU64::new(0);
         thread_local! {
-            static HERE: Cell<u64> = const { Cell::new(0) };
+            static CURRENT: Cell<u64> = const { Cell::new(0) };
         }
-        HERE.with(|here| {
-            if here.get() == 0 {
-                here.set(GIVEN.fetch_add(1, Ordering::Relaxed) + 1);
+        CURRENT.with(|id| {
+            if id.get() == 0 {
+                id.set(LAST_ID.fetch_add(1, Ordering::Relaxed) + 1);
             }
-            Self(here.get())
+            Self(id.get())
         })
     }
 }
 
 /// A reactor's queue of wakeups from other threads. Each task is queued at most once.
-pub(crate) struct ForeignWakes {
+pub(crate) struct RemoteWakeups {
     queue: SegQueue<Arc<TaskWaker>>,
     doorbell: Arc<Doorbell>,
 }
 
-impl ForeignWakes {
+impl RemoteWakeups {
     pub(crate) fn new(doorbell: Arc<Doorbell>) -> Self {
         Self { queue: SegQueue::new(), doorbell }
     }
@@ -58,14 +58,14 @@ impl ForeignWakes {
     }
 
     /// Delivers the queued wakeups. Returns true if there were any.
-    pub(crate) fn turn(&self) -> bool {
-        let mut worked = false;
+    pub(crate) fn poll(&self) -> bool {
+        let mut did_work = false;
         while let Some(waker) = self.queue.pop() {
             waker.queued.store(false, Ordering::SeqCst);
-            waker.wake_here();
-            worked = true;
+            waker.wake_local();
+            did_work = true;
         }
-        worked
+        did_work
     }
 }
 
@@ -90,11 +90,11 @@ impl Local {
 
 /// Wakes one task.
 pub(crate) struct TaskWaker {
-    owner: ThreadNumber,
+    owner: ThreadId,
     /// Accessed only by the owning thread. `None` after the task has ended.
     local: UnsafeCell<Option<Local>>,
     queued: AtomicBool,
-    foreign: Arc<ForeignWakes>,
+    remote_wakeups: Arc<RemoteWakeups>,
 }
 
 // SAFETY: `local` is accessed only on the owning thread, which every access checks. If the last reference is
@@ -106,27 +106,27 @@ unsafe impl Sync for TaskWaker {}
 
 impl TaskWaker {
     /// The waker of a task of this thread that is about to be started.
-    fn new(foreign: Arc<ForeignWakes>, count: Rc<Cell<usize>>) -> Self {
+    fn new(remote_wakeups: Arc<RemoteWakeups>, count: Rc<Cell<usize>>) -> Self {
         let mut local = Local { waker: None, runnable: false, count };
         local.set_runnable(true);
         Self {
-            owner: ThreadNumber::here(),
+            owner: ThreadId::current(),
             local: UnsafeCell::new(Some(local)),
             queued: AtomicBool::new(false),
-            foreign,
+            remote_wakeups,
         }
     }
 
-    /// Calls `touch` with the thread-local state, which is `None` after the task has ended.
-    fn with_local<T>(&self, touch: impl FnOnce(&mut Option<Local>) -> T) -> T {
-        assert_eq!(self.owner, ThreadNumber::here(), "a task stays on its reactor");
+    /// Calls `f` with the thread-local state, which is `None` after the task has ended.
+    fn with_local<T>(&self, f: impl FnOnce(&mut Option<Local>) -> T) -> T {
+        assert_eq!(self.owner, ThreadId::current(), "a task stays on its reactor");
         // SAFETY: this is the owning thread, and no other reference to the contents exists: the closures
         // passed here neither run nor drop a task, so this function is not re-entered.
-        touch(unsafe { &mut *self.local.get() })
+        f(unsafe { &mut *self.local.get() })
     }
 
     /// Records that the task is about to be polled with glommio's `waker`.
-    fn begins(&self, waker: &Waker) {
+    fn on_poll(&self, waker: &Waker) {
         self.with_local(|local| {
             let local = local.as_mut().expect("a task that has ended is not polled");
             local.set_runnable(false);
@@ -137,7 +137,7 @@ impl TaskWaker {
     }
 
     /// Records that the task has ended.
-    fn ends(&self) {
+    fn on_exit(&self) {
         let ended = self.with_local(|local| {
             if let Some(local) = local {
                 local.set_runnable(false);
@@ -149,7 +149,7 @@ impl TaskWaker {
     }
 
     /// On the owner's thread: wakes the task, unless it has ended or is runnable anyway.
-    fn wake_here(&self) {
+    fn wake_local(&self) {
         self.with_local(|local| {
             if let Some(Local { waker: Some(waker), runnable: false, .. }) = local {
                 waker.wake_by_ref();
@@ -165,11 +165,11 @@ impl Wake for TaskWaker {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        if self.owner == ThreadNumber::here() {
-            self.wake_here();
+        if self.owner == ThreadId::current() {
+            self.wake_local();
         } else if !self.queued.swap(true, Ordering::SeqCst) {
-            self.foreign.queue.push(Arc::clone(self));
-            self.foreign.doorbell.ring();
+            self.remote_wakeups.queue.push(Arc::clone(self));
+            self.remote_wakeups.doorbell.ring();
         }
     }
 }
@@ -181,23 +181,23 @@ pub(crate) struct Tasks {
     free: RefCell<Vec<usize>>,
     runnable: Rc<Cell<usize>>,
     polls: Cell<u64>,
-    ending: Cell<bool>,
+    cancelled: Cell<bool>,
 }
 
 impl Tasks {
     fn add(&self, waker: Arc<TaskWaker>) -> usize {
         let mut all = self.all.borrow_mut();
-        let at = self.free.borrow_mut().pop().unwrap_or_else(|| {
+        let index = self.free.borrow_mut().pop().unwrap_or_else(|| {
             all.push(None);
             all.len() - 1
         });
-        all[at] = Some(waker);
-        at
+        all[index] = Some(waker);
+        index
     }
 
-    fn remove(&self, at: usize) {
-        let waker = self.all.borrow_mut()[at].take();
-        self.free.borrow_mut().push(at);
+    fn remove(&self, index: usize) {
+        let waker = self.all.borrow_mut()[index].take();
+        self.free.borrow_mut().push(index);
         drop(waker);
     }
 
@@ -212,30 +212,30 @@ impl Tasks {
     }
 
     /// Cancels all tasks. Each is dropped the next time it is polled.
-    pub(crate) fn end(&self) {
-        self.ending.set(true);
+    pub(crate) fn cancel_all(&self) {
+        self.cancelled.set(true);
         let wakers: Vec<_> = self.all.borrow().iter().flatten().cloned().collect();
         for waker in wakers {
-            waker.wake_here();
+            waker.wake_local();
         }
     }
 }
 
-/// Spawns a task on the current executor, whose engine is `engine`. It first runs after the spawning task
+/// Spawns a task on the current executor, whose engine is `reactor`. It first runs after the spawning task
 /// yields.
-pub(crate) fn spawn(engine: &Rc<Engine>, task: impl Future<Output = ()> + 'static) {
-    if engine.tasks.ending.get() {
+pub(crate) fn spawn(reactor: &Rc<Reactor>, task: impl Future<Output = ()> + 'static) {
+    if reactor.tasks.cancelled.get() {
         return;
     }
-    let this = Running::new(engine);
-    let watched = async move {
+    let this = Registration::new(reactor);
+    let wrapper = async move {
         let waker = Waker::from(Arc::clone(&this.waker));
         let mut task = pin!(task);
         poll_fn(|cx| {
-            this.waker.begins(cx.waker());
-            let tasks = &this.engine.tasks;
+            this.waker.on_poll(cx.waker());
+            let tasks = &this.reactor.tasks;
             tasks.polls.set(tasks.polls.get().wrapping_add(1));
-            if tasks.ending.get() {
+            if tasks.cancelled.get() {
                 return Poll::Ready(());
             }
             task.as_mut().poll(&mut Context::from_waker(&waker))
@@ -244,33 +244,33 @@ pub(crate) fn spawn(engine: &Rc<Engine>, task: impl Future<Output = ()> + 'stati
     };
     // glommio's plain spawn would run the task immediately, inside the spawning task.
     glommio::executor()
-        .spawn_local_into(watched, TaskQueueHandle::default())
+        .spawn_local_into(wrapper, TaskQueueHandle::default())
         .expect("each executor has its default queue")
         .detach();
 }
 
 /// The registration of a live task.
-struct Running {
-    engine: Rc<Engine>,
+struct Registration {
+    reactor: Rc<Reactor>,
     waker: Arc<TaskWaker>,
-    at: usize,
+    index: usize,
 }
 
-impl Running {
-    fn new(engine: &Rc<Engine>) -> Self {
-        let count = Rc::clone(&engine.tasks.runnable);
-        let waker = Arc::new(TaskWaker::new(Arc::clone(&engine.foreign), count));
-        let at = engine.tasks.add(Arc::clone(&waker));
-        engine.stats.tasks_spawned.add(1);
-        engine.stats.tasks.add(1);
-        Self { engine: Rc::clone(engine), waker, at }
+impl Registration {
+    fn new(reactor: &Rc<Reactor>) -> Self {
+        let count = Rc::clone(&reactor.tasks.runnable);
+        let waker = Arc::new(TaskWaker::new(Arc::clone(&reactor.remote_wakeups), count));
+        let index = reactor.tasks.add(Arc::clone(&waker));
+        reactor.stats.tasks_spawned.add(1);
+        reactor.stats.tasks.add(1);
+        Self { reactor: Rc::clone(reactor), waker, index }
     }
 }
 
-impl Drop for Running {
+impl Drop for Registration {
     fn drop(&mut self) {
-        self.waker.ends();
-        self.engine.tasks.remove(self.at);
-        self.engine.stats.tasks.sub_one();
+        self.waker.on_exit();
+        self.reactor.tasks.remove(self.index);
+        self.reactor.stats.tasks.sub_one();
     }
 }

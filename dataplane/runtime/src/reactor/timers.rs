@@ -8,25 +8,25 @@ use std::task::Waker;
 pub(crate) struct Timers {
     /// Ordered by deadline in nanoseconds, then by creation.
     waiting: BTreeMap<(u64, u64), Waker>,
-    made: u64,
+    last_id: u64,
 }
 
 impl Timers {
     /// Adds a timer and returns its number.
     pub(crate) fn add(&mut self, deadline_ns: u64, waker: Waker) -> u64 {
-        self.made += 1;
-        self.waiting.insert((deadline_ns, self.made), waker);
-        self.made
+        self.last_id += 1;
+        self.waiting.insert((deadline_ns, self.last_id), waker);
+        self.last_id
     }
 
     /// Replaces a timer's waker. Returns false if the timer has fired.
-    pub(crate) fn update(&mut self, deadline_ns: u64, number: u64, waker: &Waker) -> bool {
-        self.waiting.get_mut(&(deadline_ns, number)).map(|old| old.clone_from(waker)).is_some()
+    pub(crate) fn update(&mut self, deadline_ns: u64, timer_id: u64, waker: &Waker) -> bool {
+        self.waiting.get_mut(&(deadline_ns, timer_id)).map(|old| old.clone_from(waker)).is_some()
     }
 
     /// Cancels a timer.
-    pub(crate) fn remove(&mut self, deadline_ns: u64, number: u64) -> Option<Waker> {
-        self.waiting.remove(&(deadline_ns, number))
+    pub(crate) fn remove(&mut self, deadline_ns: u64, timer_id: u64) -> Option<Waker> {
+        self.waiting.remove(&(deadline_ns, timer_id))
     }
 
     /// Returns the earliest deadline.
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fires_in_order_and_only_what_is_due() {
+    fn only_expired_timers_fire_in_deadline_order() {
         let mut timers = Timers::default();
         let late = timers.add(30, Waker::noop().clone());
         timers.add(10, Waker::noop().clone());

@@ -17,7 +17,7 @@ impl YieldQueue {
     pub(crate) fn push(&self, waker: &Waker) {
         let mut wakers = self.wakers.borrow_mut();
         // The task may already be queued, if another event woke it before it was resumed.
-        if !wakers.iter().any(|waits| waits.will_wake(waker)) {
+        if !wakers.iter().any(|queued| queued.will_wake(waker)) {
             wakers.push_back(waker.clone());
         }
     }
@@ -25,7 +25,7 @@ impl YieldQueue {
     /// Resumes one yielded task. Called once per loop iteration, after polling for events. If `others` are
     /// runnable, they run first and their disk I/O is submitted first, which delays the yielded task by at
     /// most one iteration. Returns true if the queue was not empty.
-    pub(crate) fn turn(&self, others: bool) -> bool {
+    pub(crate) fn poll(&self, others: bool) -> bool {
         if self.wakers.borrow().is_empty() {
             return false;
         }
@@ -65,17 +65,17 @@ mod tests {
     #[test]
     fn tasks_resume_one_at_a_time_after_other_work() {
         let (yield_queue, tasks) = (YieldQueue::default(), [0; 3].map(|_| Arc::new(Count::default())));
-        assert!(!yield_queue.turn(true) && !yield_queue.turn(false));
+        assert!(!yield_queue.poll(true) && !yield_queue.poll(false));
         let wakers = tasks.clone().map(Waker::from);
         wakers.iter().for_each(|waker| yield_queue.push(waker));
         // A task that yields again before it is resumed is queued only once.
         yield_queue.push(&wakers[0]);
-        assert!(yield_queue.turn(true));
+        assert!(yield_queue.poll(true));
         assert_eq!(woken(&tasks), [0, 0, 0]);
-        assert!(yield_queue.turn(true));
+        assert!(yield_queue.poll(true));
         assert_eq!(woken(&tasks), [1, 0, 0]);
-        assert!(yield_queue.turn(false) && yield_queue.turn(false));
+        assert!(yield_queue.poll(false) && yield_queue.poll(false));
         assert_eq!(woken(&tasks), [1, 1, 1]);
-        assert!(!yield_queue.turn(false));
+        assert!(!yield_queue.poll(false));
     }
 }

@@ -81,7 +81,7 @@ fn ignore_interrupt(count: io::Result<usize>) -> io::Result<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::{eventfd, monotonic_ns, raise_eventfd};
+    use crate::sys::{eventfd, monotonic_ns, signal_eventfd};
 
     #[test]
     fn waits_last_at_least_the_timeout_and_report_events() {
@@ -92,7 +92,7 @@ mod tests {
             let start_ns = monotonic_ns();
             assert_eq!(wait(&epoll, &mut events, Some(1_500_000)).unwrap(), 0);
             assert!(monotonic_ns() - start_ns >= 1_500_000);
-            raise_eventfd(event.as_fd());
+            signal_eventfd(event.as_fd());
             for timeout_ns in [None, Some(u64::MAX)] {
                 assert_eq!(wait(&epoll, &mut events, timeout_ns).unwrap(), 1);
                 let Event { flags, data } = events[0];

@@ -75,17 +75,17 @@ pub(crate) fn punch_hole(file: &File, start: u64, len: u64) -> io::Result<()> {
     Ok(rustix::fs::fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, start, len)?)
 }
 
-/// Returns up to `most` data and hole runs in `start..end`, as (start, end, is data).
-pub(crate) fn runs(file: &File, start: u64, end: u64, most: usize) -> io::Result<Vec<(u64, u64, bool)>> {
+/// Returns up to `max` data and hole runs in `start..end`, as (start, end, is data).
+pub(crate) fn runs(file: &File, start: u64, end: u64, max: usize) -> io::Result<Vec<(u64, u64, bool)>> {
     let mut runs = Vec::new();
     let mut at = start;
-    while at < end && runs.len() < most {
+    while at < end && runs.len() < max {
         // Find the next data. If there is none, the rest is a hole.
         let data = seek(file, at, SeekFrom::Data)?.unwrap_or(end).clamp(at, end);
         if data > at {
             runs.push((at, data, false));
         }
-        if data >= end || runs.len() == most {
+        if data >= end || runs.len() == max {
             break;
         }
         let hole = seek(file, data, SeekFrom::Hole)?.unwrap_or(end).clamp(data, end);
@@ -113,12 +113,12 @@ fn seek(file: &File, from: u64, kind: fn(u64) -> SeekFrom) -> io::Result<Option<
     }
 }
 
-/// Returns the bytes available to ordinary users in the file system that holds `folder`.
+/// Returns the bytes available to ordinary users in the file system that holds `dir`.
 ///
 /// # Errors
 /// The directory cannot be opened or queried.
-pub fn free_bytes(folder: &Path) -> io::Result<u64> {
-    free_and_total_bytes(&File::open(folder)?).map(|(free_bytes, _)| free_bytes)
+pub fn free_bytes(dir: &Path) -> io::Result<u64> {
+    free_and_total_bytes(&File::open(dir)?).map(|(free_bytes, _)| free_bytes)
 }
 
 /// Returns the bytes that are free for ordinary users in the file system that holds `file`, and its size.

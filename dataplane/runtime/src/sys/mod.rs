@@ -124,17 +124,17 @@ pub(crate) fn eventfd() -> io::Result<OwnedFd> {
 
 /// Increments an eventfd. Failure at the counter's limit is harmless, because it is readable anyway.
 #[expect(clippy::host_endian_bytes, reason = "the kernel reads a native integer")]
-pub(crate) fn raise_eventfd(fd: BorrowedFd<'_>) {
+pub(crate) fn signal_eventfd(fd: BorrowedFd<'_>) {
     let _ = rustix::io::write(fd, &1_u64.to_ne_bytes());
 }
 
 /// Resets an eventfd. Returns true if it had been signalled.
-pub(crate) fn was_raised(fd: BorrowedFd<'_>) -> bool {
+pub(crate) fn take_eventfd(fd: BorrowedFd<'_>) -> bool {
     rustix::io::read(fd, &mut [0_u8; 8]).is_ok_and(|len| len > 0)
 }
 
 /// Minimizes the calling thread's timer slack, which by default delays wakeups by up to 50 us.
-pub(crate) fn set_timer_slack_least() {
+pub(crate) fn minimize_timer_slack() {
     // On failure, timers only fire slightly later.
     let _ = rustix::thread::set_current_timer_slack(Some(NonZeroU64::MIN));
 }
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_does_not_exist_is_refused() {
+    fn pinning_to_an_invalid_core_fails() {
         assert!(pin_thread(1 << 20).is_err());
     }
 }

@@ -80,11 +80,14 @@ impl Resources {
             physical_bytes: kib(&meminfo, "MemTotal:")
                 .map(|total| total.saturating_sub(kib(&meminfo, "Hugetlb:").unwrap_or(0))),
             cgroup_bytes: lowest("memory", &memory_limit),
-            address_space_bytes: least([unused(Resource::As, "VmSize:"), unused(Resource::Data, "VmData:")]),
+            address_space_bytes: min_limit([
+                unused(Resource::As, "VmSize:"),
+                unused(Resource::Data, "VmData:"),
+            ]),
             hugepage_bytes: huge_bytes.min(huge_bytes_max.unwrap_or(u64::MAX)),
             locked_bytes: rlimit(Resource::Memlock).filter(|_| rings_are_locked),
             cpu_millicores: lowest("cpu", &cpu_quota),
-            threads: least([pids, processes]),
+            threads: min_limit([pids, processes]),
         }
     }
 }
@@ -95,7 +98,7 @@ fn raise_soft_limit(resource: Resource) {
     let _ = setrlimit(resource, Rlimit { current: maximum, maximum });
 }
 
-fn least<const N: usize>(limits: [Option<u64>; N]) -> Option<u64> {
+fn min_limit<const N: usize>(limits: [Option<u64>; N]) -> Option<u64> {
     limits.into_iter().flatten().min()
 }
 
@@ -124,7 +127,7 @@ fn memory_limit(cgroup: &Path) -> Option<u64> {
     let [max, high, v1] =
         ["memory.max", "memory.high", "memory.limit_in_bytes"].map(|file| number(cgroup, file));
     // cgroup v1 spells "no limit" as a number near 2^63.
-    least([max, high, v1, inherited.and_then(Result::ok)]).filter(|bytes| *bytes < 1 << 62)
+    min_limit([max, high, v1, inherited.and_then(Result::ok)]).filter(|bytes| *bytes < 1 << 62)
 }
 
 fn cpu_quota(cgroup: &Path) -> Option<u64> {

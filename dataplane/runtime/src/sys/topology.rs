@@ -22,22 +22,22 @@ impl Topology {
     /// Reads this machine's topology for the given `disks`: block devices, files, or `pci:ADDRESS`.
     #[must_use]
     pub fn read<'a>(disks: impl IntoIterator<Item = &'a Path>) -> Self {
-        Self::described(Path::new("/sys"), disks)
+        Self::from_sysfs(Path::new("/sys"), disks)
     }
 
     /// Reads the topology from the sysfs tree at `sys`.
-    fn described<'a>(sys: &Path, disks: impl IntoIterator<Item = &'a Path>) -> Self {
-        let disks = disks.into_iter().filter_map(|disk| node_above(&folder_of(sys, disk)?));
-        Self { cores: cores(sys), disks: most(disks), network: network(sys) }
+    fn from_sysfs<'a>(sys: &Path, disks: impl IntoIterator<Item = &'a Path>) -> Self {
+        let disks = disks.into_iter().filter_map(|disk| numa_node(&sysfs_dir(sys, disk)?));
+        Self { cores: cores(sys), disks: most_common(disks), network: network(sys) }
     }
 }
 
 /// The node of each core, as `sys` describes it.
 pub(crate) fn cores(sys: &Path) -> BTreeMap<u32, u32> {
     let mut cores = BTreeMap::new();
-    for (name, folder) in entries(&sys.join("devices/system/node")) {
+    for (name, dir) in entries(&sys.join("devices/system/node")) {
         let Some(node) = name.strip_prefix("node").and_then(|number| number.parse().ok()) else { continue };
-        let of_node = entries(&folder).filter_map(|(name, _)| name.strip_prefix("cpu")?.parse::<u32>().ok());
+        let of_node = entries(&dir).filter_map(|(name, _)| name.strip_prefix("cpu")?.parse::<u32>().ok());
         cores.extend(of_node.map(|core| (core, node)));
     }
     cores
@@ -45,18 +45,18 @@ pub(crate) fn cores(sys: &Path) -> BTreeMap<u32, u32> {
 
 /// The node of most of the fastest cards that are up.
 fn network(sys: &Path) -> Option<u32> {
-    let text = |folder: &Path, name: &str| fs::read_to_string(folder.join(name)).unwrap_or_default();
+    let text = |dir: &Path, name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
     let cards = entries(&sys.join("class/net")).filter_map(|(_, card)| {
-        let node = node_above(&card).filter(|_| text(&card, "operstate").trim() == "up")?;
+        let node = numa_node(&card).filter(|_| text(&card, "operstate").trim() == "up")?;
         Some((text(&card, "speed").trim().parse::<i64>().unwrap_or(0), node))
     });
     let cards: Vec<_> = cards.collect();
     let fastest = cards.iter().map(|(speed, _)| *speed).max()?;
-    most(cards.into_iter().filter(|(speed, _)| *speed == fastest).map(|(_, node)| node))
+    most_common(cards.into_iter().filter(|(speed, _)| *speed == fastest).map(|(_, node)| node))
 }
 
 /// Returns the sysfs directory of a disk, or of the disk that holds a file.
-fn folder_of(sys: &Path, disk: &Path) -> Option<PathBuf> {
+fn sysfs_dir(sys: &Path, disk: &Path) -> Option<PathBuf> {
     if let Some(Ok(pci)) = disk.to_str().map(str::parse::<PciPath>) {
         return Some(sys.join("bus/pci/devices").join(pci.address.to_string()));
     }
@@ -66,23 +66,23 @@ fn folder_of(sys: &Path, disk: &Path) -> Option<PathBuf> {
 }
 
 /// Returns a device's NUMA node, from the nearest sysfs ancestor that has one.
-fn node_above(device: &Path) -> Option<u32> {
+fn numa_node(device: &Path) -> Option<u32> {
     let device = fs::canonicalize(device).ok()?;
-    let named = device.ancestors().find_map(|folder| fs::read_to_string(folder.join("numa_node")).ok())?;
+    let named = device.ancestors().find_map(|dir| fs::read_to_string(dir.join("numa_node")).ok())?;
     // -1 if the firmware does not report it.
     named.trim().parse().ok()
 }
 
 /// Returns the most frequent node; the lowest one in a tie.
-fn most(nodes: impl Iterator<Item = u32>) -> Option<u32> {
+fn most_common(nodes: impl Iterator<Item = u32>) -> Option<u32> {
     let mut counts = BTreeMap::new();
     nodes.for_each(|node| *counts.entry(node).or_insert(0) += 1);
     counts.into_iter().rev().max_by_key(|(_, count)| *count).map(|(node, _)| node)
 }
 
 /// Lists the names and paths in a directory; empty if it does not exist.
-fn entries(folder: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn entries(dir: &Path) -> impl Iterator<Item = (String, PathBuf)> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.map(|entry| (entry.file_name().to_string_lossy().into_owned(), entry.path()))
 }
 
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     /// Two nodes with two cores each, controllers on the second, and network cards on both.
-    fn describe(sys: &Path) {
+    fn create_sysfs(sys: &Path) {
         let write = |path: &str, text: &str| {
             let path = sys.join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -126,17 +126,17 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_is_read_as_the_kernel_describes_it() {
+    fn topology_is_read_from_sysfs() {
         let sys = tempfile::tempdir().unwrap();
-        describe(sys.path());
+        create_sysfs(sys.path());
         let disks =
             ["pci:0000:3b:00.0", "pci:0000:3c:00.0/2", "pci:0000:01:00.0", "/not/there"].map(Path::new);
-        let machine = Topology::described(sys.path(), disks);
+        let machine = Topology::from_sysfs(sys.path(), disks);
         assert_eq!(machine.cores, BTreeMap::from([(0, 0), (1, 1), (2, 0), (3, 1)]));
         assert_eq!((machine.disks, machine.network), (Some(1), Some(0)));
         // The firmware reports no node.
-        assert_eq!(Topology::described(sys.path(), [Path::new("pci:0000:02:00.0")]).disks, None);
-        assert_eq!(Topology::described(&sys.path().join("none"), disks), Topology::default());
+        assert_eq!(Topology::from_sysfs(sys.path(), [Path::new("pci:0000:02:00.0")]).disks, None);
+        assert_eq!(Topology::from_sysfs(&sys.path().join("none"), disks), Topology::default());
     }
 
     #[test]
@@ -146,6 +146,6 @@ mod tests {
         let disk = sys.path().join(format!("dev/block/{}:{}", libc::major(number), libc::minor(number)));
         fs::create_dir_all(&disk).unwrap();
         fs::write(disk.join("numa_node"), "3\n").unwrap();
-        assert_eq!(Topology::described(sys.path(), [sys.path()]).disks, Some(3));
+        assert_eq!(Topology::from_sysfs(sys.path(), [sys.path()]).disks, Some(3));
     }
 }

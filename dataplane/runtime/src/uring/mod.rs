@@ -3,7 +3,7 @@
 //!
 //! A ring has one slot per operation in flight; further operations wait for a free slot. A slot owns its
 //! operation and buffer until the kernel completes it, even if the future is dropped. A spare slot then
-//! replaces it, so that an unresponsive disk does not use up the slots of other disks. There are [`SPARE`]
+//! replaces it, so that an unresponsive disk does not use up the slots of other disks. There are [`SPARES_PER_SLOT`]
 //! spares per slot. Tasks queue operations, and once per loop iteration a single system call submits them all
 //! and reaps completions.
 
@@ -22,19 +22,19 @@ use std::task::{Context, Poll, Waker};
 
 use io_uring::{IoUring, cqueue, squeue};
 
-use crate::reactor::Engine;
+use crate::reactor::Reactor;
 use crate::stats::ReactorStats;
 use crate::sys;
-use crate::uring::op::{Held, Step};
+use crate::uring::op::{OpBuffer, Step};
 
 /// `IORING_ENTER_GETEVENTS`: also run this thread's deferred completion work.
 const GET_EVENTS: u32 = 1;
 
 /// Spare slots per regular slot, for abandoned operations.
-const SPARE: u32 = 3;
+const SPARES_PER_SLOT: u32 = 3;
 
 /// An operation that a ring can execute. It owns its buffer.
-pub(crate) trait Work: Sized + 'static {
+pub(crate) trait RingOp: Sized + 'static {
     /// The submission queue entry type.
     type Entry: squeue::EntryMarker;
     /// The completion queue entry type.
@@ -48,37 +48,37 @@ pub(crate) trait Work: Sized + 'static {
     fn entry(&mut self, registered: u16, slot: u64) -> Self::Entry;
 
     /// Returns the slot and the result of a completion.
-    fn answer(completion: &Self::Completion) -> (u64, i32);
+    fn parse_completion(completion: &Self::Completion) -> (u64, i32);
 
     /// Processes the kernel's result for the most recent entry.
     fn advance(&mut self, result: i32) -> Step<Self::Error>;
 
-    fn into_held(self) -> Held;
+    fn into_buffer(self) -> OpBuffer;
 
     /// Returns true if the operation runs on kernel worker threads, which often compete for this reactor's
     /// core.
     fn is_threaded(&self) -> bool;
 
     /// Returns the reactor's ring for this type of operation. A matching disk must be attached.
-    fn ring(engine: &Engine) -> &Ring<Self>;
+    fn ring(reactor: &Reactor) -> &Ring<Self>;
 }
 
 /// An operation's buffer and result.
-type Outcome<W> = (Held, Result<(), <W as Work>::Error>);
+type Outcome<W> = (OpBuffer, Result<(), <W as RingOp>::Error>);
 
 /// The state of the future that waits for an operation.
 enum Caller {
     /// Not polled yet.
     NotPolled,
-    Waits(Waker),
+    Waiting(Waker),
     /// Dropped. `replaced` is true if a spare slot has taken this slot's place.
-    Gone {
+    Dropped {
         replaced: bool,
     },
 }
 
 /// The state of a slot.
-enum Slot<W: Work> {
+enum Slot<W: RingOp> {
     Free,
     /// Queued or in the kernel.
     Running {
@@ -88,7 +88,7 @@ enum Slot<W: Work> {
     Done(Outcome<W>),
 }
 
-struct Inner<W: Work> {
+struct Inner<W: RingOp> {
     uring: IoUring<W::Entry, W::Completion>,
     slots: Vec<Slot<W>>,
     free: Vec<u32>,
@@ -104,7 +104,7 @@ struct Inner<W: Work> {
 }
 
 /// A ring of one reactor.
-pub(crate) struct Ring<W: Work> {
+pub(crate) struct Ring<W: RingOp> {
     inner: RefCell<Inner<W>>,
     /// Operations queued or in the kernel.
     running: Cell<u32>,
@@ -121,11 +121,11 @@ pub(crate) struct SlabRange {
     pub(crate) bytes: usize,
 }
 
-impl<W: Work> Ring<W> {
+impl<W: RingOp> Ring<W> {
     /// Creates a ring for `depth` concurrent operations, and registers `slabs` if the kernel allows it.
     pub(crate) fn new(depth: u32, slabs: &[SlabRange], stats: Arc<ReactorStats>) -> io::Result<Self> {
         let depth = depth.clamp(1, 4096).next_power_of_two();
-        let slots = depth * (1 + SPARE);
+        let slots = depth * (1 + SPARES_PER_SLOT);
         let mut uring = build::<W>(slots)?;
         // Saves one descriptor lookup per system call. Older kernels do not support it.
         let _ = uring.submitter().register_ring_fd();
@@ -168,17 +168,17 @@ impl<W: Work> Ring<W> {
     }
 
     /// Returns true if a kernel worker thread is running an operation for this reactor.
-    pub(crate) fn awaits_threads(&self) -> bool {
+    pub(crate) fn has_worker_ops(&self) -> bool {
         self.running.get() > 0 && self.inner.borrow().threaded > 0
     }
 
     /// Submits queued operations and reaps completions. Returns true if there were any.
     #[inline]
-    pub(crate) fn turn(&self) -> bool {
-        self.running.get() > 0 && self.turn_busy()
+    pub(crate) fn poll(&self) -> bool {
+        self.running.get() > 0 && self.poll_active()
     }
 
-    fn turn_busy(&self) -> bool {
+    fn poll_active(&self) -> bool {
         let mut inner = self.inner.borrow_mut();
         let submitted = inner.enter();
         self.stats.disk_submitted.add(u64::from(submitted));
@@ -186,7 +186,7 @@ impl<W: Work> Ring<W> {
         loop {
             // Reap one at a time, because an unfinished operation is requeued.
             let Some(entry) = inner.uring.completion().next() else { break };
-            let (slot, result) = W::answer(&entry);
+            let (slot, result) = W::parse_completion(&entry);
             if inner.complete(slot as u32, result, self.registered) {
                 completed += 1;
             }
@@ -213,7 +213,7 @@ impl<W: Work> Ring<W> {
     }
 
     /// Disables the completion eventfd.
-    pub(crate) fn awake(&self) {
+    pub(crate) fn cancel_sleep(&self) {
         if self.running.get() > 0 {
             self.inner.borrow_mut().uring.completion().disable_eventfd();
         }
@@ -261,19 +261,19 @@ impl<W: Work> Ring<W> {
         let state = &mut inner.slots[slot as usize];
         if let Slot::Running { caller, .. } = state {
             match caller {
-                Caller::Waits(old) => old.clone_from(waker),
-                Caller::NotPolled | Caller::Gone { .. } => *caller = Caller::Waits(waker.clone()),
+                Caller::Waiting(old) => old.clone_from(waker),
+                Caller::NotPolled | Caller::Dropped { .. } => *caller = Caller::Waiting(waker.clone()),
             }
             return Poll::Pending;
         }
-        let Slot::Done((held, result)) = std::mem::replace(state, Slot::Free) else {
+        let Slot::Done((buffer, result)) = std::mem::replace(state, Slot::Free) else {
             panic!("an outcome is taken once");
         };
         if result.is_err() {
             self.stats.disk_failed.add(1);
         }
         inner.release(slot);
-        Poll::Ready((held, result))
+        Poll::Ready((buffer, result))
     }
 
     /// Abandons an operation whose future was dropped.
@@ -282,7 +282,7 @@ impl<W: Work> Ring<W> {
         let spare = inner.spare.last().copied();
         let dropped = match &mut inner.slots[slot as usize] {
             Slot::Running { caller, .. } => {
-                let caller = std::mem::replace(caller, Caller::Gone { replaced: spare.is_some() });
+                let caller = std::mem::replace(caller, Caller::Dropped { replaced: spare.is_some() });
                 if let Some(spare) = spare {
                     inner.spare.pop();
                     inner.release(spare);
@@ -300,7 +300,7 @@ impl<W: Work> Ring<W> {
     }
 }
 
-impl<W: Work> Drop for Ring<W> {
+impl<W: RingOp> Drop for Ring<W> {
     fn drop(&mut self) {
         if self.running.get() > 0 {
             // The kernel may still write to these buffers, so leak them.
@@ -309,7 +309,7 @@ impl<W: Work> Drop for Ring<W> {
     }
 }
 
-impl<W: Work> Inner<W> {
+impl<W: RingOp> Inner<W> {
     /// Submits the queued entries. Returns the number that the kernel accepted.
     fn enter(&mut self) -> u32 {
         if self.unsubmitted == 0 && !self.uring.submission().taskrun() {
@@ -355,19 +355,19 @@ impl<W: Work> Inner<W> {
         let state = &mut self.slots[slot as usize];
         let Slot::Running { op, .. } = state else { panic!("a completion belongs to a running operation") };
         let result = match op.advance(result) {
-            Step::Again => {
+            Step::Resubmit => {
                 self.queue(slot, registered);
                 return false;
             }
-            Step::Ended(result) => result,
+            Step::Done(result) => result,
         };
         let Slot::Running { op, caller } = std::mem::replace(state, Slot::Free) else {
             panic!("a completion belongs to a running operation");
         };
         self.threaded -= u32::from(op.is_threaded());
-        let held = op.into_held();
-        if let Caller::Gone { replaced } = caller {
-            drop(held);
+        let buffer = op.into_buffer();
+        if let Caller::Dropped { replaced } = caller {
+            drop(buffer);
             if replaced {
                 self.spare.push(slot);
             } else {
@@ -375,8 +375,8 @@ impl<W: Work> Inner<W> {
             }
             return true;
         }
-        *state = Slot::Done((held, result));
-        if let Caller::Waits(waker) = caller {
+        *state = Slot::Done((buffer, result));
+        if let Caller::Waiting(waker) = caller {
             waker.wake();
         }
         true
@@ -397,7 +397,7 @@ impl<W: Work> Inner<W> {
 
 /// Creates a ring, with deferred task work if the kernel supports it: completions are then processed when the
 /// reactor asks, without interrupting it.
-fn build<W: Work>(depth: u32) -> io::Result<IoUring<W::Entry, W::Completion>> {
+fn build<W: RingOp>(depth: u32) -> io::Result<IoUring<W::Entry, W::Completion>> {
     let deferred =
         IoUring::builder().setup_single_issuer().setup_defer_taskrun().setup_taskrun_flag().build(depth);
     deferred.or_else(|_| IoUring::builder().build(depth))
@@ -434,68 +434,68 @@ fn register<S: squeue::EntryMarker, C: cqueue::EntryMarker>(
 
 /// The future of a ring operation; resolves to its buffer and result. Small, because it is moved with every
 /// enclosing future: the operation itself is stored in its slot from the start.
-pub(crate) struct Run<W: Work> {
-    engine: Rc<Engine>,
-    state: RunState<W>,
+pub(crate) struct RingFuture<W: RingOp> {
+    reactor: Rc<Reactor>,
+    state: FutureState<W>,
 }
 
-enum RunState<W> {
+enum FutureState<W> {
     Running(u32),
     /// Waiting for a free slot.
     Unstarted {
         op: Option<Box<W>>,
         /// The waiter number.
-        waits: Option<u64>,
+        waiter: Option<u64>,
     },
-    Ended,
+    Finished,
 }
 
-impl<W: Work> Run<W> {
+impl<W: RingOp> RingFuture<W> {
     /// Starts `op` immediately if a slot is free.
-    pub(crate) fn new(engine: Rc<Engine>, op: W) -> Self {
-        let state = match W::ring(&engine).start(op) {
-            Ok(slot) => RunState::Running(slot),
-            Err(op) => RunState::Unstarted { op: Some(Box::new(op)), waits: None },
+    pub(crate) fn new(reactor: Rc<Reactor>, op: W) -> Self {
+        let state = match W::ring(&reactor).start(op) {
+            Ok(slot) => FutureState::Running(slot),
+            Err(op) => FutureState::Unstarted { op: Some(Box::new(op)), waiter: None },
         };
-        Self { engine, state }
+        Self { reactor, state }
     }
 }
 
 /// No field is structurally pinned.
-impl<W: Work> Unpin for Run<W> {}
+impl<W: RingOp> Unpin for RingFuture<W> {}
 
-impl<W: Work> Future for Run<W> {
+impl<W: RingOp> Future for RingFuture<W> {
     type Output = Outcome<W>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        let ring = W::ring(&this.engine);
-        if let RunState::Unstarted { op, waits } = &mut this.state {
+        let ring = W::ring(&this.reactor);
+        if let FutureState::Unstarted { op, waiter } = &mut this.state {
             if ring.is_full() {
-                *waits = Some(ring.wait_for_slot(*waits, cx.waker()));
+                *waiter = Some(ring.wait_for_slot(*waiter, cx.waker()));
                 return Poll::Pending;
             }
-            if let Some(number) = waits.take() {
+            if let Some(number) = waiter.take() {
                 ring.inner.borrow_mut().waiting.remove(&number);
             }
             let op = op.take().expect("an unstarted future holds its operation");
             let started = ring.start(*op);
-            this.state = RunState::Running(started.ok().expect("a slot is free"));
+            this.state = FutureState::Running(started.ok().expect("a slot is free"));
         }
-        let RunState::Running(slot) = this.state else { panic!("an operation's outcome is taken once") };
+        let FutureState::Running(slot) = this.state else { panic!("an operation's outcome is taken once") };
         let outcome = std::task::ready!(ring.poll_done(slot, cx.waker()));
-        this.state = RunState::Ended;
+        this.state = FutureState::Finished;
         Poll::Ready(outcome)
     }
 }
 
-impl<W: Work> Drop for Run<W> {
+impl<W: RingOp> Drop for RingFuture<W> {
     fn drop(&mut self) {
-        let ring = W::ring(&self.engine);
+        let ring = W::ring(&self.reactor);
         match self.state {
-            RunState::Running(slot) => ring.abandon(slot),
-            RunState::Unstarted { waits: Some(number), .. } => ring.stop_waiting(number),
-            RunState::Unstarted { .. } | RunState::Ended => {}
+            FutureState::Running(slot) => ring.abandon(slot),
+            FutureState::Unstarted { waiter: Some(number), .. } => ring.stop_waiting(number),
+            FutureState::Unstarted { .. } | FutureState::Finished => {}
         }
     }
 }
@@ -515,12 +515,12 @@ mod tests {
     /// A read of 4 KiB of `file`.
     fn read(file: File) -> Op {
         let buf = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }).try_alloc(4096).unwrap();
-        Op::new(Target::new(Arc::new(Shared::of(file))), Kind::Read, 0, Held::Fills(buf))
+        Op::new(Target::new(Arc::new(Shared::for_test(file))), Kind::Read, 0, OpBuffer::Read(buf))
     }
 
-    fn turn_until(ring: &Ring<Op>, is_so: impl Fn() -> bool) {
-        while !is_so() {
-            ring.turn();
+    fn poll_until(ring: &Ring<Op>, condition: impl Fn() -> bool) {
+        while !condition() {
+            ring.poll();
             std::thread::yield_now();
         }
     }
@@ -534,24 +534,24 @@ mod tests {
         let ring = Ring::new(2, &[], Arc::default()).unwrap();
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(&[7; 4096]).unwrap();
-        let (silent, mut pipe) = io::pipe().unwrap();
-        let silent = File::from(OwnedFd::from(silent));
+        let (unresponsive, mut pipe) = io::pipe().unwrap();
+        let unresponsive = File::from(OwnedFd::from(unresponsive));
         let start = |file: &File| ring.start(read(file.try_clone().unwrap())).ok();
-        for _ in 0..SPARE {
-            let stuck = [start(&silent).unwrap(), start(&silent).unwrap()];
+        for _ in 0..SPARES_PER_SLOT {
+            let stuck = [start(&unresponsive).unwrap(), start(&unresponsive).unwrap()];
             assert!(start(&file).is_none());
             stuck.into_iter().for_each(|slot| ring.abandon(slot));
             let slot = start(&file).unwrap();
-            turn_until(&ring, || is_done(&ring, slot));
+            poll_until(&ring, || is_done(&ring, slot));
         }
         // Once the spares are used up, an abandoned operation holds its slot until it completes.
-        let stuck = [start(&silent).unwrap(), start(&silent).unwrap()];
+        let stuck = [start(&unresponsive).unwrap(), start(&unresponsive).unwrap()];
         stuck.into_iter().for_each(|slot| ring.abandon(slot));
         assert!(start(&file).is_none());
         pipe.write_all(&[0; 4096 * 8]).unwrap();
-        turn_until(&ring, || ring.running() == 0);
+        poll_until(&ring, || ring.running() == 0);
         let inner = ring.inner.borrow();
-        assert_eq!((inner.free.len(), inner.spare.len()), (2, 2 * SPARE as usize));
+        assert_eq!((inner.free.len(), inner.spare.len()), (2, 2 * SPARES_PER_SLOT as usize));
     }
 
     #[test]

@@ -11,24 +11,24 @@ use ashlar_env::disk::{DiskError, Durability};
 use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::disk::kernel::{Shared, Target};
-use crate::reactor::Engine;
-use crate::uring::{Ring, Work};
+use crate::reactor::Reactor;
+use crate::uring::{Ring, RingOp};
 
 /// The buffer an operation owns.
 #[derive(Debug)]
-pub(crate) enum Held {
-    Nothing,
-    Fills(BufMut),
-    Carries(Buf),
+pub(crate) enum OpBuffer {
+    None,
+    Read(BufMut),
+    Write(Buf),
 }
 
-impl Held {
+impl OpBuffer {
     /// Leaks the buffer's memory because the device may still access it at any time.
     pub(crate) fn write_off(&self) {
         match self {
-            Self::Nothing => {}
-            Self::Fills(buf) => buf.leak(),
-            Self::Carries(buf) => buf.leak(),
+            Self::None => {}
+            Self::Read(buf) => buf.leak(),
+            Self::Write(buf) => buf.leak(),
         }
     }
 }
@@ -54,57 +54,57 @@ pub(crate) struct Op {
     start: u64,
     /// Bytes transferred so far.
     done: usize,
-    held: Held,
+    buffer: OpBuffer,
 }
 
 /// The next step after a completion.
 pub(crate) enum Step<E = DiskError> {
     /// Resubmit the remainder.
-    Again,
-    Ended(Result<(), E>),
+    Resubmit,
+    Done(Result<(), E>),
 }
 
 impl Op {
-    pub(crate) fn new(target: Rc<Target>, kind: Kind, start: u64, held: Held) -> Self {
-        Self { target, kind, start, done: 0, held }
+    pub(crate) fn new(target: Rc<Target>, kind: Kind, start: u64, buffer: OpBuffer) -> Self {
+        Self { target, kind, start, done: 0, buffer }
     }
 
     /// Handles a successful completion. A flush or write still fails if the device is latched, because the
     /// kernel reports a writeback error only once.
-    fn succeeded(&self) -> Step {
-        Step::Ended(if self.kind == Kind::Read { Ok(()) } else { self.target.check_writable() })
+    fn on_success(&self) -> Step {
+        Step::Done(if self.kind == Kind::Read { Ok(()) } else { self.target.check_writable() })
     }
 
-    fn failed(&self, errno: i32) -> Step {
+    fn on_error(&self, errno: i32) -> Step {
         if matches!(errno, libc::EINTR | libc::EAGAIN) {
-            return Step::Again;
+            return Step::Resubmit;
         }
         let target = &*self.target;
         // A removed device still has its data, so do not latch it.
         if target.is_gone() {
-            return Step::Ended(Err(DiskError::Gone));
+            return Step::Done(Err(DiskError::Gone));
         }
         let error = std::io::Error::from_raw_os_error(errno);
-        let what = |action: &str| format!("{action} {} at byte {}: {error}", target.name, self.start);
-        Step::Ended(Err(match (self.kind, errno) {
+        let cause = |action: &str| format!("{action} {} at byte {}: {error}", target.name, self.start);
+        Step::Done(Err(match (self.kind, errno) {
             (_, libc::ECANCELED | libc::EBADF) => DiskError::Gone,
-            (Kind::Read, _) => DiskError::Medium(what("reading")),
+            (Kind::Read, _) => DiskError::Medium(cause("reading")),
             // After a failed sync the device's contents are unknown, whatever the cause.
-            (Kind::Sync, _) => target.latch(what("flushing")),
+            (Kind::Sync, _) => target.latch(cause("flushing")),
             // This may be the writeback error of earlier, acknowledged writes, which the next flush would not
             // report again.
             (Kind::Write(_), libc::ENOSPC | libc::EDQUOT | libc::EFBIG)
                 if target.is_cached() && !target.reserves_on_write =>
             {
-                target.latch(format!("{}; earlier writes may be lost, too", what("writing")))
+                target.latch(format!("{}; earlier writes may be lost, too", cause("writing")))
             }
             (_, libc::ENOSPC | libc::EDQUOT | libc::EFBIG) => DiskError::NoSpace,
             (_, libc::EROFS | libc::EPERM) => DiskError::ReadOnly,
             (Kind::Allocate { .. }, libc::EOPNOTSUPP | libc::ENOSYS | libc::EINVAL | libc::ENODEV) => {
                 DiskError::Unsupported
             }
-            (Kind::Allocate { .. }, _) => target.latch(what("allocating or freeing space of")),
-            (Kind::Write(_), _) => target.latch(what("writing")),
+            (Kind::Allocate { .. }, _) => target.latch(cause("allocating or freeing space of")),
+            (Kind::Write(_), _) => target.latch(cause("writing")),
         }))
     }
 }
@@ -114,7 +114,7 @@ fn write_flags(target: &Shared, durability: Durability) -> i32 {
     if durability == Durability::Fua || target.writes_through() { libc::RWF_DSYNC } else { 0 }
 }
 
-impl Work for Op {
+impl RingOp for Op {
     type Entry = squeue::Entry;
     type Completion = cqueue::Entry;
     type Error = DiskError;
@@ -123,10 +123,10 @@ impl Work for Op {
         let fd: RawFd = self.target.file.as_raw_fd();
         let fd = types::Fd(fd);
         let offset = self.start + self.done as u64;
-        let known = |slab: Option<u16>| slab.filter(|&slab| slab < registered);
-        let entry = match (self.kind, &mut self.held) {
-            (Kind::Read, Held::Fills(buf)) => {
-                let slab = known(buf.slab());
+        let if_registered = |slab: Option<u16>| slab.filter(|&slab| slab < registered);
+        let entry = match (self.kind, &mut self.buffer) {
+            (Kind::Read, OpBuffer::Read(buf)) => {
+                let slab = if_registered(buf.slab());
                 let rest = &mut buf[self.done..];
                 let (at, len) = (rest.as_mut_ptr(), rest.len() as u32);
                 match slab {
@@ -134,9 +134,9 @@ impl Work for Op {
                     None => opcode::Read::new(fd, at, len).offset(offset).build(),
                 }
             }
-            (Kind::Write(durability), Held::Carries(buf)) => {
+            (Kind::Write(durability), OpBuffer::Write(buf)) => {
                 let flags = write_flags(&self.target, durability);
-                let slab = known(buf.slab());
+                let slab = if_registered(buf.slab());
                 let rest = &buf[self.done..];
                 let (at, len) = (rest.as_ptr(), rest.len() as u32);
                 match slab {
@@ -150,37 +150,37 @@ impl Work for Op {
             (Kind::Allocate { mode, len }, _) => {
                 opcode::Fallocate::new(fd, len).offset(self.start).mode(mode).build()
             }
-            (kind, held) => panic!("{kind:?} does not go with {held:?}"),
+            (kind, buffer) => panic!("{kind:?} does not go with {buffer:?}"),
         };
         entry.user_data(slot)
     }
 
-    fn answer(completion: &cqueue::Entry) -> (u64, i32) {
+    fn parse_completion(completion: &cqueue::Entry) -> (u64, i32) {
         (completion.user_data(), completion.result())
     }
 
     fn advance(&mut self, result: i32) -> Step {
         if result < 0 {
-            return self.failed(-result);
+            return self.on_error(-result);
         }
-        let len = match &self.held {
-            Held::Fills(buf) => buf.len(),
-            Held::Carries(buf) => buf.len(),
-            Held::Nothing => return self.succeeded(),
+        let len = match &self.buffer {
+            OpBuffer::Read(buf) => buf.len(),
+            OpBuffer::Write(buf) => buf.len(),
+            OpBuffer::None => return self.on_success(),
         };
         self.done += result as usize;
         if self.done >= len {
-            return self.succeeded();
+            return self.on_success();
         }
         // A short transfer. It must end on a block boundary; otherwise the file has been truncated.
         if result > 0 && self.done.is_multiple_of(self.target.block_bytes as usize) {
-            return Step::Again;
+            return Step::Resubmit;
         }
         let at = self.start + self.done as u64;
-        let what = format!("{} ends at byte {at}, before its size: it was cut short", self.target.name);
-        Step::Ended(Err(match self.kind {
-            Kind::Read => DiskError::Medium(what),
-            _ => self.target.latch(what),
+        let cause = format!("{} ends at byte {at}, before its size: it was cut short", self.target.name);
+        Step::Done(Err(match self.kind {
+            Kind::Read => DiskError::Medium(cause),
+            _ => self.target.latch(cause),
         }))
     }
 
@@ -193,12 +193,12 @@ impl Work for Op {
         }
     }
 
-    fn into_held(self) -> Held {
-        self.held
+    fn into_buffer(self) -> OpBuffer {
+        self.buffer
     }
 
-    fn ring(engine: &Engine) -> &Ring<Self> {
-        engine.attached_ring()
+    fn ring(reactor: &Reactor) -> &Ring<Self> {
+        reactor.attached_ring()
     }
 }
 
@@ -216,23 +216,23 @@ mod tests {
     }
 
     fn shared() -> Shared {
-        Shared::of(tempfile::tempfile().unwrap())
+        Shared::for_test(tempfile::tempfile().unwrap())
     }
 
     fn op(target: &Rc<Target>, kind: Kind) -> Op {
         let buf = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }).try_alloc(4096).unwrap();
-        let held = match kind {
-            Kind::Read => Held::Fills(buf),
-            Kind::Write(_) => Held::Carries(buf.freeze()),
-            Kind::Sync | Kind::Allocate { .. } => Held::Nothing,
+        let buffer = match kind {
+            Kind::Read => OpBuffer::Read(buf),
+            Kind::Write(_) => OpBuffer::Write(buf.freeze()),
+            Kind::Sync | Kind::Allocate { .. } => OpBuffer::None,
         };
-        Op::new(Rc::clone(target), kind, 8192, held)
+        Op::new(Rc::clone(target), kind, 8192, buffer)
     }
 
     fn end(target: &Rc<Target>, kind: Kind, errno: i32) -> Result<(), DiskError> {
         match op(target, kind).advance(-errno) {
-            Step::Ended(result) => result,
-            Step::Again => panic!("tried again"),
+            Step::Done(result) => result,
+            Step::Resubmit => panic!("tried again"),
         }
     }
 
@@ -246,8 +246,8 @@ mod tests {
             assert!(matches!(end(&target, Kind::Read, libc::EIO), Err(DiskError::Medium(_))));
             assert_eq!(target.check_writable(), Ok(()));
             assert!(matches!(end(&target, kind, errno), Err(DiskError::Medium(_))));
-            let Err(DiskError::Latched(what)) = target.check_writable() else { panic!("not latched") };
-            assert!(what.contains("disk at byte 8192"), "{what}");
+            let Err(DiskError::Latched(cause)) = target.check_writable() else { panic!("not latched") };
+            assert!(cause.contains("disk at byte 8192"), "{cause}");
         }
     }
 
@@ -257,8 +257,8 @@ mod tests {
             let target = target();
             let (mut later, mut read) = (op(&target, kind), op(&target, Kind::Read));
             assert!(end(&target, Kind::Sync, libc::EIO).is_err());
-            assert!(matches!(later.advance(4096), Step::Ended(Err(DiskError::Latched(_)))));
-            assert!(matches!(read.advance(4096), Step::Ended(Ok(()))));
+            assert!(matches!(later.advance(4096), Step::Done(Err(DiskError::Latched(_)))));
+            assert!(matches!(read.advance(4096), Step::Done(Ok(()))));
         }
     }
 
@@ -268,12 +268,12 @@ mod tests {
         assert_eq!(end(&target, WRITE, libc::ENOSPC), Err(DiskError::NoSpace));
         assert_eq!(end(&target, WRITE, libc::EROFS), Err(DiskError::ReadOnly));
         assert_eq!(end(&target, PUNCH, libc::EOPNOTSUPP), Err(DiskError::Unsupported));
-        assert!(matches!(op(&target, WRITE).advance(-libc::EAGAIN), Step::Again));
+        assert!(matches!(op(&target, WRITE).advance(-libc::EAGAIN), Step::Resubmit));
         assert_eq!(target.check_writable(), Ok(()));
     }
 
     #[test]
-    fn through_the_page_cache_a_full_file_system_may_have_lost_earlier_writes() {
+    fn enospc_on_a_buffered_write_latches_unless_space_was_reserved() {
         for errno in [libc::ENOSPC, libc::EDQUOT, libc::EFBIG] {
             let target = Target::new(Arc::new(Shared { memory_align_bytes: 1, ..shared() }));
             assert!(matches!(end(&target, WRITE, errno), Err(DiskError::Medium(_))));
@@ -304,11 +304,11 @@ mod tests {
     fn a_short_transfer_resumes_where_it_stopped() {
         let target = target();
         let mut read = op(&target, Kind::Read);
-        assert!(matches!(read.advance(1024), Step::Again));
+        assert!(matches!(read.advance(1024), Step::Resubmit));
         assert_eq!(read.done, 1024);
-        assert!(matches!(read.advance(3072), Step::Ended(Ok(()))));
+        assert!(matches!(read.advance(3072), Step::Done(Ok(()))));
         // A partial block or 0 bytes: the file was truncated.
-        assert!(matches!(op(&target, Kind::Read).advance(100), Step::Ended(Err(DiskError::Medium(_)))));
-        assert!(matches!(op(&target, Kind::Read).advance(0), Step::Ended(Err(DiskError::Medium(_)))));
+        assert!(matches!(op(&target, Kind::Read).advance(100), Step::Done(Err(DiskError::Medium(_)))));
+        assert!(matches!(op(&target, Kind::Read).advance(0), Step::Done(Err(DiskError::Medium(_)))));
     }
 }

@@ -17,11 +17,11 @@ const VFIO: &str = "vfio-pci";
 
 /// The parameter that lets VFIO accept devices without an IOMMU. Absent if the kernel was built without that
 /// mode.
-const MODE: &str = "/sys/module/vfio/parameters/enable_unsafe_noiommu_mode";
+const NO_IOMMU_PARAMETER: &str = "/sys/module/vfio/parameters/enable_unsafe_noiommu_mode";
 
 /// How long to wait for a node to close a controller that was removed from it. Controllers advertise up to a
 /// few seconds, but take far less.
-const RETURN_MAX: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why a controller could not be bound or unbound. Nothing was changed unless the variant says so.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +54,7 @@ pub enum BindError {
     /// there is no IOMMU, and no-IOMMU mode is not enabled
     #[error(
         "{0} has no IOMMU that would protect memory from it: turn it on in the firmware and the kernel (intel_iommu=on); \
-         where it is accepted that there is none, write Y to {MODE}, if the kernel has that"
+         where it is accepted that there is none, write Y to {NO_IOMMU_PARAMETER}, if the kernel has that"
     )]
     NoIommu(PciAddress),
     /// all steps succeeded, but the device has the wrong driver
@@ -120,14 +120,14 @@ impl Sysfs {
     pub fn bind_steps(&self, address: PciAddress) -> Result<Vec<BindStep>, BindError> {
         self.check_device(address)?;
         let driver = self.driver(address);
-        if driver.as_deref() == Some(VFIO) && self.overridden(address).as_deref() == Some(VFIO) {
+        if driver.as_deref() == Some(VFIO) && self.driver_override(address).as_deref() == Some(VFIO) {
             return Ok(Vec::new());
         }
         if !self.path("/sys/bus/pci/drivers").join(VFIO).exists() {
             return Err(BindError::NoVfio);
         }
         self.check_iommu(address)?;
-        self.check_free(self.disks(address))?;
+        self.check_unused(self.disks(address))?;
         Ok(self.steps(address, VFIO, driver))
     }
 
@@ -139,17 +139,17 @@ impl Sysfs {
     pub fn unbind_steps(&self, address: PciAddress) -> Result<Vec<BindStep>, BindError> {
         self.check_device(address)?;
         let driver = self.driver(address);
-        let ours = driver.as_deref() == Some(VFIO) || self.overridden(address).is_some();
+        let ours = driver.as_deref() == Some(VFIO) || self.driver_override(address).is_some();
         if !ours && driver.is_some() {
             return Ok(Vec::new());
         }
         // The kernel's unbind would block until the process that has the device closes it.
-        let until = Instant::now() + RETURN_MAX;
-        while driver.as_deref() == Some(VFIO) && self.is_driven(address) {
+        let until = Instant::now() + CLOSE_TIMEOUT;
+        while driver.as_deref() == Some(VFIO) && self.is_group_open(address) {
             if Instant::now() >= until {
                 return Err(BindError::InUse { disk: address.to_string(), by: "a process drives it".into() });
             }
-            std::thread::sleep(RETURN_MAX / 100);
+            std::thread::sleep(CLOSE_TIMEOUT / 100);
         }
         Ok(self.steps(address, "\n", driver.filter(|driver| driver == VFIO)))
     }
@@ -177,10 +177,11 @@ impl Sysfs {
 
     /// Returns the steps that set the driver override, unbind the current driver, and make the kernel probe
     /// again.
-    fn steps(&self, address: PciAddress, whose: &str, driver: Option<String>) -> Vec<BindStep> {
+    fn steps(&self, address: PciAddress, target_driver: &str, driver: Option<String>) -> Vec<BindStep> {
         let device = self.device(address);
-        let mut steps = vec![BindStep { file: device.join("driver_override"), text: whose.to_owned() }];
-        if driver.is_some_and(|driver| driver != whose) {
+        let mut steps =
+            vec![BindStep { file: device.join("driver_override"), text: target_driver.to_owned() }];
+        if driver.is_some_and(|driver| driver != target_driver) {
             steps.push(BindStep { file: device.join("driver/unbind"), text: address.to_string() });
         }
         steps.push(BindStep { file: self.path("/sys/bus/pci/drivers_probe"), text: address.to_string() });
@@ -188,7 +189,7 @@ impl Sysfs {
     }
 
     /// Whether a process has its IOMMU group open.
-    fn is_driven(&self, address: PciAddress) -> bool {
+    fn is_group_open(&self, address: PciAddress) -> bool {
         let Ok(link) = fs::read_link(self.device(address).join("iommu_group")) else { return false };
         let Some(number) = link.file_name().and_then(|name| name.to_str()) else { return false };
         ["", "noiommu-"].iter().any(|kind| {
@@ -199,7 +200,7 @@ impl Sysfs {
     }
 
     /// Returns the device's driver override, if set.
-    fn overridden(&self, address: PciAddress) -> Option<String> {
+    fn driver_override(&self, address: PciAddress) -> Option<String> {
         let text = fs::read_to_string(self.device(address).join("driver_override")).ok()?;
         Some(text.trim().to_owned()).filter(|text| !text.is_empty() && text != "(null)")
     }
@@ -212,7 +213,8 @@ impl Sysfs {
 
     /// Fails early for a device that vfio-pci would reject after the kernel's driver has been unbound.
     fn check_iommu(&self, address: PciAddress) -> Result<(), BindError> {
-        let accepted = || fs::read_to_string(self.path(MODE)).is_ok_and(|mode| mode.trim() == "Y");
+        let accepted =
+            || fs::read_to_string(self.path(NO_IOMMU_PARAMETER)).is_ok_and(|mode| mode.trim() == "Y");
         let protected = self.device(address).join("iommu_group").exists();
         if protected || accepted() { Ok(()) } else { Err(BindError::NoIommu(address)) }
     }
@@ -244,8 +246,8 @@ impl Sysfs {
 }
 
 /// Lists a directory, sorted; empty if it does not exist.
-pub(super) fn entries(folder: &Path) -> Vec<PathBuf> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+pub(super) fn entries(dir: &Path) -> Vec<PathBuf> {
+    let Ok(entries) = fs::read_dir(dir) else { return Vec::new() };
     let mut paths: Vec<PathBuf> = entries.filter_map(|entry| Some(entry.ok()?.path())).collect();
     paths.sort();
     paths
@@ -260,15 +262,14 @@ mod tests {
     use super::*;
 
     struct Fake {
-        folder: TempDir,
+        dir: TempDir,
         address: PciAddress,
     }
 
     impl Fake {
         /// Creates a machine with an NVMe controller bound to the kernel's driver.
         fn new() -> Self {
-            let fake =
-                Self { folder: tempfile::tempdir().unwrap(), address: "0000:01:00.0".parse().unwrap() };
+            let fake = Self { dir: tempfile::tempdir().unwrap(), address: "0000:01:00.0".parse().unwrap() };
             fake.put("sys/bus/pci/devices/0000:01:00.0/class", "0x010802\n");
             fake.put("sys/bus/pci/devices/0000:01:00.0/driver_override", "(null)\n");
             fake.put("sys/bus/pci/devices/0000:01:00.0/iommu_group/type", "DMA\n");
@@ -281,29 +282,29 @@ mod tests {
             fake.put("proc/self/mountinfo", "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n");
             fake.put("proc/swaps", "Filename Type\n/dev/sda2 partition\n");
             fake.put("sys/bus/pci/drivers_probe", "");
-            fs::create_dir_all(fake.folder.path().join("sys/bus/pci/drivers/vfio-pci")).unwrap();
-            fs::create_dir_all(fake.folder.path().join("sys/bus/pci/drivers/nvme")).unwrap();
-            fake.drive(Some("nvme"));
+            fs::create_dir_all(fake.dir.path().join("sys/bus/pci/drivers/vfio-pci")).unwrap();
+            fs::create_dir_all(fake.dir.path().join("sys/bus/pci/drivers/nvme")).unwrap();
+            fake.set_driver(Some("nvme"));
             fake
         }
 
         fn put(&self, path: &str, text: &str) {
-            let path = self.folder.path().join(path);
+            let path = self.dir.path().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
 
         /// Simulates the kernel binding the device to `driver`.
-        fn drive(&self, driver: Option<&str>) {
-            let link = self.folder.path().join("sys/bus/pci/devices/0000:01:00.0/driver");
+        fn set_driver(&self, driver: Option<&str>) {
+            let link = self.dir.path().join("sys/bus/pci/devices/0000:01:00.0/driver");
             let _ = fs::remove_file(&link);
             if let Some(driver) = driver {
-                symlink(self.folder.path().join("sys/bus/pci/drivers").join(driver), link).unwrap();
+                symlink(self.dir.path().join("sys/bus/pci/drivers").join(driver), link).unwrap();
             }
         }
 
-        fn machine(&self) -> Sysfs {
-            Sysfs::at(self.folder.path())
+        fn sysfs(&self) -> Sysfs {
+            Sysfs::at(self.dir.path())
         }
 
         fn texts(steps: &[BindStep]) -> Vec<(String, String)> {
@@ -312,7 +313,7 @@ mod tests {
         }
     }
 
-    fn words(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
+    fn owned(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
         pairs.iter().map(|(a, b)| ((*a).to_owned(), (*b).to_owned())).collect()
     }
 
@@ -321,76 +322,76 @@ mod tests {
     #[test]
     fn bind_and_unbind_are_idempotent() {
         let fake = Fake::new();
-        let machine = fake.machine();
-        let steps = machine.bind_steps(fake.address).unwrap();
+        let sysfs = fake.sysfs();
+        let steps = sysfs.bind_steps(fake.address).unwrap();
         let expected =
-            words(&[("driver_override", "vfio-pci"), ("unbind", ADDRESS), ("drivers_probe", ADDRESS)]);
+            owned(&[("driver_override", "vfio-pci"), ("unbind", ADDRESS), ("drivers_probe", ADDRESS)]);
         assert_eq!(Fake::texts(&steps), expected);
         // The kernel would have changed the driver.
-        assert!(matches!(machine.apply(fake.address, &steps), Err(BindError::NoEffect(..))));
-        fake.drive(Some("vfio-pci"));
-        assert_eq!(machine.bind_steps(fake.address).unwrap(), []);
-        let back = machine.unbind_steps(fake.address).unwrap();
-        let expected = words(&[("driver_override", "\n"), ("unbind", ADDRESS), ("drivers_probe", ADDRESS)]);
+        assert!(matches!(sysfs.apply(fake.address, &steps), Err(BindError::NoEffect(..))));
+        fake.set_driver(Some("vfio-pci"));
+        assert_eq!(sysfs.bind_steps(fake.address).unwrap(), []);
+        let back = sysfs.unbind_steps(fake.address).unwrap();
+        let expected = owned(&[("driver_override", "\n"), ("unbind", ADDRESS), ("drivers_probe", ADDRESS)]);
         assert_eq!(Fake::texts(&back), expected);
         fake.put("sys/bus/pci/devices/0000:01:00.0/driver_override", "\n");
-        fake.drive(Some("nvme"));
-        assert_eq!(machine.unbind_steps(fake.address).unwrap(), []);
+        fake.set_driver(Some("nvme"));
+        assert_eq!(sysfs.unbind_steps(fake.address).unwrap(), []);
     }
 
     #[test]
     fn both_directions_resume_after_a_crash_at_any_step() {
         let fake = Fake::new();
-        let machine = fake.machine();
+        let sysfs = fake.sysfs();
         // After the first step.
         fake.put("sys/bus/pci/devices/0000:01:00.0/driver_override", "vfio-pci\n");
-        assert_eq!(machine.bind_steps(fake.address).unwrap().len(), 3);
-        let back = machine.unbind_steps(fake.address).unwrap();
-        assert_eq!(Fake::texts(&back), words(&[("driver_override", "\n"), ("drivers_probe", ADDRESS)]));
+        assert_eq!(sysfs.bind_steps(fake.address).unwrap().len(), 3);
+        let back = sysfs.unbind_steps(fake.address).unwrap();
+        assert_eq!(Fake::texts(&back), owned(&[("driver_override", "\n"), ("drivers_probe", ADDRESS)]));
         // After the second step: no driver is bound.
-        fake.drive(None);
-        let on = machine.bind_steps(fake.address).unwrap();
-        assert_eq!(Fake::texts(&on), words(&[("driver_override", "vfio-pci"), ("drivers_probe", ADDRESS)]));
-        let back = machine.unbind_steps(fake.address).unwrap();
-        assert_eq!(Fake::texts(&back), words(&[("driver_override", "\n"), ("drivers_probe", ADDRESS)]));
+        fake.set_driver(None);
+        let on = sysfs.bind_steps(fake.address).unwrap();
+        assert_eq!(Fake::texts(&on), owned(&[("driver_override", "vfio-pci"), ("drivers_probe", ADDRESS)]));
+        let back = sysfs.unbind_steps(fake.address).unwrap();
+        assert_eq!(Fake::texts(&back), owned(&[("driver_override", "\n"), ("drivers_probe", ADDRESS)]));
     }
 
     #[test]
-    fn a_controller_in_use_is_refused() {
-        let refused = |prepare: &dyn Fn(&Fake)| {
+    fn a_controller_in_use_is_not_bound() {
+        let bind_error = |prepare: &dyn Fn(&Fake)| {
             let fake = Fake::new();
             prepare(&fake);
-            fake.machine().bind_steps(fake.address).unwrap_err().to_string()
+            fake.sysfs().bind_steps(fake.address).unwrap_err().to_string()
         };
         let root = "22 1 259:1 / / rw - ext4 /dev/root rw\n";
-        let text = refused(&|fake| fake.put("proc/self/mountinfo", root));
+        let text = bind_error(&|fake| fake.put("proc/self/mountinfo", root));
         assert_eq!(text, "/dev/nvme0n1p1 is in use: it holds the root file system");
         let data = "22 1 0:40 / /srv rw - btrfs /dev/nvme0n1 rw\n";
-        let text = refused(&|fake| fake.put("proc/self/mountinfo", data));
+        let text = bind_error(&|fake| fake.put("proc/self/mountinfo", data));
         assert_eq!(text, "/dev/nvme0n1 is in use: it is mounted at /srv");
-        let text = refused(&|fake| fake.put("proc/swaps", "Filename\n/dev/nvme0n1p1 partition\n"));
+        let text = bind_error(&|fake| fake.put("proc/swaps", "Filename\n/dev/nvme0n1p1 partition\n"));
         assert!(text.contains("swaps"), "{text}");
-        let text = refused(&|fake| fake.put("sys/class/block/nvme0n1/holders/dm-0/dev", "253:0\n"));
+        let text = bind_error(&|fake| fake.put("sys/class/block/nvme0n1/holders/dm-0/dev", "253:0\n"));
         assert!(text.contains("dm-0"), "{text}");
-        let text = refused(&|fake| {
+        let text = bind_error(&|fake| {
             fake.put("proc/77/comm", "qemu\n");
             fake.put("proc/77/fd/0", "");
-            symlink("/dev/nvme0n1p1", fake.folder.path().join("proc/77/fd/9")).unwrap();
+            symlink("/dev/nvme0n1p1", fake.dir.path().join("proc/77/fd/9")).unwrap();
         });
         assert_eq!(text, "/dev/nvme0n1p1 is in use: process 77 (qemu) has it open");
-        let text = refused(&|fake| fs::remove_file(fake.folder.path().join("dev/nvme0n1")).unwrap());
+        let text = bind_error(&|fake| fs::remove_file(fake.dir.path().join("dev/nvme0n1")).unwrap());
         assert!(text.contains("cannot find out whether /dev/nvme0n1 is in use"), "{text}");
-        let text = refused(&|fake| fake.put("sys/bus/pci/devices/0000:01:00.0/class", "0x020000\n"));
+        let text = bind_error(&|fake| fake.put("sys/bus/pci/devices/0000:01:00.0/class", "0x020000\n"));
         assert!(text.contains("no NVMe controller"), "{text}");
-        let other = Fake::new().machine().bind_steps("0000:02:00.0".parse().unwrap());
+        let other = Fake::new().sysfs().bind_steps("0000:02:00.0".parse().unwrap());
         assert!(matches!(other, Err(BindError::NotFound(_))));
     }
 
     #[test]
-    fn a_disk_that_is_mounted_while_it_is_waited_for_is_refused() {
+    fn a_disk_mounted_during_the_check_is_in_use() {
         let fake = Fake::new();
         fake.put("proc/77/fd/0", "");
-        let open = fake.folder.path().join("proc/77/fd/9");
+        let open = fake.dir.path().join("proc/77/fd/9");
         symlink("/dev/nvme0n1", &open).unwrap();
         let error = std::thread::scope(|threads| {
             threads.spawn(|| {
@@ -398,7 +399,7 @@ mod tests {
                 fake.put("proc/self/mountinfo", "22 1 259:0 / /srv rw - xfs /dev/nvme0n1 rw\n");
                 fs::remove_file(&open).unwrap();
             });
-            fake.machine().bind_steps(fake.address).unwrap_err()
+            fake.sysfs().bind_steps(fake.address).unwrap_err()
         });
         assert_eq!(error.to_string(), "/dev/nvme0n1 is in use: it is mounted at /srv");
     }
@@ -406,22 +407,22 @@ mod tests {
     #[test]
     fn binding_without_an_iommu_requires_noiommu_mode() {
         let fake = Fake::new();
-        fs::remove_dir_all(fake.folder.path().join("sys/bus/pci/devices/0000:01:00.0/iommu_group")).unwrap();
-        let refused = |fake: &Fake| fake.machine().bind_steps(fake.address).unwrap_err().to_string();
-        assert!(refused(&fake).contains("has no IOMMU"));
-        fake.put(MODE.trim_start_matches('/'), "N\n");
-        assert!(refused(&fake).contains(MODE));
-        fake.put(MODE.trim_start_matches('/'), "Y\n");
-        assert_eq!(fake.machine().bind_steps(fake.address).unwrap().len(), 3);
+        fs::remove_dir_all(fake.dir.path().join("sys/bus/pci/devices/0000:01:00.0/iommu_group")).unwrap();
+        let bind_error = |fake: &Fake| fake.sysfs().bind_steps(fake.address).unwrap_err().to_string();
+        assert!(bind_error(&fake).contains("has no IOMMU"));
+        fake.put(NO_IOMMU_PARAMETER.trim_start_matches('/'), "N\n");
+        assert!(bind_error(&fake).contains(NO_IOMMU_PARAMETER));
+        fake.put(NO_IOMMU_PARAMETER.trim_start_matches('/'), "Y\n");
+        assert_eq!(fake.sysfs().bind_steps(fake.address).unwrap().len(), 3);
     }
 
     #[test]
-    fn a_path_of_multipath_leads_to_its_disk() {
+    fn a_multipath_path_resolves_to_its_shared_disk() {
         let fake = Fake::new();
-        let nvme = fake.folder.path().join("sys/bus/pci/devices/0000:01:00.0/nvme/nvme0");
+        let nvme = fake.dir.path().join("sys/bus/pci/devices/0000:01:00.0/nvme/nvme0");
         fs::rename(nvme.join("nvme0n1"), nvme.join("nvme0c0n1")).unwrap();
         fake.put("sys/class/block/nvme0n1/holders/md0/dev", "9:0\n");
-        let error = fake.machine().bind_steps(fake.address).unwrap_err();
+        let error = fake.sysfs().bind_steps(fake.address).unwrap_err();
         assert_eq!(error.to_string(), "/dev/nvme0n1 is in use: md0 is made of it");
     }
 }

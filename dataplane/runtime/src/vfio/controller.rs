@@ -22,11 +22,11 @@ use crate::sys;
 const QUEUE_DEPTH: u16 = 256;
 
 /// The initialization timeout. A controller's own timeout can be up to 127 s.
-const BRING_UP_MAX: Duration = Duration::from_secs(150);
+const INIT_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// How long a blocking close waits for the reads of a read queue. The driver has its own timeouts for those,
 /// and CAP.TO for a shutdown.
-const READS_END_MAX: Duration = Duration::from_secs(2);
+const READ_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The controllers that this process has open. Namespaces of the same controller share an entry.
 static OPEN: Mutex<Vec<(PciAddress, Weak<Controller>)>> = Mutex::new(Vec::new());
@@ -72,22 +72,22 @@ pub(crate) struct Core {
     role: Role,
     pub(crate) platform: VfioPlatform,
     /// The deadline for draining a read queue in a blocking close.
-    reads_until: Option<StdInstant>,
+    drain_deadline: Option<StdInstant>,
 }
 
 impl Core {
     fn new(role: Role, platform: VfioPlatform) -> Self {
-        Self { role, platform, reads_until: None }
+        Self { role, platform, drain_deadline: None }
     }
 
     /// Maps the I/O buffers for DMA: host buffers immediately, internal buffers on first use.
     pub(crate) fn map_for_dma(&mut self, memory: &BufferMemory) -> Result<(), VfioError> {
-        memory.own.iter().for_each(|&(range, huge)| self.platform.register_on_demand(range, huge));
+        memory.internal.iter().for_each(|&(range, huge)| self.platform.register_on_demand(range, huge));
         memory.hosts.iter().try_for_each(|&(range, huge)| self.platform.map_for_dma(range, huge))
     }
 
     /// Whether this reactor drives it.
-    pub(crate) fn drives(&self) -> bool {
+    pub(crate) fn is_owner(&self) -> bool {
         matches!(self.role, Role::Driver(_))
     }
 
@@ -95,19 +95,19 @@ impl Core {
     pub(crate) fn poll(&mut self, now: Instant) -> bool {
         match &mut self.role {
             Role::Driver(driver) => {
-                let worked = driver.poll(&mut self.platform, now);
+                let did_work = driver.poll(&mut self.platform, now);
                 if driver.take_released() {
                     self.platform.wake_read_queues();
                 }
-                worked
+                did_work
             }
             Role::ReadQueue(read_queue) => {
-                let worked = read_queue.poll(&mut self.platform, now);
+                let did_work = read_queue.poll(&mut self.platform, now);
                 if read_queue.ended() {
                     // A hot-removal blocks in the kernel until the device is released.
                     self.platform.release();
                 }
-                worked
+                did_work
             }
         }
     }
@@ -194,7 +194,7 @@ impl Core {
         }
     }
 
-    /// Starts a shutdown, which flushes the controller's cache, if this reactor drives it. [`Self::is_over`]
+    /// Starts a shutdown, which flushes the controller's cache, if this reactor drives it. [`Self::is_stopped`]
     /// becomes true when it completes, or when it times out and DMA has been disabled.
     pub(crate) fn shut_down(&mut self, now: Instant) {
         if let Role::Driver(driver) = &mut self.role {
@@ -206,8 +206,8 @@ impl Core {
     /// controller can no longer access the commands' memory.
     pub(crate) fn close(&mut self) -> bool {
         self.shut_down(Instant(sys::monotonic_ns()));
-        let until = *self.reads_until.get_or_insert_with(|| StdInstant::now() + READS_END_MAX);
-        while !self.is_over() && (self.drives() || StdInstant::now() < until) {
+        let until = *self.drain_deadline.get_or_insert_with(|| StdInstant::now() + READ_DRAIN_TIMEOUT);
+        while !self.is_stopped() && (self.is_owner() || StdInstant::now() < until) {
             self.poll(Instant(sys::monotonic_ns()));
             std::thread::sleep(Duration::from_micros(100));
         }
@@ -218,7 +218,7 @@ impl Core {
     }
 
     /// Returns true if the shutdown or drain has finished.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         match &self.role {
             Role::Driver(driver) => driver.ended().is_some(),
             Role::ReadQueue(read_queue) => read_queue.outstanding() == 0,
@@ -228,8 +228,8 @@ impl Core {
 
 impl Drop for Core {
     fn drop(&mut self) {
-        if self.close() && self.drives() {
-            self.platform.give_back();
+        if self.close() && self.is_owner() {
+            self.platform.recycle();
         }
     }
 }
@@ -252,7 +252,7 @@ pub(crate) struct Controller {
     /// The counters last published by each reactor.
     pub(crate) counters: Mutex<Vec<(ThreadId, Counters)>>,
     /// Set if Write Zeroes is advertised but turned out to be unsupported.
-    pub(crate) lacks_zeroes: AtomicBool,
+    pub(crate) write_zeroes_unsupported: AtomicBool,
     /// Which namespaces are in use.
     pub(crate) in_use: InUse,
     /// Set while its reactor shuts it down because it has no users left.
@@ -264,15 +264,15 @@ pub(crate) struct Controller {
 impl Controller {
     /// Opens and initializes the controller, or returns it if it is already open. Blocks.
     pub(crate) fn open(address: PciAddress) -> Result<Arc<Self>, VfioError> {
-        Self::open_by(address, Self::bring_up)
+        Self::open_with(address, Self::bring_up)
     }
 
-    fn open_by(
+    fn open_with(
         address: PciAddress,
         bring_up: impl FnOnce(PciAddress) -> Result<Self, VfioError>,
     ) -> Result<Arc<Self>, VfioError> {
         let _opening = OPENING.lock().expect("no panic while held");
-        match Self::known(address) {
+        match Self::find_open(address) {
             Some(controller) if controller.is_closing.load(Ordering::Relaxed) => Err(VfioError::InUse),
             Some(controller) => Ok(controller),
             None => {
@@ -285,7 +285,7 @@ impl Controller {
     }
 
     /// Returns the open controller at `address`, if any, and prunes those that are gone.
-    fn known(address: PciAddress) -> Option<Arc<Self>> {
+    fn find_open(address: PciAddress) -> Option<Arc<Self>> {
         let mut open = OPEN.lock().expect("no panic while held");
         open.retain(|(_, controller)| {
             controller.upgrade().is_some_and(|controller| !controller.gone.load(Ordering::Relaxed))
@@ -324,7 +324,7 @@ impl Controller {
             read_queues: Mutex::new(read_queues),
             health: Mutex::default(),
             counters: Mutex::default(),
-            lacks_zeroes: AtomicBool::new(false),
+            write_zeroes_unsupported: AtomicBool::new(false),
             in_use: InUse::default(),
             is_closing: AtomicBool::new(false),
             gone: AtomicBool::new(false),
@@ -355,7 +355,7 @@ impl Controller {
     }
 
     /// Publishes the calling thread's counters.
-    pub(crate) fn count(&self, counters: Counters) {
+    pub(crate) fn publish_counters(&self, counters: Counters) {
         let thread = std::thread::current().id();
         let mut published = self.counters.lock().expect("no panic while held");
         match published.iter_mut().find(|(of, _)| *of == thread) {
@@ -367,11 +367,11 @@ impl Controller {
 
 /// Initializes a controller and blocks until it is ready.
 fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<(), VfioError> {
-    let until = StdInstant::now() + BRING_UP_MAX;
+    let until = StdInstant::now() + INIT_TIMEOUT;
     while !driver.is_ready() {
         driver.poll(platform, Instant(sys::monotonic_ns()));
-        if let Some(why) = driver.ended() {
-            return Err(VfioError::Unusable(why.to_string()));
+        if let Some(reason) = driver.ended() {
+            return Err(VfioError::Unusable(reason.to_string()));
         }
         if StdInstant::now() >= until {
             return Err(VfioError::Unusable("it was not ready in time".into()));
@@ -400,11 +400,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_controller_that_is_slow_to_open_holds_up_no_report() {
+    fn a_slow_open_does_not_block_controller_reports() {
         let mut reports = None;
-        let opened = Controller::open_by("0000:01:00.0".parse().unwrap(), |_| {
-            let (tell, published) = mpsc::channel();
-            std::thread::spawn(move || tell.send(controllers().len()));
+        let opened = Controller::open_with("0000:01:00.0".parse().unwrap(), |_| {
+            let (sender, published) = mpsc::channel();
+            std::thread::spawn(move || sender.send(controllers().len()));
             reports = published.recv_timeout(Duration::from_secs(10)).ok();
             Err(VfioError::NotBound)
         });

@@ -21,7 +21,7 @@ const BRIEF_OPEN_MAX: Duration = Duration::from_secs(1);
 /// A disk or partition.
 struct SysfsDisk {
     /// Its folder of sysfs.
-    folder: PathBuf,
+    dir: PathBuf,
     /// `/dev/nvme0n1`.
     device: String,
     /// As MAJOR:MINOR.
@@ -29,14 +29,14 @@ struct SysfsDisk {
 }
 
 impl SysfsDisk {
-    fn of(folder: PathBuf) -> Self {
-        let name = folder.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
-        let number = fs::read_to_string(folder.join("dev")).unwrap_or_default().trim().to_owned();
-        Self { folder, device: format!("/dev/{name}"), number }
+    fn of(dir: PathBuf) -> Self {
+        let name = dir.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
+        let number = fs::read_to_string(dir.join("dev")).unwrap_or_default().trim().to_owned();
+        Self { dir, device: format!("/dev/{name}"), number }
     }
 
     fn holder(&self) -> Option<String> {
-        let holder = entries(&self.folder.join("holders")).into_iter().next()?;
+        let holder = entries(&self.dir.join("holders")).into_iter().next()?;
         Some(format!("{} is made of it", holder.file_name()?.to_string_lossy()))
     }
 }
@@ -44,13 +44,13 @@ impl SysfsDisk {
 impl Sysfs {
     /// Fails if any of the disks and partitions, given as sysfs directories, is mounted, used as swap, a
     /// member of another device, or open.
-    pub(super) fn check_free(&self, folders: Vec<PathBuf>) -> Result<(), BindError> {
-        let places: Vec<SysfsDisk> = folders.into_iter().map(SysfsDisk::of).collect();
+    pub(super) fn check_unused(&self, dirs: Vec<PathBuf>) -> Result<(), BindError> {
+        let disks: Vec<SysfsDisk> = dirs.into_iter().map(SysfsDisk::of).collect();
         let until = Instant::now() + BRIEF_OPEN_MAX;
         loop {
-            let opener = self.opener(&places);
+            let opener = self.opener(&disks);
             // Check on every pass: the process that had it open may have been about to mount it.
-            self.check_claims(&places)?;
+            self.check_claims(&disks)?;
             match opener {
                 None => return Ok(()),
                 Some((disk, by)) if Instant::now() >= until => return Err(BindError::InUse { disk, by }),
@@ -60,28 +60,29 @@ impl Sysfs {
     }
 
     /// Fails if any of them is claimed exclusively.
-    fn check_claims(&self, places: &[SysfsDisk]) -> Result<(), BindError> {
-        for place in places {
-            let by = place.holder().or_else(|| self.mount("self", place)).or_else(|| self.swap(place));
+    fn check_claims(&self, disks: &[SysfsDisk]) -> Result<(), BindError> {
+        for entry in disks {
+            let by = entry.holder().or_else(|| self.mount("self", entry)).or_else(|| self.swap(entry));
             let by = match by {
-                None if self.is_claimed(place)? => Some(self.claimant(place)),
+                None if self.is_claimed(entry)? => Some(self.claimant(entry)),
                 by => by,
             };
             if let Some(by) = by {
-                return Err(BindError::InUse { disk: place.device.clone(), by });
+                return Err(BindError::InUse { disk: entry.device.clone(), by });
             }
         }
         Ok(())
     }
 
     /// Describes the disk's mount as seen by `process` (a pid or `self`), if any.
-    fn mount(&self, process: &str, place: &SysfsDisk) -> Option<String> {
+    fn mount(&self, process: &str, entry: &SysfsDisk) -> Option<String> {
         let mounts = fs::read_to_string(self.path(&format!("/proc/{process}/mountinfo"))).ok()?;
         let mount = mounts.lines().find_map(|line| {
             let words: Vec<&str> = line.split(' ').collect();
             let source = words.iter().position(|word| *word == "-").and_then(|at| words.get(at + 2));
-            let is = words.get(2) == Some(&place.number.as_str()) || source == Some(&place.device.as_str());
-            if is { words.get(4).map(|at| (*at).to_owned()) } else { None }
+            let is_match =
+                words.get(2) == Some(&entry.number.as_str()) || source == Some(&entry.device.as_str());
+            if is_match { words.get(4).map(|at| (*at).to_owned()) } else { None }
         })?;
         Some(if mount == "/" {
             "it holds the root file system".into()
@@ -90,47 +91,47 @@ impl Sysfs {
         })
     }
 
-    fn swap(&self, place: &SysfsDisk) -> Option<String> {
+    fn swap(&self, entry: &SysfsDisk) -> Option<String> {
         let swaps = fs::read_to_string(self.path("/proc/swaps")).unwrap_or_default();
-        let used = swaps.lines().any(|line| line.split_whitespace().next() == Some(&place.device));
+        let used = swaps.lines().any(|line| line.split_whitespace().next() == Some(&entry.device));
         used.then(|| "the machine swaps to it".into())
     }
 
     /// Returns true if the disk is claimed exclusively. A disk that exists but cannot be accessed counts as
     /// unused.
-    fn is_claimed(&self, place: &SysfsDisk) -> Result<bool, BindError> {
+    fn is_claimed(&self, entry: &SysfsDisk) -> Result<bool, BindError> {
         let exclusive = libc::O_EXCL | libc::O_NONBLOCK;
-        match File::options().read(true).custom_flags(exclusive).open(self.path(&place.device)) {
+        match File::options().read(true).custom_flags(exclusive).open(self.path(&entry.device)) {
             Ok(_) => Ok(false),
             Err(error) => match error.raw_os_error() {
                 Some(libc::EBUSY) => Ok(true),
                 Some(libc::ENXIO | libc::ENODEV | libc::ENOMEDIUM) => Ok(false),
-                _ => Err(BindError::CheckFailed { disk: place.device.clone(), source: error }),
+                _ => Err(BindError::CheckFailed { disk: entry.device.clone(), source: error }),
             },
         }
     }
 
     /// Describes the holder of a claim that the other checks did not identify.
-    fn claimant(&self, place: &SysfsDisk) -> String {
+    fn claimant(&self, entry: &SysfsDisk) -> String {
         let mount = self.processes().find_map(|process| {
             Some(format!(
                 "{} in the mount namespace of {}",
-                self.mount(&process, place)?,
+                self.mount(&process, entry)?,
                 self.name(&process)
             ))
         });
-        mount.or_else(|| Some(self.opener(std::slice::from_ref(place))?.1)).unwrap_or_else(|| {
+        mount.or_else(|| Some(self.opener(std::slice::from_ref(entry))?.1)).unwrap_or_else(|| {
             "something of the kernel has it for itself alone, such as ZFS or a btrfs of several disks".into()
         })
     }
 
     /// Finds one of these disks that a process has open. Returns the disk and a description of the process.
-    fn opener(&self, places: &[SysfsDisk]) -> Option<(String, String)> {
+    fn opener(&self, disks: &[SysfsDisk]) -> Option<(String, String)> {
         self.processes().find_map(|process| {
             let files = entries(&self.path(&format!("/proc/{process}/fd")));
             let open = files.iter().find_map(|file| {
                 let target = fs::read_link(file).ok()?;
-                places.iter().find(|place| target == Path::new(&place.device))
+                disks.iter().find(|entry| target == Path::new(&entry.device))
             })?;
             Some((open.device.clone(), format!("{} has it open", self.name(&process))))
         })

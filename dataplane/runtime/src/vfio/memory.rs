@@ -47,7 +47,7 @@ impl SharedMemory {
     }
 
     /// Marks the memory as no longer accessible to any device, so that it is saved for reuse when dropped.
-    pub(super) fn give_back(&self) {
+    pub(super) fn recycle(&self) {
         self.is_free.store(true, Ordering::Release);
     }
 
@@ -138,7 +138,7 @@ impl DmaMappings {
         self.add(range, vec![Some(bus)], range.bytes);
     }
 
-    /// Adds `range` unmapped. [`Self::settle`] records each page once it is mapped.
+    /// Adds `range` unmapped. [`Self::record_mapping`] records each page once it is mapped.
     pub(super) fn add_on_demand(&mut self, range: SlabRange) {
         self.add(range, vec![None; range.bytes.div_ceil(HUGE_BYTES)], HUGE_BYTES);
     }
@@ -172,7 +172,7 @@ impl DmaMappings {
 
     /// Records the bus address of `page`. `None` means that mapping failed, and stops on-demand mapping for
     /// its span.
-    pub(super) fn settle(&mut self, page: SlabRange, bus: Option<u64>) {
+    pub(super) fn record_mapping(&mut self, page: SlabRange, bus: Option<u64>) {
         let at = self.find(page.address, page.bytes).expect("the page is in a registered span");
         let span = &mut self.spans[at];
         span.pages[(page.address - span.range.address) / span.page_bytes] = bus;
@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_memory_is_copied_and_given_back() {
+    fn shared_memory_round_trips_and_is_zeroed_on_reuse() {
         let shared = SharedMemory::new(3 * ALIGN_BYTES).unwrap();
         shared.store(4092, &[1, 2, 3, 4, 5]);
         let mut out = [0; 6];
@@ -236,7 +236,7 @@ mod tests {
         assert_eq!(out, [1, 2, 3, 4, 5, 0]);
         assert_eq!(shared.load_u32(4092), 0x0403_0201);
         let address = shared.range().address;
-        shared.give_back();
+        shared.recycle();
         drop(shared);
         let again = SharedMemory::new(ALIGN_BYTES).unwrap();
         assert_eq!(again.range().address, address);
@@ -271,14 +271,14 @@ mod tests {
             assert!(dma.runs(across, 65536, &mut runs).is_none());
             let page = dma.missing(across, 65536).unwrap();
             assert_eq!((page.address, page.bytes), (start + nth * HUGE_BYTES, HUGE_BYTES));
-            dma.settle(page, Some(bus));
+            dma.record_mapping(page, Some(bus));
         }
         assert!(dma.missing(across, 65536).is_none());
         dma.runs(across, 65536, &mut runs).unwrap();
         assert_eq!(runs, [DmaRun { bus: 0x3F_E000, len: 8192 }, DmaRun { bus: 0x80_0000, len: 57344 }]);
         let last = dma.missing(start + 3 * HUGE_BYTES, 1).unwrap();
         assert_eq!((last.address, last.bytes), (start + 3 * HUGE_BYTES, ALIGN_BYTES));
-        dma.settle(last, None);
+        dma.record_mapping(last, None);
         assert!(dma.missing(start + 2 * HUGE_BYTES, 1).is_none(), "no further page is mapped");
         assert!(dma.runs(start, 1, &mut runs).is_some(), "existing mappings remain");
         assert!(dma.missing(start - 1, 1).is_none() && dma.missing(start + bytes, 1).is_none());

@@ -6,9 +6,9 @@
 
 mod affinity;
 pub(crate) mod bind;
-mod calls;
 pub(crate) mod controller;
 mod in_use;
+mod ioctl;
 mod memory;
 pub(crate) mod namespaces;
 mod platform;
@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_read_with_and_without_a_domain() {
+    fn addresses_parse_with_and_without_a_domain() {
         let address: PciAddress = "0000:3b:1f.7".parse().unwrap();
         assert_eq!(address.to_string(), "0000:3b:1f.7");
         assert_eq!("3b:1f.7".parse(), Ok(address));

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use ashlar_nvme::{DmaRun, Platform};
 
-use super::calls::{self, Interrupt, Registers};
+use super::ioctl::{self, Interrupt, Registers};
 use super::memory::{self, DmaMappings, SharedMemory};
 use super::{PciAddress, VfioError, affinity};
 use crate::sys;
@@ -22,7 +22,7 @@ const FIRST_BUS: u64 = 1 << 32;
 
 /// How long to wait for a function's return to the kernel. That takes longer if the function is gone, but
 /// then it will not be reopened.
-const RETURN_MAX: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// PCI command register: memory space, bus master.
 const COMMAND_AT: u64 = 4;
@@ -73,7 +73,7 @@ struct Returning(Option<JoinHandle<()>>);
 
 impl Drop for Returning {
     fn drop(&mut self) {
-        let until = Instant::now() + RETURN_MAX;
+        let until = Instant::now() + RELEASE_TIMEOUT;
         while self.0.as_ref().is_some_and(|thread| !thread.is_finished()) && Instant::now() < until {
             std::thread::sleep(Duration::from_micros(100));
         }
@@ -90,19 +90,19 @@ impl VfioPlatform {
         allow_no_iommu: bool,
     ) -> Result<Self, VfioError> {
         let (container, group, iommu) = open_group(address, allow_no_iommu)?;
-        let device = calls::device(&group, &address.to_string()).map_err(VfioError::io("open the device"))?;
+        let device = ioctl::device(&group, &address.to_string()).map_err(VfioError::io("open the device"))?;
         // Not every function can be reset; the driver's own reset follows in any case.
-        let _ = calls::reset(&device);
-        let bar = calls::region(&device, calls::REGION_BAR0).map_err(VfioError::io("find its registers"))?;
+        let _ = ioctl::reset(&device);
+        let bar = ioctl::region(&device, ioctl::REGION_BAR0).map_err(VfioError::io("find its registers"))?;
         if bar.size < 0x1008 {
             return Err(VfioError::Unusable("it has no NVMe registers".into()));
         }
-        let config = calls::region(&device, calls::REGION_CONFIG);
+        let config = ioctl::region(&device, ioctl::REGION_CONFIG);
         let config_at = config.map_err(VfioError::io("find its configuration space"))?.offset;
         let registers = Registers::map(&device, bar).map_err(VfioError::io("map its registers"))?.into();
-        let has = calls::interrupts(&device, Interrupt::Message);
-        let has = has.map_err(VfioError::io("count its interrupts (MSI-X)"))?;
-        let events = (0..u32::from(interrupts).min(has).max(1)).map(|_| sys::eventfd());
+        let available = ioctl::interrupts(&device, Interrupt::Message);
+        let available = available.map_err(VfioError::io("count its interrupts (MSI-X)"))?;
+        let events = (0..u32::from(interrupts).min(available).max(1)).map(|_| sys::eventfd());
         let events = events.collect::<io::Result<_>>().map_err(VfioError::io("make events"))?;
         let control = SharedMemory::new(control_bytes).map_err(VfioError::io("get memory for queues"))?;
         let release_request = (sys::eventfd().map_err(VfioError::io("make an event"))?, false);
@@ -128,9 +128,9 @@ impl VfioPlatform {
     fn set_interrupts(&self) -> io::Result<()> {
         let device = &self.resources()?.device;
         // Old kernels lack this notification and just wait for the release.
-        let _ = calls::set_interrupts(device, Interrupt::ReleaseRequest, &[self.release_request.0.as_fd()]);
+        let _ = ioctl::set_interrupts(device, Interrupt::ReleaseRequest, &[self.release_request.0.as_fd()]);
         let events: Vec<_> = self.events.iter().map(AsFd::as_fd).collect();
-        calls::set_interrupts(device, Interrupt::Message, &events)
+        ioctl::set_interrupts(device, Interrupt::Message, &events)
     }
 
     /// How many interrupts are set up.
@@ -164,7 +164,7 @@ impl VfioPlatform {
 
     /// Wakes the threads of all read queues.
     pub(super) fn wake_read_queues(&self) {
-        self.events.iter().skip(1).for_each(|event| sys::raise_eventfd(event.as_fd()));
+        self.events.iter().skip(1).for_each(|event| sys::signal_eventfd(event.as_fd()));
     }
 
     /// Returns the open kernel resources, or an error after they have been released.
@@ -184,7 +184,7 @@ impl VfioPlatform {
     }
 
     /// Returns a value that releases the function when dropped. The kernel then resets it, which is slow.
-    pub(crate) fn hand_over(&mut self) -> impl Send + use<> {
+    pub(crate) fn take_resources(&mut self) -> impl Send + use<> {
         (self.open.take(), std::mem::replace(&mut self.returning, Returning(None)))
     }
 
@@ -196,8 +196,8 @@ impl VfioPlatform {
             return Ok(());
         }
         if !huge {
-            let why = "without an IOMMU its memory must lie in hugepages, and there are not enough (vm.nr_hugepages)";
-            return Err(VfioError::Unusable(why.into()));
+            let reason = "without an IOMMU its memory must lie in hugepages, and there are not enough (vm.nr_hugepages)";
+            return Err(VfioError::Unusable(reason.into()));
         }
         self.dma.add_physical(range).map_err(VfioError::io("find out where memory lies"))
     }
@@ -210,7 +210,7 @@ impl VfioPlatform {
         };
         let bus = *next_bus;
         let done =
-            (self.resources()).and_then(|open| calls::map(&open.container, range.address, bus, range.bytes));
+            (self.resources()).and_then(|open| ioctl::map(&open.container, range.address, bus, range.bytes));
         done.map_err(VfioError::io("map memory for it (ulimit -l, or fewer buffers)"))?;
         mapped.push((bus, range.bytes));
         *next_bus = bus + range.bytes.next_multiple_of(memory::HUGE_BYTES) as u64;
@@ -236,7 +236,7 @@ impl VfioPlatform {
             } else {
                 memory::physical(page.address).map_err(VfioError::io("find out where memory lies"))
             };
-            self.dma.settle(page, bus.as_ref().ok().copied());
+            self.dma.record_mapping(page, bus.as_ref().ok().copied());
             bus?;
         }
         Ok(())
@@ -264,8 +264,8 @@ impl VfioPlatform {
     }
 
     /// Releases the control memory for reuse. The device must no longer be able to access it.
-    pub(super) fn give_back(&self) {
-        self.control.give_back();
+    pub(super) fn recycle(&self) {
+        self.control.recycle();
     }
 
     /// Sets and clears bits of the PCI command register, and returns its new value.
@@ -286,7 +286,7 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
     let number = address.iommu_group().ok_or(VfioError::NotBound)?;
     let open = |path: &str| File::options().read(true).write(true).open(path);
     let container = open("/dev/vfio/vfio").map_err(VfioError::io("open /dev/vfio/vfio"))?;
-    if !calls::version_fits(&container).map_err(VfioError::io("ask for VFIO's version"))? {
+    if !ioctl::is_supported_version(&container).map_err(VfioError::io("ask for VFIO's version"))? {
         return Err(VfioError::Unusable("the kernel's VFIO is of another version".into()));
     }
     let (group, iommu) = match open(&format!("/dev/vfio/{number}")) {
@@ -301,16 +301,16 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
         }
         Err(error) => return Err(VfioError::of_group(error, VfioError::InUse)),
     };
-    if !calls::is_viable(&group).map_err(VfioError::io("look at its IOMMU group"))? {
+    if !ioctl::is_viable(&group).map_err(VfioError::io("look at its IOMMU group"))? {
         return Err(VfioError::Unusable(format!(
             "other devices of its IOMMU group {number} are with drivers of the kernel; bind them to vfio-pci as well"
         )));
     }
-    calls::set_container(&group, &container).map_err(VfioError::io("use its IOMMU group"))?;
-    let models: &[u32] = if iommu { &[calls::TYPE1_V2, calls::TYPE1] } else { &[calls::NO_IOMMU] };
-    let model = models.iter().find(|&&model| calls::has_extension(&container, model));
+    ioctl::set_container(&group, &container).map_err(VfioError::io("use its IOMMU group"))?;
+    let models: &[u32] = if iommu { &[ioctl::TYPE1_V2, ioctl::TYPE1] } else { &[ioctl::NO_IOMMU] };
+    let model = models.iter().find(|&&model| ioctl::has_extension(&container, model));
     let model = model.ok_or_else(|| VfioError::Unusable("the kernel has no type 1 IOMMU for it".into()))?;
-    calls::set_iommu(&container, *model).map_err(VfioError::io("set up the IOMMU"))?;
+    ioctl::set_iommu(&container, *model).map_err(VfioError::io("set up the IOMMU"))?;
     Ok((container, group, iommu))
 }
 
@@ -319,7 +319,7 @@ impl Platform for VfioPlatform {
     /// return all ones as for a missing device.
     fn read_register(&mut self, at: u32) -> u32 {
         let (event, wanted) = &mut self.release_request;
-        *wanted |= sys::was_raised(event.as_fd());
+        *wanted |= sys::take_eventfd(event.as_fd());
         match &self.open {
             Some(open) if !*wanted => open.registers.read(at),
             _ => u32::MAX,
@@ -370,7 +370,7 @@ impl Platform for VfioPlatform {
             let mapped = self.mappings.lock().expect("no panic while held").mapped.take();
             // A closed container has no mappings.
             let Ok(Open { container, .. }) = self.resources() else { return true };
-            return mapped.iter().flatten().all(|&(bus, bytes)| calls::unmap(container, bus, bytes).is_ok());
+            return mapped.iter().flatten().all(|&(bus, bytes)| ioctl::unmap(container, bus, bytes).is_ok());
         }
         matches!(command, Ok(command) if command != u16::MAX && command & BUS_MASTER == 0)
     }

@@ -7,17 +7,17 @@ use ashlar_env::units::ByteRange;
 use ashlar_nvme::{Operation, PASSTHROUGH_BLOCKS_MAX, PassthroughCommand, Status, StatusClass, pieces};
 use io_uring::{cqueue, squeue};
 
-use super::{Target, calls};
-use crate::reactor::Engine;
-use crate::uring::op::{Held, Step};
-use crate::uring::{Ring, Work};
+use super::{Target, ioctl};
+use crate::reactor::Reactor;
+use crate::uring::op::{OpBuffer, Step};
+use crate::uring::{Ring, RingOp};
 
 /// The backoff before each retry. The kernel retries its own commands immediately, but a controller may need
 /// time after a reset, and a hot-removal is detected only after some seconds.
-const WAITS_MS: [u64; 6] = [10, 40, 160, 640, 2560, 5120];
+const BACKOFF_MS: [u64; 6] = [10, 40, 160, 640, 2560, 5120];
 
 /// Maximum number of retries after a medium error.
-const MEDIUM_TRIES: usize = 3;
+const MEDIUM_RETRIES_MAX: usize = 3;
 
 /// The size of a physically contiguous page, in bytes.
 pub(super) const PAGE_BYTES: usize = 4096;
@@ -46,7 +46,7 @@ pub(crate) struct Command {
     fixed: bool,
     /// The number of earlier attempts.
     attempt: usize,
-    held: Held,
+    buffer: OpBuffer,
 }
 
 impl Command {
@@ -54,24 +54,24 @@ impl Command {
         target: Rc<Target>,
         operation: Operation,
         range: ByteRange,
-        held: Held,
+        buffer: OpBuffer,
         attempt: usize,
     ) -> Self {
-        Self { target, operation, range, done: 0, in_flight_bytes: 0, fixed: false, attempt, held }
+        Self { target, operation, range, done: 0, in_flight_bytes: 0, fixed: false, attempt, buffer }
     }
 
     /// Returns the address, length and slab of the remaining data.
     fn memory(&mut self) -> Option<(usize, usize, Option<u16>)> {
         // The payload of a deallocation is its range table.
         let done = if self.operation.has_data() { self.done as usize } else { 0 };
-        match &mut self.held {
-            Held::Nothing => None,
-            Held::Fills(buf) => {
+        match &mut self.buffer {
+            OpBuffer::None => None,
+            OpBuffer::Read(buf) => {
                 let slab = buf.slab();
                 let rest = &mut buf[done..];
                 Some((rest.as_mut_ptr().expose_provenance(), rest.len(), slab))
             }
-            Held::Carries(buf) => {
+            OpBuffer::Write(buf) => {
                 let rest = &buf[done..];
                 Some((rest.as_ptr().expose_provenance(), rest.len(), buf.slab()))
             }
@@ -84,8 +84,8 @@ impl Command {
         match self.operation {
             Operation::WriteZeroes { .. } => limits.zeroes_blocks.min(PASSTHROUGH_BLOCKS_MAX),
             operation if operation.has_data() => {
-                let apart = limits.segments.saturating_mul(PAGE_BYTES) - address % PAGE_BYTES;
-                ((limits.transfer_bytes.min(apart) >> shift) as u32).clamp(1, PASSTHROUGH_BLOCKS_MAX)
+                let scatter_bytes = limits.segments.saturating_mul(PAGE_BYTES) - address % PAGE_BYTES;
+                ((limits.transfer_bytes.min(scatter_bytes) >> shift) as u32).clamp(1, PASSTHROUGH_BLOCKS_MAX)
             }
             _ => u32::MAX,
         }
@@ -94,28 +94,28 @@ impl Command {
     /// Fails a successful write or flush if the device is latched: a flush does not persist the data that an
     /// earlier failed one lost.
     fn succeeded(&self) -> Result<(), Failure> {
-        let promises = self.operation.modifies() || self.operation == Operation::Flush;
-        if promises { self.target.open.block.check_writable().map_err(Failure::Final) } else { Ok(()) }
+        let needs_writable = self.operation.modifies() || self.operation == Operation::Flush;
+        if needs_writable { self.target.open.block.check_writable().map_err(Failure::Final) } else { Ok(()) }
     }
 
     /// Classifies an NVMe error status. After a failed write or flush, the device's contents are unknown.
-    fn refused(&self, status: Status) -> Failure {
+    fn classify_status(&self, status: Status) -> Failure {
         // Retry medium errors unless the controller sets Do Not Retry, as the kernel's driver does. Never
         // retry a flush: it would succeed without the data that this one lost.
         let is_transient = status.class() == StatusClass::Medium
             && !status.do_not_retry()
-            && self.attempt < MEDIUM_TRIES
+            && self.attempt < MEDIUM_RETRIES_MAX
             && self.operation != Operation::Flush;
         if (self.operation.may_retry(status) || is_transient)
-            && let Some(wait_ms) = WAITS_MS.get(self.attempt)
+            && let Some(wait_ms) = BACKOFF_MS.get(self.attempt)
         {
-            let asked = usize::from(status.retry_delay()).checked_sub(1);
-            let asked = asked.map_or(0, |at| u64::from(self.target.open.limits.retry_delays_ms[at]));
-            return Failure::Transient { wait_ns: asked.max(*wait_ms) * 1_000_000 };
+            let requested = usize::from(status.retry_delay()).checked_sub(1);
+            let requested = requested.map_or(0, |at| u64::from(self.target.open.limits.retry_delays_ms[at]));
+            return Failure::Transient { wait_ns: requested.max(*wait_ms) * 1_000_000 };
         }
         // Status code type 3 is a path error: the command or its completion was lost in transit.
         if status.kind() == 3 {
-            return Failure::Final(self.unreached(&status.to_string()));
+            return Failure::Final(self.on_unreachable(&status.to_string()));
         }
         Failure::Final(match status.class() {
             StatusClass::NoSpace if self.operation.modifies() => DiskError::NoSpace,
@@ -128,7 +128,7 @@ impl Command {
     }
 
     /// Classifies a kernel error. `None` means retry immediately.
-    fn broken(&self, errno: i32) -> Option<Failure> {
+    fn classify_errno(&self, errno: i32) -> Option<Failure> {
         match errno {
             libc::EAGAIN => None,
             // Some kernels reject all registered buffers in commands, others only some. Nothing was
@@ -143,92 +143,93 @@ impl Command {
             // The driver cancelled the command (EINTR), for example for a controller reset, or could not
             // submit it (EIO), or could not access the memory of a deferred command (EFAULT, seen on Linux
             // 6.12). The controller's own errors arrive as a status, not as an errno.
-            libc::EINTR | libc::EIO | libc::ENOMEM | libc::EFAULT if self.attempt < WAITS_MS.len() => {
-                Some(Failure::Transient { wait_ns: WAITS_MS[self.attempt] * 1_000_000 })
+            libc::EINTR | libc::EIO | libc::ENOMEM | libc::EFAULT if self.attempt < BACKOFF_MS.len() => {
+                Some(Failure::Transient { wait_ns: BACKOFF_MS[self.attempt] * 1_000_000 })
             }
             libc::ECANCELED | libc::EBADF | libc::ENODEV | libc::ENXIO => {
                 Some(Failure::Final(DiskError::Gone))
             }
             _ => {
-                let why = std::io::Error::from_raw_os_error(errno).to_string();
+                let reason = std::io::Error::from_raw_os_error(errno).to_string();
                 let driver = matches!(errno, libc::EINTR | libc::EIO);
-                Some(Failure::Final(if driver { self.unreached(&why) } else { self.failed(&why) }))
+                Some(Failure::Final(if driver { self.on_unreachable(&reason) } else { self.failed(&reason) }))
             }
         }
     }
 
     /// Handles a controller that has stayed unreachable because it is being removed or hangs. The stored data
     /// is still trusted, unless the failed command was a flush.
-    fn unreached(&self, why: &str) -> DiskError {
+    fn on_unreachable(&self, reason: &str) -> DiskError {
         if self.operation == Operation::Flush {
-            return self.failed(why);
+            return self.failed(reason);
         }
-        tracing::warn!(device = self.target.open.block.name, why, "an NVMe disk cannot be reached");
+        tracing::warn!(device = self.target.open.block.name, reason, "an NVMe disk cannot be reached");
         DiskError::Gone
     }
 
-    fn failed(&self, why: &str) -> DiskError {
+    fn failed(&self, reason: &str) -> DiskError {
         let (block, at) = (&self.target.open.block, self.range.start + self.done);
-        let what = format!("{:?} on {} at byte {at}: {why}", self.operation, block.name);
+        let cause = format!("{:?} on {} at byte {at}: {reason}", self.operation, block.name);
         let changes = self.operation.modifies() && self.operation != Operation::Deallocate;
         let latches = changes || self.operation == Operation::Flush;
-        if latches { block.latch(what) } else { DiskError::Medium(what) }
+        if latches { block.latch(cause) } else { DiskError::Medium(cause) }
     }
 }
 
-impl Work for Command {
+impl RingOp for Command {
     type Entry = squeue::Entry128;
     type Completion = cqueue::Entry32;
     type Error = Failure;
 
     fn entry(&mut self, registered: u16, slot: u64) -> squeue::Entry128 {
         let memory = self.memory();
-        let most = self.blocks_max(memory.map_or(0, |(address, ..)| address));
+        let max = self.blocks_max(memory.map_or(0, |(address, ..)| address));
         let open = &self.target.open;
         let (info, shift) = (&open.info, open.info.block_shift);
         let (lba, left) = ((self.range.start + self.done) >> shift, (self.range.len - self.done) >> shift);
         let boundary = if self.operation.has_data() { info.boundary_blocks } else { 0 };
-        let blocks = pieces(lba, left, most, boundary).next().map_or(0, |piece| piece.blocks);
+        let blocks = pieces(lba, left, max, boundary).next().map_or(0, |piece| piece.blocks);
         self.in_flight_bytes = u64::from(blocks) << shift;
         let command = PassthroughCommand::new(info, open.nsid, self.operation, lba, blocks);
         let Some((address, len, slab)) = memory else {
             self.fixed = false;
-            return calls::entry(&open.generic, command, None, slot);
+            return ioctl::entry(&open.generic, command, None, slot);
         };
         let len = if self.operation.has_data() { self.in_flight_bytes as usize } else { len };
         // The kernel copies data at a misaligned address, unless the buffer is registered.
-        let known = |slab: &u16| *slab < registered && address.is_multiple_of(4) && self.target.fixed.get();
-        let slab = slab.filter(known);
+        let is_usable =
+            |slab: &u16| *slab < registered && address.is_multiple_of(4) && self.target.fixed.get();
+        let slab = slab.filter(is_usable);
         self.fixed = slab.is_some();
-        calls::entry(&open.generic, command.with_data(address as u64, len as u32), slab, slot)
+        ioctl::entry(&open.generic, command.with_data(address as u64, len as u32), slab, slot)
     }
 
-    fn answer(completion: &cqueue::Entry32) -> (u64, i32) {
+    fn parse_completion(completion: &cqueue::Entry32) -> (u64, i32) {
         (completion.user_data(), completion.result())
     }
 
     fn advance(&mut self, result: i32) -> Step<Failure> {
         if result == 0 {
             self.done += self.in_flight_bytes;
-            return if self.done < self.range.len { Step::Again } else { Step::Ended(self.succeeded()) };
+            return if self.done < self.range.len { Step::Resubmit } else { Step::Done(self.succeeded()) };
         }
         let failure = match u16::try_from(result) {
-            Ok(status) => Some(self.refused(Status::from_bits(status))),
-            Err(_) => self.broken(result.saturating_neg()),
+            Ok(status) => Some(self.classify_status(Status::from_bits(status))),
+            Err(_) => self.classify_errno(result.saturating_neg()),
         };
-        failure.map_or(Step::Again, |failure| Step::Ended(Err(failure)))
+        failure.map_or(Step::Resubmit, |failure| Step::Done(Err(failure)))
     }
 
     fn is_threaded(&self) -> bool {
         false
     }
 
-    fn into_held(self) -> Held {
-        self.held
+    fn into_buffer(self) -> OpBuffer {
+        self.buffer
     }
 
-    fn ring(engine: &Engine) -> &Ring<Self> {
-        engine.attached_commands()
+    fn ring(reactor: &Reactor) -> &Ring<Self> {
+        reactor.passthrough_ring()
     }
 }
 
@@ -261,7 +262,7 @@ mod tests {
 
     fn with_segments(segments: usize) -> Rc<Target> {
         let file = tempfile::tempfile().unwrap();
-        let block = Shared { is_block: true, size_bytes: AtomicU64::new(1 << 29), ..Shared::of(file) };
+        let block = Shared { is_block: true, size_bytes: AtomicU64::new(1 << 29), ..Shared::for_test(file) };
         let limits = Limits {
             transfer_bytes: 128 << 10,
             segments,
@@ -276,14 +277,14 @@ mod tests {
     }
 
     fn command(target: &Rc<Target>, operation: Operation, len: u64, attempt: usize) -> Command {
-        let held = match operation {
-            Operation::Read => Held::Fills(
+        let buffer = match operation {
+            Operation::Read => OpBuffer::Read(
                 BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 0, 1] }).try_alloc(1 << 20).unwrap(),
             ),
-            Operation::Write { .. } => Held::Carries(Buf::zeroes(len as usize)),
-            _ => Held::Nothing,
+            Operation::Write { .. } => OpBuffer::Write(Buf::zeroes(len as usize)),
+            _ => OpBuffer::None,
         };
-        Command::new(Rc::clone(target), operation, ByteRange { start: 8 * BLOCK, len }, held, attempt)
+        Command::new(Rc::clone(target), operation, ByteRange { start: 8 * BLOCK, len }, buffer, attempt)
     }
 
     /// Runs an operation to success and returns the size of each command, in blocks.
@@ -293,8 +294,8 @@ mod tests {
             let _ = command.entry(0, 0);
             sizes.push(command.in_flight_bytes / BLOCK);
             match command.advance(0) {
-                Step::Again => {}
-                Step::Ended(result) => {
+                Step::Resubmit => {}
+                Step::Done(result) => {
                     assert_eq!(result, Ok(()));
                     return sizes;
                 }
@@ -314,7 +315,7 @@ mod tests {
 
     /// 17 segments hold less than 17 pages of data if the buffer starts within a page.
     #[test]
-    fn memory_that_begins_within_a_page_counts_it() {
+    fn an_unaligned_buffer_needs_an_extra_segment() {
         let target = with_segments(17);
         let mut write = command(&target, Operation::Write { fua: true }, 1 << 20, 0);
         assert_eq!(write.blocks_max(4096), 17 * 8);
@@ -326,7 +327,7 @@ mod tests {
     fn end(mut command: Command, result: i32) -> Failure {
         let _ = command.entry(0, 0);
         match command.advance(result) {
-            Step::Ended(Err(failure)) => failure,
+            Step::Done(Err(failure)) => failure,
             _ => panic!("the operation did not fail"),
         }
     }
@@ -353,13 +354,13 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_controller_has_not_failed_unless_a_flush_was_lost() {
+    fn an_unreachable_controller_latches_only_on_a_flush() {
         for result in [0x370, -libc::EINTR, -libc::EIO] {
             let target = target();
-            let write = command(&target, Operation::Write { fua: true }, BLOCK, WAITS_MS.len());
+            let write = command(&target, Operation::Write { fua: true }, BLOCK, BACKOFF_MS.len());
             assert_eq!(end(write, result), Failure::Final(DiskError::Gone));
             assert_eq!(target.open.block.check_writable(), Ok(()));
-            let flush = command(&target, Operation::Flush, 0, WAITS_MS.len());
+            let flush = command(&target, Operation::Flush, 0, BACKOFF_MS.len());
             assert!(matches!(end(flush, result), Failure::Final(DiskError::Medium(_))));
             assert!(matches!(target.open.block.check_writable(), Err(DiskError::Latched(_))));
         }
@@ -377,15 +378,15 @@ mod tests {
             );
             assert_eq!(target.open.block.check_writable(), Ok(()));
             assert!(matches!(end(command(&target, operation, BLOCK, 0), 0x4280), Failure::Final(_)));
-            let Err(DiskError::Latched(what)) = target.open.block.check_writable() else {
+            let Err(DiskError::Latched(cause)) = target.open.block.check_writable() else {
                 panic!("not latched")
             };
-            assert!(what.contains("on disk at byte 4096: write fault"), "{what}");
+            assert!(cause.contains("on disk at byte 4096: write fault"), "{cause}");
         }
     }
 
     #[test]
-    fn a_flush_that_the_controller_failed_is_not_sent_again() {
+    fn a_failed_flush_is_not_retried() {
         // Write fault, internal error, namespace write protected: all without Do Not Retry.
         for result in [0x280, 0x06, 0x20] {
             let target = target();
@@ -400,26 +401,26 @@ mod tests {
         let target = target();
         let mut later = command(&target, Operation::Flush, 0, 0);
         let _ = end(command(&target, Operation::Flush, 0, 0), 0x280);
-        assert!(matches!(later.advance(0), Step::Ended(Err(Failure::Final(DiskError::Latched(_))))));
+        assert!(matches!(later.advance(0), Step::Done(Err(Failure::Final(DiskError::Latched(_))))));
     }
 
     #[test]
-    fn a_refused_hint_is_no_failure() {
+    fn a_rejected_optional_command_does_not_latch() {
         let target = target();
         for operation in [Operation::Deallocate, Operation::WriteZeroes { fua: true, deallocate: true }] {
-            let refused = end(command(&target, operation, BLOCK, 0), 0x4002);
-            assert_eq!(refused, Failure::Final(DiskError::Unsupported));
+            let failure = end(command(&target, operation, BLOCK, 0), 0x4002);
+            assert_eq!(failure, Failure::Final(DiskError::Unsupported));
         }
         let _ = end(command(&target, Operation::Deallocate, BLOCK, 0), -libc::EACCES);
         assert_eq!(target.open.block.check_writable(), Ok(()));
     }
 
     #[test]
-    fn a_kernel_that_takes_no_registered_buffer_is_given_plain_ones() {
+    fn a_rejected_registered_buffer_falls_back_to_an_unregistered_one() {
         let target = target();
         let mut read = command(&target, Operation::Read, BLOCK, 0);
         read.fixed = true;
-        assert!(matches!(read.advance(-libc::EINVAL), Step::Again));
+        assert!(matches!(read.advance(-libc::EINVAL), Step::Resubmit));
         assert!(!target.fixed.get());
         assert!(matches!(end(read, -libc::EINVAL), Failure::Final(DiskError::Medium(_))));
     }

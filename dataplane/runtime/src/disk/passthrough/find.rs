@@ -11,7 +11,7 @@ use ashlar_env::buf::BufMut;
 use ashlar_nvme::{ControllerInfo, NamespaceInfo, Operation, PassthroughCommand};
 
 use super::command::PAGE_BYTES;
-use super::{Limits, OpenGeneric, calls};
+use super::{Limits, OpenGeneric, ioctl};
 use crate::disk::kernel::Shared;
 
 /// CNS of Identify: a namespace, the controller, the controller's limits.
@@ -23,20 +23,20 @@ const LIMITS: u8 = 6;
 const ANY_KERNEL: &str = "ASHLAR_TEST_PASSTHROUGH";
 
 /// How long to wait for the outstanding commands of an exited process.
-const LEFT_OVER_MAX: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Why passthrough cannot be used for a block device.
 #[derive(Debug)]
-pub(in crate::disk) enum Unfit {
+pub(in crate::disk) enum Unsuitable {
     /// The reason, as a clause. The block device itself is usable.
-    Because(String),
+    Reason(String),
     /// Another process's commands may still reach the disk, even though the block device is locked.
     InUse,
 }
 
-impl From<String> for Unfit {
-    fn from(why: String) -> Self {
-        Self::Because(why)
+impl From<String> for Unsuitable {
+    fn from(reason: String) -> Self {
+        Self::Reason(reason)
     }
 }
 
@@ -65,39 +65,40 @@ fn disk_named(generic: &Path) -> Option<PathBuf> {
 }
 
 /// Opens the generic device of the namespace behind `block`, or returns why passthrough is unusable. Blocks.
-pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
+pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unsuitable> {
     let release = text("/proc/sys/kernel/osrelease".into()).unwrap_or_default();
     if has_command_reuse_bug(&release) && std::env::var_os(ANY_KERNEL).is_none() {
-        return Err(Unfit::Because(format!(
+        return Err(Unsuitable::Reason(format!(
             "Linux {release} may carry out one command in place of another; 6.14 and later do not"
         )));
     }
     let metadata = block.file.metadata().map_err(|error| error.to_string())?;
     let number = |rdev: u64| format!("{}:{}", libc::major(rdev), libc::minor(rdev));
-    let folder = Path::new("/sys/dev/block").join(number(metadata.rdev()));
-    let place = SysfsNamespace::of(&std::fs::canonicalize(folder).map_err(|error| error.to_string())?)?;
-    let path = Path::new("/dev").join(&place.generic);
-    let named = |error: std::io::Error| format!("{}: {error}", path.display());
-    let generic = OpenOptions::new().read(true).write(true).open(&path).map_err(named)?;
-    let found = generic.metadata().map_err(named)?;
-    if !found.file_type().is_char_device() || place.generic_number() != Some(number(found.rdev())) {
-        return Err(Unfit::Because(format!("{} is not its generic device", path.display())));
+    let dir = Path::new("/sys/dev/block").join(number(metadata.rdev()));
+    let namespace = SysfsNamespace::of(&std::fs::canonicalize(dir).map_err(|error| error.to_string())?)?;
+    let path = Path::new("/dev").join(&namespace.generic);
+    let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
+    let generic = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path)?;
+    let found = generic.metadata().map_err(with_path)?;
+    if !found.file_type().is_char_device() || namespace.generic_number() != Some(number(found.rdev())) {
+        return Err(Unsuitable::Reason(format!("{} is not its generic device", path.display())));
     }
-    lock(&generic, LEFT_OVER_MAX)?;
-    let nsid = calls::nsid(&generic).map_err(named)?;
-    if calls::nsid(&block.file).ok() != Some(nsid) {
-        return Err(Unfit::Because(format!("{} is another namespace", path.display())));
+    lock(&generic, LOCK_TIMEOUT)?;
+    let nsid = ioctl::nsid(&generic).map_err(with_path)?;
+    if ioctl::nsid(&block.file).ok() != Some(nsid) {
+        return Err(Unsuitable::Reason(format!("{} is another namespace", path.display())));
     }
-    let (info, controller) = identify(&generic, nsid).map_err(|why| format!("{}: {why}", path.display()))?;
+    let (info, controller) =
+        identify(&generic, nsid).map_err(|reason| format!("{}: {reason}", path.display()))?;
     let size_bytes = block.size_bytes.load(Ordering::Relaxed);
     if (info.size_bytes(), 1 << info.block_shift) != (size_bytes, block.block_bytes) {
-        return Err(Unfit::Because("the kernel and the controller tell different sizes of it".into()));
+        return Err(Unsuitable::Reason("the kernel and the controller tell different sizes of it".into()));
     }
-    let limits = place.limits(&info, &controller)?;
+    let limits = namespace.limits(&info, &controller)?;
     // Otherwise, writeback of dirty pages could overwrite later passthrough writes.
     block.file.sync_data().map_err(|error| error.to_string())?;
     let read = PassthroughCommand::new(&info, nsid, Operation::Read, 0, 1);
-    let read = calls::try_read(&generic, read, block.block_bytes);
+    let read = ioctl::try_read(&generic, read, block.block_bytes);
     read.map_err(|error| format!("{}: a command through io_uring failed: {error}", path.display()))?;
     Ok(OpenGeneric { block: Arc::clone(block), generic: Arc::new(generic), nsid, info, limits })
 }
@@ -105,15 +106,15 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unfit> {
 /// Locks the generic device. A command in flight holds the device open, and thus the lock, even after its
 /// process has exited; without waiting for it, it could overwrite the next process's writes. The lock on the
 /// block device does not cover such commands.
-fn lock(generic: &File, timeout: Duration) -> Result<(), Unfit> {
+fn lock(generic: &File, timeout: Duration) -> Result<(), Unsuitable> {
     let until = Instant::now() + timeout;
     while let Err(error) = generic.try_lock() {
         match error {
             TryLockError::WouldBlock if Instant::now() < until => {
                 std::thread::sleep(Duration::from_millis(10));
             }
-            TryLockError::WouldBlock => return Err(Unfit::InUse),
-            TryLockError::Error(error) => return Err(Unfit::Because(error.to_string())),
+            TryLockError::WouldBlock => return Err(Unsuitable::InUse),
+            TryLockError::Error(error) => return Err(Unsuitable::Reason(error.to_string())),
         }
     }
     Ok(())
@@ -131,18 +132,19 @@ fn has_command_reuse_bug(release: &str) -> bool {
 
 /// Identifies the namespace and its controller.
 fn identify(generic: &File, nsid: u32) -> Result<(NamespaceInfo, ControllerInfo), String> {
-    let ask = |nsid, cns| {
-        calls::admin(generic, PassthroughCommand::identify(nsid, cns)).map_err(|error| error.to_string())
+    let run_identify = |nsid, cns| {
+        ioctl::admin(generic, PassthroughCommand::identify(nsid, cns)).map_err(|error| error.to_string())
     };
     let page = |page: &BufMut| page[..].try_into().expect("Identify gives a page");
-    let info = NamespaceInfo::parse(&page(&ask(nsid, NAMESPACE)?)).map_err(|error| error.to_string())?;
+    let info =
+        NamespaceInfo::parse(&page(&run_identify(nsid, NAMESPACE)?)).map_err(|error| error.to_string())?;
     if info.protected {
         return Err("its blocks have protection information, which the kernel makes".into());
     }
-    let controller = ControllerInfo::parse(&page(&ask(0, CONTROLLER)?));
+    let controller = ControllerInfo::parse(&page(&run_identify(0, CONTROLLER)?));
     let mut controller = controller.map_err(|error| error.to_string())?;
     if controller.reports_limits()
-        && let Ok(limits) = ask(0, LIMITS)
+        && let Ok(limits) = run_identify(0, LIMITS)
     {
         controller.apply_limits(&page(&limits));
     }
@@ -213,7 +215,7 @@ impl SysfsNamespace {
 mod tests {
     use super::*;
 
-    fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn dir(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (name, text) in files {
             let path = root.path().join(name);
@@ -224,15 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_commands_of_another_process_may_reach_is_in_use() {
+    fn a_locked_generic_device_is_in_use() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (old, new) = (file.reopen().unwrap(), file.reopen().unwrap());
         lock(&old, Duration::ZERO).unwrap();
-        let waits = std::thread::spawn(move || lock(&new, LEFT_OVER_MAX).map(|()| new));
+        let waiter = std::thread::spawn(move || lock(&new, LOCK_TIMEOUT).map(|()| new));
         std::thread::sleep(Duration::from_millis(50));
         drop(old);
-        let _new = waits.join().unwrap().unwrap();
-        assert!(matches!(lock(file.as_file(), Duration::ZERO), Err(Unfit::InUse)));
+        let _new = waiter.join().unwrap().unwrap();
+        assert!(matches!(lock(file.as_file(), Duration::ZERO), Err(Unsuitable::InUse)));
     }
 
     #[test]
@@ -246,10 +248,10 @@ mod tests {
     }
 
     #[test]
-    fn a_generic_device_names_its_disk() {
-        let named = |name: &str| disk_named(&Path::new("/sys/devices/pci0000:00/nvme/nvme0").join(name));
-        assert_eq!(named("ng0n2"), Some("/dev/nvme0n2".into()));
-        assert_eq!(named("nvme0"), None);
+    fn a_generic_device_maps_to_its_block_device() {
+        let with_path = |name: &str| disk_named(&Path::new("/sys/devices/pci0000:00/nvme/nvme0").join(name));
+        assert_eq!(with_path("ng0n2"), Some("/dev/nvme0n2".into()));
+        assert_eq!(with_path("nvme0"), None);
         assert_eq!(disk_of(&std::fs::metadata("/dev/null").unwrap()), None);
         assert_eq!(disk_of(&std::fs::metadata("/").unwrap()), None);
     }
@@ -258,16 +260,19 @@ mod tests {
     fn only_a_whole_namespace_of_one_local_controller_is_used() {
         let local = ("nvme0n1/device/transport", "pcie\n");
         let generic = ("nvme0n1/device/ng0n1/dev", "244:1\n");
-        let why =
-            |files: &[(&str, &str)]| SysfsNamespace::of(&folder(files).path().join("nvme0n1")).unwrap_err();
-        assert!(why(&[local, generic, ("nvme0n1/partition", "1")]).contains("partition"));
-        assert!(why(&[local]).contains("no generic device"));
-        assert!(why(&[generic, ("nvme0n1/device/transport", "tcp\n")]).contains("over tcp"));
-        assert!(why(&[generic]).contains("paths"));
-        assert!(why(&[local, generic, ("nvme0n1/queue/zoned", "host-managed\n")]).contains("zones"));
+        let reason =
+            |files: &[(&str, &str)]| SysfsNamespace::of(&dir(files).path().join("nvme0n1")).unwrap_err();
+        assert!(reason(&[local, generic, ("nvme0n1/partition", "1")]).contains("partition"));
+        assert!(reason(&[local]).contains("no generic device"));
+        assert!(reason(&[generic, ("nvme0n1/device/transport", "tcp\n")]).contains("over tcp"));
+        assert!(reason(&[generic]).contains("paths"));
+        assert!(reason(&[local, generic, ("nvme0n1/queue/zoned", "host-managed\n")]).contains("zones"));
         assert!(SysfsNamespace::of(Path::new("/sys/block/sda")).unwrap_err().contains("no NVMe"));
-        let root = folder(&[local, generic, ("nvme0n1/queue/zoned", "none\n")]);
-        let place = SysfsNamespace::of(&root.path().join("nvme0n1")).unwrap();
-        assert_eq!((place.generic.as_str(), place.generic_number().as_deref()), ("ng0n1", Some("244:1")));
+        let root = dir(&[local, generic, ("nvme0n1/queue/zoned", "none\n")]);
+        let namespace = SysfsNamespace::of(&root.path().join("nvme0n1")).unwrap();
+        assert_eq!(
+            (namespace.generic.as_str(), namespace.generic_number().as_deref()),
+            ("ng0n1", Some("244:1"))
+        );
     }
 }

@@ -5,9 +5,9 @@
 //! size. This module takes over two jobs of the block layer: splitting commands at the controller's limits,
 //! and retrying transient failures.
 
-mod calls;
 mod command;
 mod find;
+mod ioctl;
 
 use std::cell::Cell;
 use std::fs::File;
@@ -24,12 +24,12 @@ use super::kernel::{KernelDisk, Shared};
 use super::make_durable;
 use super::open::OpenDevice;
 use crate::env;
-use crate::reactor::Engine;
-use crate::uring::Run;
-use crate::uring::op::Held;
+use crate::reactor::Reactor;
+use crate::uring::RingFuture;
+use crate::uring::op::OpBuffer;
 
 pub(crate) use command::Command;
-pub(super) use find::{Unfit, disk_of, find};
+pub(super) use find::{Unsuitable, disk_of, find};
 
 /// An open namespace, not yet attached to a reactor.
 #[derive(Clone, Debug)]
@@ -85,16 +85,16 @@ pub(crate) struct Target {
 /// One reactor's handle to a namespace.
 #[derive(Clone)]
 pub(crate) struct PassthroughDisk {
-    engine: Rc<Engine>,
+    reactor: Rc<Reactor>,
     target: Rc<Target>,
     /// Handles the operations that are not NVMe commands.
     block: KernelDisk,
 }
 
 impl PassthroughDisk {
-    pub(crate) fn new(engine: Rc<Engine>, open: OpenGeneric) -> Self {
-        let block = KernelDisk::new(Rc::clone(&engine), Arc::clone(&open.block));
-        Self { engine, target: Rc::new(Target { open, fixed: Cell::new(true) }), block }
+    pub(crate) fn new(reactor: Rc<Reactor>, open: OpenGeneric) -> Self {
+        let block = KernelDisk::new(Rc::clone(&reactor), Arc::clone(&open.block));
+        Self { reactor, target: Rc::new(Target { open, fixed: Cell::new(true) }), block }
     }
 
     pub(crate) fn share(&self) -> OpenDevice {
@@ -106,18 +106,23 @@ impl PassthroughDisk {
     }
 
     /// Runs an operation to completion, retrying transient failures.
-    async fn run(&self, operation: Operation, range: ByteRange, held: Held) -> (Held, Result<(), DiskError>) {
-        let (mut held, mut attempt) = (held, 0);
+    async fn run(
+        &self,
+        operation: Operation,
+        range: ByteRange,
+        buffer: OpBuffer,
+    ) -> (OpBuffer, Result<(), DiskError>) {
+        let (mut buffer, mut attempt) = (buffer, 0);
         loop {
-            let command = Command::new(Rc::clone(&self.target), operation, range, held, attempt);
-            let (back, result) = Run::new(Rc::clone(&self.engine), command).await;
+            let command = Command::new(Rc::clone(&self.target), operation, range, buffer, attempt);
+            let (returned, result) = RingFuture::new(Rc::clone(&self.reactor), command).await;
             match result {
-                Ok(()) => return (back, Ok(())),
-                Err(command::Failure::Final(error)) => return (back, Err(error)),
+                Ok(()) => return (returned, Ok(())),
+                Err(command::Failure::Final(error)) => return (returned, Err(error)),
                 Err(command::Failure::Transient { wait_ns }) => {
-                    held = back;
+                    buffer = returned;
                     attempt += 1;
-                    env::sleep_until(&self.engine, crate::sys::monotonic_ns() + wait_ns).await;
+                    env::sleep_until(&self.reactor, crate::sys::monotonic_ns() + wait_ns).await;
                 }
             }
         }
@@ -128,7 +133,7 @@ impl PassthroughDisk {
         let fua = durability == Durability::Fua;
         if self.target.open.limits.zeroes_blocks > 0 {
             let operation = Operation::WriteZeroes { fua, deallocate: free };
-            match self.run(operation, range, Held::Nothing).await.1 {
+            match self.run(operation, range, OpBuffer::None).await.1 {
                 Err(DiskError::Unsupported) => {}
                 result => return result,
             }
@@ -137,7 +142,7 @@ impl PassthroughDisk {
         let mut at = range.start;
         while at < end {
             let len = (end - at).min(MAX_BYTES as u64);
-            let zeroes = Held::Carries(Buf::zeroes(len as usize));
+            let zeroes = OpBuffer::Write(Buf::zeroes(len as usize));
             self.run(Operation::Write { fua }, ByteRange { start: at, len }, zeroes).await.1?;
             at += len;
         }
@@ -145,11 +150,11 @@ impl PassthroughDisk {
     }
 
     async fn deallocate(&self, range: ByteRange) -> Result<(), DiskError> {
-        let (shift, most) = (self.target.open.info.block_shift, self.target.open.limits.deallocate_blocks);
-        for piece in pieces(range.start >> shift, range.len >> shift, most, 0) {
+        let (shift, max) = (self.target.open.info.block_shift, self.target.open.limits.deallocate_blocks);
+        for piece in pieces(range.start >> shift, range.len >> shift, max, 0) {
             let table = Buf::from_heap(PassthroughCommand::range(piece.lba, piece.blocks).into());
             let range = ByteRange { start: piece.lba << shift, len: u64::from(piece.blocks) << shift };
-            self.run(Operation::Deallocate, range, Held::Carries(table)).await.1?;
+            self.run(Operation::Deallocate, range, OpBuffer::Write(table)).await.1?;
         }
         Ok(())
     }
@@ -168,9 +173,9 @@ impl Disk for PassthroughDisk {
             if buf.is_empty() {
                 return Ok(buf);
             }
-            let (held, result) = disk.run(Operation::Read, range, Held::Fills(buf)).await;
+            let (buffer, result) = disk.run(Operation::Read, range, OpBuffer::Read(buf)).await;
             result?;
-            let Held::Fills(buf) = held else { panic!("a read gives its buffer back") };
+            let OpBuffer::Read(buf) = buffer else { panic!("a read gives its buffer back") };
             Ok(buf)
         }
     }
@@ -190,7 +195,7 @@ impl Disk for PassthroughDisk {
                 return Ok(());
             }
             let operation = Operation::Write { fua: durability == Durability::Fua };
-            disk.run(operation, range, Held::Carries(data)).await.1?;
+            disk.run(operation, range, OpBuffer::Write(data)).await.1?;
             make_durable(&disk, disk.shared().ignores_fua, durability).await
         }
     }
@@ -203,7 +208,7 @@ impl Disk for PassthroughDisk {
             if !disk.shared().volatile_cache {
                 return Ok(());
             }
-            disk.run(Operation::Flush, ByteRange { start: 0, len: 0 }, Held::Nothing).await.1
+            disk.run(Operation::Flush, ByteRange { start: 0, len: 0 }, OpBuffer::None).await.1
         }
     }
 

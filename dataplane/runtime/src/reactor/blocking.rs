@@ -7,22 +7,22 @@ use ashlar_env::DiskError;
 use ashlar_env::spawn::yield_now;
 
 use crate::messaging::reply::reply;
-use crate::reactor::Engine;
+use crate::reactor::Reactor;
 use crate::sys;
 
 /// Maximum number of queued calls.
-const WAITING_MAX: usize = 64;
+const QUEUE_CAPACITY: usize = 64;
 
 type Call = Box<dyn FnOnce() + Send>;
 
 /// A reactor's helper thread. It exits when this handle is dropped.
-pub(crate) struct Helper {
+pub(crate) struct BlockingThread {
     calls: SyncSender<Call>,
 }
 
-impl Helper {
+impl BlockingThread {
     pub(crate) fn start() -> std::io::Result<Self> {
-        let (calls, waiting) = sync_channel::<Call>(WAITING_MAX);
+        let (calls, waiting) = sync_channel::<Call>(QUEUE_CAPACITY);
         std::thread::Builder::new().name("disk-helper".into()).spawn(move || {
             sys::unpin_thread();
             for call in waiting {
@@ -35,24 +35,24 @@ impl Helper {
 
 /// Runs `call` on the reactor's helper thread. The call continues if the future is dropped.
 pub(crate) async fn run<T: Send + 'static>(
-    engine: &Rc<Engine>,
+    reactor: &Rc<Reactor>,
     call: impl FnOnce() -> Result<T, DiskError> + Send + 'static,
 ) -> Result<T, DiskError> {
-    let (promise, answer) = reply();
-    let mut call: Call = Box::new(move || promise.settle(Ok(call())));
+    let (sender, result) = reply();
+    let mut call: Call = Box::new(move || sender.send(Ok(call())));
     loop {
         let sent = {
-            let helper = engine
-                .helper()
+            let blocking_thread = reactor
+                .blocking_thread()
                 .map_err(|error| DiskError::Medium(format!("cannot start a helper thread: {error}")))?;
-            helper.calls.try_send(call)
+            blocking_thread.calls.try_send(call)
         };
         match sent {
             Ok(()) => break,
-            Err(TrySendError::Full(back)) => call = back,
+            Err(TrySendError::Full(rejected)) => call = rejected,
             Err(TrySendError::Disconnected(_)) => return Err(DiskError::Gone),
         }
         yield_now().await;
     }
-    answer.await.unwrap_or(Err(DiskError::Gone))
+    result.await.unwrap_or(Err(DiskError::Gone))
 }

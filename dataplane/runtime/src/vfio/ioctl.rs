@@ -80,7 +80,7 @@ struct DmaUnmap {
 }
 
 /// Returns true if the container uses the supported API version.
-pub(super) fn version_fits(container: &File) -> io::Result<bool> {
+pub(super) fn is_supported_version(container: &File) -> io::Result<bool> {
     // SAFETY: no pointers are passed.
     check(unsafe { libc::ioctl(container.as_raw_fd(), GET_API_VERSION) }).map(|version| version == 0)
 }
