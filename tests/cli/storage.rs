@@ -221,12 +221,14 @@ PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE
             (path.into(), backend.into(), fallback_reason);
         device
     };
-    let devices =
-        [on("/dev/a", "block", "it has zones".into()), on("/dev/b", "block", "it has zones".into())];
+    let devices = [
+        on("/dev/a", "block", "the namespace is zoned".into()),
+        on("/dev/b", "block", "the namespace is zoned".into()),
+    ];
     let devices = [&devices[..], &[on("pci:0000:3b:00.0", "vfio", Value::Null)]].concat();
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, json!({ "devices": devices }))], 0);
     let below: Vec<&str> = stdout.lines().skip(4).collect();
-    assert_eq!(below, ["fallback reason for /dev/a, /dev/b: it has zones"], "{stdout}");
+    assert_eq!(below, ["fallback reason for /dev/a, /dev/b: the namespace is zoned"], "{stdout}");
 
     let remove = ["device", "remove", "/dev/nvme1n1"];
     let (_, stderr, _) = run_with(&remove, vec![(200, device("active"))], 2);

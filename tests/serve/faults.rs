@@ -33,7 +33,7 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
     let bytes = |n: u64| n.to_string();
     assert!(code == 0 && said.contains(&bytes(MIB / 2)) && said.contains(&bytes(MIB)), "{said}");
     let (code, said) = node.cli(&["volume", "show", "gone"]);
-    assert!(code == 0 && said.contains("there is no such file"), "{said}");
+    assert!(code == 0 && said.contains("no such file"), "{said}");
     let warnings = node.client.status().unwrap().warnings;
     assert!(warnings.iter().any(|line| line.contains("shrunk")), "{warnings:?}");
     let mut host = node.connect("vm");

@@ -29,7 +29,7 @@ fn main() {
                 pass(&mesh, from, message).await;
             }
         });
-        echo_task.expect("the reactor takes a task");
+        echo_task.expect("the inbox has space");
         let times = runtime.reactors()[0].call(|env, mesh| async move {
             let mut times = Vec::new();
             for _ in 0..BATCHES {
@@ -43,7 +43,7 @@ fn main() {
             times.sort_unstable();
             times
         });
-        let times = times.wait().expect("the reactor answers");
-        println!("{name}: best {} ns, median {} ns a round trip", times[0], times[BATCHES / 2]);
+        let times = times.wait().expect("the reactor replies");
+        println!("{name}: best {} ns, median {} ns per round trip", times[0], times[BATCHES / 2]);
     }
 }

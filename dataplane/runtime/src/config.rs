@@ -46,7 +46,7 @@ pub struct RuntimeConfig {
     pub inbox_capacity: usize,
     /// Maximum number of disk operations that a reactor has in the kernel; further ones wait. A power of two.
     pub ring_depth: u32,
-    /// Most kernel threads that a reactor's io_uring starts; `None` leaves it to the kernel.
+    /// Maximum number of io_uring worker threads per reactor; `None` uses the kernel's default.
     pub ring_workers_max: Option<u32>,
     /// Fixed size of each buffer of an accepted socket, in bytes; `None` lets the kernel autotune them.
     pub socket_buffer_bytes: Option<u32>,
@@ -68,7 +68,7 @@ impl Default for RuntimeConfig {
     }
 }
 
-/// The cores this process may run on, ascending.
+/// Returns the cores that this process may run on, in ascending order.
 #[must_use]
 pub fn usable_cores() -> Vec<usize> {
     crate::sys::allowed_cores()

@@ -24,7 +24,7 @@ struct Inner {
     id: ReactorId,
     reactor: Rc<Reactor>,
     buffers: BufPool,
-    /// Lends its memory to the node's internal pools.
+    /// Supplies the memory of the node's internal pools.
     internal_buffers: BufPool,
     socket_buffer_bytes: Option<u32>,
 }
@@ -44,7 +44,7 @@ impl ReactorEnv {
         self.inner.socket_buffer_bytes
     }
 
-    /// The number of this reactor.
+    /// Returns this reactor's id.
     #[must_use]
     pub fn id(&self) -> ReactorId {
         self.inner.id
@@ -114,7 +114,7 @@ pub(crate) fn sleep_until(
 struct Sleep {
     reactor: Rc<Reactor>,
     deadline_ns: u64,
-    /// The number of the timer, once there is one.
+    /// The timer's id, once it is registered.
     timer_id: Option<u64>,
 }
 

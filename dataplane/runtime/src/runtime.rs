@@ -32,44 +32,44 @@ use crate::{memory, sys};
 /// The minimum size of glommio's own I/O memory, which Ashlar does not use.
 const GLOMMIO_MEMORY_BYTES: usize = 64 << 10;
 
-/// glommio's preemption timer, set to 34 years to disable it. Ashlar does not need it; `reactor/task.rs` describes
-/// how it can stall an executor.
+/// glommio's preemption timer, set to 34 years to disable it. Ashlar does not need it; `reactor/task.rs`
+/// describes how it can stall an executor.
 const PREEMPT: Duration = Duration::from_secs(1 << 30);
 
-/// Why a runtime does not start.
+/// An error from [`Runtime::start`].
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// no core was named
-    #[error("no core to run on: name at least one")]
+    /// No core was configured.
+    #[error("no reactor cores are configured; specify at least one")]
     NoCores,
-    /// more reactors than the limit
-    #[error("{0} reactors were asked for; the most is 1024")]
+    /// More than 1024 reactors were configured.
+    #[error("{0} reactors are configured, but the maximum is 1024")]
     TooManyCores(usize),
-    /// memory for I/O buffers was refused
+    /// The I/O buffers could not be mapped.
     #[error("cannot map {bytes} bytes of I/O buffers for each reactor: {source}; lower the buffer size")]
     Memory {
-        /// the requested size
+        /// The requested size per reactor, in bytes.
         bytes: usize,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
-    /// the kernel refused a descriptor or thread
+    /// A descriptor or thread could not be created.
     #[error("cannot start reactor {reactor}: {source}")]
     Kernel {
-        /// the reactor's number
+        /// The reactor's id.
         reactor: usize,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
-    /// the executor did not start
+    /// The glommio executor could not be created.
     #[error(
-        "cannot start the executor of reactor {reactor}: {reason}; it needs io_uring and 512 KiB of locked memory \
-         (`ulimit -l`)"
+        "cannot start the executor of reactor {reactor}: {reason}; it needs io_uring and 512 KiB of \
+         locked memory (`ulimit -l`)"
     )]
     Executor {
-        /// the reactor's number
+        /// The reactor's id.
         reactor: usize,
-        /// the executor's error
+        /// The executor's error message.
         reason: String,
     },
 }
@@ -99,7 +99,7 @@ struct ReactorInit<M: Send + 'static> {
     core: usize,
     config: Arc<RuntimeConfig>,
     buffers: BufPool,
-    /// Lends its memory to the node's internal pools.
+    /// Supplies the memory of the node's internal pools.
     internal_buffers: BufPool,
     ring_config: RingConfig,
     endpoints: Endpoints<M>,
@@ -173,7 +173,7 @@ impl<M: Send + 'static> Runtime<M> {
         Ok(runtime)
     }
 
-    /// The reactors, in the order of their numbers.
+    /// Returns the handles of all reactors, ordered by id.
     #[must_use]
     pub fn reactors(&self) -> &[ReactorHandle<M>] {
         &self.handles
@@ -199,7 +199,7 @@ impl<M: Send + 'static> Drop for Runtime<M> {
 }
 
 impl<M: Send + 'static> ReactorHandle<M> {
-    /// The reactor's number.
+    /// Returns the reactor's id.
     #[must_use]
     pub fn id(&self) -> ReactorId {
         self.id
@@ -255,7 +255,7 @@ fn boxed(task: impl Future<Output = ()> + 'static) -> Pin<Box<dyn Future<Output 
     Box::pin(task)
 }
 
-/// Runs `task` and settles `sender` with its result, a panic included.
+/// Runs `task` and replies with its output, or with an error if it panics.
 async fn reply_with<T>(sender: ReplySender<T>, task: impl Future<Output = T>) {
     let mut task = pin!(task);
     let result = std::future::poll_fn(|cx| match catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(cx))) {
@@ -269,7 +269,7 @@ async fn reply_with<T>(sender: ReplySender<T>, task: impl Future<Output = T>) {
 /// The result of [`buffers`].
 type Buffers = (Vec<(BufPool, BufPool)>, Arc<[SlabRange]>, Arc<BufferMemory>);
 
-/// Allocates the I/O buffers. Returns each reactor's host pool and internal lender pool, the slabs to
+/// Allocates the I/O buffers. Returns each reactor's host pool and internal pool, the slabs to
 /// register, and the ranges of all slabs.
 ///
 /// The internal slabs are as large as the host slabs. They are also committed on first use, or use hugepages
@@ -306,8 +306,7 @@ fn buffers(config: &RuntimeConfig) -> Result<Buffers, StartError> {
 fn abort_on_panic(body: impl FnOnce()) {
     if catch_unwind(AssertUnwindSafe(body)).is_err() {
         // Standard error may be stalled or closed, and neither may delay the abort for long.
-        let last_line =
-            b"ashlar: a reactor failed; the process ends so that hosts use another path at once\n";
+        let last_line = b"ashlar: a reactor failed; aborting so that hosts fail over immediately\n";
         let _ = spawn_blocking(|| io::stderr().write_all(last_line)).wait_timeout(Duration::from_millis(500));
         std::process::abort();
     }
@@ -317,7 +316,7 @@ fn abort_on_panic(body: impl FnOnce()) {
 fn run_reactor<M: Send + 'static>(init: ReactorInit<M>, started: &mpsc::Sender<Result<(), StartError>>) {
     let reactor = usize::from(init.id.0);
     if let Err(error) = sys::pin_thread(init.core) {
-        tracing::warn!(reactor, core = init.core, %error, "cannot pin a reactor to its core; it runs unpinned");
+        tracing::warn!(reactor, core = init.core, %error, "cannot pin a reactor; running it unpinned");
     }
     sys::minimize_timer_slack();
     let executor = LocalExecutorBuilder::new(Placement::Unbound)

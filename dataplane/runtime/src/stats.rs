@@ -7,19 +7,19 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// The present value.
+    /// Returns the current value.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Raises it by `n`. Only for the thread that owns the counter.
+    /// Adds `n`. Only the owning thread may call this.
     #[inline]
     pub(crate) fn add(&self, n: u64) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
-    /// Lowers it by one. Only for the thread that owns the counter.
+    /// Subtracts 1. Only the owning thread may call this.
     #[inline]
     pub(crate) fn sub_one(&self) {
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_sub(1), Ordering::Relaxed);
@@ -35,7 +35,7 @@ pub struct ReactorStats {
     pub idle_ns: Counter,
     /// Nanoseconds asleep in the kernel.
     pub asleep_ns: Counter,
-    /// How often it went to sleep in the kernel.
+    /// Number of times the reactor slept in the kernel.
     pub parks: Counter,
     /// Loop iterations of the poller.
     pub iterations: Counter,
@@ -51,7 +51,7 @@ pub struct ReactorStats {
     pub mesh_sent: Counter,
     /// Messages refused because a link was full.
     pub mesh_full: Counter,
-    /// Disk operations given to the kernel.
+    /// Disk operations submitted to the kernel.
     pub disk_submitted: Counter,
     /// Disk operations that had to wait for a free slot.
     pub disk_waited: Counter,

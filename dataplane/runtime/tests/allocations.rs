@@ -17,12 +17,12 @@ static ALLOCATIONS: AtomicU64 = AtomicU64::new(0);
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         ALLOCATIONS.fetch_add(1, Ordering::Relaxed);
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(at, layout) };
     }
 }
@@ -82,5 +82,5 @@ fn io_does_not_allocate() {
             count_allocations(async || mesh_io(&mesh).await).await,
         ]
     });
-    assert_eq!(reply.wait(), Ok([0; 5]), "of file, memory, null, socket, link");
+    assert_eq!(reply.wait(), Ok([0; 5]), "allocations for file, memory, null, socket, mesh");
 }

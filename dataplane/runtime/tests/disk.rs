@@ -25,11 +25,11 @@ const READ_ONLY: OpenOptions =
 
 /// Reports why a test is skipped. In the gate this is a failure, because a skip would go unnoticed there.
 fn skip(reason: &str) {
-    assert!(std::env::var_os("ASHLAR_GATE").is_none(), "{reason}, and the gate has to test it");
+    assert!(std::env::var_os("ASHLAR_GATE").is_none(), "{reason}, but the gate must not skip this test");
     eprintln!("not tested: {reason}");
 }
 
-/// A folder on a disk rather than in memory, so that direct I/O has a chance.
+/// Creates a directory on a disk rather than on tmpfs, so that direct I/O can work.
 fn temp_dir() -> tempfile::TempDir {
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
 }
@@ -140,12 +140,12 @@ fn a_tmpfs_file_is_read_and_written_synchronously() {
         let mut out = [0; 4096];
         assert!(disk.is_memory() && disk.read_now(4096, &mut out) && out == [5; 4096]);
         assert!(!disk.read_now(4 * MIB, &mut out), "beyond the end");
-        assert_eq!(env.stats().disk_submitted.get(), 0, "nothing was left to the kernel's threads");
+        assert_eq!(env.stats().disk_submitted.get(), 0, "no operation went through io_uring");
         // Errors are reported as for any other file.
         std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(MIB).unwrap();
         assert!(!disk.read_now(2 * MIB, &mut out));
         let error = read(&env, &disk, 2 * MIB, 4096).await.unwrap_err();
-        assert!(matches!(&error, DiskError::Medium(cause) if cause.contains("cut short")), "{error}");
+        assert!(matches!(&error, DiskError::Medium(cause) if cause.contains("truncated")), "{error}");
     });
 }
 
@@ -233,7 +233,7 @@ fn dropping_futures_cancels_no_submitted_write_and_loses_no_waiter() {
         last.await.unwrap();
         let got = read(&env, &disk, 0, 8 * 4096).await.unwrap();
         assert_eq!((got[0], got[4096], got[7 * 4096]), (1, 2, 8));
-        assert_eq!(env.buffers().free_count(), free + 8, "buffers come back");
+        assert_eq!(env.buffers().free_count(), free + 8, "all buffers are freed");
     });
     reply.wait().unwrap();
 }
@@ -344,7 +344,7 @@ fn a_hole_takes_no_space() {
     });
     use std::os::unix::fs::MetadataExt;
     let used_bytes = std::fs::metadata(&path).unwrap().blocks() * 512;
-    assert!(!can_discard || used_bytes < MIB, "{used_bytes} bytes are still taken");
+    assert!(!can_discard || used_bytes < MIB, "{used_bytes} bytes are still allocated");
 }
 
 #[test]
@@ -378,7 +378,7 @@ fn an_externally_truncated_file_is_an_error_not_zeros() {
         with(device, move |env, disk| async move {
             std::fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(MIB).unwrap();
             let error = read(&env, &disk, 2 * MIB, 4096).await.unwrap_err();
-            assert!(matches!(&error, DiskError::Medium(cause) if cause.contains("cut short")), "{error}");
+            assert!(matches!(&error, DiskError::Medium(cause) if cause.contains("truncated")), "{error}");
             let error = read(&env, &disk, MIB - 4096, 8192).await.unwrap_err();
             assert!(matches!(&error, DiskError::Medium(_)), "{error}");
             assert!(read(&env, &disk, MIB - 4096, 4096).await.is_ok());

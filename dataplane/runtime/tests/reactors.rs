@@ -212,7 +212,7 @@ fn an_idle_reactor_does_not_poll() {
     let iterations = || runtime.reactors().iter().map(|r| r.stats().iterations.get()).sum::<u64>();
     let before = iterations();
     std::thread::sleep(Duration::from_millis(300));
-    assert_eq!(iterations(), before, "an idle reactor takes no turn");
+    assert_eq!(iterations(), before, "an idle reactor must stay asleep");
 }
 
 #[test]

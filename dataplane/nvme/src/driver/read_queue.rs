@@ -8,7 +8,7 @@
 //!   v                                                                                |
 //! Idle --created--> Open --reset or deletion--> Closing --confirmed--> Released -----+
 //!                    |                           ^   |
-//!                    +--> ResetRequested --------+   +--driver ends--> Ended, or Held if DMA is still possible
+//!                    +--> ResetRequested --------+   +--driver ends--> Ended, or Held if DMA is enabled
 //! ```
 //!
 //! The read queue releases its buffers once the controller has stopped using them, and only then does the
@@ -201,8 +201,8 @@ impl ReadQueue {
         }
     }
 
-    /// Queues a read. The doorbell is rung by the next [`Self::poll`] or [`Self::ring_doorbell`]. The controller owns
-    /// the buffer until the request's outcome is delivered.
+    /// Queues a read. The doorbell is rung by the next [`Self::poll`] or [`Self::ring_doorbell`]. The
+    /// controller owns the buffer until the request's outcome is delivered.
     ///
     /// # Errors
     /// [`SubmitError`] if the request was rejected. Nothing was sent, and no outcome follows.

@@ -43,7 +43,7 @@ fn open(path: &str, passthrough: bool) -> Result<OpenDevice, String> {
 fn run(open: OpenDevice, path: &str, spin: Spin) -> Result<Backend, String> {
     let backend = open.backend();
     if let Some(reason) = open.fallback_reason() {
-        println!("{path}: {backend}, because {reason}");
+        println!("{path}: {backend} (fallback reason: {reason})");
     }
     // Test both registered and unregistered buffers.
     let register = if spin == Spin::NEVER { BufferRegistration::Never } else { BufferRegistration::Always };
@@ -110,7 +110,7 @@ async fn read_concurrently(env: ReactorEnv, open: OpenDevice) -> Result<(), Stri
         for (block, data) in (0_u64..).zip(join(reads).await) {
             let data = data.map_err(|error| error.to_string())?;
             if data.iter().any(|byte| *byte != block as u8) {
-                return Err(format!("block {block} is another on the second reactor"));
+                return Err(format!("the second reactor read wrong data from block {block}"));
             }
         }
     }
@@ -156,7 +156,7 @@ fn main() -> ExitCode {
         // Asleep whenever it can, which needs interrupts; and polling, which does not.
         passed &= passes(path, "sleeping", || run(open()?, path, Spin::NEVER));
         passed &= passes(path, "spinning", || run(open()?, path, Spin::Adaptive(Duration::from_millis(1))));
-        passed &= passes(path, "read beside", || read_on_second_reactor(open()?));
+        passed &= passes(path, "second reactor", || read_on_second_reactor(open()?));
     }
     if passed { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -91,7 +91,7 @@ fn drive(address: SocketAddr, connections: usize, depth: usize, time: Duration) 
             let len = match connection.stream.read(&mut buffer) {
                 Ok(len @ 1..) => len,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
-                other => panic!("the server ended: {other:?}"),
+                other => panic!("the server closed the connection: {other:?}"),
             };
             connection.part += len;
             let complete = connection.part / REPLY_BYTES;
@@ -103,5 +103,5 @@ fn drive(address: SocketAddr, connections: usize, depth: usize, time: Duration) 
             }
         }
     }
-    replies as f64 / begin.expect("a round is longer than its start").elapsed().as_secs_f64()
+    replies as f64 / begin.expect("a round outlasts its warm-up").elapsed().as_secs_f64()
 }

@@ -25,7 +25,7 @@ pub(super) struct Bounce {
 impl Bounce {
     /// Returns a pool that no controller is using.
     pub(super) fn take() -> io::Result<Self> {
-        let spare = SPARE.lock().expect("no panic while held").pop();
+        let spare = SPARE.lock().expect("lock is not poisoned").pop();
         if let Some(spare) = spare {
             return Ok(spare);
         }
@@ -38,7 +38,7 @@ impl Bounce {
     /// Saves the pool for reuse once no controller can access it. Outstanding buffers return to it when
     /// dropped.
     pub(super) fn recycle(self) {
-        SPARE.lock().expect("no panic while held").push(self);
+        SPARE.lock().expect("lock is not poisoned").push(self);
     }
 }
 

@@ -98,7 +98,7 @@ impl Shared {
     /// Permanently fails all further writes, because the device's contents are unknown.
     pub(crate) fn latch(&self, cause: String) -> DiskError {
         if self.failure.set(cause.clone()).is_ok() {
-            tracing::error!(device = self.name, failure = cause, "a device failed; no more writes go to it");
+            tracing::error!(device = self.name, failure = cause, "device failed; rejecting further writes");
         }
         DiskError::Medium(cause)
     }
@@ -325,7 +325,7 @@ impl<T: Unpin> Future for Transfer<T> {
 }
 
 fn into_read_buffer(buffer: OpBuffer) -> BufMut {
-    let OpBuffer::Read(buf) = buffer else { panic!("a read gives its buffer back") };
+    let OpBuffer::Read(buf) = buffer else { panic!("a read returns its buffer") };
     buf
 }
 

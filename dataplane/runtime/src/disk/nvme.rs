@@ -126,7 +126,7 @@ impl OpenNamespace {
         let at = if operation == Operation::Flush { String::new() } else { format!(" at byte {start}") };
         let cause = format!("{operation:?} on {}/{}{at}: {error}", self.controller.address, self.nsid);
         if operation.is_optional() {
-            tracing::debug!(cause, "an NVMe controller did not do what can be left, or had in another way");
+            tracing::debug!(cause, "optional NVMe command failed");
         }
         Err(match error.disposition(operation) {
             Disposition::Rejected(error) => error,
@@ -138,7 +138,7 @@ impl OpenNamespace {
     fn latch(&self, cause: String) -> DiskError {
         if self.latch.set(cause.clone()).is_ok() {
             let (pci, nsid) = (self.controller.address, self.nsid);
-            tracing::error!(%pci, nsid, failure = cause, "a device failed; no more writes go to it");
+            tracing::error!(%pci, nsid, failure = cause, "device failed; rejecting further writes");
         }
         DiskError::Medium(cause)
     }
@@ -219,7 +219,10 @@ impl NvmeDevice {
     pub(crate) fn new(controller: Arc<Controller>, memory: &BufferMemory) -> io::Result<Self> {
         let taken = controller.take();
         let core = taken.ok_or_else(|| {
-            io::Error::other(format!("another reactor drives {}, or it was closed", controller.address))
+            io::Error::other(format!(
+                "NVMe controller {} is owned by another reactor or has been closed",
+                controller.address
+            ))
         })?;
         Self::with(controller, core, memory)
     }
@@ -228,7 +231,10 @@ impl NvmeDevice {
     pub(crate) fn reader(controller: Arc<Controller>, memory: &BufferMemory) -> io::Result<Self> {
         let taken = controller.take_read_queue();
         let core = taken.ok_or_else(|| {
-            io::Error::other(format!("{} has no queue left for this reactor", controller.address))
+            io::Error::other(format!(
+                "NVMe controller {} has no free I/O queue for this reactor",
+                controller.address
+            ))
         })?;
         Self::with(controller, core, memory)
     }
@@ -355,7 +361,7 @@ impl NvmeDevice {
     fn record_event(&self, event: &Event, counters: Counters) {
         self.controller.publish_counters(counters);
         if let Event::Health(health) = event {
-            *self.controller.health.lock().expect("no panic while held") = Some(**health);
+            *self.controller.health.lock().expect("lock is not poisoned") = Some(**health);
         }
         self.log(event);
     }
@@ -363,19 +369,25 @@ impl NvmeDevice {
     fn log(&self, event: &Event) {
         let pci = self.controller.address;
         match event {
-            Event::Ready | Event::Asynchronous { .. } => tracing::debug!(%pci, ?event, "NVMe controller"),
-            Event::Health(health) if health.critical_warning == 0 => tracing::debug!(%pci, ?health, "health"),
-            Event::Health(health) => tracing::warn!(%pci, ?health, "an NVMe controller warns of its health"),
-            Event::Ended(EndReason::Closed) => tracing::info!(%pci, "an NVMe controller was shut down"),
-            Event::Ended(reason) => {
-                tracing::error!(%pci, "an NVMe controller is not used any more: {reason}")
+            Event::Ready | Event::Asynchronous { .. } => {
+                tracing::debug!(%pci, ?event, "NVMe controller event")
             }
-            Event::Reset(reason) => tracing::warn!(%pci, reason, "an NVMe controller is reset"),
+            Event::Health(health) if health.critical_warning == 0 => {
+                tracing::debug!(%pci, ?health, "NVMe controller health")
+            }
+            Event::Health(health) => {
+                tracing::warn!(%pci, ?health, "NVMe controller reports a critical warning")
+            }
+            Event::Ended(EndReason::Closed) => tracing::info!(%pci, "NVMe controller shut down"),
+            Event::Ended(reason) => {
+                tracing::error!(%pci, "NVMe controller disabled: {reason}")
+            }
+            Event::Reset(reason) => tracing::warn!(%pci, reason, "resetting NVMe controller"),
             Event::QueueReset(_)
             | Event::SpuriousCompletion
             | Event::NamespaceChanged(_)
             | Event::NamespaceGone(_) => {
-                tracing::warn!(%pci, ?event, "NVMe controller");
+                tracing::warn!(%pci, ?event, "NVMe controller event");
             }
         }
     }
@@ -392,7 +404,7 @@ impl NvmeDevice {
             let before = inner.backlog.len();
             inner.backlog.extend(parts.map(|part| Part { slot, ..part }));
             let parts_left = inner.backlog.len() - before;
-            assert!(parts_left > 0, "an operation has a part");
+            assert!(parts_left > 0, "an operation has at least one command");
             let op = Op {
                 info,
                 buffer,
@@ -639,7 +651,7 @@ impl NvmeDisk {
         if !is_mapped {
             if let Err(error) = core.platform.map_on_demand(address, len) {
                 let pci = self.open.controller.address;
-                tracing::info!(%pci, %error, "an NVMe controller reaches no more of the node's own buffers; data there are copied");
+                tracing::info!(%pci, %error, "cannot map internal buffers for DMA; using bounce buffers");
             }
             is_mapped = core.platform.runs(address, len, runs).is_some();
         }
@@ -674,7 +686,7 @@ impl NvmeDisk {
             && !controller.write_zeroes_unsupported.swap(true, Ordering::Relaxed)
         {
             let pci = controller.address;
-            tracing::info!(%pci, "an NVMe controller does not write zeros by itself: they are sent to it");
+            tracing::info!(%pci, "NVMe controller rejects Write Zeroes; writing zeros as data");
         }
         result
     }
@@ -713,9 +725,7 @@ impl Disk for NvmeDisk {
             let (buffer, result) =
                 disk.run(Operation::Read, start, len as u64, OpBuffer::Read(dma_buf)).await;
             result?;
-            let OpBuffer::Read(dma_buf) = buffer else {
-                panic!("a read that succeeded gives its buffer back")
-            };
+            let OpBuffer::Read(dma_buf) = buffer else { panic!("a successful read returns its buffer") };
             match original.take() {
                 None => Ok(dma_buf),
                 Some(mut buf) => {

@@ -51,70 +51,70 @@ impl Default for OpenOptions {
 /// Why a file or block device cannot be opened or created. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// there is no such file
-    #[error("{path}: there is no such file or device; nothing was created")]
+    /// The path does not exist.
+    #[error("{path}: no such file or device; nothing was created")]
     NotFound {
-        /// the path
+        /// The device path.
         path: PathBuf,
     },
-    /// a directory, socket, or such
+    /// The path is neither a regular file nor a block device.
     #[error("{path}: neither a regular file nor a block device")]
     NotADisk {
-        /// the path
+        /// The device path.
         path: PathBuf,
     },
-    /// another process or volume is using it
-    #[error("{path}: in use by another process, a mount or another volume; stop that first")]
+    /// Another process, a mount or a volume is using the device.
+    #[error("{path}: in use by another process, a mount or another volume; release it first")]
     InUse {
-        /// the path
+        /// The device path.
         path: PathBuf,
     },
-    /// it cannot be written
+    /// The device cannot be opened for writing.
     #[error("{path}: cannot be opened for writing ({source}); fix its permissions, or use it read-only")]
     NotWritable {
-        /// the path
+        /// The device path.
         path: PathBuf,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
-    /// no whole block fits
-    #[error("{path}: holds {size_bytes} bytes, not one block of {block_bytes}")]
+    /// The device is smaller than one block.
+    #[error("{path}: its size of {size_bytes} bytes is less than one {block_bytes}-byte block")]
     TooSmall {
-        /// the path
+        /// The device path.
         path: PathBuf,
-        /// its size
+        /// The device's size in bytes.
         size_bytes: u64,
-        /// the block size
+        /// The device's block size in bytes.
         block_bytes: u32,
     },
-    /// its block size exceeds [`OpenOptions::block_bytes_max`]
-    #[error("{path}: has blocks of {block_bytes} bytes; use it with a block size no smaller than that")]
+    /// The device's block size exceeds [`OpenOptions::block_bytes_max`].
+    #[error("{path}: has {block_bytes}-byte blocks; use a block size of at least {block_bytes}")]
     BlockTooLarge {
-        /// the path
+        /// The device path.
         path: PathBuf,
-        /// the block size
+        /// The device's block size in bytes.
         block_bytes: u32,
     },
-    /// the path already exists
-    #[error("{path}: exists already; it was left as it is")]
+    /// The file to create already exists.
+    #[error("{path}: already exists; it was not modified")]
     Exists {
-        /// the path
+        /// The device path.
         path: PathBuf,
     },
-    /// an NVMe controller that this process cannot drive
+    /// The NVMe controller cannot be opened through VFIO.
     #[error("{path}: {source}")]
     Controller {
-        /// `pci:` and the address
+        /// The device path, `pci:ADDRESS[/NAMESPACE]`.
         path: PathBuf,
-        /// the cause
+        /// The cause.
         source: VfioError,
     },
-    /// any other I/O error
+    /// Any other I/O error.
     #[error("{path}: {source}")]
     Io {
-        /// the path
+        /// The device path.
         path: PathBuf,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -183,7 +183,7 @@ impl OpenDevice {
             lock(path, &file, options)?;
             // Otherwise even an overwrite of a slot header needs free space.
             if let Err(error) = sys::fs::disable_copy_on_write(&file) {
-                tracing::warn!(path = %path.display(), "copy-on-write stays enabled for the file: {error}");
+                tracing::warn!(path = %path.display(), "cannot disable copy-on-write for the file: {error}");
             }
             file.set_len(size_bytes).and_then(|()| file.sync_all()).map_err(&io)?;
             let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
@@ -226,12 +226,14 @@ impl OpenDevice {
     #[must_use]
     pub fn fallback_reason(&self) -> Option<&str> {
         match self.backend() {
-            Backend::Passthrough => Some("the kernel drives its controller (see `ashlar device bind`)"),
+            Backend::Passthrough => {
+                Some("the controller is bound to the kernel driver (see `ashlar device bind`)")
+            }
             _ => self.fallback_reason.as_deref(),
         }
     }
 
-    /// Its size in bytes.
+    /// Returns the device's size in bytes.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
         match &self.opened {
@@ -252,7 +254,7 @@ impl OpenDevice {
         }
     }
 
-    /// Returns the names under which it can be recognised again. Blocks.
+    /// Returns the names by which the device can be recognised after a restart. Blocks.
     #[must_use]
     pub fn names(&self) -> DiskNames {
         match &self.opened {
@@ -337,25 +339,23 @@ fn select_backend(
 ) -> Result<(Opened, Option<String>), OpenError> {
     let found = match options {
         OpenOptions { passthrough: false, .. } => Err(Unsuitable::Reason(
-            "its [[device]] does not say `backend = \"auto\"`, nor its name /dev/ng...".into(),
+            "passthrough was not requested (set `backend = \"auto\"` or use the /dev/ng* path)".into(),
         )),
         // Other processes may write to it through the page cache.
         OpenOptions { read_only: true, .. } => {
-            Err(Unsuitable::Reason("it is opened for reading only".into()))
+            Err(Unsuitable::Reason("the device is opened read-only".into()))
         }
-        OpenOptions { direct: false, .. } => {
-            Err(Unsuitable::Reason("its data go through the page cache".into()))
-        }
+        OpenOptions { direct: false, .. } => Err(Unsuitable::Reason("direct I/O is disabled".into())),
         _ => passthrough::find(&block),
     };
     match found {
         Ok(generic) => {
-            tracing::info!(device = block.name, "used by NVMe commands, past the kernel's block layer");
+            tracing::info!(device = block.name, "using io_uring NVMe passthrough");
             Ok((Opened::Generic(generic), None))
         }
         Err(Unsuitable::InUse) => Err(OpenError::InUse { path: path.to_owned() }),
         Err(Unsuitable::Reason(reason)) => {
-            tracing::info!(device = block.name, reason, "used by its block device, not by NVMe commands");
+            tracing::info!(device = block.name, reason, "using the block layer instead of NVMe passthrough");
             Ok((Opened::Kernel(block), Some(reason)))
         }
     }
@@ -426,7 +426,7 @@ fn file_device(path: &Path, file: File, options: OpenOptions) -> Result<OpenDevi
         None => (CACHED_BLOCK_BYTES, 1),
     };
     if direct.is_none() && options.direct {
-        tracing::info!(path = %path.display(), "no direct I/O here: data goes through the page cache");
+        tracing::info!(path = %path.display(), "direct I/O is unavailable; using the page cache");
     }
     let size_bytes = metadata.len() - metadata.len() % u64::from(block_bytes);
     if size_bytes == 0 {

@@ -92,11 +92,11 @@ impl DiskNames {
 pub struct DiskProbe {
     /// The file or block device itself, with all links resolved.
     pub target: PathBuf,
-    /// Whether it is a block device.
+    /// Whether the disk is a block device.
     pub is_block: bool,
-    /// Its size in bytes; 0 for a block device without a medium.
+    /// The disk's size in bytes; 0 for a block device without a medium.
     pub size_bytes: u64,
-    /// How it can be recognised.
+    /// The names by which the disk can be recognised after a restart.
     pub names: DiskNames,
 }
 
@@ -104,7 +104,7 @@ impl DiskProbe {
     /// Describes the disk at `path`. Sends no command to a block device.
     ///
     /// # Errors
-    /// [`io::ErrorKind::NotFound`] if nothing is there; another kind if it is no disk or cannot be examined.
+    /// [`io::ErrorKind::NotFound`] if the path does not exist; another kind if it is not a readable disk.
     pub fn at(path: &Path) -> io::Result<Self> {
         let target = fs::canonicalize(path)?;
         let metadata = fs::metadata(&target)?;

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::{Deref, DerefMut, Range};
 use std::ptr::{self, NonNull};
 
-/// The size of a piece, and its alignment, in bytes.
+/// The size and alignment of a mapping, in bytes.
 pub(crate) const MAPPING_BYTES: usize = 2 << 20;
 
 /// A zeroed mapping. Memory is committed on write.
@@ -13,7 +13,7 @@ pub(crate) struct Mapping {
 }
 
 impl Mapping {
-    /// Maps a piece. If `allow_hugepage` is set, the kernel may back it with one transparent hugepage.
+    /// Creates a mapping. If `allow_hugepage` is set, the kernel may back it with one transparent hugepage.
     pub(crate) fn map(allow_hugepage: bool) -> io::Result<Self> {
         let bytes = 2 * MAPPING_BYTES;
         let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_PRIVATE | libc::MAP_ANONYMOUS);
@@ -24,10 +24,10 @@ impl Mapping {
         }
         let memory = memory.cast::<u8>();
         let before = memory.addr().next_multiple_of(MAPPING_BYTES) - memory.addr();
-        // SAFETY: the piece lies within the mapping, which is twice its size.
+        // SAFETY: the aligned range lies within the memory just mapped, which is twice its size.
         let mapping = unsafe { memory.add(before) };
         let after = MAPPING_BYTES - before;
-        // SAFETY: the ranges before and after the piece belong to this mapping and are not referenced.
+        // SAFETY: the memory before and after the aligned range was just mapped and is not referenced.
         unsafe {
             if before > 0 {
                 libc::munmap(memory.cast(), before);
@@ -40,7 +40,7 @@ impl Mapping {
             // SAFETY: this advice does not change the contents. A kernel without hugepages rejects it.
             unsafe { libc::madvise(mapping.cast(), MAPPING_BYTES, libc::MADV_HUGEPAGE) };
         }
-        Ok(Self { memory: NonNull::new(mapping).expect("the kernel maps nothing at 0") })
+        Ok(Self { memory: NonNull::new(mapping).expect("mmap does not return null") })
     }
 
     /// Releases the whole pages in `range` to the kernel. They read as zeros afterwards.
@@ -55,7 +55,7 @@ impl Mapping {
     }
 }
 
-// SAFETY: the piece owns its memory exclusively, like a `Box`.
+// SAFETY: the mapping owns its memory exclusively, like a `Box`.
 unsafe impl Send for Mapping {}
 
 impl Deref for Mapping {

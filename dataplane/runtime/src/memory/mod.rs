@@ -55,7 +55,7 @@ pub(crate) fn map(bytes: usize) -> io::Result<Slab> {
 pub(crate) fn map_on(bytes: usize, node: Option<u32>) -> io::Result<Slab> {
     let slab = map(bytes)?;
     if let Some(Err(error)) = node.map(|node| sys::prefer_node(slab.pages, node)) {
-        tracing::debug!(%error, "cannot choose the memory node of I/O buffers; whoever touches them first does");
+        tracing::debug!(%error, "cannot set the NUMA policy of the I/O buffers; using first-touch placement");
     }
     Ok(slab)
 }
@@ -68,7 +68,7 @@ mod tests {
     fn a_slab_prefers_its_numa_node() {
         let slab = map_on(1 << 20, Some(0)).unwrap();
         let Ok(maps) = std::fs::read_to_string("/proc/self/numa_maps") else {
-            return eprintln!("this kernel knows no memory nodes");
+            return eprintln!("skipped: this kernel has no NUMA support");
         };
         // The kernel may merge it with adjacent mappings that have the same policy.
         let start = |line: &&str| usize::from_str_radix(line.split(' ').next().unwrap(), 16).unwrap();
@@ -80,7 +80,7 @@ mod tests {
     fn a_slab_prefers_transparent_hugepages() {
         let slab = map(HUGE_PAGE_BYTES).unwrap();
         if slab.huge || !std::path::Path::new("/sys/kernel/mm/transparent_hugepage").exists() {
-            return eprintln!("skipped: they are hugepages, or this kernel joins no pages");
+            return eprintln!("skipped: the slab uses reserved hugepages, or the kernel lacks THP");
         }
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let address = slab.range().address;

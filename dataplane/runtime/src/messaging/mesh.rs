@@ -1,8 +1,8 @@
 //! Links between reactors: one bounded single-producer queue for each ordered pair.
 //!
 //! A reactor that is awake polls its queues in every loop iteration; only a sleeping one is woken by its
-//! doorbell. Backpressure works the same way: a sender that finds a link full marks it, and a receiver that
-//! takes a message from a marked link rings the sender's doorbell.
+//! doorbell. Backpressure works the same way: a sender that finds a link full flags it, and a receiver that
+//! takes a message from a flagged link rings the sender's doorbell.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,8 +16,8 @@ use rtrb::{Consumer, Producer, RingBuffer};
 use crate::messaging::doorbell::Doorbell;
 use crate::stats::ReactorStats;
 
-/// The minimum link capacity. If the receiver misses the sender's mark on one message, a full link has a
-/// second one, on which it sees the mark.
+/// The minimum link capacity. If the receiver misses the sender's flag on one message, a full link has a
+/// second one, on which it sees the flag.
 const CAPACITY_MIN: usize = 2;
 
 /// Set while the sender of a link waits for space.

@@ -9,14 +9,14 @@ use std::time::Duration;
 /// Why a request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoReply {
-    /// the reactor's inbox is full; the request was not started
-    #[error("the reactor is busy: its inbox is full; nothing was begun, ask again later")]
+    /// The reactor's inbox is full. The request was not started.
+    #[error("the reactor's request queue is full; the request was not started, retry later")]
     Busy,
-    /// the reactor stopped before it replied
-    #[error("the reactor has ended")]
+    /// The reactor stopped before it replied.
+    #[error("the reactor has stopped")]
     Stopped,
-    /// the request panicked
-    #[error("the request failed by a panic on its reactor")]
+    /// The request panicked.
+    #[error("the request panicked on its reactor")]
     Panicked,
 }
 
@@ -32,7 +32,7 @@ struct Shared<T> {
 }
 
 /// A pending reply. Await it, or block on [`Self::wait`].
-#[must_use = "an answer nobody looks at"]
+#[must_use = "the reply reports whether the request ran"]
 pub struct Reply<T> {
     shared: Arc<Shared<T>>,
 }

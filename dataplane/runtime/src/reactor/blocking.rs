@@ -42,9 +42,9 @@ pub(crate) async fn run<T: Send + 'static>(
     let mut call: Call = Box::new(move || sender.send(Ok(call())));
     loop {
         let sent = {
-            let blocking_thread = reactor
-                .blocking_thread()
-                .map_err(|error| DiskError::Medium(format!("cannot start a helper thread: {error}")))?;
+            let blocking_thread = reactor.blocking_thread().map_err(|error| {
+                DiskError::Medium(format!("cannot start a thread for blocking calls: {error}"))
+            })?;
             blocking_thread.calls.try_send(call)
         };
         match sent {

@@ -46,7 +46,7 @@ const EVENTFD_EVENTS: EventFlags = EventFlags::IN.union(EventFlags::ET);
 pub(crate) struct RingConfig {
     /// Maximum number of operations in flight.
     pub(crate) depth: u32,
-    /// Most kernel threads that work for the ring.
+    /// Maximum number of io_uring worker threads.
     pub(crate) workers_max: Option<u32>,
     /// The slabs to register, in index order; empty to register none.
     pub(crate) slabs: Arc<[SlabRange]>,
@@ -54,7 +54,7 @@ pub(crate) struct RingConfig {
     pub(crate) memory: Arc<BufferMemory>,
 }
 
-/// The reactor's engine.
+/// The event sources and task state of one reactor.
 pub(crate) struct Reactor {
     epoll: Epoll,
     registry: RefCell<Registry>,
@@ -177,7 +177,7 @@ impl Reactor {
         let events = match count {
             Ok(0) => return false,
             Ok(count) => &events[..count],
-            Err(error) => panic!("a reactor cannot poll its sockets: {error}"),
+            Err(error) => panic!("epoll failed on a reactor: {error}"),
         };
         self.stats.socket_events.add(events.len() as u64);
         let registry = self.registry.borrow();
@@ -248,18 +248,18 @@ impl Reactor {
             ring.limit_workers(workers_max);
         }
         self.epoll.add(ring.event(), EVENTFD_EVENTS, INTERNAL_TOKEN)?;
-        assert!(cell.set(ring).is_ok(), "nothing else made a ring meanwhile");
+        assert!(cell.set(ring).is_ok(), "the ring is created only once");
         Ok(())
     }
 
     /// Returns the ring for files and block devices. Panics if none was attached.
     pub(crate) fn attached_ring(&self) -> &Ring<Op> {
-        self.ring.get().expect("a disk is attached after the ring was made")
+        self.ring.get().expect("attaching a disk creates the ring")
     }
 
     /// Returns the ring for NVMe passthrough commands. Panics if none was attached.
     pub(crate) fn passthrough_ring(&self) -> &Ring<Command> {
-        self.passthrough_ring.get().expect("a disk is attached after the ring was made")
+        self.passthrough_ring.get().expect("attaching a disk creates the ring")
     }
 
     /// Submits queued operations and reaps completions. Returns true if there were any.
@@ -349,10 +349,10 @@ impl Reactor {
         if self.blocking_thread.get().is_none() {
             assert!(
                 self.blocking_thread.set(BlockingThread::start()?).is_ok(),
-                "nothing else started a helper meanwhile"
+                "the thread is started only once"
             );
         }
-        Ok(self.blocking_thread.get().expect("it has just been started"))
+        Ok(self.blocking_thread.get().expect("started above"))
     }
 }
 
@@ -372,7 +372,7 @@ mod tests {
         let interrupt = sys::eventfd().unwrap();
         reactor.epoll.add(&interrupt, EVENTFD_EVENTS, INTERNAL_TOKEN).unwrap();
         sys::signal_eventfd(interrupt.as_fd());
-        assert!(reactor.poll_sockets(), "there is no second event for it");
+        assert!(reactor.poll_sockets(), "the interrupt counts as work");
         assert!(!reactor.poll_sockets());
     }
 }

@@ -152,7 +152,7 @@ impl<M: Send + 'static> Poller<M> {
         }
         let timed_out = self.stopping_ns.is_some_and(|since| now_ns - since >= DRAIN_MAX_NS);
         if timed_out {
-            tracing::error!(running, "disk operations do not end; the reactor ends without them");
+            tracing::error!(running, "timed out draining disk operations; stopping the reactor anyway");
         }
         timed_out
     }
@@ -199,7 +199,7 @@ mod tests {
         for _ in 0..8 {
             spin.slept(1_000_000);
         }
-        assert!(spin.sleeps_after(0), "no spinning for work that comes once in a millisecond");
+        assert!(spin.sleeps_after(0), "no spinning at 1 event per millisecond");
         spin.slept(20_000);
         assert!(!spin.sleeps_after(49_999));
         assert!(!SpinPolicy::new(Spin::Always).sleeps_after(u64::MAX));

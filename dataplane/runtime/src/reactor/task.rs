@@ -153,7 +153,7 @@ impl TaskWaker {
         self.with_local(|local| {
             if let Some(Local { waker: Some(waker), runnable: false, .. }) = local {
                 waker.wake_by_ref();
-                local.as_mut().expect("it was there").set_runnable(true);
+                local.as_mut().expect("matched above").set_runnable(true);
             }
         });
     }
@@ -221,7 +221,7 @@ impl Tasks {
     }
 }
 
-/// Spawns a task on the current executor, whose engine is `reactor`. It first runs after the spawning task
+/// Spawns a task on the current executor, which belongs to `reactor`. It first runs after the spawning task
 /// yields.
 pub(crate) fn spawn(reactor: &Rc<Reactor>, task: impl Future<Output = ()> + 'static) {
     if reactor.tasks.cancelled.get() {

@@ -12,7 +12,7 @@ pub(crate) struct Timers {
 }
 
 impl Timers {
-    /// Adds a timer and returns its number.
+    /// Adds a timer and returns its id.
     pub(crate) fn add(&mut self, deadline_ns: u64, waker: Waker) -> u64 {
         self.last_id += 1;
         self.waiting.insert((deadline_ns, self.last_id), waker);

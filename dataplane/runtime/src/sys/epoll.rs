@@ -39,8 +39,8 @@ impl Epoll {
 
     /// Waits at most `timeout_ns` (`None`: indefinitely) for events and returns their number.
     ///
-    /// This calls `epoll_pwait2` through libc, because rustix either rounds the timeout up to milliseconds or,
-    /// with its `linux_5_11` feature, has no fallback for older kernels.
+    /// This calls `epoll_pwait2` through libc, because rustix either rounds the timeout up to milliseconds
+    /// or, with its `linux_5_11` feature, has no fallback for older kernels.
     pub(crate) fn wait(&self, events: &mut [Event], timeout_ns: Option<u64>) -> io::Result<usize> {
         let (buffer, capacity) = (events.as_mut_ptr().cast(), events.len() as libc::c_int);
         let timeout = timeout_ns.map(|ns| libc::timespec {

@@ -3,9 +3,9 @@
 //!
 //! A ring has one slot per operation in flight; further operations wait for a free slot. A slot owns its
 //! operation and buffer until the kernel completes it, even if the future is dropped. A spare slot then
-//! replaces it, so that an unresponsive disk does not use up the slots of other disks. There are [`SPARES_PER_SLOT`]
-//! spares per slot. Tasks queue operations, and once per loop iteration a single system call submits them all
-//! and reaps completions.
+//! replaces it, so that an unresponsive disk does not use up the slots of other disks. There are
+//! [`SPARES_PER_SLOT`] spares per slot. Tasks queue operations, and once per loop iteration a single system
+//! call submits them all and reaps completions.
 
 pub(crate) mod op;
 
@@ -334,7 +334,7 @@ impl<W: RingOp> Inner<W> {
             {
                 0
             }
-            Err(error) => panic!("a reactor cannot submit disk operations: {error}"),
+            Err(error) => panic!("io_uring_enter failed on a reactor: {error}"),
         }
     }
 
@@ -346,7 +346,7 @@ impl<W: RingOp> Inner<W> {
         let entry = op.entry(registered, u64::from(slot));
         // SAFETY: what the entry points to is owned by the slot until its completion is collected.
         let pushed = unsafe { self.uring.submission().push(&entry) };
-        pushed.expect("the queue has room for as many operations as there are slots");
+        pushed.expect("the submission queue has an entry for every slot");
         self.unsubmitted += 1;
     }
 
@@ -426,7 +426,7 @@ fn register<S: squeue::EntryMarker, C: cqueue::EntryMarker>(
     match unsafe { uring.submitter().register_buffers(&ranges) } {
         Ok(()) => slabs.len() as u16,
         Err(error) => {
-            tracing::info!(%error, "I/O buffers are not registered with the kernel; operations name them each time");
+            tracing::info!(%error, "cannot register the I/O buffers with io_uring; continuing without");
             0
         }
     }

@@ -96,7 +96,7 @@ impl Op {
             (Kind::Write(_), libc::ENOSPC | libc::EDQUOT | libc::EFBIG)
                 if target.is_cached() && !target.reserves_on_write =>
             {
-                target.latch(format!("{}; earlier writes may be lost, too", cause("writing")))
+                target.latch(format!("{}; earlier writes may also be lost", cause("writing")))
             }
             (_, libc::ENOSPC | libc::EDQUOT | libc::EFBIG) => DiskError::NoSpace,
             (_, libc::EROFS | libc::EPERM) => DiskError::ReadOnly,
@@ -150,7 +150,7 @@ impl RingOp for Op {
             (Kind::Allocate { mode, len }, _) => {
                 opcode::Fallocate::new(fd, len).offset(self.start).mode(mode).build()
             }
-            (kind, buffer) => panic!("{kind:?} does not go with {buffer:?}"),
+            (kind, buffer) => panic!("{kind:?} cannot use the buffer {buffer:?}"),
         };
         entry.user_data(slot)
     }
@@ -177,7 +177,7 @@ impl RingOp for Op {
             return Step::Resubmit;
         }
         let at = self.start + self.done as u64;
-        let cause = format!("{} ends at byte {at}, before its size: it was cut short", self.target.name);
+        let cause = format!("unexpected end of {} at byte {at}: it was truncated", self.target.name);
         Step::Done(Err(match self.kind {
             Kind::Read => DiskError::Medium(cause),
             _ => self.target.latch(cause),
@@ -232,7 +232,7 @@ mod tests {
     fn end(target: &Rc<Target>, kind: Kind, errno: i32) -> Result<(), DiskError> {
         match op(target, kind).advance(-errno) {
             Step::Done(result) => result,
-            Step::Resubmit => panic!("tried again"),
+            Step::Resubmit => panic!("unexpected resubmission"),
         }
     }
 

@@ -26,46 +26,46 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Why a controller could not be bound or unbound. Nothing was changed unless the variant says so.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    /// no such function
-    #[error("there is no PCI device {0}")]
+    /// No PCI function exists at this address.
+    #[error("no PCI device exists at {0}")]
     NotFound(PciAddress),
-    /// another kind of device
-    #[error("{0} is no NVMe controller (its class is {1})")]
+    /// The device is not an NVMe controller. Holds its PCI class.
+    #[error("{0} is not an NVMe controller (PCI class {1})")]
     NotNvme(PciAddress, String),
-    /// one of its disks is in use
+    /// One of the controller's disks is in use.
     #[error("{disk} is in use: {by}")]
     InUse {
-        /// the disk or partition
+        /// The disk or partition.
         disk: String,
-        /// a description of the user
+        /// A description of what is using it.
         by: String,
     },
-    /// one of its disks could not be checked
-    #[error("cannot find out whether {disk} is in use: {source}")]
+    /// One of the controller's disks could not be opened to check whether it is in use.
+    #[error("cannot determine whether {disk} is in use: {source}")]
     CheckFailed {
-        /// the disk or partition
+        /// The disk or partition.
         disk: String,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
-    /// the kernel has no vfio-pci
-    #[error("the kernel's module vfio-pci is not loaded: modprobe vfio-pci")]
+    /// The vfio-pci module is not loaded.
+    #[error("the vfio-pci kernel module is not loaded; run `modprobe vfio-pci`")]
     NoVfio,
-    /// there is no IOMMU, and no-IOMMU mode is not enabled
+    /// There is no IOMMU, and no-IOMMU mode is not enabled.
     #[error(
-        "{0} has no IOMMU that would protect memory from it: turn it on in the firmware and the kernel (intel_iommu=on); \
-         where it is accepted that there is none, write Y to {NO_IOMMU_PARAMETER}, if the kernel has that"
+        "{0} has no IOMMU; enable it in the firmware and the kernel (intel_iommu=on), or accept \
+         unprotected DMA by writing Y to {NO_IOMMU_PARAMETER}, if the kernel supports that"
     )]
     NoIommu(PciAddress),
-    /// all steps succeeded, but the device has the wrong driver
-    #[error("{0} is with {1} after all steps; the kernel log says why")]
+    /// All steps succeeded, but the device has the wrong driver. Holds that driver's name.
+    #[error("all steps succeeded, but {0} is bound to {1}; see the kernel log")]
     NoEffect(PciAddress, String),
-    /// the kernel rejected a step; earlier steps were applied, and rerunning the command resumes
+    /// The kernel rejected a step. Earlier steps were applied, and rerunning the command resumes.
     #[error("cannot {step}: {source}")]
     Step {
-        /// the step that failed
+        /// The step that failed.
         step: String,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
 }
@@ -92,7 +92,7 @@ impl Default for Sysfs {
 }
 
 impl Sysfs {
-    /// The machine whose `/sys` and `/proc` lie below `root`.
+    /// Uses the `/sys` and `/proc` trees below `root`.
     #[must_use]
     pub fn at(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
@@ -147,7 +147,10 @@ impl Sysfs {
         let until = Instant::now() + CLOSE_TIMEOUT;
         while driver.as_deref() == Some(VFIO) && self.is_group_open(address) {
             if Instant::now() >= until {
-                return Err(BindError::InUse { disk: address.to_string(), by: "a process drives it".into() });
+                return Err(BindError::InUse {
+                    disk: address.to_string(),
+                    by: "a process has it open through VFIO".into(),
+                });
             }
             std::thread::sleep(CLOSE_TIMEOUT / 100);
         }
@@ -219,8 +222,8 @@ impl Sysfs {
         if protected || accepted() { Ok(()) } else { Err(BindError::NoIommu(address)) }
     }
 
-    /// The disks of the controller and their partitions, as folders of sysfs. With multipath a disk belongs
-    /// to the subsystem, and the controller has a path to it of another name.
+    /// Returns the sysfs directories of the controller's disks and their partitions. With native multipath,
+    /// a disk belongs to the subsystem, and the controller has only a differently named path to it.
     fn disks(&self, address: PciAddress) -> Vec<PathBuf> {
         let mut found = Vec::new();
         for controller in entries(&self.device(address).join("nvme")) {
@@ -370,7 +373,7 @@ mod tests {
         let text = bind_error(&|fake| fake.put("proc/self/mountinfo", data));
         assert_eq!(text, "/dev/nvme0n1 is in use: it is mounted at /srv");
         let text = bind_error(&|fake| fake.put("proc/swaps", "Filename\n/dev/nvme0n1p1 partition\n"));
-        assert!(text.contains("swaps"), "{text}");
+        assert!(text.contains("used as swap"), "{text}");
         let text = bind_error(&|fake| fake.put("sys/class/block/nvme0n1/holders/dm-0/dev", "253:0\n"));
         assert!(text.contains("dm-0"), "{text}");
         let text = bind_error(&|fake| {
@@ -380,9 +383,9 @@ mod tests {
         });
         assert_eq!(text, "/dev/nvme0n1p1 is in use: process 77 (qemu) has it open");
         let text = bind_error(&|fake| fs::remove_file(fake.dir.path().join("dev/nvme0n1")).unwrap());
-        assert!(text.contains("cannot find out whether /dev/nvme0n1 is in use"), "{text}");
+        assert!(text.contains("cannot determine whether /dev/nvme0n1 is in use"), "{text}");
         let text = bind_error(&|fake| fake.put("sys/bus/pci/devices/0000:01:00.0/class", "0x020000\n"));
-        assert!(text.contains("no NVMe controller"), "{text}");
+        assert!(text.contains("not an NVMe controller"), "{text}");
         let other = Fake::new().sysfs().bind_steps("0000:02:00.0".parse().unwrap());
         assert!(matches!(other, Err(BindError::NotFound(_))));
     }
@@ -423,6 +426,6 @@ mod tests {
         fs::rename(nvme.join("nvme0n1"), nvme.join("nvme0c0n1")).unwrap();
         fake.put("sys/class/block/nvme0n1/holders/md0/dev", "9:0\n");
         let error = fake.sysfs().bind_steps(fake.address).unwrap_err();
-        assert_eq!(error.to_string(), "/dev/nvme0n1 is in use: md0 is made of it");
+        assert_eq!(error.to_string(), "/dev/nvme0n1 is in use: it is a member of md0");
     }
 }

@@ -48,11 +48,11 @@ pub struct ControllerReport {
     pub failed: bool,
 }
 
-/// The controllers that this process drives now, by address.
+/// Returns a report for each controller that this process has open, ordered by PCI address.
 #[must_use]
 pub fn controllers() -> Vec<ControllerReport> {
     let open: Vec<_> =
-        OPEN.lock().expect("no panic while held").iter().filter_map(|(_, it)| it.upgrade()).collect();
+        OPEN.lock().expect("lock is not poisoned").iter().filter_map(|(_, it)| it.upgrade()).collect();
     let mut reports: Vec<_> = open.iter().map(|controller| controller.report()).collect();
     reports.sort_by(|a, b| a.address.cmp(&b.address));
     reports
@@ -194,8 +194,8 @@ impl Core {
         }
     }
 
-    /// Starts a shutdown, which flushes the controller's cache, if this reactor drives it. [`Self::is_stopped`]
-    /// becomes true when it completes, or when it times out and DMA has been disabled.
+    /// Starts a shutdown, which flushes the controller's cache, if this reactor drives it.
+    /// [`Self::is_stopped`] becomes true when it completes, or when it times out and DMA has been disabled.
     pub(crate) fn shut_down(&mut self, now: Instant) {
         if let Role::Driver(driver) = &mut self.role {
             driver.shut_down(&mut self.platform, now);
@@ -271,13 +271,13 @@ impl Controller {
         address: PciAddress,
         bring_up: impl FnOnce(PciAddress) -> Result<Self, VfioError>,
     ) -> Result<Arc<Self>, VfioError> {
-        let _opening = OPENING.lock().expect("no panic while held");
+        let _opening = OPENING.lock().expect("lock is not poisoned");
         match Self::find_open(address) {
             Some(controller) if controller.is_closing.load(Ordering::Relaxed) => Err(VfioError::InUse),
             Some(controller) => Ok(controller),
             None => {
                 let controller = Arc::new(bring_up(address)?);
-                let mut open = OPEN.lock().expect("no panic while held");
+                let mut open = OPEN.lock().expect("lock is not poisoned");
                 open.push((address, Arc::downgrade(&controller)));
                 Ok(controller)
             }
@@ -286,7 +286,7 @@ impl Controller {
 
     /// Returns the open controller at `address`, if any, and prunes those that are gone.
     fn find_open(address: PciAddress) -> Option<Arc<Self>> {
-        let mut open = OPEN.lock().expect("no panic while held");
+        let mut open = OPEN.lock().expect("lock is not poisoned");
         open.retain(|(_, controller)| {
             controller.upgrade().is_some_and(|controller| !controller.gone.load(Ordering::Relaxed))
         });
@@ -312,7 +312,7 @@ impl Controller {
         let info = info.expect("a controller that is ready was identified");
         tracing::info!(
             pci = %address, model = info.model, serial = info.serial, firmware = info.firmware,
-            "an NVMe controller is driven by this process"
+            "opened NVMe controller through VFIO"
         );
         Ok(Self {
             address,
@@ -332,8 +332,8 @@ impl Controller {
     }
 
     fn report(&self) -> ControllerReport {
-        let health = *self.health.lock().expect("no panic while held");
-        let published = self.counters.lock().expect("no panic while held");
+        let health = *self.health.lock().expect("lock is not poisoned");
+        let published = self.counters.lock().expect("lock is not poisoned");
         let counters = published.iter().fold(Counters::default(), |sum, (_, counters)| sum.plus(counters));
         let failed = self.in_use.has_failed();
         ControllerReport { address: self.address.to_string(), health, counters, failed }
@@ -341,23 +341,23 @@ impl Controller {
 
     /// Takes the driver for the reactor that will own it. Returns `None` if it is already taken.
     pub(crate) fn take(&self) -> Option<Core> {
-        self.core.lock().expect("no panic while held").take()
+        self.core.lock().expect("lock is not poisoned").take()
     }
 
     /// Takes a read queue for another reactor, if one is left.
     pub(crate) fn take_read_queue(&self) -> Option<Core> {
-        self.read_queues.lock().expect("no panic while held").pop()
+        self.read_queues.lock().expect("lock is not poisoned").pop()
     }
 
     /// Drops the unclaimed read queues. The kernel and the next open wait for their release.
     pub(crate) fn drop_read_queues(&self) {
-        self.read_queues.lock().expect("no panic while held").clear();
+        self.read_queues.lock().expect("lock is not poisoned").clear();
     }
 
     /// Publishes the calling thread's counters.
     pub(crate) fn publish_counters(&self, counters: Counters) {
         let thread = std::thread::current().id();
-        let mut published = self.counters.lock().expect("no panic while held");
+        let mut published = self.counters.lock().expect("lock is not poisoned");
         match published.iter_mut().find(|(of, _)| *of == thread) {
             Some((_, known)) => *known = counters,
             None => published.push((thread, counters)),
@@ -374,7 +374,7 @@ fn wait_until_ready(driver: &mut Driver, platform: &mut VfioPlatform) -> Result<
             return Err(VfioError::Unusable(reason.to_string()));
         }
         if StdInstant::now() >= until {
-            return Err(VfioError::Unusable("it was not ready in time".into()));
+            return Err(VfioError::Unusable("controller initialisation timed out".into()));
         }
         std::thread::sleep(Duration::from_micros(50));
     }
@@ -386,7 +386,9 @@ fn read_queues(driver: &mut Driver, platform: &VfioPlatform, layout: Layout) -> 
     let mut read_queues = Vec::new();
     for queue in 1..layout.queues() {
         if let Some(read_queue) = driver.delegate(usize::from(queue)) {
-            let platform = platform.read_queue(queue).map_err(VfioError::io("share it between reactors"))?;
+            let platform = platform
+                .read_queue(queue)
+                .map_err(VfioError::io("create a read queue for another reactor"))?;
             read_queues.push(Core::new(Role::ReadQueue(Box::new(read_queue)), platform));
         }
     }

@@ -20,7 +20,7 @@ const BRIEF_OPEN_MAX: Duration = Duration::from_secs(1);
 
 /// A disk or partition.
 struct SysfsDisk {
-    /// Its folder of sysfs.
+    /// Its sysfs directory.
     dir: PathBuf,
     /// `/dev/nvme0n1`.
     device: String,
@@ -37,7 +37,7 @@ impl SysfsDisk {
 
     fn holder(&self) -> Option<String> {
         let holder = entries(&self.dir.join("holders")).into_iter().next()?;
-        Some(format!("{} is made of it", holder.file_name()?.to_string_lossy()))
+        Some(format!("it is a member of {}", holder.file_name()?.to_string_lossy()))
     }
 }
 
@@ -94,7 +94,7 @@ impl Sysfs {
     fn swap(&self, entry: &SysfsDisk) -> Option<String> {
         let swaps = fs::read_to_string(self.path("/proc/swaps")).unwrap_or_default();
         let used = swaps.lines().any(|line| line.split_whitespace().next() == Some(&entry.device));
-        used.then(|| "the machine swaps to it".into())
+        used.then(|| "it is used as swap".into())
     }
 
     /// Returns true if the disk is claimed exclusively. A disk that exists but cannot be accessed counts as
@@ -121,7 +121,7 @@ impl Sysfs {
             ))
         });
         mount.or_else(|| Some(self.opener(std::slice::from_ref(entry))?.1)).unwrap_or_else(|| {
-            "something of the kernel has it for itself alone, such as ZFS or a btrfs of several disks".into()
+            "the kernel has claimed it exclusively, for example for ZFS or a multi-device btrfs".into()
         })
     }
 

@@ -186,7 +186,7 @@ pub(super) fn unmap(container: &File, iova: u64, bytes: usize) -> io::Result<()>
     if unmap.size == bytes as u64 {
         Ok(())
     } else {
-        Err(io::Error::other("less was unmapped than was mapped"))
+        Err(io::Error::other("the DMA mapping was only partly removed"))
     }
 }
 

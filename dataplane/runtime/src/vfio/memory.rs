@@ -31,7 +31,7 @@ pub(super) struct SharedMemory {
 impl SharedMemory {
     /// Allocates `bytes` zeroed bytes, in hugepages if there are enough.
     pub(super) fn new(bytes: usize) -> io::Result<Self> {
-        let mut spare = SPARE.lock().expect("no panic while held");
+        let mut spare = SPARE.lock().expect("lock is not poisoned");
         let known = spare.iter().position(|(range, _)| range.bytes >= bytes);
         let (range, huge) = match known {
             Some(at) => spare.swap_remove(at),
@@ -65,7 +65,7 @@ impl SharedMemory {
 
     fn at(&self, at: usize, len: usize) -> *mut u8 {
         let within = at <= self.range.bytes && len <= self.range.bytes - at;
-        assert!(within, "{len} bytes at {at} lie in shared memory");
+        assert!(within, "{len} bytes at offset {at} are out of bounds");
         ptr::with_exposed_provenance_mut(self.range.address + at)
     }
 
@@ -96,7 +96,7 @@ impl SharedMemory {
 impl Drop for SharedMemory {
     fn drop(&mut self) {
         if *self.is_free.get_mut() {
-            SPARE.lock().expect("no panic while held").push((self.range, self.huge));
+            SPARE.lock().expect("lock is not poisoned").push((self.range, self.huge));
         }
     }
 }
@@ -218,7 +218,7 @@ pub(super) fn physical(address: usize) -> io::Result<u64> {
     let entry = u64::from_le_bytes(entry);
     let frame = entry & ((1 << 55) - 1);
     if entry >> 63 == 0 || frame == 0 {
-        return Err(io::Error::other("the kernel does not tell where memory lies: CAP_SYS_ADMIN is needed"));
+        return Err(io::Error::other("reading physical addresses requires CAP_SYS_ADMIN"));
     }
     Ok(frame * ALIGN_BYTES as u64 + (address % ALIGN_BYTES) as u64)
 }

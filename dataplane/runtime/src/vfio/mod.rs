@@ -135,27 +135,27 @@ impl fmt::Display for PciPath {
 /// Why a controller cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum VfioError {
-    /// it is not bound to vfio-pci
-    #[error("it is not bound to vfio-pci; ashlar device bind does that")]
+    /// The controller is not bound to vfio-pci.
+    #[error("the controller is not bound to vfio-pci; run `ashlar device bind` first")]
     NotBound,
-    /// another process has its IOMMU group open
-    #[error("another process has it")]
+    /// Another process has the controller's IOMMU group open.
+    #[error("the controller is in use by another process")]
     InUse,
-    /// there is no IOMMU, and `ASHLAR_NO_IOMMU=allow` is not set
+    /// There is no IOMMU, and `ASHLAR_NO_IOMMU=allow` is not set.
     #[error(
-        "this machine protects no memory from it (no IOMMU); set ASHLAR_NO_IOMMU=allow in the environment of the node \
-         to use it all the same"
+        "this machine has no IOMMU; set ASHLAR_NO_IOMMU=allow in the node's environment to accept \
+         unprotected DMA"
     )]
     NoIommu,
-    /// a system call failed
+    /// A system call failed.
     #[error("cannot {action}: {source}")]
     Io {
-        /// the action that failed
+        /// The action that failed.
         action: &'static str,
-        /// the kernel's error
+        /// The OS error.
         source: io::Error,
     },
-    /// the controller or its environment is unsuitable
+    /// The controller or its environment is unsuitable. Holds the reason.
     #[error("{0}")]
     Unusable(String),
 }
@@ -170,7 +170,7 @@ impl VfioError {
         match error.raw_os_error() {
             Some(libc::EBUSY) => Self::InUse,
             Some(libc::ENOENT) => missing,
-            _ => Self::Io { action: "open its IOMMU group", source: error },
+            _ => Self::Io { action: "open the IOMMU group", source: error },
         }
     }
 }

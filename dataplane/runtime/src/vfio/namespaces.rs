@@ -38,9 +38,9 @@ impl Namespaces {
         let known: Vec<String> = self.usable.iter().map(|(nsid, _)| nsid.to_string()).collect();
         match number {
             Some(number) if !known.is_empty() => {
-                format!("it has no namespace {number}; there are {}", known.join(", "))
+                format!("the controller has no namespace {number} (available: {})", known.join(", "))
             }
-            _ => "it has no namespace that can be used".into(),
+            _ => "the controller has no usable namespace".into(),
         }
     }
 }
@@ -55,7 +55,7 @@ pub(crate) struct InUse(Mutex<Vec<(u32, Weak<Latch>)>>);
 impl InUse {
     /// Claims a namespace until the returned latch is dropped. Returns `None` if it is already claimed.
     pub(crate) fn take(&self, nsid: u32) -> Option<Arc<Latch>> {
-        let mut taken = self.0.lock().expect("no panic while held");
+        let mut taken = self.0.lock().expect("lock is not poisoned");
         taken.retain(|(_, latch)| latch.strong_count() > 0);
         if taken.iter().any(|(of, _)| *of == nsid) {
             return None;
@@ -67,7 +67,7 @@ impl InUse {
 
     /// Returns true if any claimed namespace has failed.
     pub(super) fn has_failed(&self) -> bool {
-        let taken = self.0.lock().expect("no panic while held");
+        let taken = self.0.lock().expect("lock is not poisoned");
         taken.iter().filter_map(|(_, latch)| latch.upgrade()).any(|latch| latch.get().is_some())
     }
 }
@@ -77,8 +77,12 @@ fn unusable_message(nsid: u32, reason: &IdentifyError) -> String {
         reason,
         IdentifyError::BlockSize(_) | IdentifyError::Metadata { suggested_format: Some(_), .. }
     );
-    let hint = if by_format { ". `ashlar device unbind` gives it back to the kernel for that" } else { "" };
-    format!("its namespace {nsid} cannot be used: {reason}{hint}")
+    let hint = if by_format {
+        ". Run `ashlar device unbind` first to return the controller to the kernel"
+    } else {
+        ""
+    };
+    format!("namespace {nsid} cannot be used: {reason}{hint}")
 }
 
 #[cfg(test)]
@@ -96,7 +100,7 @@ mod tests {
         let in_use = InUse::default();
         let (first, second) = (in_use.take(1).unwrap(), in_use.take(2).unwrap());
         assert!(in_use.take(1).is_none());
-        first.set("it burns".into()).unwrap();
+        first.set("write fault".into()).unwrap();
         assert!(in_use.has_failed() && second.get().is_none());
         drop(first);
         assert!(!in_use.has_failed());
@@ -114,10 +118,10 @@ mod tests {
         assert_eq!(some.find(Some(5)).unwrap().0, 5);
         let reason = some.find(Some(1)).unwrap_err();
         assert!(reason.contains("--lbaf=2") && reason.contains("ashlar device unbind"), "{reason}");
-        assert_eq!(some.find(Some(3)).unwrap_err(), "its namespace 3 cannot be used: the namespace is empty");
-        assert_eq!(some.find(Some(7)).unwrap_err(), "it has no namespace 7; there are 2, 5");
+        assert_eq!(some.find(Some(3)).unwrap_err(), "namespace 3 cannot be used: the namespace is empty");
+        assert_eq!(some.find(Some(7)).unwrap_err(), "the controller has no namespace 7 (available: 2, 5)");
         let none = Namespaces { usable: Vec::new(), ..some };
         assert!(none.find(None).unwrap_err().contains("--lbaf=2"));
-        assert_eq!(Namespaces::default().find(None).unwrap_err(), "it has no namespace that can be used");
+        assert_eq!(Namespaces::default().find(None).unwrap_err(), "the controller has no usable namespace");
     }
 }

@@ -93,19 +93,22 @@ impl VfioPlatform {
         let device = ioctl::device(&group, &address.to_string()).map_err(VfioError::io("open the device"))?;
         // Not every function can be reset; the driver's own reset follows in any case.
         let _ = ioctl::reset(&device);
-        let bar = ioctl::region(&device, ioctl::REGION_BAR0).map_err(VfioError::io("find its registers"))?;
+        let bar = ioctl::region(&device, ioctl::REGION_BAR0)
+            .map_err(VfioError::io("query the controller's register region"))?;
         if bar.size < 0x1008 {
-            return Err(VfioError::Unusable("it has no NVMe registers".into()));
+            return Err(VfioError::Unusable("the device has no NVMe registers".into()));
         }
         let config = ioctl::region(&device, ioctl::REGION_CONFIG);
-        let config_at = config.map_err(VfioError::io("find its configuration space"))?.offset;
-        let registers = Registers::map(&device, bar).map_err(VfioError::io("map its registers"))?.into();
+        let config_at = config.map_err(VfioError::io("query the PCI configuration space"))?.offset;
+        let registers =
+            Registers::map(&device, bar).map_err(VfioError::io("map the controller's registers"))?.into();
         let available = ioctl::interrupts(&device, Interrupt::Message);
-        let available = available.map_err(VfioError::io("count its interrupts (MSI-X)"))?;
+        let available = available.map_err(VfioError::io("query the MSI-X vectors"))?;
         let events = (0..u32::from(interrupts).min(available).max(1)).map(|_| sys::eventfd());
-        let events = events.collect::<io::Result<_>>().map_err(VfioError::io("make events"))?;
-        let control = SharedMemory::new(control_bytes).map_err(VfioError::io("get memory for queues"))?;
-        let release_request = (sys::eventfd().map_err(VfioError::io("make an event"))?, false);
+        let events =
+            events.collect::<io::Result<_>>().map_err(VfioError::io("create the interrupt eventfds"))?;
+        let control = SharedMemory::new(control_bytes).map_err(VfioError::io("allocate queue memory"))?;
+        let release_request = (sys::eventfd().map_err(VfioError::io("create an eventfd"))?, false);
         let mut platform = Self {
             open: Some(Open { registers, config_at, device, _group: group, container }),
             returning: Returning(None),
@@ -120,8 +123,8 @@ impl VfioPlatform {
         };
         let (range, huge) = (platform.control.range(), platform.control.is_huge());
         platform.map_for_dma(range, huge)?;
-        platform.set_command(MEMORY_SPACE | BUS_MASTER, 0).map_err(VfioError::io("let it reach memory"))?;
-        platform.set_interrupts().map_err(VfioError::io("set up its interrupt (MSI-X)"))?;
+        platform.set_command(MEMORY_SPACE | BUS_MASTER, 0).map_err(VfioError::io("enable bus mastering"))?;
+        platform.set_interrupts().map_err(VfioError::io("set up MSI-X interrupts"))?;
         Ok(platform)
     }
 
@@ -196,22 +199,22 @@ impl VfioPlatform {
             return Ok(());
         }
         if !huge {
-            let reason = "without an IOMMU its memory must lie in hugepages, and there are not enough (vm.nr_hugepages)";
+            let reason = "DMA without an IOMMU needs more hugepages; raise vm.nr_hugepages";
             return Err(VfioError::Unusable(reason.into()));
         }
-        self.dma.add_physical(range).map_err(VfioError::io("find out where memory lies"))
+        self.dma.add_physical(range).map_err(VfioError::io("resolve physical addresses"))
     }
 
     /// Maps `range` in the IOMMU and returns its bus address.
     fn map(&self, range: SlabRange) -> Result<u64, VfioError> {
-        let mut mappings = self.mappings.lock().expect("no panic while held");
+        let mut mappings = self.mappings.lock().expect("lock is not poisoned");
         let Mappings { mapped: Some(mapped), next_bus } = &mut *mappings else {
-            return Err(VfioError::Unusable("it was cut off from memory".into()));
+            return Err(VfioError::Unusable("DMA has been disabled for the controller".into()));
         };
         let bus = *next_bus;
         let done =
             (self.resources()).and_then(|open| ioctl::map(&open.container, range.address, bus, range.bytes));
-        done.map_err(VfioError::io("map memory for it (ulimit -l, or fewer buffers)"))?;
+        done.map_err(VfioError::io("map memory for DMA (raise `ulimit -l` or lower the buffer size)"))?;
         mapped.push((bus, range.bytes));
         *next_bus = bus + range.bytes.next_multiple_of(memory::HUGE_BYTES) as u64;
         Ok(bus)
@@ -234,7 +237,7 @@ impl VfioPlatform {
             let bus = if self.iommu {
                 self.map(page)
             } else {
-                memory::physical(page.address).map_err(VfioError::io("find out where memory lies"))
+                memory::physical(page.address).map_err(VfioError::io("resolve physical addresses"))
             };
             self.dma.record_mapping(page, bus.as_ref().ok().copied());
             bus?;
@@ -251,9 +254,9 @@ impl VfioPlatform {
     pub(crate) fn pin_interrupt(&self) {
         let (pci, vector) = (self.address, self.vector);
         match affinity::follow_thread(pci, vector) {
-            Ok(cores) => tracing::debug!(%pci, vector, cores, "an interrupt comes to its reactor"),
+            Ok(cores) => tracing::debug!(%pci, vector, cores, "pinned an interrupt to its reactor's core"),
             Err(error) => {
-                tracing::debug!(%pci, vector, %error, "an interrupt comes wherever the kernel likes")
+                tracing::debug!(%pci, vector, %error, "cannot set the affinity of an interrupt")
             }
         }
     }
@@ -286,8 +289,8 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
     let number = address.iommu_group().ok_or(VfioError::NotBound)?;
     let open = |path: &str| File::options().read(true).write(true).open(path);
     let container = open("/dev/vfio/vfio").map_err(VfioError::io("open /dev/vfio/vfio"))?;
-    if !ioctl::is_supported_version(&container).map_err(VfioError::io("ask for VFIO's version"))? {
-        return Err(VfioError::Unusable("the kernel's VFIO is of another version".into()));
+    if !ioctl::is_supported_version(&container).map_err(VfioError::io("query the VFIO API version"))? {
+        return Err(VfioError::Unusable("the kernel's VFIO API version is not supported".into()));
     }
     let (group, iommu) = match open(&format!("/dev/vfio/{number}")) {
         Ok(group) => (group, true),
@@ -301,15 +304,17 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
         }
         Err(error) => return Err(VfioError::of_group(error, VfioError::InUse)),
     };
-    if !ioctl::is_viable(&group).map_err(VfioError::io("look at its IOMMU group"))? {
+    if !ioctl::is_viable(&group).map_err(VfioError::io("query the IOMMU group"))? {
         return Err(VfioError::Unusable(format!(
-            "other devices of its IOMMU group {number} are with drivers of the kernel; bind them to vfio-pci as well"
+            "IOMMU group {number} has other devices with kernel drivers; bind them to vfio-pci too"
         )));
     }
-    ioctl::set_container(&group, &container).map_err(VfioError::io("use its IOMMU group"))?;
+    ioctl::set_container(&group, &container)
+        .map_err(VfioError::io("attach the IOMMU group to a container"))?;
     let models: &[u32] = if iommu { &[ioctl::TYPE1_V2, ioctl::TYPE1] } else { &[ioctl::NO_IOMMU] };
     let model = models.iter().find(|&&model| ioctl::has_extension(&container, model));
-    let model = model.ok_or_else(|| VfioError::Unusable("the kernel has no type 1 IOMMU for it".into()))?;
+    let model = model
+        .ok_or_else(|| VfioError::Unusable("the kernel does not support the VFIO type 1 IOMMU".into()))?;
     ioctl::set_iommu(&container, *model).map_err(VfioError::io("set up the IOMMU"))?;
     Ok((container, group, iommu))
 }
@@ -367,7 +372,7 @@ impl Platform for VfioPlatform {
     fn disable_dma(&mut self) -> bool {
         let command = self.set_command(0, BUS_MASTER);
         if self.iommu {
-            let mapped = self.mappings.lock().expect("no panic while held").mapped.take();
+            let mapped = self.mappings.lock().expect("lock is not poisoned").mapped.take();
             // A closed container has no mappings.
             let Ok(Open { container, .. }) = self.resources() else { return true };
             return mapped.iter().flatten().all(|&(bus, bytes)| ioctl::unmap(container, bus, bytes).is_ok());

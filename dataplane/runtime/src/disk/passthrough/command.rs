@@ -136,7 +136,7 @@ impl Command {
             libc::EINVAL if self.fixed => {
                 if self.target.fixed.replace(false) {
                     let device = &self.target.open.block.name;
-                    tracing::info!(device, "this kernel does not take registered buffers in NVMe commands");
+                    tracing::info!(device, "the kernel rejects registered buffers for NVMe passthrough");
                 }
                 None
             }
@@ -163,7 +163,7 @@ impl Command {
         if self.operation == Operation::Flush {
             return self.failed(reason);
         }
-        tracing::warn!(device = self.target.open.block.name, reason, "an NVMe disk cannot be reached");
+        tracing::warn!(device = self.target.open.block.name, reason, "NVMe device is unreachable");
         DiskError::Gone
     }
 

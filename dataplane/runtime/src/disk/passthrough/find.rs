@@ -43,7 +43,7 @@ impl From<String> for Unsuitable {
 /// A namespace's location in sysfs.
 #[derive(Debug, PartialEq, Eq)]
 struct SysfsNamespace {
-    /// The folder of its disk.
+    /// The sysfs directory of its block device.
     disk: PathBuf,
     /// The name of its generic device: `ng0n1`.
     generic: String,
@@ -69,7 +69,7 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unsuitab
     let release = text("/proc/sys/kernel/osrelease".into()).unwrap_or_default();
     if has_command_reuse_bug(&release) && std::env::var_os(ANY_KERNEL).is_none() {
         return Err(Unsuitable::Reason(format!(
-            "Linux {release} may carry out one command in place of another; 6.14 and later do not"
+            "passthrough is unsafe on Linux {release} (CVE-2025-21837); use 6.14 or later"
         )));
     }
     let metadata = block.file.metadata().map_err(|error| error.to_string())?;
@@ -81,25 +81,28 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unsuitab
     let generic = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path)?;
     let found = generic.metadata().map_err(with_path)?;
     if !found.file_type().is_char_device() || namespace.generic_number() != Some(number(found.rdev())) {
-        return Err(Unsuitable::Reason(format!("{} is not its generic device", path.display())));
+        return Err(Unsuitable::Reason(format!(
+            "{} is not the generic device of this namespace",
+            path.display()
+        )));
     }
     lock(&generic, LOCK_TIMEOUT)?;
     let nsid = ioctl::nsid(&generic).map_err(with_path)?;
     if ioctl::nsid(&block.file).ok() != Some(nsid) {
-        return Err(Unsuitable::Reason(format!("{} is another namespace", path.display())));
+        return Err(Unsuitable::Reason(format!("{} belongs to a different namespace", path.display())));
     }
     let (info, controller) =
         identify(&generic, nsid).map_err(|reason| format!("{}: {reason}", path.display()))?;
     let size_bytes = block.size_bytes.load(Ordering::Relaxed);
     if (info.size_bytes(), 1 << info.block_shift) != (size_bytes, block.block_bytes) {
-        return Err(Unsuitable::Reason("the kernel and the controller tell different sizes of it".into()));
+        return Err(Unsuitable::Reason("the kernel and the controller report different sizes".into()));
     }
     let limits = namespace.limits(&info, &controller)?;
     // Otherwise, writeback of dirty pages could overwrite later passthrough writes.
     block.file.sync_data().map_err(|error| error.to_string())?;
     let read = PassthroughCommand::new(&info, nsid, Operation::Read, 0, 1);
     let read = ioctl::try_read(&generic, read, block.block_bytes);
-    read.map_err(|error| format!("{}: a command through io_uring failed: {error}", path.display()))?;
+    read.map_err(|error| format!("{}: a passthrough test read failed: {error}", path.display()))?;
     Ok(OpenGeneric { block: Arc::clone(block), generic: Arc::new(generic), nsid, info, limits })
 }
 
@@ -135,11 +138,11 @@ fn identify(generic: &File, nsid: u32) -> Result<(NamespaceInfo, ControllerInfo)
     let run_identify = |nsid, cns| {
         ioctl::admin(generic, PassthroughCommand::identify(nsid, cns)).map_err(|error| error.to_string())
     };
-    let page = |page: &BufMut| page[..].try_into().expect("Identify gives a page");
+    let page = |page: &BufMut| page[..].try_into().expect("Identify returns one page");
     let info =
         NamespaceInfo::parse(&page(&run_identify(nsid, NAMESPACE)?)).map_err(|error| error.to_string())?;
     if info.protected {
-        return Err("its blocks have protection information, which the kernel makes".into());
+        return Err("the namespace uses protection information, which the block layer generates".into());
     }
     let controller = ControllerInfo::parse(&page(&run_identify(0, CONTROLLER)?));
     let mut controller = controller.map_err(|error| error.to_string())?;
@@ -159,26 +162,32 @@ impl SysfsNamespace {
     /// Reads a block device's sysfs directory and checks that it qualifies for passthrough.
     fn of(disk: &Path) -> Result<Self, String> {
         if disk.join("partition").exists() {
-            return Err("it is a partition, and a command could reach beyond it".into());
+            return Err("the device is a partition, and passthrough would bypass its bounds".into());
         }
         let name = disk.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        let Some(number) = name.strip_prefix("nvme") else { return Err("it is no NVMe namespace".into()) };
+        let Some(number) = name.strip_prefix("nvme") else {
+            return Err("the device is not an NVMe namespace".into());
+        };
         let device = disk.join("device");
         let transport = text(device.join("transport"));
         match transport.as_deref() {
             Some("pcie") => {}
             // Only the block device waits for a path to recover, or fails over.
             Some(other) => {
-                return Err(format!("it is reached over {other}, which the block device waits for"));
+                return Err(format!(
+                    "the namespace is attached over {other}, and only the block layer waits for reconnects"
+                ));
             }
-            None => return Err("the kernel chooses among paths to it, for the block device only".into()),
+            None => {
+                return Err("the namespace uses native NVMe multipath, which requires the block layer".into());
+            }
         }
         if text(disk.join("queue/zoned")).is_some_and(|zoned| zoned != "none") {
-            return Err("it has zones".into());
+            return Err("the namespace is zoned".into());
         }
         let generic = format!("ng{number}");
         if !device.join(&generic).exists() {
-            return Err("this kernel has no generic device for it; Linux 5.19 and later do".into());
+            return Err("the namespace has no generic device (requires Linux 5.19 or later)".into());
         }
         Ok(Self { disk: disk.to_owned(), generic })
     }
@@ -191,7 +200,7 @@ impl SysfsNamespace {
     fn limits(&self, info: &NamespaceInfo, controller: &ControllerInfo) -> Result<Limits, String> {
         let queue = |name: &str| text(self.disk.join("queue").join(name)).and_then(|text| text.parse().ok());
         let (Some(kib), Some(segments)) = (queue("max_hw_sectors_kb"), queue("max_segments")) else {
-            return Err("the kernel does not tell how large a command may be".into());
+            return Err("the kernel does not report the maximum transfer size".into());
         };
         let kib: usize = kib;
         // Also 0 if the kernel knows that the controller's Write Zeroes is broken.
@@ -265,9 +274,9 @@ mod tests {
         assert!(reason(&[local, generic, ("nvme0n1/partition", "1")]).contains("partition"));
         assert!(reason(&[local]).contains("no generic device"));
         assert!(reason(&[generic, ("nvme0n1/device/transport", "tcp\n")]).contains("over tcp"));
-        assert!(reason(&[generic]).contains("paths"));
-        assert!(reason(&[local, generic, ("nvme0n1/queue/zoned", "host-managed\n")]).contains("zones"));
-        assert!(SysfsNamespace::of(Path::new("/sys/block/sda")).unwrap_err().contains("no NVMe"));
+        assert!(reason(&[generic]).contains("multipath"));
+        assert!(reason(&[local, generic, ("nvme0n1/queue/zoned", "host-managed\n")]).contains("zoned"));
+        assert!(SysfsNamespace::of(Path::new("/sys/block/sda")).unwrap_err().contains("not an NVMe"));
         let root = dir(&[local, generic, ("nvme0n1/queue/zoned", "none\n")]);
         let namespace = SysfsNamespace::of(&root.path().join("nvme0n1")).unwrap();
         assert_eq!(

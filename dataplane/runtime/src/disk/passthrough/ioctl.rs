@@ -62,7 +62,7 @@ pub(super) fn try_read(generic: &File, command: PassthroughCommand, len: u32) ->
     let (page, address) = page();
     let entry = entry(generic, command.with_data(address, len), None, 0);
     // SAFETY: the page is freed only after the command has completed.
-    unsafe { ring.submission().push(&entry) }.expect("an empty ring has room");
+    unsafe { ring.submission().push(&entry) }.expect("the ring is empty");
     loop {
         match ring.submit_and_wait(1) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

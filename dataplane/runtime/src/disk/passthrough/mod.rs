@@ -175,7 +175,7 @@ impl Disk for PassthroughDisk {
             }
             let (buffer, result) = disk.run(Operation::Read, range, OpBuffer::Read(buf)).await;
             result?;
-            let OpBuffer::Read(buf) = buffer else { panic!("a read gives its buffer back") };
+            let OpBuffer::Read(buf) = buffer else { panic!("a read returns its buffer") };
             Ok(buf)
         }
     }
