@@ -5,6 +5,18 @@
 //! reactors. glommio only schedules tasks. No I/O goes through it, and the thread sleeps in Ashlar's epoll
 //! set.
 //!
+//! | Module | Contents |
+//! |---|---|
+//! | `runtime`, `env` | startup and shutdown of the reactors; the `ashlar-env` traits on one reactor |
+//! | `reactor` | the event loop, tasks and wakers, timers |
+//! | `messaging` | queues between reactors and from other threads, and cross-thread wakeups |
+//! | `net` | TCP sockets |
+//! | `disk` | device backends, backend selection, disk identity |
+//! | `uring` | io_uring submission and completion, and the mapping of its errors |
+//! | `vfio` | PCI access, DMA mappings and driver binding for the userspace NVMe driver |
+//! | `memory` | I/O buffer slabs and hugepages |
+//! | `sys` | system call wrappers, resource limits, NUMA topology |
+//!
 //! **Architecture invariant:** this is the only crate that uses glommio or io-uring, that makes system calls,
 //! and (apart from the FFI leaves of `ashlar-codec`) that contains `unsafe`. It has no protocol logic.
 

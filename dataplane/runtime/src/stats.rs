@@ -49,7 +49,7 @@ pub struct ReactorStats {
     pub socket_events: Counter,
     /// Messages sent to reactors (itself included).
     pub mesh_sent: Counter,
-    /// Messages refused because a link was full.
+    /// Messages rejected because a link was full.
     pub mesh_full: Counter,
     /// Disk operations submitted to the kernel.
     pub disk_submitted: Counter,
