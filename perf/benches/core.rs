@@ -105,7 +105,7 @@ impl Core {
                 None => {
                     let Some(len) = self.transport.wants_buffer() else { return };
                     let buf = self.pool.try_alloc(len).expect("the pool is larger than the batch");
-                    self.transport.give_buffer(buf, NOW);
+                    self.transport.supply_buffer(buf, NOW);
                 }
             }
         }
@@ -116,7 +116,7 @@ impl Core {
         match self.transport.admit(slot, moves, NOW) {
             Admission::Ready(data) => self.execute(slot, data),
             Admission::Waiting => {}
-            Admission::Refused(status) => panic!("{status:?}"),
+            Admission::Rejected(status) => panic!("{status:?}"),
         }
     }
 

@@ -62,7 +62,7 @@ pub struct Subsystem {
 impl Subsystem {
     /// Returns true if the subsystem is exported on the local address `local`.
     #[must_use]
-    pub fn is_reached_at(&self, local: SocketAddr) -> bool {
+    pub fn is_exported_at(&self, local: SocketAddr) -> bool {
         let local = canonical(local);
         let is_it = |address: &SocketAddr| covers(*address, local);
         self.listen.is_empty() || self.listen.iter().any(is_it)

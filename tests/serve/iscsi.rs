@@ -222,7 +222,13 @@ fn the_log_says_who_was_turned_away_and_why() {
         &["no such target", WIN1, &iqn("none")],
         &["wrong secret", WIN1, &iqn("vm")],
         &["violated the login protocol", r#"host="iqn.a\nforged \"line\"""#],
-        &["does not let this host in", &options.hostnqn, &options.subnqn, "protocol=NVMe/TCP", &node.nvme],
+        &[
+            "is not allowed to access this target",
+            &options.hostnqn,
+            &options.subnqn,
+            "protocol=NVMe/TCP",
+            &node.nvme,
+        ],
     ];
     assert_eq!(lines.len(), expected.len(), "{log}");
     for (line, parts) in lines.iter().zip(expected) {

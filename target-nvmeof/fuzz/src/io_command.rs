@@ -118,7 +118,7 @@ fn pair(fused: &mut Fused, slot: Slot, entries: &[Sqe], data: &[u8]) {
     }
     match fused.arrive(slot, sqe, |first| &entries[usize::from(first.0)]) {
         Arrival::Single => assert!(!fused.holds(slot)),
-        Arrival::Refused { first, .. } => {
+        Arrival::Rejected { first, .. } => {
             assert!(!fused.holds(slot) && first.is_none_or(|first| !fused.holds(first.slot)));
         }
         Arrival::Held => {

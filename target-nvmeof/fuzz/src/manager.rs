@@ -14,7 +14,7 @@ use ashlar_env::reservation::{HostId, Notice, NoticeKind, ReservationReport};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Outcome, VolumeInfo};
 use ashlar_nvmeof::controller_manager::{
-    ConnectionId, ControllerManager, Effect, IoError, ManagerConfig, QueueKind, data_plan,
+    ConnectionId, ControllerManager, Effect, IoError, ManagerConfig, QueueKind, data_transfer,
 };
 use ashlar_nvmeof::limits::Limits;
 use ashlar_nvmeof::transport::Transfer;
@@ -170,7 +170,8 @@ impl Bench {
         self.made += 1;
         let connection = ConnectionId { reactor: ReactorId(0), number: self.made };
         let sqe: Sqe = zerocopy::transmute!(record.array::<64>());
-        if !matches!(data_plan(&sqe, QueueKind::Unconnected, &self.limits), Ok(Transfer::FromHost(1024))) {
+        if !matches!(data_transfer(&sqe, QueueKind::Unconnected, &self.limits), Ok(Transfer::FromHost(1024)))
+        {
             return;
         }
         let data = record.array::<1024>();
@@ -189,9 +190,12 @@ impl Bench {
                 let kind = if granted.qid == 0 { QueueKind::Admin } else { QueueKind::Io };
                 self.live.push((connection, kind));
             }
-            Err(refused) => {
-                assert!(!refused.status.is_success());
-                assert!(matches!(refused.dw0, 0 | 42 | 44 | 0x1_0010 | 0x1_0100 | 0x1_0200), "{refused:?}");
+            Err(rejection) => {
+                assert!(!rejection.status.is_success());
+                assert!(
+                    matches!(rejection.dw0, 0 | 42 | 44 | 0x1_0010 | 0x1_0100 | 0x1_0200),
+                    "{rejection:?}"
+                );
             }
         }
     }
@@ -207,7 +211,7 @@ impl Bench {
         if kind == QueueKind::Io && sqe.opcode != opcode::FABRICS {
             return;
         }
-        let Ok(plan) = data_plan(&sqe, kind, &self.limits) else { return };
+        let Ok(plan) = data_transfer(&sqe, kind, &self.limits) else { return };
         let mut data = Vec::new();
         if let Transfer::FromHost(len) = plan {
             data.extend(record.bytes(len as usize));

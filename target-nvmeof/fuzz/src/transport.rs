@@ -83,7 +83,7 @@ pub fn run(data: &[u8]) {
             dispatcher.connected = true;
         }
     }
-    while !script.is_over() && !dispatcher.transport.is_over() {
+    while !script.is_over() && !dispatcher.transport.is_finished() {
         let (operation, record) = script.record();
         dispatcher.execute(operation, record);
         dispatcher.check();
@@ -182,7 +182,7 @@ impl Dispatcher {
             }
             let Some(len) = self.transport.wants_buffer() else { return };
             let Some(buf) = self.pool.try_alloc(len) else { return };
-            self.transport.give_buffer(buf, self.now);
+            self.transport.supply_buffer(buf, self.now);
         }
     }
 
@@ -191,7 +191,7 @@ impl Dispatcher {
         match event {
             Event::Command(slot) => self.command(slot),
             Event::Data(slot, data) => self.data(slot, Some(data)),
-            Event::BadData(slot) => {
+            Event::DataDigestError(slot) => {
                 let pending = &self.pending[&slot];
                 assert!(self.digests.data && matches!(pending.transfer, Transfer::FromHost(_)));
                 self.complete(slot, Status::TRANSIENT_TRANSPORT);
@@ -217,7 +217,7 @@ impl Dispatcher {
                 self.data(slot, data);
             }
             Admission::Waiting => {}
-            Admission::Refused(status) => self.complete(slot, status),
+            Admission::Rejected(status) => self.complete(slot, status),
         }
     }
 
@@ -309,7 +309,7 @@ impl Dispatcher {
             assert_eq!(self.transport.outstanding(), self.pending.len());
             assert!(self.pending.len() <= self.entries.max(2));
         }
-        assert!(self.closed || self.transport.deadline() > self.now || self.transport.is_over());
+        assert!(self.closed || self.transport.deadline() > self.now || self.transport.is_finished());
     }
 }
 

@@ -11,14 +11,14 @@ use super::config::SubsystemState;
 use super::{ANA_GROUPS_MAX, NAMESPACES_MAX};
 
 /// Returns true if the NSID and ANA group ID are within the limits reported in Identify Controller.
-pub(super) fn is_shown(nsid: u32, namespace: &Namespace) -> bool {
+pub(super) fn is_reportable(nsid: u32, namespace: &Namespace) -> bool {
     (1..=NAMESPACES_MAX).contains(&nsid) && (1..=ANA_GROUPS_MAX).contains(&namespace.ana_group)
 }
 
 /// Returns the active namespaces in ascending NSID order.
-pub(super) fn shown(subsystem: &Subsystem) -> impl Iterator<Item = (u32, &Namespace)> {
+pub(super) fn active_namespaces(subsystem: &Subsystem) -> impl Iterator<Item = (u32, &Namespace)> {
     (subsystem.namespaces.iter().map(|(&nsid, namespace)| (nsid, namespace)))
-        .filter(|(nsid, namespace)| is_shown(*nsid, namespace))
+        .filter(|(nsid, namespace)| is_reportable(*nsid, namespace))
 }
 
 /// An ANA group with at least one namespace.
@@ -32,7 +32,7 @@ pub(super) struct Group {
 /// Returns the non-empty ANA groups. A group without a configured state is reported as Inaccessible.
 pub(super) fn groups(subsystem: &Subsystem) -> BTreeMap<u32, Group> {
     let mut groups = BTreeMap::new();
-    for (nsid, namespace) in shown(subsystem) {
+    for (nsid, namespace) in active_namespaces(subsystem) {
         let id = namespace.ana_group;
         let state = subsystem.ana_groups.get(&id).copied().unwrap_or(AnaState::Inaccessible);
         groups.entry(id).or_insert(Group { state, nsids: Vec::new() }).nsids.push(nsid);

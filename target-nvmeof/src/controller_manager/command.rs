@@ -5,35 +5,41 @@ use ashlar_env::clock::Instant;
 use crate::wire::sqe::{Fuse, admin, fabrics};
 use crate::wire::{Cqe, Sqe, Status};
 
-use super::answer::{Answer, Outcome, Reply};
-use super::plan::{QueueKind, data_plan};
+use super::response::{Outcome, Reply, Response};
+use super::transfer::{QueueKind, data_transfer};
 use super::{ConnectionId, ControllerManager, Effect, Queue};
 use crate::transport::Transfer;
 
 impl ControllerManager {
     /// Executes a command from an admin queue, or a Fabrics command from an I/O queue. `data` is the
-    /// host-to-controller data, of the length given by [`data_plan`]. The completion is delivered through
+    /// host-to-controller data, of the length given by [`data_transfer`]. The completion is delivered through
     /// [`Self::poll_effect`], immediately or later.
     pub fn command(&mut self, connection: ConnectionId, sqe: &Sqe, data: &[u8], now: Instant) {
         let cid = sqe.cid.get();
         match self.execute(connection, sqe, data, now) {
-            Ok(Reply::Now(answer)) => self.complete(connection, cid, Status::SUCCESS, answer),
-            Ok(Reply::Later) => {}
-            Err(status) => self.complete(connection, cid, status, Answer::DONE),
+            Ok(Reply::Immediate(response)) => self.complete(connection, cid, Status::SUCCESS, response),
+            Ok(Reply::Deferred) => {}
+            Err(status) => self.complete(connection, cid, status, Response::DONE),
         }
         if let Some(queue) = self.queues.get(&connection) {
             self.deliver_events(queue.cntlid);
         }
     }
 
-    pub(super) fn complete(&mut self, connection: ConnectionId, cid: u16, status: Status, answer: Answer) {
-        let cqe = Cqe::new(cid, status, answer.dw0, answer.dw1);
-        self.effects.push_back(Effect::Complete { connection, cid, cqe, data: answer.data });
+    pub(super) fn complete(
+        &mut self,
+        connection: ConnectionId,
+        cid: u16,
+        status: Status,
+        response: Response,
+    ) {
+        let cqe = Cqe::new(cid, status, response.dw0, response.dw1);
+        self.effects.push_back(Effect::Complete { connection, cid, cqe, data: response.data });
     }
 
     fn execute(&mut self, connection: ConnectionId, sqe: &Sqe, data: &[u8], now: Instant) -> Outcome {
         let Queue { cntlid, qid } = *self.queues.get(&connection).ok_or(Status::INVALID_OPCODE)?;
-        self.note_life(cntlid, now);
+        self.restart_keep_alive(cntlid, now);
         if sqe.fuse() != Fuse::None {
             return Err(Status::INVALID_FIELD);
         }
@@ -41,7 +47,7 @@ impl ControllerManager {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
         let kind = if qid == 0 { QueueKind::Admin } else { QueueKind::Io };
-        let from_host = match data_plan(sqe, kind, &self.config.limits)? {
+        let from_host = match data_transfer(sqe, kind, &self.config.limits)? {
             Transfer::FromHost(bytes) => bytes as usize,
             Transfer::None | Transfer::ToHost(_) => 0,
         };
@@ -77,7 +83,7 @@ impl ControllerManager {
             admin::KEEP_ALIVE if self.controller(cntlid).keep_alive.timeout_ms == 0 => {
                 Err(Status::KEEP_ALIVE_INVALID)
             }
-            admin::KEEP_ALIVE => Ok(Answer::DONE.into()),
+            admin::KEEP_ALIVE => Ok(Response::DONE.into()),
             admin::ABORT if !self.controller(cntlid).discovery => Ok(abort()),
             _ => Err(Status::INVALID_OPCODE),
         }
@@ -89,5 +95,5 @@ impl ControllerManager {
 /// immediately, so at most one is outstanding.
 fn abort() -> Reply {
     const NOT_ABORTED: u32 = 1;
-    Answer::value(NOT_ABORTED).into()
+    Response::value(NOT_ABORTED).into()
 }

@@ -10,7 +10,7 @@ use ashlar_env::clock::Instant;
 use crate::view::{Subsystem, Targets};
 
 use super::events::Event;
-use super::shared::Traffic;
+use super::shared::IoTotals;
 use super::{ControllerManager, ana, discovery};
 
 /// Runtime state of a subsystem.
@@ -21,37 +21,37 @@ pub(super) struct SubsystemState {
     /// For each non-empty ANA group, the change count at its last change.
     pub group_changes: BTreeMap<u32, u64>,
     /// Accumulated I/O counters of terminated controllers.
-    pub retired: Traffic,
+    pub retired: IoTotals,
     /// Accumulated media errors of terminated controllers.
     pub retired_media_errors: u64,
 }
 
 /// The changes that a configuration update made to one subsystem.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Difference {
+struct SubsystemDiff {
     namespaces: BTreeSet<u32>,
-    gone: BTreeSet<u32>,
+    removed: BTreeSet<u32>,
     ana_groups: BTreeSet<u32>,
 }
 
-fn difference(before: &Subsystem, after: &Subsystem) -> Difference {
+fn difference(before: &Subsystem, after: &Subsystem) -> SubsystemDiff {
     let (old, new): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        (ana::shown(before).collect(), ana::shown(after).collect());
+        (ana::active_namespaces(before).collect(), ana::active_namespaces(after).collect());
     let (old_groups, new_groups) = (ana::groups(before), ana::groups(after));
-    Difference {
-        namespaces: differing(&old, &new),
-        gone: old.keys().filter(|nsid| !new.contains_key(nsid)).copied().collect(),
-        ana_groups: differing(&old_groups, &new_groups),
+    SubsystemDiff {
+        namespaces: changed_keys(&old, &new),
+        removed: old.keys().filter(|nsid| !new.contains_key(nsid)).copied().collect(),
+        ana_groups: changed_keys(&old_groups, &new_groups),
     }
 }
 
 /// Returns the keys that have different values or are present in only one map.
-fn differing<V: PartialEq>(old: &BTreeMap<u32, V>, new: &BTreeMap<u32, V>) -> BTreeSet<u32> {
+fn changed_keys<V: PartialEq>(old: &BTreeMap<u32, V>, new: &BTreeMap<u32, V>) -> BTreeSet<u32> {
     old.keys().chain(new.keys()).filter(|key| old.get(key) != new.get(key)).copied().collect()
 }
 
 impl SubsystemState {
-    fn note(&mut self, difference: &Difference, after: &Subsystem) {
+    fn record_ana_changes(&mut self, difference: &SubsystemDiff, after: &Subsystem) {
         if difference.ana_groups.is_empty() {
             return;
         }
@@ -73,12 +73,12 @@ impl ControllerManager {
     /// changes.
     pub fn set_targets(&mut self, targets: Arc<Targets>, _now: Instant) {
         let before = std::mem::replace(&mut self.targets, Arc::clone(&targets));
-        self.end_unwelcome(&targets);
+        self.terminate_revoked_controllers(&targets);
         for controller in self.controllers.values() {
             // The host may set up its block device through another controller, which reports no volatile
             // cache.
             if self.subsystem_of(controller.cntlid).is_some_and(|it| !it.volatile_cache) {
-                controller.shared.volatile_cache_announced.store(false, Ordering::Relaxed);
+                controller.shared.volatile_cache_reported.store(false, Ordering::Relaxed);
             }
         }
         self.subsystems.retain(|nqn, _| targets.subsystems.contains_key(nqn));
@@ -86,39 +86,40 @@ impl ControllerManager {
             let state = self.subsystems.entry(nqn.clone()).or_default();
             let Some(before) = before.subsystems.get(nqn) else { continue };
             let difference = difference(before, after);
-            if difference != Difference::default() {
-                state.note(&difference, after);
-                self.tell(nqn, &difference);
+            if difference != SubsystemDiff::default() {
+                state.record_ana_changes(&difference, after);
+                self.notify_subsystem_change(nqn, &difference);
             }
         }
-        self.tell_discovery(&before, &targets);
+        self.notify_discovery_change(&before, &targets);
     }
 
-    fn end_unwelcome(&mut self, targets: &Targets) {
-        let unwelcome: Vec<u16> = (self.controllers.values())
+    fn terminate_revoked_controllers(&mut self, targets: &Targets) {
+        let revoked: Vec<u16> = (self.controllers.values())
             .filter(|controller| !controller.discovery)
             .filter(|controller| {
                 let subsystem = targets.subsystems.get(&controller.subsystem);
                 !subsystem.is_some_and(|subsystem| {
-                    subsystem.access.allows(&controller.host_nqn) && subsystem.is_reached_at(controller.local)
+                    subsystem.access.allows(&controller.host_nqn)
+                        && subsystem.is_exported_at(controller.local)
                 })
             })
             .map(|controller| controller.cntlid)
             .collect();
-        for cntlid in unwelcome {
-            self.end_controller(cntlid);
+        for cntlid in revoked {
+            self.terminate_controller(cntlid);
         }
     }
 
-    fn tell(&mut self, nqn: &str, difference: &Difference) {
-        let concerned: Vec<u16> =
+    fn notify_subsystem_change(&mut self, nqn: &str, difference: &SubsystemDiff) {
+        let affected: Vec<u16> =
             (self.controllers.values()).filter(|c| c.subsystem == nqn).map(|c| c.cntlid).collect();
-        for cntlid in concerned {
+        for cntlid in affected {
             let controller = self.controller_mut(cntlid);
             for &nsid in &difference.namespaces {
                 controller.events.changed.add(nsid);
             }
-            for &nsid in &difference.gone {
+            for &nsid in &difference.removed {
                 controller.notifications.forget(nsid);
             }
             if !difference.namespaces.is_empty() {
@@ -131,12 +132,12 @@ impl ControllerManager {
         }
     }
 
-    fn tell_discovery(&mut self, before: &Targets, after: &Targets) {
+    fn notify_discovery_change(&mut self, before: &Targets, after: &Targets) {
         if !discovery::differs(before, after) {
             return;
         }
         self.discovery_generation += 1;
-        let concerned: Vec<u16> = (self.controllers.values())
+        let affected: Vec<u16> = (self.controllers.values())
             .filter(|controller| controller.discovery)
             .filter(|controller| {
                 let records = |targets| discovery::records(targets, &controller.host_nqn, controller.local);
@@ -144,7 +145,7 @@ impl ControllerManager {
             })
             .map(|controller| controller.cntlid)
             .collect();
-        for cntlid in concerned {
+        for cntlid in affected {
             self.controller_mut(cntlid).events.raise(Event::Discovery);
             self.deliver_events(cntlid);
         }

@@ -23,56 +23,56 @@ use super::keep_alive::KeepAlive;
 use super::property::Properties;
 use super::reservation::Notifications;
 use super::{
-    CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX, ConnectionId, ControllerManager, ControllerShared, Granted,
-    Queue, Refused,
+    CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX, ConnectError, ConnectedQueue, ConnectionId, ControllerManager,
+    ControllerShared, Queue,
 };
 
 /// Returns Connect Invalid Parameters for the field at byte `offset` of the SQE.
-const fn in_command(offset: u32) -> Refused {
-    Refused { status: Status::CONNECT_PARAMETER, dw0: offset }
+const fn invalid_sqe_field(offset: u32) -> ConnectError {
+    ConnectError { status: Status::CONNECT_PARAMETER, dw0: offset }
 }
 
 /// Returns Connect Invalid Parameters for the field at byte `offset` of the Connect data.
-const fn in_data(offset: u32) -> Refused {
-    Refused { status: Status::CONNECT_PARAMETER, dw0: 1 << 16 | offset }
+const fn invalid_data_field(offset: u32) -> ConnectError {
+    ConnectError { status: Status::CONNECT_PARAMETER, dw0: 1 << 16 | offset }
 }
 
-const QUEUE_ID: Refused = in_command(42);
-const QUEUE_SIZE: Refused = in_command(44);
-const CONTROLLER_ID: Refused = in_data(16);
-const SUBSYSTEM: Refused = in_data(256);
-const HOST: Refused = in_data(512);
+const QUEUE_ID: ConnectError = invalid_sqe_field(42);
+const QUEUE_SIZE: ConnectError = invalid_sqe_field(44);
+const CONTROLLER_ID: ConnectError = invalid_data_field(16);
+const SUBSYSTEM: ConnectError = invalid_data_field(256);
+const HOST: ConnectError = invalid_data_field(512);
 
-impl From<Status> for Refused {
+impl From<Status> for ConnectError {
     fn from(status: Status) -> Self {
         Self { status, dw0: 0 }
     }
 }
 
-impl Refused {
+impl ConnectError {
     /// Returns a human-readable reason for the operator.
     #[must_use]
-    pub fn why(self) -> &'static str {
+    pub fn reason(self) -> &'static str {
         match self {
-            SUBSYSTEM => "there is no such target at this address",
-            HOST => "its name is no NQN",
-            CONTROLLER_ID => "the controller that it wants a queue of is not there, or not its own",
-            QUEUE_ID | QUEUE_SIZE => "it asks for a queue that it may not have",
-            Self { status: Status::CONNECT_HOST, .. } => "the target does not let this host in",
+            SUBSYSTEM => "no such target at this address",
+            HOST => "the host NQN is invalid",
+            CONTROLLER_ID => "the requested controller does not exist or belongs to another host",
+            QUEUE_ID | QUEUE_SIZE => "invalid queue ID or queue size",
+            Self { status: Status::CONNECT_HOST, .. } => "the host is not allowed to access this target",
             Self { status: Status::CONNECT_BUSY, .. } => {
-                "it, or the node, has as many connections as the limits allow"
+                "the connection or controller limit of the host or the node has been reached"
             }
             Self { status: Status::COMMAND_SEQUENCE_ERROR, .. } => {
-                "the queue is connected already, or its controller is not enabled"
+                "the queue is already connected, or its controller is not enabled"
             }
-            _ => "its Connect is not well formed",
+            _ => "malformed Connect command",
         }
     }
 }
 
 /// Returns HOSTNQN and SUBNQN from Connect data. Both are untrusted and may contain unprintable characters.
 #[must_use]
-pub fn names_in(data: &[u8]) -> (String, String) {
+pub fn parse_nqns(data: &[u8]) -> (String, String) {
     let Ok(data) = ConnectData::ref_from_bytes(data) else { return Default::default() };
     let name = |field: &[u8]| {
         let text = field.split(|&byte| byte == 0).next().unwrap_or_default();
@@ -110,7 +110,7 @@ impl Request<'_> {
     /// HOSTID, or by source address if they have no HOSTID either.
     fn is_host_of(&self, controller: &Controller) -> bool {
         controller.host_nqn == self.host_nqn
-            && (!self.host_nqn.is_empty() || controller.host_id_sent == self.host)
+            && (!self.host_nqn.is_empty() || controller.connect_host_id == self.host)
             && (!self.is_anonymous() || controller.peer == self.peer)
     }
 
@@ -122,7 +122,7 @@ impl Request<'_> {
     }
 }
 
-fn parse(command: ConnectCommand, data: &[u8], peer: IpAddr) -> Result<Request<'_>, Refused> {
+fn parse(command: ConnectCommand, data: &[u8], peer: IpAddr) -> Result<Request<'_>, ConnectError> {
     let Ok(data) = ConnectData::ref_from_bytes(data) else {
         return Err(Status::DATA_SGL_LENGTH_INVALID.into());
     };
@@ -152,13 +152,13 @@ impl ControllerManager {
         sqe: &Sqe,
         data: &[u8],
         now: Instant,
-    ) -> Result<Arc<Granted>, Refused> {
+    ) -> Result<Arc<ConnectedQueue>, ConnectError> {
         let request = parse(sqe.as_connect(), data, peer)?;
         if self.queues.contains_key(&connection) {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
         self.check_access(&request, local)?;
-        if self.connections_of(&request) >= self.config.limits.connections_per_host_max as usize {
+        if self.host_connection_count(&request) >= self.config.limits.connections_per_host_max as usize {
             return Err(Status::CONNECT_BUSY.into());
         }
         let granted = match request.command.queue_id.get() {
@@ -168,20 +168,20 @@ impl ControllerManager {
         Ok(Arc::new(granted))
     }
 
-    fn connections_of(&self, request: &Request<'_>) -> usize {
-        let of_host = self.controllers.values().filter(|controller| request.is_host_of(controller));
-        of_host.map(|controller| 1 + controller.io.len()).sum()
+    fn host_connection_count(&self, request: &Request<'_>) -> usize {
+        let same_host = self.controllers.values().filter(|controller| request.is_host_of(controller));
+        same_host.map(|controller| 1 + controller.io.len()).sum()
     }
 
-    fn check_access(&self, request: &Request<'_>, local: SocketAddr) -> Result<(), Refused> {
+    fn check_access(&self, request: &Request<'_>, local: SocketAddr) -> Result<(), ConnectError> {
         if request.subsystem == DISCOVERY_NQN {
             return Ok(());
         }
         let subsystem = self.targets.subsystems.get(request.subsystem);
         // A subsystem that does not listen on this address is treated as nonexistent.
-        let reached =
-            |subsystem: &&Subsystem| self.targets.is_io_port(local) && subsystem.is_reached_at(local);
-        let subsystem = subsystem.filter(reached).ok_or(SUBSYSTEM)?;
+        let is_exported =
+            |subsystem: &&Subsystem| self.targets.is_io_port(local) && subsystem.is_exported_at(local);
+        let subsystem = subsystem.filter(is_exported).ok_or(SUBSYSTEM)?;
         if subsystem.access.allows(request.host_nqn) { Ok(()) } else { Err(Status::CONNECT_HOST.into()) }
     }
 
@@ -191,12 +191,12 @@ impl ControllerManager {
         local: SocketAddr,
         request: &Request<'_>,
         now: Instant,
-    ) -> Result<Granted, Refused> {
+    ) -> Result<ConnectedQueue, ConnectError> {
         if request.cntlid != CONTROLLER_ANY {
             return Err(CONTROLLER_ID);
         }
         let entries = queue_entries(&request.command, ADMIN_QUEUE_ENTRIES_MAX)?;
-        let cntlid = self.free_cntlid(request).ok_or(Status::CONNECT_BUSY)?;
+        let cntlid = self.allocate_cntlid(request).ok_or(Status::CONNECT_BUSY)?;
         let discovery = request.subsystem == DISCOVERY_NQN;
         let session = self.new_session();
         let controller = Controller {
@@ -204,7 +204,7 @@ impl ControllerManager {
             subsystem: request.subsystem.to_owned(),
             host_nqn: request.host_nqn.to_owned(),
             host: request.reservation_host(session),
-            host_id_sent: request.host,
+            connect_host_id: request.host,
             peer: request.peer,
             discovery,
             local,
@@ -212,25 +212,25 @@ impl ControllerManager {
             session,
             shared: Arc::new(ControllerShared {
                 session: session.into(),
-                heard: now.0.into(),
+                last_traffic_ns: now.0.into(),
                 ..Default::default()
             }),
             admin: connection,
             io: BTreeMap::new(),
-            io_granted: if discovery { 0 } else { self.config.limits.io_queues_max },
+            io_queues_allocated: if discovery { 0 } else { self.config.limits.io_queues_max },
             properties: Properties::new(discovery),
             features: Features::new(now),
             events: Events::new(discovery),
             errors: ErrorLog::default(),
             notifications: Notifications::default(),
             keep_alive: KeepAlive::new(request.command.keep_alive_ms.get()),
-            reserving: BTreeMap::new(),
+            pending_reservations: BTreeMap::new(),
             identified: false,
         };
-        let granted = grant(&controller, &request.command, 0, entries);
+        let granted = connected_queue(&controller, &request.command, 0, entries);
         self.controllers.insert(cntlid, controller);
         self.queues.insert(connection, Queue { cntlid, qid: 0 });
-        self.note_life(cntlid, now);
+        self.restart_keep_alive(cntlid, now);
         Ok(granted)
     }
 
@@ -240,43 +240,43 @@ impl ControllerManager {
         request: &Request<'_>,
         qid: u16,
         now: Instant,
-    ) -> Result<Granted, Refused> {
+    ) -> Result<ConnectedQueue, ConnectError> {
         let entries = queue_entries(&request.command, self.config.limits.io_queue_entries_max)?;
         let controller = self.controllers.get_mut(&request.cntlid).ok_or(CONTROLLER_ID)?;
         // Every mismatch gets the same status, so that a host cannot probe for other hosts' controllers.
         if controller.subsystem != request.subsystem
             || !request.is_host_of(controller)
-            || controller.host_id_sent != request.host
+            || controller.connect_host_id != request.host
             || controller.discovery
         {
             return Err(CONTROLLER_ID);
         }
-        if qid > controller.io_granted {
+        if qid > controller.io_queues_allocated {
             return Err(QUEUE_ID);
         }
         if controller.io.contains_key(&qid) || !controller.shared.is_ready() {
             return Err(Status::COMMAND_SEQUENCE_ERROR.into());
         }
         controller.io.insert(qid, connection);
-        let granted = grant(controller, &request.command, qid, entries);
+        let granted = connected_queue(controller, &request.command, qid, entries);
         self.queues.insert(connection, Queue { cntlid: granted.cntlid, qid });
-        self.note_life(granted.cntlid, now);
+        self.restart_keep_alive(granted.cntlid, now);
         Ok(granted)
     }
 
     /// Allocates an unused CNTLID, or returns `None` if a controller limit is reached. IDs are assigned
     /// round-robin, so that a released ID is not reused soon.
-    fn free_cntlid(&mut self, request: &Request<'_>) -> Option<u16> {
-        let of_host = |controller: &&Controller| {
+    fn allocate_cntlid(&mut self, request: &Request<'_>) -> Option<u16> {
+        let same_host = |controller: &&Controller| {
             request.is_host_of(controller) && controller.subsystem == request.subsystem
         };
         let (min, max) = (self.config.cntlid_min, self.config.cntlid_max);
-        let room = usize::from(self.config.limits.controllers_max.min(max - min + 1));
+        let capacity = usize::from(self.config.limits.controllers_max.min(max - min + 1));
         let discovery = self.controllers.values().filter(|controller| controller.discovery).count();
-        if self.controllers.len() >= room
-            || self.controllers.values().filter(of_host).count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
+        if self.controllers.len() >= capacity
+            || self.controllers.values().filter(same_host).count() >= CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX
             // Discovery is open to any host NQN, so it must not be able to use up all controllers.
-            || request.subsystem == DISCOVERY_NQN && discovery >= room.div_ceil(2)
+            || request.subsystem == DISCOVERY_NQN && discovery >= capacity.div_ceil(2)
         {
             return None;
         }
@@ -287,7 +287,7 @@ impl ControllerManager {
     }
 }
 
-fn queue_entries(command: &ConnectCommand, max: u16) -> Result<u16, Refused> {
+fn queue_entries(command: &ConnectCommand, max: u16) -> Result<u16, ConnectError> {
     match command.queue_size.get() {
         0 => Err(QUEUE_SIZE),
         last if last >= max => Err(QUEUE_SIZE),
@@ -295,8 +295,13 @@ fn queue_entries(command: &ConnectCommand, max: u16) -> Result<u16, Refused> {
     }
 }
 
-fn grant(controller: &Controller, command: &ConnectCommand, qid: u16, queue_entries: u16) -> Granted {
-    Granted {
+fn connected_queue(
+    controller: &Controller,
+    command: &ConnectCommand,
+    qid: u16,
+    queue_entries: u16,
+) -> ConnectedQueue {
+    ConnectedQueue {
         subsystem: controller.subsystem.clone(),
         host: controller.host,
         host_nqn: controller.host_nqn.clone(),

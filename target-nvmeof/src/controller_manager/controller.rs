@@ -25,7 +25,7 @@ pub(super) struct Controller {
     /// The identifier used for reservations: the HOSTID, unless the host sent neither a HOSTID nor an NQN.
     pub host: HostId,
     /// HOSTID of the admin queue's Connect.
-    pub host_id_sent: HostId,
+    pub connect_host_id: HostId,
     /// The address the host connected from.
     pub peer: IpAddr,
     pub discovery: bool,
@@ -39,7 +39,7 @@ pub(super) struct Controller {
     /// The I/O queues, by QID.
     pub io: BTreeMap<u16, ConnectionId>,
     /// Number of I/O queues allocated to the host (Number of Queues feature).
-    pub io_granted: u16,
+    pub io_queues_allocated: u16,
     pub properties: Properties,
     pub features: Features,
     pub events: Events,
@@ -49,7 +49,7 @@ pub(super) struct Controller {
     /// True if the host has read Identify Controller since it enabled the controller.
     pub identified: bool,
     /// Outstanding Get and Set Features commands forwarded to a volume ([`super::Effect::Reserve`]), by CID.
-    pub reserving: BTreeMap<u16, super::reservation::Persistence>,
+    pub pending_reservations: BTreeMap<u16, super::reservation::Persistence>,
 }
 
 impl Controller {
@@ -59,16 +59,16 @@ impl Controller {
         self.events.reset();
         self.features = Features::new(now);
         self.identified = false;
-        self.shared.volatile_cache_announced.store(false, Ordering::Relaxed);
+        self.shared.volatile_cache_reported.store(false, Ordering::Relaxed);
         self.shared.reset(session);
     }
 
     /// Records the VWC value that the host read in Identify Controller. Only the first read counts: the host
     /// driver decides then whether to send Flush commands, and does not see later reads by management tools.
-    pub fn note_identified(&mut self, has_volatile_cache: bool) {
+    pub fn record_identify(&mut self, has_volatile_cache: bool) {
         if !self.identified {
             self.identified = true;
-            self.shared.volatile_cache_announced.store(has_volatile_cache, Ordering::Relaxed);
+            self.shared.volatile_cache_reported.store(has_volatile_cache, Ordering::Relaxed);
         }
     }
 

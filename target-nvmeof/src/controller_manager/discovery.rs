@@ -46,10 +46,10 @@ pub(super) struct Record<'a> {
 
 /// Returns true if the Discovery log page of any host may differ between the two configurations.
 pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
-    fn shown(targets: &Targets) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>)> {
+    fn visible(targets: &Targets) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>)> {
         targets.subsystems.iter().map(|(nqn, subsystem)| (nqn.as_str(), &subsystem.access, &subsystem.listen))
     }
-    before.ports != after.ports || before.referrals != after.referrals || !shown(before).eq(shown(after))
+    before.ports != after.ports || before.referrals != after.referrals || !visible(before).eq(visible(after))
 }
 
 /// Returns the log entries for a host that connected to `local`.
@@ -57,13 +57,13 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
     let reachable: Vec<_> = (targets.ports.iter())
         .filter_map(|port| address_for(port, port.listen, local).map(|address| (port, address)))
         .collect();
-    let elsewhere = reachable.iter().any(|(port, _)| port.listen.port() != DISCOVERY_PORT);
-    let for_io = |port: &&Port| !elsewhere || port.listen.port() != DISCOVERY_PORT;
+    let has_other_port = reachable.iter().any(|(port, _)| port.listen.port() != DISCOVERY_PORT);
+    let is_advertised = |port: &&Port| !has_other_port || port.listen.port() != DISCOVERY_PORT;
 
     let mut records = Vec::new();
     for (nqn, subsystem) in &targets.subsystems {
         if nqn != DISCOVERY_NQN && subsystem.access.allows(host_nqn) {
-            for port in targets.ports.iter().filter(for_io) {
+            for port in targets.ports.iter().filter(is_advertised) {
                 let first = records.len();
                 for listen in subsystem.addresses_on(port.listen) {
                     let Some(address) = address_for(port, listen, local) else { continue };
@@ -98,8 +98,8 @@ fn address_for(port: &Port, listen: SocketAddr, local: SocketAddr) -> Option<Soc
     if listen.ip().is_unspecified() {
         // A wildcard address serves only its own address family, unless the host has just connected through
         // it.
-        let reached = listen.is_ipv4() == local.is_ipv4() || listen.port() == local.port();
-        return reached.then(|| SocketAddr::new(local.ip(), listen.port()));
+        let is_exported = listen.is_ipv4() == local.is_ipv4() || listen.port() == local.port();
+        return is_exported.then(|| SocketAddr::new(local.ip(), listen.port()));
     }
     (!listen.ip().is_loopback() || local.ip().is_loopback()).then_some(listen)
 }

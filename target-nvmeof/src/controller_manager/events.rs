@@ -11,7 +11,7 @@ use crate::limits::AERS_MAX;
 use crate::wire::Status;
 use crate::wire::log::lid;
 
-use super::answer::{Outcome, Reply};
+use super::response::{Outcome, Reply};
 use super::{ConnectionId, ControllerManager, Queue};
 
 /// The kinds of asynchronous events.
@@ -120,12 +120,12 @@ impl Events {
         }
     }
 
-    /// Unmasks the events of log page `log` after a read. If `whole` is set, also clears pending events.
-    pub fn log_read(&mut self, log: u8, whole: bool) {
+    /// Unmasks the events of log page `log` after a read. If `entire_page` is set, also clears pending events.
+    pub fn log_read(&mut self, log: u8, entire_page: bool) {
         for event in KINDS.into_iter().filter(|event| event.log() == log) {
             let slot = &mut self.slots[event as usize];
             slot.masked = false;
-            slot.pending &= !whole;
+            slot.pending &= !entire_page;
         }
     }
 
@@ -192,7 +192,7 @@ impl ControllerManager {
             return Err(Status::AER_LIMIT);
         }
         requests.push_back(cid);
-        Ok(Reply::Later)
+        Ok(Reply::Deferred)
     }
 
     /// Drops the Asynchronous Event Request `cid` without a completion: the host has reused its CID.
@@ -204,13 +204,13 @@ impl ControllerManager {
 
     /// Completes outstanding Asynchronous Event Requests with pending events.
     pub(super) fn deliver_events(&mut self, cntlid: u16) {
-        let controller = self.controllers.get_mut(&cntlid).expect("events of a controller that lives");
+        let controller = self.controllers.get_mut(&cntlid).expect("the controller exists");
         if !controller.shared.is_ready() {
             return;
         }
         let admin = controller.admin;
         while let Some((cid, result)) = self.controller_mut(cntlid).events.next() {
-            self.complete(admin, cid, Status::SUCCESS, super::answer::Answer::value(result));
+            self.complete(admin, cid, Status::SUCCESS, super::response::Response::value(result));
         }
     }
 }

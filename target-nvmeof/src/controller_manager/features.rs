@@ -7,9 +7,9 @@ use crate::wire::feature::{HOST_BEHAVIOR_BYTES, HOST_ID_BYTES, Select, TIMESTAMP
 use crate::wire::{Sqe, Status};
 
 use super::ControllerManager;
-use super::answer::{Answer, Outcome};
 use super::keep_alive::KeepAlive;
 use super::reservation::Persistence;
+use super::response::{Outcome, Response};
 
 /// Default over-temperature threshold, which is never reached.
 const NO_OVER_TEMPERATURE: u16 = 0xFFFF;
@@ -55,7 +55,7 @@ impl Clock {
         let elapsed = now.since(self.at).as_millis() as u64;
         let milliseconds = self.milliseconds.wrapping_add(elapsed).to_le_bytes();
         Timestamp {
-            milliseconds: *milliseconds.first_chunk().expect("six of eight"),
+            milliseconds: *milliseconds.first_chunk().expect("a u64 has at least 6 bytes"),
             attributes: u8::from(self.set_by_host) << 1,
             reserved: 0,
         }
@@ -135,8 +135,8 @@ impl ControllerManager {
             Select::Default | Select::Saved => self.default_feature(cntlid, sqe, feature, now),
             Select::Capabilities => {
                 let data = sqe.sgl.length.get();
-                let answer = if data == 0 { Answer::DONE } else { Answer::data(&[], data) };
-                Ok(Answer { dw0: capabilities, ..answer }.into())
+                let response = if data == 0 { Response::DONE } else { Response::data(&[], data) };
+                Ok(Response { dw0: capabilities, ..response }.into())
             }
         }
     }
@@ -151,21 +151,21 @@ impl ControllerManager {
             fid::TEMPERATURE => features.over_temperature.into(),
             fid::ERROR_RECOVERY => features.error_recovery,
             fid::WRITE_CACHE => 1,
-            fid::QUEUES => queues(controller.io_granted),
+            fid::QUEUES => queues(controller.io_queues_allocated),
             fid::WRITE_ATOMICITY => features.write_atomicity,
             fid::ASYNC_EVENTS => controller.events.configuration,
             fid::KEEP_ALIVE => controller.keep_alive.timeout_ms,
             fid::TIMESTAMP => {
-                return Ok(Answer::data(features.timestamp.read(now).as_bytes(), TIMESTAMP_BYTES).into());
+                return Ok(Response::data(features.timestamp.read(now).as_bytes(), TIMESTAMP_BYTES).into());
             }
             fid::HOST_BEHAVIOR => {
-                return Ok(Answer::data(&features.host_behavior, HOST_BEHAVIOR_BYTES).into());
+                return Ok(Response::data(&features.host_behavior, HOST_BEHAVIOR_BYTES).into());
             }
-            fid::HOST_ID => return host_id(&controller.host_id_sent.0, sqe),
+            fid::HOST_ID => return host_id(&controller.connect_host_id.0, sqe),
             fid::RESERVATION_MASK => return self.get_reservation_mask(cntlid, sqe.nsid.get()),
             _ => return Err(Status::INVALID_FIELD),
         };
-        Ok(Answer::value(value).into())
+        Ok(Response::value(value).into())
     }
 
     fn default_feature(&self, cntlid: u16, sqe: &Sqe, feature: u8, now: Instant) -> Outcome {
@@ -174,15 +174,17 @@ impl ControllerManager {
             fid::WRITE_CACHE => 1,
             fid::QUEUES => queues(self.config.limits.io_queues_max),
             fid::TIMESTAMP => {
-                return Ok(
-                    Answer::data(Features::new(now).timestamp.read(now).as_bytes(), TIMESTAMP_BYTES).into()
-                );
+                return Ok(Response::data(
+                    Features::new(now).timestamp.read(now).as_bytes(),
+                    TIMESTAMP_BYTES,
+                )
+                .into());
             }
-            fid::HOST_BEHAVIOR => return Ok(Answer::data(&[], HOST_BEHAVIOR_BYTES).into()),
-            fid::HOST_ID => return host_id(&self.controller(cntlid).host_id_sent.0, sqe),
+            fid::HOST_BEHAVIOR => return Ok(Response::data(&[], HOST_BEHAVIOR_BYTES).into()),
+            fid::HOST_ID => return host_id(&self.controller(cntlid).connect_host_id.0, sqe),
             _ => 0,
         };
-        Ok(Answer::value(value).into())
+        Ok(Response::value(value).into())
     }
 
     /// Executes Set Features.
@@ -198,7 +200,7 @@ impl ControllerManager {
             fid::QUEUES => return self.set_queues(cntlid, value),
             fid::KEEP_ALIVE => {
                 self.controller_mut(cntlid).keep_alive.timeout_ms = KeepAlive::round(value);
-                self.note_life(cntlid, now);
+                self.restart_keep_alive(cntlid, now);
             }
             fid::ASYNC_EVENTS => self.controller_mut(cntlid).events.configure(value)?,
             fid::TIMESTAMP => self.controller_mut(cntlid).features.timestamp = Clock::set(data, now)?,
@@ -213,7 +215,7 @@ impl ControllerManager {
             fid::WRITE_CACHE => {}
             _ => self.controller_mut(cntlid).features.set(feature, value, data)?,
         }
-        Ok(Answer::DONE.into())
+        Ok(Response::DONE.into())
     }
 
     fn set_queues(&mut self, cntlid: u16, value: u32) -> Outcome {
@@ -226,8 +228,8 @@ impl ControllerManager {
         if !controller.io.is_empty() {
             return Err(Status::COMMAND_SEQUENCE_ERROR);
         }
-        controller.io_granted = (submission.min(completion) + 1).min(io_queues_max);
-        Ok(Answer::value(queues(controller.io_granted)).into())
+        controller.io_queues_allocated = (submission.min(completion) + 1).min(io_queues_max);
+        Ok(Response::value(queues(controller.io_queues_allocated)).into())
     }
 }
 
@@ -261,5 +263,5 @@ fn host_id(host: &[u8; 16], sqe: &Sqe) -> Outcome {
     if sqe.cdw11.get() & 1 == 0 {
         return Err(Status::INVALID_FIELD);
     }
-    Ok(Answer::data(host, HOST_ID_BYTES).into())
+    Ok(Response::data(host, HOST_ID_BYTES).into())
 }

@@ -9,12 +9,12 @@ use crate::wire::identify::CSI_NVM;
 use crate::wire::log::{ANA_GROUPS_ONLY, GetLogPage, SmartLog, lid};
 use crate::wire::{Sqe, Status, sqe};
 
-use super::answer::{Answer, Outcome};
 use super::controller::Controller;
 use super::events::{ChangedNamespaces, Event};
 use super::features::known_features;
 use super::identify::padded;
 use super::reservation::NSID_ALL;
+use super::response::{Outcome, Response};
 use super::{ControllerManager, ana, discovery};
 
 /// Pages of I/O controllers.
@@ -52,9 +52,9 @@ impl ControllerManager {
         }
         let window = self.window(controller, sqe, &command, now)?;
         if !command.retain_event {
-            self.note_read(cntlid, &command, window.page_bytes);
+            self.clear_on_read(cntlid, &command, window.page_bytes);
         }
-        Ok(Answer::data(&window.bytes, command.bytes as u32).into())
+        Ok(Response::data(&window.bytes, command.bytes as u32).into())
     }
 
     fn window(
@@ -123,11 +123,11 @@ impl ControllerManager {
     }
 
     /// Handles a read with RAE = 0: clears the event and, for clear-on-read log pages, the entries returned.
-    fn note_read(&mut self, cntlid: u16, command: &GetLogPage, page_bytes: u64) {
+    fn clear_on_read(&mut self, cntlid: u16, command: &GetLogPage, page_bytes: u64) {
         let controller = self.controller_mut(cntlid);
         let end = command.offset.saturating_add(command.bytes);
-        let whole = command.offset == 0 && end >= page_bytes;
-        controller.events.log_read(command.lid, whole);
+        let entire_page = command.offset == 0 && end >= page_bytes;
+        controller.events.log_read(command.lid, entire_page);
         match command.lid {
             lid::CHANGED_NAMESPACES if end >= controller.events.changed.page().len() as u64 => {
                 controller.events.changed.clear();
@@ -206,7 +206,7 @@ fn effects() -> Vec<u8> {
         sqe::admin::ASYNC_EVENT,
         sqe::admin::KEEP_ALIVE,
     ];
-    let quiet = [
+    let non_modifying = [
         sqe::io::FLUSH,
         sqe::io::READ,
         sqe::io::COMPARE,
@@ -216,10 +216,10 @@ fn effects() -> Vec<u8> {
         sqe::io::RESERVATION_ACQUIRE,
         sqe::io::RESERVATION_RELEASE,
     ];
-    let writing = [sqe::io::WRITE, sqe::io::WRITE_ZEROES, sqe::io::DATASET_MANAGEMENT, sqe::io::COPY];
+    let modifying = [sqe::io::WRITE, sqe::io::WRITE_ZEROES, sqe::io::DATASET_MANAGEMENT, sqe::io::COPY];
     let entries = (admin.into_iter().map(|opcode| (usize::from(opcode), CSUPP)))
-        .chain(quiet.into_iter().map(|opcode| (IO + usize::from(opcode), CSUPP)))
-        .chain(writing.into_iter().map(|opcode| (IO + usize::from(opcode), CSUPP | LBCC)));
+        .chain(non_modifying.into_iter().map(|opcode| (IO + usize::from(opcode), CSUPP)))
+        .chain(modifying.into_iter().map(|opcode| (IO + usize::from(opcode), CSUPP | LBCC)));
     table(1024, entries)
 }
 

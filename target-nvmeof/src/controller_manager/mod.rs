@@ -5,7 +5,7 @@
 //! time; [`ControllerManager::next_deadline`] returns when to call [`ControllerManager::tick`].
 //!
 //! **Invariants.** A controller lives exactly as long as its admin queue's connection. Terminating it first
-//! sets [`ControllerShared::dead`], then closes all its connections. Every command completes exactly once,
+//! sets [`ControllerShared::terminated`], then closes all its connections. Every command completes exactly once,
 //! except Asynchronous Event Requests (completed by an event, or never) and commands on closed connections.
 //! All state that a host can create is bounded: controllers, queues, events, notifications and errors.
 //!
@@ -15,7 +15,6 @@
 //! anyway.
 
 mod ana;
-mod answer;
 mod command;
 mod config;
 mod connect;
@@ -27,11 +26,12 @@ mod features;
 mod identify;
 mod keep_alive;
 mod log_pages;
-mod plan;
 mod property;
 mod report;
 mod reservation;
+mod response;
 mod shared;
+mod transfer;
 
 #[cfg(test)]
 mod tests;
@@ -51,13 +51,13 @@ use crate::view::Targets;
 use crate::wire::{Cqe, Status};
 
 use config::SubsystemState;
-pub use connect::{Endpoints, names_in};
+pub use connect::{Endpoints, parse_nqns};
 use controller::Controller;
 
 pub use error_log::IoError;
-pub use plan::{QueueKind, data_plan};
 pub use report::ControllerReport;
 pub use shared::ControllerShared;
+pub use transfer::{QueueKind, data_transfer};
 
 /// Configuration of the controller manager.
 #[derive(Clone, Debug)]
@@ -98,7 +98,7 @@ pub enum Effect {
         cid: u16,
         /// Completion queue entry.
         cqe: Cqe,
-        /// Data to send before the completion, zero-padded to the length given by [`data_plan`].
+        /// Data to send before the completion, zero-padded to the length given by [`data_transfer`].
         data: Option<Box<[u8]>>,
     },
     /// Close the connection without sending anything more. Calling [`ControllerManager::disconnected`] is then optional.
@@ -123,7 +123,7 @@ pub enum Effect {
 
 /// A queue created by a successful Connect.
 #[derive(Clone, Debug)]
-pub struct Granted {
+pub struct ConnectedQueue {
     /// The subsystem's NQN.
     pub subsystem: String,
     /// The host's identifier for reservations. Hosts with an NQN that leave HOSTID zero share one
@@ -150,19 +150,19 @@ pub struct Granted {
     pub dw0: u32,
 }
 
-impl Granted {
+impl ConnectedQueue {
     /// Returns true if the controller was terminated or reset after this I/O queue was created. No command of
     /// the queue may take effect after that. The host may learn of it before the queue's connection is told
     /// to close.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.shared.is_dead() || self.shared.session.load(Ordering::Acquire) != self.session
+        self.shared.is_terminated() || self.shared.session.load(Ordering::Acquire) != self.session
     }
 }
 
 /// Why Connect failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct ConnectError {
     /// Completion status.
     pub status: Status,
     /// DW0 of the completion, which identifies the invalid parameter.
@@ -226,7 +226,7 @@ impl ControllerManager {
     pub fn disconnected(&mut self, connection: ConnectionId) {
         match self.queues.remove(&connection) {
             None => {}
-            Some(Queue { cntlid, qid: 0 }) => self.end_controller(cntlid),
+            Some(Queue { cntlid, qid: 0 }) => self.terminate_controller(cntlid),
             Some(Queue { cntlid, qid }) => {
                 self.controller_mut(cntlid).io.remove(&qid);
             }
@@ -243,17 +243,17 @@ impl ControllerManager {
     }
 
     fn controller(&self, cntlid: u16) -> &Controller {
-        self.controllers.get(&cntlid).expect("a queue's controller lives")
+        self.controllers.get(&cntlid).expect("every queue has a controller")
     }
 
     fn controller_mut(&mut self, cntlid: u16) -> &mut Controller {
-        self.controllers.get_mut(&cntlid).expect("a queue's controller lives")
+        self.controllers.get_mut(&cntlid).expect("every queue has a controller")
     }
 
     /// Removes the controller and closes all its connections.
-    fn end_controller(&mut self, cntlid: u16) {
+    fn terminate_controller(&mut self, cntlid: u16) {
         let Some(controller) = self.controllers.remove(&cntlid) else { return };
-        controller.shared.end();
+        controller.shared.terminate();
         if let Some(at) = controller.keep_alive.armed {
             self.timers.remove(&(at, cntlid));
         }

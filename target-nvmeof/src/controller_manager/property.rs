@@ -17,7 +17,7 @@ use crate::wire::fabrics::property;
 use crate::wire::{Sqe, Status};
 
 use super::ControllerManager;
-use super::answer::{Answer, Outcome};
+use super::response::{Outcome, Response};
 
 /// VS: 1.4.
 pub(super) const VERSION: u32 = 0x0001_0400;
@@ -31,7 +31,7 @@ mod cc {
     pub const SHUTDOWN: u32 = 3 << 14;
     /// IOSQES and IOCQES: 2^6 and 2^4 bytes.
     pub const ENTRY_SIZES: u32 = 0xFF << 16;
-    pub const ENTRY_SIZES_WANTED: u32 = 6 << 16 | 4 << 20;
+    pub const ENTRY_SIZES_REQUIRED: u32 = 6 << 16 | 4 << 20;
 }
 
 /// CSTS bits (Base, section 3.1.3.6).
@@ -87,7 +87,7 @@ impl Properties {
         let enable = value & cc::ENABLE != 0;
         let shutdown = value & cc::SHUTDOWN != 0;
         match (self.state, enable) {
-            (State::Disabled, true) if !self.is_sound(value) => {
+            (State::Disabled, true) if !self.is_valid_configuration(value) => {
                 self.state = State::Failed;
                 Change::None
             }
@@ -107,9 +107,9 @@ impl Properties {
         }
     }
 
-    fn is_sound(&self, value: u32) -> bool {
+    fn is_valid_configuration(&self, value: u32) -> bool {
         // Discovery controllers have no I/O queues, so IOSQES and IOCQES do not apply.
-        let entry_sizes = self.discovery || value & cc::ENTRY_SIZES == cc::ENTRY_SIZES_WANTED;
+        let entry_sizes = self.discovery || value & cc::ENTRY_SIZES == cc::ENTRY_SIZES_REQUIRED;
         entry_sizes && value & (cc::COMMAND_SETS | cc::PAGE_SIZE | cc::ARBITRATION) == 0
     }
 }
@@ -135,7 +135,7 @@ impl ControllerManager {
             (0, property::STATUS) => u64::from(properties.status()),
             _ => return Err(Status::INVALID_FIELD),
         };
-        Ok(Answer { dw0: value as u32, dw1: (value >> 32) as u32, data: None }.into())
+        Ok(Response { dw0: value as u32, dw1: (value >> 32) as u32, data: None }.into())
     }
 
     /// Executes Property Set (Base, section 6.6). Only CC is writable.
@@ -156,7 +156,7 @@ impl ControllerManager {
                 self.close_io_queues(cntlid);
             }
         }
-        self.note_life(cntlid, now);
-        Ok(Answer::DONE.into())
+        self.restart_keep_alive(cntlid, now);
+        Ok(Response::DONE.into())
     }
 }

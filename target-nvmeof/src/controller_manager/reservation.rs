@@ -12,8 +12,8 @@ use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
 use crate::wire::log::ReservationNotification;
 use crate::wire::{Sqe, Status};
 
-use super::answer::{Answer, Outcome, Reply};
 use super::events::Event;
+use super::response::{Outcome, Reply, Response};
 use super::{ConnectionId, ControllerManager, Effect, ana};
 
 /// The broadcast NSID.
@@ -103,11 +103,11 @@ impl ControllerManager {
     /// Notifies the affected hosts of changes to their registrations and reservations.
     pub fn reservation_notices(&mut self, notices: &[Notice], _now: Instant) {
         for notice in notices {
-            let concerned: Vec<u16> = (self.controllers.values())
+            let affected: Vec<u16> = (self.controllers.values())
                 .filter(|controller| !controller.discovery && controller.host == notice.host)
                 .map(|controller| controller.cntlid)
                 .collect();
-            for cntlid in concerned {
+            for cntlid in affected {
                 self.notify(cntlid, notice);
             }
         }
@@ -115,9 +115,9 @@ impl ControllerManager {
 
     fn notify(&mut self, cntlid: u16, notice: &Notice) {
         let Self { targets, controllers, .. } = self;
-        let controller = controllers.get_mut(&cntlid).expect("just found");
+        let controller = controllers.get_mut(&cntlid).expect("the controller was just found");
         let Some(subsystem) = targets.subsystems.get(&controller.subsystem) else { return };
-        for (nsid, namespace) in ana::shown(subsystem) {
+        for (nsid, namespace) in ana::active_namespaces(subsystem) {
             if namespace.volume.id == notice.volume && controller.notifications.add(nsid, notice.kind) {
                 controller.events.raise(Event::Reservation);
             }
@@ -127,7 +127,7 @@ impl ControllerManager {
 
     pub(super) fn get_reservation_mask(&self, cntlid: u16, nsid: u32) -> Outcome {
         self.active_namespace(cntlid, nsid)?;
-        Ok(Answer::value(u32::from(self.controller(cntlid).notifications.mask(nsid))).into())
+        Ok(Response::value(u32::from(self.controller(cntlid).notifications.mask(nsid))).into())
     }
 
     pub(super) fn set_reservation_mask(&mut self, cntlid: u16, sqe: &Sqe) -> Outcome {
@@ -135,7 +135,7 @@ impl ControllerManager {
         let nsids: Vec<u32> = match sqe.nsid.get() {
             NSID_ALL => {
                 let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_NAMESPACE)?;
-                ana::shown(subsystem).map(|(nsid, _)| nsid).collect()
+                ana::active_namespaces(subsystem).map(|(nsid, _)| nsid).collect()
             }
             nsid => {
                 self.active_namespace(cntlid, nsid)?;
@@ -145,7 +145,7 @@ impl ControllerManager {
         for nsid in nsids {
             self.controller_mut(cntlid).notifications.set_mask(nsid, mask);
         }
-        Ok(Answer::DONE.into())
+        Ok(Response::DONE.into())
     }
 
     /// Executes Get or Set Features 83h. The volume stores the value, so the command completes in
@@ -154,10 +154,10 @@ impl ControllerManager {
         let volume = self.active_namespace(cntlid, sqe.nsid.get())?.volume.id;
         let cid = sqe.cid.get();
         let controller = self.controller_mut(cntlid);
-        if controller.reserving.len() >= usize::from(ADMIN_QUEUE_ENTRIES_MAX) {
+        if controller.pending_reservations.len() >= usize::from(ADMIN_QUEUE_ENTRIES_MAX) {
             return Err(Status::INTERNAL_ERROR);
         }
-        if controller.reserving.insert(cid, what).is_some() {
+        if controller.pending_reservations.insert(cid, what).is_some() {
             return Err(Status::COMMAND_ID_CONFLICT);
         }
         let (connection, host, session) = (controller.admin, controller.host, controller.session);
@@ -167,7 +167,7 @@ impl ControllerManager {
         };
         let issuer = Issuer::new(host, session);
         self.effects.push_back(Effect::Reserve { connection, cid, volume, issuer, action });
-        Ok(Reply::Later)
+        Ok(Reply::Deferred)
     }
 
     /// Completes the command behind an [`Effect::Reserve`] with the volume's outcome or error status.
@@ -179,16 +179,16 @@ impl ControllerManager {
         now: Instant,
     ) {
         let Some(queue) = self.queues.get(&connection).copied() else { return };
-        let Some(what) = self.controller_mut(queue.cntlid).reserving.remove(&cid) else { return };
+        let Some(what) = self.controller_mut(queue.cntlid).pending_reservations.remove(&cid) else { return };
         match outcome {
             Ok(VolumeOutcome::Reservation { report, notices }) => {
                 let persist = report.is_some_and(|report| report.persist);
                 let value = u32::from(what == Persistence::Get && persist);
-                self.complete(connection, cid, Status::SUCCESS, Answer::value(value));
+                self.complete(connection, cid, Status::SUCCESS, Response::value(value));
                 self.reservation_notices(&notices, now);
             }
-            Ok(_) => self.complete(connection, cid, Status::SUCCESS, Answer::DONE),
-            Err(status) => self.complete(connection, cid, status, Answer::DONE),
+            Ok(_) => self.complete(connection, cid, Status::SUCCESS, Response::DONE),
+            Err(status) => self.complete(connection, cid, status, Response::DONE),
         }
     }
 }

@@ -6,11 +6,11 @@ use std::time::Duration;
 use ashlar_env::clock::Instant;
 
 /// Time for which hosts can be assumed to wait for a command. The Linux default timeout is 30 s.
-const COMMAND_TIME_MAX: Duration = Duration::from_secs(25);
+const HOST_COMMAND_TIMEOUT: Duration = Duration::from_secs(25);
 /// A host that has sent traffic within this interval has not yet abandoned any command.
-const MOMENT: Duration = Duration::from_millis(200);
+const SILENCE_MIN: Duration = Duration::from_millis(200);
 
-/// State and counters of one controller. All accesses are relaxed, except to [`Self::dead`],
+/// State and counters of one controller. All accesses are relaxed, except to [`Self::terminated`],
 /// [`Self::session`] and [`Self::ready`].
 #[derive(Debug, Default)]
 pub struct ControllerShared {
@@ -18,18 +18,18 @@ pub struct ControllerShared {
     /// Command Sequence Error (0/0Ch).
     pub ready: AtomicBool,
     /// True once the controller is terminated. None of its commands may take effect after that.
-    pub dead: AtomicBool,
+    pub terminated: AtomicBool,
     /// The current session number, which changes on every reset.
     pub session: AtomicU64,
     /// Set by connections when commands arrive, cleared by the keep-alive timer (CTRATT.TBKAS).
     pub traffic: AtomicBool,
     /// Time of the host's latest traffic on any queue, in nanoseconds on the node's clock.
-    pub(super) heard: AtomicU64,
+    pub(super) last_traffic_ns: AtomicU64,
     /// Effective keep-alive timeout in milliseconds; 0 if disabled.
     pub(super) keep_alive_ms: AtomicU32,
     /// True if the host's first Identify Controller reported a volatile write cache (VWC). Otherwise the host
     /// sends no Flush commands, so writes to a volume with such a cache must be durable before they complete.
-    pub volatile_cache_announced: AtomicBool,
+    pub volatile_cache_reported: AtomicBool,
     /// Read commands (and Compare) completed.
     pub read_commands: AtomicU64,
     /// Write commands completed.
@@ -49,14 +49,14 @@ impl ControllerShared {
 
     /// Returns true if the controller has been terminated.
     #[must_use]
-    pub fn is_dead(&self) -> bool {
-        self.dead.load(Ordering::Acquire)
+    pub fn is_terminated(&self) -> bool {
+        self.terminated.load(Ordering::Acquire)
     }
 
     /// Records that commands have arrived.
-    pub fn note_traffic(&self, now: Instant) {
+    pub fn record_traffic(&self, now: Instant) {
         self.traffic.store(true, Ordering::Relaxed);
-        self.heard.store(now.0, Ordering::Relaxed);
+        self.last_traffic_ns.store(now.0, Ordering::Relaxed);
     }
 
     /// Returns true if the host may have failed over, or may do so soon, and retry its outstanding commands
@@ -66,11 +66,11 @@ impl ControllerShared {
     /// timer, which takes up to 2x KATO. The threshold of 3/4 KATO leaves a margin for network delay. Hosts
     /// also fail over when any other command times out. Returns false if keep-alive is disabled, because the
     /// host's state is then unknown.
-    pub fn is_silent(&self, now: Instant, oldest: impl FnOnce() -> Instant) -> bool {
+    pub fn is_unresponsive(&self, now: Instant, oldest: impl FnOnce() -> Instant) -> bool {
         let timeout = Duration::from_millis(self.keep_alive_ms.load(Ordering::Relaxed).into());
-        let silence = now.since(Instant(self.heard.load(Ordering::Relaxed)));
-        let is_late = || silence >= MOMENT && now.since(oldest()) >= COMMAND_TIME_MAX;
-        !timeout.is_zero() && (silence >= timeout * 3 / 4 || is_late())
+        let silence = now.since(Instant(self.last_traffic_ns.load(Ordering::Relaxed)));
+        let may_have_timed_out = || silence >= SILENCE_MIN && now.since(oldest()) >= HOST_COMMAND_TIMEOUT;
+        !timeout.is_zero() && (silence >= timeout * 3 / 4 || may_have_timed_out())
     }
 
     pub(super) fn set_ready(&self, ready: bool) {
@@ -84,23 +84,23 @@ impl ControllerShared {
         self.set_ready(false);
     }
 
-    pub(super) fn end(&self) {
-        // Order matters: a reader that sees `ready` cleared must also see `dead`.
-        self.dead.store(true, Ordering::Release);
+    pub(super) fn terminate(&self) {
+        // Order matters: a reader that sees `ready` cleared must also see `terminated`.
+        self.terminated.store(true, Ordering::Release);
         self.set_ready(false);
     }
 }
 
 /// I/O counters summed over controllers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Traffic {
+pub(super) struct IoTotals {
     pub read_commands: u64,
     pub write_commands: u64,
     pub bytes_read: u64,
     pub bytes_written: u64,
 }
 
-impl Traffic {
+impl IoTotals {
     pub fn add(&mut self, shared: &ControllerShared) {
         let get = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         self.read_commands = self.read_commands.wrapping_add(get(&shared.read_commands));

@@ -111,10 +111,10 @@ fn range(sqe: &Sqe, volume: &VolumeInfo) -> Result<BlockRange, Status> {
     if sqe.cdw12.get() & PRINFO != 0 && sqe.opcode != io::WRITE_ZEROES {
         return Err(Status::INVALID_FIELD);
     }
-    within(sqe.cdw10_11(), u64::from(sqe.cdw12.get() & 0xFFFF) + 1, volume)
+    checked_range(sqe.cdw10_11(), u64::from(sqe.cdw12.get() & 0xFFFF) + 1, volume)
 }
 
-fn within(first: u64, blocks: u64, volume: &VolumeInfo) -> Result<BlockRange, Status> {
+fn checked_range(first: u64, blocks: u64, volume: &VolumeInfo) -> Result<BlockRange, Status> {
     match BlockRange::new(Lba(first), blocks) {
         Some(range) if range.end().0 <= volume.blocks => Ok(range),
         _ => Err(Status::LBA_OUT_OF_RANGE),
@@ -134,12 +134,12 @@ fn ranges(sqe: &Sqe) -> u32 {
     (dword.get() & 0xFF) + 1
 }
 
-/// Returns the transfer of a range list of `needed` bytes. The host may send up to `most` bytes: Linux always
+/// Returns the transfer of a range list of `needed` bytes. The host may send up to `max_bytes` bytes: Linux always
 /// sends a buffer for 256 ranges.
-fn list(sqe: &Sqe, needed: u32, most: u32) -> Result<Transfer, Status> {
-    let given = sqe.sgl.length.get();
-    if (needed..=most).contains(&given) {
-        Ok(Transfer::FromHost(given))
+fn list(sqe: &Sqe, needed: u32, max_bytes: u32) -> Result<Transfer, Status> {
+    let sgl_bytes = sqe.sgl.length.get();
+    if (needed..=max_bytes).contains(&sgl_bytes) {
+        Ok(Transfer::FromHost(sgl_bytes))
     } else {
         Err(Status::DATA_SGL_LENGTH_INVALID)
     }
@@ -152,7 +152,7 @@ fn dsm_ranges(sqe: &Sqe, volume: &VolumeInfo, data: &[u8]) -> Result<Box<[BlockR
             .map_err(|_| Status::DATA_SGL_LENGTH_INVALID)?;
         let _ = range.attributes;
         let blocks = u64::from(range.blocks.get());
-        let range = within(range.first.get(), blocks, volume)?;
+        let range = checked_range(range.first.get(), blocks, volume)?;
         if blocks > 0 {
             checked.push(range);
         }
@@ -187,10 +187,10 @@ fn copy(sqe: &Sqe, volume: &VolumeInfo, data: &[u8], durability: Durability) -> 
         if blocks > u64::from(COPY_RANGE_BYTES_MAX >> shift) || total > u64::from(COPY_BYTES_MAX >> shift) {
             return Err(Status::COMMAND_SIZE_LIMIT);
         }
-        sources.push(within(range.first.get(), blocks, volume)?);
+        sources.push(checked_range(range.first.get(), blocks, volume)?);
     }
     let to = sqe.cdw10_11();
-    let target = within(to, total, volume)?;
+    let target = checked_range(to, total, volume)?;
     // The copy runs in parts, so with an overlap a later part would read what an earlier part has written.
     if sources.iter().any(|source| source.overlaps(target)) {
         return Err(Status::INVALID_FIELD);
@@ -251,17 +251,17 @@ mod tests {
     }
 
     #[test]
-    fn linux_sends_room_for_256_ranges_whatever_their_number() {
+    fn an_oversized_range_list_is_accepted() {
         let mut command = sqe(io::DATASET_MANAGEMENT, 0, 0);
         command.cdw11 = U32::new(DSM_DEALLOCATE);
-        for (given, expected) in [
+        for (sgl_bytes, expected) in [
             (15, Err(Status::DATA_SGL_LENGTH_INVALID)),
             (16, Ok(Transfer::FromHost(16))),
             (4096, Ok(Transfer::FromHost(4096))),
             (4097, Err(Status::DATA_SGL_LENGTH_INVALID)),
         ] {
-            command.sgl.length = U32::new(given);
-            assert_eq!(transfer(&command, &volume(), 1 << 20), expected, "{given}");
+            command.sgl.length = U32::new(sgl_bytes);
+            assert_eq!(transfer(&command, &volume(), 1 << 20), expected, "{sgl_bytes}");
         }
         let mut data = [0; 4096];
         data[4..8].copy_from_slice(&8u32.to_le_bytes());
@@ -274,14 +274,14 @@ mod tests {
     }
 
     #[test]
-    fn unknown_opcodes_are_refused() {
+    fn unknown_opcodes_are_rejected() {
         for opcode in [0x04, 0x10, 0x79, 0x7A, 0x7D, 0xFF] {
             assert_eq!(transfer(&sqe(opcode, 0, 0), &volume(), 1 << 20), Err(Status::INVALID_OPCODE));
         }
     }
 
     #[test]
-    fn a_copy_has_limits() {
+    fn copy_limits_are_enforced() {
         let mut command = sqe(io::COPY, 1024, 1);
         command.sgl.length = U32::new(64);
         assert_eq!(transfer(&command, &volume(), 1 << 20), Ok(Transfer::FromHost(64)));

@@ -34,7 +34,7 @@ pub enum Arrival {
     /// The command is held until its pair is complete.
     Held,
     /// The command is rejected, together with the first command of its pair, if any.
-    Refused {
+    Rejected {
         /// The status for both commands.
         status: Status,
         /// The first command of the pair.
@@ -64,7 +64,7 @@ impl Fused {
 
     /// Registers the command that arrived in `slot`. `sqe_of` looks up the SQE of the first command.
     pub fn arrive<'a>(&mut self, slot: Slot, sqe: &Sqe, sqe_of: impl Fn(Slot) -> &'a Sqe) -> Arrival {
-        let refused = |status, first| Arrival::Refused { status, first };
+        let refused = |status, first| Arrival::Rejected { status, first };
         match sqe.fuse() {
             Fuse::None => Arrival::Single,
             Fuse::Reserved => refused(Status::INVALID_FIELD, None),
@@ -96,7 +96,7 @@ impl Fused {
 
     /// Returns true if the command in `slot` is held for fusing.
     #[must_use]
-    pub fn holds(&self, slot: Slot) -> bool {
+    pub fn contains(&self, slot: Slot) -> bool {
         self.first.iter().chain(self.pairs.iter().flatten()).any(|half| half.slot == slot)
     }
 
@@ -145,12 +145,12 @@ mod tests {
             assert!(fused.data(Slot(order[0]), Buf::from_static(b"x")).is_none());
             let ready = fused.data(Slot(order[1]), Buf::from_static(b"y")).unwrap();
             assert_eq!((ready.first, ready.second), (Slot(0), Slot(1)));
-            assert!(!fused.holds(Slot(0)) && !fused.holds(Slot(1)));
+            assert!(!fused.contains(Slot(0)) && !fused.contains(Slot(1)));
         }
     }
 
     #[test]
-    fn the_first_may_have_its_data_before_the_second_arrives() {
+    fn the_first_command_may_receive_its_data_before_the_second_arrives() {
         let mut fused = Fused::default();
         let compare = sqe(io::COMPARE, 1, 8);
         fused.arrive(Slot(0), &compare, |_| unreachable!());
@@ -164,22 +164,22 @@ mod tests {
         let mut fused = Fused::default();
         let (compare, write) = (sqe(io::COMPARE, 1, 8), sqe(io::WRITE, 2, 9));
         let missing = fused.arrive(Slot(9), &write, |_| unreachable!());
-        assert!(matches!(missing, Arrival::Refused { status: Status::ABORTED_MISSING_FUSED, first: None }));
+        assert!(matches!(missing, Arrival::Rejected { status: Status::ABORTED_MISSING_FUSED, first: None }));
         fused.arrive(Slot(0), &compare, |_| unreachable!());
         assert_eq!(fused.orphan(&compare).map(|half| half.slot), Some(Slot(0)));
         fused.arrive(Slot(1), &compare, |_| unreachable!());
         assert!(fused.orphan(&write).is_none());
-        let Arrival::Refused { status, first: Some(first) } = fused.arrive(Slot(2), &write, |_| &compare)
+        let Arrival::Rejected { status, first: Some(first) } = fused.arrive(Slot(2), &write, |_| &compare)
         else {
             panic!("the ranges differ")
         };
         assert_eq!((status, first.slot), (Status::INVALID_FIELD, Slot(1)));
-        let alone = fused.arrive(Slot(3), &sqe(io::WRITE, 1, 8), |_| unreachable!());
-        assert!(matches!(alone, Arrival::Refused { status: Status::INVALID_OPCODE, .. }));
+        let unpaired = fused.arrive(Slot(3), &sqe(io::WRITE, 1, 8), |_| unreachable!());
+        assert!(matches!(unpaired, Arrival::Rejected { status: Status::INVALID_OPCODE, .. }));
     }
 
     #[test]
-    fn a_failed_half_gives_the_other_back() {
+    fn failing_one_command_returns_its_partner() {
         let mut fused = Fused::default();
         let compare = sqe(io::COMPARE, 1, 8);
         fused.arrive(Slot(0), &compare, |_| unreachable!());
@@ -187,6 +187,6 @@ mod tests {
         fused.data(Slot(0), Buf::from_static(b"x"));
         let other = fused.fail(Slot(1)).unwrap();
         assert!(other.slot == Slot(0) && other.data.is_some());
-        assert!(!fused.holds(Slot(0)));
+        assert!(!fused.contains(Slot(0)));
     }
 }

@@ -34,7 +34,7 @@ pub fn transfer(sqe: &Sqe, max_transfer_bytes: u32) -> Result<Transfer, Status> 
         _ => 16,
     };
     match sqe.sgl.length.get() {
-        given if (needed..=4096).contains(&given) => Ok(Transfer::FromHost(given)),
+        sgl_bytes if (needed..=4096).contains(&sgl_bytes) => Ok(Transfer::FromHost(sgl_bytes)),
         _ => Err(Status::DATA_SGL_LENGTH_INVALID),
     }
 }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_is_cut_to_what_was_asked() {
+    fn a_report_is_truncated_to_the_requested_length() {
         let mut command = sqe(io::RESERVATION_REPORT, 0, 4);
         assert_eq!(transfer(&command, 1 << 20), Ok(Transfer::ToHost(4)));
         assert_eq!(action(&command, None), Err(Status::HOST_ID_INCONSISTENT));

@@ -23,18 +23,18 @@ use ashlar_target_common::connection::{Handler, Protocol, Socket, Timer};
 use ashlar_target_common::dispatcher::NewConnection;
 use ashlar_target_common::inbox::Inbox;
 
-use super::io_queue::{Ended, IoQueue, Link, read_bytes};
+use super::io_queue::{ConnectionContext, IoQueue, OperationResult, read_bytes};
 use super::message::{Message, Reply, Request};
-use super::parts::{self, Life};
+use super::split::{self, QueueLiveness};
 use super::{Accepted, Server};
-use crate::controller_manager::{self, ConnectionId, Endpoints, Granted, QueueKind};
+use crate::controller_manager::{self, ConnectedQueue, ConnectionId, Endpoints, QueueKind};
 use crate::io::completion;
 use crate::transport::{Admission, Closed, Event, SEND_SLICES_MAX, Slot, Transfer, Transport};
 use crate::wire::sqe::admin;
 use crate::wire::{Cqe, Sqe, Status};
 
 /// Interval for checking whether an unresponsive host has sent traffic on another queue.
-const SILENCE_LOOK: Duration = Duration::from_millis(50);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Backpressure threshold in bytes for the data of commands outstanding at the controller manager. The controller manager's responses use
 /// heap memory that no buffer pool bounds.
 const MANAGER_BYTES_MAX: usize = 64 << 10;
@@ -42,13 +42,13 @@ const MANAGER_BYTES_MAX: usize = 64 << 10;
 /// The connection's lifecycle stage.
 enum Stage<V> {
     /// No Connect has arrived yet, or it was rejected.
-    Fresh,
+    Unconnected,
     /// The controller manager is processing the Connect in this slot.
     Connecting(Slot),
     /// An admin queue.
-    Admin(Arc<Granted>),
+    Admin(Arc<ConnectedQueue>),
     /// An I/O queue.
-    Io(Arc<Granted>, Box<IoQueue<V>>),
+    Io(Arc<ConnectedQueue>, Box<IoQueue<V>>),
 }
 
 /// The protocol state of a connection. `G` turns a volume operation into the future `F`.
@@ -60,7 +60,7 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     id: ConnectionId,
     inbox: Rc<Inbox<Reply>>,
     stage: Stage<V>,
-    life: Rc<Life>,
+    liveness: Rc<QueueLiveness>,
     /// Total data length in bytes of the commands outstanding at the controller manager.
     manager_bytes: usize,
     /// True until the controller manager confirms [`Request::Abandon`]. A completion of the abandoned request may be in
@@ -69,7 +69,7 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     permit: ConnectionPermit,
     /// True once the controller manager or the node has asked the connection to close.
     closing: bool,
-    why: Option<Closed>,
+    close_reason: Option<Closed>,
     timer: Timer,
     /// The volume operations in flight.
     slots: Slots<F>,
@@ -90,7 +90,7 @@ where
     let buffers = env.buffers().for_owner(BufOwner::for_address(peer.ip()));
     let transport = Transport::new(&server.inner.limits, buffers, env.now());
     let mut socket = Socket::new(env, stream, server.inner.dispatcher.slice_handle());
-    let life = Rc::new(Life::default());
+    let liveness = Rc::new(QueueLiveness::default());
     let mut connection = Connection {
         server: server.clone(),
         peer,
@@ -98,28 +98,28 @@ where
         transport,
         id,
         inbox,
-        stage: Stage::Fresh,
-        life: Rc::clone(&life),
+        stage: Stage::Unconnected,
+        liveness: Rc::clone(&liveness),
         manager_bytes: 0,
         abandoning: false,
         permit,
         closing: false,
-        why: None,
+        close_reason: None,
         timer: Timer::default(),
         slots: Slots::new(usize::from(server.inner.limits.io_queue_entries_max)),
         execute: |volume: &V, issuer: Issuer, operation: Operation| {
-            parts::execute(volume.clone(), issuer, operation, Rc::clone(&life))
+            split::execute(volume.clone(), issuer, operation, Rc::clone(&liveness))
         },
     };
     poll_fn(|cx| connection.poll(cx, &mut socket)).await;
-    let Connection { transport, stage, permit, why, mut slots, .. } = connection;
-    let terminated = matches!(why, Some(Closed::ProtocolError(_)));
+    let Connection { transport, stage, permit, close_reason, mut slots, .. } = connection;
+    let terminated = matches!(close_reason, Some(Closed::ProtocolError(_)));
     if !terminated {
         socket.shutdown();
     }
-    let known_to_manager = !matches!(stage, Stage::Fresh);
+    let known_to_manager = !matches!(stage, Stage::Unconnected);
     if let Stage::Io(_, queue) = &stage {
-        queue.give_up();
+        queue.abort_pending();
     }
     // Unsent replies and unused write data hold buffers that in-flight operations may be waiting for.
     drop((transport, stage));
@@ -190,7 +190,7 @@ impl Protocol for Transport {
 
     #[inline]
     fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
-        self.give_buffer(buf, now);
+        Self::supply_buffer(self, buf, now);
     }
 }
 
@@ -200,7 +200,7 @@ where
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
-    F: Future<Output = Ended>,
+    F: Future<Output = OperationResult>,
     G: Fn(&V, Issuer, Operation) -> F,
 {
     type Protocol = Transport;
@@ -213,13 +213,17 @@ where
         while !self.closing && slice.may_receive(self.transport.pending_bytes()) && !self.waits_for_manager()
         {
             let Some(event) = self.transport.next_event(now) else { break };
-            if let Event::Closed(why) = event {
-                self.why = Some(why);
+            if let Event::Closed(close_reason) = event {
+                self.close_reason = Some(close_reason);
                 break;
             }
             if let Stage::Io(_, queue) = &mut self.stage {
-                let link =
-                    &mut Link { transport: &mut self.transport, slots: &mut self.slots, cx: &mut *cx, now };
+                let link = &mut ConnectionContext {
+                    transport: &mut self.transport,
+                    slots: &mut self.slots,
+                    cx: &mut *cx,
+                    now,
+                };
                 match event {
                     Event::Command(slot) if link.transport.sqe(slot).opcode != admin::FABRICS => {
                         slice.charge_command(read_bytes(link.transport.sqe(slot)));
@@ -228,11 +232,11 @@ where
                     }
                     Event::Data(slot, data) if link.transport.sqe(slot).opcode != admin::FABRICS => {
                         slice.charge_transfer(data.len());
-                        queue.ready(slot, Some(data), link, &self.execute);
+                        queue.start_command(slot, Some(data), link, &self.execute);
                         continue;
                     }
-                    Event::BadData(slot) => {
-                        queue.bad_data(slot, link);
+                    Event::DataDigestError(slot) => {
+                        queue.fail_data_digest(slot, link);
                         continue;
                     }
                     _ => {}
@@ -244,14 +248,15 @@ where
 
     fn poll_completions(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {
         if let Stage::Io(_, queue) = &mut self.stage {
-            let link = &mut Link { transport: &mut self.transport, slots: &mut self.slots, cx, now };
-            queue.poll_ended(link, slice);
+            let link =
+                &mut ConnectionContext { transport: &mut self.transport, slots: &mut self.slots, cx, now };
+            queue.poll_completions(link, slice);
         }
     }
 
     fn start_deferred(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) -> bool {
         let Stage::Io(_, queue) = &mut self.stage else { return false };
-        let link = &mut Link { transport: &mut self.transport, slots: &mut self.slots, cx, now };
+        let link = &mut ConnectionContext { transport: &mut self.transport, slots: &mut self.slots, cx, now };
         queue.start_deferred(link, &self.execute, slice)
     }
 
@@ -266,12 +271,12 @@ where
 
     fn on_received(&mut self, n: usize, now: Instant) {
         if n > 0 {
-            self.note_traffic(now);
+            self.record_traffic(now);
         }
     }
 
     fn is_finished(&self) -> bool {
-        self.transport.is_over() || self.is_drained()
+        self.transport.is_finished() || self.is_drained()
     }
 }
 
@@ -281,7 +286,7 @@ where
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
-    F: Future<Output = Ended>,
+    F: Future<Output = OperationResult>,
     G: Fn(&V, Issuer, Operation) -> F,
 {
     /// Runs one time slice. Returns `Ready` when the connection has ended.
@@ -290,12 +295,12 @@ where
         self.inbox.register(cx);
         self.take_replies(now);
         if let Stage::Io(_, queue) = &self.stage
-            && (queue.is_held() || !self.slots.is_empty())
+            && (queue.is_paused() || !self.slots.is_empty())
         {
-            queue.follow_host(now);
+            queue.check_liveness(now);
         }
         let finished = socket.run_slice(cx, now, self);
-        self.report();
+        self.publish();
         if finished.is_ready() { finished } else { self.poll_timer(cx) }
     }
 
@@ -313,14 +318,14 @@ where
             || matches!(self.stage, Stage::Connecting(_))
     }
 
-    fn note_traffic(&self, now: Instant) {
-        if let Stage::Admin(granted) | Stage::Io(granted, _) = &self.stage {
-            granted.shared.note_traffic(now);
+    fn record_traffic(&self, now: Instant) {
+        if let Stage::Admin(connected) | Stage::Io(connected, _) = &self.stage {
+            connected.shared.record_traffic(now);
         }
         if let Stage::Io(_, queue) = &self.stage
-            && queue.is_held()
+            && queue.is_paused()
         {
-            queue.follow_host(now);
+            queue.check_liveness(now);
         }
     }
 
@@ -329,38 +334,38 @@ where
         match event {
             Event::Command(slot) => {
                 let sqe = *self.transport.sqe(slot);
-                let planned = self.plan(&sqe);
-                let admission = match planned {
-                    Ok(planned) => self.transport.admit(slot, planned, now),
-                    Err(status) => Admission::Refused(status),
+                let expected = self.expected_transfer(&sqe);
+                let admission = match expected {
+                    Ok(expected) => self.transport.admit(slot, expected, now),
+                    Err(status) => Admission::Rejected(status),
                 };
                 match admission {
                     Admission::Ready(data) => self.send_to_manager(slot, data, now),
                     Admission::Waiting => {}
-                    Admission::Refused(status) => {
+                    Admission::Rejected(status) => {
                         self.transport.complete(slot, completion(status), None, now);
                     }
                 }
             }
             Event::Data(slot, data) => self.send_to_manager(slot, Some(data), now),
-            Event::BadData(slot) => {
+            Event::DataDigestError(slot) => {
                 self.transport.complete(slot, completion(Status::TRANSIENT_TRANSPORT), None, now);
             }
             Event::Abandoned(cid) => {
                 self.abandoning = true;
                 self.server.request(Request::Abandon { connection: self.id, cid });
             }
-            Event::Closed(why) => self.why = Some(why),
+            Event::Closed(close_reason) => self.close_reason = Some(close_reason),
         }
     }
 
-    fn plan(&self, sqe: &Sqe) -> Result<Transfer, Status> {
+    fn expected_transfer(&self, sqe: &Sqe) -> Result<Transfer, Status> {
         let kind = match &self.stage {
-            Stage::Fresh | Stage::Connecting(_) => QueueKind::Unconnected,
+            Stage::Unconnected | Stage::Connecting(_) => QueueKind::Unconnected,
             Stage::Admin(_) => QueueKind::Admin,
             Stage::Io(..) => QueueKind::Io,
         };
-        controller_manager::data_plan(sqe, kind, &self.server.inner.limits)
+        controller_manager::data_transfer(sqe, kind, &self.server.inner.limits)
     }
 
     fn send_to_manager(&mut self, slot: Slot, data: Option<Buf>, now: Instant) {
@@ -368,7 +373,7 @@ where
         let data: Box<[u8]> = data.as_deref().unwrap_or_default().into();
         let connection = self.id;
         match &self.stage {
-            Stage::Fresh => {
+            Stage::Unconnected => {
                 self.stage = Stage::Connecting(slot);
                 let endpoints = Endpoints { local: self.local, peer: self.peer.ip() };
                 self.server.request(Request::Connect { connection, endpoints, sqe, data });
@@ -403,7 +408,7 @@ where
                     self.closing = true;
                     // A closing queue must not wait for rate limits, for example during node shutdown.
                     if let Stage::Io(_, queue) = &self.stage {
-                        queue.give_up();
+                        queue.abort_pending();
                     }
                 }
             }
@@ -412,56 +417,56 @@ where
 
     fn connected(
         &mut self,
-        result: Result<Arc<Granted>, (controller_manager::Refused, Box<[u8]>)>,
+        result: Result<Arc<ConnectedQueue>, (controller_manager::ConnectError, Box<[u8]>)>,
         now: Instant,
     ) {
-        let Stage::Connecting(slot) = std::mem::replace(&mut self.stage, Stage::Fresh) else { return };
+        let Stage::Connecting(slot) = std::mem::replace(&mut self.stage, Stage::Unconnected) else { return };
         match result {
-            Ok(granted) => {
-                let io = granted.qid != 0;
-                let dw0 = granted.dw0;
-                self.transport.connected(granted.queue_entries, granted.sq_flow_control_disabled, io);
+            Ok(connected) => {
+                let io = connected.qid != 0;
+                let dw0 = connected.dw0;
+                self.transport.connected(connected.queue_entries, connected.sq_flow_control_disabled, io);
                 self.permit.mark_authenticated();
-                self.stage = self.stage_for(granted);
+                self.stage = self.stage_for(connected);
                 self.transport.complete(slot, Cqe::new(0, Status::SUCCESS, dw0, 0), None, now);
             }
-            Err((refused, data)) => {
-                let (host, target) = controller_manager::names_in(&data);
+            Err((error, data)) => {
+                let (host, target) = controller_manager::parse_nqns(&data);
                 let (peer, local) = (self.peer, self.local);
                 self.server.inner.dispatcher.report_rejection(&Rejection {
                     host,
                     target,
                     peer,
                     local,
-                    reason: refused.why(),
+                    reason: error.reason(),
                 });
-                self.transport.complete(slot, Cqe::new(0, refused.status, refused.dw0, 0), None, now);
+                self.transport.complete(slot, Cqe::new(0, error.status, error.dw0, 0), None, now);
             }
         }
     }
 
-    fn stage_for(&mut self, granted: Arc<Granted>) -> Stage<V> {
-        if granted.qid == 0 {
-            return Stage::Admin(granted);
+    fn stage_for(&mut self, connected: Arc<ConnectedQueue>) -> Stage<V> {
+        if connected.qid == 0 {
+            return Stage::Admin(connected);
         }
-        let Some(namespaces) = self.server.inner.exports.subsystem(&granted.subsystem) else {
+        let Some(namespaces) = self.server.inner.exports.subsystem(&connected.subsystem) else {
             // The subsystem was removed during Connect; the controller manager will close the connection.
             self.closing = true;
-            return Stage::Admin(granted);
+            return Stage::Admin(connected);
         };
         let max_transfer_bytes = self.server.inner.limits.max_transfer_bytes;
         let queue = Box::new(IoQueue::new(
-            Arc::clone(&granted),
-            Rc::clone(&self.life),
+            Arc::clone(&connected),
+            Rc::clone(&self.liveness),
             namespaces,
             max_transfer_bytes,
             BufOwner::for_address(self.peer.ip()),
         ));
-        Stage::Io(granted, queue)
+        Stage::Io(connected, queue)
     }
 
     /// Publishes the counters, reservation notices and errors of this time slice.
-    fn report(&mut self) {
+    fn publish(&mut self) {
         let Stage::Io(_, queue) = &mut self.stage else { return };
         queue.flush_counts(self.server.inner.dispatcher.stats());
         let connection = self.id;
@@ -476,16 +481,19 @@ where
 
     fn poll_timer(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
-            let held = matches!(&self.stage, Stage::Io(_, queue) if queue.is_held());
-            let look =
-                if held { self.server.inner.env.now().plus(SILENCE_LOOK) } else { Instant::FAR_FUTURE };
-            let deadline = self.transport.deadline().min(look);
+            let paused = matches!(&self.stage, Stage::Io(_, queue) if queue.is_paused());
+            let next_check = if paused {
+                self.server.inner.env.now().plus(LIVENESS_CHECK_INTERVAL)
+            } else {
+                Instant::FAR_FUTURE
+            };
+            let deadline = self.transport.deadline().min(next_check);
             ready!(self.timer.poll(&self.server.inner.env, cx, deadline));
             self.transport.handle_timeout(self.server.inner.env.now());
-            if self.transport.is_over() {
+            if self.transport.is_finished() {
                 return Poll::Ready(());
             }
-            if held {
+            if paused {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }

@@ -101,9 +101,9 @@ impl<V: Volume> Default for Exports<V> {
 }
 
 impl<V: Volume> Namespaces<V> {
-    /// Calls `use_it` with each volume.
-    pub fn for_each(&self, use_it: impl Fn(&V)) {
-        self.by_id.borrow().values().for_each(|export| use_it(&export.volume));
+    /// Calls `f` with each volume.
+    pub fn for_each(&self, f: impl Fn(&V)) {
+        self.by_id.borrow().values().for_each(|export| f(&export.volume));
     }
 
     /// Returns an arbitrary volume of the subsystem, or `None` if it has none.
@@ -111,16 +111,16 @@ impl<V: Volume> Namespaces<V> {
         self.by_id.borrow().values().next().map(|export| export.volume.clone())
     }
 
-    /// Calls `use_it` with namespace `nsid`.
+    /// Calls `f` with namespace `nsid`.
     ///
     /// # Errors
     /// Invalid Namespace or Format (0/0Bh) if there is no such namespace; a path-related status if its ANA
     /// state does not allow I/O on this path.
-    pub fn with<R>(&self, nsid: u32, use_it: impl FnOnce(&Export<V>) -> R) -> Result<R, Status> {
+    pub fn with<R>(&self, nsid: u32, f: impl FnOnce(&Export<V>) -> R) -> Result<R, Status> {
         let by_id = self.by_id.borrow();
         let export = by_id.get(&nsid).ok_or(Status::INVALID_NAMESPACE)?;
         crate::io::outcome::check_path(export.ana)?;
-        Ok(use_it(export))
+        Ok(f(export))
     }
 }
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_outlive_a_detach_and_not_a_deletion() {
+    fn counters_survive_a_detach_but_not_a_deletion() {
         let volumes = [null(1), null(2)];
         let open = |id| volumes.iter().find(|volume| volume.info().id == id).cloned();
         let exports = Exports::new();

@@ -22,9 +22,9 @@ use ashlar_env::volume::{
 };
 
 use super::exports::Namespaces;
-use super::parts::Life;
+use super::split::QueueLiveness;
 use super::stats::IoCounts;
-use crate::controller_manager::{Granted, IoError};
+use crate::controller_manager::{ConnectedQueue, IoError};
 use crate::io::fused::{Arrival, Fused, Half, Ready};
 use crate::io::{command, completion, operation, reservation, status, transfer};
 use crate::transport::{Admission, SENDING_BYTES_MAX, Slot, Transport};
@@ -32,15 +32,15 @@ use crate::wire::sqe::io;
 use crate::wire::{Sqe, Status};
 
 /// The result of a volume operation.
-pub(super) type Ended = Result<Outcome, VolumeError>;
+pub(super) type OperationResult = Result<Outcome, VolumeError>;
 
 /// The state of an I/O queue's outstanding commands.
 pub(super) struct IoQueue<V> {
-    granted: Arc<Granted>,
+    connected: Arc<ConnectedQueue>,
     issuer: Issuer,
-    life: Rc<Life>,
+    liveness: Rc<QueueLiveness>,
     /// Set while modifying operations that have not started are paused.
-    held: RefCell<Option<WritePause>>,
+    pause: RefCell<Option<WritePause>>,
     namespaces: Rc<Namespaces<V>>,
     /// The volume that each slot's command addressed on arrival. The NSID may be reassigned before its data
     /// arrives.
@@ -48,13 +48,13 @@ pub(super) struct IoQueue<V> {
     max_transfer_bytes: u32,
     fused: Fused,
     /// Commands to fail with the given status once their data has been received.
-    doomed: Vec<(Slot, Status)>,
+    pending_failures: Vec<(Slot, Status)>,
     /// Reads deferred until their data fits within the send limit, oldest first.
     deferred: VecDeque<Slot>,
     /// Total length in bytes of the reads in flight.
     reading_bytes: usize,
     /// The command and start time of each future slot; [`Instant::FAR_FUTURE`] for an unused slot.
-    owners: Vec<(Owner, Instant)>,
+    in_flight: Vec<(InFlight, Instant)>,
     /// Reservation notices to forward to the controller manager.
     pub notices: Vec<Notice>,
     pub errors: Vec<IoError>,
@@ -62,15 +62,15 @@ pub(super) struct IoQueue<V> {
 }
 
 #[derive(Clone, Copy)]
-enum Owner {
+enum InFlight {
     Single(Slot),
     Pair(Slot, Slot),
 }
 
 /// A started operation: either already complete or in flight.
-enum Begun<F> {
-    Ended(Outcome),
-    Runs(F),
+enum Started<F> {
+    Completed(Outcome),
+    InFlight(F),
 }
 
 /// Returns the transfer length in bytes of a Read, or 0 for any other command.
@@ -79,39 +79,39 @@ pub(super) fn read_bytes(sqe: &Sqe) -> usize {
 }
 
 /// Returns the transfer length in bytes of an in-flight Read, or 0 for any other operation.
-fn owner_bytes(owner: Owner, transport: &Transport) -> usize {
+fn in_flight_read_bytes(owner: InFlight, transport: &Transport) -> usize {
     match owner {
-        Owner::Single(slot) => read_bytes(transport.sqe(slot)),
-        Owner::Pair(..) => 0,
+        InFlight::Single(slot) => read_bytes(transport.sqe(slot)),
+        InFlight::Pair(..) => 0,
     }
 }
 
 impl<V: Volume> IoQueue<V> {
     pub fn new(
-        granted: Arc<Granted>,
-        life: Rc<Life>,
+        connected: Arc<ConnectedQueue>,
+        liveness: Rc<QueueLiveness>,
         namespaces: Rc<Namespaces<V>>,
         max_transfer_bytes: u32,
         owner: BufOwner,
     ) -> Self {
-        let entries = usize::from(granted.queue_entries);
-        let initiator = InitiatorKey::of(&granted.host_nqn);
-        let (host, session, queue) = (granted.host, granted.session, granted.qid);
+        let entries = usize::from(connected.queue_entries);
+        let initiator = InitiatorKey::of(&connected.host_nqn);
+        let (host, session, queue) = (connected.host, connected.session, connected.qid);
         let issuer = Issuer { host, session, queue, initiator, owner };
-        life.queue.get_or_init(|| Arc::clone(&granted));
+        liveness.queue.get_or_init(|| Arc::clone(&connected));
         Self {
-            granted,
+            connected,
             issuer,
-            life,
-            held: RefCell::default(),
+            liveness,
+            pause: RefCell::default(),
             namespaces,
             addressed: vec![None; entries],
             max_transfer_bytes,
             fused: Fused::default(),
-            doomed: Vec::new(),
+            pending_failures: Vec::new(),
             deferred: VecDeque::with_capacity(entries),
             reading_bytes: 0,
-            owners: vec![(Owner::Single(Slot(0)), Instant::FAR_FUTURE); entries],
+            in_flight: vec![(InFlight::Single(Slot(0)), Instant::FAR_FUTURE); entries],
             notices: Vec::new(),
             errors: Vec::new(),
             counts: IoCounts::default(),
@@ -119,113 +119,113 @@ impl<V: Volume> IoQueue<V> {
     }
 
     /// Aborts operations that are waiting for rate limits. Long operations stop after their current part.
-    pub fn give_up(&self) {
-        self.life.given_up.set(true);
+    pub fn abort_pending(&self) {
+        self.liveness.aborted.set(true);
         self.namespaces.for_each(|volume| volume.abort_queued(self.issuer));
-        self.hold(false);
+        self.set_paused(false);
     }
 
     /// Pauses, resumes or aborts the queue's operations according to the host's liveness. Call it before any
     /// of them can start. A throttled operation, or the next part of a long one, must not start if the host
     /// may have retried it on another path and written newer data since.
-    pub fn follow_host(&self, now: Instant) {
-        if self.life.given_up.get() {
+    pub fn check_liveness(&self, now: Instant) {
+        if self.liveness.aborted.get() {
             return;
         }
-        if self.granted.has_ended() {
+        if self.connected.has_ended() {
             // The controller manager's close request is on its way, but may take some time.
-            return self.give_up();
+            return self.abort_pending();
         }
-        let oldest = || self.owners.iter().map(|(_, began)| *began).min().unwrap_or(now);
-        self.hold(self.granted.shared.is_silent(now, oldest));
+        let oldest = || self.in_flight.iter().map(|(_, started_at)| *started_at).min().unwrap_or(now);
+        self.set_paused(self.connected.shared.is_unresponsive(now, oldest));
     }
 
-    fn hold(&self, held: bool) {
-        if held != self.is_held() {
-            let volume = self.namespaces.any().filter(|_| held);
-            self.held.replace(volume.map(|volume| WritePause::new(volume, self.issuer)));
+    fn set_paused(&self, paused: bool) {
+        if paused != self.is_paused() {
+            let volume = self.namespaces.any().filter(|_| paused);
+            self.pause.replace(volume.map(|volume| WritePause::new(volume, self.issuer)));
         }
     }
 
     /// Returns true if modifying operations are paused until the host sends traffic again.
-    pub fn is_held(&self) -> bool {
-        self.held.borrow().is_some()
+    pub fn is_paused(&self) -> bool {
+        self.pause.borrow().is_some()
     }
 
     /// Handles a newly arrived command.
-    pub fn arrive<F: Future<Output = Ended>>(
+    pub fn arrive<F: Future<Output = OperationResult>>(
         &mut self,
         slot: Slot,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let sqe = *link.transport.sqe(slot);
         if let Some(first) = self.fused.orphan(&sqe) {
-            self.end_half(first, Status::ABORTED_MISSING_FUSED, link);
+            self.fail_fused_half(first, Status::ABORTED_MISSING_FUSED, link);
         }
-        let ready = self.granted.shared.ready.load(Ordering::Acquire);
+        let ready = self.connected.shared.ready.load(Ordering::Acquire);
         // The controller has ended and this connection is about to close. Without a completion the host
         // retries, on another path or later; an error status would fail the command permanently.
-        if self.granted.has_ended() {
+        if self.connected.has_ended() {
             return;
         }
         if !ready {
-            return self.end(slot, Status::COMMAND_SEQUENCE_ERROR, link);
+            return self.complete(slot, Status::COMMAND_SEQUENCE_ERROR, link);
         }
         match self.fused.arrive(slot, &sqe, |first| link.transport.sqe(first)) {
-            Arrival::Refused { status, first } => {
+            Arrival::Rejected { status, first } => {
                 if let Some(first) = first {
-                    self.end_half(first, status, link);
+                    self.fail_fused_half(first, status, link);
                 }
-                return self.end(slot, status, link);
+                return self.complete(slot, status, link);
             }
             Arrival::Single | Arrival::Held => {}
         }
         let info = self.namespaces.with(sqe.nsid.get(), |export| export.volume.info());
         self.addressed[usize::from(slot.0)] = info.as_ref().ok().map(|info| info.id);
-        let planned = info.and_then(|info| {
-            let planned = transfer(&sqe, &info, self.max_transfer_bytes)?;
-            let refused = info.read_only && command::is_write(sqe.opcode);
-            if refused { Err(Status::WRITE_PROTECTED) } else { Ok(planned) }
+        let direction = info.and_then(|info| {
+            let direction = transfer(&sqe, &info, self.max_transfer_bytes)?;
+            let is_protected = info.read_only && command::is_write(sqe.opcode);
+            if is_protected { Err(Status::WRITE_PROTECTED) } else { Ok(direction) }
         });
-        let admission = match planned {
-            Ok(planned) => link.transport.admit(slot, planned, link.now),
-            Err(status) => Admission::Refused(status),
+        let admission = match direction {
+            Ok(direction) => link.transport.admit(slot, direction, link.now),
+            Err(status) => Admission::Rejected(status),
         };
         match admission {
             Admission::Ready(_)
-                if sqe.opcode == io::READ && (self.has_deferred() || !self.has_room(&sqe, link)) =>
+                if sqe.opcode == io::READ && (self.has_deferred() || !self.fits_read_budget(&sqe, link)) =>
             {
                 self.deferred.push_back(slot);
             }
-            Admission::Ready(data) => self.ready(slot, data, link, execute),
+            Admission::Ready(data) => self.start_command(slot, data, link, execute),
             Admission::Waiting => {}
-            Admission::Refused(status) => self.fail(slot, status, link),
+            Admission::Rejected(status) => self.fail(slot, status, link),
         }
     }
 
     /// Returns true if a read may start. Read data occupies the reactor's shared buffers until the host has
     /// received it, so the limit keeps a slow host from starving other hosts.
-    fn has_room<F>(&self, read: &Sqe, link: &Link<'_, '_, '_, F>) -> bool {
-        let held = self.reading_bytes + link.transport.pending_bytes();
-        held == 0 || held + read.sgl.length.get() as usize <= SENDING_BYTES_MAX
+    fn fits_read_budget<F>(&self, read: &Sqe, link: &ConnectionContext<'_, '_, '_, F>) -> bool {
+        let buffered = self.reading_bytes + link.transport.pending_bytes();
+        buffered == 0 || buffered + read.sgl.length.get() as usize <= SENDING_BYTES_MAX
     }
 
     /// Starts deferred reads, within the send limit and the time slice. Returns true if any were started.
-    pub fn start_deferred<F: Future<Output = Ended>>(
+    pub fn start_deferred<F: Future<Output = OperationResult>>(
         &mut self,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
-        turn: &mut TimeSlice,
+        slice: &mut TimeSlice,
     ) -> bool {
         let mut any = false;
-        while turn.may_receive(link.transport.pending_bytes())
+        while slice.may_receive(link.transport.pending_bytes())
             && let Some(&slot) = self.deferred.front()
-            && self.has_room(link.transport.sqe(slot), link)
+            && self.fits_read_budget(link.transport.sqe(slot), link)
         {
             self.deferred.pop_front();
-            turn.charge_transfer(read_bytes(link.transport.sqe(slot)));
-            self.ready(slot, None, link, execute);
+            slice.charge_transfer(read_bytes(link.transport.sqe(slot)));
+            self.start_command(slot, None, link, execute);
             any = true;
         }
         any
@@ -237,27 +237,27 @@ impl<V: Volume> IoQueue<V> {
     }
 
     /// Fails a command whose data digest was wrong.
-    pub fn bad_data<F>(&mut self, slot: Slot, link: &mut Link<'_, '_, '_, F>) {
-        let doom = self.take_doom(slot);
-        self.fail(slot, doom.unwrap_or(Status::TRANSIENT_TRANSPORT), link);
+    pub fn fail_data_digest<F>(&mut self, slot: Slot, link: &mut ConnectionContext<'_, '_, '_, F>) {
+        let failure = self.take_pending_failure(slot);
+        self.fail(slot, failure.unwrap_or(Status::TRANSIENT_TRANSPORT), link);
     }
 
     /// Starts a command whose data, if any, has been received.
-    pub fn ready<F: Future<Output = Ended>>(
+    pub fn start_command<F: Future<Output = OperationResult>>(
         &mut self,
         slot: Slot,
         data: Option<Buf>,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
-        if let Some(status) = self.take_doom(slot) {
-            return self.end(slot, status, link);
+        if let Some(status) = self.take_pending_failure(slot) {
+            return self.complete(slot, status, link);
         }
         // The data arrived too late: no command of a terminated or reset controller may take effect.
-        if self.granted.has_ended() {
+        if self.connected.has_ended() {
             return;
         }
-        if self.fused.holds(slot) {
+        if self.fused.contains(slot) {
             let Some(data) = data else { return self.fail(slot, Status::INVALID_FIELD, link) };
             if let Some(pair) = self.fused.data(slot, data) {
                 self.start_pair(pair, link, execute);
@@ -265,51 +265,51 @@ impl<V: Volume> IoQueue<V> {
             return;
         }
         let sqe = *link.transport.sqe(slot);
-        let made = self.namespaces.with(sqe.nsid.get(), |export| {
+        let result = self.namespaces.with(sqe.nsid.get(), |export| {
             let info = self.info_for(slot, &export.volume)?;
-            let operation = self.harden(operation(&sqe, &info, data)?);
+            let operation = self.force_fua_if_uncached(operation(&sqe, &info, data)?);
             export.counter.record_start(&operation);
             Ok(match export.volume.try_execute(self.issuer, &operation) {
-                Some(outcome) => Begun::Ended(outcome),
-                None => Begun::Runs(execute(&export.volume, self.issuer, operation)),
+                Some(outcome) => Started::Completed(outcome),
+                None => Started::InFlight(execute(&export.volume, self.issuer, operation)),
             })
         });
-        match made.and_then(|made| made) {
-            Ok(Begun::Ended(outcome)) => self.finish(slot, Ok(outcome), Duration::ZERO, link),
-            Ok(Begun::Runs(future)) => self.start(Owner::Single(slot), future, link),
-            Err(status) => self.end(slot, status, link),
+        match result.flatten() {
+            Ok(Started::Completed(outcome)) => self.finish(slot, Ok(outcome), Duration::ZERO, link),
+            Ok(Started::InFlight(future)) => self.start(InFlight::Single(slot), future, link),
+            Err(status) => self.complete(slot, status, link),
         }
     }
 
     /// Returns the volume's properties. Fails if the NSID was reassigned after the command arrived.
     fn info_for(&self, slot: Slot, volume: &V) -> Result<VolumeInfo, Status> {
         let info = volume.info();
-        let is_it = self.addressed[usize::from(slot.0)] == Some(info.id);
-        if is_it { Ok(info) } else { Err(Status::INVALID_NAMESPACE) }
+        let is_same = self.addressed[usize::from(slot.0)] == Some(info.id);
+        if is_same { Ok(info) } else { Err(Status::INVALID_NAMESPACE) }
     }
 
     /// Forces FUA if no volatile write cache was reported to the host, because such a host never flushes.
-    fn harden(&self, mut operation: Operation) -> Operation {
+    fn force_fua_if_uncached(&self, mut operation: Operation) -> Operation {
         if let Operation::Write { durability, .. }
         | Operation::WriteZeroes { durability, .. }
         | Operation::CompareAndWrite { durability, .. }
         | Operation::Copy { durability, .. } = &mut operation
-            && !self.granted.shared.volatile_cache_announced.load(Ordering::Relaxed)
+            && !self.connected.shared.volatile_cache_reported.load(Ordering::Relaxed)
         {
             *durability = Durability::Fua;
         }
         operation
     }
 
-    fn start_pair<F: Future<Output = Ended>>(
+    fn start_pair<F: Future<Output = OperationResult>>(
         &mut self,
         pair: Ready,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let sqe = *link.transport.sqe(pair.second);
         let Ready { first, second, expected, data } = pair;
-        let made = self.namespaces.with(sqe.nsid.get(), |export| {
+        let result = self.namespaces.with(sqe.nsid.get(), |export| {
             self.info_for(first, &export.volume)?;
             let write = operation(&sqe, &self.info_for(second, &export.volume)?, Some(data))?;
             let Operation::Write { range, data, durability } = write else {
@@ -317,83 +317,103 @@ impl<V: Volume> IoQueue<V> {
             };
             let fused = Operation::CompareAndWrite { range, expected, data, durability };
             export.counter.record_start(&fused);
-            Ok(execute(&export.volume, self.issuer, self.harden(fused)))
+            Ok(execute(&export.volume, self.issuer, self.force_fua_if_uncached(fused)))
         });
-        match made.and_then(|made| made) {
-            Ok(future) => self.start(Owner::Pair(first, second), future, link),
+        match result.flatten() {
+            Ok(future) => self.start(InFlight::Pair(first, second), future, link),
             Err(status) => {
-                self.end(first, status, link);
-                self.end(second, Status::ABORTED_FAILED_FUSED, link);
+                self.complete(first, status, link);
+                self.complete(second, Status::ABORTED_FAILED_FUSED, link);
             }
         }
     }
 
-    fn start<F: Future<Output = Ended>>(&mut self, owner: Owner, future: F, link: &mut Link<'_, '_, '_, F>) {
+    fn start<F: Future<Output = OperationResult>>(
+        &mut self,
+        owner: InFlight,
+        future: F,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
         let Ok(id) = link.slots.insert(future) else {
             unreachable!("there are as many slots as queue entries")
         };
-        self.owners[id.index()] = (owner, link.now);
-        self.reading_bytes += owner_bytes(owner, link.transport);
-        if let Poll::Ready(ended) = link.slots.poll_one(id, link.cx) {
-            self.ended(id, ended, link);
+        self.in_flight[id.index()] = (owner, link.now);
+        self.reading_bytes += in_flight_read_bytes(owner, link.transport);
+        if let Poll::Ready(result) = link.slots.poll_one(id, link.cx) {
+            self.operation_completed(id, result, link);
         }
     }
 
     /// Completes finished volume operations until the time slice is used up.
-    pub fn poll_ended<F: Future<Output = Ended>>(
+    pub fn poll_completions<F: Future<Output = OperationResult>>(
         &mut self,
-        link: &mut Link<'_, '_, '_, F>,
-        turn: &mut TimeSlice,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+        slice: &mut TimeSlice,
     ) {
-        while !turn.is_exhausted()
-            && let Poll::Ready(Some((id, ended))) = link.slots.poll_next(link.cx)
+        while !slice.is_exhausted()
+            && let Poll::Ready(Some((id, result))) = link.slots.poll_next(link.cx)
         {
             let before = link.transport.pending_bytes();
-            self.ended(id, ended, link);
-            turn.charge_completion(link.transport.pending_bytes().saturating_sub(before));
+            self.operation_completed(id, result, link);
+            slice.charge_completion(link.transport.pending_bytes().saturating_sub(before));
         }
     }
 
-    fn ended<F>(&mut self, id: SlotId, ended: Ended, link: &mut Link<'_, '_, '_, F>) {
-        let (owner, began) =
-            std::mem::replace(&mut self.owners[id.index()], (Owner::Single(Slot(0)), Instant::FAR_FUTURE));
-        self.reading_bytes -= owner_bytes(owner, link.transport);
+    fn operation_completed<F>(
+        &mut self,
+        id: SlotId,
+        result: OperationResult,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
+        let (owner, started_at) = std::mem::replace(
+            &mut self.in_flight[id.index()],
+            (InFlight::Single(Slot(0)), Instant::FAR_FUTURE),
+        );
+        self.reading_bytes -= in_flight_read_bytes(owner, link.transport);
         // The queue is closing. Without a completion the host retries; a status would report a failure.
-        if self.life.is_over() && matches!(ended, Err(VolumeError::Aborted)) {
+        if self.liveness.has_ended() && matches!(result, Err(VolumeError::Aborted)) {
             return;
         }
         match owner {
-            Owner::Single(slot) => self.finish(slot, ended, link.now.since(began), link),
-            Owner::Pair(first, second) => match ended {
+            InFlight::Single(slot) => self.finish(slot, result, link.now.since(started_at), link),
+            InFlight::Pair(first, second) => match result {
                 Ok(_) => {
-                    self.end(first, Status::SUCCESS, link);
-                    self.end(second, Status::SUCCESS, link);
+                    self.complete(first, Status::SUCCESS, link);
+                    self.complete(second, Status::SUCCESS, link);
                 }
                 Err(error) => {
-                    self.end(first, status(&error), link);
-                    self.end(second, Status::ABORTED_FAILED_FUSED, link);
+                    self.complete(first, status(&error), link);
+                    self.complete(second, Status::ABORTED_FAILED_FUSED, link);
                 }
             },
         }
     }
 
-    fn finish<F>(&mut self, slot: Slot, ended: Ended, took: Duration, link: &mut Link<'_, '_, '_, F>) {
-        match ended {
+    fn finish<F>(
+        &mut self,
+        slot: Slot,
+        result: OperationResult,
+        latency: Duration,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
+        match result {
             // No I/O command asks for extents or usage.
             Ok(Outcome::Done | Outcome::Extents(_) | Outcome::Usage { .. }) => {
                 let sqe = link.transport.sqe(slot);
                 if sqe.opcode == io::WRITE {
-                    let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_write(took));
+                    let _ =
+                        self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_write(latency));
                 }
-                self.end(slot, Status::SUCCESS, link);
+                self.complete(slot, Status::SUCCESS, link);
             }
             Ok(Outcome::Data(data)) => {
                 self.counts.reads += 1;
                 self.counts.read_bytes += data.len() as u64;
                 let nsid = link.transport.sqe(slot).nsid.get();
                 // I/O to a namespace that has since been detached is not counted.
-                let _ =
-                    self.namespaces.with(nsid, |export| export.counter.record_read(data.len() as u64, took));
+                let _ = self
+                    .namespaces
+                    .with(nsid, |export| export.counter.record_read(data.len() as u64, latency));
                 link.transport.complete(slot, completion(Status::SUCCESS), Some(data), link.now);
             }
             Ok(Outcome::Reservation { report, notices }) => {
@@ -405,12 +425,12 @@ impl<V: Volume> IoQueue<V> {
                 self.counts.others += 1;
                 link.transport.complete(slot, completion(Status::SUCCESS), data, link.now);
             }
-            Err(error) => self.end(slot, status(&error), link),
+            Err(error) => self.complete(slot, status(&error), link),
         }
     }
 
     /// Completes a command that returns no data.
-    fn end<F>(&mut self, slot: Slot, status: Status, link: &mut Link<'_, '_, '_, F>) {
+    fn complete<F>(&mut self, slot: Slot, status: Status, link: &mut ConnectionContext<'_, '_, '_, F>) {
         let sqe = link.transport.sqe(slot);
         match sqe.opcode {
             io::WRITE if status.is_success() => {
@@ -424,51 +444,56 @@ impl<V: Volume> IoQueue<V> {
         if !status.is_success() {
             let _ = self.namespaces.with(sqe.nsid.get(), |export| export.counter.record_error());
             self.counts.failed += 1;
-            self.note_error(slot, status, link);
+            self.record_error(slot, status, link);
         }
         link.transport.complete(slot, completion(status), None, link.now);
     }
 
-    fn note_error<F>(&mut self, slot: Slot, status: Status, link: &Link<'_, '_, '_, F>) {
+    fn record_error<F>(&mut self, slot: Slot, status: Status, link: &ConnectionContext<'_, '_, '_, F>) {
         // Miscompares and reservation conflicts are part of normal locking between hosts, not faults.
-        let ordinary = matches!(
+        let is_expected = matches!(
             status,
             Status::COMPARE_FAILURE | Status::ABORTED_FAILED_FUSED | Status::RESERVATION_CONFLICT
         );
-        if !ordinary && self.errors.len() < ERRORS_PER_TURN {
+        if !is_expected && self.errors.len() < ERRORS_PER_SLICE_MAX {
             let sqe = link.transport.sqe(slot);
             self.errors.push(IoError {
                 cid: sqe.cid.get(),
                 status,
                 lba: sqe.cdw10_11(),
                 nsid: sqe.nsid.get(),
-                sqid: self.granted.qid,
+                sqid: self.connected.qid,
             });
         }
     }
 
     /// Fails a command before execution, and aborts the other command of its fused pair, if any.
-    fn fail<F>(&mut self, slot: Slot, status: Status, link: &mut Link<'_, '_, '_, F>) {
-        if self.fused.holds(slot)
+    fn fail<F>(&mut self, slot: Slot, status: Status, link: &mut ConnectionContext<'_, '_, '_, F>) {
+        if self.fused.contains(slot)
             && let Some(other) = self.fused.fail(slot)
         {
-            self.end_half(other, Status::ABORTED_FAILED_FUSED, link);
+            self.fail_fused_half(other, Status::ABORTED_FAILED_FUSED, link);
         }
-        self.end(slot, status, link);
+        self.complete(slot, status, link);
     }
 
     /// Completes a fused command with `status`, immediately or once its data has been received.
-    fn end_half<F>(&mut self, half: Half, status: Status, link: &mut Link<'_, '_, '_, F>) {
+    fn fail_fused_half<F>(
+        &mut self,
+        half: Half,
+        status: Status,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
         if half.data.is_some() {
-            self.end(half.slot, status, link);
+            self.complete(half.slot, status, link);
         } else {
-            self.doomed.push((half.slot, status));
+            self.pending_failures.push((half.slot, status));
         }
     }
 
-    fn take_doom(&mut self, slot: Slot) -> Option<Status> {
-        let at = self.doomed.iter().position(|(doomed, _)| *doomed == slot)?;
-        Some(self.doomed.swap_remove(at).1)
+    fn take_pending_failure(&mut self, slot: Slot) -> Option<Status> {
+        let at = self.pending_failures.iter().position(|(pending_failures, _)| *pending_failures == slot)?;
+        Some(self.pending_failures.swap_remove(at).1)
     }
 
     /// Adds the counts of this time slice to the reactor's and the controller's totals.
@@ -478,7 +503,7 @@ impl<V: Volume> IoQueue<V> {
             return;
         }
         stats.add(&counts);
-        let shared = &self.granted.shared;
+        let shared = &self.connected.shared;
         let add = |counter: &AtomicU64, n| counter.fetch_add(n, Ordering::Relaxed);
         add(&shared.read_commands, counts.reads);
         add(&shared.write_commands, counts.writes);
@@ -488,10 +513,10 @@ impl<V: Volume> IoQueue<V> {
 }
 
 /// Maximum number of errors reported to the controller manager per time slice; enough for the error log.
-const ERRORS_PER_TURN: usize = 8;
+const ERRORS_PER_SLICE_MAX: usize = 8;
 
 /// The parts of the connection that an I/O queue borrows to process commands.
-pub(super) struct Link<'a, 'b, 'c, F> {
+pub(super) struct ConnectionContext<'a, 'b, 'c, F> {
     pub transport: &'a mut Transport,
     pub slots: &'a mut Slots<F>,
     pub cx: &'b mut Context<'c>,

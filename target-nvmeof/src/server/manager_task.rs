@@ -87,19 +87,19 @@ where
         let server = self.clone();
         let volume = self.inner.exports.volume(volume);
         self.inner.env.spawn(async move {
-            let ended = match volume {
+            let outcome = match volume {
                 Some(volume) => volume.execute(issuer, Operation::Reserve(action)).await,
                 None => Err(VolumeError::NotServed),
             };
-            if let Ok(Outcome::Reservation { notices, .. }) = &ended {
+            if let Ok(Outcome::Reservation { notices, .. }) = &outcome {
                 server.forward_notices(notices);
             }
-            let result = ended.map_err(|error| crate::io::status(&error));
+            let result = outcome.map_err(|error| crate::io::status(&error));
             server.with_manager(|manager, now| manager.reserved(connection, cid, result, now));
         });
     }
 
-    pub(super) fn request_arrived(&self, request: Request) {
+    pub(super) fn handle_request(&self, request: Request) {
         if let Request::Command { connection, sqe, .. } = &request
             && let Some(volume) = self.volume_to_measure(*connection, sqe)
         {
@@ -110,7 +110,7 @@ where
         self.with_manager(|manager, now| match request {
             Request::Connect { connection, endpoints, sqe, data } => {
                 let result = manager.connect(connection, endpoints, &sqe, &data, now);
-                reply = Some((connection, Reply::Connected(result.map_err(|refused| (refused, data)))));
+                reply = Some((connection, Reply::Connected(result.map_err(|error| (error, data)))));
             }
             Request::Abandon { connection, cid } => {
                 manager.abandon_event_request(connection, cid);
@@ -127,7 +127,7 @@ where
     }
 
     /// Wakes the controller manager at its deadlines.
-    pub(super) async fn tick(self) {
+    pub(super) async fn run_timers(self) {
         let Some(task) = &self.inner.manager else { return };
         let mut sleep: Option<Pin<Box<dyn Future<Output = ()>>>> = None;
         loop {
@@ -136,8 +136,8 @@ where
                 let deadline = task.manager.borrow().next_deadline();
                 if deadline < task.armed.get() || sleep.is_none() {
                     task.armed.set(deadline);
-                    let far = deadline == Instant::FAR_FUTURE;
-                    sleep = (!far).then(|| Box::pin(self.inner.env.sleep_until(deadline)) as _);
+                    let no_deadline = deadline == Instant::FAR_FUTURE;
+                    sleep = (!no_deadline).then(|| Box::pin(self.inner.env.sleep_until(deadline)) as _);
                 }
                 match &mut sleep {
                     Some(sleep) => sleep.as_mut().poll(cx),

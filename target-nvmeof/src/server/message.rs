@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ashlar_env::reservation::Notice;
 use ashlar_target_common::dispatcher;
 
-use crate::controller_manager::{ConnectionId, Endpoints, Granted, IoError, Refused};
+use crate::controller_manager::{ConnectError, ConnectedQueue, ConnectionId, Endpoints, IoError};
 use crate::wire::{Cqe, Sqe};
 
 /// A message between two reactors; `A` is an accepted connection.
@@ -59,7 +59,7 @@ pub enum Request {
 /// A message from the controller manager to a connection.
 pub enum Reply {
     /// The result of Connect. A rejection includes the Connect data.
-    Connected(Result<Arc<Granted>, (Refused, Box<[u8]>)>),
+    Connected(Result<Arc<ConnectedQueue>, (ConnectError, Box<[u8]>)>),
     /// A command has completed.
     Complete {
         /// Command identifier.

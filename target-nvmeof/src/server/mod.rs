@@ -10,7 +10,7 @@ pub mod exports;
 mod io_queue;
 mod manager_task;
 pub mod message;
-mod parts;
+mod split;
 mod usage;
 
 use std::cell::RefCell;
@@ -97,7 +97,7 @@ where
             }),
         };
         if server.inner.manager.is_some() {
-            env.spawn(server.clone().tick());
+            env.spawn(server.clone().run_timers());
         }
         server
     }
@@ -180,7 +180,7 @@ where
     /// Handles a message for the target from the mesh.
     pub fn deliver(&self, message: Message<Accepted<E>>) {
         if let Some(request) = self.inner.dispatcher.deliver(message, |new| self.spawn_connection(new)) {
-            self.request_arrived(request);
+            self.handle_request(request);
         }
     }
 
@@ -204,7 +204,7 @@ where
     /// Sends a request to the controller manager.
     fn request(&self, request: Request) {
         if self.inner.manager.is_some() {
-            self.request_arrived(request);
+            self.handle_request(request);
         } else {
             self.inner.dispatcher.send_request(self.inner.manager_reactor, request);
         }

@@ -6,7 +6,7 @@ use super::Slot;
 use crate::wire::Sqe;
 
 /// Maximum number of outstanding commands before Connect has succeeded. Only Connect itself is valid then.
-const BEFORE_CONNECT: u16 = 2;
+const COMMANDS_BEFORE_CONNECT: u16 = 2;
 
 pub(super) struct Commands {
     entries: Vec<Entry>,
@@ -22,14 +22,14 @@ pub(super) struct Entry {
 
 pub(super) enum State {
     Free,
-    /// The capsule has arrived with `inline` bytes of data; `digest_ok` is the result of the data digest
+    /// The capsule has arrived with `in_capsule_bytes` bytes of data; `digest_ok` is the result of the data digest
     /// check.
     Arrived {
-        inline: u32,
+        in_capsule_bytes: u32,
         digest_ok: bool,
     },
     /// In-capsule data is waiting for a buffer.
-    WaitInline,
+    WaitInCapsuleBuffer,
     /// The R2T is deferred until a buffer is available.
     WaitBuffer {
         len: u32,
@@ -45,7 +45,7 @@ pub(super) enum State {
 }
 
 /// Why a command cannot be accepted.
-pub(super) enum Refused {
+pub(super) enum InsertError {
     /// The queue is full.
     Full,
     /// The CID is already in use.
@@ -55,12 +55,12 @@ pub(super) enum Refused {
 impl Commands {
     pub fn before_connect() -> Self {
         let mut commands = Self { entries: Vec::new(), free: Vec::new(), in_use: None };
-        commands.add(BEFORE_CONNECT);
+        commands.add(COMMANDS_BEFORE_CONNECT);
         commands
     }
 
-    fn add(&mut self, upto: u16) {
-        for slot in self.entries.len() as u16..upto {
+    fn add(&mut self, entries: u16) {
+        for slot in self.entries.len() as u16..entries {
             self.entries.push(Entry { sqe: Sqe::zeroed(), state: State::Free });
             self.free.push(slot);
         }
@@ -76,12 +76,13 @@ impl Commands {
         self.in_use = Some(in_use);
     }
 
-    pub fn arrive(&mut self, sqe: &Sqe, inline: u32, digest_ok: bool) -> Result<Slot, Refused> {
+    pub fn arrive(&mut self, sqe: &Sqe, in_capsule_bytes: u32, digest_ok: bool) -> Result<Slot, InsertError> {
         if self.is_in_use(sqe.cid.get()) {
-            return Err(Refused::InUse);
+            return Err(InsertError::InUse);
         }
-        let slot = self.free.pop().ok_or(Refused::Full)?;
-        self.entries[usize::from(slot)] = Entry { sqe: *sqe, state: State::Arrived { inline, digest_ok } };
+        let slot = self.free.pop().ok_or(InsertError::Full)?;
+        self.entries[usize::from(slot)] =
+            Entry { sqe: *sqe, state: State::Arrived { in_capsule_bytes, digest_ok } };
         if let Some(in_use) = &mut self.in_use {
             set(in_use, sqe.cid.get(), true);
         }
@@ -105,8 +106,8 @@ impl Commands {
 
     /// Finds a command by CID with a linear search. Intended for admin queues, which have few commands.
     pub fn find(&self, cid: u16) -> Option<Slot> {
-        let is_it = |entry: &Entry| !matches!(entry.state, State::Free) && entry.sqe.cid.get() == cid;
-        self.entries.iter().position(is_it).map(|at| Slot(at as u16))
+        let has_cid = |entry: &Entry| !matches!(entry.state, State::Free) && entry.sqe.cid.get() == cid;
+        self.entries.iter().position(has_cid).map(|at| Slot(at as u16))
     }
 
     /// Returns the entry for a transfer tag (TTAG), or `None` if the tag is out of range.
@@ -117,8 +118,11 @@ impl Commands {
     pub fn release(&mut self, slot: Slot) -> Entry {
         let sqe = self.get(slot).sqe;
         let entry = std::mem::replace(self.get_mut(slot), Entry { sqe, state: State::Free });
-        assert!(!matches!(entry.state, State::Free), "a command is completed once");
-        assert!(!matches!(entry.state, State::Receiving { .. }), "a command completes after its data");
+        assert!(!matches!(entry.state, State::Free), "a command must be completed only once");
+        assert!(
+            !matches!(entry.state, State::Receiving { .. }),
+            "a command must not complete while it is receiving data"
+        );
         if let Some(in_use) = &mut self.in_use {
             set(in_use, sqe.cid.get(), false);
         }

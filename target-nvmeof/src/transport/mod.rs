@@ -63,7 +63,7 @@ const LARGE_BYTES: u32 = 64 << 10;
 /// Timeout for a stalled host: one that leaves a PDU incomplete, an R2T unanswered, or sent bytes unread.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for sending a C2HTermReq.
-const LINGER: Duration = Duration::from_secs(5);
+const TERM_REQ_TIMEOUT: Duration = Duration::from_secs(5);
 
 const _: () = assert!(STAGING_BYTES_BEFORE_CONNECT > 72 + 4 + 256 + IN_CAPSULE_BYTES as usize + 4);
 
@@ -90,7 +90,7 @@ pub enum Event {
     /// All data of an admitted command has been received.
     Data(Slot, Buf),
     /// An admitted command's data digest was wrong. Complete it with Transient Transport Error (0/22h).
-    BadData(Slot),
+    DataDigestError(Slot),
     /// The host has reused this identifier of a parked command ([`Transport::park`]). That command is gone
     /// and must not be completed; the new one is the next event.
     Abandoned(u16),
@@ -119,7 +119,7 @@ pub enum Admission {
     /// The command may start on [`Event::Data`].
     Waiting,
     /// The command is rejected. Complete it with this status.
-    Refused(Status),
+    Rejected(Status),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -138,7 +138,7 @@ pub struct Transport {
     phase: Phase,
     buffers: BufPool,
     /// Buffer pool handle with the urgent quota, for in-capsule data.
-    pressing_buffers: BufPool,
+    urgent_buffers: BufPool,
     staging: Staging,
     receive: Receive,
     commands: Commands,
@@ -146,7 +146,7 @@ pub struct Transport {
     /// Commands that wait for a buffer before their R2T, oldest first.
     waiting: VecDeque<Slot>,
     /// A command whose in-capsule data has just been copied into a buffer.
-    inline_ready: Option<(Slot, Buf)>,
+    in_capsule_ready: Option<(Slot, Buf)>,
     /// Buffer bytes of commands in `Receiving`.
     receiving_bytes: u32,
     /// Number of commands in `Receiving` with a transfer of at least [`LARGE_BYTES`].
@@ -158,12 +158,12 @@ pub struct Transport {
     max_transfer_bytes: u32,
     step_timeout: Duration,
     closed: Option<Closed>,
-    times: Times,
+    timeouts: Timeouts,
 }
 
 /// Timeout state. A field is `None` while its timeout is not running.
 #[derive(Default)]
-struct Times {
+struct Timeouts {
     /// Deadline of the current handshake step, or for sending the final output when closing.
     step_deadline: Option<Instant>,
     /// When the incomplete PDU began to arrive.
@@ -181,14 +181,14 @@ impl Transport {
         let step_deadline = Some(now.plus(limits.handshake_timeout));
         Self {
             phase: Phase::Initial,
-            pressing_buffers: buffers.for_owner(buffers.owner().urgent()),
+            urgent_buffers: buffers.for_owner(buffers.owner().urgent()),
             buffers,
             staging: Staging::new(STAGING_BYTES_BEFORE_CONNECT, CopyPath::NvmeReceive),
             receive: Receive::Header,
             commands: Commands::before_connect(),
             sender: Sender::default(),
             waiting: VecDeque::new(),
-            inline_ready: None,
+            in_capsule_ready: None,
             receiving_bytes: 0,
             receiving_large: 0,
             header_digest: false,
@@ -197,7 +197,7 @@ impl Transport {
             max_transfer_bytes: limits.max_transfer_bytes,
             step_timeout: limits.handshake_timeout,
             closed: None,
-            times: Times { step_deadline, ..Times::default() },
+            timeouts: Timeouts { step_deadline, ..Timeouts::default() },
         }
     }
 
@@ -207,7 +207,7 @@ impl Transport {
     pub fn connected(&mut self, entries: u16, no_flow_control: bool, io: bool) {
         if self.phase == Phase::Connecting {
             self.phase = Phase::Running;
-            self.times.step_deadline = None;
+            self.timeouts.step_deadline = None;
         }
         self.commands.resize(entries);
         let (staging_bytes, sending_bytes_max) = if io {
@@ -262,28 +262,30 @@ impl Transport {
     /// If `slot` is not the one from the latest [`Event::Command`].
     pub fn admit(&mut self, slot: Slot, transfer: Transfer, now: Instant) -> Admission {
         let entry = self.commands.get(slot);
-        let State::Arrived { inline, digest_ok } = entry.state else { panic!("a command is admitted once") };
-        let transfer = match self.check_sgl(&entry.sqe, inline, transfer) {
+        let State::Arrived { in_capsule_bytes, digest_ok } = entry.state else {
+            panic!("a command must be admitted only once")
+        };
+        let transfer = match self.check_sgl(&entry.sqe, in_capsule_bytes, transfer) {
             Ok(checked) => checked,
-            Err(Refusal::Status(status)) => return Admission::Refused(status),
-            Err(Refusal::Fatal(fatal, fei)) => {
+            Err(SglError::Status(status)) => return Admission::Rejected(status),
+            Err(SglError::Fatal(fatal, fei)) => {
                 self.terminate(fatal, fei, now);
                 return Admission::Waiting;
             }
         };
         if !digest_ok {
-            return Admission::Refused(Status::TRANSIENT_TRANSPORT);
+            return Admission::Rejected(Status::TRANSIENT_TRANSPORT);
         }
         let Transfer::FromHost(len) = transfer else {
             self.commands.get_mut(slot).state = State::Executing;
             return Admission::Ready(None);
         };
-        if inline > 0 {
-            return self.take_inline();
+        if in_capsule_bytes > 0 {
+            return self.take_in_capsule_data();
         }
         self.commands.get_mut(slot).state = State::WaitBuffer { len };
         self.waiting.push_back(slot);
-        self.request_waiting(now);
+        self.send_r2ts(now);
         Admission::Waiting
     }
 
@@ -291,47 +293,51 @@ impl Transport {
     /// data or side effects that may never complete.
     pub fn park(&mut self, slot: Slot) {
         let state = &mut self.commands.get_mut(slot).state;
-        assert!(matches!(state, State::Executing), "only an executing command is parked");
+        assert!(matches!(state, State::Executing), "only an executing command can be parked");
         *state = State::Parked;
     }
 
     /// Sends R2Ts for waiting commands while buffers are available.
-    fn request_waiting(&mut self, now: Instant) {
+    fn send_r2ts(&mut self, now: Instant) {
         while let Some(len) = self.wants_r2t_buffer()
             && let Some(buf) = self.buffers.try_alloc(len)
         {
-            self.request_data(buf, now);
+            self.send_r2t(buf, now);
         }
     }
 
     /// Validates the SGL against the transfer (Base, section 4.1.2; TCP, section 3.4.1).
-    fn check_sgl(&self, sqe: &Sqe, inline: u32, transfer: Transfer) -> Result<Transfer, Refusal> {
+    fn check_sgl(&self, sqe: &Sqe, in_capsule_bytes: u32, transfer: Transfer) -> Result<Transfer, SglError> {
         use crate::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT};
-        let refuse = |status| Err(Refusal::Status(status));
+        let reject = |status| Err(SglError::Status(status));
         match sqe.psdt() {
             1 => {}
             // MPTR would point to an SGL segment. SGLS does not advertise that, and there is no metadata.
             2 if sqe.mptr.get() == 0 => {}
-            _ => return refuse(Status::INVALID_FIELD),
+            _ => return reject(Status::INVALID_FIELD),
         }
-        let (wanted, from_host) = match transfer {
+        let (expected_bytes, from_host) = match transfer {
             Transfer::None | Transfer::ToHost(0) | Transfer::FromHost(0) => return Ok(Transfer::None),
             Transfer::ToHost(len) => (len, false),
             Transfer::FromHost(len) => (len, true),
         };
-        let given = sqe.sgl.length.get();
+        let sgl_bytes = sqe.sgl.length.get();
         match sqe.sgl.identifier {
-            SGL_IN_CAPSULE if !from_host => refuse(Status::INVALID_FIELD),
-            SGL_IN_CAPSULE if sqe.sgl.address.get() != 0 => refuse(Status::SGL_OFFSET_INVALID),
-            SGL_IN_CAPSULE if given > inline => refuse(Status::DATA_SGL_LENGTH_INVALID),
+            SGL_IN_CAPSULE if !from_host => reject(Status::INVALID_FIELD),
+            SGL_IN_CAPSULE if sqe.sgl.address.get() != 0 => reject(Status::SGL_OFFSET_INVALID),
+            SGL_IN_CAPSULE if sgl_bytes > in_capsule_bytes => reject(Status::DATA_SGL_LENGTH_INVALID),
             // The capsule carries more than its SGL describes: the PDU's length is wrong.
-            SGL_IN_CAPSULE if given < inline => Err(Refusal::Fatal(FatalError::InvalidHeader, 4)),
-            SGL_TRANSPORT if inline > 0 => Err(Refusal::Fatal(FatalError::InvalidHeader, 4)),
-            SGL_IN_CAPSULE | SGL_TRANSPORT if given > self.max_transfer_bytes || given != wanted => {
-                refuse(Status::DATA_SGL_LENGTH_INVALID)
+            SGL_IN_CAPSULE if sgl_bytes < in_capsule_bytes => {
+                Err(SglError::Fatal(FatalError::InvalidHeader, 4))
+            }
+            SGL_TRANSPORT if in_capsule_bytes > 0 => Err(SglError::Fatal(FatalError::InvalidHeader, 4)),
+            SGL_IN_CAPSULE | SGL_TRANSPORT
+                if sgl_bytes > self.max_transfer_bytes || sgl_bytes != expected_bytes =>
+            {
+                reject(Status::DATA_SGL_LENGTH_INVALID)
             }
             SGL_IN_CAPSULE | SGL_TRANSPORT => Ok(transfer),
-            _ => refuse(Status::SGL_TYPE_INVALID),
+            _ => reject(Status::SGL_TYPE_INVALID),
         }
     }
 
@@ -347,38 +353,38 @@ impl Transport {
     /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
-        let is_pressing = matches!(self.receive, Receive::Capsule { wants_buffer: true, .. });
-        if is_pressing { &self.pressing_buffers } else { &self.buffers }
+        let is_urgent = matches!(self.receive, Receive::Capsule { wants_buffer: true, .. });
+        if is_urgent { &self.urgent_buffers } else { &self.buffers }
     }
 
     fn wants_r2t_buffer(&self) -> Option<usize> {
         let State::WaitBuffer { len } = self.commands.get(*self.waiting.front()?).state else {
-            unreachable!("commands wait in one state")
+            unreachable!("a waiting command is in state WaitBuffer")
         };
         let fits = self.receiving_bytes == 0 || self.receiving_bytes + len <= RECEIVING_BYTES_MAX;
         (fits && self.phase != Phase::Closing).then_some(len as usize)
     }
 
     /// Supplies the buffer requested by [`Self::wants_buffer`].
-    pub fn give_buffer(&mut self, buf: BufMut, now: Instant) {
+    pub fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
         if let Receive::Capsule { slot, len, wants_buffer: true, .. } = self.receive {
             if buf.len() == len {
-                self.inline_ready = Some((slot, self.fill_inline(buf)));
+                self.in_capsule_ready = Some((slot, self.copy_in_capsule_data(buf)));
             }
         } else if self.wants_r2t_buffer() == Some(buf.len()) {
-            self.request_data(buf, now);
+            self.send_r2t(buf, now);
         }
     }
 
     /// Requests all of a command's data with a single R2T (TCP, section 3.4.4).
-    fn request_data(&mut self, buf: BufMut, now: Instant) {
-        let slot = self.waiting.pop_front().expect("a command waits for the buffer");
+    fn send_r2t(&mut self, buf: BufMut, now: Instant) {
+        let slot = self.waiting.pop_front().expect("a command is waiting for this buffer");
         let len = buf.len() as u32;
         let entry = self.commands.get_mut(slot);
         entry.state = State::Receiving { buf, received: 0, digest_ok: true };
         let cid = entry.sqe.cid.get();
         if self.receiving_bytes == 0 {
-            self.times.data_since = Some(now);
+            self.timeouts.data_since = Some(now);
         }
         self.receiving_bytes += len;
         self.receiving_large += usize::from(len >= LARGE_BYTES);
@@ -390,7 +396,7 @@ impl Transport {
         let entry = self.commands.release(slot);
         match entry.state {
             State::WaitBuffer { .. } => self.waiting.retain(|waiting| *waiting != slot),
-            State::WaitInline => {
+            State::WaitInCapsuleBuffer => {
                 if let Receive::Capsule { wants_buffer, .. } = &mut self.receive {
                     *wants_buffer = false;
                 }
@@ -399,15 +405,15 @@ impl Transport {
         }
         cqe.cid = entry.sqe.cid;
         if self.closed.is_none() {
-            let wanted = entry.sqe.sgl.length.get() as usize;
-            let zeroes = data.as_ref().map_or(0, |data| wanted.saturating_sub(data.len()));
+            let expected_bytes = entry.sqe.sgl.length.get() as usize;
+            let zeroes = data.as_ref().map_or(0, |data| expected_bytes.saturating_sub(data.len()));
             self.push(Reply::Done { cqe, data, zeroes }, now);
         }
     }
 
     fn push(&mut self, reply: Reply, now: Instant) {
         if !self.sender.has_pending() {
-            self.times.unread_since = Some(now);
+            self.timeouts.unread_since = Some(now);
         }
         self.sender.push(reply);
     }
@@ -422,12 +428,12 @@ impl Transport {
         }
     }
 
-    fn close(&mut self, why: Closed, now: Instant) {
+    fn close(&mut self, reason: Closed, now: Instant) {
         self.phase = Phase::Closing;
-        self.closed = Some(why);
-        self.receive = Receive::Over { told: false };
+        self.closed = Some(reason);
+        self.receive = Receive::Closed { reported: false };
         self.staging.clear();
-        self.times = Times { step_deadline: Some(now.plus(LINGER)), ..Times::default() };
+        self.timeouts = Timeouts { step_deadline: Some(now.plus(TERM_REQ_TIMEOUT)), ..Timeouts::default() };
     }
 
     /// Gathers the next bytes to send into `slices`. Returns the number of slices, or 0 if there is no
@@ -445,16 +451,16 @@ impl Transport {
     /// Records that `n` bytes of [`Self::send_slices`] were sent.
     pub fn sent(&mut self, n: usize, now: Instant) {
         self.sender.advance(n);
-        self.times.unread_since = self.sender.has_pending().then_some(now);
+        self.timeouts.unread_since = self.sender.has_pending().then_some(now);
     }
 
     /// Returns when to call [`Self::handle_timeout`]. Any other call may change the deadline.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        let times = &self.times;
-        let stalls = [times.pdu_since, times.data_since, times.unread_since];
+        let timeouts = &self.timeouts;
+        let stalls = [timeouts.pdu_since, timeouts.data_since, timeouts.unread_since];
         let stall = stalls.into_iter().flatten().min().map(|since| since.plus(STALL_TIMEOUT));
-        stall.into_iter().chain(times.step_deadline).min().unwrap_or(Instant::FAR_FUTURE)
+        stall.into_iter().chain(timeouts.step_deadline).min().unwrap_or(Instant::FAR_FUTURE)
     }
 
     /// Closes the connection if its deadline has passed.
@@ -469,13 +475,13 @@ impl Transport {
 
     /// Returns true if the connection is closed and has no output left.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.closed.is_some() && !self.sender.has_pending()
     }
 }
 
-/// Why a transfer is not admitted.
-enum Refusal {
+/// Why an SGL is invalid.
+enum SglError {
     Status(Status),
     Fatal(FatalError, u32),
 }

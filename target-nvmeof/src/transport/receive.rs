@@ -9,7 +9,7 @@ use ashlar_env::memcpy::{self, CopyPath};
 use ashlar_env::{Buf, BufMut};
 use zerocopy::{FromBytes, little_endian::U16, little_endian::U32};
 
-use super::commands::{Refused, State};
+use super::commands::{InsertError, State};
 use super::send::Reply;
 use super::{Admission, Closed, Event, LARGE_BYTES, Phase, Slot, Transport};
 use crate::limits::{IN_CAPSULE_BYTES, MAX_H2C_DATA_BYTES};
@@ -30,23 +30,23 @@ pub(super) enum Receive {
     DataDigest { slot: Slot, crc: u32 },
     /// At the end of an H2CData PDU.
     PayloadEnd { slot: Slot },
-    /// Nothing more is received. `told` is true once [`Event::Closed`] has been returned.
-    Over { told: bool },
+    /// Nothing more is received. `reported` is true once [`Event::Closed`] has been returned.
+    Closed { reported: bool },
 }
 
 enum Step {
     Event(Event),
     /// The PDU was handled without an event.
-    Again,
+    Continue,
     /// The PDU is incomplete.
-    More,
+    Incomplete,
 }
 
 /// A protocol violation: the Fatal Error Status (FES) and Fatal Error Information (FEI) to send.
-struct Violation(FatalError, u32);
+struct ProtocolViolation(FatalError, u32);
 
-const fn field(offset: u32) -> Violation {
-    Violation(FatalError::InvalidHeader, offset)
+const fn invalid_field(offset: u32) -> ProtocolViolation {
+    ProtocolViolation(FatalError::InvalidHeader, offset)
 }
 
 const DIGEST_BYTES: usize = 4;
@@ -55,9 +55,9 @@ const DIGEST_BYTES: usize = 4;
 const HEADER_BYTES: usize = size_of::<DataPdu>();
 
 /// A remaining payload of at least this many bytes counts as large.
-const DIRECT_BYTES_LARGE: usize = 16 << 10;
+const LARGE_PAYLOAD_BYTES: usize = 16 << 10;
 /// Maximum number of bytes staged after a large payload.
-const STAGED_BEHIND_LARGE: usize = 2048;
+const STAGED_AFTER_LARGE_BYTES: usize = 2048;
 
 impl Transport {
     /// Returns the buffers for the next receive call, in order: a command's data buffer, then the staging
@@ -66,9 +66,9 @@ impl Transport {
         let before_data = if self.receiving_large > 0 { self.bytes_before_data() } else { usize::MAX };
         let mut direct: &mut [u8] = &mut [];
         match self.receive {
-            Receive::Over { .. } => return [IoSliceMut::new(&mut []), IoSliceMut::new(&mut [])],
+            Receive::Closed { .. } => return [IoSliceMut::new(&mut []), IoSliceMut::new(&mut [])],
             Receive::Payload { slot, remaining, .. } => {
-                assert_eq!(self.staging.len(), 0, "staged bytes are taken before more are received");
+                assert_eq!(self.staging.len(), 0, "staged bytes must be consumed before more are received");
                 if let State::Receiving { buf, received, .. } = &mut self.commands.get_mut(slot).state {
                     let at = *received as usize;
                     direct = &mut buf[at..at + remaining as usize];
@@ -77,10 +77,11 @@ impl Transport {
             _ => {}
         }
         // A large payload is usually followed by another, so stage as little of the next one as possible.
-        let behind = if direct.len() >= DIRECT_BYTES_LARGE { STAGED_BEHIND_LARGE } else { usize::MAX };
+        let staging_limit =
+            if direct.len() >= LARGE_PAYLOAD_BYTES { STAGED_AFTER_LARGE_BYTES } else { usize::MAX };
         let spare = self.staging.spare();
-        let behind = behind.min(before_data).min(spare.len());
-        [IoSliceMut::new(direct), IoSliceMut::new(&mut spare[..behind])]
+        let staging_limit = staging_limit.min(before_data).min(spare.len());
+        [IoSliceMut::new(direct), IoSliceMut::new(&mut spare[..staging_limit])]
     }
 
     /// Returns how many bytes can be staged without including H2CData payload, which would have to be copied.
@@ -125,13 +126,13 @@ impl Transport {
     /// Returns the next event, or `None` if the transport needs more bytes or a requested buffer.
     pub fn next_event(&mut self, now: Instant) -> Option<Event> {
         loop {
-            if let Some((slot, data)) = self.inline_ready.take() {
+            if let Some((slot, data)) = self.in_capsule_ready.take() {
                 return Some(Event::Data(slot, data));
             }
             match self.receive {
-                Receive::Over { told } => {
-                    self.receive = Receive::Over { told: true };
-                    return self.closed.filter(|_| !told).map(Event::Closed);
+                Receive::Closed { reported } => {
+                    self.receive = Receive::Closed { reported: true };
+                    return self.closed.filter(|_| !reported).map(Event::Closed);
                 }
                 Receive::Capsule { wants_buffer: true, .. } => return None,
                 Receive::Capsule { plen, .. } => {
@@ -158,38 +159,38 @@ impl Transport {
                     if self.staging.len() < DIGEST_BYTES {
                         return None;
                     }
-                    let right = read_u32(self.staging.staged(), 0) == crc;
+                    let digest_matches = read_u32(self.staging.staged(), 0) == crc;
                     self.staging.consume(DIGEST_BYTES);
                     if let State::Receiving { digest_ok, .. } = &mut self.commands.get_mut(slot).state {
-                        *digest_ok &= right;
+                        *digest_ok &= digest_matches;
                     }
                     self.receive = Receive::PayloadEnd { slot };
                 }
                 Receive::PayloadEnd { slot } => {
                     self.receive = Receive::Header;
-                    self.times.pdu_since = None;
+                    self.timeouts.pdu_since = None;
                     if let Some(event) = self.transfer_progress(slot, now) {
                         return Some(event);
                     }
                 }
                 Receive::Header => match self.next_pdu(now) {
                     Ok(Step::Event(event)) => return Some(event),
-                    Ok(Step::Again) => {}
-                    Ok(Step::More) => {
-                        self.note_partial(now);
+                    Ok(Step::Continue) => {}
+                    Ok(Step::Incomplete) => {
+                        self.track_partial_pdu(now);
                         return None;
                     }
-                    Err(Violation(fatal, fei)) => self.terminate(fatal, fei, now),
+                    Err(ProtocolViolation(fatal, fei)) => self.terminate(fatal, fei, now),
                 },
             }
         }
     }
 
-    fn note_partial(&mut self, now: Instant) {
+    fn track_partial_pdu(&mut self, now: Instant) {
         if self.staging.is_empty() {
-            self.times.pdu_since = None;
+            self.timeouts.pdu_since = None;
         } else {
-            self.times.pdu_since.get_or_insert(now);
+            self.timeouts.pdu_since.get_or_insert(now);
         }
     }
 
@@ -205,7 +206,7 @@ impl Transport {
                 crc = crc32c_append(crc, &buf[at..at + n]);
             }
         }
-        self.times.data_since = Some(now);
+        self.timeouts.data_since = Some(now);
         let remaining = remaining - n as u32;
         self.receive = match remaining {
             0 if self.data_digest => Receive::DataDigest { slot, crc },
@@ -218,39 +219,39 @@ impl Transport {
     fn transfer_progress(&mut self, slot: Slot, now: Instant) -> Option<Event> {
         let entry = self.commands.get_mut(slot);
         let State::Receiving { buf, received, digest_ok } = &entry.state else {
-            unreachable!("data arrive for a command that receives")
+            unreachable!("data arrives only for a command in state Receiving")
         };
         let (len, digest_ok) = (buf.len() as u32, *digest_ok);
         if *received < len {
             return None;
         }
         let State::Receiving { buf, .. } = std::mem::replace(&mut entry.state, State::Executing) else {
-            unreachable!("seen above")
+            unreachable!("the state was checked above")
         };
         self.receiving_bytes -= len;
         self.receiving_large -= usize::from(len >= LARGE_BYTES);
-        self.times.data_since = (self.receiving_bytes > 0).then_some(now);
-        self.request_waiting(now);
-        Some(if digest_ok { Event::Data(slot, buf.freeze()) } else { Event::BadData(slot) })
+        self.timeouts.data_since = (self.receiving_bytes > 0).then_some(now);
+        self.send_r2ts(now);
+        Some(if digest_ok { Event::Data(slot, buf.freeze()) } else { Event::DataDigestError(slot) })
     }
 
     /// Copies the current capsule's data into a buffer, or waits for one if none is available.
-    pub(super) fn take_inline(&mut self) -> Admission {
+    pub(super) fn take_in_capsule_data(&mut self) -> Admission {
         let Receive::Capsule { slot, len, wants_buffer, .. } = &mut self.receive else {
-            unreachable!("a capsule is at hand while its command is admitted")
+            unreachable!("a capsule stays staged while its command is admitted")
         };
         let slot = *slot;
-        let Some(buf) = self.pressing_buffers.try_alloc(*len) else {
+        let Some(buf) = self.urgent_buffers.try_alloc(*len) else {
             *wants_buffer = true;
-            self.commands.get_mut(slot).state = State::WaitInline;
+            self.commands.get_mut(slot).state = State::WaitInCapsuleBuffer;
             return Admission::Waiting;
         };
-        Admission::Ready(Some(self.fill_inline(buf)))
+        Admission::Ready(Some(self.copy_in_capsule_data(buf)))
     }
 
-    pub(super) fn fill_inline(&mut self, mut buf: BufMut) -> Buf {
+    pub(super) fn copy_in_capsule_data(&mut self, mut buf: BufMut) -> Buf {
         let Receive::Capsule { slot, at, len, wants_buffer, .. } = &mut self.receive else {
-            unreachable!("a capsule is at hand while it wants a buffer")
+            unreachable!("a capsule stays staged while it waits for a buffer")
         };
         *wants_buffer = false;
         memcpy::copy(CopyPath::NvmeReceive, &mut buf, &self.staging.staged()[*at..*at + *len]);
@@ -259,45 +260,49 @@ impl Transport {
     }
 
     /// Parses the next staged PDU: only the header for H2CData, otherwise the entire PDU.
-    fn next_pdu(&mut self, now: Instant) -> Result<Step, Violation> {
-        let Ok((header, _)) = Header::read_from_prefix(self.staging.staged()) else { return Ok(Step::More) };
+    fn next_pdu(&mut self, now: Instant) -> Result<Step, ProtocolViolation> {
+        let Ok((header, _)) = Header::read_from_prefix(self.staging.staged()) else {
+            return Ok(Step::Incomplete);
+        };
         match header.kind {
             kind::IC_REQ => self.ic_req(&header, now),
             kind::H2C_TERM => {
                 // The host is disconnecting. An H2CTermReq is never answered, so the rest of it is not read.
                 self.close(Closed::HostTerminated, now);
-                Ok(Step::Again)
+                Ok(Step::Continue)
             }
             kind::CAPSULE_CMD | kind::H2C_DATA if self.phase == Phase::Initial => {
-                Err(Violation(FatalError::Sequence, 0))
+                Err(ProtocolViolation(FatalError::Sequence, 0))
             }
             kind::CAPSULE_CMD => self.capsule(&header, now),
             kind::H2C_DATA => self.h2c_data(&header, now),
-            _ => Err(field(0)),
+            _ => Err(invalid_field(0)),
         }
     }
 
     /// Handles an ICReq, which initializes the connection (TCP, sections 3.1 and 3.6.2.1).
-    fn ic_req(&mut self, header: &Header, now: Instant) -> Result<Step, Violation> {
+    fn ic_req(&mut self, header: &Header, now: Instant) -> Result<Step, ProtocolViolation> {
         const BYTES: usize = size_of::<IcReq>();
         if self.phase != Phase::Initial {
-            return Err(Violation(FatalError::Sequence, 0));
+            return Err(ProtocolViolation(FatalError::Sequence, 0));
         }
         if header.plen.get() as usize != BYTES {
-            return Err(field(4));
+            return Err(invalid_field(4));
         }
         if usize::from(header.hlen) != BYTES {
-            return Err(field(2));
+            return Err(invalid_field(2));
         }
         if header.flags != 0 {
-            return Err(field(1));
+            return Err(invalid_field(1));
         }
-        let Ok((request, _)) = IcReq::read_from_prefix(self.staging.staged()) else { return Ok(Step::More) };
+        let Ok((request, _)) = IcReq::read_from_prefix(self.staging.staged()) else {
+            return Ok(Step::Incomplete);
+        };
         if request.pfv.get() != 0 {
-            return Err(field(8));
+            return Err(invalid_field(8));
         }
         if request.hpda > 31 {
-            return Err(field(10));
+            return Err(invalid_field(10));
         }
         self.staging.consume(BYTES);
         self.header_digest = request.dgst & 1 != 0;
@@ -319,30 +324,30 @@ impl Transport {
         };
         self.push(Reply::Initialize(Box::new(response)), now);
         self.phase = Phase::Connecting;
-        self.times.step_deadline = Some(now.plus(self.step_timeout));
-        self.times.pdu_since = None;
-        Ok(Step::Again)
+        self.timeouts.step_deadline = Some(now.plus(self.step_timeout));
+        self.timeouts.pdu_since = None;
+        Ok(Step::Continue)
     }
 
     /// Checks that the digest flags match the negotiated settings (TCP, section 3.6.1).
-    fn check_flags(&self, header: &Header, data_len: u32, allowed: u8) -> Result<(), Violation> {
+    fn check_flags(&self, header: &Header, data_len: u32, allowed: u8) -> Result<(), ProtocolViolation> {
         let header_digest = header.flags & flags::HDGST != 0;
         let data_digest = header.flags & flags::DDGST != 0;
         let unknown = header.flags & !(flags::HDGST | flags::DDGST | allowed) != 0;
-        let data_digest_wrong =
+        let ddgst_mismatch =
             if data_len > 0 { data_digest != self.data_digest } else { data_digest && !self.data_digest };
-        if unknown || header_digest != self.header_digest || data_digest_wrong {
-            Err(field(1))
+        if unknown || header_digest != self.header_digest || ddgst_mismatch {
+            Err(invalid_field(1))
         } else {
             Ok(())
         }
     }
 
-    fn check_header_digest(&self, hlen: usize) -> Result<(), Violation> {
+    fn check_header_digest(&self, hlen: usize) -> Result<(), ProtocolViolation> {
         if self.header_digest {
-            let given = read_u32(self.staging.staged(), hlen);
-            if given != crc32c(&self.staging.staged()[..hlen]) {
-                return Err(Violation(FatalError::HeaderDigest, given));
+            let received_digest = read_u32(self.staging.staged(), hlen);
+            if received_digest != crc32c(&self.staging.staged()[..hlen]) {
+                return Err(ProtocolViolation(FatalError::HeaderDigest, received_digest));
             }
         }
         Ok(())
@@ -350,40 +355,40 @@ impl Transport {
 
     /// Returns the offset and length in bytes of a PDU's data, computed from its common header. PDO must be a
     /// multiple of 4 and lie beyond the header and header digest.
-    fn data_of(&self, header: &Header, hlen: usize) -> Result<(usize, u32), Violation> {
+    fn data_range(&self, header: &Header, hlen: usize) -> Result<(usize, u32), ProtocolViolation> {
         let digest = if self.header_digest { DIGEST_BYTES } else { 0 };
         let (plen, first) = (header.plen.get() as usize, hlen + digest);
         if plen < first {
-            return Err(field(4));
+            return Err(invalid_field(4));
         }
         if plen == first {
             return Ok((first, 0));
         }
         let pdo = usize::from(header.pdo);
         if pdo < first || !pdo.is_multiple_of(4) {
-            return Err(field(3));
+            return Err(invalid_field(3));
         }
         let trailer = if self.data_digest { DIGEST_BYTES } else { 0 };
         match plen.checked_sub(pdo + trailer) {
             Some(len) if len > 0 => Ok((pdo, len as u32)),
-            _ => Err(field(4)),
+            _ => Err(invalid_field(4)),
         }
     }
 
     /// Handles a CapsuleCmd PDU, with optional in-capsule data (TCP, section 3.6.2.5).
-    fn capsule(&mut self, header: &Header, now: Instant) -> Result<Step, Violation> {
+    fn capsule(&mut self, header: &Header, now: Instant) -> Result<Step, ProtocolViolation> {
         const HLEN: usize = size_of::<CapsuleCmd>();
         if usize::from(header.hlen) != HLEN {
-            return Err(field(2));
+            return Err(invalid_field(2));
         }
-        let (pdo, data_len) = self.data_of(header, HLEN)?;
+        let (pdo, data_len) = self.data_range(header, HLEN)?;
         if data_len > IN_CAPSULE_BYTES {
-            return Err(field(4));
+            return Err(invalid_field(4));
         }
         self.check_flags(header, data_len, 0)?;
         let plen = header.plen.get() as usize;
         if self.staging.len() < plen {
-            return Ok(Step::More);
+            return Ok(Step::Incomplete);
         }
         self.check_header_digest(HLEN)?;
         let staged = self.staging.staged();
@@ -393,67 +398,67 @@ impl Transport {
             data_len == 0 || !self.data_digest || crc32c(data) == read_u32(staged, pdo + data_len as usize);
         let arrived = self.commands.arrive(&capsule.sqe, data_len, digest_ok);
         let cid = capsule.sqe.cid.get();
-        if matches!(arrived, Err(Refused::InUse)) && self.commands.release_parked(cid) {
+        if matches!(arrived, Err(InsertError::InUse)) && self.commands.release_parked(cid) {
             // The capsule stays staged and arrives with the next event.
             return Ok(Step::Event(Event::Abandoned(cid)));
         }
         self.sender.command_arrived();
-        self.times.pdu_since = None;
+        self.timeouts.pdu_since = None;
         match arrived {
             Ok(slot) => {
                 let (at, len) = (pdo, data_len as usize);
                 self.receive = Receive::Capsule { slot, at, len, plen, wants_buffer: false };
                 Ok(Step::Event(Event::Command(slot)))
             }
-            Err(Refused::InUse) => {
+            Err(InsertError::InUse) => {
                 let cqe = Cqe::new(cid, Status::COMMAND_ID_CONFLICT, 0, 0);
                 self.staging.consume(plen);
                 self.push(Reply::Done { cqe, data: None, zeroes: 0 }, now);
-                Ok(Step::Again)
+                Ok(Step::Continue)
             }
-            Err(Refused::Full) => Err(Violation(FatalError::Sequence, 0)),
+            Err(InsertError::Full) => Err(ProtocolViolation(FatalError::Sequence, 0)),
         }
     }
 
     /// Handles an H2CData header (TCP, section 3.6.2.7). Offsets are added in 64 bits to avoid overflow.
-    fn h2c_data(&mut self, header: &Header, now: Instant) -> Result<Step, Violation> {
+    fn h2c_data(&mut self, header: &Header, now: Instant) -> Result<Step, ProtocolViolation> {
         const HLEN: usize = size_of::<DataPdu>();
         if usize::from(header.hlen) != HLEN {
-            return Err(field(2));
+            return Err(invalid_field(2));
         }
-        let (pdo, data_len) = self.data_of(header, HLEN)?;
+        let (pdo, data_len) = self.data_range(header, HLEN)?;
         self.check_flags(header, data_len, flags::LAST)?;
         if self.staging.len() < pdo {
-            return Ok(Step::More);
+            return Ok(Step::Incomplete);
         }
         self.check_header_digest(HLEN)?;
         let (pdu, _) = DataPdu::read_from_prefix(self.staging.staged()).expect("a whole header is staged");
         let entry = self.commands.by_tag(pdu.ttag.get());
         let Some((entry, State::Receiving { buf, received, .. })) = entry.map(|entry| (entry, &entry.state))
         else {
-            return Err(Violation(FatalError::Sequence, 0));
+            return Err(ProtocolViolation(FatalError::Sequence, 0));
         };
         if entry.sqe.cid != pdu.cccid {
-            return Err(Violation(FatalError::Sequence, 0));
+            return Err(ProtocolViolation(FatalError::Sequence, 0));
         }
         let len = pdu.length.get();
         if len == 0 || len != data_len {
-            return Err(field(16));
+            return Err(invalid_field(16));
         }
         if len > MAX_H2C_DATA_BYTES {
-            return Err(Violation(FatalError::LimitExceeded, 0));
+            return Err(ProtocolViolation(FatalError::LimitExceeded, 0));
         }
         let end = u64::from(pdu.offset.get()) + u64::from(len);
         if pdu.offset.get() != *received || end > buf.len() as u64 {
-            return Err(Violation(FatalError::DataOutOfRange, 0));
+            return Err(ProtocolViolation(FatalError::DataOutOfRange, 0));
         }
         if (header.flags & flags::LAST != 0) != (end == buf.len() as u64) {
-            return Err(field(1));
+            return Err(invalid_field(1));
         }
         self.staging.consume(pdo);
-        self.times.pdu_since = Some(now);
+        self.timeouts.pdu_since = Some(now);
         self.receive = Receive::Payload { slot: Slot(pdu.ttag.get()), remaining: len, crc: 0 };
-        Ok(Step::Again)
+        Ok(Step::Continue)
     }
 }
 

@@ -102,8 +102,8 @@ impl Sender {
 
     fn encode_batch(&mut self) {
         self.batch.clear();
-        let most = if self.queue.len() > DEEP_REPLIES { BATCH_REPLIES_DEEP } else { BATCH_REPLIES };
-        for _ in 0..most {
+        let replies_max = if self.queue.len() > DEEP_REPLIES { BATCH_REPLIES_DEEP } else { BATCH_REPLIES };
+        for _ in 0..replies_max {
             let Some(reply) = self.queue.pop_front() else { break };
             match reply {
                 Reply::Initialize(response) => self.batch.push_header(response.as_bytes(), false),

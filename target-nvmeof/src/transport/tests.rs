@@ -9,7 +9,7 @@ use super::*;
 use crate::wire::pdu::{Header, R2t, TermReq, flags, kind};
 use crate::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT, io};
 
-#[allow(dead_code, reason = "the tests beside need more of it")]
+#[allow(dead_code, reason = "shared with tests that use more of it")]
 #[path = "../../tests/common/bytes.rs"]
 mod bytes;
 use bytes::Digests;
@@ -50,7 +50,7 @@ fn feed(transport: &mut Transport, mut bytes: &[u8], step: usize, transfer: Tran
             if let Event::Command(slot) = event {
                 match transport.admit(slot, transfer, NOW) {
                     Admission::Ready(Some(data)) => events.push(Event::Data(slot, data)),
-                    Admission::Refused(status) => {
+                    Admission::Rejected(status) => {
                         transport.complete(slot, Cqe::new(0, status, 0, 0), None, NOW)
                     }
                     Admission::Ready(None) | Admission::Waiting => {}
@@ -80,7 +80,7 @@ fn connected(host: Digests) -> Transport {
     feed(&mut transport, &bytes::ic_req(host), 128, Transfer::None);
     let response = drain(&mut transport, 1000);
     assert_eq!(response.len(), 128);
-    assert_eq!(response[11], host.field(), "the digests asked for, no more and no less");
+    assert_eq!(response[11], host.field(), "exactly the requested digests are enabled");
     assert_eq!(response[10], 0, "Linux refuses any other CPDA");
     transport.connected(16, true, true);
     transport
@@ -101,8 +101,8 @@ fn writes_and_reads_at_every_split() {
             let sent = drain(&mut transport, step);
             let (header, _) = Header::read_from_prefix(&sent).unwrap();
             assert_eq!((header.kind, header.hlen), (kind::CAPSULE_RESP, 24));
-            assert_eq!(sent[20..22], 0xF001u16.to_le_bytes(), "the identifier comes back as it was");
-            assert_eq!(sent[16..18], [0xFF, 0xFF], "no queue head without flow control");
+            assert_eq!(sent[20..22], 0xF001u16.to_le_bytes(), "the CID is echoed");
+            assert_eq!(sent[16..18], [0xFF, 0xFF], "SQHD is FFFFh without SQ flow control");
             // By R2T, in two H2CData PDUs.
             let big = data.repeat(4);
             let capsule = bytes::capsule(host, &sqe(7, io::WRITE, SGL_TRANSPORT, 16384), &[]);
@@ -144,7 +144,7 @@ fn writes_and_reads_at_every_split() {
 /// R2T data is never copied and in-capsule data is copied once, for any segmentation, digest setting and
 /// interleaving.
 #[test]
-fn data_that_were_asked_for_are_not_copied() {
+fn solicited_data_is_not_copied() {
     for host in ALL {
         for step in [1, 23, 24, 100, 5000, 1 << 20] {
             let mut transport = connected(host);
@@ -170,7 +170,7 @@ fn data_that_were_asked_for_are_not_copied() {
 }
 
 #[test]
-fn a_host_may_send_all_that_it_was_asked_for_in_one_pdu() {
+fn one_h2c_data_pdu_may_answer_an_entire_r2t() {
     let host = Digests::of_field(0);
     let (mut transport, len) = (connected(host), Limits::default().max_transfer_bytes);
     let capsule = bytes::capsule(host, &sqe(1, io::WRITE, SGL_TRANSPORT, len), &[]);
@@ -189,7 +189,7 @@ fn a_host_may_send_all_that_it_was_asked_for_in_one_pdu() {
 }
 
 #[test]
-fn a_flipped_bit_in_header_or_data_is_seen() {
+fn digests_detect_a_flipped_bit() {
     let host = Digests::BOTH;
     let good = bytes::capsule(host, &sqe(1, io::WRITE, SGL_IN_CAPSULE, 512), &[5; 512]);
     for at in [10, 40, 75] {
@@ -203,7 +203,7 @@ fn a_flipped_bit_in_header_or_data_is_seen() {
         let sent = drain(&mut transport, 10_000);
         let (term, offending) = TermReq::read_from_prefix(&sent).unwrap();
         assert_eq!((term.header.kind, term.fes.get()), (kind::C2H_TERM, 3));
-        assert_eq!(term.fei.get().to_le_bytes(), bad[72..76], "the digest received");
+        assert_eq!(term.fei.get().to_le_bytes(), bad[72..76], "FEI holds the received digest");
         assert_eq!(offending, &bad[..128]);
     }
     let mut transport = connected(host);
@@ -216,7 +216,7 @@ fn a_flipped_bit_in_header_or_data_is_seen() {
 }
 
 #[test]
-fn an_exhausted_pool_delays_and_loses_nothing() {
+fn an_exhausted_pool_delays_commands_without_losing_them() {
     let host = ALL[0];
     let mut transport = connected(host);
     let hold: Vec<_> = std::iter::from_fn(|| transport.buffers.try_alloc(1)).collect();
@@ -228,18 +228,18 @@ fn an_exhausted_pool_delays_and_loses_nothing() {
     drop(hold);
     assert_eq!(transport.wants_buffer(), Some(512));
     let buf = transport.buffers.try_alloc(512).unwrap();
-    transport.give_buffer(buf, NOW);
+    transport.supply_buffer(buf, NOW);
     let Some(Event::Data(Slot(_), data)) = transport.next_event(NOW) else { panic!("data") };
     assert_eq!(data[..], [2; 512]);
     assert!(matches!(transport.next_event(NOW), Some(Event::Command(_))));
-    assert_eq!(transport.wants_buffer(), Some(512), "the R2T's turn");
+    assert_eq!(transport.wants_buffer(), Some(512), "the R2T gets the next buffer");
     let buf = transport.buffers.try_alloc(512).unwrap();
-    transport.give_buffer(buf, NOW);
+    transport.supply_buffer(buf, NOW);
     assert!(transport.has_output());
 }
 
 #[test]
-fn a_silent_peer_is_closed() {
+fn an_unresponsive_host_times_out() {
     let mut transport = transport();
     let limit = NOW.plus(Limits::default().handshake_timeout);
     assert_eq!(transport.deadline(), limit);
@@ -247,7 +247,7 @@ fn a_silent_peer_is_closed() {
     assert!(transport.next_event(NOW).is_none());
     transport.handle_timeout(limit);
     assert!(matches!(transport.next_event(NOW), Some(Event::Closed(Closed::TimedOut))));
-    assert!(transport.is_over());
+    assert!(transport.is_finished());
 }
 
 proptest::proptest! {
@@ -276,7 +276,7 @@ proptest::proptest! {
             }
             let transfer = if what == 1 { Transfer::ToHost(512) } else { Transfer::FromHost(512) };
             for event in feed(&mut transport, &bytes, step, transfer) {
-                if let Event::Data(slot, _) | Event::BadData(slot) = event {
+                if let Event::Data(slot, _) | Event::DataDigestError(slot) = event {
                     transport.complete(slot, Cqe::new(0, Status::SUCCESS, 0, 0), None, NOW);
                 }
             }

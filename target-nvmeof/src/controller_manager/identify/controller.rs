@@ -113,7 +113,7 @@ impl ControllerManager {
 }
 
 /// Builds the Identify Controller data structure of the NVM Command Set, which holds limits other than MDTS.
-pub(super) fn of_command_set() -> IdentifyControllerNvm {
+pub(super) fn identify_nvm_command_set() -> IdentifyControllerNvm {
     IdentifyControllerNvm {
         dmrsl: DSM_BLOCKS_ADVISED.into(),
         dmsl: u64::from(DSM_BLOCKS_ADVISED).into(),

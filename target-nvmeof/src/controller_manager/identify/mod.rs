@@ -11,8 +11,8 @@ use crate::wire::identify::{CSI_NVM, IDENTIFY_BYTES, NamespaceDescriptor, cns, n
 use crate::wire::sqe::admin;
 use crate::wire::{Sqe, Status};
 
-use super::answer::{Answer, Outcome};
 use super::reservation::NSID_ALL;
+use super::response::{Outcome, Response};
 pub(super) use controller::padded;
 
 use super::{ConnectionId, ControllerManager, NAMESPACES_MAX, ana};
@@ -25,39 +25,39 @@ impl ControllerManager {
         let nsid = sqe.nsid.get();
         if which == cns::CONTROLLER {
             let has_cache = self.subsystem_of(cntlid).is_some_and(|it| it.volatile_cache);
-            self.controller_mut(cntlid).note_identified(has_cache);
-            return answer(self.identify_controller(self.controller(cntlid)).as_bytes());
+            self.controller_mut(cntlid).record_identify(has_cache);
+            return response(self.identify_controller(self.controller(cntlid)).as_bytes());
         }
         // A discovery controller has no namespaces.
         let subsystem = self.subsystem_of(cntlid).ok_or(Status::INVALID_FIELD)?;
-        let of_command_set = matches!(
+        let identify_nvm_command_set = matches!(
             which,
             cns::NAMESPACE_OF_COMMAND_SET
                 | cns::CONTROLLER_OF_COMMAND_SET
                 | cns::ACTIVE_NAMESPACES_OF_COMMAND_SET
         );
-        if of_command_set && csi != CSI_NVM {
+        if identify_nvm_command_set && csi != CSI_NVM {
             return Err(Status::INVALID_FIELD);
         }
         match which {
             cns::NAMESPACE => match find(subsystem, nsid)? {
                 Some(namespace) => {
                     let allocated_blocks = self.allocated_blocks.get(&namespace.volume.id).copied();
-                    answer(namespace::identify(namespace, allocated_blocks).as_bytes())
+                    response(namespace::identify(namespace, allocated_blocks).as_bytes())
                 }
-                None => answer(&[]),
+                None => response(&[]),
             },
             cns::NAMESPACE_INDEPENDENT => match find(subsystem, nsid)? {
-                Some(namespace) => answer(namespace::independent(namespace).as_bytes()),
-                None => answer(&[]),
+                Some(namespace) => response(namespace::independent(namespace).as_bytes()),
+                None => response(&[]),
             },
             // All zeros: no field applies to a namespace without protection information.
-            cns::NAMESPACE_OF_COMMAND_SET => find(subsystem, nsid).and_then(|_| answer(&[])),
-            cns::CONTROLLER_OF_COMMAND_SET => answer(controller::of_command_set().as_bytes()),
+            cns::NAMESPACE_OF_COMMAND_SET => find(subsystem, nsid).and_then(|_| response(&[])),
+            cns::CONTROLLER_OF_COMMAND_SET => response(controller::identify_nvm_command_set().as_bytes()),
             cns::ACTIVE_NAMESPACES | cns::ACTIVE_NAMESPACES_OF_COMMAND_SET => active(subsystem, nsid),
             cns::NAMESPACE_DESCRIPTORS => {
                 let namespace = find(subsystem, nsid)?.ok_or(Status::INVALID_NAMESPACE)?;
-                answer(&descriptors(namespace))
+                response(&descriptors(namespace))
             }
             cns::COMMAND_SETS => command_sets(cntlid, (sqe.cdw10.get() >> 16) as u16),
             _ => Err(Status::INVALID_FIELD),
@@ -100,8 +100,8 @@ impl ControllerManager {
     }
 }
 
-fn answer(bytes: &[u8]) -> Outcome {
-    Ok(Answer::data(bytes, IDENTIFY_BYTES).into())
+fn response(bytes: &[u8]) -> Outcome {
+    Ok(Response::data(bytes, IDENTIFY_BYTES).into())
 }
 
 /// Returns the namespace, or `None` if `nsid` is inactive. Fails if `nsid` is invalid.
@@ -109,7 +109,7 @@ fn find(subsystem: &Subsystem, nsid: u32) -> Result<Option<&Namespace>, Status> 
     if nsid == 0 || nsid > NAMESPACES_MAX {
         return Err(Status::INVALID_NAMESPACE);
     }
-    Ok(subsystem.namespaces.get(&nsid).filter(|namespace| ana::is_shown(nsid, namespace)))
+    Ok(subsystem.namespaces.get(&nsid).filter(|namespace| ana::is_reportable(nsid, namespace)))
 }
 
 /// Returns the Active Namespace ID list: NSIDs above `nsid`, in ascending order.
@@ -117,9 +117,9 @@ fn active(subsystem: &Subsystem, nsid: u32) -> Outcome {
     if nsid >= NSID_ALL - 1 {
         return Err(Status::INVALID_NAMESPACE);
     }
-    let above = ana::shown(subsystem).map(|(id, _)| id).filter(|&id| id > nsid);
+    let above = ana::active_namespaces(subsystem).map(|(id, _)| id).filter(|&id| id > nsid);
     let list: Vec<u8> = above.take(IDENTIFY_BYTES as usize / 4).flat_map(u32::to_le_bytes).collect();
-    answer(&list)
+    response(&list)
 }
 
 /// Builds the Namespace Identification Descriptor list: NGUID, UUID and CSI.
@@ -137,10 +137,10 @@ fn descriptors(namespace: &Namespace) -> Vec<u8> {
 }
 
 /// Returns the I/O Command Set combinations. The only one is the NVM Command Set.
-fn command_sets(cntlid: u16, asked: u16) -> Outcome {
+fn command_sets(cntlid: u16, requested: u16) -> Outcome {
     const THIS_CONTROLLER: u16 = 0xFFFF;
-    if asked != THIS_CONTROLLER && asked != cntlid {
+    if requested != THIS_CONTROLLER && requested != cntlid {
         return Err(Status::INVALID_FIELD);
     }
-    answer(&(1_u64 << CSI_NVM).to_le_bytes())
+    response(&(1_u64 << CSI_NVM).to_le_bytes())
 }

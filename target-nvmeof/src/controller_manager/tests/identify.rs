@@ -6,8 +6,8 @@ fn le(data: &[u8], offset: usize, bytes: usize) -> u128 {
     data[offset..offset + bytes].iter().rev().fold(0, |value, &byte| value << 8 | u128::from(byte))
 }
 
-fn page(bench: &mut Bench, connection: ConnectionId, cns: u8, nsid: u32) -> Box<[u8]> {
-    let done = bench.run(connection, &identify(cns, nsid));
+fn page(fixture: &mut Fixture, connection: ConnectionId, cns: u8, nsid: u32) -> Box<[u8]> {
+    let done = fixture.run(connection, &identify(cns, nsid));
     assert_eq!(done.status, Status::SUCCESS, "CNS {cns:X} NSID {nsid:X}");
     let data = done.data.expect("data");
     assert_eq!(data.len(), 4096);
@@ -15,10 +15,10 @@ fn page(bench: &mut Bench, connection: ConnectionId, cns: u8, nsid: u32) -> Box<
 }
 
 #[test]
-fn an_io_controller_at_the_specifications_offsets() {
-    let mut bench = Bench::new();
-    let (connection, granted) = bench.enabled(&Wish::admin());
-    let data = page(&mut bench, connection, 1, 0);
+fn identify_controller_has_the_specified_layout() {
+    let mut fixture = Fixture::new();
+    let (connection, granted) = fixture.enabled(&ConnectParams::admin());
+    let data = page(&mut fixture, connection, 1, 0);
     assert_eq!(&data[4..24], b"SERIAL-1            ");
     assert_eq!(&data[24..64], format!("{:40}", "Ashlar").as_bytes());
     assert_eq!(&data[64..72], b"0.1.0   ");
@@ -79,17 +79,17 @@ fn an_io_controller_at_the_specifications_offsets() {
 fn mdts_follows_the_limits() {
     for (bytes, mdts) in [(128 << 10, 5), (256 << 10, 6), (1 << 20, 8)] {
         let limits = Limits { max_transfer_bytes: bytes, ..Limits::default() };
-        let mut bench = Bench::with(limits, targets());
-        let (connection, _) = bench.enabled(&Wish::admin());
-        assert_eq!(page(&mut bench, connection, 1, 0)[77], mdts);
+        let mut fixture = Fixture::with(limits, targets());
+        let (connection, _) = fixture.enabled(&ConnectParams::admin());
+        assert_eq!(page(&mut fixture, connection, 1, 0)[77], mdts);
     }
 }
 
 #[test]
-fn a_discovery_controller_says_so() {
-    let mut bench = Bench::new();
-    let (connection, granted) = bench.enabled(&Wish::discovery());
-    let data = page(&mut bench, connection, 1, 0);
+fn a_discovery_controller_reports_its_type() {
+    let mut fixture = Fixture::new();
+    let (connection, granted) = fixture.enabled(&ConnectParams::discovery());
+    let data = page(&mut fixture, connection, 1, 0);
     assert_eq!(data[111], 2, "CNTRLTYPE");
     assert_eq!(le(&data, 92, 4), 1 << 31, "OAES");
     assert_eq!(le(&data, 78, 2), u128::from(granted.cntlid));
@@ -98,40 +98,40 @@ fn a_discovery_controller_says_so() {
     assert!(data[261] & 4 != 0, "LPA b2");
     assert_eq!(le(&data, 536, 4), 0x0030_0001, "SGLS");
     for cns in [0, 2, 3, 5, 6, 7, 8, 0x1C] {
-        assert_eq!(bench.run(connection, &identify(cns, 1)).status, Status::INVALID_FIELD, "CNS {cns:X}");
+        assert_eq!(fixture.run(connection, &identify(cns, 1)).status, Status::INVALID_FIELD, "CNS {cns:X}");
     }
 }
 
 #[test]
-fn what_the_host_first_read_of_the_volatile_cache_counts() {
-    let mut bench = Bench::new();
-    let (early, early_granted) = bench.enabled(&Wish::admin());
-    let announced = |granted: &Granted| {
-        granted.shared.volatile_cache_announced.load(std::sync::atomic::Ordering::Relaxed)
+fn the_first_identify_decides_whether_a_cache_was_reported() {
+    let mut fixture = Fixture::new();
+    let (early, early_granted) = fixture.enabled(&ConnectParams::admin());
+    let is_reported = |granted: &ConnectedQueue| {
+        granted.shared.volatile_cache_reported.load(std::sync::atomic::Ordering::Relaxed)
     };
-    assert_eq!(page(&mut bench, early, 1, 0)[525], 4);
-    bench.change(|targets| {
+    assert_eq!(page(&mut fixture, early, 1, 0)[525], 4);
+    fixture.change(|targets| {
         let subsystem = targets.subsystems.get_mut(SUBSYSTEM).unwrap();
         subsystem.volatile_cache = true;
     });
-    let (late, late_granted) = bench.enabled(&Wish::admin());
-    assert!(!announced(&late_granted), "not before the host has read it");
-    assert_eq!(page(&mut bench, late, 1, 0)[525], 5);
-    assert!(announced(&late_granted));
+    let (late, late_granted) = fixture.enabled(&ConnectParams::admin());
+    assert!(!is_reported(&late_granted), "not reported before Identify Controller");
+    assert_eq!(page(&mut fixture, late, 1, 0)[525], 5);
+    assert!(is_reported(&late_granted));
 
-    assert_eq!(page(&mut bench, early, 1, 0)[525], 5, "the truth, for tools");
-    assert!(!announced(&early_granted), "but its driver does not flush");
-    bench.run(early, &property_set(0x14, 0, 0));
-    bench.run(early, &property_set(0x14, 0, u64::from(CC_ENABLE)));
-    page(&mut bench, early, 1, 0);
-    assert!(announced(&early_granted), "a reset makes it read anew");
+    assert_eq!(page(&mut fixture, early, 1, 0)[525], 5, "a later Identify reports the current value");
+    assert!(!is_reported(&early_granted), "the host's driver still does not flush");
+    fixture.run(early, &property_set(0x14, 0, 0));
+    fixture.run(early, &property_set(0x14, 0, u64::from(CC_ENABLE)));
+    page(&mut fixture, early, 1, 0);
+    assert!(is_reported(&early_granted), "the first Identify after a reset counts again");
 }
 
 #[test]
-fn a_namespace_at_the_specifications_offsets() {
-    let mut bench = Bench::new();
-    let (connection, _) = bench.enabled(&Wish::admin());
-    let data = page(&mut bench, connection, 0, 2);
+fn identify_namespace_has_the_specified_layout() {
+    let mut fixture = Fixture::new();
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
+    let data = page(&mut fixture, connection, 0, 2);
     let fields = [
         ("NSZE", 0, 8, 1000),
         ("NCAP", 8, 8, 1000),
@@ -167,7 +167,7 @@ fn a_namespace_at_the_specifications_offsets() {
 }
 
 #[test]
-fn the_geometry_shows() {
+fn identify_namespace_reports_the_geometry() {
     let mut targets = targets();
     let volume = &mut targets.subsystems.get_mut(SUBSYSTEM).unwrap().namespaces.get_mut(&1).unwrap().volume;
     volume.block_size = BlockSize::B512;
@@ -177,26 +177,26 @@ fn the_geometry_shows() {
     volume.preferred_write_blocks = 0;
     volume.atomic_write_blocks = 1 << 20;
     volume.atomic_boundary_blocks = 4096;
-    let mut bench = Bench::with(Limits::default(), targets);
-    let (connection, _) = bench.enabled(&Wish::admin());
-    let data = page(&mut bench, connection, 0, 1);
+    let mut fixture = Fixture::with(Limits::default(), targets);
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
+    let data = page(&mut fixture, connection, 0, 1);
     assert_eq!(data[130], 9, "LBADS");
     assert_eq!(data[99], 1, "NSATTR");
     assert_eq!(data[24], 0b1_0010, "NSFEAT");
-    assert_eq!(le(&data, 34, 2), 0xFFFF, "NAWUN is cut to its field");
+    assert_eq!(le(&data, 34, 2), 0xFFFF, "NAWUN is clamped to its field");
     assert_eq!((le(&data, 40, 2), le(&data, 44, 2)), (4095, 4095), "NABSN, NABSPF");
     assert_eq!((le(&data, 64, 2), le(&data, 68, 2)), (0, 0), "NPWG, NPDG");
     assert_eq!((le(&data, 74, 2), le(&data, 76, 4)), (2048, 32768), "MSSRL, MCL");
-    let data = page(&mut bench, connection, 8, 1);
+    let data = page(&mut fixture, connection, 8, 1);
     assert_eq!(data[..4], [0b1_0010, 1, 0xFF, 0], "NSFEAT, NMIC, RESCAP, FPI");
     assert_eq!((le(&data, 4, 4), data[8], data[14]), (2, 1, 1), "ANAGRPID, NSATTR, NSTAT");
 }
 
 #[test]
-fn descriptors_name_a_namespace() {
-    let mut bench = Bench::new();
-    let (connection, _) = bench.enabled(&Wish::admin());
-    let data = page(&mut bench, connection, 3, 3);
+fn descriptors_identify_a_namespace() {
+    let mut fixture = Fixture::new();
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
+    let data = page(&mut fixture, connection, 3, 3);
     let id = (3_u128 << 64 | 0xABCD).to_be_bytes();
     assert_eq!(data[..4], [2, 16, 0, 0]);
     assert_eq!(data[4..20], id);
@@ -206,19 +206,19 @@ fn descriptors_name_a_namespace() {
 }
 
 #[test]
-fn lists_ascend_above_the_nsid_given() {
-    let mut bench = Bench::new();
-    bench.change(|targets| {
+fn namespace_lists_ascend_from_the_given_nsid() {
+    let mut fixture = Fixture::new();
+    fixture.change(|targets| {
         let subsystem = targets.subsystems.get_mut(SUBSYSTEM).unwrap();
         subsystem.namespaces.insert(4096, namespace(4096, 1));
         subsystem.namespaces.insert(4097, namespace(4097, 1));
         subsystem.namespaces.insert(9, namespace(9, 2049));
     });
-    let (connection, _) = bench.enabled(&Wish::admin());
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
     for cns in [2, 7] {
         for (above, expected) in [(0, &[1, 2, 3, 4096][..]), (2, &[3, 4096]), (4096, &[]), (0xFFFF_FFFD, &[])]
         {
-            let data = page(&mut bench, connection, cns, above);
+            let data = page(&mut fixture, connection, cns, above);
             let list: Vec<u128> = (0..1024).map(|i| le(&data, i * 4, 4)).take_while(|&id| id != 0).collect();
             assert_eq!(list, expected, "above {above:X}");
         }
@@ -226,28 +226,28 @@ fn lists_ascend_above_the_nsid_given() {
 }
 
 #[test]
-fn a_list_holds_1024() {
+fn a_namespace_list_holds_1024_entries() {
     let mut targets = targets();
     let subsystem = targets.subsystems.get_mut(SUBSYSTEM).unwrap();
     subsystem.namespaces = (1..=3000).map(|nsid| (nsid, namespace(nsid, 1))).collect();
-    let mut bench = Bench::with(Limits::default(), targets);
-    let (connection, _) = bench.enabled(&Wish::admin());
-    let data = page(&mut bench, connection, 2, 1000);
+    let mut fixture = Fixture::with(Limits::default(), targets);
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
+    let data = page(&mut fixture, connection, 2, 1000);
     assert_eq!((le(&data, 0, 4), le(&data, 4092, 4)), (1001, 2024));
 }
 
 #[test]
-fn what_is_not_there_is_zeros_or_an_error() {
-    let mut bench = Bench::new();
-    let (connection, _) = bench.enabled(&Wish::admin());
+fn inactive_namespaces_are_zeroed_and_invalid_requests_fail() {
+    let mut fixture = Fixture::new();
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
     for cns in [0, 5, 8] {
-        assert!(page(&mut bench, connection, cns, 77).iter().all(|&byte| byte == 0), "inactive, CNS {cns}");
+        assert!(page(&mut fixture, connection, cns, 77).iter().all(|&byte| byte == 0), "inactive, CNS {cns}");
     }
-    let limits = page(&mut bench, connection, 6, 0);
+    let limits = page(&mut fixture, connection, 6, 0);
     assert_eq!((le(&limits, 0, 4), le(&limits, 4, 4), le(&limits, 8, 8)), (0, 1 << 18, 1 << 18));
     assert!(limits[16..].iter().all(|&byte| byte == 0));
     let this_controller = Sqe { cdw10: 0xFFFF_001C.into(), ..identify(0x1C, 0) };
-    let command_sets = bench.run(connection, &this_controller).data.unwrap();
+    let command_sets = fixture.run(connection, &this_controller).data.unwrap();
     assert_eq!(command_sets[..9], [1, 0, 0, 0, 0, 0, 0, 0, 0]);
 
     let command_set = |cns: u8, csi: u32| Sqe { cdw11: (csi << 24).into(), ..identify(cns, 1) };
@@ -272,32 +272,32 @@ fn what_is_not_there_is_zeros_or_an_error() {
         (identify(0xFF, 0), Status::INVALID_FIELD),
     ];
     for (command, status) in cases {
-        let done = bench.run(connection, &command);
+        let done = fixture.run(connection, &command);
         assert_eq!((done.status, done.data), (status, None), "{command:?}");
     }
 }
 
 #[test]
-fn lpa_offers_the_effects_log_exactly_where_it_is_served() {
-    let mut bench = Bench::new();
-    for wish in [Wish::admin(), Wish::discovery()] {
-        let (connection, _) = bench.enabled(&wish);
-        let offered = page(&mut bench, connection, 1, 0)[261] & 2 != 0;
-        assert_eq!(bench.run(connection, &log(5, 0, 4096)).status == Status::SUCCESS, offered);
+fn lpa_reports_the_effects_log_only_where_it_is_supported() {
+    let mut fixture = Fixture::new();
+    for params in [ConnectParams::admin(), ConnectParams::discovery()] {
+        let (connection, _) = fixture.enabled(&params);
+        let offered = page(&mut fixture, connection, 1, 0)[261] & 2 != 0;
+        assert_eq!(fixture.run(connection, &log(5, 0, 4096)).status == Status::SUCCESS, offered);
     }
 }
 
 #[test]
 fn nuse_is_the_latest_measurement_and_never_above_nsze() {
-    let mut bench = Bench::new();
-    let (connection, _) = bench.enabled(&Wish::admin());
-    assert_eq!(bench.manager.needs_usage(connection, &identify(0, 2)), Some((SUBSYSTEM, 2)));
+    let mut fixture = Fixture::new();
+    let (connection, _) = fixture.enabled(&ConnectParams::admin());
+    assert_eq!(fixture.manager.needs_usage(connection, &identify(0, 2)), Some((SUBSYSTEM, 2)));
     for other in [identify(1, 2), identify(0, 9), log(0, 0, 4096)] {
-        assert_eq!(bench.manager.needs_usage(connection, &other), None);
+        assert_eq!(fixture.manager.needs_usage(connection, &other), None);
     }
     for (measured, nuse) in [(0, 0), (7, 7), (1001, 1000)] {
-        bench.manager.set_allocated_blocks(namespace(2, 1).volume.id, measured);
-        assert_eq!(le(&page(&mut bench, connection, 0, 2), 16, 8), nuse);
-        assert_eq!(le(&page(&mut bench, connection, 0, 1), 16, 8), 1000, "never measured");
+        fixture.manager.set_allocated_blocks(namespace(2, 1).volume.id, measured);
+        assert_eq!(le(&page(&mut fixture, connection, 0, 2), 16, 8), nuse);
+        assert_eq!(le(&page(&mut fixture, connection, 0, 1), 16, 8), 1000, "never measured");
     }
 }

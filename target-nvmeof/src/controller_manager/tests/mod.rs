@@ -8,10 +8,10 @@ mod features;
 mod identify;
 mod keep_alive;
 mod log_pages;
-mod plan;
 mod property;
 mod random;
 mod reservation;
+mod transfer;
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +29,9 @@ use crate::view::{Access, AnaState, DISCOVERY_NQN, Namespace, Port, Subsystem, T
 use crate::wire::sqe::{Sgl, admin, fabrics};
 use crate::wire::{Cqe, Sqe, Status};
 
-use super::{ConnectionId, ControllerManager, Effect, Endpoints, Granted, ManagerConfig, Refused};
+use super::{
+    ConnectError, ConnectedQueue, ConnectionId, ControllerManager, Effect, Endpoints, ManagerConfig,
+};
 
 pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:demo";
 pub const HOST: &str = "nqn.2014-08.org.nvmexpress:uuid:host-1";
@@ -87,7 +89,7 @@ pub fn endpoints(local: SocketAddr) -> Endpoints {
 
 /// A completion as a host sees it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Done {
+pub struct Completion {
     pub connection: ConnectionId,
     pub cid: u16,
     pub status: Status,
@@ -96,7 +98,7 @@ pub struct Done {
     pub data: Option<Box<[u8]>>,
 }
 
-impl Done {
+impl Completion {
     pub fn of(connection: ConnectionId, cqe: &Cqe, data: Option<Box<[u8]>>) -> Self {
         Self {
             connection,
@@ -109,13 +111,13 @@ impl Done {
     }
 }
 
-pub struct Bench {
+pub struct Fixture {
     pub manager: ControllerManager,
     pub now: Instant,
     connections: u64,
 }
 
-impl Bench {
+impl Fixture {
     pub fn new() -> Self {
         Self::with(Limits::default(), targets())
     }
@@ -140,16 +142,19 @@ impl Bench {
         ConnectionId { reactor: ReactorId(0), number: self.connections }
     }
 
-    pub fn connect(&mut self, wish: &Wish) -> Result<(ConnectionId, Arc<Granted>), Refused> {
+    pub fn connect(
+        &mut self,
+        params: &ConnectParams,
+    ) -> Result<(ConnectionId, Arc<ConnectedQueue>), ConnectError> {
         let connection = self.connection();
         let granted =
-            self.manager.connect(connection, endpoints(local()), &wish.sqe(), &wish.data(), self.now)?;
+            self.manager.connect(connection, endpoints(local()), &params.sqe(), &params.data(), self.now)?;
         Ok((connection, granted))
     }
 
-    /// Connects a controller with the parameters in `wish` and enables it.
-    pub fn enabled(&mut self, wish: &Wish) -> (ConnectionId, Arc<Granted>) {
-        let (connection, granted) = self.connect(wish).unwrap();
+    /// Connects a controller with the parameters in `params` and enables it.
+    pub fn enabled(&mut self, params: &ConnectParams) -> (ConnectionId, Arc<ConnectedQueue>) {
+        let (connection, granted) = self.connect(params).unwrap();
         let done = self.run(connection, &property_set(0x14, 0, u64::from(CC_ENABLE)));
         assert_eq!(done.status, Status::SUCCESS);
         assert!(granted.shared.is_ready());
@@ -157,11 +162,11 @@ impl Bench {
     }
 
     /// Sends a command without data and returns its completion, which must be the next effect.
-    pub fn run(&mut self, connection: ConnectionId, sqe: &Sqe) -> Done {
+    pub fn run(&mut self, connection: ConnectionId, sqe: &Sqe) -> Completion {
         self.run_with(connection, sqe, &[])
     }
 
-    pub fn run_with(&mut self, connection: ConnectionId, sqe: &Sqe, data: &[u8]) -> Done {
+    pub fn run_with(&mut self, connection: ConnectionId, sqe: &Sqe, data: &[u8]) -> Completion {
         self.manager.command(connection, sqe, data, self.now);
         let mut done = self.completion().expect("a completion");
         assert_eq!((done.connection, done.cid), (connection, sqe.cid.get()));
@@ -174,11 +179,11 @@ impl Bench {
         done
     }
 
-    pub fn completion(&mut self) -> Option<Done> {
+    pub fn completion(&mut self) -> Option<Completion> {
         match self.manager.poll_effect()? {
             Effect::Complete { connection, cid, cqe, data } => {
                 assert_eq!(cid, cqe.cid.get());
-                Some(Done::of(connection, &cqe, data))
+                Some(Completion::of(connection, &cqe, data))
             }
             other => panic!("expected a completion: {other:?}"),
         }
@@ -196,7 +201,7 @@ impl Bench {
         closed
     }
 
-    pub fn pass(&mut self, time: Duration) {
+    pub fn advance(&mut self, time: Duration) {
         self.now = self.now.plus(time);
     }
 
@@ -213,7 +218,7 @@ impl Bench {
 
 /// Connect parameters. The constructors supply valid defaults.
 #[derive(Clone)]
-pub struct Wish {
+pub struct ConnectParams {
     pub record_format: u16,
     pub qid: u16,
     pub queue_size: u16,
@@ -225,7 +230,7 @@ pub struct Wish {
     pub host: Vec<u8>,
 }
 
-impl Wish {
+impl ConnectParams {
     pub fn admin() -> Self {
         Self {
             record_format: 0,

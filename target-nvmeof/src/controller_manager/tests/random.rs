@@ -9,7 +9,7 @@ use ashlar_env::volume::Outcome;
 use proptest::prelude::*;
 
 use super::*;
-use crate::controller_manager::{IoError, QueueKind, data_plan};
+use crate::controller_manager::{IoError, QueueKind, data_transfer};
 use crate::limits::AERS_MAX;
 use crate::transport::Transfer;
 
@@ -17,11 +17,11 @@ use crate::transport::Transfer;
 enum Step {
     Connect { discovery: bool, host: bool, qid: u16, timeout_ms: u32, raw: Option<Vec<u8>> },
     Enable { which: usize },
-    Command { which: usize, raw: [u8; 64], sound: bool },
+    Command { which: usize, raw: [u8; 64], valid: bool },
     Known { which: usize, choice: usize, nsid: u32 },
     Disconnect { which: usize },
-    Pass { milliseconds: u64 },
-    Retarget { choice: u8, nsid: u32 },
+    Advance { milliseconds: u64 },
+    Reconfigure { choice: u8, nsid: u32 },
     Notice { nsid: u32 },
     Reserved { good: bool },
     IoError { which: usize },
@@ -58,11 +58,11 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(discovery, host, qid, timeout_ms, raw)| Step::Connect { discovery, host, qid, timeout_ms, raw }),
         3 => which().prop_map(|which| Step::Enable { which }),
         4 => (which(), raw_command(), any::<bool>())
-            .prop_map(|(which, raw, sound)| Step::Command { which, raw, sound }),
+            .prop_map(|(which, raw, valid)| Step::Command { which, raw, valid }),
         8 => (which(), any::<usize>(), 0_u32..6).prop_map(|(which, choice, nsid)| Step::Known { which, choice, nsid }),
         1 => which().prop_map(|which| Step::Disconnect { which }),
-        1 => (0_u64..20_000).prop_map(|milliseconds| Step::Pass { milliseconds }),
-        1 => (any::<u8>(), 1_u32..6).prop_map(|(choice, nsid)| Step::Retarget { choice, nsid }),
+        1 => (0_u64..20_000).prop_map(|milliseconds| Step::Advance { milliseconds }),
+        1 => (any::<u8>(), 1_u32..6).prop_map(|(choice, nsid)| Step::Reconfigure { choice, nsid }),
         1 => (1_u32..6).prop_map(|nsid| Step::Notice { nsid }),
         2 => any::<bool>().prop_map(|good| Step::Reserved { good }),
         1 => which().prop_map(|which| Step::IoError { which }),
@@ -109,18 +109,18 @@ struct Peer {
     cid_next: u16,
 }
 
-struct World {
-    bench: Bench,
+struct Model {
+    fixture: Fixture,
     peers: BTreeMap<ConnectionId, Peer>,
     closed: BTreeSet<ConnectionId>,
     /// Outstanding reservation actions.
-    reserving: Vec<(ConnectionId, u16)>,
+    pending_reservations: Vec<(ConnectionId, u16)>,
 }
 
-impl World {
+impl Model {
     fn pick(&self, which: usize) -> Option<ConnectionId> {
         let count = self.peers.len();
-        (count > 0).then(|| *self.peers.keys().nth(which % count).expect("below the count"))
+        (count > 0).then(|| *self.peers.keys().nth(which % count).expect("the index is in range"))
     }
 
     fn command(&mut self, connection: ConnectionId, mut sqe: Sqe) {
@@ -130,81 +130,92 @@ impl World {
         sqe.cid = cid.into();
         peer.outstanding.insert(cid, sqe.opcode == admin::ASYNC_EVENT);
         let limits = Limits::default();
-        let plan = data_plan(&sqe, QueueKind::Admin, &limits);
-        let data = match plan {
+        let transfer = data_transfer(&sqe, QueueKind::Admin, &limits);
+        let data = match transfer {
             Ok(Transfer::FromHost(bytes)) => vec![0; bytes as usize],
             _ => Vec::new(),
         };
-        self.bench.manager.command(connection, &sqe, &data, self.bench.now);
+        self.fixture.manager.command(connection, &sqe, &data, self.fixture.now);
         let now = self.drain();
         if let Some(Some(done)) = now.iter().find(|done| done.as_ref().is_some_and(|done| done.cid == cid)) {
-            let most = match plan {
+            let max_bytes = match transfer {
                 Ok(Transfer::ToHost(bytes)) if done.status == Status::SUCCESS => Some(bytes as usize),
                 _ => None,
             };
             let len = done.data.as_ref().map(|data| data.len());
-            assert!(len.is_some() == most.is_some() && len <= most, "{sqe:?}: {len:?} of {most:?}");
+            assert!(
+                len.is_some() == max_bytes.is_some() && len <= max_bytes,
+                "{sqe:?}: {len:?} of {max_bytes:?}"
+            );
         }
     }
 
     /// Drains and checks all effects.
-    fn drain(&mut self) -> Vec<Option<Done>> {
+    fn drain(&mut self) -> Vec<Option<Completion>> {
         let mut seen = Vec::new();
-        while let Some(effect) = self.bench.manager.poll_effect() {
+        while let Some(effect) = self.fixture.manager.poll_effect() {
             match effect {
                 Effect::Complete { connection, cid, cqe, data } => {
-                    assert!(!self.closed.contains(&connection), "spoke to a closed connection");
-                    let peer = self.peers.get_mut(&connection).expect("a peer that is there");
+                    assert!(!self.closed.contains(&connection), "effect for a closed connection");
+                    let peer = self.peers.get_mut(&connection).expect("the peer exists");
                     assert!(peer.outstanding.remove(&cid).is_some(), "completed twice or never sent");
-                    seen.push(Some(Done::of(connection, &cqe, data)));
+                    seen.push(Some(Completion::of(connection, &cqe, data)));
                 }
                 Effect::Close { connection } => {
                     assert!(self.closed.insert(connection), "closed twice");
-                    self.peers.remove(&connection).expect("a peer that is there");
+                    self.peers.remove(&connection).expect("the peer exists");
                 }
-                Effect::Reserve { connection, cid, .. } => self.reserving.push((connection, cid)),
+                Effect::Reserve { connection, cid, .. } => self.pending_reservations.push((connection, cid)),
             }
         }
         seen
     }
 
     fn check(&self) {
-        let manager = &self.bench.manager;
+        let manager = &self.fixture.manager;
         assert!(manager.controllers.len() <= 64 * 4);
         assert_eq!(manager.queues.len(), self.peers.len());
         assert!(manager.timers.len() <= manager.controllers.len());
         let queues: usize = manager.controllers.values().map(|controller| 1 + controller.io.len()).sum();
-        assert_eq!(queues, manager.queues.len(), "every queue has its controller and the other way round");
+        assert_eq!(queues, manager.queues.len(), "queues and controllers must reference each other");
         for (connection, peer) in &self.peers {
             let events = peer.outstanding.values().filter(|&&event| event).count();
             assert!(events <= usize::from(AERS_MAX));
             let others = peer.outstanding.iter().filter(|(_, event)| !**event).map(|(&cid, _)| cid);
             for cid in others {
-                assert!(self.reserving.contains(&(*connection, cid)), "a command without an answer");
+                assert!(
+                    self.pending_reservations.contains(&(*connection, cid)),
+                    "a command was never completed"
+                );
             }
         }
     }
 
     fn connect(&mut self, discovery: bool, host: bool, qid: u16, timeout_ms: u32, raw: Option<Vec<u8>>) {
-        let cntlid = self.bench.manager.controllers.keys().next_back().copied().unwrap_or(1);
-        let base = if qid == 0 { Wish::admin() } else { Wish::io(cntlid, qid) };
+        let cntlid = self.fixture.manager.controllers.keys().next_back().copied().unwrap_or(1);
+        let base = if qid == 0 { ConnectParams::admin() } else { ConnectParams::io(cntlid, qid) };
         let subsystem = if discovery { DISCOVERY_NQN } else { SUBSYSTEM };
         let host = if host { HOST } else { OTHER_HOST };
-        let wish = Wish { subsystem: subsystem.into(), host: host.into(), keep_alive_ms: timeout_ms, ..base };
-        let connection = self.bench.connection();
-        let data = raw.unwrap_or_else(|| wish.data());
+        let params = ConnectParams {
+            subsystem: subsystem.into(),
+            host: host.into(),
+            keep_alive_ms: timeout_ms,
+            ..base
+        };
+        let connection = self.fixture.connection();
+        let data = raw.unwrap_or_else(|| params.data());
         if self
-            .bench
+            .fixture
             .manager
-            .connect(connection, endpoints(local()), &wish.sqe(), &data, self.bench.now)
+            .connect(connection, endpoints(local()), &params.sqe(), &data, self.fixture.now)
             .is_ok()
         {
             self.peers.insert(connection, Peer::default());
         }
     }
 
-    fn retarget(&mut self, choice: u8, nsid: u32) {
-        self.bench.change(|targets| {
+    fn reconfigure(&mut self, choice: u8, nsid: u32) {
+        self.fixture.change(|targets| {
             let Some(subsystem) = targets.subsystems.get_mut(SUBSYSTEM) else {
                 *targets = super::targets();
                 return;
@@ -231,9 +242,9 @@ impl World {
                     self.command(connection, property_set(0x14, 0, u64::from(CC_ENABLE)));
                 }
             }
-            Step::Command { which, raw, sound } => {
+            Step::Command { which, raw, valid } => {
                 let mut sqe: Sqe = zerocopy::transmute!(raw);
-                if sound {
+                if valid {
                     sqe.sgl = identify(1, 0).sgl;
                 }
                 if let Some(connection) = self.pick(which) {
@@ -249,30 +260,30 @@ impl World {
                 if let Some(connection) = self.pick(which) {
                     self.peers.remove(&connection);
                     self.closed.insert(connection);
-                    self.bench.disconnect(connection);
+                    self.fixture.disconnect(connection);
                 }
             }
-            Step::Pass { milliseconds } => {
-                self.bench.pass(Duration::from_millis(milliseconds));
-                self.bench.manager.tick(self.bench.now);
-                assert!(self.bench.manager.next_deadline() > self.bench.now);
+            Step::Advance { milliseconds } => {
+                self.fixture.advance(Duration::from_millis(milliseconds));
+                self.fixture.manager.tick(self.fixture.now);
+                assert!(self.fixture.manager.next_deadline() > self.fixture.now);
             }
-            Step::Retarget { choice, nsid } => self.retarget(choice, nsid),
+            Step::Reconfigure { choice, nsid } => self.reconfigure(choice, nsid),
             Step::Notice { nsid } => {
                 let volume = namespace(nsid, 1).volume.id;
                 let notice = Notice { volume, host: HostId(HOST_ID), kind: NoticeKind::ReservationReleased };
-                self.bench.manager.reservation_notices(&[notice], self.bench.now);
+                self.fixture.manager.reservation_notices(&[notice], self.fixture.now);
             }
             Step::Reserved { good } => {
-                if let Some((connection, cid)) = self.reserving.pop() {
+                if let Some((connection, cid)) = self.pending_reservations.pop() {
                     let outcome = if good { Ok(Outcome::Done) } else { Err(Status::ANA_INACCESSIBLE) };
-                    self.bench.manager.reserved(connection, cid, outcome, self.bench.now);
+                    self.fixture.manager.reserved(connection, cid, outcome, self.fixture.now);
                 }
             }
             Step::IoError { which } => {
                 if let Some(connection) = self.pick(which) {
                     let error = IoError { cid: 1, status: Status::WRITE_FAULT, lba: 1, nsid: 1, sqid: 1 };
-                    self.bench.manager.io_error(connection, error, self.bench.now);
+                    self.fixture.manager.io_error(connection, error, self.fixture.now);
                 }
             }
         }
@@ -285,18 +296,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_sequence_is_survived(steps in proptest::collection::vec(step(), 1..120)) {
-        let mut world =
-            World { bench: Bench::new(), peers: BTreeMap::new(), closed: BTreeSet::new(), reserving: Vec::new() };
+    fn invariants_hold_for_any_sequence(steps in proptest::collection::vec(step(), 1..120)) {
+        let mut model =
+            Model { fixture: Fixture::new(), peers: BTreeMap::new(), closed: BTreeSet::new(), pending_reservations: Vec::new() };
         for step in steps {
-            world.step(step);
+            model.step(step);
         }
-        while let Some(connection) = world.pick(0) {
-            world.step(Step::Disconnect { which: 0 });
-            assert!(world.closed.contains(&connection));
+        while let Some(connection) = model.pick(0) {
+            model.step(Step::Disconnect { which: 0 });
+            assert!(model.closed.contains(&connection));
         }
-        prop_assert!(world.bench.manager.controllers.is_empty());
-        prop_assert!(world.bench.manager.timers.is_empty());
-        prop_assert!(world.bench.manager.queues.is_empty());
+        prop_assert!(model.fixture.manager.controllers.is_empty());
+        prop_assert!(model.fixture.manager.timers.is_empty());
+        prop_assert!(model.fixture.manager.queues.is_empty());
     }
 }

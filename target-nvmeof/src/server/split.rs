@@ -11,27 +11,27 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError, VolumeInfo};
 
-use super::io_queue::Ended;
-use crate::controller_manager::Granted;
+use super::io_queue::OperationResult;
+use crate::controller_manager::ConnectedQueue;
 
 /// Bytes zeroed or deallocated per part. A volume executes this much as one operation, ordered before all
 /// later ones.
-const PART_BYTES: u64 = 64 << 20;
+const UNMAP_PART_BYTES: u64 = 64 << 20;
 /// Bytes copied per part.
 const COPY_PART_BYTES: u64 = 128 << 10;
 
 /// Tracks whether a queue's commands may still take effect.
 #[derive(Default)]
-pub(super) struct Life {
+pub(super) struct QueueLiveness {
     /// The queue, once it is connected.
-    pub queue: OnceCell<Arc<Granted>>,
+    pub queue: OnceCell<Arc<ConnectedQueue>>,
     /// True once the queue is closing and its throttled operations have been aborted.
-    pub given_up: Cell<bool>,
+    pub aborted: Cell<bool>,
 }
 
-impl Life {
-    pub fn is_over(&self) -> bool {
-        self.given_up.get() || self.queue.get().is_some_and(|queue| queue.has_ended())
+impl QueueLiveness {
+    pub fn has_ended(&self) -> bool {
+        self.aborted.get() || self.queue.get().is_some_and(|queue| queue.has_ended())
     }
 }
 
@@ -40,17 +40,17 @@ pub(super) async fn execute<V: Volume>(
     volume: V,
     issuer: Issuer,
     operation: Operation,
-    life: Rc<Life>,
-) -> Ended {
+    liveness: Rc<QueueLiveness>,
+) -> OperationResult {
     match operation {
         Operation::Unmap { .. } | Operation::WriteZeroes { .. } => {
             let step = step(&volume.info());
             if is_long(&operation, step) {
-                return Box::pin(each_part(volume, issuer, operation, step, &life)).await;
+                return Box::pin(execute_in_parts(volume, issuer, operation, step, &liveness)).await;
             }
         }
         Operation::Copy { sources, to, durability } => {
-            return Box::pin(copy(volume, issuer, sources, to, durability, &life)).await;
+            return Box::pin(copy(volume, issuer, sources, to, durability, &liveness)).await;
         }
         _ => {}
     }
@@ -60,7 +60,7 @@ pub(super) async fn execute<V: Volume>(
 /// Returns the part size in blocks, a multiple of the volume's unmap granularity.
 fn step(info: &VolumeInfo) -> u64 {
     let granule = u64::from(info.unmap_granularity_blocks.max(1));
-    granule * ((PART_BYTES >> info.block_size.shift()) / granule).max(1)
+    granule * ((UNMAP_PART_BYTES >> info.block_size.shift()) / granule).max(1)
 }
 
 fn is_long(operation: &Operation, step: u64) -> bool {
@@ -71,13 +71,13 @@ fn is_long(operation: &Operation, step: u64) -> bool {
     }
 }
 
-async fn each_part<V: Volume>(
+async fn execute_in_parts<V: Volume>(
     volume: V,
     issuer: Issuer,
     operation: Operation,
     step: u64,
-    life: &Life,
-) -> Ended {
+    liveness: &QueueLiveness,
+) -> OperationResult {
     let (ranges, zeroes) = match operation {
         Operation::Unmap { ranges } => (ranges, None),
         Operation::WriteZeroes { range, free, durability } => (Box::from([range]), Some((free, durability))),
@@ -86,12 +86,12 @@ async fn each_part<V: Volume>(
     // Split at granule boundaries, so that every granule is deallocated.
     let mut pieces = ranges.iter().flat_map(|range| range.pieces(step)).peekable();
     while let Some(range) = pieces.next() {
-        if life.is_over() {
+        if liveness.has_ended() {
             return Err(VolumeError::Aborted);
         }
         let part = match zeroes {
             Some((free, durability)) => Operation::WriteZeroes { range, free, durability },
-            None => Operation::Unmap { ranges: with_short(range, &mut pieces, step) },
+            None => Operation::Unmap { ranges: coalesce(range, &mut pieces, step) },
         };
         volume.execute(issuer, part).await?;
         yield_now().await;
@@ -106,15 +106,15 @@ async fn copy<V: Volume>(
     sources: Box<[BlockRange]>,
     mut to: Lba,
     durability: Durability,
-    life: &Life,
-) -> Ended {
+    liveness: &QueueLiveness,
+) -> OperationResult {
     let step = COPY_PART_BYTES >> volume.info().block_size.shift();
     let mut pieces = sources.iter().flat_map(|range| range.pieces(step)).peekable();
     while let Some(first) = pieces.next() {
-        if life.is_over() {
+        if liveness.has_ended() {
             return Err(VolumeError::Aborted);
         }
-        let sources = with_short(first, &mut pieces, step);
+        let sources = coalesce(first, &mut pieces, step);
         let blocks: u64 = sources.iter().map(|range| range.blocks()).sum();
         volume.execute(issuer, Operation::Copy { sources, to, durability }).await?;
         to = Lba(to.0 + blocks);
@@ -125,7 +125,7 @@ async fn copy<V: Volume>(
 
 /// Returns `first` and the following ranges that fit into `step` blocks with it, so that a list of short
 /// ranges needs few operations.
-fn with_short(
+fn coalesce(
     first: BlockRange,
     others: &mut Peekable<impl Iterator<Item = BlockRange>>,
     step: u64,
@@ -143,12 +143,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn short_ranges_go_together() {
+    fn short_ranges_are_coalesced() {
         let range = |first, blocks| BlockRange::new(Lba(first), blocks).unwrap();
         let mut pieces = [range(0, 3), range(8, 5), range(16, 1), range(24, 8)].into_iter().peekable();
         let mut parts = Vec::new();
         while let Some(first) = pieces.next() {
-            parts.push(with_short(first, &mut pieces, 8).len());
+            parts.push(coalesce(first, &mut pieces, 8).len());
         }
         assert_eq!(parts, [2, 1, 1]);
     }

@@ -1,18 +1,18 @@
 //! The data plan: a command's transfer is validated before any data is accepted.
 
 use super::*;
-use crate::controller_manager::{QueueKind, data_plan};
+use crate::controller_manager::{QueueKind, data_transfer};
 use crate::transport::Transfer;
 
-fn plan(sqe: &Sqe) -> Result<Transfer, Status> {
-    data_plan(sqe, QueueKind::Admin, &Limits::default())
+fn transfer(sqe: &Sqe) -> Result<Transfer, Status> {
+    data_transfer(sqe, QueueKind::Admin, &Limits::default())
 }
 
 #[test]
-fn every_command_has_its_length() {
+fn every_command_has_the_specified_transfer_length() {
     let none = Ok(Transfer::None);
     let cases = [
-        (Wish::admin().sqe(), Ok(Transfer::FromHost(1024))),
+        (ConnectParams::admin().sqe(), Ok(Transfer::FromHost(1024))),
         (property_get(0, 1), none),
         (property_set(0x14, 0, 1), none),
         (identify(1, 0), Ok(Transfer::ToHost(4096))),
@@ -35,14 +35,14 @@ fn every_command_has_its_length() {
         (admin_command(0x05), Err(Status::INVALID_OPCODE)),
     ];
     for (command, expected) in cases {
-        assert_eq!(plan(&command), expected, "{command:?}");
+        assert_eq!(transfer(&command), expected, "{command:?}");
     }
 }
 
 #[test]
-fn another_length_is_refused() {
+fn a_wrong_sgl_length_is_rejected() {
     let commands = [
-        Wish::admin().sqe(),
+        ConnectParams::admin().sqe(),
         property_get(0, 1),
         identify(1, 0),
         log(2, 0, 512),
@@ -55,23 +55,23 @@ fn another_length_is_refused() {
         let length = command.sgl.length.get();
         for wrong in [length.wrapping_sub(1), length + 1, length + 4, u32::MAX] {
             let sgl = Sgl { length: wrong.into(), identifier: 0x5A, ..command.sgl };
-            let refused = plan(&Sqe { sgl, ..command });
-            assert_eq!(refused, Err(Status::DATA_SGL_LENGTH_INVALID), "{wrong} for {command:?}");
+            let error = transfer(&Sqe { sgl, ..command });
+            assert_eq!(error, Err(Status::DATA_SGL_LENGTH_INVALID), "{wrong} for {command:?}");
         }
     }
 }
 
 #[test]
-fn a_log_of_16_gib_is_refused() {
+fn a_log_page_read_of_16_gib_is_rejected() {
     let command = Sqe { cdw10: 0xFFFF_0002.into(), cdw11: 0xFFFF.into(), ..log(2, 0, 4) };
-    assert_eq!(plan(&command), Err(Status::INVALID_FIELD));
+    assert_eq!(transfer(&command), Err(Status::INVALID_FIELD));
 }
 
 #[test]
 fn descriptors_are_checked() {
     let with = |command: Sqe, psdt: u8, identifier: u8, address: u64| {
         let sgl = Sgl { identifier, address: address.into(), ..command.sgl };
-        plan(&Sqe { flags: psdt << 6, sgl, ..command })
+        transfer(&Sqe { flags: psdt << 6, sgl, ..command })
     };
     let (read, write) = (identify(1, 0), set_feature(0x0E, 0, 8));
     assert_eq!(with(read, 0b00, 0x5A, 0), Err(Status::INVALID_FIELD));
@@ -86,12 +86,12 @@ fn descriptors_are_checked() {
 }
 
 #[test]
-fn before_connect_and_on_io_queues_little_is_known() {
+fn unconnected_and_io_queues_accept_few_commands() {
     let limits = Limits::default();
-    let unconnected = |sqe: &Sqe| data_plan(sqe, QueueKind::Unconnected, &limits);
-    assert_eq!(unconnected(&Wish::admin().sqe()), Ok(Transfer::FromHost(1024)));
+    let unconnected = |sqe: &Sqe| data_transfer(sqe, QueueKind::Unconnected, &limits);
+    assert_eq!(unconnected(&ConnectParams::admin().sqe()), Ok(Transfer::FromHost(1024)));
     for command in [property_get(0, 1), identify(1, 0), log(2, 0, 512)] {
         assert_eq!(unconnected(&command), Err(Status::INVALID_OPCODE));
     }
-    assert_eq!(data_plan(&identify(1, 0), QueueKind::Io, &limits), Err(Status::INVALID_OPCODE));
+    assert_eq!(data_transfer(&identify(1, 0), QueueKind::Io, &limits), Err(Status::INVALID_OPCODE));
 }

@@ -4,7 +4,7 @@ use crate::wire::Status;
 
 /// The result of a successful command.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct Response {
     /// Command-specific Dword 0 of the completion.
     pub dw0: u32,
     /// Command-specific Dword 1 of the completion.
@@ -13,7 +13,7 @@ pub(super) struct Answer {
     pub data: Option<Box<[u8]>>,
 }
 
-impl Answer {
+impl Response {
     /// Success without a result.
     pub const DONE: Self = Self { dw0: 0, dw1: 0, data: None };
 
@@ -33,15 +33,15 @@ impl Answer {
 /// Whether a command completes immediately or is deferred.
 pub(super) enum Reply {
     /// The command completes immediately.
-    Now(Answer),
+    Immediate(Response),
     /// The command completes on an asynchronous event or a volume's response, possibly never.
-    Later,
+    Deferred,
 }
 
 pub(super) type Outcome = Result<Reply, Status>;
 
-impl From<Answer> for Reply {
-    fn from(answer: Answer) -> Self {
-        Self::Now(answer)
+impl From<Response> for Reply {
+    fn from(response: Response) -> Self {
+        Self::Immediate(response)
     }
 }

@@ -25,8 +25,8 @@ pub enum QueueKind {
 ///
 /// # Errors
 /// The status to complete the command with, without accepting its data.
-pub fn data_plan(sqe: &Sqe, queue: QueueKind, limits: &Limits) -> Result<Transfer, Status> {
-    let plan = match sqe.opcode {
+pub fn data_transfer(sqe: &Sqe, queue: QueueKind, limits: &Limits) -> Result<Transfer, Status> {
+    let transfer = match sqe.opcode {
         sqe::admin::FABRICS => fabrics(sqe)?,
         _ if queue != QueueKind::Admin => return Err(Status::INVALID_OPCODE),
         sqe::admin::IDENTIFY => Transfer::ToHost(IDENTIFY_BYTES),
@@ -45,15 +45,15 @@ pub fn data_plan(sqe: &Sqe, queue: QueueKind, limits: &Limits) -> Result<Transfe
     if queue == QueueKind::Unconnected && sqe.fabrics_type() != sqe::fabrics::CONNECT {
         return Err(Status::INVALID_OPCODE);
     }
-    check_sgl(sqe, plan)?;
-    Ok(plan)
+    check_sgl(sqe, transfer)?;
+    Ok(transfer)
 }
 
-fn check_sgl(sqe: &Sqe, plan: Transfer) -> Result<(), Status> {
+fn check_sgl(sqe: &Sqe, transfer: Transfer) -> Result<(), Status> {
     if !matches!(sqe.psdt(), 0b01 | 0b10) {
         return Err(Status::INVALID_FIELD);
     }
-    let (want, to_host) = match plan {
+    let (want, to_host) = match transfer {
         Transfer::None => (0, false),
         Transfer::ToHost(bytes) => (bytes, true),
         Transfer::FromHost(bytes) => (bytes, false),
@@ -94,8 +94,8 @@ fn feature_bytes(sqe: &Sqe) -> u32 {
 fn get_features(sqe: &Sqe) -> Transfer {
     let bytes = feature_bytes(sqe);
     // Supported capabilities are returned in DW0 only, but the host may still supply a buffer.
-    let unasked = Select::of(sqe.cdw10.get()) == Some(Select::Capabilities) && sqe.sgl.length.get() == 0;
-    if bytes == 0 || unasked { Transfer::None } else { Transfer::ToHost(bytes) }
+    let no_buffer = Select::of(sqe.cdw10.get()) == Some(Select::Capabilities) && sqe.sgl.length.get() == 0;
+    if bytes == 0 || no_buffer { Transfer::None } else { Transfer::ToHost(bytes) }
 }
 
 fn set_features(sqe: &Sqe) -> Transfer {
