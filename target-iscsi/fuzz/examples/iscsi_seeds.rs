@@ -28,19 +28,19 @@ fn login(name: &str, requests: &[(u8, &str)]) {
 }
 
 fn logins() {
-    let who = |target: &str| {
+    let host_identity = |target: &str| {
         format!("InitiatorName={}\nSessionType=Normal\nTargetName={target}\n", login::INITIATOR)
     };
     let keys = "HeaderDigest=CRC32C,None\nDataDigest=None\nInitialR2T=No\nImmediateData=Yes\nMaxBurstLength=262144\n\
                 FirstBurstLength=0x10000\nMaxConnections=1\nMaxOutstandingR2T=1\nDefaultTime2Wait=2\n\
                 DefaultTime2Retain=0\nDataPDUInOrder=Yes\nDataSequenceInOrder=Yes\nErrorRecoveryLevel=0\n\
                 MaxRecvDataSegmentLength=8192\nX-other=1\nIFMarker=No\n";
-    login("straight", &[(0x87, &(who(login::OPEN) + keys))]);
-    login("two-stages", &[(0x81, &(who(login::OPEN) + "AuthMethod=None\n")), (0x87, keys)]);
+    login("straight", &[(0x87, &(host_identity(login::OPEN) + keys))]);
+    login("two-stages", &[(0x81, &(host_identity(login::OPEN) + "AuthMethod=None\n")), (0x87, keys)]);
     login("discovery", &[(0x87, &format!("InitiatorName={}\nSessionType=Discovery\n", login::INITIATOR))]);
-    login("continued", &[(0x44, &who(login::OPEN)), (0x87, keys)]);
+    login("continued", &[(0x44, &host_identity(login::OPEN)), (0x87, keys)]);
     let chap = [
-        (0x01, who(login::CLOSED) + "AuthMethod=CHAP,None\n"),
+        (0x01, host_identity(login::CLOSED) + "AuthMethod=CHAP,None\n"),
         (0x01, "CHAP_A=7,5\n".into()),
         (
             0x81,
@@ -242,7 +242,7 @@ fn session(script: &mut Vec<u8>, ended_by_script: bool) {
     pdu(script, header(0x01, 0xA1, 2, &[(22, 2), (32, 0x2A), (40, 1)]), &[5; 512]);
     complete(script);
     pdu(script, header(0x01, 0xA1, 3, &[(21, 1), (32, 0x2A), (39, 0), (40, 128)]), &[]);
-    push(script, op::ANSWER, &[0, 9]);
+    push(script, op::ANSWER_R2T, &[0, 9]);
     complete(script);
     pdu(script, header(0x01, 0xC1, 4, &[(21, 1), (32, 0x28), (40, 128)]), &[]);
     complete(script);
@@ -270,9 +270,9 @@ fn connections() {
     let mut reinstated = vec![0, 0];
     session(&mut reinstated, false);
     for _ in 0..3 {
-        push(&mut reinstated, op::DIAL, &[1]);
+        push(&mut reinstated, op::CONNECT_TCP, &[1]);
     }
-    push(&mut reinstated, op::LEAVE, &[0, 1]);
+    push(&mut reinstated, op::DISCONNECT, &[0, 1]);
     push(&mut reinstated, op::WAIT, &30_000u16.to_le_bytes());
     push(&mut reinstated, op::WAIT, &40_000u16.to_le_bytes());
     save("iscsi_connection", "several", &reinstated);
@@ -286,10 +286,10 @@ fn connections() {
     save("iscsi_connection", "unread", &unread);
     let mut starved = vec![0, 0];
     for _ in 0..8 {
-        push(&mut starved, op::STARVE, &1u16.to_le_bytes());
+        push(&mut starved, op::TAKE_BUFFER, &1u16.to_le_bytes());
     }
     session(&mut starved, false);
-    push(&mut starved, op::STARVE, &[0, 0]);
+    push(&mut starved, op::TAKE_BUFFER, &[0, 0]);
     save("iscsi_connection", "starved", &starved);
     let mut stranger = vec![4, 0];
     push(&mut stranger, op::RAW, &[&[0], &[0x41; 200][..]].concat());

@@ -31,8 +31,8 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use crate::bytes::{self, Digests, Received};
 use crate::disk::ScriptDisk;
+use crate::env::{ADDRESS, Pipe, ScriptEnv, SingleReactorMesh};
 use crate::script::Script;
-use crate::world::{ADDRESS, Alone, Pipe, World};
 
 /// The operations of script records. In most records, the first byte selects a connection.
 pub mod op {
@@ -43,7 +43,7 @@ pub mod op {
     /// AHS words.
     pub const PDU: u8 = 1;
     /// Responds correctly to the oldest R2T, with data that repeats one byte.
-    pub const ANSWER: u8 = 2;
+    pub const ANSWER_R2T: u8 = 2;
     /// Completes a disk operation. One byte selects the operation and its result.
     pub const COMPLETE: u8 = 3;
     /// Advances the clock by a number of milliseconds.
@@ -51,11 +51,11 @@ pub mod op {
     /// Lets the initiator read a number of bytes. Before its first such record, it reads everything.
     pub const READ: u8 = 5;
     /// Disconnects: with FIN if the byte is 0, else with a reset.
-    pub const LEAVE: u8 = 6;
+    pub const DISCONNECT: u8 = 6;
     /// Opens another connection, which logs in unless the byte is 0.
-    pub const DIAL: u8 = 7;
+    pub const CONNECT_TCP: u8 = 7;
     /// Takes a buffer from the pool (size in units of 16 bytes). Size 0 returns all taken buffers.
-    pub const STARVE: u8 = 8;
+    pub const TAKE_BUFFER: u8 = 8;
 }
 
 /// The target's iSCSI name.
@@ -70,10 +70,10 @@ const SERVER_OVERHEAD_BYTES: i64 = 32 << 10;
 /// Maximum data segment length in bytes of any PDU other than Data-In.
 const PLAIN_DATA_BYTES_MAX: usize = 8192;
 /// Time allowed for the server to clean up after the initiators have left.
-const SETTLE: Duration = Duration::from_secs(120);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-type TestVolume = PassThrough<World, ScriptDisk, NoStore>;
-type TestServer = Server<World, TestVolume, Message<usize>, Alone>;
+type TestVolume = PassThrough<ScriptEnv, ScriptDisk, NoStore>;
+type TestServer = Server<ScriptEnv, TestVolume, Message<usize>, SingleReactorMesh>;
 
 struct Host {
     pipe: Rc<Pipe>,
@@ -89,8 +89,8 @@ struct Host {
     output_bytes: usize,
 }
 
-struct Bench {
-    world: World,
+struct Fixture {
+    env: ScriptEnv,
     disk: ScriptDisk,
     server: TestServer,
     hosts: Vec<Host>,
@@ -111,22 +111,22 @@ struct Bench {
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
-    let mut bench = Bench::new(how, usize::from(script.byte()));
-    bench.dial();
+    let mut fixture = Fixture::new(how, usize::from(script.byte()));
+    fixture.open_connection();
     if how & 4 == 0 {
-        bench.log_in(1);
+        fixture.log_in(1);
     }
-    while !script.is_over() {
+    while !script.is_at_end() {
         let (operation, record) = script.record();
-        bench.execute(operation, Script::new(record));
-        bench.settle();
+        fixture.execute(operation, Script::new(record));
+        fixture.settle();
     }
-    bench.end();
+    fixture.end();
 }
 
-impl Bench {
+impl Fixture {
     fn new(how: u8, piece: usize) -> Self {
-        let world = World::new();
+        let env = ScriptEnv::new();
         let disk = ScriptDisk::new(DISK_BYTES, how & 8 != 0);
         let settings = Settings {
             id: VOLUME,
@@ -135,15 +135,21 @@ impl Bench {
             reservations: Reservations::default().into(),
             scratch: scratch_pool(),
         };
-        let volume = PassThrough::new(world.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
+        let volume = PassThrough::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
         let limits = Limits { sessions_max: 8, queue_depth: 16, ..Limits::default() };
-        let server =
-            TestServer::new(world.clone(), Alone, limits, Alone::HERE, Arc::new(Shared::default()), 1);
+        let server = TestServer::new(
+            env.clone(),
+            SingleReactorMesh,
+            limits,
+            SingleReactorMesh::REACTOR,
+            Arc::new(Shared::default()),
+            1,
+        );
         server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
         server.listen(ADDRESS).expect("the address is free");
         let digests = Digests { header: how & 1 != 0, data: how & 2 != 0 };
-        let mut bench = Self {
-            world,
+        let mut fixture = Self {
+            env,
             disk,
             server,
             hosts: Vec::new(),
@@ -154,9 +160,9 @@ impl Bench {
             fresh: true,
             grown_bytes: 0,
         };
-        bench.world.settle();
-        bench.tasks = bench.world.task_count();
-        bench
+        fixture.env.settle();
+        fixture.tasks = fixture.env.task_count();
+        fixture
     }
 
     fn execute(&mut self, operation: u8, mut record: Script<'_>) {
@@ -164,11 +170,11 @@ impl Bench {
             op::COMPLETE => return self.complete(record.byte()),
             op::WAIT => {
                 let time = Duration::from_millis(u64::from(record.short()));
-                return self.pass(time);
+                return self.advance(time);
             }
-            op::DIAL => {
+            op::CONNECT_TCP => {
                 if self.hosts.len() < CONNECTIONS_MAX {
-                    self.dial();
+                    self.open_connection();
                     if record.byte() != 0 {
                         let session = self.hosts.len() as u8;
                         let host = self.hosts.last_mut().expect("a connection was just opened");
@@ -177,10 +183,10 @@ impl Bench {
                 }
                 return;
             }
-            op::STARVE => {
+            op::TAKE_BUFFER => {
                 return match record.short() {
                     0 => self.held.clear(),
-                    len => self.held.extend(self.world.buffers().try_alloc(usize::from(len) * 16)),
+                    len => self.held.extend(self.env.buffers().try_alloc(usize::from(len) * 16)),
                 };
             }
             _ => {}
@@ -202,7 +208,7 @@ impl Bench {
                 let data = record.bytes(usize::MAX);
                 host.send(&bytes::pdu_with(host.digests, &header, segments.as_flattened(), data));
             }
-            op::ANSWER => host.answer(record.byte()),
+            op::ANSWER_R2T => host.answer(record.byte()),
             op::READ => {
                 if host.pipe.window.get() == usize::MAX {
                     host.pipe.window.set(0);
@@ -215,24 +221,24 @@ impl Bench {
     }
 
     fn complete(&self, how: u8) {
-        let verdict = match how & 7 {
+        let result = match how & 7 {
             1 => Err(DiskError::Medium("injected by the script".into())),
             2 => Err(DiskError::NoSpace),
             3 => Err(DiskError::Gone),
             _ => Ok(()),
         };
-        self.disk.end_one(usize::from(how >> 3), verdict);
+        self.disk.complete_one(usize::from(how >> 3), result);
     }
 
-    fn pass(&mut self, time: Duration) {
-        let world = self.world.clone();
-        let grown = allocation_counter::measure(|| world.pass(world.now().plus(time)));
+    fn advance(&mut self, time: Duration) {
+        let env = self.env.clone();
+        let grown = allocation_counter::measure(|| env.advance(env.now().plus(time)));
         self.grown_bytes += grown.bytes_current;
     }
 
     /// Runs the server until it is idle and checks its output.
     fn settle(&mut self) {
-        self.pass(Duration::ZERO);
+        self.advance(Duration::ZERO);
         for host in &mut self.hosts {
             host.receive();
         }
@@ -243,8 +249,8 @@ impl Bench {
         }
     }
 
-    fn dial(&mut self) {
-        let pipe = self.world.dial();
+    fn open_connection(&mut self) {
+        let pipe = self.env.open_connection();
         pipe.piece.set(self.piece);
         self.hosts.push(Host::new(pipe));
         self.settle();
@@ -272,16 +278,16 @@ impl Bench {
             // Discard any output that is still in the socket.
             host.pipe.open(usize::MAX / 2);
         }
-        self.pass(SETTLE);
+        self.advance(SETTLE_TIMEOUT);
         self.settle();
         assert_eq!((self.server.connections(), self.server.sessions().len()), (0, 0));
-        assert!(self.hosts.iter().all(|host| host.pipe.is_over()));
-        let fresh = World::new();
-        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
-        assert!(self.world.task_count() <= self.tasks + 2, "{} tasks are left", self.world.task_count());
+        assert!(self.hosts.iter().all(|host| host.pipe.is_closed()));
+        let fresh = ScriptEnv::new();
+        assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
+        assert!(self.env.task_count() <= self.tasks + 2, "{} tasks are left", self.env.task_count());
         self.hosts.clear();
         self.piece = 0;
-        self.dial();
+        self.open_connection();
         self.log_in(200);
         for tag in 1..=2 {
             self.hosts[0].read(tag);
@@ -292,7 +298,7 @@ impl Bench {
         let (tag, status) = self.hosts[0].ended.expect("a response");
         assert_eq!(tag, 2);
         assert!([0, 0x18].contains(&status), "status {status:#x}");
-        self.world.close();
+        self.env.close();
     }
 }
 

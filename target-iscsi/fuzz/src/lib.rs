@@ -7,9 +7,9 @@ pub mod bytes;
 pub mod connection;
 #[path = "../../../target-nvmeof/fuzz/src/disk.rs"]
 pub mod disk;
+#[path = "../../../target-nvmeof/fuzz/src/env.rs"]
+pub mod env;
 pub mod login;
 #[path = "../../../target-nvmeof/fuzz/src/script.rs"]
 pub mod script;
 pub mod scsi;
-#[path = "../../../target-nvmeof/fuzz/src/world.rs"]
-pub mod world;

@@ -17,8 +17,8 @@ use ashlar_iscsi::view::{Access, Credentials, Host, Portal, Secret, Target, Targ
 use ashlar_iscsi::wire::{request, text};
 use zerocopy::FromZeros;
 
+use crate::env::{ADDRESS, ScriptEnv};
 use crate::script::Script;
-use crate::world::{ADDRESS, World};
 
 /// A target that admits any initiator.
 pub const OPEN: &str = "iqn.2026-11.io.ashlar:open";
@@ -61,10 +61,10 @@ fn targets() -> Targets {
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
-    let challenge = Challenge::generate(&World::new());
+    let challenge = Challenge::generate(&ScriptEnv::new());
     let mut login = Login::new(Arc::new(targets()), ADDRESS, challenge.clone());
     let mut proved = false;
-    while !script.is_over() {
+    while !script.is_at_end() {
         let (flags, record) = script.record();
         let (text, proves) = expand(record, &challenge);
         proved |= proves;

@@ -23,16 +23,16 @@ use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Unit};
 use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
 
 use crate::disk::ScriptDisk;
+use crate::env::{ADDRESS, ScriptEnv};
 use crate::script::Script;
-use crate::world::{ADDRESS, World};
 
-type TestVolume = PassThrough<World, ScriptDisk, NoStore>;
+type TestVolume = PassThrough<ScriptEnv, ScriptDisk, NoStore>;
 
 const DISK_BYTES: usize = 128 << 10;
 const NAME: &str = "iqn.2026-11.io.ashlar:one";
 
-struct Bench {
-    world: World,
+struct Fixture {
+    env: ScriptEnv,
     units: Units<TestVolume>,
     shared: Arc<Shared>,
     target: Arc<Target>,
@@ -46,18 +46,18 @@ struct Bench {
 /// If the device server violates an invariant.
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
-    let mut bench = Bench::new();
-    while !script.is_over() {
+    let mut fixture = Fixture::new();
+    while !script.is_at_end() {
         let (operation, record) = script.record();
-        bench.command(operation, Script::new(record));
+        fixture.command(operation, Script::new(record));
     }
-    bench.end();
+    fixture.end();
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
-        let world = World::new();
-        let volumes = [1, 2].map(|number| volume(&world, number));
+        let env = ScriptEnv::new();
+        let volumes = [1, 2].map(|number| volume(&env, number));
         let unit = |volume: &TestVolume| Unit {
             volume: volume.info(),
             name: "one".into(),
@@ -77,12 +77,12 @@ impl Bench {
         let portals: Arc<[Portal]> = Arc::new([Portal { tag: 1, listen: ADDRESS, advertise: None }]);
         let open = |id| volumes.iter().find(|volume| volume.info().id == id).cloned();
         let units = Units::new(Arc::clone(&shared), Arc::clone(&target), portals, open);
-        let mut bench = Self { world, units, shared, target, nexuses: Vec::new(), tasks: 0 };
-        bench.log_in();
-        bench.log_in();
-        bench.world.settle();
-        bench.tasks = bench.world.task_count();
-        bench
+        let mut fixture = Self { env, units, shared, target, nexuses: Vec::new(), tasks: 0 };
+        fixture.log_in();
+        fixture.log_in();
+        fixture.env.settle();
+        fixture.tasks = fixture.env.task_count();
+        fixture
     }
 
     fn log_in(&mut self) {
@@ -125,17 +125,17 @@ impl Bench {
             Step::Done(completion) => return completion,
             Step::Operate { volume, operation, finish } => {
                 let execution = volume.execute(nexus.issuer(), operation);
-                self.world.spawn(async move {
+                self.env.spawn(async move {
                     let outcome = execution.await;
                     *slot.borrow_mut() = Some(finish.completion(outcome));
                 });
             }
-            Step::Long(long) => self.world.spawn(async move {
+            Step::Long(long) => self.env.spawn(async move {
                 let ended = long.await;
                 *slot.borrow_mut() = Some(ended);
             }),
         }
-        self.world.settle();
+        self.env.settle();
         completion.take().expect("the command completes once the disk is idle")
     }
 
@@ -157,15 +157,15 @@ impl Bench {
         assert!(served, "{second:?}");
         drop(second);
         self.nexuses.clear();
-        self.world.settle();
-        assert!(self.world.task_count() <= self.tasks + 2, "{} tasks are left", self.world.task_count());
-        let fresh = World::new();
-        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
-        self.world.close();
+        self.env.settle();
+        assert!(self.env.task_count() <= self.tasks + 2, "{} tasks are left", self.env.task_count());
+        let fresh = ScriptEnv::new();
+        assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
+        self.env.close();
     }
 }
 
-fn volume(world: &World, number: u128) -> TestVolume {
+fn volume(env: &ScriptEnv, number: u128) -> TestVolume {
     let settings = Settings {
         id: VolumeId(uuid::Uuid::from_u128(number)),
         block_size: BlockSize::B512,
@@ -173,7 +173,7 @@ fn volume(world: &World, number: u128) -> TestVolume {
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    PassThrough::new(world.clone(), ScriptDisk::new(DISK_BYTES, false), settings, NoStore)
+    PassThrough::new(env.clone(), ScriptDisk::new(DISK_BYTES, false), settings, NoStore)
         .expect("a valid disk")
 }
 

@@ -2,8 +2,8 @@
 
 use ashlar_iscsi::wire::request::ScsiCommand;
 
-use crate::bench::VOLUME_BLOCKS;
 use crate::bytes;
+use crate::fixture::VOLUME_BLOCKS;
 use crate::requests::{self, Ctx, blocks};
 use crate::rows::Expect::{self, Good, K};
 use crate::rows::Given::{self, Full};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use ashlar_iscsi::wire::NO_TAG;
 use ashlar_iscsi::wire::bhs::FINAL;
 
-use crate::bench::{Fixture, TARGET};
 use crate::bytes::{self, Digests};
+use crate::fixture::{Fixture, TARGET};
 use crate::raw::{RESPONSE_TIMEOUT, Raw};
 use crate::requests::{self, Ctx};
 use crate::rows::{Given, R2T_BYTES, names, prepare};

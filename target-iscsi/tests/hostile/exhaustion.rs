@@ -10,8 +10,8 @@ use ashlar_iscsi::wire::request::ScsiCommand;
 use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::within;
 
-use crate::bench::{ATTACKER, Fixture, limits};
 use crate::bytes::{self, Digests};
+use crate::fixture::{ATTACKER, Fixture, limits};
 use crate::raw::{RESPONSE_TIMEOUT, Raw, describe};
 use crate::requests::{self, Ctx, blocks};
 use crate::scenarios::Outcome;

@@ -8,9 +8,9 @@ use ashlar_iscsi::wire::request::function;
 use ashlar_iscsi::wire::response::R2t;
 use ashlar_sim::conformance::join_all;
 
-use crate::bench::{ATTACHED_UNIT, ATTACKER, Fixture, RESET_UNIT, TARGET};
 use crate::bytes::{self, Digests};
 use crate::disconnects::End;
+use crate::fixture::{ATTACHED_UNIT, ATTACKER, Fixture, RESET_UNIT, TARGET};
 use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe};
 use crate::requests::{self, Ctx};
 use crate::rows::{Given, names, prepare, rounds};

@@ -4,8 +4,8 @@ use ashlar_iscsi::login::chap::Algorithm;
 use ashlar_iscsi::wire::request::Login;
 use ashlar_iscsi::wire::{opcode, text};
 
-use crate::bench::{GUARDED, SECRET, TARGET};
 use crate::bytes::{self, Digests};
+use crate::fixture::{GUARDED, SECRET, TARGET};
 use crate::requests::{self, Ctx};
 use crate::rows::Expect::{Closed, L};
 use crate::rows::Given::{self, Challenged, Login as Begun, Tcp};

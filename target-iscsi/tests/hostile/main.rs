@@ -12,12 +12,12 @@
 //! Further cases that need no connection are among the unit tests of the session, the login and the device
 //! server (`hostile` and `tests` in `src`).
 
-mod bench;
 #[path = "../common/bytes.rs"]
 mod bytes;
 mod commands;
 mod disconnects;
 mod exhaustion;
+mod fixture;
 mod lifecycle;
 mod logins;
 mod pdus;
@@ -30,122 +30,122 @@ use exhaustion::Attack;
 
 #[test]
 fn login_texts() {
-    bench::run(1, |fixture| rows::run(fixture, logins::texts()));
+    fixture::run(1, |fixture| rows::run(fixture, logins::texts()));
 }
 
 #[test]
 fn login_headers() {
-    bench::run(2, |fixture| rows::run(fixture, logins::headers()));
+    fixture::run(2, |fixture| rows::run(fixture, logins::headers()));
 }
 
 #[test]
 fn secrets() {
-    bench::run(3, |fixture| rows::run(fixture, logins::secrets()));
+    fixture::run(3, |fixture| rows::run(fixture, logins::secrets()));
 }
 
 #[test]
 fn texts_and_pings() {
-    bench::run(4, |fixture| rows::run(fixture, pdus::texts()));
+    fixture::run(4, |fixture| rows::run(fixture, pdus::texts()));
 }
 
 #[test]
 fn lengths() {
-    bench::run(5, |fixture| rows::run(fixture, pdus::lengths()));
+    fixture::run(5, |fixture| rows::run(fixture, pdus::lengths()));
 }
 
 #[test]
 fn unexpected_data_out() {
-    bench::run(6, |fixture| rows::run(fixture, pdus::data()));
+    fixture::run(6, |fixture| rows::run(fixture, pdus::data()));
 }
 
 #[test]
 fn order_and_functions() {
-    bench::run(7, |fixture| rows::run(fixture, pdus::order()));
+    fixture::run(7, |fixture| rows::run(fixture, pdus::order()));
 }
 
 #[test]
 fn digests() {
-    bench::run(8, |fixture| rows::run(fixture, pdus::digests()));
+    fixture::run(8, |fixture| rows::run(fixture, pdus::digests()));
 }
 
 #[test]
 fn opcodes() {
-    bench::run(9, |fixture| rows::run(fixture, pdus::opcodes()));
+    fixture::run(9, |fixture| rows::run(fixture, pdus::opcodes()));
 }
 
 #[test]
 fn parameter_lists() {
-    bench::run(10, |fixture| rows::run(fixture, commands::parameters()));
+    fixture::run(10, |fixture| rows::run(fixture, commands::parameters()));
 }
 
 #[test]
 fn unsupported_commands() {
-    bench::run(11, |fixture| rows::run(fixture, commands::unsupported()));
+    fixture::run(11, |fixture| rows::run(fixture, commands::unsupported()));
 }
 
 #[test]
 fn ranges() {
-    bench::run(12, |fixture| rows::run(fixture, commands::ranges()));
+    fixture::run(12, |fixture| rows::run(fixture, commands::ranges()));
 }
 
 #[test]
 fn sessions() {
-    bench::run(13, scenarios::sessions);
+    fixture::run(13, scenarios::sessions);
 }
 
 #[test]
 fn session_lifecycle_races() {
-    bench::run(18, lifecycle::sessions);
+    fixture::run(18, lifecycle::sessions);
 }
 
 #[test]
 fn floods() {
-    bench::run(14, scenarios::floods);
+    fixture::run(14, scenarios::floods);
 }
 
 #[test]
 fn multi_command_cases() {
-    bench::run(15, scenarios::commands);
+    fixture::run(15, scenarios::commands);
 }
 
 #[test]
 fn disconnects_within_a_pdu() {
-    bench::run(16, disconnects::connections);
+    fixture::run(16, disconnects::connections);
 }
 
 #[test]
 fn slow_hosts() {
-    bench::run(17, scenarios::slow);
+    fixture::run(17, scenarios::slow);
 }
 
 #[test]
 fn exhaustion_by_writes_without_solicited_data() {
-    bench::run(19, |fixture| exhaustion::run(fixture, Attack::Writes { unsolicited: false }));
+    fixture::run(19, |fixture| exhaustion::run(fixture, Attack::Writes { unsolicited: false }));
 }
 
 #[test]
 fn exhaustion_by_writes_without_unsolicited_data() {
-    bench::run(20, |fixture| exhaustion::run(fixture, Attack::Writes { unsolicited: true }));
+    fixture::run(20, |fixture| exhaustion::run(fixture, Attack::Writes { unsolicited: true }));
 }
 
 #[test]
 fn exhaustion_by_writes_behind_a_stalled_ordered_write() {
-    bench::run(21, |fixture| exhaustion::run(fixture, Attack::BehindOrdered));
+    fixture::run(21, |fixture| exhaustion::run(fixture, Attack::BehindOrdered));
 }
 
 #[test]
 fn exhaustion_by_unread_reads() {
-    bench::run(22, |fixture| exhaustion::run(fixture, Attack::Reads));
+    fixture::run(22, |fixture| exhaustion::run(fixture, Attack::Reads));
 }
 
 #[test]
 fn exhaustion_by_discovery_sessions() {
-    bench::run(24, |fixture| async move {
+    fixture::run(24, |fixture| async move {
         fixture.case("discovery under many names", exhaustion::discovery_flood(&fixture)).await
     });
 }
 
 #[test]
 fn many_well_behaved_sessions() {
-    bench::run(23, exhaustion::busy);
+    fixture::run(23, exhaustion::busy);
 }

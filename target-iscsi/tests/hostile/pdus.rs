@@ -4,8 +4,8 @@ use ashlar_iscsi::wire::bhs::{CONTINUE, FINAL};
 use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::{NO_TAG, opcode};
 
-use crate::bench::{RESET_UNIT, limits};
 use crate::bytes;
+use crate::fixture::{RESET_UNIT, limits};
 use crate::requests::{self, Ctx};
 use crate::rows::Expect::{self, Closed, Good, Ignored, K, M, O, Out, R, Rc};
 use crate::rows::Given::{self, Discovery, Full, R2t};

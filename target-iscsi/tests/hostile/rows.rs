@@ -7,8 +7,8 @@ use ashlar_iscsi::wire::response::{DataIn, LoginResponse, NopIn, R2t};
 use ashlar_iscsi::wire::{BHS_BYTES, NO_TAG, opcode, text};
 use zerocopy::IntoBytes;
 
-use crate::bench::{ATTACKER, Fixture, GUARDED, TARGET, limits};
 use crate::bytes::{self, Digests, Received};
+use crate::fixture::{ATTACKER, Fixture, GUARDED, TARGET, limits};
 use crate::raw::{Incoming, RESPONSE_TIMEOUT, Raw, describe, sense};
 use crate::requests::{self, Ctx};
 

@@ -10,9 +10,9 @@ use ashlar_iscsi::wire::request::{ScsiCommand, function};
 use ashlar_iscsi::wire::{opcode, text};
 use ashlar_volume::reservation::REGISTRANTS_MAX;
 
-use crate::bench::{ATTACKER, Fixture, GUARDED, RESET_UNIT, SECRET, TARGET, limits};
 use crate::bytes::{self, Digests};
 use crate::disconnects::End;
+use crate::fixture::{ATTACKER, Fixture, GUARDED, RESET_UNIT, SECRET, TARGET, limits};
 use crate::raw::{Done, Incoming, RESPONSE_TIMEOUT, Raw, describe};
 use crate::requests::{self, Ctx, blocks};
 use crate::rows::{Given, R2T_BYTES, challenge, names, prepare, rounds};

@@ -28,9 +28,9 @@ use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
 
 use crate::bytes::{self, Digests, Identity};
 use crate::disk::ScriptDisk;
-use crate::output::{Output, Told};
+use crate::env::{ADDRESS, Pipe, ScriptEnv, SingleReactorMesh};
+use crate::output::{Output, TargetPdu};
 use crate::script::Script;
-use crate::world::{ADDRESS, Alone, Pipe, World};
 
 /// Script operations. In most records, the first byte selects a connection.
 pub mod op {
@@ -41,7 +41,7 @@ pub mod op {
     /// Sends H2CData: CID, TTAG, 32-bit offset, LAST flag and data.
     pub const DATA: u8 = 2;
     /// Answers the oldest R2T correctly, with one repeated byte as data.
-    pub const ANSWER: u8 = 3;
+    pub const ANSWER_R2T: u8 = 3;
     /// Completes a disk operation. One byte selects the operation and its result.
     pub const COMPLETE: u8 = 4;
     /// Advances the clock by the given number of milliseconds.
@@ -49,11 +49,11 @@ pub mod op {
     /// Lets the host read the given number of bytes. Until its first such record, a host reads everything.
     pub const READ: u8 = 6;
     /// Disconnects the host: by FIN for 0, otherwise by RST.
-    pub const LEAVE: u8 = 7;
+    pub const DISCONNECT: u8 = 7;
     /// Opens another connection.
-    pub const DIAL: u8 = 8;
+    pub const CONNECT_TCP: u8 = 8;
     /// Takes a buffer of the given size (in units of 16 bytes) from the pool. 0 returns all taken buffers.
-    pub const STARVE: u8 = 9;
+    pub const TAKE_BUFFER: u8 = 9;
 }
 
 /// The subsystem.
@@ -64,12 +64,12 @@ const CONNECTIONS_MAX: usize = 12;
 /// Maximum memory in bytes of one connection before its Connect succeeds.
 const BYTES_BEFORE_CONNECT: i64 = 16 << 10;
 /// Allowance in bytes for the growth of the server's task and connection lists.
-const BYTES_BESIDE: i64 = 16 << 10;
+const SERVER_OVERHEAD_BYTES: i64 = 16 << 10;
 /// Timeout for releasing resources after the hosts have disconnected.
-const SETTLE: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-type TestVolume = PassThrough<World, ScriptDisk, NoStore>;
-type TestServer = Server<World, TestVolume, Message<usize>, Alone>;
+type TestVolume = PassThrough<ScriptEnv, ScriptDisk, NoStore>;
+type TestServer = Server<ScriptEnv, TestVolume, Message<usize>, SingleReactorMesh>;
 
 struct Host {
     pipe: Rc<Pipe>,
@@ -80,11 +80,11 @@ struct Host {
     /// Completed commands, in order.
     ended: Vec<(u16, Status, u32)>,
     sent_bytes: usize,
-    said_bytes: usize,
+    output_bytes: usize,
 }
 
-struct Bench {
-    world: World,
+struct Fixture {
+    env: ScriptEnv,
     disk: ScriptDisk,
     server: TestServer,
     hosts: Vec<Host>,
@@ -108,19 +108,19 @@ struct Bench {
 pub fn run(data: &[u8]) {
     let mut script = Script::new(data);
     let how = script.byte();
-    let mut bench = Bench::new(how, usize::from(script.byte()));
-    bench.begin(how >> 2 & 3);
-    while !script.is_over() {
+    let mut fixture = Fixture::new(how, usize::from(script.byte()));
+    fixture.begin(how >> 2 & 3);
+    while !script.is_at_end() {
         let (operation, record) = script.record();
-        bench.execute(operation, Script::new(record));
-        bench.settle();
+        fixture.execute(operation, Script::new(record));
+        fixture.settle();
     }
-    bench.end();
+    fixture.end();
 }
 
-impl Bench {
+impl Fixture {
     fn new(how: u8, piece: usize) -> Self {
-        let world = World::new();
+        let env = ScriptEnv::new();
         let disk = ScriptDisk::new(DISK_BYTES, how & 16 != 0);
         let settings = Settings {
             id: VOLUME,
@@ -129,7 +129,7 @@ impl Bench {
             reservations: Reservations::default().into(),
             scratch: scratch_pool(),
         };
-        let volume = PassThrough::new(world.clone(), disk.clone(), settings, NoStore).expect("a sound disk");
+        let volume = PassThrough::new(env.clone(), disk.clone(), settings, NoStore).expect("a valid disk");
         let limits = Limits { controllers_max: 8, io_queues_max: 4, ..Limits::default() };
         let manager = ManagerConfig {
             limits: limits.clone(),
@@ -140,11 +140,17 @@ impl Bench {
             first_session: 1,
         };
         let max_transfer_bytes = limits.max_transfer_bytes as usize;
-        let server = TestServer::new(world.clone(), Alone, limits, Alone::HERE, Some(manager));
+        let server = TestServer::new(
+            env.clone(),
+            SingleReactorMesh,
+            limits,
+            SingleReactorMesh::REACTOR,
+            Some(manager),
+        );
         server.set_targets(&Arc::new(targets(&volume)), |_| Some(volume.clone()));
-        server.listen(ADDRESS).expect("there is nobody else");
-        let mut bench = Self {
-            world,
+        server.listen(ADDRESS).expect("the address is free");
+        let mut fixture = Self {
+            env,
             disk,
             server,
             hosts: Vec::new(),
@@ -157,23 +163,23 @@ impl Bench {
             fresh: true,
             grown_bytes: 0,
         };
-        bench.world.settle();
+        fixture.env.settle();
         // The pool allocates its per-host accounting once, with the first buffer for a host.
-        drop(bench.world.buffers().try_alloc_for(BufOwner::for_address(ADDRESS.ip()), 1));
-        bench.tasks = bench.world.task_count();
-        bench
+        drop(fixture.env.buffers().try_alloc_for(BufOwner::for_address(ADDRESS.ip()), 1));
+        fixture.tasks = fixture.env.task_count();
+        fixture
     }
 
     /// Sets up the initial state.
     fn begin(&mut self, stage: u8) {
-        self.dial();
+        self.open_connection();
         if stage >= 1 {
             self.initialize();
         }
         if stage >= 2 {
             let cntlid = self.admin_queue(&identity(1));
             if stage == 3 {
-                self.dial();
+                self.open_connection();
                 self.initialize();
                 self.connect(&identity(1), 1, cntlid);
             }
@@ -185,13 +191,13 @@ impl Bench {
             op::COMPLETE => return self.complete(record.byte()),
             op::WAIT => {
                 let time = Duration::from_millis(u64::from(record.short()));
-                return self.pass(time);
+                return self.advance(time);
             }
-            op::DIAL => return self.dial(),
-            op::STARVE => {
+            op::CONNECT_TCP => return self.open_connection(),
+            op::TAKE_BUFFER => {
                 return match record.short() {
                     0 => self.held.clear(),
-                    len => self.held.extend(self.world.buffers().try_alloc(usize::from(len) * 16)),
+                    len => self.held.extend(self.env.buffers().try_alloc(usize::from(len) * 16)),
                 };
             }
             _ => {}
@@ -211,7 +217,7 @@ impl Bench {
                 let data = if data.is_empty() { &[7; 512] } else { data };
                 host.send(&bytes::h2c_data(host.digests, cid, tag, offset, data, last));
             }
-            op::ANSWER => {
+            op::ANSWER_R2T => {
                 if !host.asked.is_empty() {
                     let (cid, tag, len) = host.asked.remove(0);
                     let data = vec![record.byte(); len as usize];
@@ -230,30 +236,30 @@ impl Bench {
     }
 
     fn complete(&self, how: u8) {
-        let verdict = match how & 7 {
-            1 => Err(DiskError::Medium("as the script says".into())),
+        let result = match how & 7 {
+            1 => Err(DiskError::Medium("injected by the script".into())),
             2 => Err(DiskError::NoSpace),
             3 => Err(DiskError::Gone),
             _ => Ok(()),
         };
-        self.disk.end_one(usize::from(how >> 3), verdict);
+        self.disk.complete_one(usize::from(how >> 3), result);
     }
 
-    fn pass(&mut self, time: Duration) {
-        let world = self.world.clone();
-        let grown = allocation_counter::measure(|| world.pass(world.now().plus(time)));
+    fn advance(&mut self, time: Duration) {
+        let env = self.env.clone();
+        let grown = allocation_counter::measure(|| env.advance(env.now().plus(time)));
         self.grown_bytes += grown.bytes_current;
     }
 
     /// Runs the server until it is idle and checks its output.
     fn settle(&mut self) {
-        self.pass(Duration::ZERO);
+        self.advance(Duration::ZERO);
         for host in &mut self.hosts {
-            host.hear();
+            host.receive();
             let commands = host.sent_bytes / 72 + 1;
             let answers = 128 + 152 + commands * (24 + 4) * 2;
             let data = if self.fresh { 0 } else { commands * (self.max_transfer_bytes + 132) };
-            assert!(host.said_bytes <= answers + data, "{} bytes said", host.said_bytes);
+            assert!(host.output_bytes <= answers + data, "the target sent {} bytes", host.output_bytes);
         }
         // A controller may be created and terminated within one step. Its host has then seen a successful
         // Connect, the first command that can succeed.
@@ -262,18 +268,18 @@ impl Bench {
         self.fresh &= !any_connected && self.server.controllers().is_empty();
         if self.fresh {
             let connections = self.hosts.len() as i64;
-            let most = connections * BYTES_BEFORE_CONNECT + BYTES_BESIDE;
+            let most = connections * BYTES_BEFORE_CONNECT + SERVER_OVERHEAD_BYTES;
             assert!(self.grown_bytes <= most, "{} bytes before Connect", self.grown_bytes);
             for host in &self.hosts {
-                let room = host.pipe.room_max.get();
-                assert!(room <= STAGING_BYTES_BEFORE_CONNECT, "{room} bytes of room");
+                let room = host.pipe.recv_capacity_max.get();
+                assert!(room <= STAGING_BYTES_BEFORE_CONNECT, "a receive buffer of {room} bytes");
             }
         }
     }
 
-    fn dial(&mut self) {
+    fn open_connection(&mut self) {
         if self.hosts.len() < CONNECTIONS_MAX {
-            let pipe = self.world.dial();
+            let pipe = self.env.open_connection();
             pipe.piece.set(self.piece);
             self.hosts.push(Host::new(pipe));
         }
@@ -281,7 +287,7 @@ impl Bench {
     }
 
     fn last(&mut self) -> &mut Host {
-        self.hosts.last_mut().expect("somebody dialled")
+        self.hosts.last_mut().expect("a connection was just opened")
     }
 
     fn initialize(&mut self) {
@@ -302,22 +308,22 @@ impl Bench {
             self.last().send_data(cid, tag, data);
             self.settle();
         }
-        let (cid, status, dw0) = *self.last().ended.last().expect("an answer");
+        let (cid, status, dw0) = *self.last().ended.last().expect("a completion");
         assert_eq!((cid, status), (sqe.cid.get(), Status::SUCCESS));
         dw0
     }
 
-    fn connect(&mut self, who: &Identity, qid: u16, cntlid: u16) -> u16 {
+    fn connect(&mut self, host_identity: &Identity, qid: u16, cntlid: u16) -> u16 {
         let mut sqe = bytes::connect(1, qid, 31, 0);
         if !self.flow_control {
             sqe.cdw11 = (sqe.cdw11.get() | 1 << 18).into();
         }
-        self.command(&sqe, &bytes::connect_data(who, cntlid)) as u16
+        self.command(&sqe, &bytes::connect_data(host_identity, cntlid)) as u16
     }
 
     /// Makes the newest connection an admin queue, enables the controller and returns its CNTLID.
-    fn admin_queue(&mut self, who: &Identity) -> u16 {
-        let cntlid = self.connect(who, 0, 0xFFFF);
+    fn admin_queue(&mut self, host_identity: &Identity) -> u16 {
+        let cntlid = self.connect(host_identity, 0, 0xFFFF);
         self.command(&bytes::property_set(2, 0x14, 0x46_0001), &[]);
         cntlid
     }
@@ -333,24 +339,24 @@ impl Bench {
                 host.pipe.reset();
             }
         }
-        self.pass(SETTLE);
+        self.advance(SETTLE_TIMEOUT);
         self.settle();
         assert_eq!((self.server.connections(), self.server.controllers().len()), (0, 0));
-        assert!(self.hosts.iter().all(|host| host.pipe.is_over()));
-        let fresh = World::new();
-        assert_eq!(self.world.buffers().free_count(), fresh.buffers().free_count(), "buffers are lost");
+        assert!(self.hosts.iter().all(|host| host.pipe.is_closed()));
+        let fresh = ScriptEnv::new();
+        assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         // The volume spawns one task of its own once an operation has had to wait.
-        assert!(self.world.task_count() <= self.tasks + 1, "{} tasks are left", self.world.task_count());
+        assert!(self.env.task_count() <= self.tasks + 1, "{} tasks leaked", self.env.task_count());
         self.hosts.clear();
         self.piece = 0;
-        self.dial();
+        self.open_connection();
         self.initialize();
         let cntlid = self.admin_queue(&identity(9));
-        self.dial();
+        self.open_connection();
         self.initialize();
         self.connect(&identity(9), 1, cntlid);
         self.command(&bytes::io(opcode::READ, 3, 0, 64), &[]);
-        self.world.close();
+        self.env.close();
     }
 }
 
@@ -363,7 +369,7 @@ impl Host {
             asked: Vec::new(),
             ended: Vec::new(),
             sent_bytes: 0,
-            said_bytes: 0,
+            output_bytes: 0,
         }
     }
 
@@ -382,20 +388,20 @@ impl Host {
         }
     }
 
-    fn hear(&mut self) {
+    fn receive(&mut self) {
         let bytes = self.pipe.take();
-        self.said_bytes += bytes.len();
+        self.output_bytes += bytes.len();
         self.output.push(&bytes);
-        while let Some(told) = self.output.next_pdu() {
-            match told {
-                Told::Initialized => self.digests = self.output.digests(),
-                Told::Done(cqe) => {
+        while let Some(target_pdu) = self.output.next_pdu() {
+            match target_pdu {
+                TargetPdu::Initialized => self.digests = self.output.digests(),
+                TargetPdu::Done(cqe) => {
                     let status = Status::from_field(cqe.status.get());
                     self.ended.push((cqe.cid.get(), status, cqe.dw0.get()));
                 }
-                Told::Data { cid, success: true, .. } => self.ended.push((cid, Status::SUCCESS, 0)),
-                Told::R2t { cid, tag, len } => self.asked.push((cid, tag, len)),
-                Told::Data { .. } | Told::Terminated => {}
+                TargetPdu::Data { cid, success: true, .. } => self.ended.push((cid, Status::SUCCESS, 0)),
+                TargetPdu::R2t { cid, tag, len } => self.asked.push((cid, tag, len)),
+                TargetPdu::Data { .. } | TargetPdu::Terminated => {}
             }
         }
     }

@@ -12,8 +12,8 @@ use ashlar_env::units::ByteRange;
 
 /// A pending operation: its result, once decided, and its waker.
 #[derive(Default)]
-struct Gate {
-    verdict: RefCell<Option<Result<(), DiskError>>>,
+struct PendingOp {
+    result: RefCell<Option<Result<(), DiskError>>>,
     waker: RefCell<Option<Waker>>,
 }
 
@@ -21,7 +21,7 @@ struct Gate {
 #[derive(Clone)]
 pub struct ScriptDisk {
     bytes: Rc<RefCell<Vec<u8>>>,
-    waiting: Rc<RefCell<VecDeque<Rc<Gate>>>>,
+    waiting: Rc<RefCell<VecDeque<Rc<PendingOp>>>>,
     held: Rc<Cell<bool>>,
 }
 
@@ -36,13 +36,13 @@ impl ScriptDisk {
         }
     }
 
-    /// Completes one pending operation with `verdict`.
-    pub fn end_one(&self, which: usize, verdict: Result<(), DiskError>) {
+    /// Completes one pending operation with `result`.
+    pub fn complete_one(&self, which: usize, result: Result<(), DiskError>) {
         let mut waiting = self.waiting.borrow_mut();
         let count = waiting.len();
-        if let Some(gate) = waiting.remove(which % count.max(1)) {
-            *gate.verdict.borrow_mut() = Some(verdict);
-            gate.waker.borrow_mut().take().into_iter().for_each(Waker::wake);
+        if let Some(op_state) = waiting.remove(which % count.max(1)) {
+            *op_state.result.borrow_mut() = Some(result);
+            op_state.waker.borrow_mut().take().into_iter().for_each(Waker::wake);
         }
     }
 
@@ -50,22 +50,22 @@ impl ScriptDisk {
     pub fn release(&self) {
         self.held.set(false);
         while !self.waiting.borrow().is_empty() {
-            self.end_one(0, Ok(()));
+            self.complete_one(0, Ok(()));
         }
     }
 
     /// Enqueues an operation immediately and returns a future for its result.
-    fn pass(&self) -> impl Future<Output = Result<(), DiskError>> + 'static + use<> {
-        let gate = Rc::new(Gate::default());
+    fn enqueue(&self) -> impl Future<Output = Result<(), DiskError>> + 'static + use<> {
+        let op_state = Rc::new(PendingOp::default());
         if self.held.get() {
-            self.waiting.borrow_mut().push_back(Rc::clone(&gate));
+            self.waiting.borrow_mut().push_back(Rc::clone(&op_state));
         } else {
-            *gate.verdict.borrow_mut() = Some(Ok(()));
+            *op_state.result.borrow_mut() = Some(Ok(()));
         }
-        poll_fn(move |cx| match gate.verdict.borrow_mut().take() {
-            Some(verdict) => Poll::Ready(verdict),
+        poll_fn(move |cx| match op_state.result.borrow_mut().take() {
+            Some(result) => Poll::Ready(result),
             None => {
-                *gate.waker.borrow_mut() = Some(cx.waker().clone());
+                *op_state.waker.borrow_mut() = Some(cx.waker().clone());
                 Poll::Pending
             }
         })
@@ -91,9 +91,9 @@ impl Disk for ScriptDisk {
     }
 
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        let (this, pass) = (self.clone(), self.pass());
+        let (this, enqueue) = (self.clone(), self.enqueue());
         async move {
-            pass.await?;
+            enqueue.await?;
             let len = buf.len();
             buf.copy_from_slice(&this.bytes.borrow()[start as usize..][..len]);
             Ok(buf)
@@ -106,22 +106,22 @@ impl Disk for ScriptDisk {
         data: Buf,
         _: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let (this, pass) = (self.clone(), self.pass());
+        let (this, enqueue) = (self.clone(), self.enqueue());
         async move {
-            pass.await?;
+            enqueue.await?;
             this.bytes.borrow_mut()[start as usize..][..data.len()].copy_from_slice(&data);
             Ok(())
         }
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        self.pass()
+        self.enqueue()
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let (this, pass) = (self.clone(), self.pass());
+        let (this, enqueue) = (self.clone(), self.enqueue());
         async move {
-            pass.await?;
+            enqueue.await?;
             this.zero(range);
             Ok(())
         }
@@ -133,9 +133,9 @@ impl Disk for ScriptDisk {
         _: bool,
         _: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let (this, pass) = (self.clone(), self.pass());
+        let (this, enqueue) = (self.clone(), self.enqueue());
         async move {
-            pass.await?;
+            enqueue.await?;
             this.zero(range);
             Ok(())
         }

@@ -25,7 +25,7 @@ pub fn run(data: &[u8]) {
     let volume = volume(script.byte());
     let mut fused = Fused::default();
     let mut entries: Vec<Sqe> = Vec::new();
-    while !script.is_over() && entries.len() < 64 {
+    while !script.is_at_end() && entries.len() < 64 {
         let (_, record) = script.record();
         let mut record = Script::new(record);
         let sqe: Sqe = zerocopy::transmute!(record.array::<64>());
@@ -56,7 +56,7 @@ fn volume(choice: u8) -> VolumeInfo {
 
 fn parse(sqe: &Sqe, volume: &VolumeInfo, data: &[u8]) {
     let Ok(transfer) = transfer(sqe, volume, MAX_TRANSFER_BYTES) else { return };
-    let brought = match transfer {
+    let host_data = match transfer {
         Transfer::None => None,
         Transfer::ToHost(len) => {
             assert!((1..=MAX_TRANSFER_BYTES).contains(&len), "{sqe:?}");
@@ -70,7 +70,7 @@ fn parse(sqe: &Sqe, volume: &VolumeInfo, data: &[u8]) {
             Some(Buf::from_heap(bytes.into()))
         }
     };
-    if let Ok(operation) = operation(sqe, volume, brought) {
+    if let Ok(operation) = operation(sqe, volume, host_data) {
         check(&operation, volume, transfer);
     }
 }
@@ -105,9 +105,9 @@ fn check(operation: &Operation, volume: &VolumeInfo, transfer: Transfer) {
         | Operation::CopyFrom { .. }
         | Operation::CompareAndWritePart { .. }
         | Operation::Barrier => {
-            panic!("no NVMe command asks for this")
+            panic!("no NVMe command issues this operation")
         }
-        Operation::CompareAndWrite { .. } => panic!("only a pair makes this: {operation:?}"),
+        Operation::CompareAndWrite { .. } => panic!("only a fused pair may produce {operation:?}"),
     }
 }
 

@@ -7,9 +7,9 @@
 pub mod bytes;
 pub mod connection;
 pub mod disk;
+pub mod env;
 pub mod io_command;
 pub mod manager;
 pub mod output;
 pub mod script;
 pub mod transport;
-pub mod world;

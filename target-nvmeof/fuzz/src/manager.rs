@@ -48,7 +48,7 @@ pub mod op {
 const CNTLIDS: std::ops::RangeInclusive<u16> = 0x100..=0x10F;
 const CONNECTIONS_MAX: u64 = 200;
 
-struct Bench {
+struct Fixture {
     manager: ControllerManager,
     limits: Limits,
     now: Instant,
@@ -56,7 +56,7 @@ struct Bench {
     /// Live connections that have a queue, by kind.
     live: Vec<(ConnectionId, QueueKind)>,
     /// Outstanding commands, with their planned transfers.
-    asked: BTreeMap<(ConnectionId, u16), (Transfer, bool)>,
+    outstanding: BTreeMap<(ConnectionId, u16), (Transfer, bool)>,
     reserving: VecDeque<(ConnectionId, u16)>,
 }
 
@@ -71,17 +71,17 @@ pub fn connect(data: &[u8]) {
 }
 
 fn run(data: &[u8], operations: u8) {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     let mut script = Script::new(data);
-    while !script.is_over() {
+    while !script.is_at_end() {
         let (operation, record) = script.record();
-        bench.execute(operation & operations, Script::new(record));
-        bench.take_effects();
-        bench.check();
+        fixture.execute(operation & operations, Script::new(record));
+        fixture.take_effects();
+        fixture.check();
     }
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let limits = Limits { controllers_max: 12, io_queues_max: 4, ..Limits::default() };
         let config = ManagerConfig {
@@ -101,7 +101,7 @@ impl Bench {
             now,
             made: 0,
             live: Vec::new(),
-            asked: BTreeMap::new(),
+            outstanding: BTreeMap::new(),
             reserving: VecDeque::new(),
         }
     }
@@ -160,7 +160,7 @@ impl Bench {
 
     fn forget(&mut self, connection: ConnectionId) {
         self.live.retain(|(live, _)| *live != connection);
-        self.asked.retain(|(asker, _), _| *asker != connection);
+        self.outstanding.retain(|(requester, _), _| *requester != connection);
     }
 
     fn connect(&mut self, record: &mut Script<'_>) {
@@ -205,7 +205,7 @@ impl Bench {
         let sqe: Sqe = zerocopy::transmute!(record.array::<64>());
         let cid = sqe.cid.get();
         // In the real server, the transport enforces both conditions.
-        if self.asked.contains_key(&(connection, cid)) || self.asked.len() > 128 {
+        if self.outstanding.contains_key(&(connection, cid)) || self.outstanding.len() > 128 {
             return;
         }
         if kind == QueueKind::Io && sqe.opcode != opcode::FABRICS {
@@ -217,7 +217,7 @@ impl Bench {
             data.extend(record.bytes(len as usize));
             data.resize(len as usize, 0);
         }
-        self.asked.insert((connection, cid), (plan, sqe.opcode == opcode::ASYNC_EVENT));
+        self.outstanding.insert((connection, cid), (plan, sqe.opcode == opcode::ASYNC_EVENT));
         self.manager.command(connection, &sqe, &data, self.now);
     }
 
@@ -226,8 +226,8 @@ impl Bench {
             match effect {
                 Effect::Complete { connection, cid, cqe, data } => {
                     // A reservation action may complete after its connection has ended.
-                    let Some((plan, _)) = self.asked.remove(&(connection, cid)) else {
-                        panic!("an answer to {cid} of {connection:?}, which asked nothing");
+                    let Some((plan, _)) = self.outstanding.remove(&(connection, cid)) else {
+                        panic!("a completion for {cid} on {connection:?}, which is not outstanding");
                     };
                     assert_eq!(cqe.cid.get(), cid);
                     let succeeded = Status::from_field(cqe.status.get()).is_success();
@@ -253,8 +253,8 @@ impl Bench {
         let waits = |&(&(connection, cid), &(_, is_event)): &(&(ConnectionId, u16), &(Transfer, bool))| {
             !is_event && !self.reserving.contains(&(connection, cid))
         };
-        let late: Vec<_> = self.asked.iter().filter(waits).collect();
-        assert!(late.is_empty(), "no answer: {late:?}");
+        let unanswered: Vec<_> = self.outstanding.iter().filter(waits).collect();
+        assert!(unanswered.is_empty(), "never completed: {unanswered:?}");
         let report = self.manager.report();
         assert!(report.len() <= usize::from(self.limits.controllers_max));
         let queues: usize = report.iter().map(|controller| 1 + usize::from(controller.io_queues)).sum();

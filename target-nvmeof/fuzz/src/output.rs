@@ -9,7 +9,7 @@ use crate::bytes::Digests;
 
 /// A PDU of the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum TargetPdu {
     /// ICResp.
     Initialized,
     /// A response capsule.
@@ -61,14 +61,14 @@ impl Output {
     ///
     /// # Panics
     /// If the target violated the protocol.
-    pub fn next_pdu(&mut self) -> Option<Told> {
+    pub fn next_pdu(&mut self) -> Option<TargetPdu> {
         let (header, _) = Header::read_from_prefix(&self.unread).ok()?;
         let plen = header.plen.get() as usize;
         assert!((24..=(2 << 20)).contains(&plen), "{header:?}");
         if self.unread.len() < plen {
             return None;
         }
-        assert!(!self.terminated, "nothing follows a terminate request: {header:?}");
+        assert!(!self.terminated, "a PDU after a C2HTermReq: {header:?}");
         let pdu: Vec<u8> = self.unread.drain(..plen).collect();
         if !self.started {
             self.started = true;
@@ -76,13 +76,13 @@ impl Output {
                 assert_eq!((header.kind, header.flags, header.hlen, plen), (kind::IC_RESP, 0, 128, 128));
                 assert!(pdu[16..].iter().all(|byte| *byte == 0), "reserved bytes are zero");
                 self.digests = Digests::of_field(pdu[11]);
-                return Some(Told::Initialized);
+                return Some(TargetPdu::Initialized);
             }
         }
         Some(self.pdu(&header, &pdu))
     }
 
-    fn pdu(&mut self, header: &Header, pdu: &[u8]) -> Told {
+    fn pdu(&mut self, header: &Header, pdu: &[u8]) -> TargetPdu {
         let digests = self.digests;
         assert_eq!(header.hlen, 24);
         if header.kind == kind::C2H_TERM {
@@ -90,7 +90,7 @@ impl Output {
             assert!(header.flags == 0 && pdu.len() <= TERM_REQ_BYTES_MAX as usize, "{header:?}");
             let (term, _) = TermReq::read_from_prefix(pdu).expect("whole");
             assert!((1..=6).contains(&term.fes.get()), "{term:?}");
-            return Told::Terminated;
+            return TargetPdu::Terminated;
         }
         assert_eq!(header.flags & flags::HDGST != 0, digests.header, "{header:?}");
         if digests.header {
@@ -100,20 +100,20 @@ impl Output {
         match header.kind {
             kind::CAPSULE_RESP => {
                 assert_eq!(pdu.len(), first);
-                Told::Done(CapsuleResp::read_from_prefix(pdu).expect("whole").0.cqe)
+                TargetPdu::Done(CapsuleResp::read_from_prefix(pdu).expect("whole").0.cqe)
             }
             kind::R2T => {
                 assert_eq!(pdu.len(), first);
                 let r2t = R2t::read_from_prefix(pdu).expect("whole").0;
                 assert!(r2t.offset.get() == 0 && r2t.length.get() > 0, "{r2t:?}");
-                Told::R2t { cid: r2t.cccid.get(), tag: r2t.ttag.get(), len: r2t.length.get() }
+                TargetPdu::R2t { cid: r2t.cccid.get(), tag: r2t.ttag.get(), len: r2t.length.get() }
             }
             kind::C2H_DATA => Self::data(digests, header, pdu),
             _ => panic!("a PDU that no controller sends: {header:?}"),
         }
     }
 
-    fn data(digests: Digests, header: &Header, pdu: &[u8]) -> Told {
+    fn data(digests: Digests, header: &Header, pdu: &[u8]) -> TargetPdu {
         let data = DataPdu::read_from_prefix(pdu).expect("whole").0;
         let (len, pdo) = (data.length.get() as usize, usize::from(header.pdo));
         assert!(len > 0 && data.offset.get() == 0 && data.ttag.get() == 0, "{data:?}");
@@ -124,7 +124,7 @@ impl Output {
             assert_eq!(pdu[pdo + len..], crc32c(&pdu[pdo..pdo + len]).to_le_bytes());
         }
         assert!(header.flags & flags::LAST != 0, "{data:?}");
-        Told::Data {
+        TargetPdu::Data {
             cid: data.cccid.get(),
             len: data.length.get(),
             success: header.flags & flags::SUCCESS != 0,

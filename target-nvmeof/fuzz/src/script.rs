@@ -14,7 +14,7 @@ impl<'a> Script<'a> {
 
     /// Returns true at the end of the script.
     #[must_use]
-    pub const fn is_over(&self) -> bool {
+    pub const fn is_at_end(&self) -> bool {
         self.left.is_empty()
     }
 
@@ -57,6 +57,6 @@ impl<'a> Script<'a> {
 /// If `bytes` is longer than 65535.
 pub fn push(script: &mut Vec<u8>, operation: u8, bytes: &[u8]) {
     script.push(operation);
-    script.extend(u16::try_from(bytes.len()).expect("a record is short").to_le_bytes());
+    script.extend(u16::try_from(bytes.len()).expect("a record is shorter than 64 KiB").to_le_bytes());
     script.extend(bytes);
 }

@@ -18,7 +18,7 @@ use ashlar_nvmeof::transport::{
 use ashlar_nvmeof::wire::{Cqe, Sqe, Status};
 
 use crate::bytes::{self, Digests};
-use crate::output::{Output, Told};
+use crate::output::{Output, TargetPdu};
 use crate::script::Script;
 
 /// Script operations.
@@ -34,7 +34,7 @@ pub mod op {
     /// Advances the clock by the given number of milliseconds.
     pub const WAIT: u8 = 4;
     /// Takes a buffer of the given size from the pool, or returns all taken buffers.
-    pub const STARVE: u8 = 5;
+    pub const TAKE_BUFFER: u8 = 5;
     /// Lets the host read the given number of bytes. Until the first such record, it reads everything.
     pub const READ: u8 = 6;
     /// Closes the host's side of the connection.
@@ -45,7 +45,7 @@ pub mod op {
 struct Pending {
     sqe: Sqe,
     transfer: Transfer,
-    data_came: bool,
+    data_received: bool,
 }
 
 struct Dispatcher {
@@ -60,7 +60,7 @@ struct Dispatcher {
     /// Commands that may complete, oldest first.
     executing: Vec<Slot>,
     /// Completions that the host has not yet received: CID and data length in bytes.
-    owed: Vec<(u16, u32)>,
+    unread_completions: Vec<(u16, u32)>,
     output: Output,
     reads_all: bool,
     closed: bool,
@@ -83,7 +83,7 @@ pub fn run(data: &[u8]) {
             dispatcher.connected = true;
         }
     }
-    while !script.is_over() && !dispatcher.transport.is_finished() {
+    while !script.is_at_end() && !dispatcher.transport.is_finished() {
         let (operation, record) = script.record();
         dispatcher.execute(operation, record);
         dispatcher.check();
@@ -104,7 +104,7 @@ impl Dispatcher {
             entries: 2 << (how >> 5),
             pending: BTreeMap::new(),
             executing: Vec::new(),
-            owed: Vec::new(),
+            unread_completions: Vec::new(),
             output: Output::default(),
             reads_all: true,
             closed: false,
@@ -133,7 +133,7 @@ impl Dispatcher {
                 self.now = self.now.plus(Duration::from_millis(u64::from(record.short())));
                 self.transport.handle_timeout(self.now);
             }
-            op::STARVE => match record.short() {
+            op::TAKE_BUFFER => match record.short() {
                 0 => self.held.clear(),
                 len => self.held.extend(self.pool.try_alloc(usize::from(len) * 16)),
             },
@@ -159,7 +159,7 @@ impl Dispatcher {
             }
             let most =
                 if self.connected { STAGING_BYTES_IO + MAX_BYTES } else { STAGING_BYTES_BEFORE_CONNECT };
-            assert!(room <= most, "{room} bytes of room");
+            assert!(room <= most, "a receive buffer of {room} bytes");
             if taken == 0 {
                 return;
             }
@@ -187,7 +187,7 @@ impl Dispatcher {
     }
 
     fn event(&mut self, event: Event) {
-        assert!(!self.closed, "nothing follows the end: {event:?}");
+        assert!(!self.closed, "an event after Closed: {event:?}");
         match event {
             Event::Command(slot) => self.command(slot),
             Event::Data(slot, data) => self.data(slot, Some(data)),
@@ -205,7 +205,7 @@ impl Dispatcher {
         let sqe = *self.transport.sqe(slot);
         assert_eq!(self.transport.find(sqe.cid.get()), Some(slot));
         let transfer = transfer(&sqe);
-        let before = self.pending.insert(slot, Pending { sqe, transfer, data_came: false });
+        let before = self.pending.insert(slot, Pending { sqe, transfer, data_received: false });
         assert!(before.is_none(), "{slot:?} is in use");
         if sqe.opcode & 0x80 != 0 {
             return self.complete(slot, Status::INVALID_OPCODE);
@@ -222,9 +222,9 @@ impl Dispatcher {
     }
 
     fn data(&mut self, slot: Slot, data: Option<Buf>) {
-        let pending = self.pending.get_mut(&slot).expect("data of a command that is outstanding");
-        assert!(!pending.data_came, "data come once");
-        pending.data_came = true;
+        let pending = self.pending.get_mut(&slot).expect("data must belong to an outstanding command");
+        assert!(!pending.data_received, "data must be reported only once");
+        pending.data_received = true;
         if let Some(data) = data {
             assert_eq!(pending.transfer, Transfer::FromHost(data.len() as u32));
         }
@@ -250,7 +250,7 @@ impl Dispatcher {
             }
             _ => None,
         };
-        self.owed.push((sqe.cid.get(), data.as_ref().map_or(0, |data| data.len() as u32)));
+        self.unread_completions.push((sqe.cid.get(), data.as_ref().map_or(0, |data| data.len() as u32)));
         self.transport.complete(slot, Cqe::new(0, status, 0, 0), data, self.now);
     }
 
@@ -266,39 +266,47 @@ impl Dispatcher {
                 self.output.push(&slice[..part]);
                 n += part;
             }
-            assert!(n > 0, "there is output and nothing to send");
+            assert!(n > 0, "has_output is true, but there is nothing to send");
             self.transport.sent(n, self.now);
             most -= n;
         }
-        while let Some(told) = self.output.next_pdu() {
-            self.told(told);
+        while let Some(target_pdu) = self.output.next_pdu() {
+            self.target_pdu(target_pdu);
         }
     }
 
-    fn told(&mut self, told: Told) {
-        match told {
-            Told::Initialized => self.digests = self.output.digests(),
-            Told::Terminated => {}
-            Told::Done(cqe) if cqe.status.get() == Status::COMMAND_ID_CONFLICT.field() => {}
-            Told::Done(cqe) => {
+    fn target_pdu(&mut self, target_pdu: TargetPdu) {
+        match target_pdu {
+            TargetPdu::Initialized => self.digests = self.output.digests(),
+            TargetPdu::Terminated => {}
+            TargetPdu::Done(cqe) if cqe.status.get() == Status::COMMAND_ID_CONFLICT.field() => {}
+            TargetPdu::Done(cqe) => {
                 let cid = cqe.cid.get();
-                let at = self.owed.iter().position(|owed| owed.0 == cid && owed.1 == 0);
-                self.owed.swap_remove(at.expect("an answer to a command that was completed"));
+                let at = self
+                    .unread_completions
+                    .iter()
+                    .position(|unread_completions| unread_completions.0 == cid && unread_completions.1 == 0);
+                self.unread_completions
+                    .swap_remove(at.expect("a response must belong to a completed command"));
             }
-            Told::Data { cid, len, success } => {
-                let at = self.owed.iter().position(|owed| *owed == (cid, len));
-                let at = at.expect("data of a read that was completed");
+            TargetPdu::Data { cid, len, success } => {
+                let at = self
+                    .unread_completions
+                    .iter()
+                    .position(|unread_completions| *unread_completions == (cid, len));
+                let at = at.expect("C2HData must belong to a completed read");
                 // Without the SUCCESS flag, a response capsule follows.
-                self.owed[at].1 = 0;
+                self.unread_completions[at].1 = 0;
                 if success {
-                    self.owed.swap_remove(at);
+                    self.unread_completions.swap_remove(at);
                 }
             }
-            Told::R2t { cid, len, .. } => {
+            TargetPdu::R2t { cid, len, .. } => {
                 let wants = |pending: &Pending| {
                     pending.sqe.cid.get() == cid && pending.transfer == Transfer::FromHost(len)
                 };
-                let gone = self.owed.iter().any(|owed| owed.0 == cid);
+                let gone =
+                    self.unread_completions.iter().any(|unread_completions| unread_completions.0 == cid);
                 assert!(gone || self.pending.values().any(wants), "an R2T for {len} bytes of {cid}");
             }
         }

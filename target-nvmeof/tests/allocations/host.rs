@@ -12,7 +12,7 @@ use crate::bytes::{self, Digests, Identity};
 
 pub const NQN: &str = "nqn.2026-11.io.ashlar:test";
 /// Maximum number of executor iterations to wait for a response.
-const TURNS_MAX: usize = 10_000;
+const ITERATIONS_MAX: usize = 10_000;
 /// Larger writes use R2T; the in-capsule data limit is 8 KiB.
 const BLOCKS_IN_CAPSULE: u32 = 16;
 
@@ -43,7 +43,7 @@ fn await_completions(
     data: &mut [Vec<u8>],
 ) -> u32 {
     let (mut done, mut at, mut dw0) = (0, 0, 0);
-    for _ in 0..TURNS_MAX {
+    for _ in 0..ITERATIONS_MAX {
         env.poll_tasks();
         let bytes = pipe.to_host.borrow();
         while let Some((header, _)) = Header::read_from_prefix(&bytes[at..]).ok()
@@ -60,7 +60,7 @@ fn await_completions(
                 kind::C2H_DATA => done += u16::from(header.flags & flags::SUCCESS != 0),
                 kind::R2T => answer(pipe, R2t::ref_from_prefix(pdu).unwrap().0, digests, data),
                 kind::IC_RESP => done += 1,
-                other => panic!("a PDU of type {other:#x}"),
+                other => panic!("unexpected PDU type {other:#x}"),
             }
         }
         if done == count && at == bytes.len() {
@@ -69,7 +69,7 @@ fn await_completions(
             return dw0;
         }
     }
-    panic!("{done} of {count} commands completed")
+    panic!("only {done} of {count} commands completed")
 }
 
 fn answer(pipe: &Pipe, r2t: &R2t, digests: Digests, data: &mut [Vec<u8>]) {
@@ -77,7 +77,7 @@ fn answer(pipe: &Pipe, r2t: &R2t, digests: Digests, data: &mut [Vec<u8>]) {
     let (header, _) = DataPdu::mut_from_prefix(pdu).unwrap();
     assert_eq!((r2t.offset, r2t.length), (header.offset, header.length), "an R2T for all of the data");
     header.ttag = r2t.ttag;
-    bytes::mend_header_digest(digests, pdu, size_of::<DataPdu>());
+    bytes::update_header_digest(digests, pdu, size_of::<DataPdu>());
     pipe.to_server.borrow_mut().extend_from_slice(pdu);
 }
 

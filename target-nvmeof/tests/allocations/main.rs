@@ -2,11 +2,11 @@
 //! server, the transport and a volume. Everything runs on the test thread, and the host's PDUs are prebuilt.
 //! `turns.rs` uses the same setup to check the time slices of connections.
 
-#[allow(dead_code, reason = "each test uses a part")]
+#[allow(dead_code, reason = "each test uses a subset")]
 #[path = "../common/bytes.rs"]
 mod bytes;
+mod fairness;
 mod host;
-mod turns;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -99,7 +99,7 @@ fn null(_: &NoAllocEnv) -> Null {
     Null::new(VOLUME, BlockSize::B512, BLOCKS).unwrap()
 }
 
-fn memory(env: &NoAllocEnv, late: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> {
+fn memory(env: &NoAllocEnv, deferred: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> {
     let settings = Settings {
         id: VOLUME,
         block_size: BlockSize::B512,
@@ -107,11 +107,11 @@ fn memory(env: &NoAllocEnv, late: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> 
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    PassThrough::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, late), settings, NoStore).unwrap()
+    PassThrough::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, deferred), settings, NoStore).unwrap()
 }
 
 #[test]
-fn the_counter_counts() {
+fn the_allocation_counter_works() {
     assert_eq!(allocation_counter::measure(|| drop(std::hint::black_box(Box::new(1)))).count_total, 1);
 }
 
@@ -130,8 +130,8 @@ fn with_digests() {
 }
 
 #[test]
-fn on_memory_that_answers_at_once_and_later() {
-    for late in [false, true] {
-        assert_eq!(allocations(|env| memory(env, late), Digests::NONE, MIXED), 0, "late: {late}");
+fn on_memory_with_immediate_and_deferred_completion() {
+    for deferred in [false, true] {
+        assert_eq!(allocations(|env| memory(env, deferred), Digests::NONE, MIXED), 0, "deferred: {deferred}");
     }
 }

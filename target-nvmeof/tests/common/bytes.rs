@@ -105,7 +105,7 @@ pub fn h2c_data(digests: Digests, cid: u16, tag: u16, offset: u32, data: &[u8], 
 }
 
 /// Recomputes a PDU's header digest after its `hlen`-byte header was modified.
-pub fn mend_header_digest(digests: Digests, bytes: &mut [u8], hlen: usize) {
+pub fn update_header_digest(digests: Digests, bytes: &mut [u8], hlen: usize) {
     if digests.header && bytes.len() >= hlen + 4 {
         let digest = crc32c(&bytes[..hlen]).to_le_bytes();
         bytes[hlen..hlen + 4].copy_from_slice(&digest);

@@ -18,17 +18,17 @@ use zerocopy::FromBytes;
 use super::bytes::{self, Digests, Identity};
 
 /// Response timeout. The target must meet it regardless of what other hosts do.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of waiting for a PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum Received {
     /// A complete PDU.
     Pdu(Vec<u8>),
     /// The target closed the connection, or reset it.
     Closed,
     /// The wait timed out.
-    Nothing,
+    TimedOut,
 }
 
 /// A completed command.
@@ -48,7 +48,11 @@ impl Done {
 
     /// Fails unless the command succeeded.
     pub fn ok(self) -> Result<Self, String> {
-        if self.status().is_success() { Ok(self) } else { Err(format!("refused: {:?}", self.status())) }
+        if self.status().is_success() {
+            Ok(self)
+        } else {
+            Err(format!("command failed: {:?}", self.status()))
+        }
     }
 }
 
@@ -66,7 +70,7 @@ pub struct Raw {
 
 impl Raw {
     /// Opens a TCP connection. Fails if the target refuses it.
-    pub async fn dial(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
+    pub async fn open(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
         let stream = env.connect(address).await.map_err(|error| error.to_string())?;
         Ok(Self { env: env.clone(), stream, unread: Vec::new(), digests: Digests::NONE, bytewise: false })
     }
@@ -83,18 +87,18 @@ impl Raw {
                     Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
                 })
                 .await;
-                sent += polled.ok_or("the target reads nothing")?.map_err(|error| error.to_string())?;
+                sent += polled.ok_or("the target stopped reading")?.map_err(|error| error.to_string())?;
             }
         }
         Ok(())
     }
 
     /// Waits for a PDU.
-    pub async fn hear(&mut self, wait: Duration) -> Heard {
+    pub async fn receive(&mut self, wait: Duration) -> Received {
         let mut timer = pin!(self.env.sleep_until(self.env.now().plus(wait)));
         loop {
             if let Some(pdu) = self.split_off() {
-                return Heard::Pdu(pdu);
+                return Received::Pdu(pdu);
             }
             let mut chunk = [0; 4096];
             let got = poll_fn(|cx| match self.stream.poll_recv(cx, &mut [IoSliceMut::new(&mut chunk)]) {
@@ -104,8 +108,8 @@ impl Raw {
             .await;
             match got {
                 Some(Ok(len @ 1..)) => self.unread.extend(&chunk[..len]),
-                Some(_) => return Heard::Closed,
-                None => return Heard::Nothing,
+                Some(_) => return Received::Closed,
+                None => return Received::TimedOut,
             }
         }
     }
@@ -118,21 +122,23 @@ impl Raw {
 
     /// Returns the next PDU. Fails if none arrives within the response timeout.
     pub async fn expect(&mut self) -> Result<Vec<u8>, String> {
-        match self.hear(PATIENCE).await {
-            Heard::Pdu(pdu) => Ok(pdu),
+        match self.receive(RESPONSE_TIMEOUT).await {
+            Received::Pdu(pdu) => Ok(pdu),
             other => Err(format!("no PDU: {other:?}")),
         }
     }
 
     /// Waits until the target closes the connection and returns the PDUs received until then.
     pub async fn expect_close(&mut self, wait: Duration) -> Result<Vec<Vec<u8>>, String> {
-        let mut said = Vec::new();
+        let mut responses = Vec::new();
         let until = self.env.now().plus(wait);
         loop {
-            match self.hear(until.since(self.env.now())).await {
-                Heard::Pdu(pdu) => said.push(pdu),
-                Heard::Closed => return Ok(said),
-                Heard::Nothing => return Err(format!("open after {wait:?}; said {said:?}")),
+            match self.receive(until.since(self.env.now())).await {
+                Received::Pdu(pdu) => responses.push(pdu),
+                Received::Closed => return Ok(responses),
+                Received::TimedOut => {
+                    return Err(format!("still open after {wait:?}; received {responses:?}"));
+                }
             }
         }
     }
@@ -142,7 +148,7 @@ impl Raw {
         self.send(&bytes::ic_req(digests)).await?;
         let response = self.expect().await?;
         if response.len() != 128 || response[0] != kind::IC_RESP || response[11] != digests.field() {
-            return Err(format!("not the ICResp asked for: {response:?}"));
+            return Err(format!("unexpected ICResp: {response:?}"));
         }
         self.digests = digests;
         Ok(())
@@ -153,12 +159,12 @@ impl Raw {
         &mut self,
         qid: u16,
         sqsize: u16,
-        who: &Identity,
+        host_identity: &Identity,
         cntlid: u16,
         kato_ms: u32,
     ) -> Result<Done, String> {
         let sqe = bytes::connect(0xFFF0, qid, sqsize, kato_ms);
-        self.command(&sqe, &bytes::connect_data(who, cntlid)).await
+        self.command(&sqe, &bytes::connect_data(host_identity, cntlid)).await
     }
 
     /// Sends a command and waits for its completion. The SGL determines whether `data` is sent in the capsule
@@ -187,7 +193,7 @@ impl Raw {
                     let header = read::<DataPdu>(&pdu)?;
                     if header.cccid.get() == cid {
                         let (at, len) = (usize::from(pdu[3]), header.length.get() as usize);
-                        got.extend(pdu.get(at..at + len).ok_or("C2HData shorter than it says")?);
+                        got.extend(pdu.get(at..at + len).ok_or("C2HData is shorter than its DATAL")?);
                     }
                 }
                 kind::CAPSULE_RESP => {
@@ -196,7 +202,7 @@ impl Raw {
                         return Ok(Done { cqe, data: got });
                     }
                 }
-                _ => return Err(format!("unexpected: {:?}", said(&pdu))),
+                _ => return Err(format!("unexpected: {:?}", describe(&pdu))),
             }
         }
     }
@@ -208,7 +214,7 @@ pub fn read<T: FromBytes>(pdu: &[u8]) -> Result<T, String> {
 }
 
 /// Formats a PDU for failure messages.
-pub fn said(pdu: &[u8]) -> String {
+pub fn describe(pdu: &[u8]) -> String {
     match pdu[0] {
         kind::C2H_TERM => read::<TermReq>(pdu)
             .map_or_else(|error| error, |term| format!("T {:02X}@{}", term.fes.get(), term.fei.get())),

@@ -147,10 +147,10 @@ pub const IO: &[Row] = &[
     row("N17b SLBA 2^64-1", &[Io], &[S(0, 0x80)], |c| {
         capsule(c, &bytes::io(opcode::READ, c.cid, u64::MAX, 2))
     }),
-    row("N17b the end is passed by one", &[Io], &[S(0, 0x80)], |c| {
+    row("N17b one block beyond the end", &[Io], &[S(0, 0x80)], |c| {
         capsule(c, &bytes::io(opcode::WRITE, c.cid, 8191, 2))
     }),
-    row("N26b a second alone", &[Io], &[S(0, 0xA)], |c| fused(c, 2, opcode::WRITE)),
+    row("N26b a second fused command without a first", &[Io], &[S(0, 0xA)], |c| fused(c, 2, opcode::WRITE)),
     row("N26e FUSE 11b", &[Io], &[S(0, 2)], |c| fused(c, 3, opcode::COMPARE)),
     row("N27a more ranges than data", &[Io], &[S(0, 0xF)], |c| {
         list(c, opcode::DATASET_MANAGEMENT, [1, 4, 0], &dsm_range(0, 8))
@@ -181,5 +181,5 @@ pub const IO: &[Row] = &[
         sqe.nsid = 0.into();
         capsule(c, &sqe)
     }),
-    row("an opcode of nothing", &[Io], &[S(0, 1)], |c| capsule(c, &bytes::io(0x7D, c.cid, 0, 1))),
+    row("an undefined opcode", &[Io], &[S(0, 1)], |c| capsule(c, &bytes::io(0x7D, c.cid, 0, 1))),
 ];

@@ -11,18 +11,18 @@ use ashlar_volume::reservation::REGISTRANTS_MAX;
 use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U16, U32, U64};
 
-use crate::bench::{Arena, STORE_TIME, SUBSYSTEM, admin_queue, io_queue, volume_of};
 use crate::bytes::{self, Digests, Identity};
-use crate::raw::{Done, Heard, Raw, read as read_pdu};
+use crate::fixture::{Fixture, STORE_LATENCY, SUBSYSTEM, admin_queue, io_queue, volume_of};
+use crate::raw::{Done, Raw, Received, read as read_pdu};
 use crate::rows::{Given, prepare};
-use crate::scenes::{Outcome, is};
+use crate::scenarios::{Outcome, expect_status};
 
 const BLOCK: usize = 512;
 
-pub async fn lists(arena: Arena) -> Outcome {
+pub async fn lists(fixture: Fixture) -> Outcome {
     for in_capsule in [false, true] {
         let name = format!("N27a 256 ranges, in the capsule: {in_capsule}");
-        arena.case(&name, deallocate_256(&arena, in_capsule)).await?;
+        fixture.case(&name, deallocate_256(&fixture, in_capsule)).await?;
     }
     for (sources, to) in [
         (&[(0, 8)][..], 4),
@@ -33,7 +33,7 @@ pub async fn lists(arena: Arena) -> Outcome {
         (&[(0, 3); 4], 1),
     ] {
         let name = format!("N27b {sources:?} copied to {to}");
-        arena.case(&name, overlapping_copy(&arena, sources, to)).await?;
+        fixture.case(&name, overlapping_copy(&fixture, sources, to)).await?;
     }
     Ok(())
 }
@@ -58,8 +58,8 @@ async fn read(io: &mut Raw, first: u64, blocks: u32) -> Result<Vec<u8>, String> 
 }
 
 /// Deallocates the maximum number of ranges, each 3 blocks long with a 1-block gap.
-async fn deallocate_256(arena: &Arena, in_capsule: bool) -> Outcome {
-    let (mut io, _admin, _) = prepare(arena, Given::Io, Digests::BOTH).await?;
+async fn deallocate_256(fixture: &Fixture, in_capsule: bool) -> Outcome {
+    let (mut io, _admin, _) = prepare(fixture, Given::Io, Digests::BOTH).await?;
     for quarter in 0..4 {
         write(&mut io, quarter * 256, &[0xD5; 256 * BLOCK]).await?;
     }
@@ -84,8 +84,8 @@ async fn deallocate_256(arena: &Arena, in_capsule: bool) -> Outcome {
 }
 
 /// An overlapping Copy must either fail without effect or behave as if all sources were read first.
-async fn overlapping_copy(arena: &Arena, sources: &[(u64, u16)], to: u64) -> Outcome {
-    let (mut io, _admin, _) = prepare(arena, Given::Io, Digests::NONE).await?;
+async fn overlapping_copy(fixture: &Fixture, sources: &[(u64, u16)], to: u64) -> Outcome {
+    let (mut io, _admin, _) = prepare(fixture, Given::Io, Digests::NONE).await?;
     let before: Vec<u8> = (0..16 * BLOCK).map(|at| 1 + (at / BLOCK) as u8).collect();
     write(&mut io, 0, &before).await?;
     let range = |(first, blocks): (u64, u16)| {
@@ -105,8 +105,8 @@ async fn overlapping_copy(arena: &Arena, sources: &[(u64, u16)], to: u64) -> Out
     }
     let got = read(&mut io, 0, 16).await?;
     if got != wanted {
-        let firsts: Vec<u8> = got.chunks(BLOCK).map(|block| block[0]).collect();
-        return Err(format!("copied: {copied}, and the blocks are {firsts:?}"));
+        let first_bytes: Vec<u8> = got.chunks(BLOCK).map(|block| block[0]).collect();
+        return Err(format!("copied: {copied}, and the blocks are {first_bytes:?}"));
     }
     io.command(&bytes::io(opcode::WRITE_ZEROES, 4, 0, 16), &[]).await?.ok().map(drop)
 }
@@ -126,15 +126,15 @@ fn keys(current: u64, new: u64) -> Vec<u8> {
     [U64::new(current), U64::new(new)].as_bytes().to_vec()
 }
 
-async fn queues(arena: &Arena, who: &Identity) -> Result<(Raw, Raw), String> {
-    let Arena { env, address, .. } = arena;
-    let (admin, cntlid) = admin_queue(env, *address, who, Digests::NONE).await?;
-    Ok((admin, io_queue(env, *address, who, cntlid, 1, 31, Digests::NONE).await?))
+async fn queues(fixture: &Fixture, host_identity: &Identity) -> Result<(Raw, Raw), String> {
+    let Fixture { env, address, .. } = fixture;
+    let (admin, cntlid) = admin_queue(env, *address, host_identity, Digests::NONE).await?;
+    Ok((admin, io_queue(env, *address, host_identity, cntlid, 1, 31, Digests::NONE).await?))
 }
 
 /// Registers a host with Persist Through Power Loss (CPTPL 11b).
-async fn register(arena: &Arena, number: usize) -> Result<Done, String> {
-    let (_admin, mut io) = queues(arena, &host(number)).await?;
+async fn register(fixture: &Fixture, number: usize) -> Result<Done, String> {
+    let (_admin, mut io) = queues(fixture, &host(number)).await?;
     let mut sqe = list(opcode::RESERVATION_REGISTER, 1, 16, true);
     sqe.cdw10 = (3 << 30).into();
     io.command(&sqe, &keys(0, number as u64 + 1)).await
@@ -148,8 +148,8 @@ async fn report(io: &mut Raw, dwords: u32) -> Result<Vec<u8>, String> {
 }
 
 /// Fails unless the persisted state is valid and has `registrants` registrants.
-fn stored(arena: &Arena, registrants: usize) -> Outcome {
-    let record = arena.stored(1).ok_or("nothing is stored")?;
+fn stored(fixture: &Fixture, registrants: usize) -> Outcome {
+    let record = fixture.stored(1).ok_or("no state was persisted")?;
     if !record.persist && registrants > 0 || record.registrants.len() != registrants {
         return Err(format!("{} registrants stored, not {registrants}", record.registrants.len()));
     }
@@ -157,17 +157,17 @@ fn stored(arena: &Arena, registrants: usize) -> Outcome {
 }
 
 /// N28b, N28c: the maximum number of registrants, one more, and reports of various lengths.
-pub async fn registrants(arena: Arena) -> Outcome {
-    arena.case("N28b, N28c", every_registrant(&arena)).await?;
+pub async fn registrants(fixture: Fixture) -> Outcome {
+    fixture.case("N28b, N28c", every_registrant(&fixture)).await?;
     for wait_us in [0, 100, 300, 500, 2000] {
-        let name = format!("N28 a preempt, and its host gone after {wait_us} us");
-        arena.case(&name, preempt_and_gone(&arena, wait_us)).await?;
+        let name = format!("N28 a preempt, then a disconnect after {wait_us} us");
+        fixture.case(&name, preempt_then_disconnect(&fixture, wait_us)).await?;
     }
-    arena.case("a preempt by another protocol", preempted_by_others(&arena)).await
+    fixture.case("a preempt by another protocol", preempted_through_another_protocol(&fixture)).await
 }
 
 /// Reservation Log Page Available: event type 06h, information 00h, log page 80h.
-const LOG_PAGE_IS_THERE: u32 = 0x80_0006;
+const LOG_PAGE_AVAILABLE: u32 = 0x80_0006;
 
 fn registration_preempted(number: usize) -> Notice {
     let kind = NoticeKind::RegistrationPreempted;
@@ -175,73 +175,74 @@ fn registration_preempted(number: usize) -> Notice {
 }
 
 /// A host is notified of a preempt through another protocol. Notices for non-NVMe hosts are ignored.
-async fn preempted_by_others(arena: &Arena) -> Outcome {
-    let (mut admin, _io) = queues(arena, &host(0)).await?;
+async fn preempted_through_another_protocol(fixture: &Fixture) -> Outcome {
+    let (mut admin, _io) = queues(fixture, &host(0)).await?;
     admin.send(&bytes::capsule(Digests::NONE, &bytes::sqe(admin::ASYNC_EVENT, 9, 0), &[])).await?;
-    arena.carried();
-    arena.tell(&[registration_preempted(1)]);
-    if let Heard::Pdu(pdu) = admin.hear(Duration::from_millis(100)).await {
+    fixture.forwarded();
+    fixture.notify(&[registration_preempted(1)]);
+    if let Received::Pdu(pdu) = admin.receive(Duration::from_millis(100)).await {
         return Err(format!("an event for another host: {pdu:?}"));
     }
-    arena.tell(&[registration_preempted(0)]);
-    let told = match admin.hear(Duration::from_millis(100)).await {
-        Heard::Pdu(pdu) => read_pdu::<CapsuleResp>(&pdu)?.cqe.dw0.get(),
+    fixture.notify(&[registration_preempted(0)]);
+    let event = match admin.receive(Duration::from_millis(100)).await {
+        Received::Pdu(pdu) => read_pdu::<CapsuleResp>(&pdu)?.cqe.dw0.get(),
         _ => return Err("no event".into()),
     };
     // A notice from another protocol must not be forwarded again.
-    if told != LOG_PAGE_IS_THERE || !arena.carried().is_empty() {
-        return Err(format!("event {told:X}, carried on"));
+    if event != LOG_PAGE_AVAILABLE || !fixture.forwarded().is_empty() {
+        return Err(format!("event {event:X} was forwarded to other protocols"));
     }
     Ok(())
 }
 
 /// A host preempts another's registration and resets its connection while the new state is being persisted.
 /// Either the preempt has no effect, or the other host is notified.
-async fn preempt_and_gone(arena: &Arena, wait_us: u64) -> Outcome {
+async fn preempt_then_disconnect(fixture: &Fixture, wait_us: u64) -> Outcome {
     const PREEMPTER: usize = 1;
-    register(arena, 0).await?.ok()?;
-    register(arena, PREEMPTER).await?.ok()?;
-    let (mut admin, mut victim) = queues(arena, &host(0)).await?;
+    register(fixture, 0).await?.ok()?;
+    register(fixture, PREEMPTER).await?.ok()?;
+    let (mut admin, mut victim) = queues(fixture, &host(0)).await?;
     admin.send(&bytes::capsule(Digests::NONE, &bytes::sqe(admin::ASYNC_EVENT, 9, 0), &[])).await?;
-    let (_admin, mut io) = queues(arena, &host(PREEMPTER)).await?;
+    let (_admin, mut io) = queues(fixture, &host(PREEMPTER)).await?;
     let mut preempt = list(opcode::RESERVATION_ACQUIRE, 1, 16, true);
     preempt.cdw10 = (1 | 1 << 8).into();
     io.send(&bytes::capsule(Digests::NONE, &preempt, &keys(PREEMPTER as u64 + 1, 1))).await?;
-    arena.carried();
-    arena.sleep(Duration::from_micros(wait_us)).await;
+    fixture.forwarded();
+    fixture.sleep(Duration::from_micros(wait_us)).await;
     io.stream.reset();
-    arena.sleep(STORE_TIME * 10).await;
+    fixture.sleep(STORE_LATENCY * 10).await;
     let registered = report(&mut victim, 16).await?[5];
-    let told = match admin.hear(Duration::from_millis(100)).await {
-        Heard::Pdu(pdu) => Some(read_pdu::<CapsuleResp>(&pdu)?.cqe.dw0.get()),
+    let event = match admin.receive(Duration::from_millis(100)).await {
+        Received::Pdu(pdu) => Some(read_pdu::<CapsuleResp>(&pdu)?.cqe.dw0.get()),
         _ => None,
     };
-    let carried = arena.carried();
-    match (registered, told) {
-        (2, None) if carried.is_empty() => {}
-        (1, Some(LOG_PAGE_IS_THERE)) if carried == [registration_preempted(0)] => {}
-        other => return Err(format!("registrants and event: {other:X?}, carried: {carried:?}")),
+    let forwarded = fixture.forwarded();
+    match (registered, event) {
+        (2, None) if forwarded.is_empty() => {}
+        (1, Some(LOG_PAGE_AVAILABLE)) if forwarded == [registration_preempted(0)] => {}
+        other => return Err(format!("registrants and event: {other:X?}, forwarded: {forwarded:?}")),
     }
-    let (_admin, mut io) = queues(arena, &host(PREEMPTER)).await?;
+    let (_admin, mut io) = queues(fixture, &host(PREEMPTER)).await?;
     let mut clear = list(opcode::RESERVATION_RELEASE, 3, 8, true);
     clear.cdw10 = 1.into();
     io.command(&clear, &keys(PREEMPTER as u64 + 1, 0)[..8]).await?.ok().map(drop)
 }
 
-async fn every_registrant(arena: &Arena) -> Outcome {
+async fn every_registrant(fixture: &Fixture) -> Outcome {
     for number in 0..REGISTRANTS_MAX {
-        register(arena, number).await?.ok().map_err(|error| format!("host {number}: {error}"))?;
-        stored(arena, number + 1)?;
+        register(fixture, number).await?.ok().map_err(|error| format!("host {number}: {error}"))?;
+        stored(fixture, number + 1)?;
         if number % 8 == 7 {
-            arena.settle().await?;
+            fixture.settle().await?;
         }
     }
-    let before = arena.stored(1);
-    is(&register(arena, REGISTRANTS_MAX).await?, 0, 2).map_err(|error| format!("one more: {error}"))?;
-    if arena.stored(1) != before {
-        return Err("a refused registration changed what is stored".into());
+    let before = fixture.stored(1);
+    expect_status(&register(fixture, REGISTRANTS_MAX).await?, 0, 2)
+        .map_err(|error| format!("one more: {error}"))?;
+    if fixture.stored(1) != before {
+        return Err("a rejected registration changed the persisted state".into());
     }
-    let (_admin, mut io) = queues(arena, &host(3)).await?;
+    let (_admin, mut io) = queues(fixture, &host(3)).await?;
     let whole = report(&mut io, 16 * (REGISTRANTS_MAX as u32 + 2)).await?;
     let count = usize::from(U16::from_bytes([whole[5], whole[6]]).get());
     let generation = U32::from_bytes([whole[0], whole[1], whole[2], whole[3]]).get() as usize;
@@ -258,7 +259,7 @@ async fn every_registrant(arena: &Arena) -> Outcome {
     let mut clear = list(opcode::RESERVATION_RELEASE, 3, 8, true);
     clear.cdw10 = 1.into();
     io.command(&clear, &keys(4, 0)[..8]).await?.ok()?;
-    stored(arena, 0)?;
+    stored(fixture, 0)?;
     let after = report(&mut io, 16).await?;
     if after[5..7] == [0, 0] { Ok(()) } else { Err("registrants after a clear".into()) }
 }

@@ -18,111 +18,111 @@
 //! Until then, authentication commands are rejected (01h), Connect never requests authentication, and the
 //! Discovery log page reports no secure channel. The controller manager's unit tests cover this.
 
-mod bench;
 #[path = "../common/bytes.rs"]
 mod bytes;
 mod commands;
-mod crowds;
-mod cut;
-mod life;
+mod disconnects;
+mod exhaustion;
+mod fixture;
+mod lifecycle;
 mod lists;
 mod pdus;
 #[path = "../common/raw.rs"]
 mod raw;
 mod rows;
-mod scenes;
+mod scenarios;
 
 use ashlar_nvmeof::wire::sqe::io as opcode;
 
 #[test]
 fn handshake() {
-    bench::run(1, |arena| rows::run(arena, pdus::HANDSHAKE));
+    fixture::run(1, |fixture| rows::run(fixture, pdus::HANDSHAKE));
 }
 
 #[test]
-fn data_that_nobody_asked_for() {
-    bench::run(2, |arena| rows::run(arena, pdus::DATA));
+fn unexpected_h2c_data() {
+    fixture::run(2, |fixture| rows::run(fixture, pdus::DATA));
 }
 
 #[test]
 fn digests() {
-    bench::run(3, |arena| rows::run(arena, pdus::DIGESTS));
+    fixture::run(3, |fixture| rows::run(fixture, pdus::DIGESTS));
 }
 
 #[test]
 fn capsules() {
-    bench::run(4, |arena| rows::run(arena, pdus::CAPSULES));
+    fixture::run(4, |fixture| rows::run(fixture, pdus::CAPSULES));
 }
 
 #[test]
-fn types_of_pdus() {
-    bench::run(5, |arena| rows::run(arena, pdus::TYPES));
+fn pdu_types() {
+    fixture::run(5, |fixture| rows::run(fixture, pdus::TYPES));
 }
 
 #[test]
 fn admin_commands() {
-    bench::run(6, |arena| rows::run(arena, commands::ADMIN));
+    fixture::run(6, |fixture| rows::run(fixture, commands::ADMIN));
 }
 
 #[test]
 fn io_commands() {
-    bench::run(7, |arena| rows::run(arena, commands::IO));
+    fixture::run(7, |fixture| rows::run(fixture, commands::IO));
 }
 
 #[test]
 fn connects() {
-    bench::run(8, scenes::connects);
+    fixture::run(8, scenarios::connects);
 }
 
 #[test]
 fn floods() {
-    bench::run(9, scenes::floods);
+    fixture::run(9, scenarios::floods);
 }
 
 #[test]
 fn fused_commands() {
-    bench::run(10, scenes::fused);
+    fixture::run(10, scenarios::fused);
 }
 
 #[test]
 fn controllers_and_queues() {
-    bench::run(12, life::controllers);
+    fixture::run(12, lifecycle::controllers);
 }
 
 #[test]
 fn long_lists() {
-    bench::run(13, lists::lists);
+    fixture::run(13, lists::lists);
 }
 
 #[test]
 fn reservations_at_their_limits() {
-    bench::run(14, lists::registrants);
+    fixture::run(14, lists::registrants);
 }
 
 #[test]
-fn connections_cut_off() {
-    bench::run(15, cut::connections);
+fn disconnects_within_a_pdu() {
+    fixture::run(15, disconnects::connections);
 }
 
 #[test]
 fn slow_and_vanishing_hosts() {
-    bench::run(11, scenes::slow);
+    fixture::run(11, scenarios::slow);
 }
 
 #[test]
-fn crowds_that_send_no_data() {
-    bench::run(16, |arena| crowds::crowds(arena, opcode::WRITE));
+fn exhaustion_by_writes_without_data() {
+    fixture::run(16, |fixture| exhaustion::exhaust_buffers(fixture, opcode::WRITE));
 }
 
 #[test]
-fn crowds_that_take_no_data() {
-    bench::run(17, |arena| crowds::crowds(arena, opcode::READ));
+fn exhaustion_by_unread_reads() {
+    fixture::run(17, |fixture| exhaustion::exhaust_buffers(fixture, opcode::READ));
 }
 
 /// The hosts request 127 MiB, of which the target may buffer almost nothing. The simulator itself uses about
 /// 7 MiB.
 #[test]
-fn crowds_that_read_no_log_pages() {
-    let memory = allocation_counter::measure(|| bench::run(18, crowds::log_pages));
+fn exhaustion_by_unread_log_pages() {
+    let memory = allocation_counter::measure(|| fixture::run(18, exhaustion::log_pages));
     assert!(memory.bytes_max < 16 << 20, "{} bytes", memory.bytes_max);
 }

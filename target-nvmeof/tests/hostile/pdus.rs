@@ -14,13 +14,13 @@ const TRANSFER: usize = R2T_BLOCKS as usize * 512;
 
 /// Builds an ICReq with the bytes at offset `at` overwritten.
 fn ic_req(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
-    spoil(bytes::ic_req(ctx.digests), Digests::NONE, 128, at, with)
+    corrupt(bytes::ic_req(ctx.digests), Digests::NONE, 128, at, with)
 }
 
 /// Overwrites bytes of a PDU's header and recomputes the header digest.
-fn spoil(mut pdu: Vec<u8>, digests: Digests, hlen: usize, at: usize, with: &[u8]) -> Vec<u8> {
+fn corrupt(mut pdu: Vec<u8>, digests: Digests, hlen: usize, at: usize, with: &[u8]) -> Vec<u8> {
     pdu[at..at + with.len()].copy_from_slice(with);
-    bytes::mend_header_digest(digests, &mut pdu, hlen);
+    bytes::update_header_digest(digests, &mut pdu, hlen);
     pdu
 }
 
@@ -36,12 +36,12 @@ fn write(ctx: &Ctx) -> Vec<u8> {
     bytes::capsule(ctx.digests, &sqe, &[0xEE; 512])
 }
 
-fn spoilt_write(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
-    spoil(write(ctx), ctx.digests, 72, at, with)
+fn corrupt_write(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
+    corrupt(write(ctx), ctx.digests, 72, at, with)
 }
 
-fn spoilt_read(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
-    spoil(read(ctx), ctx.digests, 72, at, with)
+fn corrupt_read(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
+    corrupt(read(ctx), ctx.digests, 72, at, with)
 }
 
 /// Builds an H2CData PDU filled with 0xEE.
@@ -49,8 +49,8 @@ fn data(ctx: &Ctx, tag: u16, offset: u32, len: usize, last: bool) -> Vec<u8> {
     bytes::h2c_data(ctx.digests, ctx.cid, tag, offset, &vec![0xEE; len], last)
 }
 
-fn spoilt_data(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
-    spoil(data(ctx, ctx.tag, 0, TRANSFER, true), ctx.digests, 24, at, with)
+fn corrupt_data(ctx: &Ctx, at: usize, with: &[u8]) -> Vec<u8> {
+    corrupt(data(ctx, ctx.tag, 0, TRANSFER, true), ctx.digests, 24, at, with)
 }
 
 /// Builds a common header, zero-padded to `len` bytes.
@@ -67,8 +67,8 @@ fn pdo(ctx: &Ctx) -> u8 {
 }
 
 fn plen(ctx: &Ctx, plen: u32) -> Vec<u8> {
-    let pdu = spoil(read(ctx), ctx.digests, 72, 3, &[pdo(ctx)]);
-    spoil(pdu, ctx.digests, 72, 4, &plen.to_le_bytes())
+    let pdu = corrupt(read(ctx), ctx.digests, 72, 3, &[pdo(ctx)]);
+    corrupt(pdu, ctx.digests, 72, 4, &plen.to_le_bytes())
 }
 
 /// The handshake: N01 to N05.
@@ -110,14 +110,16 @@ pub const DATA: &[Row] = &[
     row("N08a DATAL 0", &[R2t], &[At(1, 16), At(1, 4)], |c| {
         bytes::pdu(c.digests, kind::H2C_DATA, flags::LAST, &header(c, 0, 0), &[])
     }),
-    row("N08a DATAL not PLEN", &[R2t], &[At(1, 16), At(1, 4)], |c| spoilt_data(c, 16, &512u32.to_le_bytes())),
-    row("N08b DATAL FFFFFFFFh", &[R2t], &[T(5), At(1, 16), At(1, 4)], |c| spoilt_data(c, 16, &[0xFF; 4])),
+    row("N08a DATAL not PLEN", &[R2t], &[At(1, 16), At(1, 4)], |c| {
+        corrupt_data(c, 16, &512u32.to_le_bytes())
+    }),
+    row("N08b DATAL FFFFFFFFh", &[R2t], &[T(5), At(1, 16), At(1, 4)], |c| corrupt_data(c, 16, &[0xFF; 4])),
     row("N08b DATAL above MAXH2CDATA", &[R2t], &[T(5), At(1, 16), At(1, 4)], |c| {
         // Send only the header; the target will not read the rest.
         let len = MAX_H2C_DATA_BYTES + 512;
-        let mut pdu = spoilt_data(c, 16, &len.to_le_bytes());
+        let mut pdu = corrupt_data(c, 16, &len.to_le_bytes());
         let plen = 24 + (c.digests.header_bytes() + c.digests.data_bytes()) as u32 + len;
-        pdu = spoil(pdu, c.digests, 24, 4, &plen.to_le_bytes());
+        pdu = corrupt(pdu, c.digests, 24, 4, &plen.to_le_bytes());
         pdu.truncate(24 + c.digests.header_bytes());
         pdu
     }),
@@ -165,13 +167,13 @@ pub const DIGESTS: &[Row] = &[
         &[Retry(0, 0x22), Retry(0, 4)],
         |c| flip_last(data(c, c.tag, 0, TRANSFER, true)),
     )
-    .ends_the_write(),
+    .completes_write(),
     row_with(
         "N11 DDGST of a command that fails",
         &[Io],
         |d| d.data,
         &[S(0, 0xB), Retry(0, 0x22)],
-        |c| flip_last(spoilt_write(c, 8 + 4, &[9])),
+        |c| flip_last(corrupt_write(c, 8 + 4, &[9])),
     ),
     row_with(
         "N11 DDGST of Connect",
@@ -179,7 +181,7 @@ pub const DIGESTS: &[Row] = &[
         |d| d.data,
         &[Retry(0, 0x22), Retry(0, 4)],
         |c| {
-            let data = bytes::connect_data(&crate::bench::identity(crate::bench::CULPRIT), 0xFFFF);
+            let data = bytes::connect_data(&crate::fixture::identity(crate::fixture::ATTACKER), 0xFFFF);
             flip_last(bytes::capsule(c.digests, &bytes::connect(c.cid, 0, 31, 0), &data))
         },
     ),
@@ -192,29 +194,29 @@ pub const DIGESTS: &[Row] = &[
         |c| flip(data(c, c.tag, 0, TRANSFER, true), 25),
     ),
     row_with("N12a a header with its digest", &[Admin, Io], |d| d.header, &[T(3)], |c| flip(read(c), 20)),
-    row_with("N12b HDGST flag clear", &[Admin, Io], |d| d.header, &[At(1, 1)], |c| spoilt_read(c, 1, &[0])),
+    row_with("N12b HDGST flag clear", &[Admin, Io], |d| d.header, &[At(1, 1)], |c| corrupt_read(c, 1, &[0])),
     row_with(
         "N12b HDGST flag set",
         QUEUES,
         |d| !d.header,
         &[At(1, 1)],
-        |c| spoilt_read(c, 1, &[flags::HDGST]),
+        |c| corrupt_read(c, 1, &[flags::HDGST]),
     ),
     row_with(
         "N12b DDGST flag clear",
         &[Io],
         |d| d.data,
         &[At(1, 1)],
-        |c| spoilt_write(c, 1, &[if c.digests.header { flags::HDGST } else { 0 }]),
+        |c| corrupt_write(c, 1, &[if c.digests.header { flags::HDGST } else { 0 }]),
     ),
     row_with(
         "N12b DDGST flag set",
         &[Io],
         |d| !d.data,
         &[At(1, 1)],
-        |c| spoilt_write(c, 1, &[flags::DDGST | if c.digests.header { flags::HDGST } else { 0 }]),
+        |c| corrupt_write(c, 1, &[flags::DDGST | if c.digests.header { flags::HDGST } else { 0 }]),
     ),
-    row_with("N12b an unknown flag", &[Io], |d| !d.header, &[At(1, 1)], |c| spoilt_read(c, 1, &[0x80])),
+    row_with("N12b an unknown flag", &[Io], |d| !d.header, &[At(1, 1)], |c| corrupt_read(c, 1, &[0x80])),
 ];
 
 fn flip(mut pdu: Vec<u8>, at: usize) -> Vec<u8> {
@@ -236,28 +238,28 @@ pub const CAPSULES: &[Row] = &[
     row_with("N13 PLEN 73 with digests", QUEUES, |d| d.data, &[At(1, 4)], |c| plen(c, 73)),
     row_with("N13 PLEN 75 with digests", QUEUES, |d| d.data, &[At(1, 4)], |c| plen(c, 75)),
     row_with("N13 PLEN 72 with a header digest", QUEUES, |d| d.header, &[At(1, 4)], |c| plen(c, 72)),
-    row("N13 HLEN 8", QUEUES, &[At(1, 2)], |c| spoilt_read(c, 2, &[8])),
-    row("N14 PDO 0", &[Io], &[At(1, 3)], |c| spoilt_write(c, 3, &[0])),
-    row("N14 PDO before the data", &[Io], &[At(1, 3)], |c| spoilt_write(c, 3, &[pdo(c) - 4])),
-    row("N14 PDO unaligned", &[Io], &[At(1, 3)], |c| spoilt_write(c, 3, &[pdo(c) + 2])),
-    row("N14 PDO 255", &[Io], &[At(1, 3)], |c| spoilt_write(c, 3, &[255])),
-    row("N15a offset 1", &[Io], &[S(0, 0x16), At(6, 32)], |c| spoilt_write(c, 8 + 24, &[1])),
-    row("N15a offset -1", &[Io], &[S(0, 0x16), At(6, 32)], |c| spoilt_write(c, 8 + 24, &[0xFF; 8])),
+    row("N13 HLEN 8", QUEUES, &[At(1, 2)], |c| corrupt_read(c, 2, &[8])),
+    row("N14 PDO 0", &[Io], &[At(1, 3)], |c| corrupt_write(c, 3, &[0])),
+    row("N14 PDO before the data", &[Io], &[At(1, 3)], |c| corrupt_write(c, 3, &[pdo(c) - 4])),
+    row("N14 PDO unaligned", &[Io], &[At(1, 3)], |c| corrupt_write(c, 3, &[pdo(c) + 2])),
+    row("N14 PDO 255", &[Io], &[At(1, 3)], |c| corrupt_write(c, 3, &[255])),
+    row("N15a offset 1", &[Io], &[S(0, 0x16), At(6, 32)], |c| corrupt_write(c, 8 + 24, &[1])),
+    row("N15a offset -1", &[Io], &[S(0, 0x16), At(6, 32)], |c| corrupt_write(c, 8 + 24, &[0xFF; 8])),
     row("N15b longer than the capsule", &[Io], &[S(0, 0xF), S(0, 0x16), T(5)], |c| {
-        spoilt_write(c, 8 + 32, &1024u32.to_le_bytes())
+        corrupt_write(c, 8 + 32, &1024u32.to_le_bytes())
     }),
     row("N15c shorter than the capsule", &[Io], &[At(1, 4)], |c| {
-        spoilt_write(c, 8 + 32, &256u32.to_le_bytes())
+        corrupt_write(c, 8 + 32, &256u32.to_le_bytes())
     }),
-    row("N15d on a read", &[Io], &[S(0, 2)], |c| spoilt_read(c, 8 + 39, &[SGL_IN_CAPSULE])),
-    row("N15e identifier 00h", &[Io], &[S(0, 0x11), T(6)], |c| spoilt_read(c, 8 + 39, &[0])),
-    row("N15e identifier 40h", &[Io], &[S(0, 0x11), T(6)], |c| spoilt_read(c, 8 + 39, &[0x40])),
-    row("N15e identifier 50h", &[Io], &[S(0, 0x11), T(6)], |c| spoilt_read(c, 8 + 39, &[0x50])),
-    row("N15e identifier F0h", &[Io], &[S(0, 0x11), T(6)], |c| spoilt_read(c, 8 + 39, &[0xF0])),
-    row("N15e of a write", &[Io], &[S(0, 0x11), T(6)], |c| spoilt_write(c, 8 + 39, &[0xF0])),
-    row("N15f PSDT 00b", &[Io], &[S(0, 2)], |c| spoilt_read(c, 8 + 1, &[0])),
-    row("N15f PSDT 11b", &[Io], &[S(0, 2)], |c| spoilt_read(c, 8 + 1, &[0xC0])),
-    row("N15 data and a transport descriptor", &[Io], &[At(1, 4)], |c| spoilt_write(c, 8 + 39, &[0x5A])),
+    row("N15d on a read", &[Io], &[S(0, 2)], |c| corrupt_read(c, 8 + 39, &[SGL_IN_CAPSULE])),
+    row("N15e identifier 00h", &[Io], &[S(0, 0x11), T(6)], |c| corrupt_read(c, 8 + 39, &[0])),
+    row("N15e identifier 40h", &[Io], &[S(0, 0x11), T(6)], |c| corrupt_read(c, 8 + 39, &[0x40])),
+    row("N15e identifier 50h", &[Io], &[S(0, 0x11), T(6)], |c| corrupt_read(c, 8 + 39, &[0x50])),
+    row("N15e identifier F0h", &[Io], &[S(0, 0x11), T(6)], |c| corrupt_read(c, 8 + 39, &[0xF0])),
+    row("N15e of a write", &[Io], &[S(0, 0x11), T(6)], |c| corrupt_write(c, 8 + 39, &[0xF0])),
+    row("N15f PSDT 00b", &[Io], &[S(0, 2)], |c| corrupt_read(c, 8 + 1, &[0])),
+    row("N15f PSDT 11b", &[Io], &[S(0, 2)], |c| corrupt_read(c, 8 + 1, &[0xC0])),
+    row("N15 data and a transport descriptor", &[Io], &[At(1, 4)], |c| corrupt_write(c, 8 + 39, &[0x5A])),
 ];
 
 /// Types of PDUs: N18c and N29.

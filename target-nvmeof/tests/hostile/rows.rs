@@ -8,9 +8,9 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, R2t, TermReq, kind};
 use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
 
-use crate::bench::{Arena, CULPRIT, admin_queue, identity, io_queue};
 use crate::bytes::{self, Digests, Identity};
-use crate::raw::{Done, Heard, PATIENCE, Raw, read, said};
+use crate::fixture::{ATTACKER, Fixture, admin_queue, identity, io_queue};
+use crate::raw::{Done, RESPONSE_TIMEOUT, Raw, Received, describe, read};
 
 /// The connection's state before the bytes are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,12 +71,12 @@ pub struct Row {
     pub bytes: fn(&Ctx) -> Vec<u8>,
     pub expect: &'static [Expect],
     /// True if the case completes the outstanding write of [`Given::R2t`].
-    ends_the_write: bool,
+    completes_write: bool,
 }
 
 impl Row {
-    pub const fn ends_the_write(mut self) -> Self {
-        self.ends_the_write = true;
+    pub const fn completes_write(mut self) -> Self {
+        self.completes_write = true;
         self
     }
 }
@@ -88,7 +88,7 @@ pub const fn row(
     expect: &'static [Expect],
     bytes: fn(&Ctx) -> Vec<u8>,
 ) -> Row {
-    Row { id, given, with: |_| true, bytes, expect, ends_the_write: false }
+    Row { id, given, with: |_| true, bytes, expect, completes_write: false }
 }
 
 /// Creates a row that applies only to the digest settings selected by `with`.
@@ -99,7 +99,7 @@ pub const fn row_with(
     expect: &'static [Expect],
     bytes: fn(&Ctx) -> Vec<u8>,
 ) -> Row {
-    Row { id, given, with, bytes, expect, ends_the_write: false }
+    Row { id, given, with, bytes, expect, completes_write: false }
 }
 
 /// The host's follow-up action after sending the bytes.
@@ -108,31 +108,33 @@ enum After {
     Silence,
     Fin,
     /// Immediately sends a valid command, which must not be executed.
-    SoundCommand,
+    ValidCommand,
     /// Immediately resets the connection, so the response is not observed.
     Reset,
 }
 
 /// CID of the valid follow-up command.
-const SOUND: u16 = 0x7777;
+const VALID_CID: u16 = 0x7777;
 /// Block count of the outstanding write of [`Given::R2t`].
 pub const R2T_BLOCKS: u32 = 32;
 
 /// Runs each row in each of its initial states, with all digest settings, both in one segment and byte by
 /// byte. The host's follow-up action rotates.
-pub async fn run(arena: Arena, rows: &'static [Row]) -> Result<(), String> {
-    let mut turn = 0;
+pub async fn run(fixture: Fixture, rows: &'static [Row]) -> Result<(), String> {
+    let mut rotation = 0;
     for row in rows {
         for &given in row.given {
             for digests in (0..4).map(Digests::of_field).filter(|of| (row.with)(*of)) {
                 for bytewise in [false, true] {
-                    let after = [After::Silence, After::Fin, After::SoundCommand][turn % 3];
-                    turn += 1;
-                    let way = Way { given, digests, bytewise, after };
-                    arena.case(&format!("{} {way:?}", row.id), one(&arena, row, way)).await?;
+                    let after = [After::Silence, After::Fin, After::ValidCommand][rotation % 3];
+                    rotation += 1;
+                    let variant = Variant { given, digests, bytewise, after };
+                    fixture
+                        .case(&format!("{} {variant:?}", row.id), run_variant(&fixture, row, variant))
+                        .await?;
                 }
-                let way = Way { given, digests, bytewise: turn % 2 == 0, after: After::Reset };
-                arena.case(&format!("{} {way:?}", row.id), one(&arena, row, way)).await?;
+                let variant = Variant { given, digests, bytewise: rotation % 2 == 0, after: After::Reset };
+                fixture.case(&format!("{} {variant:?}", row.id), run_variant(&fixture, row, variant)).await?;
             }
         }
     }
@@ -141,46 +143,46 @@ pub async fn run(arena: Arena, rows: &'static [Row]) -> Result<(), String> {
 
 /// The parameters of one run of a row.
 #[derive(Clone, Copy, Debug)]
-struct Way {
+struct Variant {
     given: Given,
     digests: Digests,
     bytewise: bool,
     after: After,
 }
 
-async fn one(arena: &Arena, row: &Row, way: Way) -> Result<(), String> {
-    let Way { given, digests, bytewise, .. } = way;
-    let (mut raw, admin, ctx) = prepare(arena, given, digests).await?;
-    let sibling = sibling(arena, &admin, digests).await?;
+async fn run_variant(fixture: &Fixture, row: &Row, variant: Variant) -> Result<(), String> {
+    let Variant { given, digests, bytewise, .. } = variant;
+    let (mut raw, admin, ctx) = prepare(fixture, given, digests).await?;
+    let sibling = sibling(fixture, &admin, digests).await?;
     raw.bytewise = bytewise;
-    let outcome = provoke(row, way, &mut raw, &ctx).await;
-    sibling_lives(sibling).await.and(outcome)
+    let outcome = send_and_check(row, variant, &mut raw, &ctx).await;
+    check_sibling(sibling).await.and(outcome)
 }
 
 /// Connects a second I/O queue to the controller of `admin`, if there is one.
 pub async fn sibling(
-    arena: &Arena,
+    fixture: &Fixture,
     admin: &Option<(Raw, u16)>,
     digests: Digests,
 ) -> Result<Option<Raw>, String> {
     let Some((_, cntlid)) = admin else { return Ok(None) };
-    io_queue(&arena.env, arena.address, &identity(CULPRIT), *cntlid, 2, 31, digests).await.map(Some)
+    io_queue(&fixture.env, fixture.address, &identity(ATTACKER), *cntlid, 2, 31, digests).await.map(Some)
 }
 
 /// Fails unless the second I/O queue still serves reads, whatever happened to the first.
-pub async fn sibling_lives(sibling: Option<Raw>) -> Result<(), String> {
+pub async fn check_sibling(sibling: Option<Raw>) -> Result<(), String> {
     let Some(mut queue) = sibling else { return Ok(()) };
     let read = queue.command(&bytes::io(opcode::READ, 1, 0, 1), &[]).await.and_then(Done::ok);
     read.map(drop).map_err(|error| format!("another queue of the controller: {error}"))
 }
 
 /// Sends the row's bytes and checks the response.
-async fn provoke(row: &Row, way: Way, raw: &mut Raw, ctx: &Ctx) -> Result<(), String> {
-    let Way { given, digests, bytewise, after } = way;
+async fn send_and_check(row: &Row, variant: Variant, raw: &mut Raw, ctx: &Ctx) -> Result<(), String> {
+    let Variant { given, digests, bytewise, after } = variant;
     let mut payload = (row.bytes)(ctx);
     let fatal = row.expect.iter().all(|expect| expect.is_fatal());
-    if fatal && after == After::SoundCommand {
-        payload.extend(sound(given, digests));
+    if fatal && after == After::ValidCommand {
+        payload.extend(valid_command(given, digests));
     }
     // The target may close before it has read all of it.
     let sent = raw.send(&payload).await;
@@ -192,46 +194,46 @@ async fn provoke(row: &Row, way: Way, raw: &mut Raw, ctx: &Ctx) -> Result<(), St
         raw.stream.finish_sending();
     }
     // If the host is still sending when the target closes, the TCP reset may discard the last PDU.
-    let race = bytewise && after == After::SoundCommand;
-    let lives = reaction(raw, row, ctx, &payload, sent, race).await?;
+    let race = bytewise && after == After::ValidCommand;
+    let is_open = check_response(raw, row, ctx, &payload, sent, race).await?;
     raw.bytewise = false;
-    if lives {
-        let given = if row.ends_the_write { Given::Io } else { given };
-        still_works(raw, given, ctx).await?;
+    if is_open {
+        let given = if row.completes_write { Given::Io } else { given };
+        check_queue_works(raw, given, ctx).await?;
     }
     Ok(())
 }
 
 /// Returns a connection in state `given` and, for an I/O queue, its admin queue and CNTLID.
 pub async fn prepare(
-    arena: &Arena,
+    fixture: &Fixture,
     given: Given,
     digests: Digests,
 ) -> Result<(Raw, Option<(Raw, u16)>, Ctx), String> {
-    let Arena { env, address, .. } = arena;
+    let Fixture { env, address, .. } = fixture;
     let mut ctx = Ctx { digests, cid: 7, tag: 0 };
-    let who = identity(CULPRIT);
+    let host_identity = identity(ATTACKER);
     match given {
-        Given::Tcp => Ok((Raw::dial(env, *address).await?, None, ctx)),
+        Given::Tcp => Ok((Raw::open(env, *address).await?, None, ctx)),
         Given::Initialized => {
-            let mut raw = Raw::dial(env, *address).await?;
+            let mut raw = Raw::open(env, *address).await?;
             raw.initialize(digests).await?;
             Ok((raw, None, ctx))
         }
-        Given::Admin => Ok((admin_queue(env, *address, &who, digests).await?.0, None, ctx)),
+        Given::Admin => Ok((admin_queue(env, *address, &host_identity, digests).await?.0, None, ctx)),
         Given::Disabled => {
-            let mut raw = Raw::dial(env, *address).await?;
+            let mut raw = Raw::open(env, *address).await?;
             raw.initialize(digests).await?;
-            raw.connect(0, 31, &who, 0xFFFF, 0).await?.ok()?;
+            raw.connect(0, 31, &host_identity, 0xFFFF, 0).await?.ok()?;
             Ok((raw, None, ctx))
         }
         Given::Discovery => {
-            let who = Identity { subsystem: DISCOVERY_NQN.to_owned(), ..who };
-            Ok((admin_queue(env, *address, &who, digests).await?.0, None, ctx))
+            let host_identity = Identity { subsystem: DISCOVERY_NQN.to_owned(), ..host_identity };
+            Ok((admin_queue(env, *address, &host_identity, digests).await?.0, None, ctx))
         }
         Given::Io | Given::R2t => {
-            let (admin, cntlid) = admin_queue(env, *address, &who, digests).await?;
-            let mut raw = io_queue(env, *address, &who, cntlid, 1, 127, digests).await?;
+            let (admin, cntlid) = admin_queue(env, *address, &host_identity, digests).await?;
+            let mut raw = io_queue(env, *address, &host_identity, cntlid, 1, 127, digests).await?;
             if given == Given::R2t {
                 let write = bytes::io(opcode::WRITE, ctx.cid, 0, R2T_BLOCKS);
                 raw.send(&bytes::capsule(digests, &write, &[])).await?;
@@ -245,26 +247,26 @@ pub async fn prepare(
 }
 
 /// Builds a PDU that is valid in state `given`.
-fn sound(given: Given, digests: Digests) -> Vec<u8> {
+fn valid_command(given: Given, digests: Digests) -> Vec<u8> {
     match given {
         Given::Tcp => bytes::ic_req(digests),
         Given::Initialized => bytes::capsule(
             digests,
-            &bytes::connect(SOUND, 0, 31, 0),
-            &bytes::connect_data(&identity(CULPRIT), 0xFFFF),
+            &bytes::connect(VALID_CID, 0, 31, 0),
+            &bytes::connect_data(&identity(ATTACKER), 0xFFFF),
         ),
-        Given::Disabled => bytes::capsule(digests, &bytes::property_get(SOUND, 0x1C, false), &[]),
+        Given::Disabled => bytes::capsule(digests, &bytes::property_get(VALID_CID, 0x1C, false), &[]),
         Given::Admin | Given::Discovery => {
-            let mut identify = bytes::sqe(admin::IDENTIFY, SOUND, 4096);
+            let mut identify = bytes::sqe(admin::IDENTIFY, VALID_CID, 4096);
             identify.cdw10 = 1.into();
             bytes::capsule(digests, &identify, &[])
         }
-        Given::Io | Given::R2t => bytes::capsule(digests, &bytes::io(opcode::READ, SOUND, 0, 1), &[]),
+        Given::Io | Given::R2t => bytes::capsule(digests, &bytes::io(opcode::READ, VALID_CID, 0, 1), &[]),
     }
 }
 
 /// Waits for the response and checks it. Returns true if the connection is still open.
-async fn reaction(
+async fn check_response(
     raw: &mut Raw,
     row: &Row,
     ctx: &Ctx,
@@ -277,11 +279,11 @@ async fn reaction(
         let wait = if row.expect.iter().all(|expect| expect.is_fatal()) {
             Duration::from_secs(30)
         } else {
-            PATIENCE
+            RESPONSE_TIMEOUT
         };
-        let pdu = match raw.hear(wait).await {
-            Heard::Pdu(pdu) => pdu,
-            Heard::Closed if race || row.expect.contains(&Expect::Closed) => return Ok(false),
+        let pdu = match raw.receive(wait).await {
+            Received::Pdu(pdu) => pdu,
+            Received::Closed if race || row.expect.contains(&Expect::Closed) => return Ok(false),
             other => return Err(expected(format!("{other:?} after sending: {sent:?}"))),
         };
         match pdu[0] {
@@ -289,52 +291,56 @@ async fn reaction(
                 let term: TermReq = read(&pdu)?;
                 let (fes, fei) = (term.fes.get(), term.fei.get());
                 if !row.expect.contains(&Expect::T(fes)) && !row.expect.contains(&Expect::At(fes, fei)) {
-                    return Err(expected(said(&pdu)));
+                    return Err(expected(describe(&pdu)));
                 }
                 let echo = &pdu[24..];
                 if pdu.len() > 152
                     || !payload.windows(echo.len().max(1)).any(|part| echo.is_empty() || part == echo)
                 {
-                    return Err("the terminate request echoes what was not sent".into());
+                    return Err("the C2HTermReq carries a header that was not sent".into());
                 }
                 let rest = raw.expect_close(Duration::from_secs(30)).await?;
-                return if rest.is_empty() { Ok(false) } else { Err(format!("it goes on: {rest:?}")) };
+                return if rest.is_empty() {
+                    Ok(false)
+                } else {
+                    Err(format!("PDUs after a fatal error: {rest:?}"))
+                };
             }
             kind::CAPSULE_RESP => {
                 let cqe = read::<CapsuleResp>(&pdu)?.cqe;
-                if cqe.cid.get() == SOUND {
+                if cqe.cid.get() == VALID_CID {
                     return Err("a command is served after a fatal error".into());
                 }
                 let status = Status::from_field(cqe.status.get());
                 let (sct, sc, dnr) = (status.sct(), status.sc(), cqe.status.get() & 1 << 15 != 0);
-                let passes = row.expect.iter().any(|expect| match expect {
+                let is_expected = row.expect.iter().any(|expect| match expect {
                     Expect::S(t, c) => (sct, sc, dnr) == (*t, *c, true),
                     Expect::Retry(t, c) => (sct, sc, dnr) == (*t, *c, false),
                     _ => false,
                 });
-                if passes && cqe.cid.get() == ctx.cid {
+                if is_expected && cqe.cid.get() == ctx.cid {
                     return Ok(true);
                 }
                 if !row.expect.iter().all(|expect| expect.is_fatal()) {
-                    return Err(expected(said(&pdu)));
+                    return Err(expected(describe(&pdu)));
                 }
             }
             // Responses to earlier, valid commands.
-            kind::C2H_DATA if read::<DataPdu>(&pdu)?.cccid.get() != SOUND => {}
+            kind::C2H_DATA if read::<DataPdu>(&pdu)?.cccid.get() != VALID_CID => {}
             kind::R2T if row.expect.iter().all(|expect| expect.is_fatal()) => {}
-            _ => return Err(expected(said(&pdu))),
+            _ => return Err(expected(describe(&pdu))),
         }
     }
 }
 
 /// Checks that the queue still serves valid commands after a non-fatal error.
-async fn still_works(raw: &mut Raw, given: Given, ctx: &Ctx) -> Result<(), String> {
+async fn check_queue_works(raw: &mut Raw, given: Given, ctx: &Ctx) -> Result<(), String> {
     if given == Given::R2t {
         // Complete the outstanding write. It writes zeros over zeros, so the disk is unchanged.
         let data = bytes::h2c_data(raw.digests, ctx.cid, ctx.tag, 0, &[0; R2T_BLOCKS as usize * 512], true);
         raw.send(&data).await?;
         raw.finish(ctx.cid, &[]).await?.ok()?;
     }
-    raw.send(&sound(given, raw.digests)).await?;
-    raw.finish(SOUND, &[]).await?.ok().map(drop)
+    raw.send(&valid_command(given, raw.digests)).await?;
+    raw.finish(VALID_CID, &[]).await?.ok().map(drop)
 }

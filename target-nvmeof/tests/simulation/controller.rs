@@ -13,7 +13,7 @@ use zerocopy::little_endian::U32;
 
 use crate::bytes::{self, Identity};
 use crate::node::{NodePlan, subsystem_nqn};
-use crate::queue::{IDENTIFIERS, Lost, Manners, Queue, Reply};
+use crate::queue::{CID_LIMIT, Lost, Queue, QueueConfig, Reply};
 
 const ADMIN_ENTRIES: u16 = 32;
 /// CC with EN, IOSQES 6 and IOCQES 4.
@@ -27,7 +27,7 @@ const CNS_ACTIVE: u32 = 2;
 
 /// The parameters with which a host sets up a controller.
 #[derive(Clone, Debug)]
-pub struct Wish {
+pub struct ControllerConfig {
     pub address: SocketAddr,
     pub subsystem: usize,
     pub host: u16,
@@ -36,7 +36,7 @@ pub struct Wish {
     /// Whether the host sends Identify Controller. Without it, the host does not learn of a volatile write
     /// cache.
     pub identifies: bool,
-    pub manners: Manners,
+    pub queue_config: QueueConfig,
 }
 
 /// Returns the NQN of a host.
@@ -53,7 +53,7 @@ pub struct Controller {
     pub subsystem: usize,
 }
 
-impl Wish {
+impl ControllerConfig {
     fn identity(&self) -> Identity {
         let mut host_id = [0; 16];
         host_id[..2].copy_from_slice(&(self.host + 1).to_le_bytes());
@@ -65,13 +65,13 @@ impl Wish {
         env: &SimEnv,
         qid: u16,
         cntlid: u16,
-        haunted: &BTreeSet<u16>,
+        lost_cids: &BTreeSet<u16>,
     ) -> Option<(Queue, Reply)> {
-        let entries = if qid == 0 { ADMIN_ENTRIES } else { self.manners.entries };
-        let manners = Manners { entries, ..self.manners };
-        let queue = Queue::open(env, self.address, manners, haunted.clone()).await?;
+        let entries = if qid == 0 { ADMIN_ENTRIES } else { self.queue_config.entries };
+        let queue_config = QueueConfig { entries, ..self.queue_config };
+        let queue = Queue::open(env, self.address, queue_config, lost_cids.clone()).await?;
         let mut sqe = bytes::connect(0, qid, entries - 1, if qid == 0 { self.kato_ms } else { 0 });
-        if manners.no_flow_control {
+        if queue_config.no_flow_control {
             sqe.cdw11 = U32::new(sqe.cdw11.get() | u32::from(CATTR_DISABLE_SQ_FLOW_CONTROL) << 16);
         }
         let data = bytes::connect_data(&self.identity(), cntlid);
@@ -87,16 +87,16 @@ impl Wish {
         &self,
         env: &SimEnv,
         plan: &NodePlan,
-        haunted: &BTreeSet<u16>,
+        lost_cids: &BTreeSet<u16>,
     ) -> Option<Controller> {
-        let (admin, reply) = self.queue(env, 0, 0xFFFF, haunted).await?;
+        let (admin, reply) = self.queue(env, 0, 0xFFFF, lost_cids).await?;
         if !reply.status.is_success() {
             env.fail("status", format!("Connect of an admin queue ended with {:?}", reply.status));
             return None;
         }
         let cntlid = reply.dw0 as u16;
         let mut controller = Controller { admin, io: Vec::new(), flushes: false, subsystem: self.subsystem };
-        if self.set_up(env, plan, &mut controller, cntlid, haunted).await.is_err() {
+        if self.set_up(env, plan, &mut controller, cntlid, lost_cids).await.is_err() {
             controller.close();
             return None;
         }
@@ -109,7 +109,7 @@ impl Wish {
         plan: &NodePlan,
         controller: &mut Controller,
         cntlid: u16,
-        haunted: &BTreeSet<u16>,
+        lost_cids: &BTreeSet<u16>,
     ) -> Result<(), Lost> {
         controller.enable(env).await?;
         if self.kato_ms > 0 {
@@ -118,11 +118,11 @@ impl Wish {
         if self.identifies {
             controller.identify(env, plan, cntlid).await?;
         }
-        let granted = controller.ask_queues(env, self.queues).await?;
+        let granted = controller.set_queue_count(env, self.queues).await?;
         // One Asynchronous Event Request stays outstanding for the controller's lifetime.
         let _ = controller.admin.start(bytes::sqe(admin::ASYNC_EVENT, 0, 0), Vec::new(), 0)?;
         for qid in 1..=granted {
-            let (queue, reply) = self.queue(env, qid, cntlid, haunted).await.ok_or(Lost)?;
+            let (queue, reply) = self.queue(env, qid, cntlid, lost_cids).await.ok_or(Lost)?;
             if !reply.status.is_success() {
                 queue.close();
                 // Valid if the controller was terminated in the meantime, which the host is about to notice.
@@ -160,7 +160,7 @@ fn require(env: &SimEnv, what: &str, reply: &Reply) {
 }
 
 impl Controller {
-    pub fn is_over(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.admin.is_closed() || self.io.iter().any(Queue::is_closed)
     }
 
@@ -171,8 +171,8 @@ impl Controller {
     }
 
     /// Returns the CIDs of the commands lost with the controller's connections.
-    pub fn haunted(&self) -> BTreeSet<u16> {
-        self.io.iter().flat_map(Queue::haunted).collect()
+    pub fn lost_cids(&self) -> BTreeSet<u16> {
+        self.io.iter().flat_map(Queue::lost_cids).collect()
     }
 
     async fn enable(&self, env: &SimEnv) -> Result<(), Lost> {
@@ -207,7 +207,7 @@ impl Controller {
             || !data[768..].starts_with(nqn.as_bytes())
             || volatile != plan.has_volatile_cache(self.subsystem)
         {
-            env.fail("identify", "the controller's data are wrong");
+            env.fail("identify", "wrong Identify Controller data");
         }
         let list = self.identify_data(env, CNS_ACTIVE, 0).await?;
         let listed: Vec<u32> = list
@@ -236,7 +236,7 @@ impl Controller {
         Ok(reply.data)
     }
 
-    async fn ask_queues(&self, env: &SimEnv, wanted: u16) -> Result<u16, Lost> {
+    async fn set_queue_count(&self, env: &SimEnv, wanted: u16) -> Result<u16, Lost> {
         const NUMBER_OF_QUEUES: u32 = 7;
         let mut sqe = bytes::sqe(admin::SET_FEATURES, 0, 0);
         sqe.cdw10 = U32::new(NUMBER_OF_QUEUES);
@@ -250,13 +250,13 @@ impl Controller {
     /// result.
     pub async fn abort(&self, env: &SimEnv) -> Result<(), Lost> {
         const NOT_ABORTED: u32 = 1;
-        let (qid, cid) = (env.random_below(self.io.len() as u64 + 1), env.random_below(IDENTIFIERS));
+        let (qid, cid) = (env.random_below(self.io.len() as u64 + 1), env.random_below(CID_LIMIT));
         let mut sqe = bytes::sqe(admin::ABORT, 0, 0);
         sqe.cdw10 = U32::new((cid << 16 | qid) as u32);
         let reply = self.admin.execute(sqe, Vec::new(), 0).await?;
         require(env, "Abort", &reply);
         if reply.dw0 != NOT_ABORTED {
-            env.fail("status", format!("Abort says {:#x}, though no command is ever aborted", reply.dw0));
+            env.fail("status", format!("Abort returned {:#x}, but commands are never aborted", reply.dw0));
         }
         env.marks().hit("host: abort answered");
         Ok(())
@@ -275,13 +275,13 @@ impl Controller {
         self.close();
     }
 
-    /// Simulates a vanished host: sends nothing until the target terminates the controller or `patience`
+    /// Simulates a vanished host: sends nothing until the target terminates the controller or `timeout`
     /// expires.
-    pub async fn fall_silent(&self, env: &SimEnv, patience: Duration) {
+    pub async fn go_unresponsive(&self, env: &SimEnv, timeout: Duration) {
         self.admin.inner.state.borrow_mut().silent = true;
         let step = Duration::from_millis(250);
         let mut waited = Duration::ZERO;
-        while waited < patience && !self.admin.is_closed() {
+        while waited < timeout && !self.admin.is_closed() {
             sleep(env, step).await;
             waited += step;
         }

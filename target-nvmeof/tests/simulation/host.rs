@@ -9,11 +9,11 @@ use ashlar_env::{Rng, Spawn};
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::{join_all, sleep};
 
-use crate::books::Books;
-use crate::controller::{Controller, Wish, host_nqn};
+use crate::controller::{Controller, ControllerConfig, host_nqn};
+use crate::model::Model;
 use crate::node::{NodePlan, Shared};
 use crate::queue::Lost;
-use crate::work::{Access, Blocks, Compared};
+use crate::workload::{Access, Blocks, Compared};
 
 /// Number of blocks at the end of each volume that each worker owns exclusively.
 pub const PRIVATE_BLOCKS: u64 = 2;
@@ -25,77 +25,81 @@ pub struct Host {
     pub number: u16,
     pub plan: Rc<NodePlan>,
     pub target: Shared,
-    pub wish: Wish,
+    pub config: ControllerConfig,
     pub workers: u64,
     /// Maximum transfer size in bytes.
     pub bytes_max: u64,
     /// True if media errors are expected.
-    pub media_err: bool,
-    pub books: Rc<RefCell<Books>>,
+    pub media_errors_expected: bool,
+    pub model: Rc<RefCell<Model>>,
     /// Commands left to issue.
     pub budget: Cell<u64>,
     /// True once fault injection has ended; any hang after that is permanent.
     pub healed: Rc<Cell<bool>>,
     /// (worker, volume, fence count) at which the worker's private blocks became uncertain.
-    pub doubts: RefCell<BTreeSet<(u64, usize, u64)>>,
+    pub uncertain: RefCell<BTreeSet<(u64, usize, u64)>>,
     pub done: Cell<bool>,
 }
 
 impl Host {
     /// Issues commands until the budget is spent.
     pub async fn run(self: Rc<Self>, env: SimEnv) {
-        self.doubt_all();
-        let mut haunted = BTreeSet::new();
+        self.mark_all_uncertain();
+        let mut lost_cids = BTreeSet::new();
         while self.budget.get() > 0 {
-            let Some(controller) = self.connect(&env, &haunted).await else {
+            let Some(controller) = self.connect(&env, &lost_cids).await else {
                 sleep(&env, Duration::from_micros(env.random_below(1_000_000))).await;
                 continue;
             };
             self.session(&env, &controller).await;
-            haunted = controller.haunted();
+            lost_cids = controller.lost_cids();
         }
         self.done.set(true);
     }
 
     /// Marks all private blocks as uncertain, as they are after a host crash.
-    fn doubt_all(&self) {
+    fn mark_all_uncertain(&self) {
         for worker in 0..self.workers {
             for volume in 0..self.plan.volumes.len() {
-                self.doubt(worker, volume);
+                self.mark_uncertain(worker, volume);
             }
         }
     }
 
-    fn doubt(&self, worker: u64, volume: usize) {
-        let fences = self.books.borrow().fences;
-        self.doubts.borrow_mut().insert((worker, volume, fences));
+    fn mark_uncertain(&self, worker: u64, volume: usize) {
+        let fences = self.model.borrow().fences;
+        self.uncertain.borrow_mut().insert((worker, volume, fences));
     }
 
     /// Returns true if no command of an earlier session can still write to the worker's private blocks.
     fn is_certain(&self, worker: u64, volume: usize) -> bool {
-        let fences = self.books.borrow().fences;
-        let mut doubts = self.doubts.borrow_mut();
-        doubts.retain(|&(w, v, at)| !(w == worker && v == volume && at < fences));
-        !doubts.iter().any(|&(w, v, _)| w == worker && v == volume)
+        let fences = self.model.borrow().fences;
+        let mut uncertain = self.uncertain.borrow_mut();
+        uncertain.retain(|&(w, v, at)| !(w == worker && v == volume && at < fences));
+        !uncertain.iter().any(|&(w, v, _)| w == worker && v == volume)
     }
 
-    pub async fn connect(&self, env: &SimEnv, haunted: &BTreeSet<u16>) -> Option<Controller> {
+    pub async fn connect(&self, env: &SimEnv, lost_cids: &BTreeSet<u16>) -> Option<Controller> {
         let subsystem = env.random_below(self.plan.subsystems.len() as u64) as usize;
-        let mut manners = self.wish.manners;
+        let mut queue_config = self.config.queue_config;
         if self.healed.get() {
-            manners.rest_max = Duration::ZERO;
+            queue_config.read_pause_max = Duration::ZERO;
         }
-        let wish = Wish {
-            manners,
+        let config = ControllerConfig {
+            queue_config,
             subsystem,
             queues: 1 + env.random_below(4) as u16,
             identifies: env.random_below(4) > 0,
-            ..self.wish.clone()
+            ..self.config.clone()
         };
-        let controller = wish.connect(env, &self.plan, haunted).await?;
-        let old = self.target.borrow().as_ref().map_or(0, |life| life.controllers_of(&host_nqn(self.number)));
+        let controller = config.connect(env, &self.plan, lost_cids).await?;
+        let old = self
+            .target
+            .borrow()
+            .as_ref()
+            .map_or(0, |incarnation| incarnation.controllers_of(&host_nqn(self.number)));
         if old > 1 {
-            env.marks().hit("host: back before the target gave its old controller up");
+            env.marks().hit("host: reconnected before its old controller was terminated");
         }
         Some(controller)
     }
@@ -115,12 +119,12 @@ impl Host {
         }
         let commands = Cell::new(if healed { u64::MAX } else { 4 + env.random_below(60) });
         join_all((0..self.workers).map(|worker| self.work(env, controller, worker, &commands))).await;
-        let is_over = controller.is_over();
+        let is_closed = controller.is_closed();
         match env.random_below(6) {
-            _ if is_over => controller.close(),
+            _ if is_closed => controller.close(),
             0..3 => controller.shut_down(env).await,
-            3 if self.wish.kato_ms > 0 && !healed => {
-                controller.fall_silent(env, Duration::from_secs(20)).await;
+            3 if self.config.kato_ms > 0 && !healed => {
+                controller.go_unresponsive(env, Duration::from_secs(20)).await;
             }
             _ => controller.close(),
         }
@@ -131,7 +135,7 @@ impl Host {
             .iter()
             .map(|(&nsid, &volume)| (nsid, volume))
             .collect();
-        while self.budget.get() > 0 && commands.get() > 0 && !controller.is_over() {
+        while self.budget.get() > 0 && commands.get() > 0 && !controller.is_closed() {
             self.budget.set(self.budget.get() - 1);
             commands.set(commands.get() - 1);
             let (nsid, volume) = namespaces[env.random_below(namespaces.len() as u64) as usize];
@@ -191,13 +195,13 @@ impl Host {
             }
             13..15 => access.flush().await,
             15 => access.verify(blocks).await,
-            16..18 => self.take_turns(access).await,
+            16..18 => self.contend(access).await,
             _ => self.private(access, worker).await,
         }
     }
 
     /// Runs a Compare and Write on contended blocks.
-    async fn take_turns(&self, access: &Access<'_>) -> Result<(), Lost> {
+    async fn contend(&self, access: &Access<'_>) -> Result<(), Lost> {
         let count = 1 + access.env.random_below(2);
         let blocks = Blocks { first: access.env.random_below(2), count };
         let Some((expected, _)) = access.read(blocks).await? else { return Ok(()) };
@@ -220,7 +224,7 @@ impl Host {
         }
         let result = self.in_private(access, blocks).await;
         if result.is_err() {
-            self.doubt(worker, access.volume);
+            self.mark_uncertain(worker, access.volume);
         }
         result
     }
@@ -230,7 +234,10 @@ impl Host {
         let Some(written) = access.write(blocks).await? else { return Ok(()) };
         let Some((read, values)) = access.read(blocks).await? else { return Ok(()) };
         if read != written {
-            env.fail("register", format!("vol={} lba={}: not what was written", access.volume, blocks.first));
+            env.fail(
+                "register",
+                format!("vol={} lba={}: read data differs from written data", access.volume, blocks.first),
+            );
             return Ok(());
         }
         let mut other = written.clone();
@@ -251,7 +258,7 @@ impl Host {
 
     fn expect(&self, access: &Access<'_>, wanted: Compared, got: Compared) -> Result<(), Lost> {
         if got != wanted && got != Compared::Failed {
-            access.env.fail("compare", format!("vol={}: {got:?}, {wanted:?} was right", access.volume));
+            access.env.fail("compare", format!("vol={}: got {got:?}, expected {wanted:?}", access.volume));
         }
         Ok(())
     }

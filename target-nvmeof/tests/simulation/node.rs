@@ -21,14 +21,14 @@ use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh}
 use ashlar_volume::remote::{self, Exchange};
 use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, VolumeMessage, scratch_pool};
 
-use crate::flaw::{Flaw, Flawed};
+use crate::bugs::{Bug, BuggyVolume};
 
 pub const PORT: u16 = 4420;
 /// The reactor that accepts connections and runs the controller manager.
 const MANAGER_REACTOR: ReactorId = ReactorId(0);
 
 type Mesh = SimMesh<NodeMessage>;
-type Any = Flawed<AnyVolume<SimEnv, SimDisk, Mesh, NodeMessage>>;
+type Any = BuggyVolume<AnyVolume<SimEnv, SimDisk, Mesh, NodeMessage>>;
 
 /// Messages between reactors.
 pub enum NodeMessage {
@@ -79,7 +79,7 @@ pub struct NodePlan {
     pub reactors: u16,
     pub volumes: Vec<VolumePlan>,
     pub subsystems: Vec<SubsystemPlan>,
-    pub flaw: Flaw,
+    pub bug: Bug,
 }
 
 /// Returns the NQN of a subsystem.
@@ -88,7 +88,7 @@ pub fn subsystem_nqn(number: usize) -> String {
 }
 
 /// One incarnation of the node, from startup to crash.
-pub struct Life {
+pub struct Incarnation {
     control: Control,
     node: NodeId,
     servers: Vec<Server<SimEnv, Any, NodeMessage, Mesh>>,
@@ -99,18 +99,18 @@ pub struct Life {
 }
 
 /// The node's current incarnation; `None` while it is down.
-pub type Shared = Rc<RefCell<Option<Life>>>;
+pub type Shared = Rc<RefCell<Option<Incarnation>>>;
 
 impl NodePlan {
-    /// Starts the node. `lives` is the number of earlier incarnations.
-    pub fn start(&self, control: &Control, lives: u64) -> Life {
+    /// Starts the node. `incarnations` is the number of earlier incarnations.
+    pub fn start(&self, control: &Control, incarnations: u64) -> Incarnation {
         let limits = Limits { io_queue_entries_max: 128, ..Limits::default() };
         let envs: Vec<SimEnv> = (0..self.reactors).map(|r| control.env(self.node, r)).collect();
         let free_buffers = envs.iter().map(|env| env.buffers().free_count()).collect();
         let mut servers = Vec::new();
         let mut exchanges = Vec::new();
         for (env, mesh) in envs.iter().zip(control.mesh::<NodeMessage>(self.node)) {
-            let manager = (env.reactor() == MANAGER_REACTOR.0).then(|| manager_config(&limits, lives));
+            let manager = (env.reactor() == MANAGER_REACTOR.0).then(|| manager_config(&limits, incarnations));
             let server = Server::new(env.clone(), mesh.clone(), limits.clone(), MANAGER_REACTOR, manager);
             let exchange: Exchange<Mesh, NodeMessage, Any> = Exchange::new(mesh, remote::Limits::default());
             let deliver = server.clone();
@@ -130,10 +130,10 @@ impl NodePlan {
                 Some(volumes[at].handles[reactor].clone())
             });
         }
-        servers[0].listen(self.listens()).expect("a fresh node has its ports free");
+        servers[0].listen(self.listens()).expect("the ports of a freshly started node are free");
         let started = control.task_count(self.node);
         let tasks = started..=started + self.volumes.len();
-        Life { control: control.clone(), node: self.node, servers, exchanges, free_buffers, tasks }
+        Incarnation { control: control.clone(), node: self.node, servers, exchanges, free_buffers, tasks }
     }
 
     /// Opens every volume on its home reactor and creates a handle for each reactor.
@@ -149,8 +149,8 @@ impl NodePlan {
                 scratch: scratch_pool(),
             };
             let disk = env.open_disk(plan.disk);
-            let volume = PassThrough::new(env, disk, settings, NoStore).expect("the disk holds blocks");
-            let volume = Flawed::new(AnyVolume::PassThrough(volume), self.flaw);
+            let volume = PassThrough::new(env, disk, settings, NoStore).expect("a valid disk");
+            let volume = BuggyVolume::new(AnyVolume::PassThrough(volume), self.bug);
             let info = volume.info();
             exchanges[home].publish(volume.clone());
             let handle = |(at, exchange): (usize, &Exchange<Mesh, NodeMessage, Any>)| {
@@ -158,7 +158,7 @@ impl NodePlan {
                     return volume.clone();
                 }
                 let remote = exchange.remote(ReactorId(plan.home), info);
-                Flawed::new(AnyVolume::Remote(remote), Flaw::None)
+                BuggyVolume::new(AnyVolume::Remote(remote), Bug::None)
             };
             OpenVolume { info, handles: exchanges.iter().enumerate().map(handle).collect() }
         };
@@ -206,18 +206,18 @@ fn volume_id(number: usize) -> VolumeId {
     VolumeId(uuid::Uuid::from_u128(number as u128 + 1))
 }
 
-fn manager_config(limits: &Limits, lives: u64) -> ManagerConfig {
+fn manager_config(limits: &Limits, incarnations: u64) -> ManagerConfig {
     ManagerConfig {
         limits: limits.clone(),
         cntlid_min: 1,
         cntlid_max: 0xFFEF,
         model: "Simulated".into(),
         firmware: "1".into(),
-        first_session: 1 + (lives << 32),
+        first_session: 1 + (incarnations << 32),
     }
 }
 
-impl Life {
+impl Incarnation {
     /// Returns the number of connections across all reactors.
     pub fn connections(&self) -> usize {
         self.servers.iter().map(Server::connections).sum()
@@ -229,7 +229,7 @@ impl Life {
     }
 
     /// Describes the leaked resources, if any. Call it when no host is connected.
-    pub fn left_over(&self) -> Option<String> {
+    pub fn leaks(&self) -> Option<String> {
         let connections = self.connections();
         let controllers = self.servers[0].controllers().len();
         let calls: usize = self.exchanges.iter().map(Exchange::pending_calls).sum();

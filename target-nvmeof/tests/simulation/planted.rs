@@ -1,63 +1,66 @@
 //! Tests of the simulation itself: the expected check must find each planted bug within a given number of
 //! seeds.
 
-use crate::flaw::Flaw;
+use crate::bugs::Bug;
 use crate::scenario;
 
-/// Runs seeds until one detects `flaw`, which must be through one of `checks`.
-fn found(flaw: Flaw, within: u64, checks: &[&str]) {
-    for seed in 0..within {
-        let Err(failure) = scenario::run(seed, flaw) else { continue };
+/// Runs seeds until one detects `bug`, which must be through one of `checks`.
+fn assert_detected(bug: Bug, seeds: u64, checks: &[&str]) {
+    for seed in 0..seeds {
+        let Err(failure) = scenario::run(seed, bug) else { continue };
         let text = failure.to_string();
-        assert!(text.contains(&format!("ASHLAR_SEED={seed:#x} ")), "no line to reproduce: {text}");
-        assert!(checks.contains(&failure.check.as_str()), "{flaw:?} was found by another check: {text}");
-        println!("{flaw:?}: seed {seed}, {}", failure.message);
+        assert!(
+            text.contains(&format!("ASHLAR_SEED={seed:#x} ")),
+            "the failure lacks a command to reproduce it: {text}"
+        );
+        assert!(checks.contains(&failure.check.as_str()), "{bug:?} was found by another check: {text}");
+        println!("{bug:?}: seed {seed}, {}", failure.message);
         return;
     }
-    panic!("{flaw:?} was not found within {within} seeds");
+    panic!("{bug:?} was not found within {seeds} seeds");
 }
 
 #[test]
 fn a_fua_write_that_is_not_durable_is_found() {
-    found(Flaw::EarlyFua, 60, &["register"]);
+    assert_detected(Bug::EarlyFua, 60, &["register"]);
 }
 
 #[test]
-fn a_flush_that_does_nothing_is_found() {
-    found(Flaw::NoFlush, 60, &["register"]);
+fn a_skipped_flush_is_found() {
+    assert_detected(Bug::NoFlush, 60, &["register"]);
 }
 
 #[test]
 fn a_dropped_write_is_found() {
-    found(Flaw::DroppedWrite, 10, &["register"]);
+    assert_detected(Bug::DroppedWrite, 10, &["register"]);
 }
 
 #[test]
 fn swapped_blocks_are_found() {
-    found(Flaw::SwappedBlocks, 10, &["stamp"]);
+    assert_detected(Bug::SwappedBlocks, 10, &["stamp"]);
 }
 
 #[test]
 fn a_stale_read_is_found() {
-    found(Flaw::StaleRead, 40, &["register"]);
+    assert_detected(Bug::StaleRead, 40, &["register"]);
 }
 
 #[test]
-fn a_compare_and_write_that_is_not_one_step_is_found() {
-    found(Flaw::OpenCompareAndWrite, 60, &["compare-and-write", "register"]);
+fn a_non_atomic_compare_and_write_is_found() {
+    assert_detected(Bug::NonAtomicCompareAndWrite, 60, &["compare-and-write", "register"]);
 }
 
 #[test]
 fn a_foreign_buffer_is_found() {
-    found(Flaw::ForeignBuffer, 10, &["stamp", "register"]);
+    assert_detected(Bug::ForeignBuffer, 10, &["stamp", "register"]);
 }
 
 #[test]
-fn a_reply_that_never_comes_is_found() {
-    found(Flaw::LostReply, 10, &["liveness", "left over"]);
+fn a_lost_completion_is_found() {
+    assert_detected(Bug::LostReply, 10, &["liveness", "leak"]);
 }
 
 #[test]
 fn a_leaked_buffer_is_found() {
-    found(Flaw::LeakedBuffer, 10, &["left over", "liveness"]);
+    assert_detected(Bug::LeakedBuffer, 10, &["leak", "liveness"]);
 }

@@ -24,11 +24,11 @@ use crate::bytes::{self, Digests};
 /// Maximum in-capsule data size in bytes (IOCCSZ).
 const IN_CAPSULE_BYTES: usize = 8192;
 /// CIDs are drawn from below this value, so that they are reused quickly.
-pub const IDENTIFIERS: u64 = 48;
+pub const CID_LIMIT: u64 = 48;
 
 /// How a host behaves on its connections.
 #[derive(Clone, Copy, Debug)]
-pub struct Manners {
+pub struct QueueConfig {
     pub digests: Digests,
     /// HPDA: controller-to-host data is aligned to (HPDA + 1) * 4 bytes.
     pub alignment: u8,
@@ -36,7 +36,7 @@ pub struct Manners {
     pub entries: u16,
     pub no_flow_control: bool,
     /// Maximum duration of the host's occasional pauses in reading.
-    pub rest_max: Duration,
+    pub read_pause_max: Duration,
 }
 
 /// The connection was lost, so the command will never complete.
@@ -59,7 +59,7 @@ pub struct Queue {
 
 pub(super) struct Inner {
     pub env: SimEnv,
-    pub manners: Manners,
+    pub queue_config: QueueConfig,
     /// MAXH2CDATA, in bytes.
     pub data_bytes_max: usize,
     pub state: RefCell<State>,
@@ -73,7 +73,7 @@ pub(super) struct State {
     pub input: Vec<u8>,
     pub pending: BTreeMap<u16, Pending>,
     /// Identifiers that were outstanding when an earlier connection broke.
-    haunted: BTreeSet<u16>,
+    lost_cids: BTreeSet<u16>,
     pump: Option<Waker>,
     pub closed: bool,
     /// True once the host has stopped sending Keep Alive commands.
@@ -87,11 +87,11 @@ pub(super) struct Pending {
     /// True for Connect, which may be rejected before the requested queue settings apply.
     pub connect: bool,
     /// True for the first command of a fused pair; the second follows immediately.
-    fused_first: bool,
-    /// Host-to-controller data; `asked` is the number of bytes the target has requested.
+    is_first_fused: bool,
+    /// Host-to-controller data; `requested` is the number of bytes the target has requested.
     pub output: Vec<u8>,
-    pub asked: usize,
-    pub asked_end: u64,
+    pub requested: usize,
+    pub requested_end: u64,
     /// Controller-to-host data; `filled` is the number of bytes received.
     pub input: Vec<u8>,
     pub filled: usize,
@@ -99,9 +99,9 @@ pub(super) struct Pending {
     pub waker: Option<Waker>,
 }
 
-enum Turn {
+enum PollResult {
     Over,
-    Rest(Duration),
+    Pause(Duration),
 }
 
 impl Queue {
@@ -109,29 +109,29 @@ impl Queue {
     pub async fn open(
         env: &SimEnv,
         address: SocketAddr,
-        manners: Manners,
-        haunted: BTreeSet<u16>,
+        queue_config: QueueConfig,
+        lost_cids: BTreeSet<u16>,
     ) -> Option<Self> {
         let stream = within(env, Duration::from_secs(60), env.connect(address)).await?.ok()?;
-        let greet = async {
-            let mut request = bytes::ic_req(manners.digests);
-            request[10] = manners.alignment;
+        let initialize = async {
+            let mut request = bytes::ic_req(queue_config.digests);
+            request[10] = queue_config.alignment;
             request[12] = env.random_below(4) as u8;
             send_all(&stream, &request).await.ok()?;
             let mut response = [0; 128];
             (receive(&stream, &mut response).await.ok()? == 128).then_some(response)
         };
-        let response = within(env, Duration::from_secs(30), greet).await??;
+        let response = within(env, Duration::from_secs(30), initialize).await??;
         let response = IcResp::read_from_bytes(&response).expect("128 bytes");
         let digests = Digests::of_field(response.dgst);
         let sound = response.header.kind == kind::IC_RESP
             && response.header.plen.get() == 128
             && response.pfv.get() == 0
             && response.cpda == 0
-            && digests == manners.digests
+            && digests == queue_config.digests
             && response.max_h2c_data.get() >= 4096;
         if !sound {
-            env.fail("wire", format!("the answer to ICReq is {response:?}"));
+            env.fail("wire", format!("unexpected ICResp: {response:?}"));
             return None;
         }
         let state = State {
@@ -140,14 +140,14 @@ impl Queue {
             sent: 0,
             input: Vec::new(),
             pending: BTreeMap::new(),
-            haunted,
+            lost_cids,
             pump: None,
             closed: false,
             silent: false,
         };
         let inner = Inner {
             env: env.clone(),
-            manners,
+            queue_config,
             data_bytes_max: response.max_h2c_data.get() as usize,
             state: RefCell::new(state),
         };
@@ -170,8 +170,8 @@ impl Queue {
     }
 
     /// Returns the CIDs of the commands lost with the connection.
-    pub fn haunted(&self) -> BTreeSet<u16> {
-        self.inner.state.borrow().haunted.clone()
+    pub fn lost_cids(&self) -> BTreeSet<u16> {
+        self.inner.state.borrow().lost_cids.clone()
     }
 
     /// Sends a command with `output` as its data and returns its CID. `input_bytes` is the expected read
@@ -184,24 +184,24 @@ impl Queue {
         if state.closed {
             return Err(Lost);
         }
-        let cid = (0..).map(|_| env.random_below(IDENTIFIERS) as u16);
-        let cid = cid.into_iter().find(|cid| !state.pending.contains_key(cid)).expect("few are outstanding");
-        if state.haunted.remove(&cid) {
-            env.marks().hit("host: command identifier of a lost command used again");
+        let cid = (0..).map(|_| env.random_below(CID_LIMIT) as u16);
+        let cid = cid.into_iter().find(|cid| !state.pending.contains_key(cid)).expect("a CID is free");
+        if state.lost_cids.remove(&cid) {
+            env.marks().hit("host: reused the CID of a lost command");
         }
         sqe.cid = U16::new(cid);
         sqe.flags |= 0x40;
         sqe.sgl.identifier = if in_capsule { SGL_IN_CAPSULE } else { SGL_TRANSPORT };
         sqe.sgl.length = U32::new((output.len() + input_bytes) as u32);
         let inline = if in_capsule { &output[..] } else { &[] };
-        let capsule = bytes::capsule(self.inner.manners.digests, &sqe, inline);
+        let capsule = bytes::capsule(self.inner.queue_config.digests, &sqe, inline);
         state.send(&capsule);
         let pending = Pending {
             capsule_end: state.queued,
             connect: sqe.opcode == admin::FABRICS && sqe.fabrics_type() == fabrics::CONNECT,
-            fused_first: sqe.flags & 3 == 1,
-            asked: if in_capsule { output.len() } else { 0 },
-            asked_end: 0,
+            is_first_fused: sqe.flags & 3 == 1,
+            requested: if in_capsule { output.len() } else { 0 },
+            requested_end: 0,
             output,
             input: vec![0; input_bytes],
             filled: 0,
@@ -224,8 +224,8 @@ impl Queue {
             pending.waker = Some(cx.waker().clone());
             Poll::Pending
         });
-        let patience = Duration::from_secs(90);
-        match within(&self.inner.env, patience, answer).await {
+        let timeout = Duration::from_secs(90);
+        match within(&self.inner.env, timeout, answer).await {
             Some(answer) => answer,
             None => {
                 self.inner.env.marks().hit("host: command timed out");
@@ -243,18 +243,18 @@ impl Queue {
 
     async fn pump(self, stream: SimStream) {
         loop {
-            match poll_fn(|cx| self.turn(cx, &stream)).await {
-                Turn::Over => break,
-                Turn::Rest(time) => sleep(&self.inner.env, time).await,
+            match poll_fn(|cx| self.poll_io(cx, &stream)).await {
+                PollResult::Over => break,
+                PollResult::Pause(time) => sleep(&self.inner.env, time).await,
             }
         }
         stream.shutdown();
         drop(stream);
-        self.lose();
+        self.fail_outstanding();
     }
 
     /// Fails all outstanding commands after the connection is lost.
-    fn lose(&self) {
+    fn fail_outstanding(&self) {
         let marks = self.inner.env.marks();
         let state = &mut *self.inner.state.borrow_mut();
         state.closed = true;
@@ -263,13 +263,13 @@ impl Queue {
             if pending.ended.is_some() {
                 continue;
             }
-            if pending.asked_end > sent {
+            if pending.requested_end > sent {
                 marks.hit("host: connection lost within the data of an R2T");
             }
-            if pending.fused_first && pending.capsule_end <= sent && sent < state.queued {
+            if pending.is_first_fused && pending.capsule_end <= sent && sent < state.queued {
                 marks.hit("host: connection lost within a fused pair");
             }
-            state.haunted.insert(*cid);
+            state.lost_cids.insert(*cid);
             pending.ended = Some(Err(Lost));
             if let Some(waker) = pending.waker.take() {
                 waker.wake();
@@ -277,25 +277,25 @@ impl Queue {
         }
     }
 
-    fn turn(&self, cx: &Context<'_>, stream: &SimStream) -> Poll<Turn> {
+    fn poll_io(&self, cx: &Context<'_>, stream: &SimStream) -> Poll<PollResult> {
         let mut cx = Context::from_waker(cx.waker());
         let state = &mut *self.inner.state.borrow_mut();
         state.pump = Some(cx.waker().clone());
         if state.closed {
-            return Poll::Ready(Turn::Over);
+            return Poll::Ready(PollResult::Over);
         }
         loop {
             let mut buffer = [0; 8192];
             match stream.poll_recv(&mut cx, &mut [IoSliceMut::new(&mut buffer)]) {
-                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Turn::Over),
+                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(PollResult::Over),
                 Poll::Ready(Ok(n)) => {
                     state.input.extend_from_slice(&buffer[..n]);
-                    if let Err(what) = self.inner.take_in(state) {
+                    if let Err(what) = self.inner.process_input(state) {
                         self.inner.env.fail("wire", what);
-                        return Poll::Ready(Turn::Over);
+                        return Poll::Ready(PollResult::Over);
                     }
-                    if let Some(time) = self.rest() {
-                        return Poll::Ready(Turn::Rest(time));
+                    if let Some(time) = self.read_pause() {
+                        return Poll::Ready(PollResult::Pause(time));
                     }
                 }
                 Poll::Pending => break,
@@ -308,16 +308,16 @@ impl Queue {
                     state.out.drain(..n);
                     state.sent += n as u64;
                 }
-                Poll::Ready(Err(_)) => return Poll::Ready(Turn::Over),
+                Poll::Ready(Err(_)) => return Poll::Ready(PollResult::Over),
                 Poll::Pending => break,
             }
         }
         Poll::Pending
     }
 
-    fn rest(&self) -> Option<Duration> {
+    fn read_pause(&self) -> Option<Duration> {
         let env = &self.inner.env;
-        let longest = self.inner.manners.rest_max.as_micros() as u64;
+        let longest = self.inner.queue_config.read_pause_max.as_micros() as u64;
         if longest == 0 || env.random_below(16) > 0 {
             return None;
         }

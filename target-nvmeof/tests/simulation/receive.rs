@@ -14,7 +14,7 @@ const PDU_BYTES_MAX: usize = (1 << 20) + 256;
 
 impl Inner {
     /// Processes every complete PDU.
-    pub fn take_in(&self, state: &mut State) -> Result<(), String> {
+    pub fn process_input(&self, state: &mut State) -> Result<(), String> {
         while let Some(header) = state.input.first_chunk::<8>() {
             let header = Header::read_from_bytes(header).expect("eight bytes");
             let len = header.plen.get() as usize;
@@ -32,7 +32,7 @@ impl Inner {
     }
 
     fn take_pdu(&self, header: Header, pdu: &[u8], state: &mut State) -> Result<(), String> {
-        let Digests { header: digest, .. } = self.manners.digests;
+        let Digests { header: digest, .. } = self.queue_config.digests;
         if header.kind == kind::C2H_TERM {
             return Err(format!("the target ended the connection: {pdu:02x?}"));
         }
@@ -47,7 +47,7 @@ impl Inner {
             kind::CAPSULE_RESP if pdu.len() == data_at => self.response(pdu, state),
             kind::R2T if pdu.len() == data_at => self.ready_to_transfer(pdu, state),
             kind::C2H_DATA => self.data(header, pdu, data_at, state),
-            _ => Err("the kind or the length is wrong".into()),
+            _ => Err("the PDU type or length is wrong".into()),
         }
     }
 
@@ -60,10 +60,10 @@ impl Inner {
             return Err(format!("success after {} of {} bytes", pending.filled, pending.input.len()));
         }
         let head = cqe.sq_head.get();
-        let flow = !self.manners.no_flow_control;
-        let right = if flow { head < self.manners.entries } else { head == 0xFFFF };
-        let is_refusal = pending.connect && !status.is_success();
-        if !right && !is_refusal {
+        let flow = !self.queue_config.no_flow_control;
+        let right = if flow { head < self.queue_config.entries } else { head == 0xFFFF };
+        let is_rejection = pending.connect && !status.is_success();
+        if !right && !is_rejection {
             return Err(format!("the queue head is {head}"));
         }
         end(pending, status, cqe.dw0.get());
@@ -74,13 +74,13 @@ impl Inner {
         let (data, _) = DataPdu::read_from_prefix(pdu).expect("24 bytes");
         let len = data.length.get() as usize;
         let pdo = usize::from(header.pdo);
-        let trailer = self.manners.digests.data_bytes();
-        let alignment = (usize::from(self.manners.alignment) + 1) * 4;
+        let trailer = self.queue_config.digests.data_bytes();
+        let alignment = (usize::from(self.queue_config.alignment) + 1) * 4;
         if pdo < data_at || !pdo.is_multiple_of(alignment) || pdo + len + trailer != pdu.len() || len == 0 {
             return Err(format!("data of {len} bytes at {pdo}"));
         }
         let bytes = &pdu[pdo..pdo + len];
-        if (header.flags & flags::DDGST != 0) != self.manners.digests.data
+        if (header.flags & flags::DDGST != 0) != self.queue_config.digests.data
             || trailer > 0 && pdu[pdo + len..] != crc32c(bytes).to_le_bytes()
         {
             return Err("the data digest is wrong".into());
@@ -88,16 +88,16 @@ impl Inner {
         let pending = outstanding(state, data.cccid.get())?;
         let (from, to) = (data.offset.get() as usize, data.offset.get() as usize + len);
         if from != pending.filled || to > pending.input.len() {
-            return Err(format!("data to {from}..{to}, expected are those from {}", pending.filled));
+            return Err(format!("C2HData for {from}..{to}, expected offset {}", pending.filled));
         }
         pending.input[from..to].copy_from_slice(bytes);
         pending.filled = to;
         let (last, success) = (header.flags & flags::LAST != 0, header.flags & flags::SUCCESS != 0);
-        if last != (to == pending.input.len()) || success && !(last && self.manners.no_flow_control) {
+        if last != (to == pending.input.len()) || success && !(last && self.queue_config.no_flow_control) {
             return Err("the flags are wrong".into());
         }
         if success {
-            self.env.marks().hit("host: success by the flag of the data");
+            self.env.marks().hit("host: completion by the C2HData SUCCESS flag");
             end(pending, Status::SUCCESS, 0);
         }
         Ok(())
@@ -108,10 +108,10 @@ impl Inner {
         let cid = r2t.cccid.get();
         let pending = outstanding(state, cid)?;
         let (from, len) = (r2t.offset.get() as usize, r2t.length.get() as usize);
-        if from != pending.asked || len == 0 || from + len > pending.output.len() {
-            return Err(format!("asked for {len} bytes from {from}, expected is {}", pending.asked));
+        if from != pending.requested || len == 0 || from + len > pending.output.len() {
+            return Err(format!("R2T for {len} bytes at {from}, expected {}", pending.requested));
         }
-        pending.asked = from + len;
+        pending.requested = from + len;
         let wanted = pending.output[from..from + len].to_vec();
         let mut at = 0;
         while at < len {
@@ -123,20 +123,26 @@ impl Inner {
             };
             let piece = &wanted[at..at + part];
             let last = at + part == len;
-            let pdu =
-                bytes::h2c_data(self.manners.digests, cid, r2t.ttag.get(), (from + at) as u32, piece, last);
+            let pdu = bytes::h2c_data(
+                self.queue_config.digests,
+                cid,
+                r2t.ttag.get(),
+                (from + at) as u32,
+                piece,
+                last,
+            );
             state.send(&pdu);
             at += part;
         }
         let queued = state.queued;
-        outstanding(state, cid)?.asked_end = queued;
+        outstanding(state, cid)?.requested_end = queued;
         Ok(())
     }
 }
 
 fn outstanding(state: &mut State, cid: u16) -> Result<&mut Pending, String> {
     let pending = state.pending.get_mut(&cid).filter(|pending| pending.ended.is_none());
-    pending.ok_or_else(|| format!("nobody waits for command {cid}"))
+    pending.ok_or_else(|| format!("command {cid} is not outstanding"))
 }
 
 fn end(pending: &mut Pending, status: Status, dw0: u32) {

@@ -9,13 +9,13 @@ use ashlar_env::units::BlockSize;
 use ashlar_sim::conformance::{sleep, within};
 use ashlar_sim::{Control, Crash, DiskGeometry, Failure, NodeId, Prng, Profile, Rate, Report, Sim, SimEnv};
 
-use crate::books::Books;
+use crate::bugs::Bug;
 use crate::bytes::Digests;
-use crate::controller::Wish;
-use crate::flaw::Flaw;
+use crate::controller::ControllerConfig;
 use crate::host::{Host, PRIVATE_BLOCKS, WORKERS_MAX};
+use crate::model::Model;
 use crate::node::{NodePlan, PORT, Shared, SubsystemPlan, VolumePlan};
-use crate::queue::Manners;
+use crate::queue::QueueConfig;
 
 /// Maximum number of hosts in a run.
 pub const HOSTS_MAX: u64 = 3;
@@ -29,9 +29,9 @@ pub const MARKS: &[&str] = &[
     "net: stall",
     "mesh: link full",
     "host: abort answered",
-    "host: back before the target gave its old controller up",
+    "host: reconnected before its old controller was terminated",
     "host: clean shutdown",
-    "host: command identifier of a lost command used again",
+    "host: reused the CID of a lost command",
     "host: command timed out",
     "host: compare-and-write hit",
     "host: compare-and-write missed",
@@ -39,12 +39,12 @@ pub const MARKS: &[&str] = &[
     "host: connection lost within the data of an R2T",
     "host: died",
     "host: dropped its connections",
-    "host: error of the medium",
+    "host: media error",
     "host: keep-alive timeout ended the controller",
-    "host: success by the flag of the data",
+    "host: completion by the C2HData SUCCESS flag",
     "host: write of unknown outcome",
     "target: all connections ended while writes were in doubt",
-    "target: cut off",
+    "target: partitioned",
     "target: paused",
     "target: power failure",
     "target: process crash",
@@ -55,50 +55,53 @@ const REPRODUCE: &str = "ASHLAR_SEED={seed} cargo test --profile sim -p ashlar-n
                          --ignored --exact one_seed --nocapture";
 
 /// State of the task that injects faults and runs the final checks.
-struct Director {
+struct Nemesis {
     env: SimEnv,
     control: Control,
     rng: Prng,
     plan: Rc<NodePlan>,
     target: Shared,
-    books: Rc<RefCell<Books>>,
+    model: Rc<RefCell<Model>>,
     hosts: Vec<(NodeId, Rc<Host>)>,
     healed: Rc<Cell<bool>>,
-    lives: u64,
+    incarnations: u64,
     crashes_left: u64,
-    media_err: bool,
+    media_errors_expected: bool,
 }
 
 /// Returns true if this seed injects disk errors.
-fn media_err(seed: u64) -> bool {
+fn media_errors_expected(seed: u64) -> bool {
     seed % 8 == 7
 }
 
 fn profile(seed: u64) -> Profile {
-    let mut profile =
-        if media_err(seed) { Profile::swarm_with_disk_errors(seed) } else { Profile::swarm(seed) };
+    let mut profile = if media_errors_expected(seed) {
+        Profile::swarm_with_disk_errors(seed)
+    } else {
+        Profile::swarm(seed)
+    };
     // With a smaller window, a PDU would exceed the target's stall timeout.
     profile.net.window_bytes = profile.net.window_bytes.max(1024);
     // A disk-error profile must inject errors, or it would test nothing.
-    if media_err(seed) && profile.disk.write_error == Rate::NEVER {
+    if media_errors_expected(seed) && profile.disk.write_error == Rate::NEVER {
         profile.disk.write_error = Rate::percent(1);
     }
     profile.disk.write_error_persists = false;
     profile
 }
 
-/// Runs `seed` with `flaw` planted into the target's volumes.
+/// Runs `seed` with `bug` planted into the target's volumes.
 ///
 /// # Errors
 /// The violation that a checker found.
-pub fn run(seed: u64, flaw: Flaw) -> Result<Report, Failure> {
+pub fn run(seed: u64, bug: Bug) -> Result<Report, Failure> {
     let mut rng = Prng::split(seed, "plan", 0);
     let profile = profile(seed);
     let sim = Sim::new(seed, profile).reproduce_by(REPRODUCE);
     let control = sim.control();
-    let plan = Rc::new(draw_node(&control, &mut rng, flaw));
-    let director = control.node("director", 1);
-    let books = Rc::new(RefCell::new(Books::new(&plan)));
+    let plan = Rc::new(random_node(&control, &mut rng, bug));
+    let nemesis = control.node("director", 1);
+    let model = Rc::new(RefCell::new(Model::new(&plan)));
     let target: Shared = Rc::new(RefCell::new(Some(plan.start(&control, 0))));
     let healed = Rc::new(Cell::new(false));
     let count = rng.between(1, HOSTS_MAX);
@@ -108,14 +111,14 @@ pub fn run(seed: u64, flaw: Flaw) -> Result<Report, Failure> {
             number,
             plan: Rc::clone(&plan),
             target: Rc::clone(&target),
-            wish: draw_wish(&mut rng, &plan, number),
+            config: random_controller_config(&mut rng, &plan, number),
             workers: rng.between(1, WORKERS_MAX),
             bytes_max: if profile.net.window_bytes < 16 << 10 { 16 << 10 } else { 128 << 10 },
-            media_err: media_err(seed),
-            books: Rc::clone(&books),
+            media_errors_expected: media_errors_expected(seed),
+            model: Rc::clone(&model),
             budget: Cell::new(rng.between(20, 160) / count),
             healed: Rc::clone(&healed),
-            doubts: RefCell::default(),
+            uncertain: RefCell::default(),
             done: Cell::new(false),
         };
         (node, Rc::new(host))
@@ -126,30 +129,30 @@ pub fn run(seed: u64, flaw: Flaw) -> Result<Report, Failure> {
         control.spawn_on(*node, 0, |env| host.run(env));
     }
     let crashes_left = rng.below(3);
-    let env = control.env(director, 0);
-    let media_err = media_err(seed);
-    let it = Director {
+    let env = control.env(nemesis, 0);
+    let media_errors_expected = media_errors_expected(seed);
+    let it = Nemesis {
         env,
         control: control.clone(),
         rng,
         plan,
         target,
-        books,
+        model,
         hosts,
         healed,
-        lives: 0,
+        incarnations: 0,
         crashes_left,
-        media_err,
+        media_errors_expected,
     };
-    control.goal_on(director, 0, |_| it.direct());
+    control.goal_on(nemesis, 0, |_| it.run_nemesis());
     sim.run()
 }
 
-fn draw_node(control: &Control, rng: &mut Prng, flaw: Flaw) -> NodePlan {
+fn random_node(control: &Control, rng: &mut Prng, bug: Bug) -> NodePlan {
     let reactors = rng.between(1, 3) as u16;
     let node = control.node("target", reactors);
     let volumes: Vec<VolumePlan> =
-        (0..rng.between(1, 3)).map(|number| draw_volume(control, rng, number, reactors)).collect();
+        (0..rng.between(1, 3)).map(|number| random_volume(control, rng, number, reactors)).collect();
     let mut subsystems: Vec<SubsystemPlan> = vec![BTreeMap::new(); rng.between(1, 2) as usize];
     // Each volume is in at least one subsystem, and sometimes in both.
     for volume in 0..volumes.len() {
@@ -162,10 +165,10 @@ fn draw_node(control: &Control, rng: &mut Prng, flaw: Flaw) -> NodePlan {
         }
     }
     subsystems.retain(|subsystem| !subsystem.is_empty());
-    NodePlan { node, reactors, volumes, subsystems, flaw }
+    NodePlan { node, reactors, volumes, subsystems, bug }
 }
 
-fn draw_volume(control: &Control, rng: &mut Prng, number: u64, reactors: u16) -> VolumePlan {
+fn random_volume(control: &Control, rng: &mut Prng, number: u64, reactors: u16) -> VolumePlan {
     // (volume block size, disk block size, disk sector size). A volume's block is never larger than a sector,
     // because a power failure could tear it, and pass-through volumes do not protect against that.
     let shapes = [(BlockSize::B512, 512, 512), (BlockSize::B512, 4096, 512), (BlockSize::B4096, 4096, 4096)];
@@ -185,57 +188,57 @@ fn draw_volume(control: &Control, rng: &mut Prng, number: u64, reactors: u16) ->
     VolumePlan { disk, block, blocks, volatile_cache: geometry.volatile_cache, home }
 }
 
-fn draw_wish(rng: &mut Prng, plan: &NodePlan, host: u16) -> Wish {
+fn random_controller_config(rng: &mut Prng, plan: &NodePlan, host: u16) -> ControllerConfig {
     let digests = Digests { header: rng.hits(Rate::percent(50)), data: rng.hits(Rate::percent(50)) };
     let slow = rng.hits(Rate::percent(25));
-    let rest_ms = if slow { [5, 200, 40_000][rng.index(3)] } else { 0 };
-    let manners = Manners {
+    let read_pause_ms = if slow { [5, 200, 40_000][rng.index(3)] } else { 0 };
+    let queue_config = QueueConfig {
         digests,
         alignment: if rng.hits(Rate::percent(50)) { rng.below(32) as u8 } else { 0 },
         entries: rng.between(16, 128) as u16,
         no_flow_control: rng.hits(Rate::percent(50)),
-        rest_max: Duration::from_millis(rest_ms),
+        read_pause_max: Duration::from_millis(read_pause_ms),
     };
-    Wish {
+    ControllerConfig {
         address: (plan.node.ip(0), PORT).into(),
         subsystem: 0,
         host,
         queues: 1,
         kato_ms: if rng.hits(Rate::percent(70)) { 1000 * rng.between(1, 6) as u32 } else { 0 },
         identifies: true,
-        manners,
+        queue_config,
     }
 }
 
-impl Director {
-    async fn direct(mut self) {
-        let mut patience = 60;
-        while !self.hosts.iter().all(|(_, host)| host.done.get()) && patience > 0 {
-            patience -= 1;
+impl Nemesis {
+    async fn run_nemesis(mut self) {
+        let mut attempts = 60;
+        while !self.hosts.iter().all(|(_, host)| host.done.get()) && attempts > 0 {
+            attempts -= 1;
             let time = Duration::from_micros(self.rng.tail(60_000));
             sleep(&self.env, time).await;
-            self.mischief().await;
+            self.inject_fault().await;
             self.fence_if_idle();
         }
         self.heal().await;
-        self.audit("the hosts have stopped").await;
+        self.audit("after the hosts stopped").await;
         let how = if self.rng.hits(Rate::percent(70)) { Crash::Power } else { Crash::Process };
         self.crash(how).await;
-        self.audit("the node has started from its disks alone").await;
+        self.audit("after a cold restart").await;
     }
 
     /// Fences all open writes if the target has no connections, because none can take effect after that.
     fn fence_if_idle(&self) {
-        let idle = self.target.borrow().as_ref().is_some_and(|life| life.connections() == 0);
+        let idle = self.target.borrow().as_ref().is_some_and(|incarnation| incarnation.connections() == 0);
         if idle {
-            if self.books.borrow().open_writes() > 0 {
+            if self.model.borrow().unresolved_writes() > 0 {
                 self.env.marks().hit("target: all connections ended while writes were in doubt");
             }
-            self.books.borrow_mut().fence(&self.env);
+            self.model.borrow_mut().fence(&self.env);
         }
     }
 
-    async fn mischief(&mut self) {
+    async fn inject_fault(&mut self) {
         match self.rng.below(24) {
             0 | 1 if self.crashes_left > 0 => {
                 self.crashes_left -= 1;
@@ -248,12 +251,12 @@ impl Director {
                 let time = Duration::from_micros(self.rng.tail(500_000));
                 self.control.pause(self.plan.node, time);
             }
-            3 | 4 => self.cut_off().await,
+            3 | 4 => self.partition_target().await,
             5 => self.control.reset_connections(self.plan.node),
             6 => self.kill_host().await,
             // Further errors from an already failing disk add no coverage.
-            _ if self.books.borrow().media_errors > 20 => {
-                self.books.borrow_mut().media_errors = 0;
+            _ if self.model.borrow().media_errors > 20 => {
+                self.model.borrow_mut().media_errors = 0;
                 self.crash(Crash::Process).await;
             }
             _ => {}
@@ -262,9 +265,9 @@ impl Director {
 
     /// Waits briefly for a moment just after a write was sent, when a crash is most likely to expose a bug.
     async fn await_writes(&mut self) {
-        let open = self.books.borrow().open_writes();
+        let open = self.model.borrow().unresolved_writes();
         for _ in 0..300 {
-            if self.books.borrow().open_writes() > open {
+            if self.model.borrow().unresolved_writes() > open {
                 break;
             }
             sleep(&self.env, Duration::from_micros(100)).await;
@@ -278,16 +281,16 @@ impl Director {
         self.env.marks().hit(name);
         self.target.borrow_mut().take();
         self.control.crash(self.plan.node, how);
-        self.books.borrow_mut().crashed(how);
+        self.model.borrow_mut().crashed(how);
         let time = Duration::from_micros(self.rng.tail(1_000_000));
         sleep(&self.env, time).await;
         self.control.restart(self.plan.node);
-        self.lives += 1;
-        *self.target.borrow_mut() = Some(self.plan.start(&self.control, self.lives));
+        self.incarnations += 1;
+        *self.target.borrow_mut() = Some(self.plan.start(&self.control, self.incarnations));
     }
 
-    async fn cut_off(&mut self) {
-        self.env.marks().hit("target: cut off");
+    async fn partition_target(&mut self) {
+        self.env.marks().hit("target: partitioned");
         let (host, target) = (self.hosts[self.rng.index(self.hosts.len())].0, self.plan.node);
         let both = self.rng.hits(Rate::percent(50));
         self.control.set_path_down(host, target, None, true);
@@ -320,35 +323,35 @@ impl Director {
         let all_done = async {
             while !self.hosts.iter().all(|(_, host)| host.done.get()) {
                 sleep(&self.env, Duration::from_millis(100)).await;
-                let broken = self.media_err && self.books.borrow().media_errors > 20;
+                let broken = self.media_errors_expected && self.model.borrow().media_errors > 20;
                 if broken {
                     self.hosts.iter().for_each(|(_, host)| host.budget.set(0));
                 }
             }
         };
         if within(&self.env, Duration::from_secs(900), all_done).await.is_none() {
-            self.env.fail("liveness", "the hosts' commands do not end though the faults are over");
+            self.env.fail("liveness", "commands still hang after fault injection has ended");
         }
     }
 
     /// Waits until the target is idle, checks for leaks, and reads every block.
     async fn audit(&mut self, when: &str) {
         self.settle(when).await;
-        self.books.borrow_mut().fence(&self.env);
+        self.model.borrow_mut().fence(&self.env);
         let host = Rc::clone(&self.hosts[0].1);
         let reader = self.control.env(self.hosts[0].0, 0);
         let disks: Vec<_> = self.plan.volumes.iter().map(|volume| volume.disk).collect();
         let heal = || disks.iter().for_each(|&disk| self.control.heal_disk(disk));
         let audit = host.audit(&reader, heal);
         if within(&self.env, Duration::from_secs(600), audit).await.is_none() {
-            self.env.fail("liveness", format!("the audit did not end: {when}"));
+            self.env.fail("liveness", format!("the audit did not finish {when}"));
         }
         self.settle(when).await;
     }
 
     async fn settle(&self, when: &str) {
-        let left = || self.target.borrow().as_ref().and_then(|life| life.left_over());
-        let no_keep_alive = self.hosts.iter().any(|(_, host)| host.wish.kato_ms == 0);
+        let left = || self.target.borrow().as_ref().and_then(|incarnation| incarnation.leaks());
+        let no_keep_alive = self.hosts.iter().any(|(_, host)| host.config.kato_ms == 0);
         for round in 0..3000 {
             if left().is_none() {
                 return;
@@ -361,7 +364,7 @@ impl Director {
             sleep(&self.env, Duration::from_millis(100)).await;
         }
         if let Some(left) = left() {
-            self.env.fail("left over", format!("{left}: {when}"));
+            self.env.fail("leak", format!("{left}: {when}"));
         }
     }
 }

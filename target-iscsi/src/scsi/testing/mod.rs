@@ -1,7 +1,7 @@
 //! Fixtures for reservation, copy and token tests: an in-memory target and nexuses that send commands.
 
-pub mod bench;
+pub mod fixture;
 pub mod store;
 
-pub use bench::{Bench, Host};
+pub use fixture::{Bench, Host};
 pub use store::{Store, block_on, issuer};

@@ -40,7 +40,7 @@ impl Exchange {
     }
 
     fn answer(&mut self, which: u8, byte: u8) -> &mut Self {
-        self.record(op::ANSWER, &[which, byte])
+        self.record(op::ANSWER_R2T, &[which, byte])
     }
 
     fn wait(&mut self, ms: u16) -> &mut Self {
@@ -65,11 +65,11 @@ pub fn seeds() -> Seeds {
     keep("reservations".into(), reservations());
     keep("unread".into(), unread());
     keep("starved".into(), starved());
-    keep("left-amid-data".into(), left_amid_data());
+    keep("left-amid-data".into(), disconnect_during_data());
     keep("terminated".into(), terminated());
     keep("silent".into(), silent());
     keep("reset-by-cc".into(), reset());
-    keep("crowd".into(), crowd());
+    keep("crowd".into(), many_connections());
     seeds
 }
 
@@ -77,7 +77,7 @@ pub fn seeds() -> Seeds {
 fn discovery(digest: u8, piece: u8) -> Exchange {
     let digests = Digests::of_field(digest);
     let mut exchange = Exchange::new(NOTHING | digest, piece);
-    let who = Identity { subsystem: DISCOVERY_NQN.into(), ..identity(1) };
+    let host_identity = Identity { subsystem: DISCOVERY_NQN.into(), ..identity(1) };
     let mut connect = bytes::connect(0, 0, 31, 5000);
     connect.cdw11 = (31 | 1 << 18).into();
     let mut log = bytes::sqe(admin::GET_LOG_PAGE, 4, 1024);
@@ -85,7 +85,7 @@ fn discovery(digest: u8, piece: u8) -> Exchange {
     let mut identify = bytes::sqe(admin::IDENTIFY, 5, 4096);
     identify.cdw10 = 1.into();
     exchange.raw(0, &bytes::ic_req(digests));
-    exchange.raw(0, &bytes::capsule(digests, &connect, &bytes::connect_data(&who, 0xFFFF)));
+    exchange.raw(0, &bytes::capsule(digests, &connect, &bytes::connect_data(&host_identity, 0xFFFF)));
     for sqe in [
         bytes::property_get(1, 0, true),
         bytes::property_set(2, 0x14, 0x46_0001),
@@ -98,7 +98,7 @@ fn discovery(digest: u8, piece: u8) -> Exchange {
     ] {
         exchange.raw(0, &bytes::capsule(digests, &sqe, &[]));
     }
-    exchange.record(op::LEAVE, &[0, 0]);
+    exchange.record(op::DISCONNECT, &[0, 0]);
     exchange
 }
 
@@ -189,30 +189,30 @@ fn unread() -> Exchange {
         exchange.command(IO, &bytes::io(opcode::READ, cid, 0, 256), &[]);
     }
     exchange.record(op::READ, &[IO, 0xFF, 0xFF]).wait(1000);
-    exchange.record(op::LEAVE, &[IO, 1]);
+    exchange.record(op::DISCONNECT, &[IO, 1]);
     exchange
 }
 
 fn starved() -> Exchange {
     let mut exchange = Exchange::new(QUEUE, 0);
     for _ in 0..60 {
-        exchange.record(op::STARVE, &1u16.to_le_bytes());
+        exchange.record(op::TAKE_BUFFER, &1u16.to_le_bytes());
     }
     exchange.command(IO, &inline(opcode::WRITE, 1, 0, 8), &[0xA5; 4096]);
     exchange.command(IO, &bytes::io(opcode::WRITE, 2, 8, 64), &[]);
     exchange.command(IO, &bytes::io(opcode::READ, 3, 0, 64), &[]);
-    exchange.record(op::STARVE, &[0, 0]).wait(1).answer(IO, 9);
+    exchange.record(op::TAKE_BUFFER, &[0, 0]).wait(1).answer(IO, 9);
     exchange
 }
 
 /// Builds a session that disconnects in the middle of R2T data while another write is in flight on the disk.
-fn left_amid_data() -> Exchange {
+fn disconnect_during_data() -> Exchange {
     let mut exchange = Exchange::new(QUEUE | HELD, 0);
     exchange.command(IO, &bytes::io(opcode::WRITE, 1, 0, 64), &[]).answer(IO, 1);
     exchange.command(IO, &bytes::io(opcode::WRITE, 2, 0, 64), &[]);
     let data = bytes::h2c_data(Digests::NONE, 2, 30, 0, &[3; 512], false);
     exchange.raw(IO, &data[..300]);
-    exchange.record(op::LEAVE, &[IO, 1]).record(op::COMPLETE, &[1]).wait(100);
+    exchange.record(op::DISCONNECT, &[IO, 1]).record(op::COMPLETE, &[1]).wait(100);
     exchange
 }
 
@@ -230,7 +230,7 @@ fn terminated() -> Exchange {
 /// Builds a session with ICReq, Connect and keep-alive timeouts.
 fn silent() -> Exchange {
     let mut exchange = Exchange::new(ADMIN, 0);
-    exchange.record(op::DIAL, &[]).record(op::DIAL, &[]);
+    exchange.record(op::CONNECT_TCP, &[]).record(op::CONNECT_TCP, &[]);
     exchange.raw(1, &bytes::ic_req(Digests::BOTH)).raw(2, &bytes::ic_req(Digests::BOTH)[..100]);
     let mut keep_alive = bytes::sqe(admin::SET_FEATURES, 3, 0);
     (keep_alive.cdw10, keep_alive.cdw11) = (0xF.into(), 1000.into());
@@ -247,7 +247,7 @@ fn reset() -> Exchange {
     exchange.command(0, &bytes::property_set(3, 0x14, 0), &[]);
     exchange.record(op::COMPLETE, &[0]);
     exchange.command(0, &bytes::property_set(4, 0x14, 0x46_0001), &[]);
-    exchange.record(op::DIAL, &[]).raw(2, &bytes::ic_req(Digests::NONE));
+    exchange.record(op::CONNECT_TCP, &[]).raw(2, &bytes::ic_req(Digests::NONE));
     let connect = bytes::connect(5, 1, 31, 0);
     exchange.command(2, &connect, &bytes::connect_data(&identity(1), 1));
     exchange.command(2, &bytes::io(opcode::READ, 6, 0, 8), &[]);
@@ -255,11 +255,11 @@ fn reset() -> Exchange {
 }
 
 /// Builds many connections that never complete Connect.
-fn crowd() -> Exchange {
+fn many_connections() -> Exchange {
     let mut exchange = Exchange::new(NOTHING, 0);
     let capsule = bytes::capsule(Digests::NONE, &bytes::connect(1, 0, 31, 0), &[0; 8192]);
     for which in 1..8 {
-        exchange.record(op::DIAL, &[]).raw(which, &bytes::ic_req(Digests::NONE));
+        exchange.record(op::CONNECT_TCP, &[]).raw(which, &bytes::ic_req(Digests::NONE));
         exchange.raw(which, &capsule[..capsule.len() - usize::from(which)]);
     }
     exchange

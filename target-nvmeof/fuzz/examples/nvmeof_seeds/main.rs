@@ -76,10 +76,10 @@ fn transport() -> Seeds {
     seeds.push(("silence".into(), [&[4, 0][..], &record(op::WAIT, &20_000u16.to_le_bytes())].concat()));
     let mut starved = vec![0x60, 0];
     for _ in 0..8 {
-        push(&mut starved, op::STARVE, &1u16.to_le_bytes());
+        push(&mut starved, op::TAKE_BUFFER, &1u16.to_le_bytes());
     }
     reads_and_writes(&mut starved);
-    push(&mut starved, op::STARVE, &[0, 0]);
+    push(&mut starved, op::TAKE_BUFFER, &[0, 0]);
     push(&mut starved, op::READ, &[0xFF, 0xFF]);
     seeds.push(("starved".into(), starved));
     let mut unread = vec![0x60, 0];

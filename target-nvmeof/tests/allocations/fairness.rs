@@ -15,23 +15,23 @@ const BEFORE_OTHERS: usize = 16;
 const BYTES: usize = 4096;
 
 #[test]
-fn a_flood_is_served_a_part_at_a_time() {
+fn a_flood_is_served_in_time_slices() {
     let env = NoAllocEnv::new();
     serve(&env, &null(&env));
-    let [mut quiet, flood] = [(); 2].map(|()| Host::connect(&env, Digests::NONE, FLOOD + 1));
-    let mut one = quiet.batch([(io::READ, 8)].into_iter(), BLOCKS);
+    let [mut light, flood] = [(); 2].map(|()| Host::connect(&env, Digests::NONE, FLOOD + 1));
+    let mut one = light.batch([(io::READ, 8)].into_iter(), BLOCKS);
     // Establish this connection as one that runs at queue depth 1.
-    (0..100).for_each(|_| quiet.run(&mut one));
+    (0..100).for_each(|_| light.run(&mut one));
     let batch = flood.batch((0..FLOOD).map(|_| (io::READ, 8)), BLOCKS);
     flood.send(&batch);
     let mut served = 0;
     while served < usize::from(FLOOD) {
-        let before = quiet.received_bytes();
-        quiet.send(&one);
+        let before = light.received_bytes();
+        light.send(&one);
         env.poll_tasks();
-        assert!(quiet.received_bytes() >= before + BYTES, "it has its turn beside the flood");
+        assert!(light.received_bytes() >= before + BYTES, "the other connection is served during the flood");
         let now = flood.received_bytes() / BYTES;
-        assert!(now - served <= BEFORE_OTHERS, "{} commands in one turn", now - served);
+        assert!(now - served <= BEFORE_OTHERS, "{} commands in one time slice", now - served);
         served = now;
     }
 }

@@ -44,11 +44,11 @@ pub const LARGE_VOLUME_BLOCKS: u64 = LARGE_VOLUME_BYTES / 512;
 pub const ATTACHED: u32 = 3;
 const REACTORS: u16 = 2;
 /// Timeout for the target's resources to return to their baseline.
-pub const SETTLE: Duration = Duration::from_secs(30);
+pub const SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-type Carried = Message<ashlar_sim::SimAccepted>;
+type MeshMessage = Message<ashlar_sim::SimAccepted>;
 type TestVolume = Limited<SimEnv, AnyVolume<SimEnv, SimDisk, SimMesh<Unsent>, Unsent, Store>>;
-type TestServer = Server<SimEnv, TestVolume, Carried, SimMesh<Carried>>;
+type TestServer = Server<SimEnv, TestVolume, MeshMessage, SimMesh<MeshMessage>>;
 
 /// Message type for volumes on other reactors. Never sent, because the fixture has none.
 pub struct Unsent(VolumeMessage);
@@ -81,13 +81,13 @@ pub fn limits() -> Limits {
 }
 
 /// The host that misbehaves in the cases.
-pub const CULPRIT: u8 = 0xC1;
+pub const ATTACKER: u8 = 0xC1;
 /// The witnesses: description, host, NSID, and block count of every eighth command. The last one is the
 /// misbehaving host itself, on another controller.
 const WITNESSES: [(&str, u8, u32, u32); 3] = [
     ("another host on the same volume", 0xA1, 1, 256),
     ("another host on another volume", 0xA2, 2, 8),
-    ("the same host", CULPRIT, 1, 128),
+    ("the same host", ATTACKER, 1, 128),
 ];
 /// Blocks of each witness.
 const WITNESS_BLOCKS: u64 = 1024;
@@ -98,10 +98,10 @@ const POOL: PoolPlan = PoolPlan { limits: [64, 32, 16, 72, 8] };
 
 /// The environment of a test case.
 #[derive(Clone)]
-pub struct Arena {
+pub struct Fixture {
     pub env: SimEnv,
     /// A second client node, separate from the witnesses.
-    pub crowd: SimEnv,
+    pub attackers: SimEnv,
     pub control: Control,
     pub address: SocketAddr,
     target: NodeId,
@@ -111,9 +111,9 @@ pub struct Arena {
     disks: [DiskId; 2],
     store: Store,
     /// Reservation notices forwarded to other protocols.
-    carried: Rc<RefCell<Vec<Notice>>>,
+    forwarded: Rc<RefCell<Vec<Notice>>>,
     /// Name of the current case, for the witnesses' failure messages.
-    playing: Rc<RefCell<String>>,
+    current_case: Rc<RefCell<String>>,
     /// The target's resource usage with only idle witnesses connected.
     baseline: Option<Resources>,
 }
@@ -126,7 +126,7 @@ struct Store {
 }
 
 /// Latency of persisting a reservation state.
-pub const STORE_TIME: Duration = Duration::from_millis(1);
+pub const STORE_LATENCY: Duration = Duration::from_millis(1);
 
 impl ReservationStore for Store {
     fn save(
@@ -136,7 +136,7 @@ impl ReservationStore for Store {
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let (this, record) = (self.clone(), state.clone().into());
         async move {
-            this.env.sleep_until(this.env.now().plus(STORE_TIME)).await;
+            this.env.sleep_until(this.env.now().plus(STORE_LATENCY)).await;
             this.records.borrow_mut().insert(volume, record);
             Ok(())
         }
@@ -166,25 +166,25 @@ pub fn identity(name: u8) -> Identity {
     }
 }
 
-/// Runs `play` against a new target while the witnesses do I/O.
+/// Runs `body` against a new target while the witnesses do I/O.
 pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     seed: u64,
-    play: impl FnOnce(Arena) -> F + 'static,
+    body: impl FnOnce(Fixture) -> F + 'static,
 ) {
     let profile = Profile { pool: POOL, ..Profile::fault_free() };
     let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-nvmeof --test hostile");
     let target = sim.node("target", REACTORS);
-    let arena = Arena {
+    let fixture = Fixture {
         env: sim.env(sim.node("case", 1), 0),
-        crowd: sim.env(sim.node("crowd", 1), 0),
+        attackers: sim.env(sim.node("attackers", 1), 0),
         control: sim.control(),
         address: (target.ip(0), 4420).into(),
         target,
         servers: Rc::default(),
         volumes: Rc::default(),
         throttle: Throttle::new(sim.env(target, 0)),
-        carried: Rc::default(),
-        playing: Rc::default(),
+        forwarded: Rc::default(),
+        current_case: Rc::default(),
         baseline: None,
         store: Store { env: sim.env(target, 0), records: Rc::default() },
         disks: [VOLUME_BYTES, LARGE_VOLUME_BYTES].map(|bytes| {
@@ -194,42 +194,42 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
             sim.disk(&format!("disk of {bytes} bytes"), geometry)
         }),
     };
-    let arena = Arena { volumes: Rc::new(open(&sim, &arena)), ..arena };
-    let arena = Arena { servers: Rc::new(serve(&sim, &arena)), ..arena };
-    arena.attach(None);
+    let fixture = Fixture { volumes: Rc::new(open(&sim, &fixture)), ..fixture };
+    let fixture = Fixture { servers: Rc::new(serve(&sim, &fixture)), ..fixture };
+    fixture.attach(None);
     let ready = Rc::new(Cell::new(0));
-    let over = Rc::new(Cell::new(false));
-    let case = arena.env.node();
-    for (place, (name, host, nsid, blocks)) in WITNESSES.into_iter().enumerate() {
-        let node = if host == CULPRIT { case } else { sim.node(name, 1) };
-        let (ready, over, address) = (Rc::clone(&ready), Rc::clone(&over), arena.address);
-        let playing = Rc::clone(&arena.playing);
-        let range = (CASE_BLOCKS + place as u64 * WITNESS_BLOCKS, blocks);
+    let finished = Rc::new(Cell::new(false));
+    let case = fixture.env.node();
+    for (index, (name, host, nsid, blocks)) in WITNESSES.into_iter().enumerate() {
+        let node = if host == ATTACKER { case } else { sim.node(name, 1) };
+        let (ready, finished, address) = (Rc::clone(&ready), Rc::clone(&finished), fixture.address);
+        let current_case = Rc::clone(&fixture.current_case);
+        let range = (CASE_BLOCKS + index as u64 * WITNESS_BLOCKS, blocks);
         sim.goal_on(node, 0, move |env| async move {
-            if let Err(error) = witness(&env, address, (host, nsid), range, &ready, &over).await {
-                env.fail("witness", format!("{}: {name}: {error}", playing.borrow()));
+            if let Err(error) = witness(&env, address, (host, nsid), range, &ready, &finished).await {
+                env.fail("witness", format!("{}: {name}: {error}", current_case.borrow()));
             }
         });
     }
     sim.goal_on(case, 0, move |env| async move {
         while ready.get() < WITNESSES.len() {
-            arena.sleep(Duration::from_millis(1)).await;
+            fixture.sleep(Duration::from_millis(1)).await;
         }
-        arena.use_limits().await;
-        let baseline = Some(arena.resources_at_rest().await);
-        if let Err(error) = play(Arena { baseline, ..arena }).await {
+        fixture.warm_up_throttle().await;
+        let baseline = Some(fixture.idle_resources().await);
+        if let Err(error) = body(Fixture { baseline, ..fixture }).await {
             env.fail("hostile", error);
         }
-        over.set(true);
+        finished.set(true);
     });
     if let Err(failure) = sim.run() {
         panic!("{failure}");
     }
 }
 
-fn open(sim: &Sim, arena: &Arena) -> Vec<TestVolume> {
-    let here = sim.env(arena.target, 0);
-    (arena.disks.iter().zip(1..))
+fn open(sim: &Sim, fixture: &Fixture) -> Vec<TestVolume> {
+    let here = sim.env(fixture.target, 0);
+    (fixture.disks.iter().zip(1..))
         .map(|(disk, nsid)| {
             let settings = Settings {
                 id: volume_of(nsid),
@@ -239,14 +239,14 @@ fn open(sim: &Sim, arena: &Arena) -> Vec<TestVolume> {
                 scratch: scratch_pool(),
             };
             let disk = here.open_disk(*disk);
-            let volume = PassThrough::new(here.clone(), disk, settings, arena.store.clone());
-            let volume = AnyVolume::PassThrough(volume.expect("a sound disk"));
-            Limited::new(volume, arena.throttle.clone())
+            let volume = PassThrough::new(here.clone(), disk, settings, fixture.store.clone());
+            let volume = AnyVolume::PassThrough(volume.expect("a valid disk"));
+            Limited::new(volume, fixture.throttle.clone())
         })
         .collect()
 }
 
-fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
+fn serve(sim: &Sim, fixture: &Fixture) -> Vec<TestServer> {
     let config = ManagerConfig {
         limits: limits(),
         cntlid_min: 1,
@@ -256,22 +256,22 @@ fn serve(sim: &Sim, arena: &Arena) -> Vec<TestServer> {
         first_session: 1,
     };
     let mut servers = Vec::new();
-    for (reactor, mesh) in sim.mesh::<Carried>(arena.target).into_iter().enumerate() {
-        let env = sim.env(arena.target, reactor as u16);
+    for (reactor, mesh) in sim.mesh::<MeshMessage>(fixture.target).into_iter().enumerate() {
+        let env = sim.env(fixture.target, reactor as u16);
         let manager = (reactor == 0).then(|| config.clone());
         let server = Server::new(env, mesh.clone(), limits(), ReactorId(0), manager);
         if reactor == 0 {
-            server.listen(arena.address).expect("a free address");
+            server.listen(fixture.address).expect("the address is free");
         }
         let receiver = server.clone();
-        sim.spawn_on(arena.target, reactor as u16, move |_| async move {
+        sim.spawn_on(fixture.target, reactor as u16, move |_| async move {
             loop {
                 let (_, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
                 receiver.deliver(message);
             }
         });
-        let carried = Rc::clone(&arena.carried);
-        server.set_notice_forwarder(move |notices| carried.borrow_mut().extend_from_slice(notices));
+        let forwarded = Rc::clone(&fixture.forwarded);
+        server.set_notice_forwarder(move |notices| forwarded.borrow_mut().extend_from_slice(notices));
         servers.push(server);
     }
     servers
@@ -285,19 +285,19 @@ async fn witness(
     (host, nsid): (u8, u32),
     (first, blocks): (u64, u32),
     ready: &Cell<usize>,
-    over: &Cell<bool>,
+    finished: &Cell<bool>,
 ) -> Result<(), String> {
     let mut connected = Host::connect(env, address, &identity(host), Digests::BOTH).await?;
     let mut round = 0;
     ready.set(ready.get() + 1);
-    while !over.get() {
+    while !finished.get() {
         // Large transfers dominate the test's run time.
         let blocks = if round % 8 == 0 { blocks } else { 8 };
         let data = vec![host ^ round; blocks as usize * 512];
         let lba = first + u64::from(round) * u64::from(blocks) % WITNESS_BLOCKS;
         connected.write(nsid, lba, &data).await?;
         if connected.read(nsid, lba, blocks).await? != data {
-            return Err(format!("round {round}: what was written is not what is read"));
+            return Err(format!("round {round}: read data differs from written data"));
         }
         round = round.wrapping_add(1);
         env.sleep_until(env.now().plus(Duration::from_millis(500))).await;
@@ -317,11 +317,11 @@ impl Host {
     pub async fn connect(
         env: &SimEnv,
         address: SocketAddr,
-        who: &Identity,
+        host_identity: &Identity,
         digests: Digests,
     ) -> Result<Self, String> {
-        let (admin, cntlid) = admin_queue(env, address, who, digests).await?;
-        let io = io_queue(env, address, who, cntlid, 1, 127, digests).await?;
+        let (admin, cntlid) = admin_queue(env, address, host_identity, digests).await?;
+        let io = io_queue(env, address, host_identity, cntlid, 1, 127, digests).await?;
         Ok(Self { _admin: admin, io })
     }
 
@@ -344,12 +344,12 @@ impl Host {
 pub async fn admin_queue(
     env: &SimEnv,
     address: SocketAddr,
-    who: &Identity,
+    host_identity: &Identity,
     digests: Digests,
 ) -> Result<(Raw, u16), String> {
-    let mut raw = Raw::dial(env, address).await?;
+    let mut raw = Raw::open(env, address).await?;
     raw.initialize(digests).await?;
-    let done = raw.connect(0, 31, who, 0xFFFF, 0).await?.ok()?;
+    let done = raw.connect(0, 31, host_identity, 0xFFFF, 0).await?.ok()?;
     raw.command(&bytes::property_set(1, 0x14, 0x46_0001), &[]).await?.ok()?;
     let ready = raw.command(&bytes::property_get(2, 0x1C, false), &[]).await?.ok()?;
     if ready.cqe.dw0.get() != 1 {
@@ -362,26 +362,26 @@ pub async fn admin_queue(
 pub async fn io_queue(
     env: &SimEnv,
     address: SocketAddr,
-    who: &Identity,
+    host_identity: &Identity,
     cntlid: u16,
     qid: u16,
     sqsize: u16,
     digests: Digests,
 ) -> Result<Raw, String> {
-    let mut raw = Raw::dial(env, address).await?;
+    let mut raw = Raw::open(env, address).await?;
     raw.initialize(digests).await?;
-    raw.connect(qid, sqsize, who, cntlid, 0).await?.ok()?;
+    raw.connect(qid, sqsize, host_identity, cntlid, 0).await?.ok()?;
     Ok(raw)
 }
 
-impl Arena {
+impl Fixture {
     pub async fn sleep(&self, time: Duration) {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
-    /// Creates or heals a network partition between [`Self::crowd`] and the target.
-    pub fn cut_crowd(&self, cut: bool) {
-        self.control.set_partition(self.crowd.node(), self.target, cut);
+    /// Creates or heals a network partition between [`Self::attackers`] and the target.
+    pub fn partition_attackers(&self, partitioned: bool) {
+        self.control.set_partition(self.attackers.node(), self.target, partitioned);
     }
 
     /// Attaches `volume` as namespace [`ATTACHED`], replacing the previous one. `None` only detaches.
@@ -418,14 +418,14 @@ impl Arena {
     }
 
     /// Throttles one operation, so that the throttle's lazily created resources are part of the baseline.
-    async fn use_limits(&self) {
-        let who = identity(0xC3);
-        self.limit(Some(&who));
-        let initiator = InitiatorKey::of(&who.host_nqn);
-        let issuer = Issuer { initiator, ..Issuer::new(HostId(who.host_id), 0) };
+    async fn warm_up_throttle(&self) {
+        let host_identity = identity(0xC3);
+        self.limit(Some(&host_identity));
+        let initiator = InitiatorKey::of(&host_identity.host_nqn);
+        let issuer = Issuer { initiator, ..Issuer::new(HostId(host_identity.host_id), 0) };
         let range = BlockRange::new(Lba(0), 1).expect("a block");
         for _ in 0..2 {
-            self.volumes[0].execute(issuer, Operation::Read { range }).await.expect("a sound disk");
+            self.volumes[0].execute(issuer, Operation::Read { range }).await.expect("a valid disk");
         }
         self.limit(None);
     }
@@ -446,12 +446,12 @@ impl Arena {
     }
 
     /// Returns the notices forwarded to other protocols since the last call.
-    pub fn carried(&self) -> Vec<Notice> {
-        self.carried.take()
+    pub fn forwarded(&self) -> Vec<Notice> {
+        self.forwarded.take()
     }
 
     /// Injects reservation notices from another protocol on the last reactor.
-    pub fn tell(&self, notices: &[Notice]) {
+    pub fn notify(&self, notices: &[Notice]) {
         self.servers[usize::from(REACTORS) - 1].notify(notices);
     }
 
@@ -470,12 +470,12 @@ impl Arena {
     pub async fn case<F: Future<Output = Result<(), String>>>(
         &self,
         name: &str,
-        play: F,
+        body: F,
     ) -> Result<(), String> {
-        self.playing.replace(name.to_owned());
+        self.current_case.replace(name.to_owned());
         let media = self.media();
         let in_case = |error: String| format!("{name}: {error}");
-        play.await.map_err(in_case)?;
+        body.await.map_err(in_case)?;
         if self.media() != media {
             return Err(in_case("the media changed".into()));
         }
@@ -483,14 +483,14 @@ impl Arena {
         let mut host = after.map_err(|error| in_case(format!("no host can connect afterwards: {error}")))?;
         let read = host.read(1, 0, 8).await.map_err(in_case)?;
         if read != media[0][..4096] {
-            return Err(in_case("a host reads something else afterwards".into()));
+            return Err(in_case("a read after the case returned wrong data".into()));
         }
         drop(host);
         self.settle().await.map_err(in_case)
     }
 
     /// Samples resource usage while no witness command is in flight.
-    pub async fn resources_at_rest(&self) -> Resources {
+    pub async fn idle_resources(&self) -> Resources {
         // Wait until lazily created resources exist.
         self.sleep(Duration::from_secs(2)).await;
         let mut best = self.resources();
@@ -506,7 +506,7 @@ impl Arena {
 
     /// Waits until resource usage has returned to the baseline.
     pub async fn settle(&self) -> Result<(), String> {
-        let until = self.env.now().plus(SETTLE);
+        let until = self.env.now().plus(SETTLE_TIMEOUT);
         while Some(self.resources()) != self.baseline {
             if self.env.now() >= until {
                 return Err(format!("{:?} became {:?}", self.baseline, self.resources()));

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, admin, io as opcode};
 
-use crate::bench::{Arena, CULPRIT, identity};
 use crate::bytes::{self, Digests};
-use crate::rows::{Ctx, Given, R2T_BLOCKS, prepare, sibling, sibling_lives};
-use crate::scenes::Outcome;
+use crate::fixture::{ATTACKER, Fixture, identity};
+use crate::rows::{Ctx, Given, R2T_BLOCKS, check_sibling, prepare, sibling};
+use crate::scenarios::Outcome;
 
 /// How the host disconnects.
 #[derive(Clone, Copy, Debug)]
@@ -22,13 +22,13 @@ const STATES: [Given; 6] =
     [Given::Tcp, Given::Initialized, Given::Disabled, Given::Admin, Given::Io, Given::R2t];
 
 /// Truncates the stream at and around every boundary, in every state.
-pub async fn connections(arena: Arena) -> Outcome {
+pub async fn connections(fixture: Fixture) -> Outcome {
     for given in STATES {
         for digests in (0..4).map(Digests::of_field) {
             for end in [End::Fin, End::Reset] {
-                for at in places(payload(given, digests, &Ctx { digests, cid: 0, tag: 0 }).len()) {
+                for at in offsets(payload(given, digests, &Ctx { digests, cid: 0, tag: 0 }).len()) {
                     let name = format!("{given:?} {digests:?}, {end:?} after {at} bytes");
-                    arena.case(&name, cut(&arena, given, digests, end, at)).await?;
+                    fixture.case(&name, disconnect_at(&fixture, given, digests, end, at)).await?;
                 }
             }
         }
@@ -36,9 +36,9 @@ pub async fn connections(arena: Arena) -> Outcome {
     for end in [End::Fin, End::Reset] {
         for wait_us in [0, 20, 100, 300, 1000, 3000] {
             let name = format!("reads, {end:?} after {wait_us} us");
-            arena.case(&name, amid_reads(&arena, end, wait_us)).await?;
-            let name = format!("R2Ts on their way, {end:?} after {wait_us} us");
-            arena.case(&name, amid_r2ts(&arena, end, wait_us)).await?;
+            fixture.case(&name, during_reads(&fixture, end, wait_us)).await?;
+            let name = format!("R2Ts in flight, {end:?} after {wait_us} us");
+            fixture.case(&name, during_r2ts(&fixture, end, wait_us)).await?;
         }
     }
     Ok(())
@@ -47,13 +47,13 @@ pub async fn connections(arena: Arena) -> Outcome {
 /// Returns the offsets at which to truncate `len` bytes: around the common header and the 24- and 72-byte
 /// headers with and without a digest, in the middle, and around the last digest. Excludes `len`, which would
 /// complete the command.
-fn places(len: usize) -> Vec<usize> {
+fn offsets(len: usize) -> Vec<usize> {
     let edges = [0, 1, 7, 8, 9, 23, 24, 27, 28, 29, 71, 72, 75, 76, 77];
     let ends = [len / 2, len - 5, len - 4, len - 1];
-    let mut places: Vec<usize> = edges.into_iter().chain(ends).filter(|at| *at < len).collect();
-    places.sort_unstable();
-    places.dedup();
-    places
+    let mut offsets: Vec<usize> = edges.into_iter().chain(ends).filter(|at| *at < len).collect();
+    offsets.sort_unstable();
+    offsets.dedup();
+    offsets
 }
 
 /// Builds PDUs that would have a side effect if executed.
@@ -61,7 +61,7 @@ fn payload(given: Given, digests: Digests, ctx: &Ctx) -> Vec<u8> {
     match given {
         Given::Tcp => bytes::ic_req(digests),
         Given::Initialized => {
-            let data = bytes::connect_data(&identity(CULPRIT), 0xFFFF);
+            let data = bytes::connect_data(&identity(ATTACKER), 0xFFFF);
             bytes::capsule(digests, &bytes::connect(1, 0, 31, 0), &data)
         }
         Given::Disabled | Given::Discovery => {
@@ -87,53 +87,53 @@ fn payload(given: Given, digests: Digests, ctx: &Ctx) -> Vec<u8> {
     }
 }
 
-async fn cut(arena: &Arena, given: Given, digests: Digests, end: End, at: usize) -> Outcome {
-    let (mut raw, admin, ctx) = prepare(arena, given, digests).await?;
-    let sibling = sibling(arena, &admin, digests).await?;
+async fn disconnect_at(fixture: &Fixture, given: Given, digests: Digests, end: End, at: usize) -> Outcome {
+    let (mut raw, admin, ctx) = prepare(fixture, given, digests).await?;
+    let sibling = sibling(fixture, &admin, digests).await?;
     raw.send(&payload(given, digests, &ctx)[..at]).await?;
     match end {
         End::Fin => raw.stream.finish_sending(),
         End::Reset => raw.stream.reset(),
     }
-    let said = raw.expect_close(Duration::from_secs(1)).await?;
-    if !said.is_empty() {
-        return Err(format!("half a PDU is answered: {said:?}"));
+    let responses = raw.expect_close(Duration::from_secs(1)).await?;
+    if !responses.is_empty() {
+        return Err(format!("a partial PDU got a response: {responses:?}"));
     }
-    sibling_lives(sibling).await
+    check_sibling(sibling).await
 }
 
 /// Disconnects while the target is sending read data.
-async fn amid_reads(arena: &Arena, end: End, wait_us: u64) -> Outcome {
-    let (mut raw, admin, _) = prepare(arena, Given::Io, Digests::BOTH).await?;
-    let sibling = sibling(arena, &admin, Digests::BOTH).await?;
+async fn during_reads(fixture: &Fixture, end: End, wait_us: u64) -> Outcome {
+    let (mut raw, admin, _) = prepare(fixture, Given::Io, Digests::BOTH).await?;
+    let sibling = sibling(fixture, &admin, Digests::BOTH).await?;
     for cid in 0..32 {
         raw.send(&bytes::capsule(Digests::BOTH, &bytes::io(opcode::READ, cid, 0, 256), &[])).await?;
     }
-    arena.sleep(Duration::from_micros(wait_us)).await;
+    fixture.sleep(Duration::from_micros(wait_us)).await;
     match end {
         // Outstanding reads may or may not complete; then the target closes.
         End::Fin => raw.stream.finish_sending(),
         End::Reset => raw.stream.reset(),
     }
     raw.expect_close(Duration::from_secs(1)).await?;
-    sibling_lives(sibling).await
+    check_sibling(sibling).await
 }
 
 /// Disconnects before or just as the R2Ts of its writes arrive.
-async fn amid_r2ts(arena: &Arena, end: End, wait_us: u64) -> Outcome {
-    let (mut raw, admin, _) = prepare(arena, Given::Io, Digests::NONE).await?;
-    let sibling = sibling(arena, &admin, Digests::NONE).await?;
+async fn during_r2ts(fixture: &Fixture, end: End, wait_us: u64) -> Outcome {
+    let (mut raw, admin, _) = prepare(fixture, Given::Io, Digests::NONE).await?;
+    let sibling = sibling(fixture, &admin, Digests::NONE).await?;
     for cid in 0..32 {
         raw.send(&bytes::capsule(Digests::NONE, &bytes::io(opcode::WRITE, cid, 0, 64), &[])).await?;
     }
     if wait_us > 0 {
         // An R2T may or may not have arrived by now.
-        raw.hear(Duration::from_micros(wait_us)).await;
+        raw.receive(Duration::from_micros(wait_us)).await;
     }
     match end {
         End::Fin => raw.stream.finish_sending(),
         End::Reset => raw.stream.reset(),
     }
     raw.expect_close(Duration::from_secs(1)).await?;
-    sibling_lives(sibling).await
+    check_sibling(sibling).await
 }

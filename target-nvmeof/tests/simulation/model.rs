@@ -15,8 +15,8 @@ use crate::node::NodePlan;
 pub type WriteId = u64;
 
 /// The reference model of one run.
-pub struct Books {
-    volumes: Vec<VolumeBooks>,
+pub struct Model {
+    volumes: Vec<VolumeModel>,
     next: WriteId,
     /// Number of fences: points at which all earlier commands were known to have ended.
     pub fences: u64,
@@ -26,7 +26,7 @@ pub struct Books {
     pub writes: u64,
 }
 
-struct VolumeBooks {
+struct VolumeModel {
     ledger: VolumeChecker,
     block_bytes: usize,
     writes: BTreeMap<WriteId, WriteTicket>,
@@ -35,9 +35,9 @@ struct VolumeBooks {
     replaced: BTreeSet<(u64, Value)>,
 }
 
-impl Books {
+impl Model {
     pub fn new(plan: &NodePlan) -> Self {
-        let volume = |(number, volume): (usize, &crate::node::VolumePlan)| VolumeBooks {
+        let volume = |(number, volume): (usize, &crate::node::VolumePlan)| VolumeModel {
             ledger: VolumeChecker::new(number as u64 + 1, volume.block.bytes(), volume.volatile_cache),
             block_bytes: volume.block.bytes() as usize,
             writes: BTreeMap::new(),
@@ -86,7 +86,7 @@ impl Books {
         let Some(ticket) = it.writes.remove(&id) else { return };
         self.writes += 1;
         if let Err(violation) = it.ledger.end_write(ticket, end) {
-            env.fail("register", format!("vol={volume}: a refused write was seen: {violation}"));
+            env.fail("register", format!("vol={volume}: a rejected write became visible: {violation}"));
         }
     }
 
@@ -118,7 +118,7 @@ impl Books {
 
     /// Records that a Compare and Write matched and replaced `values` from `lba`. Fails the run if a value is
     /// replaced twice. `fences` is the fence count at the start of the command.
-    pub fn swapped(&mut self, env: &SimEnv, volume: usize, lba: u64, values: &[Value], fences: u64) {
+    pub fn record_swap(&mut self, env: &SimEnv, volume: usize, lba: u64, values: &[Value], fences: u64) {
         if fences != self.fences {
             return;
         }
@@ -126,7 +126,7 @@ impl Books {
             if value != Value::ZERO && !self.volumes[volume].replaced.insert((lba, value)) {
                 env.fail(
                     "compare-and-write",
-                    format!("vol={volume} lba={lba}: {value:?} was found and replaced twice"),
+                    format!("vol={volume} lba={lba}: Compare and Write replaced {value:?} twice"),
                 );
             }
         }
@@ -160,7 +160,7 @@ impl Books {
     }
 
     /// Returns the number of writes that are in flight or in doubt.
-    pub fn open_writes(&self) -> usize {
+    pub fn unresolved_writes(&self) -> usize {
         self.volumes.iter().map(|volume| volume.writes.len()).sum()
     }
 

@@ -56,7 +56,7 @@ impl Access<'_> {
     }
 
     fn len(&self, blocks: Blocks) -> usize {
-        blocks.count as usize * self.host.books.borrow().block_bytes(self.volume)
+        blocks.count as usize * self.host.model.borrow().block_bytes(self.volume)
     }
 
     /// Randomly chooses FUA. Returns the flag, and whether the write is durable on completion.
@@ -73,9 +73,9 @@ impl Access<'_> {
         }
         // Compare-and-write and copy read before they write.
         let known = [fault, Status::UNRECOVERED_READ].contains(&reply.status);
-        if known && self.host.media_err {
-            self.host.books.borrow_mut().media_errors += 1;
-            self.env.marks().hit("host: error of the medium");
+        if known && self.host.media_errors_expected {
+            self.host.model.borrow_mut().media_errors += 1;
+            self.env.marks().hit("host: media error");
         } else {
             self.env.fail("status", format!("vol={}: {what} ended with {:?}", self.volume, reply.status));
         }
@@ -84,17 +84,17 @@ impl Access<'_> {
 
     /// Reads blocks and returns their data and values, or `None` on a media error.
     pub async fn read(&self, blocks: Blocks) -> Result<Option<(Vec<u8>, Vec<Value>)>, Lost> {
-        let ticket = self.host.books.borrow_mut().begin_read(self.volume, blocks.first, blocks.count);
+        let ticket = self.host.model.borrow_mut().begin_read(self.volume, blocks.first, blocks.count);
         let answer = self.queue.execute(self.sqe(io::READ, blocks, 0), Vec::new(), self.len(blocks)).await;
-        let mut books = self.host.books.borrow_mut();
+        let mut model = self.host.model.borrow_mut();
         match answer {
             Ok(reply) if reply.status.is_success() => {
-                let values = books.end_read(self.env, self.volume, ticket, &reply.data);
+                let values = model.end_read(self.env, self.volume, ticket, &reply.data);
                 Ok(Some((reply.data, values)))
             }
             answer => {
-                books.drop_read(self.volume, ticket);
-                drop(books);
+                model.drop_read(self.volume, ticket);
+                drop(model);
                 self.succeeded("a read", &answer?, Status::UNRECOVERED_READ);
                 Ok(None)
             }
@@ -108,9 +108,9 @@ impl Access<'_> {
             Ok(_) => WriteEnd::Fenced,
             Err(Lost) => WriteEnd::Unknown,
         };
-        let mut books = self.host.books.borrow_mut();
+        let mut model = self.host.model.borrow_mut();
         for &id in ids {
-            books.end_write(self.env, self.volume, id, end);
+            model.end_write(self.env, self.volume, id, end);
         }
         answer.map(|_| end == WriteEnd::Done)
     }
@@ -120,8 +120,8 @@ impl Access<'_> {
         let mut data = vec![0; self.len(blocks)];
         let (flag, fua) = self.durability();
         let id = {
-            let mut books = self.host.books.borrow_mut();
-            books.begin_write(self.volume, self.writer, blocks.first, &mut data, fua)
+            let mut model = self.host.model.borrow_mut();
+            model.begin_write(self.volume, self.writer, blocks.first, &mut data, fua)
         };
         let answer = self.queue.execute(self.sqe(io::WRITE, blocks, flag), data.clone(), 0).await;
         Ok(self.end_writes("a write", &[id], answer)?.then_some(data))
@@ -130,7 +130,7 @@ impl Access<'_> {
     pub async fn write_zeroes(&self, blocks: Blocks) -> Result<(), Lost> {
         let (flag, fua) = self.durability();
         let free = if self.env.random_below(2) == 0 { DEALLOCATE } else { 0 };
-        let id = self.host.books.borrow_mut().begin_zeroes(self.volume, blocks.first, blocks.count, fua);
+        let id = self.host.model.borrow_mut().begin_zeroes(self.volume, blocks.first, blocks.count, fua);
         let answer = self.queue.execute(self.sqe(io::WRITE_ZEROES, blocks, flag | free), Vec::new(), 0).await;
         self.end_writes("write zeroes", &[id], answer).map(drop)
     }
@@ -143,8 +143,8 @@ impl Access<'_> {
             list.extend((range.count as u32).to_le_bytes());
             list.extend(range.first.to_le_bytes());
             // Dataset Management has no FUA, so only a flush makes it durable.
-            let mut books = self.host.books.borrow_mut();
-            ids.push(books.begin_zeroes(self.volume, range.first, range.count, false));
+            let mut model = self.host.model.borrow_mut();
+            ids.push(model.begin_zeroes(self.volume, range.first, range.count, false));
         }
         let mut sqe = self.sqe(io::DATASET_MANAGEMENT, ranges[0], 0);
         (sqe.cdw10, sqe.cdw11) = (U32::new(ranges.len() as u32 - 1), U32::new(DSM_DEALLOCATE));
@@ -154,12 +154,12 @@ impl Access<'_> {
     }
 
     pub async fn flush(&self) -> Result<(), Lost> {
-        let ticket = self.host.books.borrow_mut().begin_flush(self.volume);
+        let ticket = self.host.model.borrow_mut().begin_flush(self.volume);
         let mut sqe = bytes::sqe(io::FLUSH, 0, 0);
         sqe.nsid = U32::new(self.nsid);
         let reply = self.queue.execute(sqe, Vec::new(), 0).await?;
         if self.succeeded("a flush", &reply, Status::WRITE_FAULT) {
-            self.host.books.borrow_mut().end_flush(self.volume, ticket);
+            self.host.model.borrow_mut().end_flush(self.volume, ticket);
         }
         Ok(())
     }
@@ -172,21 +172,21 @@ impl Access<'_> {
 
     /// Compares the blocks with `expected`.
     pub async fn compare(&self, blocks: Blocks, expected: &[u8]) -> Result<Compared, Lost> {
-        let ticket = self.host.books.borrow_mut().begin_read(self.volume, blocks.first, blocks.count);
+        let ticket = self.host.model.borrow_mut().begin_read(self.volume, blocks.first, blocks.count);
         let answer = self.queue.execute(self.sqe(io::COMPARE, blocks, 0), expected.to_vec(), 0).await;
-        let mut books = self.host.books.borrow_mut();
+        let mut model = self.host.model.borrow_mut();
         match answer {
             Ok(reply) if reply.status.is_success() => {
-                books.end_read(self.env, self.volume, ticket, expected);
+                model.end_read(self.env, self.volume, ticket, expected);
                 Ok(Compared::Equal)
             }
             Ok(reply) if reply.status == Status::COMPARE_FAILURE => {
-                books.drop_read(self.volume, ticket);
+                model.drop_read(self.volume, ticket);
                 Ok(Compared::Differs)
             }
             answer => {
-                books.drop_read(self.volume, ticket);
-                drop(books);
+                model.drop_read(self.volume, ticket);
+                drop(model);
                 self.succeeded("a compare", &answer?, Status::UNRECOVERED_READ);
                 Ok(Compared::Failed)
             }
@@ -197,7 +197,7 @@ impl Access<'_> {
     pub async fn copy(&self, from: Blocks, values: &[Value], to: u64) -> Result<(), Lost> {
         let (flag, fua) = self.durability();
         let named: Vec<(u64, Value)> = (from.first..).zip(values.iter().copied()).collect();
-        let id = self.host.books.borrow_mut().begin_copy(self.volume, &named, to, fua);
+        let id = self.host.model.borrow_mut().begin_copy(self.volume, &named, to, fua);
         let mut list = vec![0; 32];
         list[8..16].copy_from_slice(&from.first.to_le_bytes());
         list[16..18].copy_from_slice(&(from.count as u16 - 1).to_le_bytes());
@@ -211,10 +211,10 @@ impl Access<'_> {
         let mut data = vec![0; expected.len()];
         let (flag, fua) = self.durability();
         let (read, write, fences) = {
-            let mut books = self.host.books.borrow_mut();
-            let read = books.begin_read(self.volume, blocks.first, blocks.count);
-            let write = books.begin_write(self.volume, self.writer, blocks.first, &mut data, fua);
-            (read, write, books.fences)
+            let mut model = self.host.model.borrow_mut();
+            let read = model.begin_read(self.volume, blocks.first, blocks.count);
+            let write = model.begin_write(self.volume, self.writer, blocks.first, &mut data, fua);
+            (read, write, model.fences)
         };
         let mut first = self.sqe(io::COMPARE, blocks, 0);
         first.flags |= 1;
@@ -229,7 +229,7 @@ impl Access<'_> {
             }
             _ => (Err(Lost), Err(Lost)),
         };
-        let mut books = self.host.books.borrow_mut();
+        let mut model = self.host.model.borrow_mut();
         let (compared, end) = match &answers {
             (Ok(first), Ok(second)) if first.status.is_success() && second.status.is_success() => {
                 (Ok(Compared::Equal), WriteEnd::Done)
@@ -248,13 +248,13 @@ impl Access<'_> {
             _ => (Err(Lost), WriteEnd::Unknown),
         };
         if compared == Ok(Compared::Equal) {
-            let values = books.end_read(self.env, self.volume, read, expected);
-            books.swapped(self.env, self.volume, blocks.first, &values, fences);
+            let values = model.end_read(self.env, self.volume, read, expected);
+            model.record_swap(self.env, self.volume, blocks.first, &values, fences);
         } else {
-            books.drop_read(self.volume, read);
+            model.drop_read(self.volume, read);
         }
-        books.end_write(self.env, self.volume, write, end);
-        drop(books);
+        model.end_write(self.env, self.volume, write, end);
+        drop(model);
         if let (Ok(first), Ok(second)) = &answers
             && !first.status.is_success()
             && compared != Ok(Compared::Differs)

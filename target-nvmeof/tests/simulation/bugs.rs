@@ -13,7 +13,7 @@ use ashlar_env::{Buf, Volume, VolumeError};
 
 /// A bug to plant into a volume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Flaw {
+pub enum Bug {
     #[default]
     None,
     /// A FUA write is acknowledged while it is still in the volatile cache.
@@ -27,7 +27,7 @@ pub enum Flaw {
     /// A read occasionally returns the data of an earlier read of the same range.
     StaleRead,
     /// Compare and Write is not atomic.
-    OpenCompareAndWrite,
+    NonAtomicCompareAndWrite,
     /// A read occasionally returns the data of another read of the same length.
     ForeignBuffer,
     /// A read occasionally never completes.
@@ -37,28 +37,28 @@ pub enum Flaw {
 }
 
 /// An intermittent bug triggers once per this many affected operations.
-const EVERY: u64 = 8;
+const PERIOD: u64 = 8;
 
-/// A volume with a flaw.
+/// A volume with a planted bug.
 #[derive(Clone)]
-pub struct Flawed<V> {
+pub struct BuggyVolume<V> {
     inner: V,
-    flaw: Flaw,
-    memory: Rc<Memory>,
+    bug: Bug,
+    memory: Rc<BugState>,
 }
 
 #[derive(Default)]
-struct Memory {
+struct BugState {
     count: Cell<u64>,
     reads: RefCell<BTreeMap<(u64, u64), Buf>>,
     last: RefCell<Option<Buf>>,
 }
 
-impl Memory {
+impl BugState {
     /// Returns true if the bug triggers on this operation.
-    fn is_time(&self) -> bool {
+    fn triggers(&self) -> bool {
         self.count.set(self.count.get() + 1);
-        self.count.get().is_multiple_of(EVERY)
+        self.count.get().is_multiple_of(PERIOD)
     }
 }
 
@@ -67,36 +67,43 @@ fn copy(data: &Buf) -> Buf {
     Buf::from_heap(data.to_vec().into())
 }
 
-impl<V: Volume> Flawed<V> {
-    pub fn new(inner: V, flaw: Flaw) -> Self {
-        Self { inner, flaw, memory: Rc::default() }
+impl<V: Volume> BuggyVolume<V> {
+    pub fn new(inner: V, bug: Bug) -> Self {
+        Self { inner, bug, memory: Rc::default() }
     }
 
-    async fn flawed(self, issuer: Issuer, mut operation: Operation) -> Result<Outcome, VolumeError> {
-        let Self { inner, flaw, memory } = self;
-        match (flaw, &mut operation) {
+    async fn execute_with_bug(
+        self,
+        issuer: Issuer,
+        mut operation: Operation,
+    ) -> Result<Outcome, VolumeError> {
+        let Self { inner, bug, memory } = self;
+        match (bug, &mut operation) {
             (
-                Flaw::EarlyFua,
+                Bug::EarlyFua,
                 Operation::Write { durability, .. } | Operation::CompareAndWrite { durability, .. },
             ) => *durability = Durability::Cached,
-            (Flaw::NoFlush, Operation::Flush) => return Ok(Outcome::Done),
-            (Flaw::DroppedWrite, Operation::Write { .. }) if memory.is_time() => return Ok(Outcome::Done),
-            (Flaw::SwappedBlocks, Operation::Write { range, data, .. })
-                if range.blocks().is_multiple_of(2) && memory.is_time() =>
+            (Bug::NoFlush, Operation::Flush) => return Ok(Outcome::Done),
+            (Bug::DroppedWrite, Operation::Write { .. }) if memory.triggers() => return Ok(Outcome::Done),
+            (Bug::SwappedBlocks, Operation::Write { range, data, .. })
+                if range.blocks().is_multiple_of(2) && memory.triggers() =>
             {
-                let mut swapped = data.to_vec();
-                swapped.rotate_left(data.len() / 2);
-                *data = Buf::from_heap(swapped.into());
+                let mut record_swap = data.to_vec();
+                record_swap.rotate_left(data.len() / 2);
+                *data = Buf::from_heap(record_swap.into());
             }
-            (Flaw::OpenCompareAndWrite, Operation::CompareAndWrite { range, expected, data, durability }) => {
+            (
+                Bug::NonAtomicCompareAndWrite,
+                Operation::CompareAndWrite { range, expected, data, durability },
+            ) => {
                 let (range, durability) = (*range, *durability);
                 let compare = Operation::Compare { range, expected: expected.clone() };
                 inner.execute(issuer, compare).await?;
                 let write = Operation::Write { range, data: data.clone(), durability };
                 return inner.execute(issuer, write).await;
             }
-            (Flaw::LostReply, Operation::Read { .. }) if memory.is_time() => std::future::pending().await,
-            (Flaw::LeakedBuffer, Operation::Write { data, .. }) if memory.is_time() => {
+            (Bug::LostReply, Operation::Read { .. }) if memory.triggers() => std::future::pending().await,
+            (Bug::LeakedBuffer, Operation::Write { data, .. }) if memory.triggers() => {
                 std::mem::forget(data.clone());
             }
             _ => {}
@@ -104,31 +111,31 @@ impl<V: Volume> Flawed<V> {
         let read = if let Operation::Read { range } = &operation { Some(*range) } else { None };
         let outcome = inner.execute(issuer, operation).await?;
         Ok(match (outcome, read) {
-            (Outcome::Data(data), Some(range)) => Outcome::Data(memory.spoil(flaw, range, data)),
+            (Outcome::Data(data), Some(range)) => Outcome::Data(memory.corrupt(bug, range, data)),
             (outcome, _) => outcome,
         })
     }
 }
 
-impl Memory {
+impl BugState {
     /// Returns the data that a buggy read delivers instead of `data`.
-    fn spoil(&self, flaw: Flaw, range: BlockRange, data: Buf) -> Buf {
-        match flaw {
-            Flaw::StaleRead => {
+    fn corrupt(&self, bug: Bug, range: BlockRange, data: Buf) -> Buf {
+        match bug {
+            Bug::StaleRead => {
                 let key = (range.first().0, range.blocks());
                 let before = self.reads.borrow_mut().insert(key, copy(&data));
-                before.filter(|_| self.is_time()).unwrap_or(data)
+                before.filter(|_| self.triggers()).unwrap_or(data)
             }
-            Flaw::ForeignBuffer => {
+            Bug::ForeignBuffer => {
                 let before = self.last.replace(Some(copy(&data)));
-                before.filter(|before| before.len() == data.len() && self.is_time()).unwrap_or(data)
+                before.filter(|before| before.len() == data.len() && self.triggers()).unwrap_or(data)
             }
             _ => data,
         }
     }
 }
 
-impl<V: Volume> Volume for Flawed<V> {
+impl<V: Volume> Volume for BuggyVolume<V> {
     fn info(&self) -> VolumeInfo {
         self.inner.info()
     }
@@ -138,10 +145,10 @@ impl<V: Volume> Volume for Flawed<V> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let ended: Pin<Box<dyn Future<Output = _>>> = if self.flaw == Flaw::None {
+        let ended: Pin<Box<dyn Future<Output = _>>> = if self.bug == Bug::None {
             Box::pin(self.inner.execute(issuer, operation))
         } else {
-            Box::pin(self.clone().flawed(issuer, operation))
+            Box::pin(self.clone().execute_with_bug(issuer, operation))
         };
         ended
     }

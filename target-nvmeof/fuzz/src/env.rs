@@ -43,14 +43,14 @@ struct Inner {
     timers_made: Cell<u64>,
     pipes: RefCell<Vec<Rc<Pipe>>>,
     accepted: Cell<usize>,
-    door: RefCell<Option<Waker>>,
+    listener: RefCell<Option<Waker>>,
 }
 
 /// The environment. Clones share the same state.
 #[derive(Clone)]
-pub struct World(Rc<Inner>);
+pub struct ScriptEnv(Rc<Inner>);
 
-impl World {
+impl ScriptEnv {
     /// Creates an empty environment with buffers for a few concurrent commands.
     #[must_use]
     pub fn new() -> Self {
@@ -63,17 +63,17 @@ impl World {
             timers_made: Cell::new(0),
             pipes: RefCell::default(),
             accepted: Cell::new(0),
-            door: RefCell::default(),
+            listener: RefCell::default(),
         }))
     }
 
     /// Opens a connection and returns the host's end.
     #[must_use]
-    pub fn dial(&self) -> Rc<Pipe> {
+    pub fn open_connection(&self) -> Rc<Pipe> {
         let pipe = Rc::new(Pipe::default());
         pipe.window.set(usize::MAX);
         self.0.pipes.borrow_mut().push(Rc::clone(&pipe));
-        wake(&self.0.door);
+        wake(&self.0.listener);
         pipe
     }
 
@@ -103,7 +103,7 @@ impl World {
     }
 
     /// Advances the clock to `until`, firing timers in order.
-    pub fn pass(&self, until: Instant) {
+    pub fn advance(&self, until: Instant) {
         loop {
             let due = self.0.timers.borrow().keys().next().copied().filter(|(at, _)| *at <= until);
             let Some((at, number)) = due else { break };
@@ -130,7 +130,7 @@ impl World {
     }
 }
 
-impl Default for World {
+impl Default for ScriptEnv {
     fn default() -> Self {
         Self::new()
     }
@@ -142,7 +142,7 @@ fn wake(waker: &RefCell<Option<Waker>>) {
     }
 }
 
-impl Spawn for World {
+impl Spawn for ScriptEnv {
     fn spawn(&self, task: impl Future<Output = ()> + 'static) {
         let woken = Arc::new(Woken(AtomicBool::new(true)));
         self.0.spawned.borrow_mut().push(Task { future: Box::pin(task), woken });
@@ -151,7 +151,7 @@ impl Spawn for World {
 
 /// A timer that deregisters itself when dropped.
 struct Sleep {
-    world: World,
+    env: ScriptEnv,
     key: (Instant, u64),
 }
 
@@ -159,21 +159,21 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if self.world.now() >= self.key.0 {
+        if self.env.now() >= self.key.0 {
             return Poll::Ready(());
         }
-        self.world.0.timers.borrow_mut().insert(self.key, cx.waker().clone());
+        self.env.0.timers.borrow_mut().insert(self.key, cx.waker().clone());
         Poll::Pending
     }
 }
 
 impl Drop for Sleep {
     fn drop(&mut self) {
-        self.world.0.timers.borrow_mut().remove(&self.key);
+        self.env.0.timers.borrow_mut().remove(&self.key);
     }
 }
 
-impl Clock for World {
+impl Clock for ScriptEnv {
     fn now(&self) -> Instant {
         self.0.now.get()
     }
@@ -185,24 +185,24 @@ impl Clock for World {
     fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> + Unpin + 'static {
         let number = self.0.timers_made.get();
         self.0.timers_made.set(number + 1);
-        Sleep { world: self.clone(), key: (deadline, number) }
+        Sleep { env: self.clone(), key: (deadline, number) }
     }
 }
 
-impl Rng for World {
+impl Rng for ScriptEnv {
     fn random_u64(&self) -> u64 {
         4
     }
 }
 
-impl Net for World {
+impl Net for ScriptEnv {
     type Stream = PipeEnd;
-    type Listener = Door;
+    type Listener = ScriptListener;
     /// The number of the connection.
     type Accepted = usize;
 
-    fn listen(&self, _: SocketAddr) -> Result<Door, NetError> {
-        Ok(Door(self.clone()))
+    fn listen(&self, _: SocketAddr) -> Result<ScriptListener, NetError> {
+        Ok(ScriptListener(self.clone()))
     }
 
     fn adopt(&self, accepted: usize) -> Result<PipeEnd, NetError> {
@@ -214,16 +214,16 @@ impl Net for World {
     }
 }
 
-impl Env for World {
+impl Env for ScriptEnv {
     fn buffers(&self) -> &BufPool {
         &self.0.pool
     }
 }
 
 /// The listener.
-pub struct Door(World);
+pub struct ScriptListener(ScriptEnv);
 
-impl Listener for Door {
+impl Listener for ScriptListener {
     type Accepted = usize;
 
     fn local_addr(&self) -> SocketAddr {
@@ -232,9 +232,9 @@ impl Listener for Door {
 
     fn accept(&self) -> impl Future<Output = Result<(usize, SocketAddr), NetError>> {
         poll_fn(|cx| {
-            let Inner { pipes, accepted, door, .. } = &*self.0.0;
+            let Inner { pipes, accepted, listener, .. } = &*self.0.0;
             if accepted.get() == pipes.borrow().len() {
-                *door.borrow_mut() = Some(cx.waker().clone());
+                *listener.borrow_mut() = Some(cx.waker().clone());
                 return Poll::Pending;
             }
             accepted.set(accepted.get() + 1);
@@ -254,11 +254,11 @@ pub struct Pipe {
     pub window: Cell<usize>,
     finished: Cell<bool>,
     broken: Cell<bool>,
-    over: Cell<bool>,
+    closed: Cell<bool>,
     receiver: RefCell<Option<Waker>>,
     sender: RefCell<Option<Waker>>,
     /// The largest buffer space, in bytes, that the server has passed to one receive call.
-    pub room_max: Cell<usize>,
+    pub recv_capacity_max: Cell<usize>,
 }
 
 impl Pipe {
@@ -296,8 +296,8 @@ impl Pipe {
 
     /// Returns true if the server has closed or dropped the connection.
     #[must_use]
-    pub fn is_over(&self) -> bool {
-        self.over.get()
+    pub fn is_closed(&self) -> bool {
+        self.closed.get()
     }
 }
 
@@ -306,7 +306,7 @@ pub struct PipeEnd(Rc<Pipe>);
 
 impl Drop for PipeEnd {
     fn drop(&mut self) {
-        self.0.over.set(true);
+        self.0.closed.set(true);
     }
 }
 
@@ -321,11 +321,11 @@ impl Stream for PipeEnd {
 
     fn poll_recv(&self, cx: &mut Context<'_>, bufs: &mut [IoSliceMut<'_>]) -> Poll<Result<usize, NetError>> {
         let pipe = &*self.0;
-        if pipe.broken.get() || pipe.over.get() {
+        if pipe.broken.get() || pipe.closed.get() {
             return Poll::Ready(Err(NetError::Reset));
         }
         let room: usize = bufs.iter().map(|buf| buf.len()).sum();
-        pipe.room_max.set(pipe.room_max.get().max(room));
+        pipe.recv_capacity_max.set(pipe.recv_capacity_max.get().max(room));
         let mut bytes = pipe.to_server.borrow_mut();
         if bytes.is_empty() && !pipe.finished.get() && room > 0 {
             *pipe.receiver.borrow_mut() = Some(cx.waker().clone());
@@ -345,7 +345,7 @@ impl Stream for PipeEnd {
 
     fn poll_send(&self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<Result<usize, NetError>> {
         let pipe = &*self.0;
-        if pipe.broken.get() || pipe.over.get() {
+        if pipe.broken.get() || pipe.closed.get() {
             return Poll::Ready(Err(NetError::Reset));
         }
         let mut sent = 0;
@@ -369,22 +369,22 @@ impl Stream for PipeEnd {
     }
 
     fn shutdown(&self) {
-        self.0.over.set(true);
+        self.0.closed.set(true);
     }
 }
 
 /// The mesh of a single-reactor node. It is never used to send.
 #[derive(Clone)]
-pub struct Alone;
+pub struct SingleReactorMesh;
 
-impl Alone {
+impl SingleReactorMesh {
     /// The only reactor.
-    pub const HERE: ReactorId = ReactorId(0);
+    pub const REACTOR: ReactorId = ReactorId(0);
 }
 
-impl<M: Send + 'static> Mesh<M> for Alone {
+impl<M: Send + 'static> Mesh<M> for SingleReactorMesh {
     fn local_id(&self) -> ReactorId {
-        Self::HERE
+        Self::REACTOR
     }
 
     fn reactors(&self) -> u16 {

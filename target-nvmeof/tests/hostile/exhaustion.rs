@@ -8,44 +8,46 @@ use ashlar_nvmeof::wire::log::lid;
 use ashlar_nvmeof::wire::sqe::admin;
 use ashlar_sim::conformance::within;
 
-use crate::bench::{Arena, admin_queue, identity, io_queue, limits};
 use crate::bytes::{self, Digests, Identity};
+use crate::fixture::{Fixture, admin_queue, identity, io_queue, limits};
 use crate::raw::Raw;
-use crate::scenes::Outcome;
+use crate::scenarios::Outcome;
 
 /// Number of controllers of the host, each with the maximum number of queues, split evenly between the
 /// reactors.
 const CONTROLLERS: u8 = 2;
 /// How long the host holds its queues: until the stall timeout has expired.
-const STAY: Duration = Duration::from_secs(35);
-/// The first host of a crowd.
-const NAME: u8 = 0xD0;
+const HOLD_TIME: Duration = Duration::from_secs(35);
+/// The first attacking host.
+const FIRST_HOST: u8 = 0xD0;
 /// Number of discovery queues whose hosts never read, and of commands on each.
 const LOG_READERS: u8 = 8;
 const LOG_READS: u16 = 127;
 
 /// Sends writes whose data never follows, or reads whose data is never received, in several sizes. Runs with
 /// a single host NQN, then with a different one per controller.
-pub async fn crowds(arena: Arena, opcode: u8) -> Outcome {
+pub async fn exhaust_buffers(fixture: Fixture, opcode: u8) -> Outcome {
     for blocks in [8, 32, 128, 256] {
-        for liar in [false, true] {
-            let name = format!("opcode {opcode:02X}h, {blocks} blocks, names of its own: {liar}");
-            arena.case(&name, crowd(&arena, opcode, blocks, liar)).await?;
+        for distinct_names in [false, true] {
+            let name = format!("opcode {opcode:02X}h, {blocks} blocks, distinct names: {distinct_names}");
+            fixture.case(&name, attack(&fixture, opcode, blocks, distinct_names)).await?;
         }
     }
     Ok(())
 }
 
-async fn crowd(arena: &Arena, opcode: u8, blocks: u32, liar: bool) -> Outcome {
-    let (env, address, digests) = (&arena.crowd, arena.address, Digests::NONE);
+async fn attack(fixture: &Fixture, opcode: u8, blocks: u32, distinct_names: bool) -> Outcome {
+    let (env, address, digests) = (&fixture.attackers, fixture.address, Digests::NONE);
     let mut queues = Vec::new();
     for controller in 0..CONTROLLERS {
-        let who = identity(NAME + if liar { controller } else { 0 });
+        let host_identity = identity(FIRST_HOST + if distinct_names { controller } else { 0 });
         // A connection limit may have been reached.
-        let Ok((admin, cntlid)) = admin_queue(env, address, &who, digests).await else { break };
+        let Ok((admin, cntlid)) = admin_queue(env, address, &host_identity, digests).await else { break };
         queues.push(admin);
         for qid in 1..=limits().io_queues_max {
-            let Ok(mut raw) = io_queue(env, address, &who, cntlid, qid, 127, digests).await else { break };
+            let Ok(mut raw) = io_queue(env, address, &host_identity, cntlid, qid, 127, digests).await else {
+                break;
+            };
             for cid in 0..120 {
                 let capsule = bytes::capsule(digests, &bytes::io(opcode, cid, 0, blocks), &[]);
                 // The target may stop reading.
@@ -57,23 +59,24 @@ async fn crowd(arena: &Arena, opcode: u8, blocks: u32, liar: bool) -> Outcome {
             queues.push(raw);
         }
     }
-    arena.sleep(STAY).await;
-    if queues.len() < 4 { Err("no crowd".into()) } else { Ok(()) }
+    fixture.sleep(HOLD_TIME).await;
+    if queues.len() < 4 { Err("too few queues were opened".into()) } else { Ok(()) }
 }
 
 /// Fills discovery queues with maximum-size Get Log Page commands and never reads the responses.
-pub async fn log_pages(arena: Arena) -> Outcome {
+pub async fn log_pages(fixture: Fixture) -> Outcome {
     let bytes = limits().max_transfer_bytes;
     let mut sqe = bytes::sqe(admin::GET_LOG_PAGE, 0, bytes);
     let dwords = bytes / 4 - 1;
     (sqe.cdw10, sqe.cdw11) = ((u32::from(lid::DISCOVERY) | dwords << 16).into(), (dwords >> 16).into());
-    let play = async {
+    let body = async {
         let mut queues = Vec::new();
         for name in 0..LOG_READERS {
-            let who = Identity { subsystem: DISCOVERY_NQN.to_owned(), ..identity(NAME + name) };
-            let mut raw = Raw::dial(&arena.crowd, arena.address).await?;
+            let host_identity =
+                Identity { subsystem: DISCOVERY_NQN.to_owned(), ..identity(FIRST_HOST + name) };
+            let mut raw = Raw::open(&fixture.attackers, fixture.address).await?;
             raw.initialize(Digests::NONE).await?;
-            raw.connect(0, LOG_READS, &who, 0xFFFF, 0).await?.ok()?;
+            raw.connect(0, LOG_READS, &host_identity, 0xFFFF, 0).await?.ok()?;
             raw.command(&bytes::property_set(1, 0x14, 0x46_0001), &[]).await?.ok()?;
             for cid in 0..LOG_READS {
                 sqe.cid = cid.into();
@@ -81,8 +84,8 @@ pub async fn log_pages(arena: Arena) -> Outcome {
             }
             queues.push(raw);
         }
-        arena.sleep(STAY).await;
+        fixture.sleep(HOLD_TIME).await;
         Ok(())
     };
-    arena.case("log pages that nobody reads", play).await
+    fixture.case("unread log pages", body).await
 }
