@@ -268,11 +268,11 @@ impl Fixture {
         self.fresh &= !any_connected && self.server.controllers().is_empty();
         if self.fresh {
             let connections = self.hosts.len() as i64;
-            let most = connections * BYTES_BEFORE_CONNECT + SERVER_OVERHEAD_BYTES;
-            assert!(self.grown_bytes <= most, "{} bytes before Connect", self.grown_bytes);
+            let limit = connections * BYTES_BEFORE_CONNECT + SERVER_OVERHEAD_BYTES;
+            assert!(self.grown_bytes <= limit, "{} bytes before Connect", self.grown_bytes);
             for host in &self.hosts {
-                let room = host.pipe.recv_capacity_max.get();
-                assert!(room <= STAGING_BYTES_BEFORE_CONNECT, "a receive buffer of {room} bytes");
+                let capacity = host.pipe.recv_capacity_max.get();
+                assert!(capacity <= STAGING_BYTES_BEFORE_CONNECT, "a receive buffer of {capacity} bytes");
             }
         }
     }

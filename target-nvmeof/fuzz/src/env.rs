@@ -40,7 +40,7 @@ struct Inner {
     tasks: RefCell<Vec<Task>>,
     spawned: RefCell<Vec<Task>>,
     timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
-    timers_made: Cell<u64>,
+    next_timer: Cell<u64>,
     pipes: RefCell<Vec<Rc<Pipe>>>,
     accepted: Cell<usize>,
     listener: RefCell<Option<Waker>>,
@@ -60,7 +60,7 @@ impl ScriptEnv {
             tasks: RefCell::default(),
             spawned: RefCell::default(),
             timers: RefCell::default(),
-            timers_made: Cell::new(0),
+            next_timer: Cell::new(0),
             pipes: RefCell::default(),
             accepted: Cell::new(0),
             listener: RefCell::default(),
@@ -183,8 +183,8 @@ impl Clock for ScriptEnv {
     }
 
     fn sleep_until(&self, deadline: Instant) -> impl Future<Output = ()> + Unpin + 'static {
-        let number = self.0.timers_made.get();
-        self.0.timers_made.set(number + 1);
+        let number = self.0.next_timer.get();
+        self.0.next_timer.set(number + 1);
         Sleep { env: self.clone(), key: (deadline, number) }
     }
 }
@@ -324,17 +324,17 @@ impl Stream for PipeEnd {
         if pipe.broken.get() || pipe.closed.get() {
             return Poll::Ready(Err(NetError::Reset));
         }
-        let room: usize = bufs.iter().map(|buf| buf.len()).sum();
-        pipe.recv_capacity_max.set(pipe.recv_capacity_max.get().max(room));
+        let capacity: usize = bufs.iter().map(|buf| buf.len()).sum();
+        pipe.recv_capacity_max.set(pipe.recv_capacity_max.get().max(capacity));
         let mut bytes = pipe.to_server.borrow_mut();
-        if bytes.is_empty() && !pipe.finished.get() && room > 0 {
+        if bytes.is_empty() && !pipe.finished.get() && capacity > 0 {
             *pipe.receiver.borrow_mut() = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let most = if pipe.piece.get() == 0 { usize::MAX } else { pipe.piece.get() };
+        let limit = if pipe.piece.get() == 0 { usize::MAX } else { pipe.piece.get() };
         let mut taken = 0;
         for buf in bufs {
-            let len = buf.len().min(bytes.len()).min(most - taken);
+            let len = buf.len().min(bytes.len()).min(limit - taken);
             for (to, from) in buf.iter_mut().zip(bytes.drain(..len)) {
                 *to = from;
             }

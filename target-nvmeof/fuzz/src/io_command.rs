@@ -114,24 +114,24 @@ fn check(operation: &Operation, volume: &VolumeInfo, transfer: Transfer) {
 fn pair(fused: &mut Fused, slot: Slot, entries: &[Sqe], data: &[u8]) {
     let sqe = &entries[usize::from(slot.0)];
     if let Some(orphan) = fused.orphan(sqe) {
-        assert!(!fused.holds(orphan.slot));
+        assert!(!fused.contains(orphan.slot));
     }
     match fused.arrive(slot, sqe, |first| &entries[usize::from(first.0)]) {
-        Arrival::Single => assert!(!fused.holds(slot)),
+        Arrival::Single => assert!(!fused.contains(slot)),
         Arrival::Rejected { first, .. } => {
-            assert!(!fused.holds(slot) && first.is_none_or(|first| !fused.holds(first.slot)));
+            assert!(!fused.contains(slot) && first.is_none_or(|first| !fused.contains(first.slot)));
         }
         Arrival::Held => {
-            assert!(fused.holds(slot));
+            assert!(fused.contains(slot));
             // Each held command either fails, gets its data immediately, or keeps waiting.
             match data.first().map(|byte| byte % 3) {
                 Some(0) => {
                     let other = fused.fail(slot);
-                    assert!(!fused.holds(slot) && other.is_none_or(|other| !fused.holds(other.slot)));
+                    assert!(!fused.contains(slot) && other.is_none_or(|other| !fused.contains(other.slot)));
                 }
                 Some(1) => {
                     if let Some(ready) = fused.data(slot, Buf::from_static(b"x")) {
-                        assert!(ready.first < ready.second && !fused.holds(ready.first));
+                        assert!(ready.first < ready.second && !fused.contains(ready.first));
                         let [first, second] =
                             [ready.first, ready.second].map(|slot| &entries[usize::from(slot.0)]);
                         assert_eq!((first.nsid, first.cdw10_11()), (second.nsid, second.cdw10_11()));

@@ -1,5 +1,5 @@
-//! Fuzzes the controller manager with arbitrary sequences of Connect, Fabrics and admin commands, interleaved with clock
-//! advances, configuration changes, disconnects and reservation results.
+//! Fuzzes the controller manager with arbitrary sequences of Connect, Fabrics and admin commands, interleaved
+//! with clock advances, configuration changes, disconnects and reservation results.
 //!
 //! Checks that every command except Asynchronous Event Requests completes exactly once and with the planned
 //! data, that nothing is sent on a closed connection, and that the state hosts can create is bounded.
@@ -52,7 +52,7 @@ struct Fixture {
     manager: ControllerManager,
     limits: Limits,
     now: Instant,
-    made: u64,
+    next_connection: u64,
     /// Live connections that have a queue, by kind.
     live: Vec<(ConnectionId, QueueKind)>,
     /// Outstanding commands, with their planned transfers.
@@ -99,7 +99,7 @@ impl Fixture {
             manager,
             limits,
             now,
-            made: 0,
+            next_connection: 0,
             live: Vec::new(),
             outstanding: BTreeMap::new(),
             reserving: VecDeque::new(),
@@ -164,11 +164,11 @@ impl Fixture {
     }
 
     fn connect(&mut self, record: &mut Script<'_>) {
-        if self.made == CONNECTIONS_MAX {
+        if self.next_connection == CONNECTIONS_MAX {
             return;
         }
-        self.made += 1;
-        let connection = ConnectionId { reactor: ReactorId(0), number: self.made };
+        self.next_connection += 1;
+        let connection = ConnectionId { reactor: ReactorId(0), number: self.next_connection };
         let sqe: Sqe = zerocopy::transmute!(record.array::<64>());
         if !matches!(data_transfer(&sqe, QueueKind::Unconnected, &self.limits), Ok(Transfer::FromHost(1024)))
         {

@@ -150,16 +150,16 @@ impl Dispatcher {
     fn arrive(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let mut taken = 0;
-            let mut room = 0;
+            let mut capacity = 0;
             for mut slice in self.transport.recv_slices() {
-                room += slice.len();
+                capacity += slice.len();
                 let n = slice.len().min(self.step - taken).min(bytes.len() - taken);
                 slice[..n].copy_from_slice(&bytes[taken..taken + n]);
                 taken += n;
             }
-            let most =
+            let limit =
                 if self.connected { STAGING_BYTES_IO + MAX_BYTES } else { STAGING_BYTES_BEFORE_CONNECT };
-            assert!(room <= most, "a receive buffer of {room} bytes");
+            assert!(capacity <= limit, "a receive buffer of {capacity} bytes");
             if taken == 0 {
                 return;
             }
@@ -254,12 +254,12 @@ impl Dispatcher {
         self.transport.complete(slot, Cqe::new(0, status, 0, 0), data, self.now);
     }
 
-    /// Passes up to `most` bytes of output to the host and validates them.
-    fn send(&mut self, mut most: usize) {
-        while most > 0 && self.transport.has_output() {
+    /// Passes up to `limit` bytes of output to the host and validates them.
+    fn send(&mut self, mut limit: usize) {
+        while limit > 0 && self.transport.has_output() {
             let mut slices = [IoSlice::new(&[]); 16];
             let count = self.transport.send_slices(&mut slices);
-            let piece = most.min(self.step.saturating_mul(16));
+            let piece = limit.min(self.step.saturating_mul(16));
             let mut n = 0;
             for slice in &slices[..count] {
                 let part = slice.len().min(piece - n);
@@ -268,7 +268,7 @@ impl Dispatcher {
             }
             assert!(n > 0, "has_output is true, but there is nothing to send");
             self.transport.sent(n, self.now);
-            most -= n;
+            limit -= n;
         }
         while let Some(target_pdu) = self.output.next_pdu() {
             self.target_pdu(target_pdu);
@@ -305,9 +305,9 @@ impl Dispatcher {
                 let wants = |pending: &Pending| {
                     pending.sqe.cid.get() == cid && pending.transfer == Transfer::FromHost(len)
                 };
-                let gone =
+                let is_stale =
                     self.unread_completions.iter().any(|unread_completions| unread_completions.0 == cid);
-                assert!(gone || self.pending.values().any(wants), "an R2T for {len} bytes of {cid}");
+                assert!(is_stale || self.pending.values().any(wants), "an R2T for {len} bytes of {cid}");
             }
         }
     }

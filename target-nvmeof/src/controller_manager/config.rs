@@ -77,7 +77,7 @@ impl ControllerManager {
         for controller in self.controllers.values() {
             // The host may set up its block device through another controller, which reports no volatile
             // cache.
-            if self.subsystem_of(controller.cntlid).is_some_and(|it| !it.volatile_cache) {
+            if self.subsystem_of(controller.cntlid).is_some_and(|subsystem| !subsystem.volatile_cache) {
                 controller.shared.volatile_cache_reported.store(false, Ordering::Relaxed);
             }
         }

@@ -120,7 +120,8 @@ impl Events {
         }
     }
 
-    /// Unmasks the events of log page `log` after a read. If `entire_page` is set, also clears pending events.
+    /// Unmasks the events of log page `log` after a read. If `entire_page` is set, also clears pending
+    /// events.
     pub fn log_read(&mut self, log: u8, entire_page: bool) {
         for event in KINDS.into_iter().filter(|event| event.log() == log) {
             let slot = &mut self.slots[event as usize];

@@ -64,7 +64,7 @@ impl ControllerManager {
         command: &GetLogPage,
         now: Instant,
     ) -> Result<Window, Status> {
-        // The data plan has bounded the length by MDTS.
+        // `data_transfer` has bounded the length by MDTS.
         let (offset, bytes) = (command.offset, command.bytes as u32);
         if command.lid == lid::DISCOVERY {
             let records = discovery::records(&self.targets, &controller.host_nqn, controller.local);

@@ -1,13 +1,15 @@
 //! The controller manager for all subsystems of a node.
 //!
-//! The controller manager is a sans-IO object on one reactor. Connections on any reactor forward their Connect, Fabrics and
-//! admin commands to it and apply the effects it returns. I/O commands bypass it. The caller passes in the
-//! time; [`ControllerManager::next_deadline`] returns when to call [`ControllerManager::tick`].
+//! The controller manager is a sans-IO object on one reactor. Connections on any reactor forward their
+//! Connect, Fabrics and admin commands to it and apply the effects it returns. I/O commands bypass it. The
+//! caller passes in the time; [`ControllerManager::next_deadline`] returns when to call
+//! [`ControllerManager::tick`].
 //!
 //! **Invariants.** A controller lives exactly as long as its admin queue's connection. Terminating it first
-//! sets [`ControllerShared::terminated`], then closes all its connections. Every command completes exactly once,
-//! except Asynchronous Event Requests (completed by an event, or never) and commands on closed connections.
-//! All state that a host can create is bounded: controllers, queues, events, notifications and errors.
+//! sets [`ControllerShared::terminated`], then closes all its connections. Every command completes exactly
+//! once, except Asynchronous Event Requests (completed by an event, or never) and commands on closed
+//! connections. All state that a host can create is bounded: controllers, queues, events, notifications and
+//! errors.
 //!
 //! **Why VS is 1.4.** Linux needs no later version for any implemented feature, and ESXi 7.0U3 predates NVMe
 //! 2.0. Newer features have their own capability bits (for example Copy in ONCS), which are what hosts check.
@@ -101,12 +103,14 @@ pub enum Effect {
         /// Data to send before the completion, zero-padded to the length given by [`data_transfer`].
         data: Option<Box<[u8]>>,
     },
-    /// Close the connection without sending anything more. Calling [`ControllerManager::disconnected`] is then optional.
+    /// Close the connection without sending anything more. Calling [`ControllerManager::disconnected`] is
+    /// then optional.
     Close {
         /// The connection to close.
         connection: ConnectionId,
     },
-    /// Execute a reservation action on a volume (for feature 83h) and pass the result to [`ControllerManager::reserved`].
+    /// Execute a reservation action on a volume (for feature 83h) and pass the result to
+    /// [`ControllerManager::reserved`].
     Reserve {
         /// The connection that received the command.
         connection: ConnectionId,
@@ -222,7 +226,8 @@ impl ControllerManager {
     }
 
     /// Handles the loss of a connection. Losing an admin queue terminates its controller; losing an I/O queue
-    /// removes only that queue. Does nothing if the controller manager closed the connection itself or does not know it.
+    /// removes only that queue. Does nothing if the controller manager closed the connection itself or does
+    /// not know it.
     pub fn disconnected(&mut self, connection: ConnectionId) {
         match self.queues.remove(&connection) {
             None => {}

@@ -9,7 +9,7 @@ pub(super) struct Response {
     pub dw0: u32,
     /// Command-specific Dword 1 of the completion.
     pub dw1: u32,
-    /// Controller-to-host data. The transport zero-pads it to the length in the data plan.
+    /// Controller-to-host data. The transport zero-pads it to the command's transfer length.
     pub data: Option<Box<[u8]>>,
 }
 

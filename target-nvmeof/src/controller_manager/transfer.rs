@@ -1,4 +1,4 @@
-//! The data plan: a command's transfer length and direction, derived from the SQE before any data is
+//! A command's transfer length and direction, derived from the SQE before any data is
 //! accepted.
 
 use crate::limits::Limits;

@@ -134,8 +134,8 @@ fn ranges(sqe: &Sqe) -> u32 {
     (dword.get() & 0xFF) + 1
 }
 
-/// Returns the transfer of a range list of `needed` bytes. The host may send up to `max_bytes` bytes: Linux always
-/// sends a buffer for 256 ranges.
+/// Returns the transfer of a range list of `needed` bytes. The host may send up to `max_bytes` bytes: Linux
+/// always sends a buffer for 256 ranges.
 fn list(sqe: &Sqe, needed: u32, max_bytes: u32) -> Result<Transfer, Status> {
     let sgl_bytes = sqe.sgl.length.get();
     if (needed..=max_bytes).contains(&sgl_bytes) {

@@ -35,8 +35,8 @@ use crate::wire::{Cqe, Sqe, Status};
 
 /// Interval for checking whether an unresponsive host has sent traffic on another queue.
 const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Backpressure threshold in bytes for the data of commands outstanding at the controller manager. The controller manager's responses use
-/// heap memory that no buffer pool bounds.
+/// Backpressure threshold in bytes for the data of commands outstanding at the controller manager. The
+/// controller manager's responses use heap memory that no buffer pool bounds.
 const MANAGER_BYTES_MAX: usize = 64 << 10;
 
 /// The connection's lifecycle stage.
@@ -63,8 +63,8 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     liveness: Rc<QueueLiveness>,
     /// Total data length in bytes of the commands outstanding at the controller manager.
     manager_bytes: usize,
-    /// True until the controller manager confirms [`Request::Abandon`]. A completion of the abandoned request may be in
-    /// flight until then, and must not complete the command that reuses its CID.
+    /// True until the controller manager confirms [`Request::Abandon`]. A completion of the abandoned request
+    /// may be in flight until then, and must not complete the command that reuses its CID.
     abandoning: bool,
     permit: ConnectionPermit,
     /// True once the controller manager or the node has asked the connection to close.
@@ -310,8 +310,8 @@ where
         self.closing && !has_deferred && self.slots.is_empty() && !self.transport.has_output()
     }
 
-    /// Returns true if input is paused until the controller manager replies. The result never turns false within a time
-    /// slice, so no bytes are received while earlier events are unprocessed.
+    /// Returns true if input is paused until the controller manager replies. The result never turns false
+    /// within a time slice, so no bytes are received while earlier events are unprocessed.
     fn waits_for_manager(&self) -> bool {
         self.manager_bytes > MANAGER_BYTES_MAX
             || self.abandoning
@@ -382,8 +382,8 @@ where
                 self.transport.complete(slot, completion(Status::COMMAND_SEQUENCE_ERROR), None, now);
             }
             Stage::Admin(_) | Stage::Io(..) => {
-                // Only an admin queue sends this opcode to the controller manager. SPDK's host drops its event requests
-                // locally at detach, and reuses their CIDs for the shutdown.
+                // Only an admin queue sends this opcode to the controller manager. SPDK's host drops its
+                // event requests locally at detach, and reuses their CIDs for the shutdown.
                 if sqe.opcode == admin::ASYNC_EVENT {
                     self.transport.park(slot);
                 }

@@ -1,5 +1,5 @@
-//! Drives the controller manager on its reactor: delivers requests, routes effects to the connections' reactors, and runs
-//! timers.
+//! Drives the controller manager on its reactor: delivers requests, routes effects to the connections'
+//! reactors, and runs timers.
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};

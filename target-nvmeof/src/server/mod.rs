@@ -2,8 +2,9 @@
 //! decisions.
 //!
 //! There is one [`Server`] per reactor. One reactor accepts connections and distributes them round-robin. The
-//! [`ControllerManager`](crate::controller_manager::ControllerManager) lives on one reactor; connections reach it by messages. Each connection is one
-//! task that owns its socket, its [`Transport`](crate::transport::Transport) and its in-flight operations.
+//! [`ControllerManager`](crate::controller_manager::ControllerManager) lives on one reactor; connections
+//! reach it by messages. Each connection is one task that owns its socket, its
+//! [`Transport`](crate::transport::Transport) and its in-flight operations.
 
 mod connection;
 pub mod exports;
@@ -74,7 +75,8 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Creates the target on the reactor of `env`. Pass `manager` only on reactor `manager_reactor`, which runs the controller manager.
+    /// Creates the target on the reactor of `env`. Pass `manager` only on reactor `manager_reactor`, which
+    /// runs the controller manager.
     pub fn new(
         env: E,
         mesh: X,

@@ -22,8 +22,8 @@ pub(super) struct Entry {
 
 pub(super) enum State {
     Free,
-    /// The capsule has arrived with `in_capsule_bytes` bytes of data; `digest_ok` is the result of the data digest
-    /// check.
+    /// The capsule has arrived with `in_capsule_bytes` bytes of data; `digest_ok` is the result of the data
+    /// digest check.
     Arrived {
         in_capsule_bytes: u32,
         digest_ok: bool,

@@ -1,6 +1,6 @@
 //! Checks that reads and writes do not allocate once the queue has reached its depth, end to end through the
 //! server, the transport and a volume. Everything runs on the test thread, and the host's PDUs are prebuilt.
-//! `turns.rs` uses the same setup to check the time slices of connections.
+//! `fairness.rs` uses the same setup to check the time slices of connections.
 
 #[allow(dead_code, reason = "each test uses a subset")]
 #[path = "../common/bytes.rs"]

@@ -1,5 +1,5 @@
-//! Multi-step cases: N04b, N16, N18, N19, N22, N26, N31, N33, and memory use before Connect. `lifecycle` has more
-//! cases for N19, N22 and N32.
+//! Multi-step cases: N04b, N16, N18, N19, N22, N26, N31, N33, and memory use before Connect. `lifecycle` has
+//! more cases for N19, N22 and N32.
 
 use std::time::Duration;
 
@@ -165,7 +165,7 @@ async fn queue_overflow(fixture: &Fixture) -> Outcome {
         None => Ok(()),
         Some(pdu) if pdu[0] == kind::R2T => Ok(()),
         Some(pdu) if read::<TermReq>(pdu)?.fes.get() == 2 => Ok(()),
-        Some(pdu) => Err(crate::raw::describe(pdu)),
+        Some(pdu) => Err(describe(pdu)),
     }
 }
 
@@ -258,11 +258,11 @@ pub async fn fused(fixture: Fixture) -> Outcome {
     let first = |cid| bytes::capsule(Digests::NONE, &half(cid, 1, opcode::COMPARE, 0), &[0; 512]);
     let second = |cid, lba| bytes::capsule(Digests::NONE, &half(cid, 2, opcode::WRITE, lba), &[0xEE; 512]);
     let single = |cid| bytes::capsule(Digests::NONE, &bytes::io(opcode::READ, cid, 0, 1), &[]);
-    let alone = async {
+    let first_only = async {
         let (mut raw, _admin, _) = prepare(&fixture, Given::Io, Digests::NONE).await?;
         raw.send(&first(1)).await
     };
-    fixture.case("N26a only the first fused command, then close", alone).await?;
+    fixture.case("N26a only the first fused command, then close", first_only).await?;
     let orphans = async {
         let (mut raw, _admin, _) = prepare(&fixture, Given::Io, Digests::NONE).await?;
         raw.send(&[first(1), first(2), single(3), second(4, 0), single(5)].concat()).await?;
@@ -315,7 +315,7 @@ pub async fn fused(fixture: Fixture) -> Outcome {
 /// N04b, N31, and the memory limits of incomplete connections.
 pub async fn slow(fixture: Fixture) -> Outcome {
     for reset in [false, true] {
-        let gone = async {
+        let disconnect = async {
             let mut raw = Raw::open(&fixture.env, fixture.address).await?;
             raw.send(&bytes::ic_req(Digests::BOTH)).await?;
             if reset {
@@ -325,7 +325,7 @@ pub async fn slow(fixture: Fixture) -> Outcome {
             }
             raw.expect_close(Duration::from_secs(1)).await.map(drop)
         };
-        fixture.case("N04b disconnect while the ICResp is pending", gone).await?;
+        fixture.case("N04b disconnect while the ICResp is pending", disconnect).await?;
     }
     for given in [Given::Tcp, Given::Initialized, Given::Admin, Given::Io, Given::R2t] {
         fixture.case(&format!("N31a a truncated second header {given:?}"), stall(&fixture, given)).await?;

@@ -246,7 +246,7 @@ impl Controller {
         Ok(wanted.min(reply.dw0 as u16 + 1))
     }
 
-    /// Sends an Abort for a command that may be in flight. The command continues, and the ledger checks its
+    /// Sends an Abort for a command that may be in flight. The command continues, and the checker checks its
     /// result.
     pub async fn abort(&self, env: &SimEnv) -> Result<(), Lost> {
         const NOT_ABORTED: u32 = 1;

@@ -171,9 +171,12 @@ impl Host {
         } else {
             1 + env.random_below(most.min(4))
         };
-        let room = shared - count + 1;
-        let first =
-            if env.random_below(2) == 0 { env.random_below(room.min(4)) } else { env.random_below(room) };
+        let lba_choices = shared - count + 1;
+        let first = if env.random_below(2) == 0 {
+            env.random_below(lba_choices.min(4))
+        } else {
+            env.random_below(lba_choices)
+        };
         Blocks { first, count }
     }
 

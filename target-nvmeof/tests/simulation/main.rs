@@ -1,9 +1,9 @@
 //! Simulation of the target against model hosts: randomized seeds, a determinism check, and planted bugs.
 //!
 //! A seed determines the node (reactors, volumes and their home reactors, subsystems), the hosts, and the
-//! network, disk and process faults. Every host command is recorded in its volume's ledger, which checks that
-//! each block behaves as a register, that flushed data survives a power failure, and that each sector's stamp
-//! identifies its write.
+//! network, disk and process faults. Every host command is recorded in its volume's checker, which checks
+//! that each block behaves as a register, that flushed data survives a power failure, and that each sector's
+//! stamp identifies its write.
 //!
 //! `ASHLAR_SEEDS` sets the number of seeds (default 25), `ASHLAR_FIRST_SEED` the first seed, and
 //! `ASHLAR_THREADS` the number of threads. With 500 seeds or more, every coverage mark in `scenario::MARKS`

@@ -1,4 +1,4 @@
-//! The reference model of the volumes: a ledger for each, in-flight writes, and values replaced by Compare
+//! The reference model of the volumes: a checker for each, in-flight writes, and values replaced by Compare
 //! and Write.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ pub struct Model {
 }
 
 struct VolumeModel {
-    ledger: VolumeChecker,
+    checker: VolumeChecker,
     block_bytes: usize,
     writes: BTreeMap<WriteId, WriteTicket>,
     /// (LBA, value) pairs that a Compare and Write has matched and replaced. Such a value never returns to
@@ -38,7 +38,7 @@ struct VolumeModel {
 impl Model {
     pub fn new(plan: &NodePlan) -> Self {
         let volume = |(number, volume): (usize, &crate::node::VolumePlan)| VolumeModel {
-            ledger: VolumeChecker::new(number as u64 + 1, volume.block.bytes(), volume.volatile_cache),
+            checker: VolumeChecker::new(number as u64 + 1, volume.block.bytes(), volume.volatile_cache),
             block_bytes: volume.block.bytes() as usize,
             writes: BTreeMap::new(),
             replaced: BTreeSet::new(),
@@ -62,17 +62,17 @@ impl Model {
         data: &mut [u8],
         fua: bool,
     ) -> WriteId {
-        let ticket = self.volumes[volume].ledger.begin_write(writer, lba, data, fua);
+        let ticket = self.volumes[volume].checker.begin_write(writer, lba, data, fua);
         self.add(volume, ticket)
     }
 
     pub fn begin_zeroes(&mut self, volume: usize, lba: u64, blocks: u64, fua: bool) -> WriteId {
-        let ticket = self.volumes[volume].ledger.begin_zeroes(lba, blocks, fua);
+        let ticket = self.volumes[volume].checker.begin_zeroes(lba, blocks, fua);
         self.add(volume, ticket)
     }
 
     pub fn begin_copy(&mut self, volume: usize, values: &[(u64, Value)], to: u64, fua: bool) -> WriteId {
-        let ticket = self.volumes[volume].ledger.begin_copy(values, to, fua);
+        let ticket = self.volumes[volume].checker.begin_copy(values, to, fua);
         self.add(volume, ticket)
     }
 
@@ -82,22 +82,22 @@ impl Model {
             env.marks().hit("host: write of unknown outcome");
             return;
         }
-        let it = &mut self.volumes[volume];
-        let Some(ticket) = it.writes.remove(&id) else { return };
+        let entry = &mut self.volumes[volume];
+        let Some(ticket) = entry.writes.remove(&id) else { return };
         self.writes += 1;
-        if let Err(violation) = it.ledger.end_write(ticket, end) {
+        if let Err(violation) = entry.checker.end_write(ticket, end) {
             env.fail("register", format!("vol={volume}: a rejected write became visible: {violation}"));
         }
     }
 
     pub fn begin_read(&mut self, volume: usize, lba: u64, blocks: u64) -> ReadTicket {
-        self.volumes[volume].ledger.begin_read(lba, blocks)
+        self.volumes[volume].checker.begin_read(lba, blocks)
     }
 
     /// Records that a Read returned `data`, or that a Compare matched it. Returns the blocks' values.
     pub fn end_read(&mut self, env: &SimEnv, volume: usize, ticket: ReadTicket, data: &[u8]) -> Vec<Value> {
         self.reads += 1;
-        self.volumes[volume].ledger.end_read(ticket, data).unwrap_or_else(|ReadError { lba, cause }| {
+        self.volumes[volume].checker.end_read(ticket, data).unwrap_or_else(|ReadError { lba, cause }| {
             let check = if matches!(cause, Cause::Violation(_)) { "register" } else { "stamp" };
             env.fail(check, format!("vol={volume} lba={lba}: {cause}"));
             Vec::new()
@@ -105,15 +105,15 @@ impl Model {
     }
 
     pub fn drop_read(&mut self, volume: usize, ticket: ReadTicket) {
-        self.volumes[volume].ledger.drop_read(ticket);
+        self.volumes[volume].checker.drop_read(ticket);
     }
 
     pub fn begin_flush(&mut self, volume: usize) -> FlushTicket {
-        self.volumes[volume].ledger.begin_flush()
+        self.volumes[volume].checker.begin_flush()
     }
 
     pub fn end_flush(&mut self, volume: usize, ticket: FlushTicket) {
-        self.volumes[volume].ledger.end_flush(ticket);
+        self.volumes[volume].checker.end_flush(ticket);
     }
 
     /// Records that a Compare and Write matched and replaced `values` from `lba`. Fails the run if a value is
@@ -136,13 +136,13 @@ impl Model {
     pub fn crashed(&mut self, how: Crash) {
         self.fences += 1;
         for volume in &mut self.volumes {
-            // The ledger fences the in-flight writes.
+            // The checker fences the in-flight writes.
             volume.writes.clear();
             match how {
-                Crash::Process => volume.ledger.process_died(),
+                Crash::Process => volume.checker.process_died(),
                 Crash::Power => {
                     volume.replaced.clear();
-                    volume.ledger.power_failed();
+                    volume.checker.power_failed();
                 }
             }
         }

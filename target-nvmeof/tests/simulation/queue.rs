@@ -124,13 +124,13 @@ impl Queue {
         let response = within(env, Duration::from_secs(30), initialize).await??;
         let response = IcResp::read_from_bytes(&response).expect("128 bytes");
         let digests = Digests::of_field(response.dgst);
-        let sound = response.header.kind == kind::IC_RESP
+        let valid = response.header.kind == kind::IC_RESP
             && response.header.plen.get() == 128
             && response.pfv.get() == 0
             && response.cpda == 0
             && digests == queue_config.digests
             && response.max_h2c_data.get() >= 4096;
-        if !sound {
+        if !valid {
             env.fail("wire", format!("unexpected ICResp: {response:?}"));
             return None;
         }

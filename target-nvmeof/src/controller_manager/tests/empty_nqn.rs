@@ -13,7 +13,7 @@ fn set_access(fixture: &mut Fixture, access: Access) {
     fixture.change(|targets| targets.subsystems.get_mut(SUBSYSTEM).unwrap().access = access);
 }
 
-fn any_host_bench() -> Fixture {
+fn any_host_fixture() -> Fixture {
     let mut fixture = Fixture::new();
     set_access(&mut fixture, Access::AnyHost);
     fixture
@@ -43,7 +43,7 @@ fn an_empty_nqn_sees_and_reaches_only_open_subsystems() {
 
 #[test]
 fn an_empty_nqn_cannot_join_the_controller_of_another_host() {
-    let mut fixture = any_host_bench();
+    let mut fixture = any_host_fixture();
     for (owner, other) in [(1, 2), (1, 0), (0, 1)] {
         let cntlid = fixture.enabled(&unnamed(owner, ConnectParams::admin())).1.cntlid;
         assert_eq!(
@@ -66,7 +66,7 @@ fn an_empty_nqn_cannot_join_the_controller_of_another_host() {
 
 #[test]
 fn hosts_without_an_nqn_are_distinct_for_reservations() {
-    let mut fixture = any_host_bench();
+    let mut fixture = any_host_fixture();
     let mut host_of = |params: ConnectParams| {
         let admin = fixture.enabled(&params).1;
         let io = fixture.connect(&ConnectParams { qid: 1, cntlid: admin.cntlid, ..params }).unwrap().1;
@@ -81,7 +81,7 @@ fn hosts_without_an_nqn_are_distinct_for_reservations() {
 
 #[test]
 fn hosts_without_an_nqn_have_separate_controller_limits() {
-    let mut fixture = any_host_bench();
+    let mut fixture = any_host_fixture();
     for _ in 0..CONTROLLERS_PER_HOST_AND_SUBSYSTEM_MAX {
         fixture.connect(&unnamed(1, ConnectParams::admin())).unwrap();
     }

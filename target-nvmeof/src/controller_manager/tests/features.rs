@@ -36,7 +36,7 @@ fn queues_are_allocated_up_to_the_limit() {
 fn get_features_returns_the_value_set() {
     let mut fixture = Fixture::new();
     let (connection, _) = fixture.enabled(&ConnectParams::admin());
-    for (fid, value, kept) in [
+    for (fid, value, stored) in [
         (0x01, 0x0302_0107, 0x0302_0107),
         (0x02, 0, 0),
         (0x04, 0x0000_0150, 0x150),
@@ -49,7 +49,7 @@ fn get_features_returns_the_value_set() {
         (0x0F, 0, 0),
     ] {
         assert_eq!(fixture.run(connection, &set_feature(fid, value, 0)).status, Status::SUCCESS, "{fid:X}");
-        assert_eq!(get(&mut fixture, connection, fid), kept, "{fid:X}");
+        assert_eq!(get(&mut fixture, connection, fid), stored, "{fid:X}");
     }
     let under = Sqe { cdw11: (1 << 20).into(), ..get_feature(4, 0, 0) };
     assert_eq!(fixture.run(connection, &under).dw0, 0, "the other threshold is unchanged");

@@ -1,6 +1,6 @@
-//! Property test with random sequences of controller manager inputs. The controller manager must never panic, complete every command
-//! exactly once (event requests at most once), never send on a connection it has closed, and stay within its
-//! limits.
+//! Property test with random sequences of controller manager inputs. The controller manager must never panic,
+//! complete every command exactly once (event requests at most once), never send on a connection it has
+//! closed, and stay within its limits.
 
 use std::collections::{BTreeMap, BTreeSet};
 

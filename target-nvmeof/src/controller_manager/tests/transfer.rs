@@ -1,4 +1,4 @@
-//! The data plan: a command's transfer is validated before any data is accepted.
+//! A command's data transfer is validated before any data is accepted.
 
 use super::*;
 use crate::controller_manager::{QueueKind, data_transfer};
