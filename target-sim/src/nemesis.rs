@@ -39,7 +39,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let run = Rc::new(Run::new(plan));
     let nemesis = sim.node("nemesis", 1);
     let reactors = service.start(&sim, 0);
-    // Host numbers identify the writers in the ledger.
+    // Host numbers identify the writers in the checker.
     for number in 1..=plan.nvme_hosts as u32 {
         let (host, run) = (sim.node(&format!("nvme host {number}"), 1), Rc::clone(&run));
         sim.spawn_on(host, 0, move |env| nvme_host(env, &run, number, service.node).work());
@@ -110,11 +110,11 @@ impl Nemesis {
         match how {
             Crash::Process => {
                 self.control.marks().hit("node: process crash");
-                self.run.ledger.borrow_mut().process_died();
+                self.run.checker.borrow_mut().process_died();
             }
             Crash::Power => {
                 self.control.marks().hit("node: power failure");
-                self.run.ledger.borrow_mut().power_failed();
+                self.run.checker.borrow_mut().power_failed();
             }
         }
         self.pause(2_000_000).await;
@@ -184,6 +184,6 @@ impl Nemesis {
     /// the target no way to notice that, and the network model has no TCP keep-alive.
     fn half_open(&self) -> bool {
         let marks = self.control.marks();
-        marks.count("net: retransmission gave up") > 0 && marks.count("host: wanted no keep-alive") > 0
+        marks.count("net: retransmission gave up") > 0 && marks.count("host: keep-alive disabled") > 0
     }
 }

@@ -54,10 +54,10 @@ impl TryFrom<NodeMessage> for VolumeMessage {
     }
 }
 
-type Mailbox = SimMesh<NodeMessage>;
-type AnyVol = AnyVolume<SimEnv, SimDisk, Mailbox, NodeMessage>;
-type NvmeServer = ashlar_nvmeof::server::Server<SimEnv, AnyVol, NodeMessage, Mailbox>;
-type IscsiServer = ashlar_iscsi::server::Server<SimEnv, AnyVol, NodeMessage, Mailbox>;
+type NodeMesh = SimMesh<NodeMessage>;
+type AnyVol = AnyVolume<SimEnv, SimDisk, NodeMesh, NodeMessage>;
+type NvmeServer = ashlar_nvmeof::server::Server<SimEnv, AnyVol, NodeMessage, NodeMesh>;
+type IscsiServer = ashlar_iscsi::server::Server<SimEnv, AnyVol, NodeMessage, NodeMesh>;
 
 /// The node and the volume that it serves.
 #[derive(Clone, Copy, Debug)]
@@ -92,14 +92,14 @@ impl Reactor {
 impl Service {
     /// Starts the node's tasks for the given incarnation. Returns the targets of each reactor.
     pub fn start(&self, control: &Control, incarnation: u64) -> Vec<Reactor> {
-        let ends = control.mesh::<NodeMessage>(self.node);
+        let endpoints = control.mesh::<NodeMessage>(self.node);
         let exchanges: Vec<_> =
-            ends.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
-        let envs: Vec<SimEnv> = (0..ends.len()).map(|n| control.env(self.node, n as u16)).collect();
+            endpoints.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
+        let envs: Vec<SimEnv> = (0..endpoints.len()).map(|n| control.env(self.node, n as u16)).collect();
         let volumes = self.open(&envs, &exchanges);
         let shared = Arc::new(Shared::default());
         let mut reactors = Vec::new();
-        for (at, end) in ends.into_iter().enumerate() {
+        for (at, end) in endpoints.into_iter().enumerate() {
             let reactor = servers(&envs[at], end, &shared, incarnation, volumes[at].clone());
             let (nvme, iscsi) = (reactor.nvme.clone(), reactor.iscsi.clone());
             envs[at].spawn(exchanges[at].clone().run(move |event| match event {
@@ -119,7 +119,7 @@ impl Service {
         reactors
     }
 
-    fn open(&self, envs: &[SimEnv], exchanges: &[Exchange<Mailbox, NodeMessage, AnyVol>]) -> Vec<AnyVol> {
+    fn open(&self, envs: &[SimEnv], exchanges: &[Exchange<NodeMesh, NodeMessage, AnyVol>]) -> Vec<AnyVol> {
         let home = usize::from(self.home);
         let settings = Settings {
             id: VolumeId(uuid::Uuid::from_u128(0x51)),
@@ -133,17 +133,17 @@ impl Service {
         let info = volume.info();
         let volume = AnyVolume::PassThrough(volume);
         exchanges[home].publish(volume.clone());
-        let reach = |(reactor, exchange): (usize, &Exchange<_, _, _>)| {
+        let open_handle = |(reactor, exchange): (usize, &Exchange<_, _, _>)| {
             if reactor == home {
                 return volume.clone();
             }
             AnyVolume::Remote(exchange.remote(ReactorId(self.home), info))
         };
-        exchanges.iter().enumerate().map(reach).collect()
+        exchanges.iter().enumerate().map(open_handle).collect()
     }
 }
 
-fn servers(env: &SimEnv, end: Mailbox, shared: &Arc<Shared>, incarnation: u64, volume: AnyVol) -> Reactor {
+fn servers(env: &SimEnv, end: NodeMesh, shared: &Arc<Shared>, incarnation: u64, volume: AnyVol) -> Reactor {
     let first_session = incarnation << 32 | 1;
     let manager = (end.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
         limits: Default::default(),

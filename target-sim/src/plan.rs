@@ -84,13 +84,13 @@ impl Plan {
 /// The state shared by all hosts of a run.
 pub struct Run {
     pub plan: Plan,
-    pub ledger: RefCell<VolumeChecker>,
+    pub checker: RefCell<VolumeChecker>,
     pub hosts_left: Cell<u64>,
 }
 
 impl Run {
     pub fn new(plan: Plan) -> Self {
-        let ledger = VolumeChecker::new(0x51, plan.block_bytes, plan.volatile_cache);
-        Self { plan, ledger: RefCell::new(ledger), hosts_left: Cell::new(plan.hosts()) }
+        let checker = VolumeChecker::new(0x51, plan.block_bytes, plan.volatile_cache);
+        Self { plan, checker: RefCell::new(checker), hosts_left: Cell::new(plan.hosts()) }
     }
 }

@@ -1,5 +1,5 @@
 //! The iSCSI host model. It logs in like a real initiator, keeps several commands in flight, reconnects under
-//! the same name after a failure, and records every command in the ledger.
+//! the same name after a failure, and records every command in the checker.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
@@ -204,25 +204,25 @@ impl Host {
     }
 
     fn end_write(&self, ticket: WriteTicket, end: WriteEnd) {
-        if let Err(violation) = self.run.ledger.borrow_mut().end_write(ticket, end) {
+        if let Err(violation) = self.run.checker.borrow_mut().end_write(ticket, end) {
             self.env.fail("register", violation.to_string());
         }
     }
 
     async fn read(&self, session: &Session, lba: u64, blocks: u64) -> Option<Vec<u8>> {
-        let ticket = self.run.ledger.borrow_mut().begin_read(lba, blocks);
+        let ticket = self.run.checker.borrow_mut().begin_read(lba, blocks);
         let bytes = blocks as u32 * self.run.plan.block_bytes;
         let reply = self.call(session, cdb16(0x88, 0, lba, blocks as u32), Vec::new(), bytes).await;
-        let ledger = &mut *self.run.ledger.borrow_mut();
+        let checker = &mut *self.run.checker.borrow_mut();
         match reply {
             Some(reply) if reply.is_good() => {
-                if let Err(wrong) = ledger.end_read(ticket, &reply.data) {
+                if let Err(wrong) = checker.end_read(ticket, &reply.data) {
                     self.env.fail("register", wrong.to_string());
                 }
                 Some(reply.data)
             }
             other => {
-                ledger.drop_read(ticket);
+                checker.drop_read(ticket);
                 if let Some(reply) = other {
                     self.check_rejection("READ", &reply);
                 }
@@ -250,7 +250,7 @@ impl Host {
     async fn write(&self, session: &Session, lba: u64, blocks: u64) -> bool {
         let mut data = vec![0; blocks as usize * self.run.plan.block_bytes as usize];
         let fua = self.random_below(3) == 0;
-        let ticket = self.run.ledger.borrow_mut().begin_write(self.number, lba, &mut data, fua);
+        let ticket = self.run.checker.borrow_mut().begin_write(self.number, lba, &mut data, fua);
         let cdb = cdb16(0x8A, if fua { FUA } else { 0 }, lba, blocks as u32);
         let reply = self.call(session, cdb, data, 0).await;
         self.finish_write("WRITE", ticket, reply.as_ref())
@@ -258,7 +258,7 @@ impl Host {
 
     /// Writes zeros with WRITE SAME, sometimes with the UNMAP bit.
     async fn write_same(&self, session: &Session, lba: u64, blocks: u64) -> bool {
-        let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, false);
+        let ticket = self.run.checker.borrow_mut().begin_zeroes(lba, blocks, false);
         let cdb = cdb16(0x93, if self.random_below(2) == 0 { 0x08 } else { 0 }, lba, blocks as u32);
         let zeros = vec![0; self.run.plan.block_bytes as usize];
         let reply = self.call(session, cdb, zeros, 0).await;
@@ -266,7 +266,7 @@ impl Host {
     }
 
     async fn unmap(&self, session: &Session, lba: u64, blocks: u64) -> bool {
-        let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, false);
+        let ticket = self.run.checker.borrow_mut().begin_zeroes(lba, blocks, false);
         let mut list = vec![0; 24];
         (list[1], list[3]) = (22, 16);
         list[8..16].copy_from_slice(&lba.to_be_bytes());
@@ -278,11 +278,11 @@ impl Host {
     }
 
     async fn flush(&self, session: &Session) -> bool {
-        let ticket = self.run.ledger.borrow_mut().begin_flush();
+        let ticket = self.run.checker.borrow_mut().begin_flush();
         let reply = self.call(session, cdb16(0x91, 0, 0, 0), Vec::new(), 0).await;
         let Some(reply) = reply else { return false };
         if reply.is_good() {
-            self.run.ledger.borrow_mut().end_flush(ticket);
+            self.run.checker.borrow_mut().end_flush(ticket);
         } else {
             self.check_rejection("SYNCHRONIZE CACHE", &reply);
         }
@@ -292,8 +292,8 @@ impl Host {
     async fn compare_and_write(&self, session: &Session, lba: u64, expected: Vec<u8>) -> bool {
         let mut data = vec![0; self.run.plan.block_bytes as usize];
         let (read, write) = {
-            let ledger = &mut *self.run.ledger.borrow_mut();
-            (ledger.begin_read(lba, 1), ledger.begin_write(self.number, lba, &mut data, false))
+            let checker = &mut *self.run.checker.borrow_mut();
+            (checker.begin_read(lba, 1), checker.begin_write(self.number, lba, &mut data, false))
         };
         let mut cdb = cdb16(0x89, 0, lba, 0);
         cdb[13] = 1;
@@ -301,11 +301,11 @@ impl Host {
         let miscompare = reply.as_ref().is_some_and(|reply| reply.key() == Some(0xE));
         if reply.as_ref().is_some_and(Reply::is_good) {
             self.env.marks().hit("host: compared equal");
-            if let Err(wrong) = self.run.ledger.borrow_mut().end_read(read, &expected) {
+            if let Err(wrong) = self.run.checker.borrow_mut().end_read(read, &expected) {
                 self.env.fail("register", format!("COMPARE AND WRITE: {wrong}"));
             }
         } else {
-            self.run.ledger.borrow_mut().drop_read(read);
+            self.run.checker.borrow_mut().drop_read(read);
         }
         if miscompare {
             self.env.marks().hit("host: miscompare");

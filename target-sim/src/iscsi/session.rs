@@ -266,21 +266,21 @@ impl Inner {
     /// Sends the command with its immediate and unsolicited data.
     fn begin(&self, header: &mut ScsiCommand, out: &[u8]) {
         let options = &self.options;
-        let most = out.len().min(options.first_burst as usize);
+        let limit = out.len().min(options.first_burst as usize);
         let immediate = match self.env.random_below(3) {
             _ if !options.immediate_data => 0,
             0 => 0,
-            1 => most,
-            _ => self.env.random_below(most as u64 + 1) as usize,
+            1 => limit,
+            _ => self.env.random_below(limit as u64 + 1) as usize,
         };
-        let unsolicited = !options.initial_r2t && immediate < most && self.env.random_below(2) == 0;
+        let unsolicited = !options.initial_r2t && immediate < limit && self.env.random_below(2) == 0;
         if unsolicited {
             header.flags &= !FINAL;
         }
         let tag = header.itt.get();
         self.send(&bytes::pdu(self.active_digests.get(), header, &out[..immediate]));
         if unsolicited {
-            self.data_out(tag, NO_TAG, immediate, &out[immediate..most]);
+            self.data_out(tag, NO_TAG, immediate, &out[immediate..limit]);
         }
     }
 
@@ -338,8 +338,8 @@ impl Inner {
                 Poll::Ready(Ok(count)) => self.rx.borrow_mut().extend_from_slice(&bytes[..count]),
                 Poll::Pending => return true,
             }
-            if let Err(why) = self.take_pdus() {
-                self.env.fail("wire", why);
+            if let Err(reason) = self.take_pdus() {
+                self.env.fail("wire", reason);
                 return false;
             }
         }
@@ -347,7 +347,7 @@ impl Inner {
 
     fn take_pdus(&self) -> Result<(), String> {
         while let Some(received) = bytes::take(self.active_digests.get(), &mut self.rx.borrow_mut())? {
-            self.pdu(&received).map_err(|why| format!("{why}: {:?}", received.bhs))?;
+            self.pdu(&received).map_err(|reason| format!("{reason}: {:?}", received.bhs))?;
         }
         Ok(())
     }

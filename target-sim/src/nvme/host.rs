@@ -1,5 +1,5 @@
 //! The NVMe/TCP host model. It initialises controllers like a real host, keeps several commands in flight on
-//! several queues, reconnects after a failure, and records every command in the ledger.
+//! several queues, reconnects after a failure, and records every command in the checker.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -117,7 +117,7 @@ impl Host {
     ) -> Option<Reply> {
         let reply = self.reply(queue.call(sqe, out, into)).await?;
         if !reply.status().is_success() {
-            self.env.marks().hit("host: set-up refused");
+            self.env.marks().hit("host: controller setup rejected");
             return None;
         }
         Some(reply)
@@ -138,7 +138,7 @@ impl Host {
         let open = within(&self.env, TIMEOUT, Queue::open(&self.env, path, options));
         let admin = open.await.flatten()?;
         if kato == 0 {
-            self.env.marks().hit("host: wanted no keep-alive");
+            self.env.marks().hit("host: keep-alive disabled");
         }
         let connected = self.connect(&admin, CONTROLLER_ANY, 0, cattr, kato).await?;
         let cntlid = connected.cqe.dw0.get() as u16;
@@ -341,26 +341,26 @@ impl Host {
     }
 
     fn end_write(&self, ticket: WriteTicket, end: WriteEnd) {
-        if let Err(violation) = self.run.ledger.borrow_mut().end_write(ticket, end) {
+        if let Err(violation) = self.run.checker.borrow_mut().end_write(ticket, end) {
             self.env.fail("register", violation.to_string());
         }
     }
 
     async fn read(&self, association: &Association, lba: u64, blocks: u64) -> Option<Vec<u8>> {
-        let ticket = self.run.ledger.borrow_mut().begin_read(lba, blocks);
+        let ticket = self.run.checker.borrow_mut().begin_read(lba, blocks);
         let bytes = blocks as usize * self.run.plan.block_bytes as usize;
         let call = self.queue(association).call(ranged(io::READ, lba, blocks, 0), Vec::new(), bytes);
         let reply = self.reply(call).await;
-        let ledger = &mut *self.run.ledger.borrow_mut();
+        let checker = &mut *self.run.checker.borrow_mut();
         match reply {
             Some(reply) if reply.status().is_success() => {
-                if let Err(wrong) = ledger.end_read(ticket, &reply.data) {
+                if let Err(wrong) = checker.end_read(ticket, &reply.data) {
                     self.env.fail("register", wrong.to_string());
                 }
                 Some(reply.data)
             }
             other => {
-                ledger.drop_read(ticket);
+                checker.drop_read(ticket);
                 if let Some(reply) = other {
                     self.check_rejection("read", reply.status(), association);
                 }
@@ -405,7 +405,7 @@ impl Host {
         let mut data = vec![0; blocks as usize * self.run.plan.block_bytes as usize];
         let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
-        let ticket = self.run.ledger.borrow_mut().begin_write(self.number, lba, &mut data, durable);
+        let ticket = self.run.checker.borrow_mut().begin_write(self.number, lba, &mut data, durable);
         let sqe = ranged(io::WRITE, lba, blocks, if fua { FUA } else { 0 });
         let reply = self.reply(self.queue(association).call(sqe, data, 0)).await;
         self.finish_write("write", association, ticket, reply.as_ref())
@@ -414,7 +414,7 @@ impl Host {
     async fn write_zeroes(&self, association: &Association, lba: u64, blocks: u64) -> bool {
         let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
-        let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, durable);
+        let ticket = self.run.checker.borrow_mut().begin_zeroes(lba, blocks, durable);
         let flags = if fua { FUA } else { 0 } | (self.random_below(2) as u32) << 25;
         let sqe = ranged(io::WRITE_ZEROES, lba, blocks, flags);
         let reply = self.reply(self.queue(association).call(sqe, Vec::new(), 0)).await;
@@ -422,7 +422,7 @@ impl Host {
     }
 
     async fn deallocate(&self, association: &Association, lba: u64, blocks: u64) -> bool {
-        let ticket = self.run.ledger.borrow_mut().begin_zeroes(lba, blocks, false);
+        let ticket = self.run.checker.borrow_mut().begin_zeroes(lba, blocks, false);
         let mut sqe = command(io::DATASET_MANAGEMENT, 1);
         sqe.cdw11 = U32::new(4);
         let mut range = vec![0; 16];
@@ -433,11 +433,11 @@ impl Host {
     }
 
     async fn flush(&self, association: &Association) -> bool {
-        let ticket = self.run.ledger.borrow_mut().begin_flush();
+        let ticket = self.run.checker.borrow_mut().begin_flush();
         let reply = self.reply(self.queue(association).call(command(io::FLUSH, 1), Vec::new(), 0)).await;
         let Some(status) = reply.map(|reply| reply.status()) else { return false };
         if status.is_success() {
-            self.run.ledger.borrow_mut().end_flush(ticket);
+            self.run.checker.borrow_mut().end_flush(ticket);
         } else {
             self.check_rejection("flush", status, association);
         }
@@ -445,7 +445,7 @@ impl Host {
     }
 
     async fn compare(&self, association: &Association, lba: u64, data: Vec<u8>) -> bool {
-        let ticket = self.run.ledger.borrow_mut().begin_read(lba, 1);
+        let ticket = self.run.checker.borrow_mut().begin_read(lba, 1);
         let sqe = ranged(io::COMPARE, lba, 1, 0);
         let reply = self.reply(self.queue(association).call(sqe, data.clone(), 0)).await;
         self.finish_compare("compare", association, ticket, &data, reply.as_ref())
@@ -459,16 +459,16 @@ impl Host {
         data: &[u8],
         reply: Option<&Reply>,
     ) -> bool {
-        let ledger = &mut *self.run.ledger.borrow_mut();
+        let checker = &mut *self.run.checker.borrow_mut();
         match reply.map(Reply::status) {
             Some(status) if status.is_success() => {
                 self.env.marks().hit("host: compared equal");
-                if let Err(wrong) = ledger.end_read(ticket, data) {
+                if let Err(wrong) = checker.end_read(ticket, data) {
                     self.env.fail("register", format!("{what}: {wrong}"));
                 }
             }
             other => {
-                ledger.drop_read(ticket);
+                checker.drop_read(ticket);
                 match other {
                     Some(Status::COMPARE_FAILURE) => self.env.marks().hit("host: miscompare"),
                     Some(status) => self.check_rejection(what, status, association),
@@ -482,9 +482,9 @@ impl Host {
     async fn compare_and_write(&self, association: &Association, lba: u64, expected: Vec<u8>) -> bool {
         let mut data = vec![0; self.run.plan.block_bytes as usize];
         let (read, write) = {
-            let ledger = &mut *self.run.ledger.borrow_mut();
+            let checker = &mut *self.run.checker.borrow_mut();
             let durable = association.write_through;
-            (ledger.begin_read(lba, 1), ledger.begin_write(self.number, lba, &mut data, durable))
+            (checker.begin_read(lba, 1), checker.begin_write(self.number, lba, &mut data, durable))
         };
         let (mut first, mut second) = (ranged(io::COMPARE, lba, 1, 0), ranged(io::WRITE, lba, 1, 0));
         first.flags = 1;

@@ -244,8 +244,8 @@ impl Inner {
                 Poll::Pending => return true,
             }
             let result = self.parse();
-            if let Err(why) = result {
-                self.env.fail("wire", why);
+            if let Err(reason) = result {
+                self.env.fail("wire", reason);
                 return false;
             }
         }
@@ -322,8 +322,8 @@ impl Inner {
         };
         let mut offset = 0;
         while offset < data.len() {
-            let most = (data.len() - offset).min(self.max_h2c);
-            let take = if self.env.random_below(4) == 0 { most.min(1024) } else { most };
+            let limit = (data.len() - offset).min(self.max_h2c);
+            let take = if self.env.random_below(4) == 0 { limit.min(1024) } else { limit };
             let last = if offset + take == data.len() { flags::LAST } else { 0 };
             let mut header = [0; 16];
             header[0..2].copy_from_slice(r2t.cccid.as_bytes());
