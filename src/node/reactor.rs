@@ -228,7 +228,7 @@ impl GroupChanges {
         self.busy.borrow_mut().insert(target.clone(), now.plus(GROUP_CHANGE_MAX));
         let made = control.submit(action).await;
         self.busy.borrow_mut().insert(target, self.env.now().plus(GROUP_CHANGE_REST));
-        if made.is_ok() { GroupChange::Made } else { GroupChange::Failed }
+        if made.is_ok() { GroupChange::Applied } else { GroupChange::Failed }
     }
 }
 

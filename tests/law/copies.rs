@@ -26,7 +26,7 @@ pub const DATA_PATH: [&str; 23] = [
     "target-common/src/",
     "target-iscsi/src/server/",
     "target-iscsi/src/session/receive.rs",
-    "target-iscsi/src/session/store.rs",
+    "target-iscsi/src/session/data_out_buffer.rs",
     "target-nvmeof/src/server/",
     "target-nvmeof/src/transport/",
 ];

@@ -284,7 +284,7 @@ impl Fixture {
         assert!(self.hosts.iter().all(|host| host.pipe.is_closed()));
         let fresh = ScriptEnv::new();
         assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
-        assert!(self.env.task_count() <= self.tasks + 2, "{} tasks are left", self.env.task_count());
+        assert!(self.env.task_count() <= self.tasks + 2, "{} tasks leaked", self.env.task_count());
         self.hosts.clear();
         self.piece = 0;
         self.open_connection();

@@ -74,7 +74,7 @@ pub fn run(data: &[u8]) {
         header.isid = [0x80, 0, 0, 0, 0, 1];
         header.tsih = u16::from(how >> 7).into();
         match login.request(&header, &text) {
-            Verdict::Answer(response) => check(&response.text),
+            Verdict::Continue(response) => check(&response.text),
             Verdict::Done(response, established) => {
                 check(&response.text);
                 let name = established.target.as_deref();

@@ -158,7 +158,7 @@ impl Fixture {
         drop(second);
         self.nexuses.clear();
         self.env.settle();
-        assert!(self.env.task_count() <= self.tasks + 2, "{} tasks are left", self.env.task_count());
+        assert!(self.env.task_count() <= self.tasks + 2, "{} tasks leaked", self.env.task_count());
         let fresh = ScriptEnv::new();
         assert_eq!(self.env.buffers().free_count(), fresh.buffers().free_count(), "buffers leaked");
         self.env.close();

@@ -10,9 +10,9 @@
 //! after [`Verdict::Done`], which is returned only once any required authentication has succeeded.
 
 pub mod chap;
+mod failure;
 mod names;
 pub mod parameters;
-mod refusal;
 mod security;
 #[cfg(test)]
 mod tests;
@@ -28,9 +28,9 @@ use crate::wire::bhs::{CONTINUE, FINAL};
 use crate::wire::request::{self, Isid};
 use crate::wire::text;
 use chap::Challenge;
-use names::{Identity, Refusal};
+pub use failure::LoginFailure;
+use names::{Identity, LoginError};
 use parameters::Parameters;
-pub use refusal::Refused;
 use security::Security;
 
 /// A stage of login (section 6.3), with its code.
@@ -54,7 +54,7 @@ impl Stage {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Send this response; the login continues.
-    Answer(Response),
+    Continue(Response),
     /// Negotiation is complete. This is the final response, to be sent once the session is registered.
     Done(Response, Box<Established>),
     /// Respond with this status and close the connection.
@@ -115,7 +115,7 @@ pub struct Login {
     targets: Arc<Targets>,
     local: SocketAddr,
     /// The header fields that must be identical in all requests; `None` before the first request.
-    fixed: Option<Fixed>,
+    fixed: Option<FixedFields>,
     stage: Stage,
     /// The number of requests so far; `bytes` is the total length of their text.
     requests: u32,
@@ -132,7 +132,7 @@ pub struct Login {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Fixed {
+struct FixedFields {
     isid: Isid,
     tsih: u16,
     itt: u32,
@@ -172,15 +172,15 @@ impl Login {
     pub fn request(&mut self, header: &request::Login, data: &[u8]) -> Verdict {
         match self.take(header, data) {
             Ok(verdict) => verdict,
-            Err(Refusal::Status(LoginStatus::AuthenticationFailed)) if self.security.was_challenged() => {
+            Err(LoginError::Status(LoginStatus::AuthenticationFailed)) if self.security.was_challenged() => {
                 Verdict::RefuseLater(LoginStatus::AuthenticationFailed)
             }
-            Err(Refusal::Status(status)) => Verdict::Refuse(status),
-            Err(Refusal::Redirect(address)) => Verdict::Redirect(address),
+            Err(LoginError::Status(status)) => Verdict::Refuse(status),
+            Err(LoginError::Redirect(address)) => Verdict::Redirect(address),
         }
     }
 
-    fn take(&mut self, header: &request::Login, data: &[u8]) -> Result<Verdict, Refusal> {
+    fn take(&mut self, header: &request::Login, data: &[u8]) -> Result<Verdict, LoginError> {
         self.requests += 1;
         self.bytes += data.len();
         let long = data.len() > TEXT_BYTES_MAX || self.bytes > LOGIN_BYTES_MAX;
@@ -191,28 +191,28 @@ impl Login {
         self.text.extend_from_slice(data);
         let flags = (self.stage as u8) << 2;
         if header.flags & CONTINUE != 0 {
-            return Ok(Verdict::Answer(Response { flags, text: Vec::new() }));
+            return Ok(Verdict::Continue(Response { flags, text: Vec::new() }));
         }
         let request = std::mem::take(&mut self.text);
         let mut text = Vec::new();
-        let may_leave = self.take_text(&request, next, &mut text)?;
+        let may_transit = self.take_text(&request, next, &mut text)?;
         if text.len() > TEXT_BYTES_MAX {
             return Err(LoginStatus::InitiatorError.into());
         }
-        let Some(next) = next.filter(|_| may_leave) else {
-            return Ok(Verdict::Answer(Response { flags, text }));
+        let Some(next) = next.filter(|_| may_transit) else {
+            return Ok(Verdict::Continue(Response { flags, text }));
         };
         self.stage = next;
         let response = Response { flags: FINAL | flags | next as u8, text };
         if next != Stage::FullFeature {
-            return Ok(Verdict::Answer(response));
+            return Ok(Verdict::Continue(response));
         }
         Ok(Verdict::Done(response, Box::new(self.established(header)?)))
     }
 
     /// Validates the header. Returns the next stage if the initiator requests a transit.
     fn check_header(&mut self, header: &request::Login) -> Result<Option<Stage>, LoginStatus> {
-        let fixed = Fixed {
+        let fixed = FixedFields {
             isid: header.isid,
             tsih: header.tsih.get(),
             itt: header.itt.get(),
@@ -245,19 +245,24 @@ impl Login {
     }
 
     /// Processes a complete text and appends the responses to `out`. Returns true if a transit is allowed.
-    fn take_text(&mut self, request: &[u8], next: Option<Stage>, out: &mut Vec<u8>) -> Result<bool, Refusal> {
+    fn take_text(
+        &mut self,
+        request: &[u8],
+        next: Option<Stage>,
+        out: &mut Vec<u8>,
+    ) -> Result<bool, LoginError> {
         let pairs: Result<Vec<_>, _> = text::pairs(request).collect();
         let pairs = pairs.map_err(|_| LoginStatus::InitiatorError)?;
         for &(key, value) in &pairs {
-            self.note_key(key, value)?;
+            self.record_key(key, value)?;
         }
         if self.identity.is_none() {
             let identity = names::identify(&pairs, &self.targets, self.local)?;
             self.security.set_rules(identity.credentials.clone(), identity.authenticates);
-            identity.introduce(out);
+            identity.declare_target(out);
             self.identity = Some(identity);
         }
-        if self.stage == Stage::Operational && !self.security.is_passed() {
+        if self.stage == Stage::Operational && !self.security.is_complete() {
             return Err(self.security.fail(security::CHAP_REQUIRED).into());
         }
         let discovery = self.identity.as_ref().is_some_and(|identity| identity.target.is_none());
@@ -285,7 +290,7 @@ impl Login {
 
     /// Records a key, which may occur only once per login (section 6.2). Identity keys may be repeated with
     /// the same value, because some initiators resend them in the next stage.
-    fn note_key(&mut self, key: &str, value: &str) -> Result<(), LoginStatus> {
+    fn record_key(&mut self, key: &str, value: &str) -> Result<(), LoginStatus> {
         let identity = names::is_identity(key);
         match self.seen.get(key) {
             None => {
@@ -300,15 +305,15 @@ impl Login {
 
     /// Builds the operator's report for a login that failed with `status`, here or in the registry.
     #[must_use]
-    pub fn refused(&self, status: LoginStatus) -> Refused {
+    pub fn refused(&self, status: LoginStatus) -> LoginFailure {
         let name = |key| self.seen.get(key).cloned().unwrap_or_default();
         let failed = self.security.failure().filter(|_| status == LoginStatus::AuthenticationFailed);
-        let why = failed.unwrap_or_else(|| refusal::why(status));
-        Refused { initiator: name("InitiatorName"), target: name("TargetName"), why }
+        let reason = failed.unwrap_or_else(|| failure::describe(status));
+        LoginFailure { initiator: name("InitiatorName"), target: name("TargetName"), reason }
     }
 
     fn established(&self, header: &request::Login) -> Result<Established, LoginStatus> {
-        let identity = self.identity.as_ref().filter(|_| self.security.is_passed());
+        let identity = self.identity.as_ref().filter(|_| self.security.is_complete());
         let identity = identity.ok_or(LoginStatus::AuthenticationFailed)?;
         Ok(Established {
             initiator: identity.initiator.clone(),

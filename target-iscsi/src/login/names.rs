@@ -25,13 +25,13 @@ pub(super) struct Identity {
 }
 
 /// The reason why a login does not proceed.
-pub(super) enum Refusal {
+pub(super) enum LoginError {
     Status(LoginStatus),
     /// The target is served at this address instead of the one to which the initiator connected.
     Redirect(SocketAddr),
 }
 
-impl From<LoginStatus> for Refusal {
+impl From<LoginStatus> for LoginError {
     fn from(status: LoginStatus) -> Self {
         Self::Status(status)
     }
@@ -47,7 +47,7 @@ pub(super) fn identify(
     pairs: &[(&str, &str)],
     targets: &Targets,
     local: SocketAddr,
-) -> Result<Identity, Refusal> {
+) -> Result<Identity, LoginError> {
     let get = |wanted: &str| pairs.iter().find(|(key, _)| *key == wanted).map(|(_, value)| *value);
     let initiator = get("InitiatorName").ok_or(LoginStatus::MissingParameter)?;
     let valid = initiator.starts_with(|first: char| first.is_alphanumeric())
@@ -71,7 +71,7 @@ pub(super) fn identify(
             if !target.is_reached_at(local) {
                 // Do not reveal the target's address to an unauthorised initiator.
                 let redirect = rule.and_then(|_| targets.redirect_address(target, local));
-                return Err(redirect.map_or(LoginStatus::TargetNotFound.into(), Refusal::Redirect));
+                return Err(redirect.map_or(LoginStatus::TargetNotFound.into(), LoginError::Redirect));
             }
             let rule = rule.ok_or(LoginStatus::NotAuthorized)?;
             let credentials = target.credentials_of(&initiator).into_iter().collect();
@@ -85,7 +85,7 @@ pub(super) fn identify(
 
 impl Identity {
     /// Appends the keys with which the first response describes the target.
-    pub fn introduce(&self, out: &mut Vec<u8>) {
+    pub fn declare_target(&self, out: &mut Vec<u8>) {
         if self.target.is_none() {
             return;
         }

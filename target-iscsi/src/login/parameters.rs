@@ -60,7 +60,7 @@ impl Parameters {
     /// not exceed it (section 13.14), whichever key comes first.
     pub fn prescan(&mut self, pairs: &[(&str, &str)]) {
         let burst = pairs.iter().find(|(key, _)| *key == "MaxBurstLength");
-        let bytes = burst.and_then(|(_, value)| least(value, LENGTHS, BURST_BYTES_MAX));
+        let bytes = burst.and_then(|(_, value)| negotiate_minimum(value, LENGTHS, BURST_BYTES_MAX));
         self.burst_bytes = bytes.unwrap_or(self.burst_bytes);
     }
 
@@ -98,18 +98,18 @@ impl Parameters {
         let answer = if discovery && is_normal_session_key(key) {
             "Irrelevant".to_owned()
         } else {
-            self.agree(key, value).unwrap_or_else(|| REJECT.to_owned())
+            self.negotiate_key(key, value).unwrap_or_else(|| REJECT.to_owned())
         };
         text::push(out, key, &answer);
         Ok(())
     }
 
     /// Applies a key and returns the negotiated value, or `None` if the offered value is out of range.
-    fn agree(&mut self, key: &str, value: &str) -> Option<String> {
+    fn negotiate_key(&mut self, key: &str, value: &str) -> Option<String> {
         match key {
             "HeaderDigest" => digest(&mut self.header_digest, value),
             "DataDigest" => digest(&mut self.data_digest, value),
-            "MaxConnections" => least(value, 1..=65535, 1).map(|n| n.to_string()),
+            "MaxConnections" => negotiate_minimum(value, 1..=65535, 1).map(|n| n.to_string()),
             "InitialR2T" => {
                 self.initial_r2t = boolean(value)?;
                 Some(yes_or_no(self.initial_r2t))
@@ -119,15 +119,16 @@ impl Parameters {
                 Some(yes_or_no(self.immediate_data))
             }
             "MaxBurstLength" => {
-                self.burst_bytes = least(value, LENGTHS, BURST_BYTES_MAX)?;
+                self.burst_bytes = negotiate_minimum(value, LENGTHS, BURST_BYTES_MAX)?;
                 Some(self.burst_bytes.to_string())
             }
             "FirstBurstLength" => {
-                self.first_burst_bytes = least(value, LENGTHS, FIRST_BURST_BYTES_MAX.min(self.burst_bytes))?;
+                self.first_burst_bytes =
+                    negotiate_minimum(value, LENGTHS, FIRST_BURST_BYTES_MAX.min(self.burst_bytes))?;
                 Some(self.first_burst_bytes.to_string())
             }
             "MaxOutstandingR2T" => {
-                self.r2ts = least(value, 1..=65535, R2TS_MAX)?;
+                self.r2ts = negotiate_minimum(value, 1..=65535, R2TS_MAX)?;
                 Some(self.r2ts.to_string())
             }
             "DefaultTime2Wait" => {
@@ -136,10 +137,10 @@ impl Parameters {
                 Some(self.time_to_wait.to_string())
             }
             "DefaultTime2Retain" => {
-                self.time_to_retain = least(value, 0..=3600, 20)? as u16;
+                self.time_to_retain = negotiate_minimum(value, 0..=3600, 20)? as u16;
                 Some(self.time_to_retain.to_string())
             }
-            "ErrorRecoveryLevel" => least(value, 0..=2, 0).map(|n| n.to_string()),
+            "ErrorRecoveryLevel" => negotiate_minimum(value, 0..=2, 0).map(|n| n.to_string()),
             "DataPDUInOrder" | "DataSequenceInOrder" => boolean(value).map(|_| yes_or_no(true)),
             "IFMarker" | "OFMarker" => Some(yes_or_no(false)),
             "IFMarkInt" | "OFMarkInt" => Some("Irrelevant".to_owned()),
@@ -187,8 +188,8 @@ fn is_normal_session_key(key: &str) -> bool {
     )
 }
 
-fn least(value: &str, range: std::ops::RangeInclusive<u32>, ours: u32) -> Option<u32> {
-    text::number(value).filter(|number| range.contains(number)).map(|number| number.min(ours))
+fn negotiate_minimum(value: &str, range: std::ops::RangeInclusive<u32>, target_value: u32) -> Option<u32> {
+    text::number(value).filter(|number| range.contains(number)).map(|number| number.min(target_value))
 }
 
 fn boolean(value: &str) -> Option<bool> {

@@ -16,7 +16,7 @@ enum Progress {
     Open,
     Chosen,
     Challenged(Algorithm),
-    Passed,
+    Complete,
 }
 
 /// Reasons for an authentication failure, for the operator's log.
@@ -56,13 +56,13 @@ impl Security {
     }
 
     /// Returns true if no further authentication is required.
-    pub fn is_passed(&self) -> bool {
-        self.progress == Progress::Passed || self.progress == Progress::Open && !self.required
+    pub fn is_complete(&self) -> bool {
+        self.progress == Progress::Complete || self.progress == Progress::Open && !self.required
     }
 
     /// Records the reason for an authentication failure and returns its status.
-    pub fn fail(&mut self, why: &'static str) -> LoginStatus {
-        self.failure = Some(why);
+    pub fn fail(&mut self, reason: &'static str) -> LoginStatus {
+        self.failure = Some(reason);
         LoginStatus::AuthenticationFailed
     }
 
@@ -80,7 +80,7 @@ impl Security {
     pub fn step(
         &mut self,
         pairs: &[(&str, &str)],
-        wants_to_leave: bool,
+        wants_transit: bool,
         out: &mut Vec<u8>,
     ) -> Result<bool, LoginStatus> {
         let get = |wanted: &str| pairs.iter().find(|(key, _)| *key == wanted).map(|(_, value)| *value);
@@ -88,7 +88,7 @@ impl Security {
         match self.progress {
             Progress::Open => match get("AuthMethod") {
                 Some(list) if !chap => self.choose(list, out)?,
-                None if !(chap || wants_to_leave && self.required) => {}
+                None if !(chap || wants_transit && self.required) => {}
                 _ => return Err(self.fail(CHAP_REQUIRED)),
             },
             Progress::Chosen => {
@@ -97,18 +97,18 @@ impl Security {
                 self.send_challenge(algorithm, out);
             }
             Progress::Challenged(algorithm) => {
-                self.check(algorithm, &get, out).map_err(|why| self.fail(why))?;
+                self.check(algorithm, &get, out).map_err(|reason| self.fail(reason))?;
             }
-            Progress::Passed if chap => return Err(LoginStatus::InitiatorError),
-            Progress::Passed => {}
+            Progress::Complete if chap => return Err(LoginStatus::InitiatorError),
+            Progress::Complete => {}
         }
-        Ok(self.is_passed())
+        Ok(self.is_complete())
     }
 
     fn choose(&mut self, list: &str, out: &mut Vec<u8>) -> Result<(), LoginStatus> {
         let offers = |method| list.split(',').any(|offered| offered == method);
         let (method, progress) = if !self.required && offers("None") {
-            ("None", Progress::Passed)
+            ("None", Progress::Complete)
         } else if offers("CHAP") && !self.credentials.is_empty() {
             ("CHAP", Progress::Chosen)
         } else {
@@ -165,7 +165,7 @@ impl Security {
             text::push(out, "CHAP_N", user);
             text::push(out, "CHAP_R", &text::to_hex(&algorithm.respond(id, secret.bytes(), &challenge)));
         }
-        self.progress = Progress::Passed;
+        self.progress = Progress::Complete;
         Ok(())
     }
 }

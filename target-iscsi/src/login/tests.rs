@@ -72,7 +72,7 @@ fn ask(login: &mut Login, flags: u8, keys: &str) -> Verdict {
 }
 
 fn text_of(verdict: &Verdict) -> String {
-    let (Verdict::Answer(response) | Verdict::Done(response, _)) = verdict else { panic!("{verdict:?}") };
+    let (Verdict::Continue(response) | Verdict::Done(response, _)) = verdict else { panic!("{verdict:?}") };
     String::from_utf8(response.text.clone()).unwrap().replace('\0', " ")
 }
 
@@ -119,7 +119,7 @@ fn an_open_target_is_reached_in_two_requests() {
     let mut login = login(&open());
     let verdict = ask(&mut login, SECURITY_ON, &format!("{} AuthMethod=CHAP,None", names()));
     assert_eq!(text_of(&verdict), "TargetPortalGroupTag=7 TargetAlias=alias AuthMethod=None ");
-    let Verdict::Answer(response) = verdict else { panic!() };
+    let Verdict::Continue(response) = verdict else { panic!() };
     assert_eq!(response.flags, SECURITY_ON);
     let keys = "HeaderDigest=CRC32C,None DataDigest=None,CRC32C MaxConnections=4 InitialR2T=No ImmediateData=Yes \
         MaxRecvDataSegmentLength=65536 MaxBurstLength=16776192 FirstBurstLength=262144 DefaultTime2Wait=0 \
@@ -175,7 +175,7 @@ fn any_stage_may_come_first_without_required_authentication() {
 }
 
 #[test]
-fn names_do_not_depend_on_case() {
+fn names_are_case_insensitive() {
     let upper = names().replace(TARGET, &TARGET.to_uppercase());
     assert!(matches!(ask(&mut login(&open()), BOTH_AT_ONCE, &upper), Verdict::Done(..)));
 }
@@ -193,7 +193,7 @@ fn discovery_needs_no_target() {
 }
 
 #[test]
-fn missing_unknown_and_unauthorised_names() {
+fn missing_unknown_and_unauthorized_names() {
     let cases = [
         (open(), "SessionType=Normal", LoginStatus::MissingParameter),
         (open(), "InitiatorName=iqn.a", LoginStatus::MissingParameter),
@@ -277,12 +277,12 @@ fn a_changed_rule_does_not_admit() {
 }
 
 #[test]
-fn text_may_go_on_in_the_next_request() {
+fn text_may_continue_in_the_next_request() {
     let mut login = login(&open());
     let text = format!("{} AuthMethod=None ", names()).replace(' ', "\0");
     let (first, second) = text.as_bytes().split_at(30);
     let verdict = login.request(&header(0x40), first);
-    assert_eq!(verdict, Verdict::Answer(Response { flags: 0, text: Vec::new() }));
+    assert_eq!(verdict, Verdict::Continue(Response { flags: 0, text: Vec::new() }));
     assert!(text_of(&login.request(&header(SECURITY_ON), second)).contains("AuthMethod=None"));
 }
 
@@ -344,7 +344,7 @@ fn the_reason_for_a_chap_failure_is_reported() {
         let last = keys.iter().map(|keys| ask(&mut login, SECURITY, keys)).last().unwrap();
         let report = login.refused(refused(&last));
         assert_eq!((report.initiator.as_str(), report.target.as_str()), (INITIATOR, TARGET));
-        report.why
+        report.reason
     };
     let offer = |methods: &str| format!("{} AuthMethod={methods}", names());
     assert_eq!(report(&[&offer("None")]), security::CHAP_REQUIRED);
@@ -393,11 +393,11 @@ fn i05c_a_name_that_looks_like_a_number() {
     let (id, challenge) = challenged(&mut login, Algorithm::Md5);
     let response = text::to_hex(&Algorithm::Md5.respond(id, SECRET, &challenge));
     let verdict = ask(&mut login, SECURITY_ON, &format!("CHAP_N=0x61 CHAP_R={response}"));
-    assert!(matches!(verdict, Verdict::Answer(_)));
+    assert!(matches!(verdict, Verdict::Continue(_)));
 }
 
 #[test]
-fn i06_stages_and_fields_that_break_the_rules() {
+fn i06_invalid_stages_and_fields() {
     let skip = ask(&mut login(&with_chap()), BOTH_AT_ONCE, &format!("{} AuthMethod=None", names()));
     assert_eq!(refused(&skip), LoginStatus::AuthenticationFailed);
     for flags in [0x08, 0x8B, 0xC1, 0x80, 0x82, 0x85, 0x84] {
@@ -485,7 +485,7 @@ proptest::proptest! {
         for (flags, keys) in requests {
             let verdict = ask(&mut login, flags, &format!("{} {}", std::mem::take(&mut first), keys.join(" ")));
             proptest::prop_assert!(!matches!(verdict, Verdict::Done(..)));
-            if !matches!(verdict, Verdict::Answer(_)) {
+            if !matches!(verdict, Verdict::Continue(_)) {
                 break;
             }
         }
@@ -505,7 +505,7 @@ fn a_login_at_the_wrong_portal_is_redirected() {
     let any = Access::any_host;
     let two = || vec![portal(1, "10.0.0.1:3260"), portal(2, "10.1.0.1:3260")];
     assert_eq!(at(any(), "10.1.0.1:3260", two()), Verdict::Redirect(address("10.1.0.1:3260")));
-    assert!(matches!(at(any(), "10.0.0.1:3260", two()), Verdict::Answer(_)));
+    assert!(matches!(at(any(), "10.0.0.1:3260", two()), Verdict::Continue(_)));
     // One portal on the wildcard address.
     let all = || vec![portal(1, "0.0.0.0:3260")];
     assert_eq!(at(any(), "10.1.0.1:3260", all()), Verdict::Redirect(address("10.1.0.1:3260")));

@@ -137,7 +137,7 @@ pub(super) fn set<V: Volume>(
                 None => GroupChange::Failed,
             };
             match changed {
-                GroupChange::Made => {}
+                GroupChange::Applied => {}
                 GroupChange::Busy => return Err(Status::Busy.into()),
                 GroupChange::Failed => {
                     return Err(Sense::new(Key::HardwareError, Asc::SET_GROUPS_FAILED).into());

@@ -3,8 +3,8 @@
 
 use super::copy::list::tests::{block_segment, list, naa_cscd};
 use super::reservation::transport_id;
-use super::testing::bench::{CONFLICT, verdict};
-use super::testing::{Bench, Host, Store};
+use super::testing::fixture::{CONFLICT, verdict};
+use super::testing::{Host, TestBed, TestVolume};
 use super::token::list::tests::{populate_list, write_list};
 use super::{Attribute, Cdb, Completion, Data, Request, Step, vpd};
 use ashlar_env::Volume;
@@ -21,31 +21,31 @@ const BAD_LIST: Verdict = Some((5, 0x26, 0));
 
 /// Logical units filled with a pattern that no test may change.
 struct Fixture {
-    bench: Bench,
+    bed: TestBed,
     host: Host,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let bench = Bench::new();
-        bench.stores.iter().for_each(|store| store.fill(pattern));
-        let host = bench.login("a");
-        Self { bench, host }
+        let bed = TestBed::new();
+        bed.stores.iter().for_each(|store| store.fill(pattern));
+        let host = bed.login("a");
+        Self { bed, host }
     }
 
     fn send(&self, lun: u16, cdb: &[u8], data: &[u8]) -> Verdict {
-        verdict(&self.bench.send(&self.host, lun, cdb, data))
+        verdict(&self.bed.send(&self.host, lun, cdb, data))
     }
 
     fn data(&self, cdb: &[u8]) -> Vec<u8> {
-        let completion = self.bench.send(&self.host, 1, cdb, &[]);
+        let completion = self.bed.send(&self.host, 1, cdb, &[]);
         assert_eq!(verdict(&completion), None, "{cdb:02x?}");
         completion.data.gather().to_vec()
     }
 
     /// Asserts that the data is unmodified and that the unit still serves commands.
     fn assert_unmodified(self) {
-        for store in &self.bench.stores {
+        for store in &self.bed.stores {
             assert!(
                 store.bytes().iter().enumerate().all(|(at, byte)| *byte == pattern(at)),
                 "the unit was modified"
@@ -118,16 +118,16 @@ fn i21_reservation_lists() {
     };
     assert_eq!(out(7, &to(&whole)), CONFLICT);
     let end = whole.iter().rposition(|byte| *byte != 0).unwrap() + 1;
-    for cut in [end - 1, end - 6, end - 12, end - 17] {
+    for at in [end - 1, end - 6, end - 12, end - 17] {
         let mut id = whole.clone();
-        id[cut..].fill(0);
-        assert_eq!(out(7, &to(&id)), BAD_LIST, "{cut}");
+        id[at..].fill(0);
+        assert_eq!(out(7, &to(&id)), BAD_LIST, "{at}");
     }
     // Exceed the registrant limit: existing registrations must survive.
-    let hosts: Vec<_> = (0..1000).map(|n| fixture.bench.login(&format!("h{n}"))).collect();
+    let hosts: Vec<_> = (0..1000).map(|n| fixture.bed.login(&format!("h{n}"))).collect();
     let register = [&[0; 15][..], &[1], &[0; 8]].concat();
     let register_host =
-        |host| verdict(&fixture.bench.send(host, 1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &register));
+        |host| verdict(&fixture.bed.send(host, 1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &register));
     let verdicts: Vec<_> = hosts.iter().map(register_host).collect();
     let registered = verdicts.iter().take_while(|verdict| verdict.is_none()).count();
     assert!((64..1000).contains(&registered), "{registered}");
@@ -146,14 +146,14 @@ fn i22_copies_with_unreachable_units() {
         cdb[10..14].copy_from_slice(&(list.len() as u32).to_be_bytes());
         fixture.send(1, &cdb, list)
     };
-    let own = naa_cscd(&vpd::naa(fixture.bench.stores[0].info().id));
+    let own = naa_cscd(&vpd::naa(fixture.bed.stores[0].info().id));
     let segment = || block_segment(0, 1, 8, 0, 0);
     // A logical unit of another target.
-    let foreign = Store::new(77, BlockSize::B512, 8192);
-    let _tenant = Bench::of(std::sync::Arc::clone(&fixture.bench.shared), vec![foreign.clone()]);
-    let theirs = naa_cscd(&vpd::naa(foreign.info().id));
-    assert_eq!(copy(&list(1, 0, &[theirs.clone(), own.clone()], &[segment()])), Some((0xA, 0x0D, 2)));
-    assert_eq!(copy(&list(1, 0, &[own.clone(), theirs], &[segment()])), Some((0xA, 0x0D, 2)));
+    let foreign = TestVolume::new(77, BlockSize::B512, 8192);
+    let _tenant = TestBed::of(std::sync::Arc::clone(&fixture.bed.shared), vec![foreign.clone()]);
+    let foreign_cscd = naa_cscd(&vpd::naa(foreign.info().id));
+    assert_eq!(copy(&list(1, 0, &[foreign_cscd.clone(), own.clone()], &[segment()])), Some((0xA, 0x0D, 2)));
+    assert_eq!(copy(&list(1, 0, &[own.clone(), foreign_cscd], &[segment()])), Some((0xA, 0x0D, 2)));
     let whole = list(1, 0, std::slice::from_ref(&own), &[segment()]);
     for len in 1..whole.len() {
         assert_eq!(copy(&whole[..len]), BAD_LENGTH, "{len}");
@@ -264,7 +264,7 @@ fn i25a_luns_of_every_form() {
     let request = |lun: u64| -> Completion {
         let cdb = Cdb::new(&[0; 6]);
         let request = Request { lun, cdb, attribute: Attribute::Simple, task: 0, out_bytes: 0, in_bytes: 0 };
-        match fixture.bench.units.start(&fixture.host.nexus, &request, Data::None) {
+        match fixture.bed.units.start(&fixture.host.nexus, &request, Data::None) {
             Step::Done(completion) => completion,
             Step::Operate { .. } | Step::Long(_) => Completion::good(Data::None),
         }
@@ -303,8 +303,8 @@ fn i27_invalid_tokens_and_list_identifiers() {
     };
     let information = |id: u8| [0x84, 7, 0, 0, 0, id, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
     assert_eq!(fixture.send(1, &information(1), &[]), BAD_CDB, "unknown list identifier");
-    let made = populate_list(0, &[(0, 8)]);
-    assert_eq!(fixture.send(1, &cdb(0x10, made.len()), &made), None);
+    let ranges_list = populate_list(0, &[(0, 8)]);
+    assert_eq!(fixture.send(1, &cdb(0x10, ranges_list.len()), &ranges_list), None);
     let good = fixture.data(&information(1))[38..].to_vec();
     let write = |token: &[u8]| {
         let list = write_list(0, 0, token, &[(64, 8)]);
@@ -317,13 +317,15 @@ fn i27_invalid_tokens_and_list_identifiers() {
     };
     assert_eq!(write(&changed(100)), Some((5, 0x23, 5)), "forged");
     assert_eq!(write(&changed(7)), Some((5, 0x23, 0x0A)), "wrong token length");
-    let tenant =
-        Bench::of(std::sync::Arc::clone(&fixture.bench.shared), vec![Store::new(77, BlockSize::B512, 8192)]);
+    let tenant = TestBed::of(
+        std::sync::Arc::clone(&fixture.bed.shared),
+        vec![TestVolume::new(77, BlockSize::B512, 8192)],
+    );
     let stranger = tenant.login("b");
     let list = write_list(0, 0, &good, &[(64, 8)]);
     let stolen = tenant.send(&stranger, 1, &cdb(0x11, list.len()), &list);
     assert_eq!(verdict(&stolen), Some((5, 0x23, 4)), "token of another tenant");
-    fixture.bench.now_s.set(61);
+    fixture.bed.now_s.set(61);
     assert_eq!(write(&good), Some((5, 0x23, 7)), "expired");
     fixture.assert_unmodified();
 }

@@ -52,12 +52,12 @@ pub(super) fn step<V: Volume>(
     }))
 }
 
-/// Splits `range` into parts of at most `most_bytes`.
-fn parts(range: BlockRange, size: BlockSize, most_bytes: usize) -> impl Iterator<Item = BlockRange> {
-    let most = most_bytes as u64 >> size.shift();
+/// Splits `range` into parts of at most `max_bytes`.
+fn parts(range: BlockRange, size: BlockSize, max_bytes: usize) -> impl Iterator<Item = BlockRange> {
+    let max_blocks = max_bytes as u64 >> size.shift();
     let mut first = range.first().0;
     std::iter::from_fn(move || {
-        let blocks = (range.end().0 - first).min(most);
+        let blocks = (range.end().0 - first).min(max_blocks);
         let part = BlockRange::new(Lba(first), blocks).filter(|part| part.blocks() > 0)?;
         first += blocks;
         Some(part)

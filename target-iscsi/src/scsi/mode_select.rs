@@ -23,10 +23,10 @@ struct List<'a> {
 
 impl<'a> List<'a> {
     fn take(&mut self, len: usize) -> Result<&'a [u8], Failure> {
-        let some = self.bytes.get(self.at..).and_then(|rest| rest.get(..len));
-        let some = some.ok_or(Sense::illegal(Asc::PARAMETER_LENGTH))?;
+        let bytes_taken = self.bytes.get(self.at..).and_then(|rest| rest.get(..len));
+        let bytes_taken = bytes_taken.ok_or(Sense::illegal(Asc::PARAMETER_LENGTH))?;
         self.at += len;
-        Ok(some)
+        Ok(bytes_taken)
     }
 
     /// Returns INVALID FIELD IN PARAMETER LIST for the byte `back` bytes before the cursor.
@@ -139,9 +139,9 @@ fn next_page(list: &mut List<'_>, inputs: PageInputs<'_>) -> Result<Option<Vec<u
     }
     let given = list.take(len)?;
     let now = page(code, subpage, Values::Current, inputs);
-    let may = page(code, subpage, Values::Changeable, inputs);
+    let changeable = page(code, subpage, Values::Changeable, inputs);
     for (at, byte) in given.iter().enumerate() {
-        if (byte ^ now[header + at]) & !may[header + at] != 0 {
+        if (byte ^ now[header + at]) & !changeable[header + at] != 0 {
             return Err(list.wrong(len - at));
         }
     }

@@ -7,15 +7,15 @@ use super::lun;
 use super::sense::{Asc, Failure, Key, Sense};
 use super::units::Context;
 
-/// Executes REQUEST SENSE (SPC-4, section 6.39). Returns `instead` if given, else the next pending unit
-/// attention (which is cleared), else NO SENSE.
-pub(super) fn request_sense<V: Volume>(command: &Context<'_, V>, instead: Option<Sense>) -> Vec<u8> {
+/// Executes REQUEST SENSE (SPC-4, section 6.39). Returns `override_sense` if given, else the next pending
+/// unit attention (which is cleared), else NO SENSE.
+pub(super) fn request_sense<V: Volume>(command: &Context<'_, V>, override_sense: Option<Sense>) -> Vec<u8> {
     let cdb = &command.request.cdb;
     let attention = || {
         let unit = command.unit?.volume.info().id;
         Some(Sense::new(Key::UnitAttention, command.nexus.state.take(unit)?))
     };
-    let sense = instead.or_else(attention).unwrap_or(Sense::new(Key::NoSense, Asc::NONE));
+    let sense = override_sense.or_else(attention).unwrap_or(Sense::new(Key::NoSense, Asc::NONE));
     let mut data = sense.bytes(cdb.head[1] & 0x01 != 0).into_vec();
     data.truncate(usize::from(cdb.head[4]));
     data

@@ -99,7 +99,7 @@ pub enum Access {
     /// No medium access. Allowed in every asymmetric access state.
     AnyState,
     /// No medium access, but the port group must be in an active state.
-    Served,
+    ActivePath,
     /// Reads the medium.
     Read,
     /// Writes the medium or causes it to be written.
@@ -153,7 +153,7 @@ const fn persistent_in(action: u8, name: &'static str) -> Entry {
 
 const fn persistent_out(action: u8, name: &'static str) -> Entry {
     let usage = &[0x5F, 0, 0xFF, 0, 0, 0xFF, 0xFF, 0xFF, 0xFF, 0x07];
-    entry(Code::PersistentReserveOut, name, Access::Served, usage).action(action)
+    entry(Code::PersistentReserveOut, name, Access::ActivePath, usage).action(action)
 }
 
 impl Entry {
@@ -191,25 +191,35 @@ impl Entry {
 
 /// All commands, ascending by operation code and service action.
 pub static COMMANDS: &[Entry] = &[
-    entry(Code::TestUnitReady, "TEST UNIT READY", Access::Served, &[0x00, 0, 0, 0, 0, 0x07]),
+    entry(Code::TestUnitReady, "TEST UNIT READY", Access::ActivePath, &[0x00, 0, 0, 0, 0, 0x07]),
     entry(Code::RequestSense, "REQUEST SENSE", Access::Always, &[0x03, 0x01, 0, 0, 0xFF, 0x07]),
     entry(Code::Read, "READ (6)", Access::Read, &[0x08, 0x1F, 0xFF, 0xFF, 0xFF, 0x07]),
     entry(Code::Write, "WRITE (6)", Access::Write, &[0x0A, 0x1F, 0xFF, 0xFF, 0xFF, 0x07]),
     entry(Code::Inquiry, "INQUIRY", Access::Always, &[0x12, 0x01, 0xFF, 0xFF, 0xFF, 0x07]),
-    entry(Code::ModeSelect6, "MODE SELECT (6)", Access::Served, &[0x15, 0x11, 0, 0, 0xFF, 0x07]),
-    entry(Code::Reserve, "RESERVE (6)", Access::Served, &[0x16, 0x1F, 0, 0, 0, 0x07]),
-    entry(Code::Release, "RELEASE (6)", Access::Served, &[0x17, 0x1F, 0, 0, 0, 0x07]),
+    entry(Code::ModeSelect6, "MODE SELECT (6)", Access::ActivePath, &[0x15, 0x11, 0, 0, 0xFF, 0x07]),
+    entry(Code::Reserve, "RESERVE (6)", Access::ActivePath, &[0x16, 0x1F, 0, 0, 0, 0x07]),
+    entry(Code::Release, "RELEASE (6)", Access::ActivePath, &[0x17, 0x1F, 0, 0, 0, 0x07]),
     entry(Code::ModeSense6, "MODE SENSE (6)", Access::AnyState, &[0x1A, 0x08, 0xFF, 0xFF, 0xFF, 0x07]),
-    entry(Code::StartStopUnit, "START STOP UNIT", Access::Served, &[0x1B, 0x01, 0, 0x0F, 0xF7, 0x07]),
+    entry(Code::StartStopUnit, "START STOP UNIT", Access::ActivePath, &[0x1B, 0x01, 0, 0x0F, 0xF7, 0x07]),
     entry(
         Code::ReceiveDiagnostic,
         "RECEIVE DIAGNOSTIC RESULTS",
-        Access::Served,
+        Access::ActivePath,
         &[0x1C, 1, 0xFF, 0xFF, 0xFF, 0x07],
     ),
-    entry(Code::SendDiagnostic, "SEND DIAGNOSTIC", Access::Served, &[0x1D, 0xF7, 0, 0xFF, 0xFF, 0x07]),
-    entry(Code::PreventAllow, "PREVENT ALLOW MEDIUM REMOVAL", Access::Served, &[0x1E, 0, 0, 0, 0x03, 0x07]),
-    entry(Code::ReadCapacity10, "READ CAPACITY (10)", Access::Served, &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0x07]),
+    entry(Code::SendDiagnostic, "SEND DIAGNOSTIC", Access::ActivePath, &[0x1D, 0xF7, 0, 0xFF, 0xFF, 0x07]),
+    entry(
+        Code::PreventAllow,
+        "PREVENT ALLOW MEDIUM REMOVAL",
+        Access::ActivePath,
+        &[0x1E, 0, 0, 0, 0x03, 0x07],
+    ),
+    entry(
+        Code::ReadCapacity10,
+        "READ CAPACITY (10)",
+        Access::ActivePath,
+        &[0x25, 0, 0, 0, 0, 0, 0, 0, 0, 0x07],
+    ),
     entry(Code::Read, "READ (10)", Access::Read, &[0x28, 0xFA, 255, 255, 255, 255, 0x1F, 255, 255, 0x07]),
     entry(Code::Write, "WRITE (10)", Access::Write, &[0x2A, 0xFA, 255, 255, 255, 255, 0x1F, 255, 255, 0x07]),
     entry(
@@ -251,11 +261,11 @@ pub static COMMANDS: &[Entry] = &[
     entry(
         Code::ModeSelect10,
         "MODE SELECT (10)",
-        Access::Served,
+        Access::ActivePath,
         &[0x55, 0x11, 0, 0, 0, 0, 0, 255, 255, 0x07],
     ),
-    entry(Code::Reserve, "RESERVE (10)", Access::Served, &[0x56, 0x1F, 0, 0, 0, 0, 0, 0, 0, 0x07]),
-    entry(Code::Release, "RELEASE (10)", Access::Served, &[0x57, 0x1F, 0, 0, 0, 0, 0, 0, 0, 0x07]),
+    entry(Code::Reserve, "RESERVE (10)", Access::ActivePath, &[0x56, 0x1F, 0, 0, 0, 0, 0, 0, 0, 0x07]),
+    entry(Code::Release, "RELEASE (10)", Access::ActivePath, &[0x57, 0x1F, 0, 0, 0, 0, 0, 0, 0, 0x07]),
     entry(
         Code::ModeSense10,
         "MODE SENSE (10)",
@@ -277,7 +287,7 @@ pub static COMMANDS: &[Entry] = &[
     entry(
         Code::ExtendedCopy,
         "EXTENDED COPY (LID1)",
-        Access::Served,
+        Access::ActivePath,
         &[0x83, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255, 0, 7],
     )
     .action(0x00)
@@ -300,28 +310,28 @@ pub static COMMANDS: &[Entry] = &[
     entry(
         Code::ReceiveCopyResults,
         "RECEIVE COPY STATUS (LID1)",
-        Access::Served,
+        Access::ActivePath,
         &[0x84, 0, 0xFF, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255, 0, 7],
     )
     .action(0x00),
     entry(
         Code::ReceiveCopyResults,
         "RECEIVE COPY OPERATING PARAMETERS",
-        Access::Served,
+        Access::ActivePath,
         &[0x84, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255, 0, 7],
     )
     .action(0x03),
     entry(
         Code::ReceiveCopyResults,
         "RECEIVE COPY FAILURE DETAILS (LID1)",
-        Access::Served,
+        Access::ActivePath,
         &[0x84, 0, 0xFF, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255, 0, 7],
     )
     .action(0x04),
     entry(
         Code::ReceiveTokenInformation,
         "RECEIVE ROD TOKEN INFORMATION",
-        Access::Served,
+        Access::ActivePath,
         &[0x84, 0, 255, 255, 255, 255, 0, 0, 0, 0, 255, 255, 255, 255, 0, 7],
     )
     .action(0x07),
@@ -391,7 +401,7 @@ pub static COMMANDS: &[Entry] = &[
     entry(
         Code::ReadCapacity16,
         "READ CAPACITY (16)",
-        Access::Served,
+        Access::ActivePath,
         &[0x9E, 0, 0, 0, 0, 0, 0, 0, 0, 0, 255, 255, 255, 255, 0, 0x07],
     )
     .action(0x10),

@@ -60,7 +60,7 @@ pub type ChangeGroup = Rc<dyn Fn(&str, u16, AluaState) -> Pin<Box<dyn Future<Out
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GroupChange {
     /// The new state is in effect, in a new configuration.
-    Made,
+    Applied,
     /// Another change to this target is in progress or has just completed.
     Busy,
     /// The change failed.

@@ -20,7 +20,7 @@ use crate::scsi::{Attribute, Completion, Data, Finish, Nexus, Status, Step};
 use crate::session::{Admission, Management, SENDING_BYTES_MAX, Session, TaskId};
 
 /// The result of a volume operation.
-pub(super) type Ended = Result<Outcome, VolumeError>;
+pub(super) type OperationResult = Result<Outcome, VolumeError>;
 /// A command of several operations.
 pub(super) type Long = Pin<Box<dyn Future<Output = Completion>>>;
 
@@ -38,22 +38,22 @@ pub(super) struct Commands<V> {
     /// The total expected Data-In length of the executing commands, in bytes.
     reading_bytes: usize,
     /// The command in each operation slot and, in the next field, in each slot for multi-operation commands.
-    owners: Vec<Option<Owner>>,
-    long_owners: Vec<Option<Owner>>,
+    in_flight: Vec<Option<InFlight>>,
+    long_in_flight: Vec<Option<InFlight>>,
     /// Task management functions that wait for other sessions.
-    pub managing: Vec<Management>,
+    pub pending_management: Vec<Management>,
     /// Set while writes that have not started are held back.
-    pub held: Option<WritePause>,
+    pub pause: Option<WritePause>,
     counts: IoCounts,
 }
 
 /// A command in execution.
-struct Owner {
+struct InFlight {
     id: TaskId,
     finish: Option<Finish>,
     kind: Kind,
     counter: Option<Counter>,
-    began: Instant,
+    started_at: Instant,
 }
 
 #[derive(Clone, Copy)]
@@ -64,7 +64,7 @@ enum Kind {
 }
 
 /// The connection state that command execution borrows.
-pub(super) struct Link<'a, 'b, 'c, F> {
+pub(super) struct ConnectionContext<'a, 'b, 'c, F> {
     pub session: &'a mut Session,
     pub slots: &'a mut Slots<F>,
     pub longs: &'a mut Slots<Long>,
@@ -81,26 +81,26 @@ impl<V: Volume> Commands<V> {
             addressed: Vec::new(),
             deferred: VecDeque::new(),
             reading_bytes: 0,
-            owners: Vec::new(),
-            long_owners: Vec::new(),
-            managing: Vec::new(),
-            held: None,
+            in_flight: Vec::new(),
+            long_in_flight: Vec::new(),
+            pending_management: Vec::new(),
+            pause: None,
             counts: IoCounts::default(),
         }
     }
 
     /// Aborts throttled operations that have not started, multi-operation commands and foreground copies, on
-    /// the LUNs that match `concerns`.
-    pub fn abort_pending(&self, concerns: impl Fn(u16) -> bool) {
+    /// the LUNs that match `affects`.
+    pub fn abort_pending(&self, affects: impl Fn(u16) -> bool) {
         let issuer = Issuer { queue: Issuer::ANY_QUEUE, ..self.nexus.issuer() };
         let units = self.export.units.borrow();
-        units.iter().filter(|unit| concerns(unit.lun)).for_each(|unit| self.abort_on_unit(unit, issuer));
+        units.iter().filter(|unit| affects(unit.lun)).for_each(|unit| self.abort_on_unit(unit, issuer));
     }
 
     /// Cancels the throttled operations and remaining steps of one aborted command.
     pub fn aborted(&self, id: TaskId, session: &Session) {
         // The command may have completed since, and its task number may have been reused.
-        if session.halted(id).is_none() {
+        if session.aborted_completion(id).is_none() {
             return;
         }
         let issuer = Issuer { queue: id.0, ..self.nexus.issuer() };
@@ -116,21 +116,21 @@ impl<V: Volume> Commands<V> {
 
     /// Holds back or releases the session's writes, including background copies. Returns true if the state
     /// changed.
-    pub fn hold(&mut self, held: bool) -> bool {
-        if held == self.held.is_some() {
+    pub fn set_paused(&mut self, paused: bool) -> bool {
+        if paused == self.pause.is_some() {
             return false;
         }
         let issuer = Issuer { queue: Issuer::ANY_QUEUE, ..self.nexus.issuer() };
         let unit = self.export.units.borrow().iter().next().map(|unit| unit.volume.clone());
-        self.held = unit.filter(|_| held).map(|volume| WritePause::new(volume, issuer));
+        self.pause = unit.filter(|_| paused).map(|volume| WritePause::new(volume, issuer));
         true
     }
 
     /// Admits a newly arrived command, and schedules it if it needs no Data-Out.
-    pub fn arrive<F: Future<Output = Ended>>(
+    pub fn arrive<F: Future<Output = OperationResult>>(
         &mut self,
         id: TaskId,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let units = self.export.units.borrow();
@@ -147,11 +147,11 @@ impl<V: Volume> Commands<V> {
     }
 
     /// Starts or defers a command whose Data-Out is complete.
-    pub fn ready<F: Future<Output = Ended>>(
+    pub fn ready<F: Future<Output = OperationResult>>(
         &mut self,
         id: TaskId,
         data: Data,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
         let first = link.session.request(id).attribute == Attribute::HeadOfQueue;
@@ -170,8 +170,8 @@ impl<V: Volume> Commands<V> {
     /// shared buffers until the initiator has read it, so a slow initiator must be limited to its share.
     fn fits_read_budget(&self, id: TaskId, session: &Session) -> bool {
         let request = session.request(id);
-        let held = self.reading_bytes + session.pending_bytes();
-        request.in_bytes == 0 || held == 0 || held + request.in_bytes as usize <= SENDING_BYTES_MAX
+        let buffered = self.reading_bytes + session.pending_bytes();
+        request.in_bytes == 0 || buffered == 0 || buffered + request.in_bytes as usize <= SENDING_BYTES_MAX
     }
 
     /// Returns the index of the next deferred command to start. Dormant commands are skipped: one that became
@@ -183,18 +183,18 @@ impl<V: Volume> Commands<V> {
     }
 
     /// Starts enabled deferred commands until the connection's time slice ends. Returns true on progress.
-    pub fn start_deferred<F: Future<Output = Ended>>(
+    pub fn start_deferred<F: Future<Output = OperationResult>>(
         &mut self,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
-        turn: &mut TimeSlice,
+        slice: &mut TimeSlice,
     ) -> bool {
-        let mut any = self.drop_halted(link);
-        while turn.may_receive(link.session.pending_bytes())
+        let mut any = self.complete_aborted(link);
+        while slice.may_receive(link.session.pending_bytes())
             && let Some(at) = self.next_deferred(link.session)
             && let Some((id, data)) = self.deferred.remove(at)
         {
-            turn.charge_transfer(link.session.request(id).in_bytes as usize);
+            slice.charge_transfer(link.session.request(id).in_bytes as usize);
             self.start(id, data, link, execute);
             any = true;
         }
@@ -202,9 +202,9 @@ impl<V: Volume> Commands<V> {
     }
 
     /// Completes deferred commands that have been aborted. Returns true if there were any.
-    fn drop_halted<F>(&mut self, link: &mut Link<'_, '_, '_, F>) -> bool {
+    fn complete_aborted<F>(&mut self, link: &mut ConnectionContext<'_, '_, '_, F>) -> bool {
         let before = self.deferred.len();
-        self.deferred.retain(|(id, _)| match link.session.halted(*id) {
+        self.deferred.retain(|(id, _)| match link.session.aborted_completion(*id) {
             Some(completion) => {
                 link.session.complete(*id, completion, link.now);
                 false
@@ -214,14 +214,14 @@ impl<V: Volume> Commands<V> {
         self.deferred.len() < before
     }
 
-    fn start<F: Future<Output = Ended>>(
+    fn start<F: Future<Output = OperationResult>>(
         &mut self,
         id: TaskId,
         data: Data,
-        link: &mut Link<'_, '_, '_, F>,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
         execute: &impl Fn(&V, Issuer, Operation) -> F,
     ) {
-        if let Some(completion) = link.session.halted(id) {
+        if let Some(completion) = link.session.aborted_completion(id) {
             return link.session.complete(id, completion, link.now);
         }
         link.session.begin(id);
@@ -232,10 +232,14 @@ impl<V: Volume> Commands<V> {
         drop(units);
         let counter = self.export.counter(request.lun);
         self.reading_bytes += request.in_bytes as usize;
-        let began = link.now;
+        let started_at = link.now;
         match step {
             Step::Done(completion) => {
-                self.end(Owner { id, finish: None, kind: Kind::Other, counter, began }, completion, link);
+                self.end(
+                    InFlight { id, finish: None, kind: Kind::Other, counter, started_at },
+                    completion,
+                    link,
+                );
             }
             Step::Operate { volume, operation, finish } => {
                 if let Some(counter) = &counter {
@@ -244,72 +248,87 @@ impl<V: Volume> Commands<V> {
                 let issuer = Issuer { queue: id.0, owner: self.owner, ..self.nexus.issuer() };
                 let kind = kind(&operation);
                 if let Some(outcome) = volume.try_execute(issuer, &operation) {
-                    let owner = Owner { id, finish: None, kind, counter, began };
+                    let owner = InFlight { id, finish: None, kind, counter, started_at };
                     return self.end(owner, finish.completion(Ok(outcome)), link);
                 }
-                let owner = Owner { id, finish: Some(finish), kind, counter, began };
+                let owner = InFlight { id, finish: Some(finish), kind, counter, started_at };
                 let future = execute(&volume, issuer, operation);
                 let Ok(slot) = link.slots.insert(future) else {
                     unreachable!("there is a slot for every task")
                 };
-                put(&mut self.owners, slot, owner);
-                if let Poll::Ready(ended) = link.slots.poll_one(slot, link.cx) {
-                    self.operation_ended(slot, ended, link);
+                put(&mut self.in_flight, slot, owner);
+                if let Poll::Ready(result) = link.slots.poll_one(slot, link.cx) {
+                    self.operation_completed(slot, result, link);
                 }
             }
             Step::Long(future) => {
                 let Ok(slot) = link.longs.insert(future) else {
                     unreachable!("there is a slot for every task")
                 };
-                let owner = Owner { id, finish: None, kind: Kind::Other, counter, began };
-                put(&mut self.long_owners, slot, owner);
+                let owner = InFlight { id, finish: None, kind: Kind::Other, counter, started_at };
+                put(&mut self.long_in_flight, slot, owner);
                 if let Poll::Ready(completion) = link.longs.poll_one(slot, link.cx) {
-                    self.long_ended(slot, completion, link);
+                    self.long_completed(slot, completion, link);
                 }
             }
         }
     }
 
     /// Processes completed volume operations until the time slice ends.
-    pub fn poll_ended<F: Future<Output = Ended>>(
+    pub fn poll_completions<F: Future<Output = OperationResult>>(
         &mut self,
-        link: &mut Link<'_, '_, '_, F>,
-        turn: &mut TimeSlice,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+        slice: &mut TimeSlice,
     ) {
-        while !turn.is_exhausted()
-            && let Poll::Ready(Some((slot, ended))) = link.slots.poll_next(link.cx)
+        while !slice.is_exhausted()
+            && let Poll::Ready(Some((slot, result))) = link.slots.poll_next(link.cx)
         {
             let before = link.session.pending_bytes();
-            self.operation_ended(slot, ended, link);
-            turn.charge_completion(link.session.pending_bytes().saturating_sub(before));
+            self.operation_completed(slot, result, link);
+            slice.charge_completion(link.session.pending_bytes().saturating_sub(before));
         }
-        while !turn.is_exhausted()
+        while !slice.is_exhausted()
             && let Poll::Ready(Some((slot, completion))) = link.longs.poll_next(link.cx)
         {
             let before = link.session.pending_bytes();
-            self.long_ended(slot, completion, link);
-            turn.charge_completion(link.session.pending_bytes().saturating_sub(before));
+            self.long_completed(slot, completion, link);
+            slice.charge_completion(link.session.pending_bytes().saturating_sub(before));
         }
     }
 
-    fn operation_ended<F>(&mut self, slot: SlotId, ended: Ended, link: &mut Link<'_, '_, '_, F>) {
-        let mut owner = take(&mut self.owners, slot);
+    fn operation_completed<F>(
+        &mut self,
+        slot: SlotId,
+        result: OperationResult,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
+        let mut owner = take(&mut self.in_flight, slot);
         let finish = owner.finish.take().expect("every operation has a Finish");
-        self.end(owner, finish.completion(ended), link);
+        self.end(owner, finish.completion(result), link);
     }
 
-    fn long_ended<F>(&mut self, slot: SlotId, completion: Completion, link: &mut Link<'_, '_, '_, F>) {
-        let owner = take(&mut self.long_owners, slot);
+    fn long_completed<F>(
+        &mut self,
+        slot: SlotId,
+        completion: Completion,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
+        let owner = take(&mut self.long_in_flight, slot);
         self.end(owner, completion, link);
     }
 
-    fn end<F>(&mut self, owner: Owner, completion: Completion, link: &mut Link<'_, '_, '_, F>) {
+    fn end<F>(
+        &mut self,
+        owner: InFlight,
+        completion: Completion,
+        link: &mut ConnectionContext<'_, '_, '_, F>,
+    ) {
         self.count(&owner, &completion, link.now);
         self.reading_bytes -= link.session.request(owner.id).in_bytes as usize;
         link.session.complete(owner.id, completion, link.now);
     }
 
-    fn count(&mut self, owner: &Owner, completion: &Completion, now: Instant) {
+    fn count(&mut self, owner: &InFlight, completion: &Completion, now: Instant) {
         let good = completion.status == Status::Good;
         let read_bytes = completion.data.bytes() as u64;
         match owner.kind {
@@ -327,8 +346,8 @@ impl<V: Volume> Commands<V> {
         let Some(volume) = &owner.counter else { return };
         match owner.kind {
             _ if !good => volume.record_error(),
-            Kind::Read => volume.record_read(read_bytes, now.since(owner.began)),
-            Kind::Write { .. } => volume.record_write(now.since(owner.began)),
+            Kind::Read => volume.record_read(read_bytes, now.since(owner.started_at)),
+            Kind::Write { .. } => volume.record_write(now.since(owner.started_at)),
             Kind::Other => {}
         }
     }
@@ -350,13 +369,13 @@ fn kind(operation: &Operation) -> Kind {
     }
 }
 
-fn put(owners: &mut Vec<Option<Owner>>, slot: SlotId, owner: Owner) {
-    if owners.len() <= slot.index() {
-        owners.resize_with(slot.index() + 1, || None);
+fn put(in_flight: &mut Vec<Option<InFlight>>, slot: SlotId, owner: InFlight) {
+    if in_flight.len() <= slot.index() {
+        in_flight.resize_with(slot.index() + 1, || None);
     }
-    owners[slot.index()] = Some(owner);
+    in_flight[slot.index()] = Some(owner);
 }
 
-fn take(owners: &mut [Option<Owner>], slot: SlotId) -> Owner {
-    owners[slot.index()].take().expect("a completed slot has an owner")
+fn take(in_flight: &mut [Option<InFlight>], slot: SlotId) -> InFlight {
+    in_flight[slot.index()].take().expect("a completed slot has an owner")
 }

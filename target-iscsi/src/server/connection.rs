@@ -23,12 +23,12 @@ use ashlar_target_common::connection::{Handler, Protocol, Socket, Timer};
 use ashlar_target_common::dispatcher::NewConnection;
 use ashlar_target_common::inbox::Inbox;
 
-use super::commands::{Commands, Ended, Link, Long};
-use super::message::{ConnectionId, Granted, Message, Reply, Request};
+use super::commands::{Commands, ConnectionContext, Long, OperationResult};
+use super::message::{ConnectionId, Message, Registration, Reply, Request};
 use super::stats::IoCounts;
 use super::{Accepted, Server};
 use crate::limits::IMMEDIATE_COMMANDS_MAX;
-use crate::login::{Established, Refused};
+use crate::login::{Established, LoginFailure};
 use crate::scsi::units::MappedUnit;
 use crate::scsi::{NexusName, lun, reservation};
 use crate::session::{Closed, Event, Management, SEND_SLICES_MAX, SENDING_BYTES_MAX, Session};
@@ -41,7 +41,7 @@ const DRAIN_SECONDS: u16 = 2;
 
 /// The stage of a connection.
 enum Stage<V> {
-    Fresh,
+    Login,
     /// Waiting for the registry's decision.
     Registering(Box<Established>),
     Discovery,
@@ -59,8 +59,8 @@ struct Connection<E: Env, V: Volume, M, X, F, G> {
     stage: Stage<V>,
     permit: ConnectionPermit,
     /// The deadline for the initiator to log out during shutdown.
-    drain_by: Option<Instant>,
-    why: Option<Closed>,
+    logout_deadline: Option<Instant>,
+    close_reason: Option<Closed>,
     timer: Timer,
     /// The single volume operations in flight.
     slots: Slots<F>,
@@ -93,10 +93,10 @@ where
         session,
         id,
         inbox,
-        stage: Stage::Fresh,
+        stage: Stage::Login,
         permit,
-        drain_by: None,
-        why: None,
+        logout_deadline: None,
+        close_reason: None,
         timer: Timer::default(),
         slots: Slots::new(tasks),
         longs: Slots::new(tasks),
@@ -106,18 +106,19 @@ where
         },
     };
     poll_fn(|cx| connection.poll(cx, &mut socket)).await;
-    let Connection { session, stage, permit, why, mut slots, mut longs, .. } = connection;
-    let sent_final_pdu = matches!(why, Some(Closed::ProtocolError | Closed::Refused | Closed::LoggedOut));
+    let Connection { session, stage, permit, close_reason, mut slots, mut longs, .. } = connection;
+    let sent_final_pdu =
+        matches!(close_reason, Some(Closed::ProtocolError | Closed::LoginFailed | Closed::LoggedOut));
     if !sent_final_pdu {
         socket.shutdown();
     }
-    let known = !matches!(stage, Stage::Fresh);
-    let ended = match stage {
+    let registered = !matches!(stage, Stage::Login);
+    let nexus_state = match stage {
         Stage::Normal(commands) => {
             commands.abort_pending(|_| true);
             // The hold also covers volumes that have since been removed from the target.
-            commands.held.iter().for_each(WritePause::abort);
-            Some((commands.nexus, commands.export, commands.held))
+            commands.pause.iter().for_each(WritePause::abort);
+            Some((commands.nexus, commands.export, commands.pause))
         }
         _ => None,
     };
@@ -133,15 +134,15 @@ where
         if slots.is_empty() && longs.is_empty() { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
-    if let Some((nexus, export, held)) = ended {
+    if let Some((nexus, export, pause)) = nexus_state {
         let session = nexus.issuer().session;
         nexus.shared().copies.stop(|owner| owner.issuer.session == session).await;
-        drop(held);
+        drop(pause);
         let released = reservation::end_session(&export.units.borrow(), nexus.state());
         released.await;
     }
-    if known {
-        server.request(id, Request::Gone);
+    if registered {
+        server.request(id, Request::Disconnected);
     }
     if sent_final_pdu {
         socket.linger().await;
@@ -199,7 +200,7 @@ impl Protocol for Session {
 
     #[inline]
     fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
-        self.give_buffer(buf, now);
+        Self::supply_buffer(self, buf, now);
     }
 }
 
@@ -209,7 +210,7 @@ where
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
-    F: Future<Output = Ended>,
+    F: Future<Output = OperationResult>,
     G: Fn(&V, Issuer, Operation) -> F,
 {
     type Protocol = Session;
@@ -225,7 +226,7 @@ where
                 (Event::Command(id), Stage::Normal(commands)) => {
                     let session = &mut self.session;
                     slice.charge_command(session.request(id).in_bytes as usize);
-                    let link = &mut Link {
+                    let link = &mut ConnectionContext {
                         session,
                         slots: &mut self.slots,
                         longs: &mut self.longs,
@@ -237,7 +238,7 @@ where
                 (Event::Data(id, data), Stage::Normal(commands)) => {
                     let session = &mut self.session;
                     slice.charge_transfer(session.request(id).out_bytes as usize);
-                    let link = &mut Link {
+                    let link = &mut ConnectionContext {
                         session,
                         slots: &mut self.slots,
                         longs: &mut self.longs,
@@ -247,31 +248,31 @@ where
                     commands.ready(id, data, link, &self.execute);
                 }
                 (Event::Aborted(id), Stage::Normal(commands)) => commands.aborted(id, &self.session),
-                (Event::Manage(what), Stage::Normal(_)) => self.manage(what, now),
+                (Event::Manage(tmf), Stage::Normal(_)) => self.start_management(tmf, now),
                 (Event::LoggedIn(established), stage) => {
                     *stage = Stage::Registering(established.clone());
                     self.server.request(self.id, Request::Register(established));
                 }
-                (Event::Refused(refused), _) => {
-                    let Refused { initiator: host, target, why } = *refused;
+                (Event::LoginFailed(failure), _) => {
+                    let LoginFailure { initiator: host, target, reason } = *failure;
                     let (peer, local) = (self.peer, self.local);
                     self.server.inner.dispatcher.report_rejection(&Rejection {
                         host,
                         target,
                         peer,
                         local,
-                        reason: why,
+                        reason,
                     });
                 }
                 (Event::Quiesced(job), _) => self.server.request(self.id, Request::Quiesced(job)),
-                (Event::Closed(why), _) => {
-                    let refused_logins = u64::from(why == Closed::Refused);
+                (Event::Closed(close_reason), _) => {
+                    let refused_logins = u64::from(close_reason == Closed::LoginFailed);
                     self.server
                         .inner
                         .dispatcher
                         .stats()
                         .add(&IoCounts { refused_logins, ..IoCounts::default() });
-                    self.why = Some(why);
+                    self.close_reason = Some(close_reason);
                 }
                 (Event::Command(_) | Event::Data(..) | Event::Aborted(_) | Event::Manage(_), _) => {
                     unreachable!("commands arrive only in an established normal session")
@@ -282,15 +283,25 @@ where
 
     fn poll_completions(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) {
         let Stage::Normal(commands) = &mut self.stage else { return };
-        let link =
-            &mut Link { session: &mut self.session, slots: &mut self.slots, longs: &mut self.longs, cx, now };
-        commands.poll_ended(link, slice);
+        let link = &mut ConnectionContext {
+            session: &mut self.session,
+            slots: &mut self.slots,
+            longs: &mut self.longs,
+            cx,
+            now,
+        };
+        commands.poll_completions(link, slice);
     }
 
     fn start_deferred(&mut self, cx: &mut Context<'_>, now: Instant, slice: &mut TimeSlice) -> bool {
         let Stage::Normal(commands) = &mut self.stage else { return false };
-        let link =
-            &mut Link { session: &mut self.session, slots: &mut self.slots, longs: &mut self.longs, cx, now };
+        let link = &mut ConnectionContext {
+            session: &mut self.session,
+            slots: &mut self.slots,
+            longs: &mut self.longs,
+            cx,
+            now,
+        };
         commands.start_deferred(link, &self.execute, slice)
     }
 
@@ -308,7 +319,7 @@ where
     }
 
     fn is_finished(&self) -> bool {
-        self.session.is_over()
+        self.session.is_finished()
     }
 }
 
@@ -318,7 +329,7 @@ where
     V: Volume,
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
-    F: Future<Output = Ended>,
+    F: Future<Output = OperationResult>,
     G: Fn(&V, Issuer, Operation) -> F,
 {
     /// Runs one time slice. Returns `Ready` when the connection has closed.
@@ -337,9 +348,9 @@ where
     /// writes.
     fn check_liveness(&mut self, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
-        let works = || self.session.outstanding() > 0 || commands.nexus.shared().copies.counts().0 > 0;
-        let silent = now >= self.session.unresponsive_at() && works();
-        if commands.hold(silent) && silent {
+        let has_work = || self.session.outstanding() > 0 || commands.nexus.shared().copies.counts().0 > 0;
+        let unresponsive = now >= self.session.unresponsive_at() && has_work();
+        if commands.set_paused(unresponsive) && unresponsive {
             self.session.ping(now);
         }
     }
@@ -356,57 +367,58 @@ where
     }
 
     /// Starts a task management function that may affect other sessions.
-    fn manage(&mut self, what: Management, now: Instant) {
+    fn start_management(&mut self, tmf: Management, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
-        let of_target = matches!(what.function, function::TARGET_WARM_RESET | function::TARGET_COLD_RESET);
-        commands.abort_pending(|unit| of_target || lun::decode(what.lun) == Some(unit));
-        if !of_target && commands.export.units.borrow().find(what.lun).is_none() {
-            return self.session.finish_management(what.tag, TmfStatus::NoUnit, now);
+        let is_target_reset =
+            matches!(tmf.function, function::TARGET_WARM_RESET | function::TARGET_COLD_RESET);
+        commands.abort_pending(|unit| is_target_reset || lun::decode(tmf.lun) == Some(unit));
+        if !is_target_reset && commands.export.units.borrow().find(tmf.lun).is_none() {
+            return self.session.finish_management(tmf.tag, TmfStatus::NoUnit, now);
         }
-        if what.function == function::ABORT_TASK_SET {
-            return self.session.finish_management(what.tag, TmfStatus::Complete, now);
+        if tmf.function == function::ABORT_TASK_SET {
+            return self.session.finish_management(tmf.tag, TmfStatus::Complete, now);
         }
-        commands.managing.push(what);
-        let lun = if of_target { None } else { lun::decode(what.lun) };
-        self.server.request(self.id, Request::Quiesce { tag: what.tag, lun });
+        commands.pending_management.push(tmf);
+        let lun = if is_target_reset { None } else { lun::decode(tmf.lun) };
+        self.server.request(self.id, Request::Quiesce { tag: tmf.tag, lun });
     }
 
     /// Continues a function once all earlier commands of other sessions have finished: stops copies and
     /// releases RESERVE reservations if it is a reset.
     fn all_quiesced(&mut self, tag: u32, now: Instant) {
         let Stage::Normal(commands) = &self.stage else { return };
-        let Some(what) = commands.managing.iter().find(|what| what.tag == tag) else { return };
+        let Some(tmf) = commands.pending_management.iter().find(|tmf| tmf.tag == tag) else { return };
         let units = commands.export.units.borrow();
-        let concerned = |unit: &&MappedUnit<V>| match what.function {
-            function::LOGICAL_UNIT_RESET => lun::decode(what.lun) == Some(unit.lun),
+        let affected = |unit: &&MappedUnit<V>| match tmf.function {
+            function::LOGICAL_UNIT_RESET => lun::decode(tmf.lun) == Some(unit.lun),
             function::TARGET_WARM_RESET | function::TARGET_COLD_RESET => true,
             _ => false,
         };
-        let volumes: Vec<V> = units.iter().filter(concerned).map(|unit| unit.volume.clone()).collect();
+        let volumes: Vec<V> = units.iter().filter(affected).map(|unit| unit.volume.clone()).collect();
         drop(units);
         if volumes.is_empty() {
-            return self.managed(tag, now);
+            return self.complete_management(tag, now);
         }
         let copies = Arc::clone(&commands.nexus.shared().copies);
         let (issuer, inbox) = (commands.nexus.issuer(), Rc::clone(&self.inbox));
         self.server.inner.env.spawn(async move {
             copies.stop(|owner| volumes.iter().any(|volume| volume.info().id == owner.unit)).await;
             reservation::reset(volumes, issuer).await;
-            inbox.push(Reply::WasReset { tag });
+            inbox.push(Reply::ResetDone { tag });
         });
     }
 
     /// Completes a function after any copies have stopped and reservations have been released: raises the
     /// unit attentions and sends the response.
-    fn managed(&mut self, tag: u32, now: Instant) {
+    fn complete_management(&mut self, tag: u32, now: Instant) {
         let Stage::Normal(commands) = &mut self.stage else { return };
-        let Some(at) = commands.managing.iter().position(|what| what.tag == tag) else { return };
-        let what = commands.managing.swap_remove(at);
+        let Some(at) = commands.pending_management.iter().position(|tmf| tmf.tag == tag) else { return };
+        let tmf = commands.pending_management.swap_remove(at);
         let shared = self.server.inner.exports.shared();
         let units = commands.export.units.borrow();
-        match what.function {
+        match tmf.function {
             function::LOGICAL_UNIT_RESET => {
-                if let Some(unit) = units.find(what.lun) {
+                if let Some(unit) = units.find(tmf.lun) {
                     shared.reset_unit(unit.unit.volume.id);
                 }
             }
@@ -417,7 +429,7 @@ where
         }
         drop(units);
         self.session.finish_management(tag, TmfStatus::Complete, now);
-        if what.function == function::TARGET_COLD_RESET {
+        if tmf.function == function::TARGET_COLD_RESET {
             self.server.request(self.id, Request::EndAll);
         }
     }
@@ -425,51 +437,51 @@ where
     fn take_replies(&mut self, now: Instant) {
         while let Some(reply) = self.inbox.pop() {
             match reply {
-                Reply::Registered(Ok(granted)) => self.registered(granted, now),
+                Reply::Registered(Ok(registration)) => self.registered(registration, now),
                 Reply::Registered(Err(status)) => self.session.refuse(status, now),
                 Reply::Quiesce { job, luns } => {
-                    let concerns = |unit| luns.as_ref().is_none_or(|luns| luns.contains(&unit));
-                    let of_task = |of| luns.is_none() || lun::decode(of).is_some_and(concerns);
+                    let affects = |unit| luns.as_ref().is_none_or(|luns| luns.contains(&unit));
+                    let of_task = |of| luns.is_none() || lun::decode(of).is_some_and(affects);
                     self.session.quiesce(job, of_task, now);
                     if let Stage::Normal(commands) = &self.stage {
-                        commands.abort_pending(concerns);
+                        commands.abort_pending(affects);
                     }
                 }
                 Reply::AllQuiesced { tag } => self.all_quiesced(tag, now),
-                Reply::WasReset { tag } => self.managed(tag, now),
+                Reply::ResetDone { tag } => self.complete_management(tag, now),
                 Reply::End => self.session.end_session(now),
                 Reply::Configured => {
                     self.session.set_targets(self.server.inner.exports.targets());
                 }
                 Reply::Drain => {
                     self.session.ask_for_logout(DRAIN_SECONDS, now);
-                    self.drain_by = Some(now.plus(Duration::from_secs(DRAIN_SECONDS.into())));
+                    self.logout_deadline = Some(now.plus(Duration::from_secs(DRAIN_SECONDS.into())));
                 }
             }
         }
     }
 
-    fn registered(&mut self, granted: Granted, now: Instant) {
+    fn registered(&mut self, registration: Registration, now: Instant) {
         let Stage::Registering(established) = std::mem::replace(&mut self.stage, Stage::Discovery) else {
             return;
         };
         if let Some(target) = &established.target {
-            match self.enter(&established, target, granted) {
+            match self.begin_nexus(&established, target, registration) {
                 Ok(commands) => self.stage = Stage::Normal(Box::new(commands)),
                 Err(status) => return self.session.refuse(status, now),
             }
         }
         self.server.inner.dispatcher.stats().add(&IoCounts { logins: 1, ..IoCounts::default() });
         self.permit.mark_authenticated();
-        self.session.set_parameters(granted.parameters);
-        self.session.establish(granted.tsih, now);
+        self.session.set_parameters(registration.parameters);
+        self.session.establish(registration.tsih, now);
     }
 
-    fn enter(
+    fn begin_nexus(
         &self,
         established: &Established,
         target: &str,
-        granted: Granted,
+        registration: Registration,
     ) -> Result<Commands<V>, LoginStatus> {
         let exports = &self.server.inner.exports;
         let export = exports.target(target).ok_or(LoginStatus::TargetRemoved)?;
@@ -480,7 +492,7 @@ where
             portal_tag: established.portal_tag,
         };
         let units = export.units.borrow();
-        let nexus = exports.shared().begin(name, granted.session, units.target());
+        let nexus = exports.shared().begin(name, registration.session, units.target());
         drop(units);
         let nexus = nexus.ok_or(LoginStatus::InitiatorError)?;
         Ok(Commands::new(nexus, export, BufOwner::for_address(self.peer.ip())))
@@ -489,18 +501,18 @@ where
     fn poll_timer(&mut self, cx: &mut Context<'_>, mut now: Instant) -> Poll<()> {
         loop {
             let unresponsive_at = Some(self.session.unresponsive_at()).filter(|at| *at > now);
-            let deadlines = [Some(self.session.deadline()), unresponsive_at, self.drain_by];
+            let deadlines = [Some(self.session.deadline()), unresponsive_at, self.logout_deadline];
             let deadline = deadlines.into_iter().flatten().min().unwrap_or(Instant::FAR_FUTURE);
             ready!(self.timer.poll(&self.server.inner.env, cx, deadline));
             now = self.server.inner.env.now();
-            if self.drain_by.is_some_and(|by| now >= by) {
-                self.drain_by = None;
+            if self.logout_deadline.is_some_and(|by| now >= by) {
+                self.logout_deadline = None;
                 self.session.end_session(now);
             }
             self.session.handle_timeout(now);
             self.check_liveness(now);
             // The next time slice handles the effects of the timeout.
-            if self.session.is_over() || self.session.has_output() {
+            if self.session.is_finished() || self.session.has_output() {
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }

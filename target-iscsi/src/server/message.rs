@@ -21,7 +21,7 @@ pub enum Request {
     /// Registers a session. Sent at most once per connection.
     Register(Box<Established>),
     /// The connection has closed and none of its operations can still take effect.
-    Gone,
+    Disconnected,
     /// Quiesces all other sessions that reach the same volumes, through any target: their earlier commands
     /// must finish or be aborted.
     Quiesce {
@@ -40,7 +40,7 @@ pub enum Request {
 #[derive(Debug)]
 pub enum Reply {
     /// The result of registering the session.
-    Registered(Result<Granted, LoginStatus>),
+    Registered(Result<Registration, LoginStatus>),
     /// Quiesce the commands on some or all logical units, then send [`Request::Quiesced`].
     Quiesce {
         /// The job number to report.
@@ -54,7 +54,7 @@ pub enum Reply {
         tag: u32,
     },
     /// The logical units have been reset.
-    WasReset {
+    ResetDone {
         /// The tag of the task management function.
         tag: u32,
     },
@@ -68,7 +68,7 @@ pub enum Reply {
 
 /// A registered session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Granted {
+pub struct Registration {
     /// The TSIH; never 0.
     pub tsih: u16,
     /// The session number, unique for the lifetime of the node; never 0.

@@ -58,7 +58,7 @@ struct Inner<E: Env, V: Volume, M, X> {
     limits: Limits,
     /// The pool for the first bursts of writes that wait for an R2T.
     first_bursts: BufPool,
-    registry_at: ReactorId,
+    registry_reactor: ReactorId,
     registry: Option<RefCell<Registry>>,
     exports: Exports<V>,
 }
@@ -72,20 +72,20 @@ where
     M: From<Message<Accepted<E>>> + Send + 'static,
     X: Mesh<M>,
 {
-    /// Creates the target on the reactor of `env`. Reactor `registry_at` owns the session registry. All
+    /// Creates the target on the reactor of `env`. Reactor `registry_reactor` owns the session registry. All
     /// reactors of the node must use the same `shared`. Session numbers start at `first_session`, which must
     /// exceed all numbers used before the node's last restart.
     pub fn new(
         env: E,
         mesh: X,
         limits: Limits,
-        registry_at: ReactorId,
+        registry_reactor: ReactorId,
         shared: Arc<Shared>,
         first_session: u64,
     ) -> Self {
         let limiter = ConnectionLimiter::new(limits.connections_max, limits.unauthenticated_per_address_max);
         let dispatcher = Dispatcher::new(env.clone(), mesh, limiter);
-        let is_local = dispatcher.local_id() == registry_at;
+        let is_local = dispatcher.local_id() == registry_reactor;
         let registry = is_local.then(|| RefCell::new(Registry::new(&limits, first_session)));
         let exports = Exports::new(shared, CopyEnv::of(&env));
         Self {
@@ -94,7 +94,7 @@ where
                 env,
                 dispatcher,
                 limits,
-                registry_at,
+                registry_reactor,
                 registry,
                 exports,
             }),
@@ -192,7 +192,7 @@ where
                 registry.borrow_mut().request(from, request, self.inner.env.now());
                 self.deliver_replies();
             }
-            None => self.inner.dispatcher.send_request(self.inner.registry_at, (from, request)),
+            None => self.inner.dispatcher.send_request(self.inner.registry_reactor, (from, request)),
         }
     }
 

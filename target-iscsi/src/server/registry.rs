@@ -9,7 +9,7 @@ use std::sync::Arc;
 use ashlar_env::clock::Instant;
 use ashlar_env::units::VolumeId;
 
-use super::message::{ConnectionId, Granted, Reply, Request};
+use super::message::{ConnectionId, Registration, Reply, Request};
 use crate::limits::Limits;
 use crate::login::Established;
 use crate::login::parameters::Parameters;
@@ -139,7 +139,7 @@ impl Registry {
     pub fn request(&mut self, from: ConnectionId, request: Request, now: Instant) {
         match request {
             Request::Register(established) => self.register(from, established, now),
-            Request::Gone => self.gone(from, now),
+            Request::Disconnected => self.disconnected(from, now),
             Request::Quiesce { tag, lun } => self.quiesce(from, tag, lun),
             Request::EndAll => self.end_all(from),
             Request::Quiesced(job) => {
@@ -222,8 +222,8 @@ impl Registry {
     }
 
     fn grant(&mut self, connection: ConnectionId, established: &Established, now: Instant) {
-        let kept = Some(established.tsih).filter(|tsih| *tsih != 0);
-        let Some(tsih) = kept.or_else(|| self.free_tsih()) else {
+        let requested_tsih = Some(established.tsih).filter(|tsih| *tsih != 0);
+        let Some(tsih) = requested_tsih.or_else(|| self.free_tsih()) else {
             return self.refuse(connection, LoginStatus::OutOfResources);
         };
         let session = self.next_session;
@@ -238,7 +238,8 @@ impl Registry {
         };
         let &Established { cid, parameters, local, .. } = established;
         self.sessions.insert(connection, Entry { report, cid, parameters, local, ending: false });
-        self.effects.push_back((connection, Reply::Registered(Ok(Granted { tsih, session, parameters }))));
+        self.effects
+            .push_back((connection, Reply::Registered(Ok(Registration { tsih, session, parameters }))));
     }
 
     fn free_tsih(&mut self) -> Option<u16> {
@@ -249,7 +250,7 @@ impl Registry {
         Some(free)
     }
 
-    fn gone(&mut self, connection: ConnectionId, now: Instant) {
+    fn disconnected(&mut self, connection: ConnectionId, now: Instant) {
         self.sessions.remove(&connection);
         self.pending.retain(|(waiting, _)| *waiting != connection);
         self.mark_quiesced(connection, |_| true);
@@ -272,10 +273,10 @@ impl Registry {
         let job = self.next_job;
         self.next_job += 1;
         let target = self.sessions.get(&from).and_then(|entry| entry.report.target.as_deref());
-        let concerned = target.map(|target| self.sharing(target, lun)).unwrap_or_default();
+        let affected = target.map(|target| self.sharing(target, lun)).unwrap_or_default();
         let mut waits_for = BTreeSet::new();
         for (&id, entry) in self.sessions.iter().filter(|(id, _)| **id != from) {
-            let luns = entry.report.target.as_ref().and_then(|target| concerned.get(target));
+            let luns = entry.report.target.as_ref().and_then(|target| affected.get(target));
             if let Some(luns) = luns.cloned() {
                 waits_for.insert(id);
                 self.effects.push_back((id, Reply::Quiesce { job, luns }));
@@ -329,8 +330,8 @@ impl Registry {
             return;
         };
         for (&id, entry) in &mut self.sessions {
-            let of_target = entry.report.target.as_ref() == Some(&target);
-            if of_target && !std::mem::replace(&mut entry.ending, true) {
+            let is_target_reset = entry.report.target.as_ref() == Some(&target);
+            if is_target_reset && !std::mem::replace(&mut entry.ending, true) {
                 self.effects.push_back((id, Reply::End));
             }
         }

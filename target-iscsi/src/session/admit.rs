@@ -4,10 +4,10 @@ use ashlar_env::buf::MAX_BYTES;
 use ashlar_env::clock::Instant;
 use ashlar_env::{BufMut, BufPool};
 
+use super::data_out_buffer::DataOutBuffer;
 use super::incoming::{Incoming, Solicitation};
 use super::receive::{LARGE_BYTES, PDUS_BETWEEN_LARGE, Sink};
 use super::reply::Reply;
-use super::store::Store;
 use super::tasks::State;
 use super::{Event, Phase, RECEIVING_BYTES_MAX, Receive, Session, TaskId, UNSOLICITED_BYTES_MAX};
 use crate::login::parameters::Parameters;
@@ -49,11 +49,11 @@ impl Session {
             task.state = State::Executing;
             return Admission::Ready;
         }
-        let incoming = Incoming::new(Store::None, take, immediate, unsolicited, first_end);
+        let incoming = Incoming::new(DataOutBuffer::None, take, immediate, unsolicited, first_end);
         task.state = State::Incoming(incoming);
         if first_end == 0 {
             self.wait_for_r2t(id);
-            self.request_waiting(now);
+            self.send_r2ts(now);
         } else {
             self.allocate_first_burst(id, now);
         }
@@ -67,23 +67,23 @@ impl Session {
         let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
         let eager = take > first && others + take <= EAGER_BYTES_MAX && self.waiting.is_empty();
         if unsolicited_bytes > 0 && unsolicited_bytes + first > UNSOLICITED_BYTES_MAX {
-            incoming.starved = true;
+            incoming.waited_for_buffer = true;
             return self.resume_receiving(id, now);
         }
-        let store = if eager { Store::try_new(&self.buffers, take) } else { None };
+        let buffer = if eager { DataOutBuffer::try_new(&self.buffers, take) } else { None };
         let pool = if take > first { &self.first_burst_buffers } else { &self.unsolicited_buffers };
-        let store = store.or_else(|| Store::try_new(pool, first));
-        match store {
-            Some(store) => {
-                self.incoming_bytes += store.len();
-                incoming.store = store;
+        let buffer = buffer.or_else(|| DataOutBuffer::try_new(pool, first));
+        match buffer {
+            Some(buffer) => {
+                self.incoming_bytes += buffer.len();
+                incoming.buffer = buffer;
                 incoming.unsolicited_bytes = first;
                 self.unsolicited_bytes += first;
                 self.resume_receiving(id, now);
             }
-            None if others == 0 => self.starving = Some(id),
+            None if others == 0 => self.awaiting_buffer = Some(id),
             None => {
-                incoming.starved = true;
+                incoming.waited_for_buffer = true;
                 self.resume_receiving(id, now);
             }
         }
@@ -96,12 +96,12 @@ impl Session {
         };
         assert_eq!(announced, id, "buffers must be allocated for the current command");
         let unsolicited = self.tasks.get(id).unsolicited;
-        self.times.data_since = Some(now);
+        self.timeouts.data_since = Some(now);
         if len > 0 {
             self.receive = Receive::payload(Sink::Task { id, ends: !unsolicited }, len);
         } else {
             self.receive = Receive::Header;
-            self.times.pdu_since = None;
+            self.timeouts.pdu_since = None;
         }
     }
 
@@ -118,18 +118,18 @@ impl Session {
             }
             return;
         }
-        if incoming.starved {
+        if incoming.waited_for_buffer {
             return self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         }
         if incoming.is_complete() {
             return self.data_complete(id, now);
         }
-        if incoming.store.len() >= incoming.take as usize {
+        if incoming.buffer.len() >= incoming.take as usize {
             // An older command in the queue may be waiting for this command's buffers.
             return self.send_first_r2t(id, now);
         }
         self.wait_for_r2t(id);
-        self.request_waiting(now);
+        self.send_r2ts(now);
     }
 
     fn data_complete(&mut self, id: TaskId, now: Instant) {
@@ -138,9 +138,9 @@ impl Session {
             unreachable!("only a command that is receiving can complete its Data-Out")
         };
         task.r2ts = incoming.r2t_sn;
-        self.data_received(id, incoming.store.len(), incoming.unsolicited_bytes);
-        self.events.push_back(Event::Data(id, incoming.store.freeze()));
-        self.request_waiting(now);
+        self.data_received(id, incoming.buffer.len(), incoming.unsolicited_bytes);
+        self.events.push_back(Event::Data(id, incoming.buffer.freeze()));
+        self.send_r2ts(now);
     }
 
     /// Fails a command that is still receiving Data-Out. Any further data for it is discarded.
@@ -149,16 +149,16 @@ impl Session {
     }
 
     /// Sends R2Ts for the waiting commands, as long as buffers are available.
-    pub(super) fn request_waiting(&mut self, now: Instant) {
+    pub(super) fn send_r2ts(&mut self, now: Instant) {
         while let Some(id) = self.next_waiting() {
             let Some(incoming) = self.tasks.incoming(id) else { return };
-            let (take, held) = (incoming.take as usize, incoming.store.len());
+            let (take, held) = (incoming.take as usize, incoming.buffer.len());
             if held < take {
-                let Some(whole) = Store::try_new(&self.buffers, take) else {
-                    self.times.starving_since.get_or_insert(now);
+                let Some(whole) = DataOutBuffer::try_new(&self.buffers, take) else {
+                    self.timeouts.awaiting_buffer_since.get_or_insert(now);
                     return;
                 };
-                self.widen(id, whole);
+                self.replace_buffer(id, whole);
             }
             self.send_r2t(id, now);
         }
@@ -171,7 +171,7 @@ impl Session {
         let State::Incoming(incoming) = &self.tasks.get(id).state else {
             unreachable!("a command that waits for an R2T is in state Incoming")
         };
-        let others = self.incoming_bytes - incoming.store.len();
+        let others = self.incoming_bytes - incoming.buffer.len();
         let fits = others + incoming.take as usize <= RECEIVING_BYTES_MAX;
         let may_solicit = || fits || !self.has_outstanding_r2t() && self.is_enabled(id, self.task_order());
         (self.phase == Phase::Full && may_solicit()).then_some(id)
@@ -186,26 +186,26 @@ impl Session {
     }
 
     /// Moves a command's data into `whole`, which is large enough for the entire transfer.
-    fn widen(&mut self, id: TaskId, mut whole: Store) {
+    fn replace_buffer(&mut self, id: TaskId, mut whole: DataOutBuffer) {
         let Some(incoming) = self.tasks.incoming(id) else { return };
-        let old = std::mem::take(&mut incoming.store);
+        let old = std::mem::take(&mut incoming.buffer);
         let (held, at) = (old.len(), incoming.at as usize);
         whole.copy_from(old, at);
-        incoming.store = whole;
-        let grown = incoming.store.len();
+        incoming.buffer = whole;
+        let grown = incoming.buffer.len();
         self.incoming_bytes = self.incoming_bytes - held + grown;
     }
 
     /// Dequeues the first waiting command, `id`, and solicits its data (RFC 7143, section 11.8).
     fn send_r2t(&mut self, id: TaskId, now: Instant) {
         self.waiting.pop_front();
-        self.times.starving_since = None;
+        self.timeouts.awaiting_buffer_since = None;
         self.send_first_r2t(id, now);
     }
 
     /// Starts soliciting the data of a command that has buffers for its entire transfer.
     fn send_first_r2t(&mut self, id: TaskId, now: Instant) {
-        self.times.data_since = Some(now);
+        self.timeouts.data_since = Some(now);
         let Some(incoming) = self.tasks.incoming(id) else { return };
         self.unsolicited_bytes -= std::mem::take(&mut incoming.unsolicited_bytes);
         self.solicit(id, now);
@@ -227,16 +227,20 @@ impl Session {
     /// Returns the size in bytes of the buffer that receiving or the next R2T is waiting for, if any.
     #[must_use]
     pub fn wants_buffer(&self) -> Option<usize> {
-        let id = self.starving.or_else(|| self.next_waiting())?;
+        let id = self.awaiting_buffer.or_else(|| self.next_waiting())?;
         let State::Incoming(incoming) = &self.tasks.get(id).state else { return None };
-        let all = if self.starving.is_some() { incoming.take.min(incoming.burst_end) } else { incoming.take };
+        let all = if self.awaiting_buffer.is_some() {
+            incoming.take.min(incoming.burst_end)
+        } else {
+            incoming.take
+        };
         Some(MAX_BYTES.min(all as usize))
     }
 
     /// Returns the pool from which to allocate the buffer for [`Self::wants_buffer`].
     #[must_use]
     pub fn buffers(&self) -> &BufPool {
-        match self.starving.map(|id| &self.tasks.get(id).state) {
+        match self.awaiting_buffer.map(|id| &self.tasks.get(id).state) {
             Some(State::Incoming(incoming)) if incoming.take > incoming.burst_end => {
                 &self.first_burst_buffers
             }
@@ -246,38 +250,38 @@ impl Session {
     }
 
     /// Supplies the buffer that [`Self::wants_buffer`] requested.
-    pub fn give_buffer(&mut self, buf: BufMut, now: Instant) {
+    pub fn supply_buffer(&mut self, buf: BufMut, now: Instant) {
         if self.wants_buffer() != Some(buf.len()) {
             return;
         }
-        if let Some(id) = self.starving.take() {
+        if let Some(id) = self.awaiting_buffer.take() {
             if let Some(incoming) = self.tasks.incoming(id) {
                 self.incoming_bytes += buf.len();
-                incoming.store = Store::One(buf);
+                incoming.buffer = DataOutBuffer::One(buf);
             }
             return self.resume_receiving(id, now);
         }
         let Some(id) = self.next_waiting() else { return };
         let take = self.tasks.incoming(id).map_or(0, |incoming| incoming.take as usize);
         let whole = if take <= MAX_BYTES {
-            Some(Store::One(buf))
+            Some(DataOutBuffer::One(buf))
         } else {
             drop(buf);
-            Store::try_new(&self.buffers, take)
+            DataOutBuffer::try_new(&self.buffers, take)
         };
         let Some(whole) = whole else {
             // The session cannot wait for several buffers at once.
             return self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         };
-        self.widen(id, whole);
+        self.replace_buffer(id, whole);
         self.send_r2t(id, now);
-        self.request_waiting(now);
+        self.send_r2ts(now);
     }
 
     /// Fails the oldest waiting command with BUSY after its wait for memory has timed out. This leaves the
     /// memory to commands that are closer to completion.
     pub(super) fn time_out_buffer_wait(&mut self, now: Instant) {
-        self.times.starving_since = None;
+        self.timeouts.awaiting_buffer_since = None;
         if let Some(&id) = self.waiting.front() {
             self.fail(id, Completion { status: Status::Busy, sense: None, data: Data::None }, now);
         }

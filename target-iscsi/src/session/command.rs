@@ -72,12 +72,12 @@ impl Session {
         let id = self.tasks.insert(tag, task).ok_or(RejectReason::NoResources)?;
         self.tasks.get_mut(id).request.task = id.0;
         if !immediate {
-            self.window.begins();
+            self.window.task_started();
         }
         if len > 0 || unsolicited {
             self.receive = Receive::Command { id, len };
         } else {
-            self.times.pdu_since = None;
+            self.timeouts.pdu_since = None;
         }
         self.events.push_back(Event::Command(id));
         Ok(())

@@ -23,7 +23,7 @@ impl Session {
         match incoming.check(&pdu) {
             Ok(ends) if len > 0 => self.receive = Receive::payload(Sink::Task { id, ends }, len),
             Ok(ends) => {
-                self.times.pdu_since = None;
+                self.timeouts.pdu_since = None;
                 self.data_pdu_ended(id, ends, now);
             }
             Err(error) => {
@@ -35,7 +35,7 @@ impl Session {
 
     fn skip_data(&mut self, len: u32) {
         if len == 0 {
-            self.times.pdu_since = None;
+            self.timeouts.pdu_since = None;
         }
         self.discard(len);
     }

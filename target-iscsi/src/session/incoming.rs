@@ -1,6 +1,6 @@
 //! The Data-Out of one command: immediate, unsolicited and solicited (RFC 7143, sections 4.2.5.2 and 11.7).
 
-use super::store::Store;
+use super::data_out_buffer::DataOutBuffer;
 use crate::wire::NO_TAG;
 use crate::wire::bhs::FINAL;
 use crate::wire::request::DataOut;
@@ -8,7 +8,7 @@ use crate::wire::request::DataOut;
 /// The receive state of a command's Data-Out. One sequence is open at a time: first the unsolicited one, then
 /// one per R2T in order (DataSequenceInOrder). Several R2Ts may be outstanding.
 pub(super) struct Incoming {
-    pub store: Store,
+    pub buffer: DataOutBuffer,
     /// The number of bytes to keep.
     pub take: u32,
     /// The offset of the next byte.
@@ -31,7 +31,7 @@ pub(super) struct Incoming {
     pub r2t_sn: u32,
     /// True if no memory was available. The command fails with BUSY once its unsolicited data has been
     /// drained.
-    pub starved: bool,
+    pub waited_for_buffer: bool,
 }
 
 /// A protocol error in a Data-Out PDU.
@@ -46,10 +46,10 @@ pub(super) enum DataOutError {
 impl Incoming {
     /// Creates the state for a command with `immediate` bytes of immediate data. If `unsolicited` is set,
     /// unsolicited Data-Out follows up to offset `first_end`.
-    pub fn new(store: Store, take: u32, immediate: u32, unsolicited: bool, first_end: u32) -> Self {
+    pub fn new(buffer: DataOutBuffer, take: u32, immediate: u32, unsolicited: bool, first_end: u32) -> Self {
         let burst_end = if unsolicited { first_end } else { immediate };
         Self {
-            store,
+            buffer,
             take,
             at: 0,
             burst_end,
@@ -60,7 +60,7 @@ impl Incoming {
             queued: 0,
             solicited_end: 0,
             r2t_sn: 0,
-            starved: false,
+            waited_for_buffer: false,
         }
     }
 

@@ -25,7 +25,7 @@ pub(super) struct LoginState {
     /// The final response, held until the session is registered.
     held: Option<Response>,
     refused: LoginStatus,
-    /// True once [`Event::Refused`] has been emitted.
+    /// True once [`Event::LoginFailed`] has been emitted.
     reported: bool,
 }
 
@@ -52,7 +52,7 @@ impl Session {
         }
         let verdict = login_state.login.request(&header, data);
         match verdict {
-            Verdict::Answer(response) => self.push_login(response, 0, now),
+            Verdict::Continue(response) => self.push_login(response, 0, now),
             Verdict::Done(response, established) => {
                 login_state.held = Some(response);
                 self.phase = Phase::Held;
@@ -70,7 +70,7 @@ impl Session {
             Verdict::RefuseLater(status) => {
                 login_state.refused = status;
                 self.phase = Phase::Held;
-                self.times.refuse_at = Some(now.plus(login_state.failure_delay));
+                self.timeouts.refuse_at = Some(now.plus(login_state.failure_delay));
                 self.login_state = Some(login_state);
                 // Report the failure now: the initiator may disconnect before the delayed response.
                 return self.report_refused(status);
@@ -83,7 +83,7 @@ impl Session {
         if let Some(login_state) = &mut self.login_state
             && !std::mem::replace(&mut login_state.reported, true)
         {
-            self.events.push_back(Event::Refused(Box::new(login_state.login.refused(status))));
+            self.events.push_back(Event::LoginFailed(Box::new(login_state.login.refused(status))));
         }
     }
 
@@ -116,7 +116,7 @@ impl Session {
         self.sender.established(&self.parameters, self.depth.into());
         self.staging.grow(if self.discovery { STAGING_BYTES_DISCOVERY } else { STAGING_BYTES });
         self.phase = Phase::Full;
-        self.times.established(now);
+        self.timeouts.established(now);
     }
 
     /// Fails the login with `status` and closes the connection.
@@ -144,13 +144,13 @@ impl Session {
         let mut header = login_response(&request);
         header.status = U16::new(status as u16);
         self.push(Reply::Login { header, text }, now);
-        self.close(Closed::Refused, now);
+        self.close(Closed::LoginFailed, now);
     }
 
     /// Returns the time at which a delayed authentication failure is sent, or `None` if none is pending.
     #[must_use]
     pub fn refuses_at(&self) -> Option<Instant> {
-        self.times.refuse_at
+        self.timeouts.refuse_at
     }
 
     /// Sends the delayed authentication failure.

@@ -78,15 +78,15 @@ impl Session {
         }
         // The task has completed or never arrived (section 11.6.1). Some initiators reset the target if they
         // get "Task does not exist".
-        let back = self.window.expected().wrapping_sub(pdu.referenced_cmd_sn.get());
-        let was_there =
-            referenced != tag && (back < CMD_SN_DISTANCE_MAX || back.wrapping_neg() < CMD_SN_DISTANCE_MAX);
-        self.respond(tag, if was_there { TmfStatus::Complete } else { TmfStatus::NoTask }, now);
+        let distance = self.window.expected().wrapping_sub(pdu.referenced_cmd_sn.get());
+        let already_received = referenced != tag
+            && (distance < CMD_SN_DISTANCE_MAX || distance.wrapping_neg() < CMD_SN_DISTANCE_MAX);
+        self.respond(tag, if already_received { TmfStatus::Complete } else { TmfStatus::NoTask }, now);
     }
 
     /// Returns the completion to use instead of executing the command, if it was aborted before it started.
     #[must_use]
-    pub fn halted(&self, id: TaskId) -> Option<Completion> {
+    pub fn aborted_completion(&self, id: TaskId) -> Option<Completion> {
         let task = self.tasks.get(id);
         match (task.aborted, task.cleared) {
             // A placeholder: no response is sent for an aborted task.
@@ -102,8 +102,8 @@ impl Session {
         self.uncharge(id);
     }
 
-    fn select(&self, concerns: impl Fn(&Task) -> bool) -> Vec<TaskId> {
-        self.tasks.iter().filter(|(_, task)| concerns(task)).map(|(id, _)| id).collect()
+    fn select(&self, affects: impl Fn(&Task) -> bool) -> Vec<TaskId> {
+        self.tasks.iter().filter(|(_, task)| affects(task)).map(|(id, _)| id).collect()
     }
 
     /// Aborts `tasks` for the function with tag `tag`. Its response waits for those that are executing.
@@ -113,7 +113,7 @@ impl Session {
             if executes {
                 self.tasks.get_mut(id).aborted = true;
             } else {
-                self.drop_unready(id, now);
+                self.drop_unstarted(id, now);
             }
             executes
         });
@@ -122,16 +122,16 @@ impl Session {
     }
 
     /// Drops a task that is not executing yet, without a response.
-    fn drop_unready(&mut self, id: TaskId, now: Instant) {
+    fn drop_unstarted(&mut self, id: TaskId, now: Instant) {
         self.events.retain(|event| !matches!(event, Event::Command(of) if *of == id));
         self.release(id);
-        self.task_gone(id, now);
+        self.on_task_ended(id, now);
     }
 
     /// Drops all tasks that are not executing yet, on logout.
-    pub(super) fn abort_unready(&mut self, now: Instant) {
+    pub(super) fn abort_unstarted(&mut self, now: Instant) {
         for id in self.select(|task| !matches!(task.state, State::Executing)) {
-            self.drop_unready(id, now);
+            self.drop_unstarted(id, now);
         }
     }
 
@@ -149,11 +149,11 @@ impl Session {
         self.finish_drains(now);
     }
 
-    /// Quiesces the tasks whose LUN matches `concerns`, for another session's task management function. Tasks
+    /// Quiesces the tasks whose LUN matches `affects`, for another session's task management function. Tasks
     /// that have not started complete with TASK ABORTED. [`Event::Quiesced`] follows once the others have
     /// completed normally.
-    pub fn quiesce(&mut self, job: u64, concerns: impl Fn(u64) -> bool, now: Instant) {
-        let mut tasks = self.select(|task| concerns(task.request.lun));
+    pub fn quiesce(&mut self, job: u64, affects: impl Fn(u64) -> bool, now: Instant) {
+        let mut tasks = self.select(|task| affects(task.request.lun));
         tasks.retain(|&id| match &self.tasks.get(id).state {
             State::Executing => {
                 let task = self.tasks.get_mut(id);
@@ -172,12 +172,12 @@ impl Session {
     }
 
     /// Advances the functions, R2Ts and logout that were waiting for task `id` to end.
-    pub(super) fn task_gone(&mut self, id: TaskId, now: Instant) {
+    pub(super) fn on_task_ended(&mut self, id: TaskId, now: Instant) {
         if !self.drains.is_empty() {
             self.drains.iter_mut().for_each(|drain| drain.tasks.retain(|task| *task != id));
             self.finish_drains(now);
         }
-        self.request_waiting(now);
+        self.send_r2ts(now);
         self.maybe_logged_out(now);
     }
 

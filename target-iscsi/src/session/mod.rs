@@ -37,6 +37,7 @@
 mod admit;
 mod command;
 mod data_out;
+mod data_out_buffer;
 mod incoming;
 mod login_phase;
 mod manage;
@@ -45,7 +46,6 @@ mod receive;
 mod reply;
 mod request;
 mod send;
-mod store;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -65,7 +65,7 @@ use ashlar_target_common::staging::Staging;
 use crate::limits::{IMMEDIATE_COMMANDS_MAX, Limits, QUEUE_DEPTH_MAX};
 use crate::login::chap::Challenge;
 use crate::login::parameters::Parameters;
-use crate::login::{Established, Login, Refused};
+use crate::login::{Established, Login, LoginFailure};
 use crate::scsi::{Completion, Data, Request};
 use crate::view::Targets;
 use crate::wire::Bhs;
@@ -80,7 +80,7 @@ pub use send::BATCH_SLICES as SEND_SLICES_MAX;
 use send::{CommandNumbers, Sender};
 use tasks::{State, Tasks};
 use text::Texts;
-use timers::Times;
+use timers::Timeouts;
 use window::Window;
 
 /// Staging buffer size in bytes before login completes: enough for headers and some text.
@@ -114,7 +114,7 @@ pub enum Event {
     /// [`Session::refuse`].
     LoggedIn(Box<Established>),
     /// The login failed; the connection is about to close.
-    Refused(Box<Refused>),
+    LoginFailed(Box<LoginFailure>),
     /// A command arrived; see [`Session::request`]. Commands are announced in arrival order.
     Command(TaskId),
     /// The Data-Out of an admitted command is complete.
@@ -150,7 +150,7 @@ pub enum Closed {
     /// The initiator logged out.
     LoggedOut,
     /// The login failed.
-    Refused,
+    LoginFailed,
     /// The initiator violated the protocol.
     ProtocolError,
     /// The initiator timed out.
@@ -189,7 +189,7 @@ pub struct Session {
     /// The header of the current PDU.
     current: Bhs,
     /// True if staged PDUs may be unprocessed because of send backpressure.
-    held_back: bool,
+    input_deferred: bool,
     /// The data segment of the current PDU, unless it is command data.
     collected: Vec<u8>,
     events: VecDeque<Event>,
@@ -203,7 +203,7 @@ pub struct Session {
     /// Commands that wait for a buffer before their R2T, oldest first.
     waiting: VecDeque<TaskId>,
     /// The command that is waiting for a buffer for its unsolicited data.
-    starving: Option<TaskId>,
+    awaiting_buffer: Option<TaskId>,
     /// Buffer bytes of commands that are receiving Data-Out or are dormant.
     incoming_bytes: usize,
     /// The part of `incoming_bytes` that is unsolicited data of commands without an R2T so far.
@@ -211,7 +211,7 @@ pub struct Session {
     drains: Vec<Drain>,
     sender: Sender,
     closed: Option<Closed>,
-    times: Times,
+    timeouts: Timeouts,
     /// PDUs received since the last [`Self::take_pdu_counts`].
     received_pdus: u64,
 }
@@ -242,7 +242,7 @@ impl Session {
             receive: Receive::Header,
             large: 0,
             current: zerocopy::FromZeros::new_zeroed(),
-            held_back: false,
+            input_deferred: false,
             collected: Vec::new(),
             events: VecDeque::new(),
             login_state: Some(Box::new(LoginState::new(login, limits.chap_failure_delay))),
@@ -253,13 +253,13 @@ impl Session {
             window: Window::new(0, depth),
             tasks: Tasks::new(usize::from(depth + IMMEDIATE_COMMANDS_MAX)),
             waiting: VecDeque::new(),
-            starving: None,
+            awaiting_buffer: None,
             incoming_bytes: 0,
             unsolicited_bytes: 0,
             drains: Vec::new(),
             sender: Sender::default(),
             closed: None,
-            times: Times::new(now, limits.login_timeout),
+            timeouts: Timeouts::new(now, limits.login_timeout),
             received_pdus: 0,
         }
     }
@@ -305,7 +305,7 @@ impl Session {
     /// Returns true if [`Self::next_event`] can make progress without receiving more bytes.
     #[must_use]
     pub fn has_events(&self) -> bool {
-        !self.events.is_empty() || self.held_back && !self.is_backpressured()
+        !self.events.is_empty() || self.input_deferred && !self.is_backpressured()
     }
 
     /// Returns the numbers of PDUs received and of PDUs encoded for sending since the previous call.
@@ -342,21 +342,21 @@ impl Session {
             let Completion { status, sense, data } = completion;
             self.push(Reply::Done(Done { tag, status, sense, data, in_bytes, residual, r2ts }), now);
         }
-        self.task_gone(id, now);
+        self.on_task_ended(id, now);
     }
 
     /// Frees a task and its resources.
     fn release(&mut self, id: TaskId) {
         self.receive.forget(id);
-        if self.starving == Some(id) {
-            self.starving = None;
+        if self.awaiting_buffer == Some(id) {
+            self.awaiting_buffer = None;
         }
         if !self.tasks.get(id).immediate {
-            self.window.ends();
+            self.window.task_ended();
         }
         self.uncharge(id);
         if let State::Incoming(incoming) = self.tasks.release(id) {
-            self.incoming_bytes -= incoming.store.len();
+            self.incoming_bytes -= incoming.buffer.len();
             self.unsolicited_bytes -= incoming.unsolicited_bytes;
             self.waiting.retain(|waiting| *waiting != id);
         }
@@ -364,7 +364,7 @@ impl Session {
 
     fn push(&mut self, reply: Reply, now: Instant) {
         if !self.sender.has_pending() {
-            self.times.unread_since = Some(now);
+            self.timeouts.unread_since = Some(now);
         }
         self.sender.push(reply);
     }
@@ -382,15 +382,15 @@ impl Session {
     }
 
     /// Stops receiving. Queued replies are still sent.
-    fn close(&mut self, why: Closed, now: Instant) {
+    fn close(&mut self, reason: Closed, now: Instant) {
         if self.closed.is_some() {
             return;
         }
         self.phase = Phase::Closing;
-        self.closed = Some(why);
-        self.receive = Receive::Over { reported: false };
+        self.closed = Some(reason);
+        self.receive = Receive::Closed { reported: false };
         self.staging.clear();
-        self.times.closing(now);
+        self.timeouts.closing(now);
     }
 
     /// Asks the initiator to log out within `seconds` (RFC 7143, section 11.9.1, event 1).
@@ -425,12 +425,12 @@ impl Session {
     /// Reports that `n` bytes of [`Self::send_slices`] were sent.
     pub fn sent(&mut self, n: usize, now: Instant) {
         self.sender.advance(n);
-        self.times.unread_since = self.sender.has_pending().then_some(now);
+        self.timeouts.unread_since = self.sender.has_pending().then_some(now);
     }
 
     /// Returns true once the session is closed and all output has been sent.
     #[must_use]
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.closed.is_some() && !self.sender.has_pending()
     }
 }

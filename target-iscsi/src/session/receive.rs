@@ -23,7 +23,7 @@ pub(super) enum Receive {
     /// Before the padding and digest of a data segment of `len` bytes.
     Trailer { sink: Sink, len: u32, crc: u32 },
     /// Nothing more is received. `reported` is true once [`Event::Closed`] has been emitted.
-    Over { reported: bool },
+    Closed { reported: bool },
 }
 
 /// The destination of a PDU's data segment.
@@ -38,15 +38,15 @@ pub(super) enum Sink {
 }
 
 impl Receive {
-    /// Discards the rest of the current data segment if it belongs to task `gone`.
-    pub fn forget(&mut self, gone: TaskId) {
+    /// Discards the rest of the current data segment if it belongs to task `ended`.
+    pub fn forget(&mut self, ended: TaskId) {
         match self {
             Self::Payload { sink, .. } | Self::Trailer { sink, .. } => {
-                if matches!(sink, Sink::Task { id, .. } if *id == gone) {
+                if matches!(sink, Sink::Task { id, .. } if *id == ended) {
                     *sink = Sink::Discard;
                 }
             }
-            Self::Command { id, len } if *id == gone => {
+            Self::Command { id, len } if *id == ended => {
                 *self = Self::payload(Sink::Discard, *len);
             }
             _ => {}
@@ -71,21 +71,21 @@ impl Session {
         let before_data = if self.large > 0 { self.bytes_before_data() } else { usize::MAX };
         let mut direct: &mut [u8] = &mut [];
         match self.receive {
-            Receive::Over { .. } => return [IoSliceMut::new(&mut []), IoSliceMut::new(&mut [])],
+            Receive::Closed { .. } => return [IoSliceMut::new(&mut []), IoSliceMut::new(&mut [])],
             Receive::Payload { sink: Sink::Task { id, .. }, remaining, .. } => {
                 assert_eq!(self.staging.len(), 0, "staged bytes must be consumed before more are received");
                 if let Some(incoming) = self.tasks.incoming(id) {
-                    let room = incoming.store.from(incoming.at as usize);
-                    let len = room.len().min(remaining as usize);
-                    direct = &mut room[..len];
+                    let free = incoming.buffer.from(incoming.at as usize);
+                    let len = free.len().min(remaining as usize);
+                    direct = &mut free[..len];
                 }
             }
             _ => {}
         }
         let dropped = direct.is_empty() && matches!(self.receive, Receive::Payload { .. });
-        let most = if dropped { usize::MAX } else { before_data };
+        let limit = if dropped { usize::MAX } else { before_data };
         let spare = self.staging.spare();
-        let behind = most.min(spare.len());
+        let behind = limit.min(spare.len());
         [IoSliceMut::new(direct), IoSliceMut::new(&mut spare[..behind])]
     }
 
@@ -105,7 +105,7 @@ impl Session {
                 (next + segments).saturating_sub(staged).max(1)
             }
             // A command is waiting for a buffer, which is rare.
-            Receive::Command { .. } | Receive::Over { .. } => usize::MAX,
+            Receive::Command { .. } | Receive::Closed { .. } => usize::MAX,
         }
     }
 
@@ -117,18 +117,18 @@ impl Session {
         if n == 0 {
             if self.refuses_at().is_some() {
                 // The authentication failure is still sent after its delay, even on a half-closed connection.
-                self.receive = Receive::Over { reported: true };
+                self.receive = Receive::Closed { reported: true };
                 return;
             }
             return self.close(Closed::ByInitiator, now);
         }
-        self.times.record_receive(now);
+        self.timeouts.record_receive(now);
         let mut direct = 0;
         if let Receive::Payload { sink: Sink::Task { id, .. }, remaining, .. } = self.receive
             && let Some(incoming) = self.tasks.incoming(id)
         {
-            let room = incoming.store.from(incoming.at as usize).len();
-            direct = n.min(remaining as usize).min(room);
+            let free = incoming.buffer.from(incoming.at as usize).len();
+            direct = n.min(remaining as usize).min(free);
         }
         if direct > 0 {
             self.payload_arrived(direct, now);
@@ -144,21 +144,21 @@ impl Session {
                 return Some(event);
             }
             let continues = match self.receive {
-                Receive::Over { reported } => {
-                    self.receive = Receive::Over { reported: true };
+                Receive::Closed { reported } => {
+                    self.receive = Receive::Closed { reported: true };
                     return self.closed.filter(|_| !reported).map(Event::Closed);
                 }
                 Receive::Command { .. } => false,
                 Receive::Payload { sink, remaining, .. } => self.take_payload(sink, remaining, now),
                 Receive::Trailer { sink, len, crc } => self.take_trailer(sink, len, crc, now),
                 Receive::Header => {
-                    self.held_back = self.is_backpressured();
-                    self.phase != Phase::Held && !self.held_back && self.next_pdu(now)
+                    self.input_deferred = self.is_backpressured();
+                    self.phase != Phase::Held && !self.input_deferred && self.next_pdu(now)
                 }
             };
             if !continues
                 && self.events.is_empty()
-                && !matches!(self.receive, Receive::Over { reported: false })
+                && !matches!(self.receive, Receive::Closed { reported: false })
             {
                 return None;
             }
@@ -175,10 +175,10 @@ impl Session {
         if let Sink::Task { id, .. } = sink
             && let Some(incoming) = self.tasks.incoming(id)
         {
-            let room = incoming.store.from(incoming.at as usize);
-            if !room.is_empty() {
-                n = staged.min(room.len());
-                memcpy::copy(CopyPath::IscsiReceive, &mut room[..n], self.staging.front(n));
+            let free = incoming.buffer.from(incoming.at as usize);
+            if !free.is_empty() {
+                n = staged.min(free.len());
+                memcpy::copy(CopyPath::IscsiReceive, &mut free[..n], self.staging.front(n));
                 self.staging.consume(n);
                 self.payload_arrived(n, now);
                 return true;
@@ -186,9 +186,9 @@ impl Session {
         }
         let (data, crc) = (self.staging.front(n), self.has_data_digest());
         if let Sink::Collect { keep } = sink {
-            let room = (keep as usize).saturating_sub(self.collected.len());
+            let free = (keep as usize).saturating_sub(self.collected.len());
             // law: allows extend_from_slice, because this is text or ping data
-            self.collected.extend_from_slice(&data[..room.min(n)]);
+            self.collected.extend_from_slice(&data[..free.min(n)]);
         }
         if let Receive::Payload { crc: sum, .. } = &mut self.receive
             && crc
@@ -215,7 +215,7 @@ impl Session {
             && let Some(incoming) = self.tasks.incoming(*id)
             && digest
         {
-            *crc = crc32c_append(*crc, &incoming.store.from(incoming.at as usize)[..n]);
+            *crc = crc32c_append(*crc, &incoming.buffer.from(incoming.at as usize)[..n]);
         }
         self.payload_passed(n, now);
     }
@@ -229,7 +229,7 @@ impl Session {
             && let Some(incoming) = self.tasks.incoming(id)
         {
             incoming.at += n as u32;
-            self.times.data_since = Some(now);
+            self.timeouts.data_since = Some(now);
         }
         let remaining = remaining - n as u32;
         self.receive = match remaining {
@@ -251,7 +251,7 @@ impl Session {
         let right = trailer[pad..] == crc.to_le_bytes()[..digest];
         self.staging.consume(pad + digest);
         self.receive = Receive::Header;
-        self.times.pdu_since = None;
+        self.timeouts.pdu_since = None;
         if !right {
             // ErrorRecoveryLevel 0 has no recovery from digest errors (section 7.8).
             self.reject_and_close(RejectReason::DataDigest, now);
@@ -297,7 +297,7 @@ impl Session {
             asked if asked >= LARGE_BYTES as usize => self.large,
             _ => self.large.saturating_sub(1),
         };
-        self.times.pdu_since = (!self.staging.is_empty() || len > 0).then_some(now);
+        self.timeouts.pdu_since = (!self.staging.is_empty() || len > 0).then_some(now);
         if self.phase == Phase::Login {
             self.login_header(len, &segments, now);
         } else if len > RECV_SEGMENT_BYTES {
@@ -310,9 +310,9 @@ impl Session {
 
     fn note_partial(&mut self, now: Instant) {
         if self.staging.is_empty() {
-            self.times.pdu_since = None;
+            self.timeouts.pdu_since = None;
         } else {
-            self.times.pdu_since.get_or_insert(now);
+            self.timeouts.pdu_since.get_or_insert(now);
         }
     }
 
@@ -331,7 +331,7 @@ impl Session {
     pub(super) fn collect(&mut self, len: u32, now: Instant) {
         self.collected.clear();
         if len == 0 {
-            self.times.pdu_since = None;
+            self.timeouts.pdu_since = None;
             return self.pdu(&[], now);
         }
         let is_long = self.current.kind() == opcode::NOP_OUT && !self.discovery;

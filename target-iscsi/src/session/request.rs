@@ -55,7 +55,7 @@ impl Session {
 
     /// Returns true if the current PDU is immediate or its CmdSN is accepted by the command window.
     pub(super) fn in_window(&mut self, cmd_sn: u32) -> bool {
-        self.current.is_immediate() || self.window.arrives(cmd_sn)
+        self.current.is_immediate() || self.window.record_arrival(cmd_sn)
     }
 
     /// Rejects the current PDU and makes its CmdSN available again.
@@ -74,7 +74,7 @@ impl Session {
             if !self.current.is_immediate() || pdu.flags & FINAL == 0 {
                 return self.reject(RejectReason::ProtocolError, now);
             }
-            self.times.ping_answered |= pdu.ttt.get() != NO_TAG;
+            self.timeouts.ping_answered |= pdu.ttt.get() != NO_TAG;
             return;
         }
         if !self.in_window(pdu.cmd_sn.get()) {
@@ -83,8 +83,8 @@ impl Session {
         if pdu.flags & FINAL == 0 || pdu.ttt.get() != NO_TAG {
             return self.reject_numbered(pdu.cmd_sn.get(), RejectReason::ProtocolError, now);
         }
-        let most = PING_BYTES_MAX.min(self.parameters.send_segment_bytes as usize);
-        let data = data[..data.len().min(most)].into();
+        let limit = PING_BYTES_MAX.min(self.parameters.send_segment_bytes as usize);
+        let data = data[..data.len().min(limit)].into();
         self.push(Reply::Nop { tag: pdu.itt.get(), ttt: NO_TAG, data }, now);
     }
 
@@ -106,10 +106,10 @@ impl Session {
             return self.push_logout(tag, response, now);
         }
         self.phase = Phase::LoggingOut { tag };
-        self.receive = Receive::Over { reported: true };
+        self.receive = Receive::Closed { reported: true };
         self.staging.clear();
-        self.times.logging_out(now);
-        self.abort_unready(now);
+        self.timeouts.logging_out(now);
+        self.abort_unstarted(now);
         self.maybe_logged_out(now);
     }
 

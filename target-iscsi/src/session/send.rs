@@ -120,14 +120,14 @@ impl Sender {
     fn encode_batch(&mut self, numbers: CommandNumbers) {
         self.batch.clear();
         self.batch_text_nop_bytes = 0;
-        let most = if self.queue.len() > DEEP_REPLIES { BATCH_REPLIES_DEEP } else { BATCH_REPLIES };
+        let limit = if self.queue.len() > DEEP_REPLIES { BATCH_REPLIES_DEEP } else { BATCH_REPLIES };
         let mut replies = 0;
         while self.batch.slice_count() < BATCH_SLICES {
             if let Some(outgoing) = self.outgoing.take() {
                 self.data_in(outgoing, numbers);
                 continue;
             }
-            if replies == most {
+            if replies == limit {
                 return;
             }
             let Some(reply) = self.queue.pop_front() else { return };
@@ -183,12 +183,12 @@ impl Sender {
                 header.numbers = self.numbers(at, tag != NO_TAG);
                 self.pdu(&header, &data);
             }
-            rare => self.rare(rare, at),
+            encode_other => self.encode_other(encode_other, at),
         }
     }
 
     /// Encodes the infrequent kinds of reply.
-    fn rare(&mut self, reply: Reply, at: CommandNumbers) {
+    fn encode_other(&mut self, reply: Reply, at: CommandNumbers) {
         let numbers = self.numbers(at, true);
         match reply {
             Reply::TaskManagement { tag, status } => {

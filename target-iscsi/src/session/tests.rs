@@ -97,8 +97,8 @@ fn large_data_is_received_in_place_and_only_headers_are_staged() {
     let mut bytes = host.command_header(2, ScsiCommand::WRITE, data.len() as u32, data.len() as u32);
     bytes.length = crate::wire::bhs::Length::of_data(data.len() as u32);
     let bytes = host::bytes::pdu(Digests::default(), &bytes, &data);
-    let (most, rest) = bytes.split_at(bytes.len() - 48);
-    host.feed(most);
+    let (limit, rest) = bytes.split_at(bytes.len() - 48);
+    host.feed(limit);
     assert_eq!(host.session.recv_slices().map(|slice| slice.len()), [48, 48]);
     host.feed(rest);
     host.expect_good(2);
@@ -145,16 +145,16 @@ fn solicited_data_is_not_copied() {
 fn unsolicited_data_beyond_the_limit_gets_busy() {
     let mut host = Host::with_pool("InitialR2T=No FirstBurstLength=262144", [200, 200, 200, 200, 40]);
     let part = pattern(4096);
-    let most = UNSOLICITED_BYTES_MAX as u32 / (256 << 10);
-    for tag in 0..most {
+    let limit = UNSOLICITED_BYTES_MAX as u32 / (256 << 10);
+    for tag in 0..limit {
         host.write(tag, 1 << 20, &part, false);
     }
     assert_eq!((host.session.unsolicited_bytes, host.try_take().is_none()), (UNSOLICITED_BYTES_MAX, true));
-    host.write(most, 1 << 20, &part, false);
-    host.data_out(most, NO_TAG, 0, 4096, &pattern(4096), true);
+    host.write(limit, 1 << 20, &part, false);
+    host.data_out(limit, NO_TAG, 0, 4096, &pattern(4096), true);
     let refused: ScsiResponse = host.take(opcode::SCSI_RESPONSE).header();
-    assert_eq!((refused.status, refused.itt.get()), (Status::Busy as u8, most));
-    for tag in 0..most {
+    assert_eq!((refused.status, refused.itt.get()), (Status::Busy as u8, limit));
+    for tag in 0..limit {
         host.manage(1000 + tag, crate::wire::request::function::ABORT_TASK, tag);
     }
     assert_eq!((host.session.unsolicited_bytes, host.session.incoming_bytes), (0, 0));
@@ -176,7 +176,7 @@ fn waiting_writes_do_not_hold_the_buffers_that_they_wait_for() {
         }
         for tag in 0..40 {
             if let Some(buf) = host.pool.try_alloc(data.len()) {
-                host.session.give_buffer(buf, host.now);
+                host.session.supply_buffer(buf, host.now);
             }
             let r2t: R2t = host.take(opcode::R2T).header();
             for (n, part) in (0..).zip(data[BURST..].chunks(BURST)) {

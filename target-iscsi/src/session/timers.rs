@@ -13,7 +13,7 @@ use crate::wire::NO_TAG;
 /// read.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for sending the remaining output on close.
-const LINGER: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for tasks to complete on logout.
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(60);
 /// After this much silence, the initiator may soon declare the connection lost and retry its in-flight
@@ -32,7 +32,7 @@ const BUFFER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_TAG: u32 = 0xFFFF_0000;
 
 /// The session's timers. `None` means that a timer is not running.
-pub(super) struct Times {
+pub(super) struct Timeouts {
     /// The deadline for login, logout, or sending the remaining output.
     step_deadline: Option<Instant>,
     /// The time at which to send a delayed authentication failure.
@@ -44,7 +44,7 @@ pub(super) struct Times {
     /// The time of the last send progress while output is pending.
     pub unread_since: Option<Instant>,
     /// The time since which the oldest command has been waiting for memory.
-    pub starving_since: Option<Instant>,
+    pub awaiting_buffer_since: Option<Instant>,
     /// The time at which bytes were last received; set only in full feature phase.
     last_received: Option<Instant>,
     pinged: bool,
@@ -55,7 +55,7 @@ pub(super) struct Times {
     ping_ignored: bool,
 }
 
-impl Times {
+impl Timeouts {
     pub fn new(now: Instant, login: Duration) -> Self {
         Self {
             step_deadline: Some(now.plus(login)),
@@ -63,7 +63,7 @@ impl Times {
             pdu_since: None,
             data_since: None,
             unread_since: None,
-            starving_since: None,
+            awaiting_buffer_since: None,
             last_received: None,
             pinged: false,
             ping_answered: false,
@@ -89,7 +89,7 @@ impl Times {
     }
 
     pub fn closing(&mut self, now: Instant) {
-        *self = Self::new(now, LINGER);
+        *self = Self::new(now, CLOSE_TIMEOUT);
     }
 
     fn stall(&self) -> Option<Instant> {
@@ -98,14 +98,14 @@ impl Times {
     }
 
     fn silence(&self) -> Option<Instant> {
-        let most = if self.ping_answered { SILENCE_MAX } else { SILENCE_MAX_NO_PING_RESPONSE };
+        let limit = if self.ping_answered { SILENCE_MAX } else { SILENCE_MAX_NO_PING_RESPONSE };
         self.last_received
-            .map(|last_received| last_received.plus(if self.pinged { most } else { PING_AFTER }))
+            .map(|last_received| last_received.plus(if self.pinged { limit } else { PING_AFTER }))
     }
 
     fn next(&self) -> Instant {
-        let starving = self.starving_since.map(|since| since.plus(BUFFER_WAIT_TIMEOUT));
-        let all = [self.step_deadline, self.refuse_at, self.stall(), self.silence(), starving];
+        let awaiting_buffer = self.awaiting_buffer_since.map(|since| since.plus(BUFFER_WAIT_TIMEOUT));
+        let all = [self.step_deadline, self.refuse_at, self.stall(), self.silence(), awaiting_buffer];
         all.into_iter().flatten().min().unwrap_or(Instant::FAR_FUTURE)
     }
 }
@@ -114,28 +114,28 @@ impl Session {
     /// Returns the time at which to call [`Self::handle_timeout`]. Any other call may change it.
     #[must_use]
     pub fn deadline(&self) -> Instant {
-        self.times.next()
+        self.timeouts.next()
     }
 
     /// Handles expired timers: sends a delayed login failure or a ping, fails a command that is waiting for
     /// memory, or closes the connection of an initiator that timed out.
     pub fn handle_timeout(&mut self, now: Instant) {
         let due = |at: Option<Instant>| at.is_some_and(|at| now >= at);
-        if due(self.times.refuse_at) {
-            self.times.refuse_at = None;
+        if due(self.timeouts.refuse_at) {
+            self.timeouts.refuse_at = None;
             return self.refuse_now(now);
         }
-        if due(self.times.starving_since.map(|since| since.plus(BUFFER_WAIT_TIMEOUT))) {
+        if due(self.timeouts.awaiting_buffer_since.map(|since| since.plus(BUFFER_WAIT_TIMEOUT))) {
             self.time_out_buffer_wait(now);
         }
-        if due(self.times.data_since.map(|since| since.plus(STALL_TIMEOUT))) && !self.awaits_data_out() {
-            self.times.data_since = None;
+        if due(self.timeouts.data_since.map(|since| since.plus(STALL_TIMEOUT))) && !self.awaits_data_out() {
+            self.timeouts.data_since = None;
         }
-        if due(self.times.step_deadline) || due(self.times.stall()) {
+        if due(self.timeouts.step_deadline) || due(self.timeouts.stall()) {
             return self.time_out(now);
         }
-        if due(self.times.silence()) {
-            if self.times.pinged {
+        if due(self.timeouts.silence()) {
+            if self.timeouts.pinged {
                 return self.time_out(now);
             }
             self.ping(now);
@@ -147,16 +147,16 @@ impl Session {
     /// waiting for memory.
     #[must_use]
     pub fn unresponsive_at(&self) -> Instant {
-        let times = &self.times;
-        let ignores_pings = times.ping_ignored && !times.ping_answered;
-        let reads = self.starving.is_none() && times.starving_since.is_none();
-        let last_received = times.last_received.filter(|_| reads && !ignores_pings);
+        let timeouts = &self.timeouts;
+        let ignores_pings = timeouts.ping_ignored && !timeouts.ping_answered;
+        let reads = self.awaiting_buffer.is_none() && timeouts.awaiting_buffer_since.is_none();
+        let last_received = timeouts.last_received.filter(|_| reads && !ignores_pings);
         last_received.map_or(Instant::FAR_FUTURE, |last_received| last_received.plus(UNRESPONSIVE_AFTER))
     }
 
     /// Pings the initiator, unless a ping has been sent since bytes were last received.
     pub fn ping(&mut self, now: Instant) {
-        if !std::mem::replace(&mut self.times.pinged, true) && self.phase == Phase::Full {
+        if !std::mem::replace(&mut self.timeouts.pinged, true) && self.phase == Phase::Full {
             self.push(Reply::Nop { tag: NO_TAG, ttt: PING_TAG, data: Box::default() }, now);
         }
     }
@@ -171,6 +171,6 @@ impl Session {
     fn time_out(&mut self, now: Instant) {
         self.sender.clear();
         self.close(Closed::TimedOut, now);
-        self.times.unread_since = None;
+        self.timeouts.unread_since = None;
     }
 }

@@ -39,13 +39,13 @@ impl Window {
     }
 
     /// Records the arrival of a CmdSN. Returns false if the PDU must be ignored.
-    pub fn arrives(&mut self, number: u32) -> bool {
+    pub fn record_arrival(&mut self, number: u32) -> bool {
         if before(self.last, number) {
             return false;
         }
         if before(number, self.expected) {
-            let back = self.expected.wrapping_sub(1).wrapping_sub(number);
-            let bit = 1_u128.checked_shl(back).unwrap_or(0);
+            let distance = self.expected.wrapping_sub(1).wrapping_sub(number);
+            let bit = 1_u128.checked_shl(distance).unwrap_or(0);
             let was_missing = self.missing & bit != 0;
             self.missing &= !bit;
             return was_missing;
@@ -59,17 +59,17 @@ impl Window {
 
     /// Makes the CmdSN of a rejected PDU available again.
     pub fn rejected(&mut self, number: u32) {
-        let back = self.expected.wrapping_sub(1).wrapping_sub(number);
-        self.missing |= 1_u128.checked_shl(back).unwrap_or(0);
+        let distance = self.expected.wrapping_sub(1).wrapping_sub(number);
+        self.missing |= 1_u128.checked_shl(distance).unwrap_or(0);
     }
 
     /// Records that a command has become a task.
-    pub fn begins(&mut self) {
+    pub fn task_started(&mut self) {
         self.outstanding += 1;
     }
 
     /// Records that a task has ended.
-    pub fn ends(&mut self) {
+    pub fn task_ended(&mut self) {
         self.outstanding -= 1;
     }
 }
@@ -83,19 +83,19 @@ mod tests {
         let mut window = Window::new(100, 8);
         assert_eq!((window.expected(), window.last()), (100, 107));
         for number in [108, 99, 100_u32.wrapping_add(1 << 31), 0] {
-            assert!(!window.arrives(number), "{number}");
+            assert!(!window.record_arrival(number), "{number}");
         }
-        assert!(window.arrives(100));
-        assert!(!window.arrives(100), "twice");
+        assert!(window.record_arrival(100));
+        assert!(!window.record_arrival(100), "twice");
     }
 
     #[test]
     fn i15b_cmd_sn_wraps_around() {
         let mut window = Window::new(u32::MAX - 2, 4);
         for number in [u32::MAX - 2, u32::MAX - 1, u32::MAX, 0, 1, 2] {
-            assert!(window.arrives(number));
-            window.begins();
-            window.ends();
+            assert!(window.record_arrival(number));
+            window.task_started();
+            window.task_ended();
             window.last();
         }
         assert_eq!((window.expected(), window.last()), (3, 6));
@@ -105,42 +105,42 @@ mod tests {
     fn tasks_close_the_window_and_open_it_again() {
         let mut window = Window::new(0, 3);
         for number in 0..3 {
-            assert!(window.arrives(number));
-            window.begins();
+            assert!(window.record_arrival(number));
+            window.task_started();
         }
         assert_eq!((window.expected(), window.last()), (3, 2));
-        window.ends();
+        window.task_ended();
         assert_eq!(window.last(), 3);
     }
 
     #[test]
-    fn a_number_that_was_skipped_or_rejected_may_still_come_once() {
+    fn a_skipped_or_rejected_number_is_accepted_once_more() {
         let mut window = Window::new(0, 100);
-        assert!(window.arrives(3));
-        assert!(window.arrives(1) && !window.arrives(1));
-        assert!(window.arrives(4));
-        assert!(window.arrives(0) && window.arrives(2) && !window.arrives(3));
+        assert!(window.record_arrival(3));
+        assert!(window.record_arrival(1) && !window.record_arrival(1));
+        assert!(window.record_arrival(4));
+        assert!(window.record_arrival(0) && window.record_arrival(2) && !window.record_arrival(3));
         window.rejected(4);
-        assert!(window.arrives(4) && !window.arrives(4));
+        assert!(window.record_arrival(4) && !window.record_arrival(4));
     }
 
     proptest::proptest! {
         #[test]
-        fn each_number_is_taken_once(steps in proptest::collection::vec(0..20_u32, 1..300), first: u32) {
+        fn each_number_is_accepted_once(steps in proptest::collection::vec(0..20_u32, 1..300), first: u32) {
             let mut window = Window::new(first, 16);
             let mut taken = std::collections::BTreeSet::new();
             let mut running = 0;
             for step in steps {
                 let number = window.expected().wrapping_add(step).wrapping_sub(4);
                 let last = window.last();
-                if window.arrives(number) {
+                if window.record_arrival(number) {
                     proptest::prop_assert!(taken.insert(number));
                     proptest::prop_assert!(!before(last, number));
-                    window.begins();
+                    window.task_started();
                     running += 1;
                 }
                 if running > 12 {
-                    window.ends();
+                    window.task_ended();
                     running -= 1;
                 }
                 proptest::prop_assert!(!before(window.last(), last));

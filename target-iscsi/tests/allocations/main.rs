@@ -92,7 +92,7 @@ fn null(_: &NoAllocEnv) -> Null {
     Null::new(VOLUME, BlockSize::B512, BLOCKS).unwrap()
 }
 
-fn memory(env: &NoAllocEnv, late: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> {
+fn memory(env: &NoAllocEnv, deferred: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> {
     let settings = Settings {
         id: VOLUME,
         block_size: BlockSize::B512,
@@ -100,11 +100,11 @@ fn memory(env: &NoAllocEnv, late: bool) -> PassThrough<NoAllocEnv, NoAllocDisk> 
         reservations: Reservations::default().into(),
         scratch: scratch_pool(),
     };
-    PassThrough::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, late), settings, NoStore).unwrap()
+    PassThrough::new(env.clone(), NoAllocDisk::new(BLOCKS * 512, deferred), settings, NoStore).unwrap()
 }
 
 #[test]
-fn the_counter_counts() {
+fn the_allocation_counter_works() {
     assert_eq!(allocation_counter::measure(|| drop(std::hint::black_box(Box::new(1)))).count_total, 1);
 }
 
@@ -122,7 +122,11 @@ fn with_digests() {
 
 #[test]
 fn on_memory_with_immediate_and_deferred_completion() {
-    for late in [false, true] {
-        assert_eq!(allocations(|env| memory(env, late), Digests::default(), MIXED), 0, "late: {late}");
+    for deferred in [false, true] {
+        assert_eq!(
+            allocations(|env| memory(env, deferred), Digests::default(), MIXED),
+            0,
+            "deferred: {deferred}"
+        );
     }
 }

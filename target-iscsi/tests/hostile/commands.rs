@@ -58,7 +58,7 @@ fn unmap(declared: u8, lba: u64, blocks: u32) -> Vec<u8> {
 /// Parameter lists: I20, I21, I23b.
 pub fn parameters() -> Vec<Row> {
     let mut rows = Vec::new();
-    let cut = (1..8).map(|len| {
+    let truncated_lists = (1..8).map(|len| {
         (format!("I20 {len} bytes of an UNMAP list"), unmap(16, 0, 1)[..len].to_vec(), BAD_LENGTH)
     });
     let whole = [
@@ -70,7 +70,7 @@ pub fn parameters() -> Vec<Row> {
         ("I20 UNMAP with an empty list", Vec::new(), Good),
     ];
     let whole = whole.map(|(id, list, expect)| (id.to_owned(), list, expect));
-    lists(&mut rows, |len| ten(0x42, 0, len), cut.chain(whole));
+    lists(&mut rows, |len| ten(0x42, 0, len), truncated_lists.chain(whole));
     for action in 0..8 {
         let id = format!("I21 23 bytes for PERSISTENT RESERVE OUT {action:02X}h");
         rows.push(row(id, &[Full], &[BAD_LENGTH], move |c| send(c, &ten(0x5F, action, 23), &[0; 23])));

@@ -23,7 +23,7 @@ pub enum End {
 impl End {
     pub const BOTH: [Self; 2] = [Self::Fin, Self::Reset];
 
-    pub fn leave(self, raw: &Raw) {
+    pub fn disconnect(self, raw: &Raw) {
         match self {
             Self::Fin => raw.stream.finish_sending(),
             Self::Reset => raw.stream.reset(),
@@ -41,7 +41,7 @@ pub async fn connections(fixture: Fixture) -> Outcome {
             for end in End::BOTH {
                 for at in offsets(payload(given, &Ctx { digests, ..Ctx::default() }).len()) {
                     let name = format!("{given:?} {digests:?}, {end:?} after {at} bytes");
-                    fixture.case(&name, cut(&fixture, given, digests, end, at)).await?;
+                    fixture.case(&name, disconnect_at(&fixture, given, digests, end, at)).await?;
                 }
             }
         }
@@ -86,10 +86,10 @@ fn payload(given: Given, ctx: &Ctx) -> Vec<u8> {
     }
 }
 
-async fn cut(fixture: &Fixture, given: Given, digests: Digests, end: End, at: usize) -> Outcome {
+async fn disconnect_at(fixture: &Fixture, given: Given, digests: Digests, end: End, at: usize) -> Outcome {
     let mut raw = prepare(fixture, given, digests, "").await?;
     raw.send(&payload(given, &raw.ctx)[..at]).await?;
-    end.leave(&raw);
+    end.disconnect(&raw);
     let responses = raw.expect_close(RESPONSE_TIMEOUT).await?;
     if responses.is_empty() { Ok(()) } else { Err(format!("a partial PDU got a response: {responses:?}")) }
 }
@@ -108,6 +108,6 @@ async fn during_commands(
     }
     fixture.sleep(Duration::from_micros(wait_us)).await;
     // Responses to commands sent before a FIN may or may not arrive; then the target closes.
-    end.leave(&raw);
+    end.disconnect(&raw);
     raw.expect_close(RESPONSE_TIMEOUT).await.map(drop)
 }

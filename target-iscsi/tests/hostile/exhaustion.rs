@@ -107,9 +107,9 @@ async fn exhaust(fixture: &Fixture, attack: Attack, count: u32, distinct_names: 
 pub async fn discovery_flood(fixture: &Fixture) -> Outcome {
     let mut sessions = Vec::new();
     loop {
-        let mut raw = Raw::dial(&fixture.other_host, fixture.address).await?;
+        let mut raw = Raw::open(&fixture.other_host, fixture.address).await?;
         let keys = format!("InitiatorName=iqn.2026-11.test:crowd-{} SessionType=Discovery", sessions.len());
-        if raw.enter(Digests::default(), &keys).await.is_err() {
+        if raw.log_in_with(Digests::default(), &keys).await.is_err() {
             break;
         }
         let ping = bytes::pdu(raw.ctx.digests, &requests::ping(&raw.ctx), &[0; 64 << 10]);

@@ -111,10 +111,10 @@ pub struct Resources {
     free_buffers: usize,
 }
 
-/// Runs `play` against a fresh target while the witnesses do I/O.
+/// Runs `body` against a fresh target while the witnesses do I/O.
 pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     seed: u64,
-    play: impl FnOnce(Fixture) -> F + 'static,
+    body: impl FnOnce(Fixture) -> F + 'static,
 ) {
     let profile = Profile { pool: POOL, ..Profile::fault_free() };
     let sim = Sim::new(seed, profile).reproduce_by("cargo test -p ashlar-iscsi --test hostile");
@@ -138,15 +138,15 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
     let fixture = Fixture { servers: Rc::new(serve(&sim, &fixture)), volumes, ..fixture };
     fixture.attach(None);
     let ready = Rc::new(Cell::new(0));
-    let over = Rc::new(Cell::new(false));
+    let finished = Rc::new(Cell::new(false));
     let case = fixture.env.node();
     for (place, (name, host, unit, blocks)) in WITNESSES.into_iter().enumerate() {
         let node = if host == ATTACKER { case } else { sim.node(name, 1) };
-        let (ready, over, address) = (Rc::clone(&ready), Rc::clone(&over), fixture.address);
+        let (ready, finished, address) = (Rc::clone(&ready), Rc::clone(&finished), fixture.address);
         let current_case = Rc::clone(&fixture.current_case);
         let range = (CASE_BLOCKS + place as u64 * WITNESS_BLOCKS, blocks);
         sim.goal_on(node, 0, move |env| async move {
-            if let Err(error) = witness(&env, address, (host, unit), range, &ready, &over).await {
+            if let Err(error) = witness(&env, address, (host, unit), range, &ready, &finished).await {
                 env.fail("witness", format!("{}: {name}: {error}", current_case.borrow()));
             }
         });
@@ -156,10 +156,10 @@ pub fn run<F: Future<Output = Result<(), String>> + 'static>(
             fixture.sleep(Duration::from_millis(1)).await;
         }
         let baseline = Some(fixture.resources_at_rest().await);
-        if let Err(error) = play(Fixture { baseline, ..fixture }).await {
+        if let Err(error) = body(Fixture { baseline, ..fixture }).await {
             env.fail("hostile", error);
         }
-        over.set(true);
+        finished.set(true);
     });
     if let Err(failure) = sim.run() {
         panic!("{failure}");
@@ -238,7 +238,7 @@ async fn witness(
     (host, unit): (&str, u16),
     (first, blocks): (u64, u16),
     ready: &Cell<usize>,
-    over: &Cell<bool>,
+    finished: &Cell<bool>,
 ) -> Result<(), String> {
     let mut raw = Raw::log_in(env, address, (host, WITNESS_ISID), Digests::ALL[3], "").await?;
     // A registration that no case may change.
@@ -246,7 +246,7 @@ async fn witness(
     raw.command(unit, ScsiCommand::WRITE, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &keys, 24).await?.ok()?;
     let mut round: u8 = 0;
     ready.set(ready.get() + 1);
-    while !over.get() {
+    while !finished.get() {
         // Large transfers dominate the test's run time, so keep them rare.
         let blocks = if round.is_multiple_of(8) { blocks } else { 8 };
         let data = vec![host.len() as u8 ^ round; usize::from(blocks) * 512];
@@ -309,12 +309,12 @@ impl Fixture {
     pub async fn case<F: Future<Output = Result<(), String>>>(
         &self,
         name: &str,
-        play: F,
+        body: F,
     ) -> Result<(), String> {
         self.current_case.replace(name.to_owned());
         let (media, reservations) = (self.media(), self.reservations());
         let in_case = |error: String| format!("{name}: {error}");
-        play.await.map_err(in_case)?;
+        body.await.map_err(in_case)?;
         if self.media() != media {
             return Err(in_case("the media changed".into()));
         }

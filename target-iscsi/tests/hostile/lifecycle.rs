@@ -18,7 +18,7 @@ use crate::scenarios::Outcome;
 
 /// The number of concurrent logins for one session; below the per-address limit on unauthenticated
 /// connections.
-const RIVALS: u64 = 6;
+const COMPETING_LOGINS: u64 = 6;
 /// The number of hosts that disconnect in each round.
 const VANISHING_HOSTS: u64 = 200;
 
@@ -26,16 +26,16 @@ pub async fn sessions(fixture: Fixture) -> Outcome {
     for _ in 0..rounds() {
         for apart_us in [0, 5, 20, 50, 100, 200, 500] {
             let name = format!("logins for one session, {apart_us} us apart");
-            fixture.case(&name, rivals(&fixture, apart_us)).await?;
+            fixture.case(&name, competing_logins(&fixture, apart_us)).await?;
         }
         fixture.case("disconnect after a login request", login_then_disconnect(&fixture)).await?;
         fixture.case("disconnect after a reset request", reset_then_disconnect(&fixture)).await?;
     }
-    fixture.case("the LUN is remapped during a write", renumbered(&fixture)).await
+    fixture.case("the LUN is remapped during a write", lun_remapped(&fixture)).await
 }
 
 /// Sends a write's Data-Out after its LUN has been remapped to another volume.
-async fn renumbered(fixture: &Fixture) -> Outcome {
+async fn lun_remapped(fixture: &Fixture) -> Outcome {
     const BLOCKS: u32 = 32;
     fixture.attach(Some(0));
     let mut raw = prepare(fixture, Given::Full, Digests::default(), "").await?;
@@ -58,10 +58,10 @@ async fn renumbered(fixture: &Fixture) -> Outcome {
 
 /// Logins with the same name and ISID reinstate each other's session. Each gets a response, and one session
 /// remains.
-async fn rivals(fixture: &Fixture, apart_us: u64) -> Outcome {
+async fn competing_logins(fixture: &Fixture, apart_us: u64) -> Outcome {
     let one = async |place: u64| -> Result<Option<Raw>, String> {
         fixture.sleep(Duration::from_micros(apart_us * place)).await;
-        let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
+        let mut raw = Raw::open(&fixture.env, fixture.address).await?;
         match raw.login(0x87, &names(TARGET)).await?.0 {
             0 => Ok(Some(raw)),
             // Another login for the same session superseded this one.
@@ -70,7 +70,7 @@ async fn rivals(fixture: &Fixture, apart_us: u64) -> Outcome {
         }
     };
     let mut left = 0;
-    for raw in join_all((0..RIVALS).map(one)).await {
+    for raw in join_all((0..COMPETING_LOGINS).map(one)).await {
         let Some(mut raw) = raw? else { continue };
         // A replaced session gets an Asynchronous Message and closes.
         match raw.receive(RESPONSE_TIMEOUT).await? {
@@ -89,12 +89,12 @@ async fn rivals(fixture: &Fixture, apart_us: u64) -> Outcome {
 /// Sends a complete login request and disconnects without waiting for the response.
 async fn login_then_disconnect(fixture: &Fixture) -> Outcome {
     for round in 0..VANISHING_HOSTS {
-        let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
+        let mut raw = Raw::open(&fixture.env, fixture.address).await?;
         // Some logins share an ISID and some do not.
         raw.ctx.isid[5] = (round % 4) as u8;
         raw.send(&requests::login(&raw.ctx, 0x87, &bytes::text(&names(TARGET)))).await?;
         fixture.sleep(Duration::from_micros(round % 9 * 25)).await;
-        End::BOTH[(round % 2) as usize].leave(&raw);
+        End::BOTH[(round % 2) as usize].disconnect(&raw);
         if round % 4 == 3 {
             fixture.settle().await.map_err(|error| format!("after {round} hosts: {error}"))?;
         }
@@ -115,7 +115,7 @@ async fn reset_then_disconnect(fixture: &Fixture) -> Outcome {
         let raw = &mut prepare(fixture, Given::Full, Digests::default(), "").await?;
         raw.send(&requests::manage(&raw.ctx, function::LOGICAL_UNIT_RESET, RESET_UNIT, 0)).await?;
         fixture.sleep(Duration::from_micros(round % 9 * 25)).await;
-        End::BOTH[(round % 2) as usize].leave(raw);
+        End::BOTH[(round % 2) as usize].disconnect(raw);
         // The write is either aborted or completes normally, because the reset may never have arrived.
         let ended = other.finish(100, &[0; 4096]).await?;
         if !matches!(ended.status, 0 | 0x40) {

@@ -105,7 +105,7 @@ pub fn headers() -> Vec<Row> {
     for len in [8193, 0xFF_FFFF] {
         let id = format!("I08a a text of {len} bytes");
         rows.push(row(id, &[Tcp, Begun], &[L(ERROR), Closed], move |c| {
-            requests::cut_off(c.digests, &first(c, SECURITY_ON, ""), len)
+            requests::truncated(c.digests, &first(c, SECURITY_ON, ""), len)
         }));
     }
     rows.push(row("I08a additional headers", &[Tcp, Begun], &[L(ERROR), Closed], |c| {

@@ -56,7 +56,7 @@ pub fn texts() -> Vec<Row> {
             bytes::pdu(c.digests, &ping, &[1, 2, 3])
         }),
         row("I16 a ping above MaxRecvDataSegmentLength", SESSIONS, &[Rc(4)], |c| {
-            requests::cut_off(c.digests, &bytes::pdu(c.digests, &requests::ping(c), &[]), (256 << 10) + 1)
+            requests::truncated(c.digests, &bytes::pdu(c.digests, &requests::ping(c), &[]), (256 << 10) + 1)
         }),
     ]
 }
@@ -96,7 +96,7 @@ pub fn lengths() -> Vec<Row> {
     }
     for len in [(256 << 10) + 1, 0xFF_FFFF] {
         rows.push(row(format!("I12c a data segment of {len} bytes"), &[Full, R2t], &[Rc(4)], move |c| {
-            requests::cut_off(c.digests, &requests::write(c, 8, &[]), len)
+            requests::truncated(c.digests, &requests::write(c, 8, &[]), len)
         }));
     }
     rows
@@ -177,7 +177,7 @@ pub fn order() -> Vec<Row> {
         let mut pdu = requests::bare(c, opcode::SNACK, &[]);
         pdu.truncate(48);
         pdu[44..48].fill(0xFF);
-        requests::cut_off(c.digests, &pdu, 0)
+        requests::truncated(c.digests, &pdu, 0)
     }));
     let functions: [(&str, u8, u16, &[Expect]); 6] = [
         ("I17b TASK REASSIGN", function::TASK_REASSIGN, 1, &[M(4)]),

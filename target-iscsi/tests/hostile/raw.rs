@@ -78,7 +78,7 @@ pub struct Raw {
 
 impl Raw {
     /// Opens a connection.
-    pub async fn dial(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
+    pub async fn open(env: &SimEnv, address: SocketAddr) -> Result<Self, String> {
         let stream = env.connect(address).await.map_err(|error| error.to_string())?;
         let (env, ctx) = (env.clone(), Ctx::default());
         Ok(Self { env, stream, unread: Vec::new(), bytewise: false, ctx, tsih: 0 })
@@ -92,10 +92,10 @@ impl Raw {
         digests: Digests,
         keys: &str,
     ) -> Result<Self, String> {
-        let mut raw = Self::dial(env, address).await?;
+        let mut raw = Self::open(env, address).await?;
         raw.ctx.isid[5] = isid;
         let keys = format!("InitiatorName={host} TargetName={TARGET} {keys}");
-        raw.enter(digests, &keys).await?;
+        raw.log_in_with(digests, &keys).await?;
         for unit in UNITS {
             let mut rounds = 0;
             while raw.command(unit, 0, &[0; 6], &[], 0).await?.status != 0 {
@@ -109,7 +109,7 @@ impl Raw {
     }
 
     /// Logs in with a single request.
-    pub async fn enter(&mut self, digests: Digests, keys: &str) -> Result<(), String> {
+    pub async fn log_in_with(&mut self, digests: Digests, keys: &str) -> Result<(), String> {
         let named = |on| if on { "CRC32C" } else { "None" };
         let keys =
             format!("{keys} HeaderDigest={} DataDigest={}", named(digests.header), named(digests.data));
@@ -215,9 +215,9 @@ impl Raw {
         let mut got = Vec::new();
         loop {
             let received = self.expect(RESPONSE_TIMEOUT).await?;
-            let concerned = received.bhs.itt.get() == tag;
+            let is_own = received.bhs.itt.get() == tag;
             match received.bhs.kind() {
-                opcode::R2T if concerned => {
+                opcode::R2T if is_own => {
                     let r2t: R2t = received.header();
                     let at = r2t.offset.get() as usize;
                     let part = data.get(at..at + r2t.wanted_bytes.get() as usize);
@@ -225,7 +225,7 @@ impl Raw {
                     let ctx = Ctx { write: tag, ttt: r2t.ttt.get(), ..self.ctx.clone() };
                     self.send(&requests::data_out(&ctx, 0, at as u32, part, true)).await?;
                 }
-                opcode::DATA_IN if concerned => {
+                opcode::DATA_IN if is_own => {
                     let header: DataIn = received.header();
                     if header.offset.get() as usize != got.len() {
                         return Err(format!("data at {} after {}", header.offset.get(), got.len()));
@@ -236,7 +236,7 @@ impl Raw {
                         return Ok(Done { status: header.status, sense: (0, 0, 0), residual, data: got });
                     }
                 }
-                opcode::SCSI_RESPONSE if concerned => {
+                opcode::SCSI_RESPONSE if is_own => {
                     let header: ScsiResponse = received.header();
                     let residual = requests::residual(header.flags, header.residual.get());
                     let sense = sense(&received.data);

@@ -132,7 +132,7 @@ pub fn bare(c: &Ctx, kind: u8, data: &[u8]) -> Vec<u8> {
 }
 
 /// Returns only the header of `pdu`, with DataSegmentLength set to `len`.
-pub fn cut_off(digests: Digests, pdu: &[u8], len: u32) -> Vec<u8> {
+pub fn truncated(digests: Digests, pdu: &[u8], len: u32) -> Vec<u8> {
     let mut header = pdu[..48].to_vec();
     header[5..8].copy_from_slice(&len.to_be_bytes()[1..]);
     if digests.header {

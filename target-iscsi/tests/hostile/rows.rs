@@ -137,18 +137,18 @@ pub fn rounds() -> usize {
 /// Runs each row in each of its states, with all its digest combinations, both in one segment and byte by
 /// byte. The follow-up action rotates between runs.
 pub async fn run(fixture: Fixture, rows: Vec<Row>) -> Result<(), String> {
-    let mut turn = 0;
+    let mut rotation = 0;
     for (row, _) in rows.iter().flat_map(|row| (0..rounds()).map(move |round| (row, round))) {
         for &given in row.given {
             for &digests in given.digests().iter().filter(|of| (row.with)(**of)) {
                 for bytewise in [false, true] {
-                    let after = [After::Silence, After::Fin, After::ValidRequest][turn % 3];
-                    turn += 1;
+                    let after = [After::Silence, After::Fin, After::ValidRequest][rotation % 3];
+                    rotation += 1;
                     let variant = Variant { given, digests, bytewise, after };
                     fixture.case(&format!("{} {variant:?}", row.id), one(&fixture, row, variant)).await?;
                 }
                 let variant =
-                    Variant { given, digests, bytewise: turn.is_multiple_of(2), after: After::Reset };
+                    Variant { given, digests, bytewise: rotation.is_multiple_of(2), after: After::Reset };
                 fixture.case(&format!("{} {variant:?}", row.id), one(&fixture, row, variant)).await?;
             }
         }
@@ -184,7 +184,7 @@ async fn one(fixture: &Fixture, row: &Row, variant: Variant) -> Result<(), Strin
     if row.is_fatal() && after == After::Fin {
         raw.stream.finish_sending();
     }
-    match reaction(&mut raw, row, &payload).await.map_err(|error| format!("{error}; sent: {sent:?}"))? {
+    match check_response(&mut raw, row, &payload).await.map_err(|error| format!("{error}; sent: {sent:?}"))? {
         Left::Nothing => Ok(()),
         left => still_works(&mut raw, given, left).await,
     }
@@ -194,10 +194,10 @@ async fn one(fixture: &Fixture, row: &Row, variant: Variant) -> Result<(), Strin
 pub async fn prepare(fixture: &Fixture, given: Given, digests: Digests, keys: &str) -> Result<Raw, String> {
     let Fixture { env, address, .. } = fixture;
     let mut raw = match given {
-        Given::Tcp | Given::Login | Given::Challenged => Raw::dial(env, *address).await?,
+        Given::Tcp | Given::Login | Given::Challenged => Raw::open(env, *address).await?,
         Given::Discovery => {
-            let mut raw = Raw::dial(env, *address).await?;
-            raw.enter(digests, &format!("InitiatorName={ATTACKER} SessionType=Discovery")).await?;
+            let mut raw = Raw::open(env, *address).await?;
+            raw.log_in_with(digests, &format!("InitiatorName={ATTACKER} SessionType=Discovery")).await?;
             raw
         }
         Given::Full => Raw::log_in(env, *address, (ATTACKER, 1), digests, keys).await?,
@@ -271,7 +271,7 @@ enum Left {
 }
 
 /// Waits for a reaction and checks it.
-async fn reaction(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, String> {
+async fn check_response(raw: &mut Raw, row: &Row, payload: &[u8]) -> Result<Left, String> {
     let expected = |got: String| format!("{got}, not {:?}", row.expect);
     let wait = if row.is_fatal() { Duration::from_secs(30) } else { RESPONSE_TIMEOUT };
     loop {

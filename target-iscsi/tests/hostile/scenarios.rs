@@ -37,7 +37,7 @@ pub async fn sessions(fixture: Fixture) -> Outcome {
     fixture.case("I26 a second connection for a session", second_connection(&fixture)).await?;
     fixture.case("I26 more sessions than the limit", too_many_sessions(&fixture)).await?;
     fixture.case("I26 half-open logins", half_open(&fixture)).await?;
-    fixture.case("I26 a login that falls silent", silent_login(&fixture)).await
+    fixture.case("I26 a stalled login", silent_login(&fixture)).await
 }
 
 /// Runs CHAP with `secret` and returns the login status.
@@ -49,15 +49,15 @@ async fn prove(raw: &mut Raw, secret: &[u8]) -> Result<u16, String> {
 
 async fn stolen_session(fixture: &Fixture) -> Outcome {
     let Fixture { env, address, .. } = fixture;
-    let mut victim = Raw::dial(env, *address).await?;
+    let mut victim = Raw::open(env, *address).await?;
     if prove(&mut victim, SECRET).await? != 0 {
         return Err("the victim cannot log in".into());
     }
     while victim.command(1, 0, &[0; 6], &[], 0).await?.status != 0 {}
-    let mut thief = Raw::dial(env, *address).await?;
-    let guessed = prove(&mut thief, b"another secret").await?;
-    let mut thief = Raw::dial(env, *address).await?;
-    let skipped = thief.login(0x87, &names(GUARDED)).await?.0;
+    let mut attacker_connection = Raw::open(env, *address).await?;
+    let guessed = prove(&mut attacker_connection, b"another secret").await?;
+    let mut attacker_connection = Raw::open(env, *address).await?;
+    let skipped = attacker_connection.login(0x87, &names(GUARDED)).await?.0;
     if (guessed, skipped) != (0x0201, 0x0201) {
         return Err(format!("login status {guessed:04X}h and {skipped:04X}h"));
     }
@@ -70,14 +70,14 @@ async fn guess_then_disconnect(fixture: &Fixture, end: End) -> Outcome {
     let mut guesses = 0;
     while fixture.env.now() < until {
         fixture.sleep(Duration::from_millis(1)).await;
-        let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
+        let mut raw = Raw::open(&fixture.env, fixture.address).await?;
         // Refused connections end here.
         if challenge(&mut raw).await.is_err() {
             continue;
         }
         raw.send(&requests::login(&raw.ctx, 0x83, &bytes::text("CHAP_N=culprit CHAP_R=0x00"))).await?;
         fixture.sleep(Duration::from_millis(1)).await;
-        end.leave(&raw);
+        end.disconnect(&raw);
         guesses += 1;
     }
     fixture.settle().await?;
@@ -92,7 +92,7 @@ async fn guess_then_disconnect(fixture: &Fixture, end: End) -> Outcome {
 async fn second_connection(fixture: &Fixture) -> Outcome {
     let mut first = prepare(fixture, Given::Full, Digests::default(), "").await?;
     let tsih = first.tsih;
-    let mut second = Raw::dial(&fixture.env, fixture.address).await?;
+    let mut second = Raw::open(&fixture.env, fixture.address).await?;
     let mut header = requests::login_header(&second.ctx, 0x87);
     (header.tsih, header.cid) = (tsih.into(), 2.into());
     second.send(&bytes::pdu(Digests::default(), &header, &bytes::text(&names(TARGET)))).await?;
@@ -110,7 +110,7 @@ async fn too_many_sessions(fixture: &Fixture) -> Outcome {
         let who = (ATTACKER, isid);
         sessions.push(Raw::log_in(&fixture.env, fixture.address, who, Digests::default(), "").await?);
     }
-    let mut more = Raw::dial(&fixture.env, fixture.address).await?;
+    let mut more = Raw::open(&fixture.env, fixture.address).await?;
     more.ctx.isid[5] = 99;
     let (status, _) = more.login(0x87, &names(TARGET)).await?;
     if status != 0x0302 {
@@ -127,7 +127,7 @@ async fn half_open(fixture: &Fixture) -> Outcome {
     let before = fixture.connections();
     let mut open = Vec::new();
     for n in 0..1000 {
-        let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
+        let mut raw = Raw::open(&fixture.env, fixture.address).await?;
         if n % 2 == 0 {
             // The target may refuse it.
             let _ = raw.send(&[0x43; 20]).await;
@@ -135,9 +135,9 @@ async fn half_open(fixture: &Fixture) -> Outcome {
         open.push(raw);
     }
     fixture.sleep(RESPONSE_TIMEOUT).await;
-    let most = before + limits().unauthenticated_per_address_max as usize;
-    if fixture.connections() > most {
-        return Err(format!("{} connections, not {most}", fixture.connections()));
+    let limit = before + limits().unauthenticated_per_address_max as usize;
+    if fixture.connections() > limit {
+        return Err(format!("{} connections, not {limit}", fixture.connections()));
     }
     fixture.sleep(limits().login_timeout + Duration::from_secs(6)).await;
     if fixture.connections() == before { Ok(()) } else { Err(format!("{} are left", fixture.connections())) }
@@ -175,9 +175,9 @@ async fn empty_data(fixture: &Fixture, digests: Digests) -> Outcome {
 }
 
 async fn cmd_sn_wraparound(fixture: &Fixture, digests: Digests) -> Outcome {
-    let mut raw = Raw::dial(&fixture.env, fixture.address).await?;
+    let mut raw = Raw::open(&fixture.env, fixture.address).await?;
     raw.ctx.cmd_sn = u32::MAX - 10;
-    raw.enter(digests, &names(TARGET)).await?;
+    raw.log_in_with(digests, &names(TARGET)).await?;
     while raw.command(1, 0, &[0; 6], &[], 0).await?.status != 0 {}
     for _ in 0..20 {
         raw.read(1, 0, 1).await?;
@@ -282,7 +282,7 @@ async fn vanishing_hosts(fixture: &Fixture) -> Outcome {
         let raw = &mut prepare(fixture, Given::R2t, Digests::ALL[round % 4], "").await?;
         raw.send(&requests::data_out(&raw.ctx, 0, 0, &vec![0xEE; round * 16], false)).await?;
         fixture.sleep(Duration::from_micros(round as u64 % 7 * 50)).await;
-        End::BOTH[round % 2].leave(raw);
+        End::BOTH[round % 2].disconnect(raw);
         if round % 8 == 7 {
             fixture.settle().await.map_err(|error| format!("after {round} hosts: {error}"))?;
         }

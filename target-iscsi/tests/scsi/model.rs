@@ -9,7 +9,7 @@ use crate::fixture::{Fixture, cdb_16, info};
 const BLOCKS: u64 = 64;
 
 #[derive(Clone, Debug)]
-enum Act {
+enum Action {
     Read(u64, u32),
     Write(u64, u32, u8),
     CompareAndWrite(u64, u8, u8, u8),
@@ -19,19 +19,19 @@ enum Act {
     Verify(u64, u32, u8),
 }
 
-fn acts() -> impl Strategy<Value = Act> {
+fn actions() -> impl Strategy<Value = Action> {
     // Some ranges extend past the end of the unit.
     let range = || (0..BLOCKS + 2, 0..10_u32);
     let byte = || prop_oneof![2 => Just(0_u8), 3 => 0..4_u8];
     prop_oneof![
-        range().prop_map(|(lba, blocks)| Act::Read(lba, blocks)),
-        (range(), byte()).prop_map(|((lba, blocks), byte)| Act::Write(lba, blocks, byte)),
+        range().prop_map(|(lba, blocks)| Action::Read(lba, blocks)),
+        (range(), byte()).prop_map(|((lba, blocks), byte)| Action::Write(lba, blocks, byte)),
         (0..BLOCKS + 2, 0..4_u8, byte(), byte())
-            .prop_map(|(lba, n, old, new)| Act::CompareAndWrite(lba, n, old, new)),
-        (range(), byte()).prop_map(|((lba, blocks), byte)| Act::Or(lba, blocks, byte)),
-        (range(), byte()).prop_map(|((lba, blocks), byte)| Act::Same(lba, blocks, byte)),
-        proptest::collection::vec(range(), 0..4).prop_map(Act::Unmap),
-        (range(), byte()).prop_map(|((lba, blocks), byte)| Act::Verify(lba, blocks, byte)),
+            .prop_map(|(lba, n, old, new)| Action::CompareAndWrite(lba, n, old, new)),
+        (range(), byte()).prop_map(|((lba, blocks), byte)| Action::Or(lba, blocks, byte)),
+        (range(), byte()).prop_map(|((lba, blocks), byte)| Action::Same(lba, blocks, byte)),
+        proptest::collection::vec(range(), 0..4).prop_map(Action::Unmap),
+        (range(), byte()).prop_map(|((lba, blocks), byte)| Action::Verify(lba, blocks, byte)),
     ]
 }
 
@@ -56,14 +56,14 @@ impl Model {
         0
     }
 
-    fn apply(&mut self, act: &Act) -> Ending {
+    fn apply(&mut self, act: &Action) -> Ending {
         match *act {
-            Act::Read(lba, blocks) => self.fill(lba, blocks.into(), |byte| byte),
-            Act::Write(lba, blocks, byte) => self.fill(lba, blocks.into(), |_| byte),
-            Act::Or(lba, blocks, bits) => self.fill(lba, blocks.into(), |byte| byte | bits),
-            Act::Same(_, 0, _) => 5,
-            Act::Same(lba, blocks, byte) => self.fill(lba, blocks.into(), |_| byte),
-            Act::Unmap(ref ranges) => {
+            Action::Read(lba, blocks) => self.fill(lba, blocks.into(), |byte| byte),
+            Action::Write(lba, blocks, byte) => self.fill(lba, blocks.into(), |_| byte),
+            Action::Or(lba, blocks, bits) => self.fill(lba, blocks.into(), |byte| byte | bits),
+            Action::Same(_, 0, _) => 5,
+            Action::Same(lba, blocks, byte) => self.fill(lba, blocks.into(), |_| byte),
+            Action::Unmap(ref ranges) => {
                 if ranges.iter().any(|(lba, blocks)| self.range(*lba, (*blocks).into()).is_none()) {
                     return 5;
                 }
@@ -72,12 +72,12 @@ impl Model {
                 });
                 0
             }
-            Act::Verify(lba, blocks, byte) => match self.range(lba, blocks.into()) {
+            Action::Verify(lba, blocks, byte) => match self.range(lba, blocks.into()) {
                 None => 5,
                 Some(range) if self.bytes[range.clone()].iter().all(|it| *it == byte) => 0,
                 Some(_) => 0xE,
             },
-            Act::CompareAndWrite(lba, blocks, old, new) => match self.range(lba, blocks.into()) {
+            Action::CompareAndWrite(lba, blocks, old, new) => match self.range(lba, blocks.into()) {
                 None => 5,
                 Some(range) if self.bytes[range.clone()].iter().all(|it| *it == old) => {
                     self.bytes[range].fill(new);
@@ -89,24 +89,24 @@ impl Model {
     }
 }
 
-fn perform(fixture: &Fixture, size: usize, act: &Act) -> (Ending, Vec<u8>) {
+fn perform(fixture: &Fixture, size: usize, act: &Action) -> (Ending, Vec<u8>) {
     let fill = |blocks: u32, byte: u8| vec![byte; blocks as usize * size];
     let (cdb, out) = match *act {
-        Act::Read(lba, blocks) => (cdb_16(0x88, lba, blocks).to_vec(), vec![]),
-        Act::Write(lba, blocks, byte) => (cdb_16(0x8A, lba, blocks).to_vec(), fill(blocks, byte)),
-        Act::Or(lba, blocks, byte) => (cdb_16(0x8B, lba, blocks).to_vec(), fill(blocks, byte)),
-        Act::Same(lba, blocks, byte) => (cdb_16(0x93, lba, blocks).to_vec(), fill(1, byte)),
-        Act::Verify(lba, blocks, byte) => {
+        Action::Read(lba, blocks) => (cdb_16(0x88, lba, blocks).to_vec(), vec![]),
+        Action::Write(lba, blocks, byte) => (cdb_16(0x8A, lba, blocks).to_vec(), fill(blocks, byte)),
+        Action::Or(lba, blocks, byte) => (cdb_16(0x8B, lba, blocks).to_vec(), fill(blocks, byte)),
+        Action::Same(lba, blocks, byte) => (cdb_16(0x93, lba, blocks).to_vec(), fill(1, byte)),
+        Action::Verify(lba, blocks, byte) => {
             let mut cdb = cdb_16(0x8F, lba, blocks).to_vec();
             cdb[1] = 0x02;
             (cdb, fill(blocks, byte))
         }
-        Act::CompareAndWrite(lba, blocks, old, new) => {
+        Action::CompareAndWrite(lba, blocks, old, new) => {
             let mut cdb = cdb_16(0x89, lba, 0).to_vec();
             cdb[13] = blocks;
             (cdb, [fill(blocks.into(), old), fill(blocks.into(), new)].concat())
         }
-        Act::Unmap(ref ranges) => {
+        Action::Unmap(ref ranges) => {
             let len = ranges.len() as u16 * 16;
             let mut list = [(len + 6).to_be_bytes(), len.to_be_bytes(), [0; 2], [0; 2]].concat();
             for (lba, blocks) in ranges {
@@ -127,15 +127,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_unit_matches_the_model(acts in proptest::collection::vec(acts(), 1..40), large in any::<bool>()) {
+    fn the_unit_matches_the_model(actions in proptest::collection::vec(actions(), 1..40), large in any::<bool>()) {
         let size = if large { BlockSize::B4096 } else { BlockSize::B512 };
         let fixture = Fixture::new(info(size, BLOCKS));
         let mut model = Model { bytes: fixture.memory.bytes(), size: size.bytes() as usize };
-        for act in &acts {
+        for act in &actions {
             let want = model.apply(act);
             let (ending, data) = perform(&fixture, model.size, act);
             prop_assert_eq!(ending, want, "{:?}", act);
-            if let (Act::Read(lba, blocks), 0) = (act, ending) {
+            if let (Action::Read(lba, blocks), 0) = (act, ending) {
                 let range = model.range(*lba, (*blocks).into()).unwrap();
                 prop_assert_eq!(&data[..], &model.bytes[range]);
             }

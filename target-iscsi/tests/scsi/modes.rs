@@ -50,8 +50,8 @@ fn the_mode_header_describes_the_unit() {
     fixture.memory.change(|info| (info.read_only, info.volatile_cache) = (true, false));
     let long = fixture.data(&[0x5A, 0x08, 0x08, 0, 0, 0, 0, 1, 0, 0]);
     assert_eq!((long[3], long[10]), (0x90, 0x00));
-    for cut in [0, 1, 4, 20] {
-        assert_eq!(fixture.data(&[0x1A, 0, 0x3F, 0, cut, 0]).len(), usize::from(cut));
+    for allocation_len in [0, 1, 4, 20] {
+        assert_eq!(fixture.data(&[0x1A, 0, 0x3F, 0, allocation_len, 0]).len(), usize::from(allocation_len));
     }
 }
 
@@ -80,7 +80,7 @@ fn d_sense_selects_descriptor_format() {
 }
 
 #[test]
-fn software_write_protection_protects() {
+fn software_write_protection_rejects_writes() {
     let fixture = Fixture::small();
     let mut page = control(&fixture);
     page[4] |= 0x08;

@@ -226,7 +226,7 @@ fn port_groups_are_reported_and_changed() {
     fixture.units.on_change_group(std::rc::Rc::new(|target, group, state| {
         assert_eq!((target, group), (TARGET, 1));
         let changed = match state {
-            AluaState::NonOptimized => GroupChange::Made,
+            AluaState::NonOptimized => GroupChange::Applied,
             _ => GroupChange::Busy,
         };
         Box::pin(std::future::ready(changed))
@@ -268,7 +268,7 @@ fn port_groups_of_all_targets_with_the_volume_are_reported_and_changed() {
     let note = std::rc::Rc::clone(&asked);
     fixture.units.on_change_group(std::rc::Rc::new(move |target, group, state| {
         note.borrow_mut().push((target.to_owned(), group, state));
-        Box::pin(std::future::ready(GroupChange::Made))
+        Box::pin(std::future::ready(GroupChange::Applied))
     }));
     let set = |list: &[u8]| fixture.run(&[0xA4, 0x0A, 0, 0, 0, 0, 0, 0, 0, list.len() as u8, 0, 0], list);
     assert_eq!(sense(&set(&[0, 0, 0, 0, 0, 0, 0, 5])), (5, 0x26, 0));

@@ -143,24 +143,24 @@ fn i07_a_victims_session_without_its_secret() {
         let mut victim = fixture.connect().await;
         assert_eq!(authenticate(&mut victim, 0, b"secret-of-host-a").await, 0);
         while victim.test_unit_ready().await != (0, 0) {}
-        let mut thief = fixture.connect().await;
+        let mut attacker = fixture.connect().await;
         let before = fixture.env.now();
-        assert_eq!(authenticate(&mut thief, 0, b"secret-of-host-b").await, 0x0201);
+        assert_eq!(authenticate(&mut attacker, 0, b"secret-of-host-b").await, 0x0201);
         assert!(
             fixture.env.now().since(before) >= Duration::from_secs(1),
             "authentication failures are delayed"
         );
-        let mut thief = fixture.connect().await;
+        let mut attacker = fixture.connect().await;
         let keys = format!("InitiatorName=iqn.a TargetName={TARGET}");
-        assert_eq!(thief.login(0x87, 0, &keys).await.expect("a response").0, 0x0201);
+        assert_eq!(attacker.login(0x87, 0, &keys).await.expect("a response").0, 0x0201);
         assert_eq!(victim.test_unit_ready().await, (0, 0));
         assert_eq!(fixture.sessions(), 1);
         // 3 requests per CHAP attempt, 1 without CHAP, and 3 TEST UNIT READY; each has one response.
         let counts = fixture.instance.servers.iter().map(|server| server.stats().snapshot());
         let counts = counts
             .map(|counts| [counts.logins, counts.refused_logins, counts.received_pdus, counts.sent_pdus]);
-        let sums = counts.reduce(|a, b| std::array::from_fn(|at| a[at] + b[at]));
-        assert_eq!(sums, Some([1, 2, 10, 10]));
+        let totals = counts.reduce(|a, b| std::array::from_fn(|at| a[at] + b[at]));
+        assert_eq!(totals, Some([1, 2, 10, 10]));
     });
 }
 
@@ -191,8 +191,8 @@ fn a_hung_connection_is_reinstated() {
         while old.test_unit_ready().await != (0, 0) {}
         let r2t = old.begin_write(5).await;
         // Reinstatement requires the secret.
-        let mut thief = fixture.connect().await;
-        assert_eq!(authenticate(&mut thief, 1, b"secret-of-host-b").await, 0x0201);
+        let mut attacker = fixture.connect().await;
+        assert_eq!(authenticate(&mut attacker, 1, b"secret-of-host-b").await, 0x0201);
         old.data(&r2t, &[7; 256], false).await;
         let mut new = fixture.connect().await;
         new.cmd_sn = old.cmd_sn;
@@ -373,7 +373,9 @@ fn an_abort_does_not_wait_for_the_throttle() {
 #[test]
 fn a_throttled_write_does_not_start_while_its_initiator_is_unresponsive() {
     run(Access::any_host(), |fixture| async move {
-        let cut = |cut| fixture.control.set_partition(fixture.env.node(), fixture.service.node, cut);
+        let partition = |partitioned| {
+            fixture.control.set_partition(fixture.env.node(), fixture.service.node, partitioned)
+        };
         for (silent, value) in [(false, 7), (true, 8)] {
             let mut one = fixture.log_in("iqn.a", value).await;
             // Use FUA, so that the write is visible on the medium.
@@ -386,7 +388,7 @@ fn a_throttled_write_does_not_start_while_its_initiator_is_unresponsive() {
             one.data(&r2t, &[value; 512], true).await;
             fixture.pause(1).await;
             let written = || fixture.control.image(fixture.service.disk).read(0, 512) == [value; 512];
-            cut(silent);
+            partition(silent);
             for _ in 0..15 {
                 fixture.pause(1).await;
                 if !silent {
@@ -395,7 +397,7 @@ fn a_throttled_write_does_not_start_while_its_initiator_is_unresponsive() {
             }
             assert_eq!(written(), !silent);
             // The initiator becomes responsive again.
-            cut(false);
+            partition(false);
             one.command(20, 0, &[0; 6], 0).await;
             fixture.pause(5).await;
             assert!(written());

@@ -52,10 +52,10 @@ impl TryFrom<NodeMessage> for VolumeMessage {
     }
 }
 
-type Mailbox = SimMesh<NodeMessage>;
-type AnyVol = AnyVolume<SimEnv, SimDisk, Mailbox, NodeMessage>;
-type Served = Watched<Limited<SimEnv, AnyVol>>;
-pub type TargetServer = Server<SimEnv, Served, NodeMessage, Mailbox>;
+type NodeMesh = SimMesh<NodeMessage>;
+type AnyVol = AnyVolume<SimEnv, SimDisk, NodeMesh, NodeMessage>;
+type ServedVolume = Watched<Limited<SimEnv, AnyVol>>;
+pub type TargetServer = Server<SimEnv, ServedVolume, NodeMessage, NodeMesh>;
 
 /// The configuration of the node under test.
 #[derive(Clone, Debug)]
@@ -74,7 +74,7 @@ pub struct Instance {
     pub servers: Vec<TargetServer>,
     /// The I/O throttle of each reactor.
     pub throttles: Vec<Throttle<SimEnv>>,
-    volumes: Vec<Served>,
+    volumes: Vec<ServedVolume>,
 }
 
 impl Instance {
@@ -89,10 +89,10 @@ impl Instance {
 impl Service {
     /// Starts the node's tasks. `incarnation` counts the node's startups.
     pub fn start(&self, control: &Control, incarnation: u64) -> Instance {
-        let ends = control.mesh::<NodeMessage>(self.node);
+        let endpoints = control.mesh::<NodeMessage>(self.node);
         let exchanges: Vec<_> =
-            ends.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
-        let envs: Vec<SimEnv> = (0..ends.len()).map(|n| control.env(self.node, n as u16)).collect();
+            endpoints.iter().map(|end| Exchange::new(end.clone(), remote::Limits::default())).collect();
+        let envs: Vec<SimEnv> = (0..endpoints.len()).map(|n| control.env(self.node, n as u16)).collect();
         let throttles: Vec<_> = envs.iter().cloned().map(Throttle::new).collect();
         let volumes = self.open(&envs, &exchanges).into_iter().zip(&throttles);
         let volumes = volumes.map(|(volume, throttle)| Limited::new(volume, throttle.clone()));
@@ -100,7 +100,7 @@ impl Service {
         let watchers = envs.iter().map(|env| Watcher::new(shared.tokens.watch(), env.clone()));
         let volumes = volumes.zip(watchers).map(|(volume, watcher)| Watched::new(volume, watcher)).collect();
         let mut servers = Vec::new();
-        for (reactor, end) in ends.into_iter().enumerate() {
+        for (reactor, end) in endpoints.into_iter().enumerate() {
             let (env, limits) = (envs[reactor].clone(), self.limits.clone());
             let first = incarnation << 32 | 1;
             let server = TargetServer::new(env.clone(), end, limits, REGISTRY, Arc::clone(&shared), first);
@@ -120,7 +120,7 @@ impl Service {
         instance
     }
 
-    fn open(&self, envs: &[SimEnv], exchanges: &[Exchange<Mailbox, NodeMessage, AnyVol>]) -> Vec<AnyVol> {
+    fn open(&self, envs: &[SimEnv], exchanges: &[Exchange<NodeMesh, NodeMessage, AnyVol>]) -> Vec<AnyVol> {
         let home = usize::from(self.home);
         let settings = Settings {
             id: VOLUME,
@@ -134,13 +134,13 @@ impl Service {
         let info = volume.info();
         let volume = AnyVolume::PassThrough(volume);
         exchanges[home].publish(volume.clone());
-        let reach = |(reactor, exchange): (usize, &Exchange<_, _, _>)| {
+        let open_handle = |(reactor, exchange): (usize, &Exchange<_, _, _>)| {
             if reactor == home {
                 return volume.clone();
             }
             AnyVolume::Remote(exchange.remote(ReactorId(self.home), info))
         };
-        exchanges.iter().enumerate().map(reach).collect()
+        exchanges.iter().enumerate().map(open_handle).collect()
     }
 
     /// Returns the configuration: one target with one unit.

@@ -159,22 +159,22 @@ mod tests {
     use ashlar_env::units::BlockSize;
 
     use super::*;
-    use crate::scsi::testing::{Store, block_on, issuer};
+    use crate::scsi::testing::{TestVolume, block_on, issuer};
 
-    fn copy(from: &Store, first: u64, blocks: u64, to: &Store, at: u64) -> Copy<Store> {
+    fn copy(from: &TestVolume, first: u64, blocks: u64, to: &TestVolume, at: u64) -> Copy<TestVolume> {
         let source = BlockRange::new(Lba(first), blocks).unwrap();
         Copy { from: from.clone(), source, to: to.clone(), at: Lba(at) }
     }
 
     /// Creates a volume whose blocks all differ.
-    fn numbered(id: u128, size: BlockSize, blocks: u64) -> Store {
-        let store = Store::new(id, size, blocks);
+    fn numbered(id: u128, size: BlockSize, blocks: u64) -> TestVolume {
+        let store = TestVolume::new(id, size, blocks);
         store.fill(|at| (at as u64 / 512 * 7 + at as u64 / 5) as u8);
         store
     }
 
     #[test]
-    fn every_overlap_copies_as_if_all_were_read_first() {
+    fn overlapping_copies_behave_as_if_all_sources_were_read_first() {
         for (first, blocks, at) in [
             (0, 5000, 5000),
             (0, 5000, 1),
@@ -195,8 +195,8 @@ mod tests {
     }
 
     #[test]
-    fn within_a_volume_nothing_is_transferred_and_between_volumes_one_buffer_at_a_time() {
-        let (one, two) = (numbered(1, BlockSize::B512, 10_000), Store::new(2, BlockSize::B4096, 2_000));
+    fn copies_are_offloaded_within_a_volume_and_buffered_between_volumes() {
+        let (one, two) = (numbered(1, BlockSize::B512, 10_000), TestVolume::new(2, BlockSize::B4096, 2_000));
         block_on(copy(&one, 0, 4000, &one, 5000).run(issuer(1), |_| true)).unwrap();
         assert_eq!((one.count("copy"), one.count("read"), one.count("write")), (1, 0, 0));
         block_on(copy(&one, 8, 4096, &two, 3).run(issuer(1), |_| true)).unwrap();
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_copy_can_be_cancelled_and_reports_which_side_failed() {
-        let (one, two) = (numbered(1, BlockSize::B512, 10_000), Store::new(2, BlockSize::B512, 10_000));
+        let (one, two) = (numbered(1, BlockSize::B512, 10_000), TestVolume::new(2, BlockSize::B512, 10_000));
         let reported = Cell::new(0);
         let stop = |bytes| {
             reported.set(reported.get() + bytes);

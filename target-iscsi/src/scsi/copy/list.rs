@@ -244,11 +244,11 @@ pub(in crate::scsi) mod tests {
         for len in 0..sample(1, 1).len() {
             assert_eq!(asc(&sample(1, 1)[..len]), Some((0x1A, 0x00)), "{len}");
         }
-        let mut lies = sample(1, 1);
-        lies[8..12].copy_from_slice(&(65535_u32 * 28).to_be_bytes());
-        assert_eq!(asc(&lies), Some((0x1A, 0x00)));
-        lies[8..12].copy_from_slice(&u32::MAX.to_be_bytes());
-        assert_eq!(asc(&lies), Some((0x1A, 0x00)));
+        let mut wrong_length_list = sample(1, 1);
+        wrong_length_list[8..12].copy_from_slice(&(65535_u32 * 28).to_be_bytes());
+        assert_eq!(asc(&wrong_length_list), Some((0x1A, 0x00)));
+        wrong_length_list[8..12].copy_from_slice(&u32::MAX.to_be_bytes());
+        assert_eq!(asc(&wrong_length_list), Some((0x1A, 0x00)));
     }
 
     #[test]

@@ -285,7 +285,7 @@ impl Registry {
     /// Removes `job`, unless `key` has been reused for another copy.
     fn forget_job(&self, key: ListKey, job: &Arc<Job>) {
         let mut lists = lock(&self.lists);
-        if lists.by_key.get(&key).is_some_and(|(_, there)| Arc::ptr_eq(there, job)) {
+        if lists.by_key.get(&key).is_some_and(|(_, current)| Arc::ptr_eq(current, job)) {
             lists.by_key.remove(&key);
         }
     }

@@ -11,13 +11,13 @@ pub enum Rule {
     /// Allowed under any reservation.
     Always,
     /// Conflicts only with another nexus's RESERVE.
-    Attend,
+    NoAccess,
     /// Conflicts if the reservation denies reads.
     Read,
     /// Conflicts if the reservation denies writes.
     Write,
     /// A reservation command, which has its own rules.
-    Itself,
+    Reservation,
 }
 
 /// The reservation that another nexus holds; corresponds to the columns of the tables.
@@ -50,8 +50,8 @@ impl Rule {
     #[must_use]
     pub const fn access(self) -> Option<Access> {
         match self {
-            Self::Always | Self::Itself => None,
-            Self::Attend => Some(Access::NonMedia),
+            Self::Always | Self::Reservation => None,
+            Self::NoAccess => Some(Access::NonMedia),
             Self::Read => Some(Access::Read),
             Self::Write => Some(Access::Write),
         }
@@ -71,7 +71,7 @@ pub fn rule(cdb: &Cdb) -> Rule {
         (0x1B, _) if cdb.head[4] & 0xF1 == 0x01 => Rule::Always,
         (0x1E, _) if cdb.head[4] & 0x03 == 0 => Rule::Always,
         // TEST UNIT READY; the RECEIVE COPY RESULTS family, which reports only the nexus's own copies.
-        (0x00 | 0x84, _) => Rule::Attend,
+        (0x00 | 0x84, _) => Rule::NoAccess,
         // READ, VERIFY, PRE-FETCH.
         (0x08 | 0x28 | 0xA8 | 0x88 | 0x2F | 0xAF | 0x8F | 0x34 | 0x90, _) => Rule::Read,
         // MODE SENSE, RECEIVE DIAGNOSTIC RESULTS, READ BUFFER, READ DEFECT DATA.
@@ -79,7 +79,7 @@ pub fn rule(cdb: &Cdb) -> Rule {
         // POPULATE TOKEN, GET LBA STATUS, REPORT SUPPORTED OPERATION CODES and TASK MANAGEMENT FUNCTIONS.
         (0x83, 0x10) | (0x9E, 0x12) | (0xA3, 0x0C | 0x0D) => Rule::Read,
         // RESERVE and RELEASE, PERSISTENT RESERVE.
-        (0x16 | 0x17 | 0x56 | 0x57 | 0x5E | 0x5F, _) => Rule::Itself,
+        (0x16 | 0x17 | 0x56 | 0x57 | 0x5E | 0x5F, _) => Rule::Reservation,
         _ => Rule::Write,
     }
 }
@@ -92,12 +92,12 @@ pub fn allowed(cdb: &Cdb, relation: Relation) -> bool {
     let shares = registrants && relation.registered;
     match rule(cdb) {
         Rule::Always => true,
-        Rule::Attend => relation.held != Held::Unit,
+        Rule::NoAccess => relation.held != Held::Unit,
         Rule::Read => {
             shares || matches!(relation.held, Held::WriteExclusive | Held::WriteExclusiveRegistrants)
         }
         Rule::Write => shares,
-        Rule::Itself => of_reservations(cdb, relation, shares),
+        Rule::Reservation => of_reservations(cdb, relation, shares),
     }
 }
 
@@ -240,19 +240,19 @@ mod tests {
             for ((held, registered), want) in COLUMNS.into_iter().zip(row.chars()) {
                 let cdb = cdb(opcode, action, byte4);
                 for registered in registered.map_or(vec![false, true], |only| vec![only]) {
-                    let there = letter(&cdb, held, registered);
-                    assert_eq!(there, want, "{opcode:02x}/{action:02x} {held:?} {registered}");
+                    let listed = letter(&cdb, held, registered);
+                    assert_eq!(listed, want, "{opcode:02x}/{action:02x} {held:?} {registered}");
                 }
             }
             // A registered nexus has the same access under both registrants types.
             let cdb = cdb(opcode, action, byte4);
             assert_eq!(letter(&cdb, Held::ExclusiveAccessRegistrants, true), row.chars().nth(3).unwrap());
         }
-        for (action, registered, stranger) in OUT {
+        for (action, registered, unregistered) in OUT {
             let cdb = cdb(0x5F, action, 0);
             for held in [Held::WriteExclusive, Held::ExclusiveAccess, Held::WriteExclusiveRegistrants] {
                 assert_eq!(allowed(&cdb, Relation { held, registered: true }), registered, "{action}");
-                assert_eq!(allowed(&cdb, Relation { held, registered: false }), stranger, "{action}");
+                assert_eq!(allowed(&cdb, Relation { held, registered: false }), unregistered, "{action}");
             }
             assert!(!allowed(&cdb, Relation { held: Held::Unit, registered: false }));
         }
@@ -300,18 +300,18 @@ mod tests {
                 let registered = registered.unwrap_or(false);
                 for all in [false, true] {
                     let mut state = state(held, registered, all);
-                    let there = match (rule(&cdb), opcode) {
-                        (Rule::Itself, 0x16 | 0x56) => {
+                    let listed = match (rule(&cdb), opcode) {
+                        (Rule::Reservation, 0x16 | 0x56) => {
                             state.apply_nexus(OTHER, &NexusAction::ReserveUnit).is_ok()
                         }
-                        (Rule::Itself, 0x17 | 0x57) => {
+                        (Rule::Reservation, 0x17 | 0x57) => {
                             state.apply_nexus(OTHER, &NexusAction::ReleaseUnit).is_ok()
                         }
-                        (Rule::Itself, _) => state.report().unit.is_none(),
+                        (Rule::Reservation, _) => state.report().unit.is_none(),
                         (rule, _) => rule.access().is_none_or(|access| state.allows(OTHER.host, access)),
                     };
                     let want = allowed(&cdb, Relation { held, registered });
-                    assert_eq!(there, want, "{opcode:02x}/{action:02x} {held:?} {registered} {all}");
+                    assert_eq!(listed, want, "{opcode:02x}/{action:02x} {held:?} {registered} {all}");
                 }
             }
         }

@@ -184,7 +184,7 @@ mod tests {
     use super::*;
     use crate::scsi::sense::Key;
 
-    fn me() -> Arc<Nexus> {
+    fn own_nexus() -> Arc<Nexus> {
         Arc::new(Nexus::new("iqn.2026-01.test:a", [1; 6], 1).unwrap())
     }
 
@@ -203,7 +203,7 @@ mod tests {
     }
 
     fn request(cdb: &Cdb, list: &[u8]) -> Result<Operation, Failure> {
-        let requester = Requester { nexus: me(), has_port: &|port| port < 3 };
+        let requester = Requester { nexus: own_nexus(), has_port: &|port| port < 3 };
         operation(Action::of(cdb).unwrap(), cdb, list, &requester)
     }
 
@@ -232,7 +232,7 @@ mod tests {
     fn every_service_action_is_parsed() {
         let list = list(0xA, 0xB, APTPL);
         let register = |ignore_key| NexusAction::Register {
-            nexus: me(),
+            nexus: own_nexus(),
             key: 0xA,
             new_key: 0xB,
             ignore_key,
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_the_volume_have_their_sense() {
+    fn volume_errors_map_to_sense_codes() {
         let asc = |action: Action, error| match action.failure(&error) {
             Failure::Check(sense) => (sense.asc.0, sense.asc.1),
             Failure::Status(status) => (status as u8, 0xFF),

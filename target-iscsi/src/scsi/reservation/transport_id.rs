@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_without_a_good_isid_is_refused() {
+    fn a_name_without_a_valid_isid_is_rejected() {
         for name in [
             "iqn.2026-01.test:a,i,0x",
             "iqn.2026-01.test:a",

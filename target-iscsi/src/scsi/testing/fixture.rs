@@ -11,7 +11,7 @@ use std::sync::Arc;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::{Instant, Volume};
 
-use super::{Store, block_on};
+use super::{TestVolume, block_on};
 use crate::scsi::copy::env::CopyEnv;
 use crate::scsi::sense::Asc;
 use crate::scsi::{
@@ -23,10 +23,10 @@ use crate::view::{Access, Portal, Target, Targets, Unit};
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
 /// The device server of one target. LUNs 1 and 2 have 512-byte blocks, LUN 3 has 4096-byte blocks.
-pub struct Bench {
+pub struct TestBed {
     pub shared: Arc<Shared>,
-    pub stores: Vec<Store>,
-    pub units: Units<Store>,
+    pub stores: Vec<TestVolume>,
+    pub units: Units<TestVolume>,
     pub target: Arc<Target>,
     /// The simulated time in seconds.
     pub now_s: Rc<Cell<u64>>,
@@ -42,8 +42,8 @@ pub struct Host {
 
 const BLOCKS: u64 = 8192;
 
-fn target(stores: &[Store]) -> Target {
-    let unit = |store: &Store| Unit {
+fn target(stores: &[TestVolume]) -> Target {
+    let unit = |store: &TestVolume| Unit {
         volume: store.info(),
         name: "a volume".into(),
         port_group: 1,
@@ -60,21 +60,21 @@ fn target(stores: &[Store]) -> Target {
     }
 }
 
-impl Bench {
+impl TestBed {
     pub fn new() -> Self {
         let stores = [(1, BlockSize::B512), (2, BlockSize::B512), (3, BlockSize::B4096)];
-        let stores = stores.map(|(id, size)| Store::new(id, size, BLOCKS)).to_vec();
+        let stores = stores.map(|(id, size)| TestVolume::new(id, size, BLOCKS)).to_vec();
         let shared = Arc::new(Shared::default());
         Self::of(shared, stores)
     }
 
     /// Creates a target that exports `stores` on the node of `shared`.
-    pub fn of(shared: Arc<Shared>, stores: Vec<Store>) -> Self {
+    pub fn of(shared: Arc<Shared>, stores: Vec<TestVolume>) -> Self {
         stores.iter().for_each(|store| store.set_watch(shared.tokens.watch()));
         let target = Arc::new(target(&stores));
         let listen: SocketAddr = "127.0.0.1:3260".parse().unwrap();
         let portals = [1, 2].map(|tag| Portal { tag, listen, advertise: None });
-        let by_id: BTreeMap<VolumeId, Store> =
+        let by_id: BTreeMap<VolumeId, TestVolume> =
             stores.iter().map(|store| (store.info().id, store.clone())).collect();
         let open = |id| by_id.get(&id).cloned();
         let mut units = Units::new(Arc::clone(&shared), Arc::clone(&target), portals.clone().into(), open);
@@ -116,7 +116,7 @@ impl Bench {
     }
 
     /// Starts a command.
-    pub fn start(&self, host: &Host, lun: u16, cdb: &[u8], data: &[u8]) -> Step<Store> {
+    pub fn start(&self, host: &Host, lun: u16, cdb: &[u8], data: &[u8]) -> Step<TestVolume> {
         let request = Request {
             lun: lun::encode(lun),
             cdb: Cdb::new(cdb),

@@ -1,7 +1,7 @@
 //! Fixtures for reservation, copy and token tests: an in-memory target and nexuses that send commands.
 
 pub mod fixture;
-pub mod store;
+pub mod volume;
 
-pub use fixture::{Bench, Host};
-pub use store::{Store, block_on, issuer};
+pub use fixture::{Host, TestBed};
+pub use volume::{TestVolume, block_on, issuer};

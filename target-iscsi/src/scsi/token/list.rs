@@ -98,8 +98,11 @@ pub fn write(list: &[u8], info: &VolumeInfo) -> Result<Write, Failure> {
 /// Parses the range descriptors after a header of `at` bytes, whose last 2 bytes give their total length.
 fn ranges(list: &[u8], at: usize, info: &VolumeInfo) -> Result<Box<[BlockRange]>, Failure> {
     let declared_len = number(&list[at - 2..at]) as usize;
-    let in_all = number(&list[..2]) as usize + 2;
-    if declared_len < RANGE_BYTES || !declared_len.is_multiple_of(RANGE_BYTES) || in_all < at + declared_len {
+    let total_bytes = number(&list[..2]) as usize + 2;
+    if declared_len < RANGE_BYTES
+        || !declared_len.is_multiple_of(RANGE_BYTES)
+        || total_bytes < at + declared_len
+    {
         return Err(Sense::parameter(at as u16 - 2).into());
     }
     if declared_len > RANGES_MAX * RANGE_BYTES {
@@ -131,7 +134,7 @@ pub(in crate::scsi) mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::scsi::testing::Store;
+    use crate::scsi::testing::TestVolume;
 
     fn finish(mut list: Vec<u8>, ranges: &[(u64, u32)]) -> Vec<u8> {
         list.extend(((ranges.len() * RANGE_BYTES) as u16).to_be_bytes());
@@ -162,7 +165,7 @@ pub(in crate::scsi) mod tests {
     }
 
     fn info() -> VolumeInfo {
-        Store::new(1, BlockSize::B512, 1000).info()
+        TestVolume::new(1, BlockSize::B512, 1000).info()
     }
 
     fn asc(list: &[u8]) -> Option<(u8, u8)> {

@@ -76,10 +76,10 @@ pub(super) fn populate<V: Volume>(
             None => Ok(()),
         };
         let blocks: u64 = parameters.ranges.iter().map(|range| range.blocks()).sum();
-        let made = permitted.and_then(|()| {
+        let created = permitted.and_then(|()| {
             shared.tokens.make(&copy_env, issuer.session, &info, parameters.ranges, parameters.timeout)
         });
-        match made {
+        match created {
             Ok(token) => {
                 running.job().moved(blocks << info.block_size.shift());
                 running.end(JobResult { failure: None, token: Some(token) }, true);

@@ -68,9 +68,9 @@ impl<V: Volume> Plan<V> {
         let copies = pair(&source.volume, rod, &unit.volume, parameters)?;
         // A copy that overwrites its own source must not fail on that change. It revokes the token for later
         // use.
-        let meets = |own: &BlockRange| parameters.ranges.iter().any(|range| range.overlaps(*own));
-        let over_itself = unit.volume.info().id == rod.volume && rod.blocks.ranges().iter().any(meets);
-        Ok(Self::Copies { copies, source: (!over_itself).then(|| rod.clone()) })
+        let overlaps = |own: &BlockRange| parameters.ranges.iter().any(|range| range.overlaps(*own));
+        let overlaps_source = unit.volume.info().id == rod.volume && rod.blocks.ranges().iter().any(overlaps);
+        Ok(Self::Copies { copies, source: (!overlaps_source).then(|| rod.clone()) })
     }
 
     /// Executes the plan.

@@ -77,7 +77,7 @@ pub struct Tokens {
 #[derive(Debug, Default)]
 struct Table {
     by_id: BTreeMap<u64, Entry>,
-    made: u64,
+    last_id: u64,
 }
 
 /// The data that a valid token represents.
@@ -129,8 +129,8 @@ impl Tokens {
         let now = copy_env.now();
         let mut table = lock(&self.table);
         table.evict(session, now)?;
-        table.made += 1;
-        let id = table.made;
+        table.last_id += 1;
+        let id = table.last_id;
         let token = write(copy_env, id, info, &ranges);
         let blocks = self.watch.watch(info.id, ranges, now.plus(timeout + WATCH_SLACK));
         let rod = Rod { volume: info.id, blocks };
@@ -154,10 +154,10 @@ impl Tokens {
         }
         let id = token[8..16].iter().fold(0, |id, &byte| id << 8 | u64::from(byte));
         let mut table = lock(&self.table);
-        let made = table.made;
+        let last_id = table.last_id;
         let Some(entry) = table.by_id.get_mut(&id) else {
             // IDs are sequential and not secret, so a previously issued ID is reported as revoked.
-            return Err(if (1..=made).contains(&id) { REVOKED } else { UNKNOWN });
+            return Err(if (1..=last_id).contains(&id) { REVOKED } else { UNKNOWN });
         };
         if !same(&entry.token, token) {
             return Err(CORRUPT);
@@ -257,7 +257,7 @@ mod tests {
     use ashlar_env::units::{BlockSize, Lba};
 
     use super::*;
-    use crate::scsi::testing::Store;
+    use crate::scsi::testing::TestVolume;
 
     /// Creates an environment with a manually set clock.
     fn copy_env() -> (CopyEnv, Rc<Cell<u64>>) {
@@ -271,7 +271,7 @@ mod tests {
     }
 
     fn info() -> VolumeInfo {
-        Store::new(9, BlockSize::B512, 64).info()
+        TestVolume::new(9, BlockSize::B512, 64).info()
     }
 
     fn ranges() -> Box<[BlockRange]> {
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn every_forged_byte_is_noticed() {
+    fn every_forged_byte_is_detected() {
         let (copy_env, _) = copy_env();
         let tokens = Tokens::default();
         let token = tokens.make(&copy_env, 1, &info(), ranges(), Duration::from_secs(10)).unwrap();

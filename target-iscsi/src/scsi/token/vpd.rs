@@ -136,7 +136,7 @@ mod tests {
     use ashlar_env::units::BlockSize;
 
     use super::*;
-    use crate::scsi::testing::Store;
+    use crate::scsi::testing::TestVolume;
 
     /// Splits a page into descriptors: type and body.
     fn split(mut page: &[u8]) -> Vec<(u16, &[u8])> {
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn descriptors_are_ascending_and_have_the_right_length() {
-        let info = Store::new(1, BlockSize::B512, 8).info();
+        let info = TestVolume::new(1, BlockSize::B512, 8).info();
         let page = page(&info, true);
         assert!(page.len() >= 0x24);
         let lengths: Vec<_> = split(&page).into_iter().map(|(kind, body)| (kind, body.len())).collect();
@@ -180,11 +180,11 @@ mod tests {
         let mut rest = &list[1..];
         while let [opcode, count, after @ ..] = rest {
             let (actions, after) = after.split_at(usize::from(*count));
-            let there: Vec<u8> = (crate::scsi::table::COMMANDS.iter())
+            let listed: Vec<u8> = (crate::scsi::table::COMMANDS.iter())
                 .filter(|entry| entry.opcode == *opcode)
                 .filter_map(|entry| entry.action)
                 .collect();
-            assert_eq!(there, actions);
+            assert_eq!(listed, actions);
             rest = after;
         }
     }

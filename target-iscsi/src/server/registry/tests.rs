@@ -60,7 +60,7 @@ fn a_login_waits_for_the_session_it_replaces() {
         effects(registry)
     };
     let first = register(&mut registry, 1);
-    let [(1, Reply::Registered(Ok(Granted { tsih: 1, session: 100, .. })))] = first[..] else {
+    let [(1, Reply::Registered(Ok(Registration { tsih: 1, session: 100, .. })))] = first[..] else {
         panic!("{first:?}")
     };
     let second = register(&mut registry, 2);
@@ -68,10 +68,10 @@ fn a_login_waits_for_the_session_it_replaces() {
     let third = register(&mut registry, 3);
     let superseded = Err(LoginStatus::ServiceUnavailable);
     assert!(matches!(&third[..], [(2, Reply::Registered(status))] if *status == superseded), "{third:?}");
-    registry.request(connection(1), Request::Gone, Instant(2));
-    let granted = effects(&mut registry);
-    let [(3, Reply::Registered(Ok(Granted { tsih: 2, session: 101, .. })))] = granted[..] else {
-        panic!("{granted:?}")
+    registry.request(connection(1), Request::Disconnected, Instant(2));
+    let registration = effects(&mut registry);
+    let [(3, Reply::Registered(Ok(Registration { tsih: 2, session: 101, .. })))] = registration[..] else {
+        panic!("{registration:?}")
     };
     assert_eq!(registry.report().len(), 1);
 }
@@ -85,7 +85,7 @@ fn connection_reinstatement() {
         registry.request(connection(number), Request::Register(Box::new(established)), Instant(1));
         let mut replies = effects(&mut registry);
         if matches!(replies[..], [(_, Reply::End)]) {
-            registry.request(connection(number - 1), Request::Gone, Instant(2));
+            registry.request(connection(number - 1), Request::Disconnected, Instant(2));
             replies = effects(&mut registry);
         }
         let [(to, Reply::Registered(result))] = replies[..] else { panic!("{replies:?}") };
@@ -94,16 +94,16 @@ fn connection_reinstatement() {
     };
     let agreed =
         Parameters { initial_r2t: false, burst_bytes: 4096, for_session: true, ..Parameters::default() };
-    assert_eq!(register(1, 0, 7, agreed).map(|granted| granted.tsih), Ok(1));
+    assert_eq!(register(1, 0, 7, agreed).map(|registration| registration.tsih), Ok(1));
     assert_eq!(register(2, 1, 8, agreed), Err(LoginStatus::TooManyConnections));
     assert_eq!(register(2, 9, 7, agreed), Err(LoginStatus::NoSuchSession));
     // Session-wide parameters are inherited; connection parameters are new.
     let own = Parameters { data_digest: true, send_segment_bytes: 512, ..Parameters::default() };
-    let granted = register(2, 1, 7, own).expect("the connection is reinstated");
-    assert_eq!((granted.tsih, granted.session), (1, 101));
-    assert_eq!(granted.parameters, Parameters { data_digest: true, send_segment_bytes: 512, ..agreed });
+    let registration = register(2, 1, 7, own).expect("the connection is reinstated");
+    assert_eq!((registration.tsih, registration.session), (1, 101));
+    assert_eq!(registration.parameters, Parameters { data_digest: true, send_segment_bytes: 512, ..agreed });
     let again = Parameters { for_session: true, ..own };
-    assert_eq!(register(3, 1, 7, again).map(|granted| granted.parameters), Ok(again));
+    assert_eq!(register(3, 1, 7, again).map(|registration| registration.parameters), Ok(again));
     assert_eq!(registry.report().len(), 1);
 }
 
@@ -112,63 +112,63 @@ fn a_rule_that_changed_during_login_counts() {
     let old = targets(Access::any_host());
     let mut registry = registry(10, &old);
     registry.set_targets(targets(Access::Hosts(BTreeMap::from([("iqn.a".into(), Host::default())]))));
-    for (number, initiator, granted) in [(1, "iqn.b", false), (2, "iqn.a", true)] {
+    for (number, initiator, registration) in [(1, "iqn.b", false), (2, "iqn.a", true)] {
         let request = Request::Register(established(&old, initiator, 1));
         registry.request(connection(number), request, Instant(1));
         let replies = effects(&mut registry);
         assert!(
-            matches!(&replies[..], [(_, Reply::Registered(result))] if result.is_ok() == granted),
+            matches!(&replies[..], [(_, Reply::Registered(result))] if result.is_ok() == registration),
             "{replies:?}"
         );
     }
 }
 
 #[test]
-fn limits_hold() {
+fn session_limits_are_enforced() {
     let targets = targets(Access::any_host());
     let mut registry = registry(5, &targets);
-    let mut granted = 0;
+    let mut registration = 0;
     for (number, initiator) in (0..).zip(["iqn.a", "iqn.a", "iqn.a", "iqn.a", "iqn.b", "iqn.b", "iqn.b"]) {
         let request = Request::Register(established(&targets, initiator, number as u8));
         registry.request(connection(number), request, Instant(1));
         for (_, reply) in effects(&mut registry) {
             match reply {
-                Reply::Registered(Ok(_)) => granted += 1,
+                Reply::Registered(Ok(_)) => registration += 1,
                 Reply::Registered(Err(status)) => assert_eq!(status, LoginStatus::OutOfResources),
                 other => panic!("{other:?}"),
             }
         }
     }
-    assert_eq!(granted, 5, "3 per initiator, 5 in total");
+    assert_eq!(registration, 5, "3 per initiator, 5 in total");
 }
 
 #[test]
-fn discovery_leaves_room_for_others() {
+fn discovery_sessions_cannot_use_all_sessions() {
     let targets = targets(Access::any_host());
     let mut registry = registry(5, &targets);
-    let mut granted = |number: u8, target: Option<&str>| {
+    let mut registration = |number: u8, target: Option<&str>| {
         let established = established(&targets, &format!("iqn.{number}"), number);
         let established = Established { target: target.map(str::to_owned), ..*established };
         registry.request(connection(number.into()), Request::Register(Box::new(established)), Instant(1));
         matches!(effects(&mut registry)[..], [(_, Reply::Registered(Ok(_)))])
     };
-    assert_eq!([1, 2, 3, 4].map(|number| granted(number, None)), [true, true, true, false]);
-    assert_eq!([5, 6, 7].map(|number| granted(number, Some("iqn.t"))), [true, true, false]);
+    assert_eq!([1, 2, 3, 4].map(|number| registration(number, None)), [true, true, true, false]);
+    assert_eq!([5, 6, 7].map(|number| registration(number, Some("iqn.t"))), [true, true, false]);
 }
 
 proptest::proptest! {
     /// Every login gets one reply, session names and TSIHs are unique, and every function completes.
     #[test]
-    fn in_any_order(steps in proptest::collection::vec((0..4_u8, 0..6_u64, 0..3_u8), 1..200)) {
+    fn invariants_hold_for_any_sequence(steps in proptest::collection::vec((0..4_u8, 0..6_u64, 0..3_u8), 1..200)) {
         let targets = targets(Access::any_host());
         let mut registry = registry(100, &targets);
         // By connection number: whether its login has been answered, and whether it must end.
         let mut live: BTreeMap<u64, (bool, bool)> = BTreeMap::new();
         let (mut next, mut asked, mut answered) = (0, 0, 0);
         let mut pending: Vec<(u64, Reply)> = Vec::new();
-        for (what, which, isid) in steps {
+        for (tmf, which, isid) in steps {
             let at = live.keys().nth(which as usize % live.len().max(1)).copied();
-            match (what, at) {
+            match (tmf, at) {
                 (0, _) => {
                     next += 1;
                     live.insert(next, (false, false));
@@ -177,7 +177,7 @@ proptest::proptest! {
                 }
                 (1, Some(number)) => {
                     live.remove(&number);
-                    registry.request(connection(number), Request::Gone, Instant(next));
+                    registry.request(connection(number), Request::Disconnected, Instant(next));
                 }
                 (2, Some(number)) if live[&number].0 => {
                     asked += 1;
@@ -200,7 +200,7 @@ proptest::proptest! {
                             state.0 = true;
                             if result.is_err() {
                                 live.remove(&number);
-                                registry.request(connection(number), Request::Gone, Instant(next));
+                                registry.request(connection(number), Request::Disconnected, Instant(next));
                             }
                         }
                     }
@@ -220,7 +220,7 @@ proptest::proptest! {
             proptest::prop_assert_eq!((names.len(), numbers.len()), (report.len(), report.len()));
         }
         for number in live.into_keys() {
-            registry.request(connection(number), Request::Gone, Instant(next));
+            registry.request(connection(number), Request::Disconnected, Instant(next));
             answered += effects(&mut registry).iter().filter(|(_, reply)| matches!(reply, Reply::AllQuiesced { .. })).count();
         }
         proptest::prop_assert!(answered <= asked && registry.jobs.is_empty());
@@ -252,7 +252,7 @@ fn a_moved_target_ends_its_sessions_before_new_logins_succeed() {
         register(&mut registry, 3, 2, [10, 1, 0, 1]).is_empty(),
         "commands of the old session are in flight"
     );
-    registry.request(connection(1), Request::Gone, Instant(2));
-    let granted = effects(&mut registry);
-    assert!(matches!(granted[..], [(3, Reply::Registered(Ok(_)))]), "{granted:?}");
+    registry.request(connection(1), Request::Disconnected, Instant(2));
+    let registration = effects(&mut registry);
+    assert!(matches!(registration[..], [(3, Reply::Registered(Ok(_)))]), "{registration:?}");
 }

@@ -72,7 +72,7 @@ pub struct Host {
     /// Commands that have their data and start once they are enabled.
     ready: Vec<(TaskId, Data)>,
     pub quiesced: Vec<u64>,
-    pub refused: Vec<Refused>,
+    pub refused: Vec<LoginFailure>,
     pub closed: Option<Closed>,
     stat_sn: Option<u32>,
 }
@@ -199,8 +199,8 @@ impl Host {
                 // Commands here have already started, so there is nothing to cancel.
                 Event::Aborted(_) => {}
                 Event::Quiesced(job) => self.quiesced.push(job),
-                Event::Refused(refused) => self.refused.push(*refused),
-                Event::Closed(why) => self.closed = Some(why),
+                Event::LoginFailed(refused) => self.refused.push(*refused),
+                Event::Closed(reason) => self.closed = Some(reason),
             }
             self.begin_ready();
         }
@@ -401,7 +401,7 @@ impl Host {
     pub fn give_buffers(&mut self) {
         while let Some(len) = self.session.wants_buffer() {
             let buf = self.pool.try_alloc(len).expect("the pool has buffers again");
-            self.session.give_buffer(buf, self.now);
+            self.session.supply_buffer(buf, self.now);
             self.work();
         }
     }

@@ -13,8 +13,8 @@ use crate::wire::response::LoginResponse;
 /// Returns the status of a failed login, and checks that the connection has closed.
 fn refused(host: &mut Host) -> u16 {
     let response: LoginResponse = host.take(opcode::LOGIN_RESPONSE).header();
-    assert_eq!(host.closed, Some(Closed::Refused));
-    assert!(host.session.is_over());
+    assert_eq!(host.closed, Some(Closed::LoginFailed));
+    assert!(host.session.is_finished());
     assert_eq!(host.refused.len(), 1, "the failure is reported exactly once");
     response.status.get()
 }
@@ -323,7 +323,7 @@ fn i29_commands_in_a_discovery_session() {
 }
 
 #[test]
-fn i26_a_login_that_falls_silent() {
+fn i26_a_stalled_login() {
     let mut host = Host::new(targets(1));
     host.send_login(0x04, &format!("InitiatorName=iqn.host TargetName={TARGET}"));
     host.take(opcode::LOGIN_RESPONSE);
@@ -412,7 +412,7 @@ fn all_cases_byte_by_byte_and_split_across_headers() {
         i19b_wrong_data_digests,
         i28_opcodes_that_are_not_requests,
         i29_commands_in_a_discovery_session,
-        i26_a_login_that_falls_silent,
+        i26_a_stalled_login,
     ];
     for step in [1, 47, 49] {
         STEP.set(step);

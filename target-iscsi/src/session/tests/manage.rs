@@ -166,7 +166,7 @@ fn i18b_a_logout_during_io() {
         }
         let pdu: LogoutResponse = host.take(opcode::LOGOUT_RESPONSE).header();
         assert_eq!((pdu.itt.get(), pdu.response), (7, 0));
-        assert!(host.session.is_over());
+        assert!(host.session.is_finished());
         assert_eq!(host.closed, Some(Closed::LoggedOut));
         assert_eq!(host.session.outstanding(), 0);
     }

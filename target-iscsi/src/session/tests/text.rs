@@ -119,8 +119,8 @@ fn unread_responses_are_bounded() {
     assert!(host.session.is_congested() && !host.session.has_events());
 
     let mut host = Host::discovery(targets(300));
-    let question = host.text_header(1, NO_TAG, FINAL);
-    host.feed(&bytes::pdu(host.digests, &question, &bytes::text("SendTargets=All")).repeat(60));
+    let request = host.text_header(1, NO_TAG, FINAL);
+    host.feed(&bytes::pdu(host.digests, &request, &bytes::text("SendTargets=All")).repeat(60));
     let pending = host.session.pending_bytes();
     assert!((SENDING_BYTES_DISCOVERY..SENDING_BYTES_DISCOVERY + (9 << 10)).contains(&pending), "{pending}");
     let answered = std::iter::from_fn(|| host.try_take()).count();
@@ -130,7 +130,7 @@ fn unread_responses_are_bounded() {
 }
 
 #[test]
-fn i16_pings_that_break_the_rules() {
+fn i16_invalid_pings() {
     let mut host = Host::logged_in(Digests::default(), "");
     let mut header = host.nop_header(NO_TAG);
     header.opcode = opcode::NOP_OUT;

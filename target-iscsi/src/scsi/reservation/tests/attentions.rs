@@ -8,20 +8,20 @@ use super::*;
 use crate::scsi::sense::Asc;
 
 /// Registers three nexuses with keys 1 to 3. The first holds the reservation.
-fn three(bench: &Bench, kind: u8) -> [Host; 3] {
-    let hosts = ["a", "b", "c"].map(|name| bench.login(name));
+fn three(bed: &TestBed, kind: u8) -> [Host; 3] {
+    let hosts = ["a", "b", "c"].map(|name| bed.login(name));
     for (host, key) in hosts.iter().zip(1..) {
-        assert_eq!(bench.out(host, REGISTER, 0, 0, key), None);
+        assert_eq!(bed.out(host, REGISTER, 0, 0, key), None);
     }
-    assert_eq!(bench.out(&hosts[0], RESERVE, kind, 1, 0), None);
+    assert_eq!(bed.out(&hosts[0], RESERVE, kind, 1, 0), None);
     hosts
 }
 
-fn all(bench: &Bench, hosts: &[Host; 3]) -> [Option<Asc>; 3] {
-    let first = hosts.each_ref().map(|host| bench.attention(host, 1));
+fn all(bed: &TestBed, hosts: &[Host; 3]) -> [Option<Asc>; 3] {
+    let first = hosts.each_ref().map(|host| bed.attention(host, 1));
     for host in hosts {
-        assert_eq!(bench.attention(host, 1), None, "at most one unit attention");
-        assert_eq!(bench.attention(host, 2), None, "another unit");
+        assert_eq!(bed.attention(host, 1), None, "at most one unit attention");
+        assert_eq!(bed.attention(host, 2), None, "another unit");
     }
     first
 }
@@ -55,17 +55,17 @@ fn each_change_notifies_the_affected_nexuses() {
         (5, (1, REGISTER, 0, 2, 9), [None, None, None]),
     ];
     for (held, (by, action, kind, key, second), want) in table {
-        let bench = Bench::new();
-        let hosts = three(&bench, held);
-        assert_eq!(bench.out(&hosts[by], action, kind, key, second), None, "{held} {action}");
-        assert_eq!(all(&bench, &hosts), want, "{held} {by} {action} {kind} {second}");
+        let bed = TestBed::new();
+        let hosts = three(&bed, held);
+        assert_eq!(bed.out(&hosts[by], action, kind, key, second), None, "{held} {action}");
+        assert_eq!(all(&bed, &hosts), want, "{held} {by} {action} {kind} {second}");
     }
 }
 
 #[test]
 fn a_failed_command_raises_no_unit_attention() {
-    let bench = Bench::new();
-    let hosts = three(&bench, 5);
+    let bed = TestBed::new();
+    let hosts = three(&bed, 5);
     for (by, action, kind, key, second) in [
         (1, PREEMPT, 5, 9, 1),
         (1, PREEMPT, 5, 2, 77),
@@ -73,51 +73,51 @@ fn a_failed_command_raises_no_unit_attention() {
         (1, CLEAR, 0, 9, 0),
         (1, REGISTER, 0, 9, 0),
     ] {
-        assert!(bench.out(&hosts[by], action, kind, key, second).is_some());
+        assert!(bed.out(&hosts[by], action, kind, key, second).is_some());
     }
-    assert_eq!(all(&bench, &hosts), [None; 3]);
+    assert_eq!(all(&bed, &hosts), [None; 3]);
 }
 
 #[test]
 fn notices_cross_between_protocols() {
-    let bench = Bench::new();
+    let bed = TestBed::new();
     let forwarded: Arc<Mutex<Vec<Notice>>> = Arc::default();
     let callback = Arc::clone(&forwarded);
-    bench.shared.set_notice_forwarder(move |notices| callback.lock().unwrap().extend_from_slice(notices));
-    let host = bench.login("a");
+    bed.shared.set_notice_forwarder(move |notices| callback.lock().unwrap().extend_from_slice(notices));
+    let host = bed.login("a");
     let register = ReservationAction::Register { key: 7, persist: None };
-    nvme(&bench, 9, Operation::Reserve(register)).unwrap();
-    bench.out(&host, REGISTER, 0, 0, 1);
-    bench.out(&host, RESERVE, WE_RO, 1, 0);
-    assert_eq!(bench.out(&host, RELEASE, WE_RO, 1, 0), None);
+    nvme(&bed, 9, Operation::Reserve(register)).unwrap();
+    bed.out(&host, REGISTER, 0, 0, 1);
+    bed.out(&host, RESERVE, WE_RO, 1, 0);
+    assert_eq!(bed.out(&host, RELEASE, WE_RO, 1, 0), None);
     let seen = forwarded.lock().unwrap().clone();
     assert_eq!(seen.len(), 1);
     assert_eq!(seen[0].host, crate::scsi::testing::issuer(9).host);
     // Conversely, notices caused by an NVMe host reach the nexus.
     let clear = Operation::Reserve(ReservationAction::Clear { key: 7 });
-    let outcome = block_on(bench.stores[0].execute(crate::scsi::testing::issuer(9), clear)).unwrap();
+    let outcome = block_on(bed.stores[0].execute(crate::scsi::testing::issuer(9), clear)).unwrap();
     let ashlar_env::volume::Outcome::Reservation { notices, .. } = outcome else { panic!("{outcome:?}") };
-    bench.shared.notify(&notices);
-    assert_eq!(bench.attention(&host, 1), Some(Asc::RESERVATIONS_PREEMPTED));
+    bed.shared.notify(&notices);
+    assert_eq!(bed.attention(&host, 1), Some(Asc::RESERVATIONS_PREEMPTED));
 }
 
 #[test]
 fn an_nvme_host_and_a_nexus_exclude_each_other() {
-    let bench = Bench::new();
-    let host = bench.login("a");
+    let bed = TestBed::new();
+    let host = bed.login("a");
     let write = || {
         let range = ashlar_env::units::BlockRange::new(ashlar_env::units::Lba(0), 1).unwrap();
         let (data, durability) = (ashlar_env::Buf::zeroes(512), ashlar_env::disk::Durability::Cached);
         Operation::Write { range, data, durability }
     };
-    bench.out(&host, REGISTER, 0, 0, 1);
-    bench.out(&host, RESERVE, 1, 1, 0);
-    assert!(nvme(&bench, 9, write()).is_err());
-    nvme(&bench, 9, Operation::Reserve(ReservationAction::Register { key: 2, persist: None })).unwrap();
+    bed.out(&host, REGISTER, 0, 0, 1);
+    bed.out(&host, RESERVE, 1, 1, 0);
+    assert!(nvme(&bed, 9, write()).is_err());
+    nvme(&bed, 9, Operation::Reserve(ReservationAction::Register { key: 2, persist: None })).unwrap();
     let kind = ReservationType::ExclusiveAccess;
     let preempt = ReservationAction::Preempt { key: 2, victim: 1, kind, abort: true };
-    nvme(&bench, 9, Operation::Reserve(preempt)).unwrap();
-    nvme(&bench, 9, write()).unwrap();
-    assert_eq!(bench.try_read(&host), CONFLICT);
-    assert_eq!(bench.held(&host), Some((2, 3)));
+    nvme(&bed, 9, Operation::Reserve(preempt)).unwrap();
+    nvme(&bed, 9, write()).unwrap();
+    assert_eq!(bed.try_read(&host), CONFLICT);
+    assert_eq!(bed.held(&host), Some((2, 3)));
 }

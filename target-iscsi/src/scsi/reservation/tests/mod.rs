@@ -8,8 +8,8 @@ mod unit;
 use ashlar_env::Volume;
 use ashlar_env::volume::Operation;
 
-use crate::scsi::testing::bench::{CONFLICT, verdict};
-use crate::scsi::testing::{Bench, Host, block_on};
+use crate::scsi::testing::fixture::{CONFLICT, verdict};
+use crate::scsi::testing::{Host, TestBed, block_on};
 
 /// Service actions of PERSISTENT RESERVE OUT.
 pub const REGISTER: u8 = 0x00;
@@ -28,7 +28,7 @@ pub const WE_RO: u8 = 5;
 /// The result of a command as returned by [`verdict`]; `None` for GOOD.
 pub type Verdict = Option<(u8, u8, u8)>;
 
-impl Bench {
+impl TestBed {
     /// Sends PERSISTENT RESERVE OUT to LUN 1.
     pub fn out(&self, host: &Host, action: u8, kind: u8, key: u64, second: u64) -> Verdict {
         self.out_flagged(host, action, kind, key, second, 0)
@@ -84,11 +84,11 @@ impl Bench {
 }
 
 /// Executes an operation on LUN 1 as an NVMe host.
-pub fn nvme(bench: &Bench, host: u8, operation: Operation) -> Result<(), ashlar_env::VolumeError> {
-    block_on(bench.stores[0].execute(crate::scsi::testing::issuer(host), operation)).map(drop)
+pub fn nvme(bed: &TestBed, host: u8, operation: Operation) -> Result<(), ashlar_env::VolumeError> {
+    block_on(bed.stores[0].execute(crate::scsi::testing::issuer(host), operation)).map(drop)
 }
 
 /// Returns the expected result: GOOD if `allowed`, else RESERVATION CONFLICT.
-pub fn may(allowed: bool) -> Verdict {
+pub fn expected_verdict(allowed: bool) -> Verdict {
     if allowed { None } else { CONFLICT }
 }

@@ -20,7 +20,7 @@ use ashlar_volume::reservation::Effect;
 
 /// A volume that completes every operation immediately.
 #[derive(Clone)]
-pub struct Store(Rc<RefCell<Inner>>);
+pub struct TestVolume(Rc<RefCell<Inner>>);
 
 struct Inner {
     info: VolumeInfo,
@@ -46,7 +46,7 @@ pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     panic!("the future never became ready")
 }
 
-impl Store {
+impl TestVolume {
     pub fn new(id: u128, block_size: BlockSize, blocks: u64) -> Self {
         let info = VolumeInfo {
             id: VolumeId(uuid::Uuid::from_u128(id)),
@@ -180,7 +180,7 @@ impl Inner {
     }
 }
 
-impl Volume for Store {
+impl Volume for TestVolume {
     fn info(&self) -> VolumeInfo {
         self.0.borrow().info
     }

@@ -7,7 +7,7 @@ use ashlar_env::{BufMut, BufPool};
 use crate::scsi::Data;
 
 #[derive(Default)]
-pub(super) enum Store {
+pub(super) enum DataOutBuffer {
     #[default]
     None,
     One(BufMut),
@@ -15,7 +15,7 @@ pub(super) enum Store {
     Many(Vec<BufMut>),
 }
 
-impl Store {
+impl DataOutBuffer {
     /// Allocates buffers for `bytes` without waiting. Returns `None` if the pool cannot supply them.
     pub fn try_new(pool: &BufPool, bytes: usize) -> Option<Self> {
         match bytes {
@@ -78,19 +78,19 @@ mod tests {
     use ashlar_env::buf::PoolPlan;
 
     #[test]
-    fn a_large_store_has_several_buffers_and_copies_a_small_one() {
+    fn a_large_transfer_spans_several_buffers_and_copies_a_small_one() {
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 0, 0, 2] });
-        let mut small = Store::try_new(&pool, 5000).unwrap();
+        let mut small = DataOutBuffer::try_new(&pool, 5000).unwrap();
         small.from(0).fill(7);
-        let mut large = Store::try_new(&pool, 2 * MAX_BYTES + 100).unwrap();
+        let mut large = DataOutBuffer::try_new(&pool, 2 * MAX_BYTES + 100).unwrap();
         assert_eq!(large.len(), 2 * MAX_BYTES + 100);
         assert_eq!(large.from(MAX_BYTES - 1).len(), 1);
         assert_eq!(large.from(2 * MAX_BYTES).len(), 100);
         assert!(large.from(2 * MAX_BYTES + 100).is_empty());
         large.copy_from(small, 5000);
         assert!(large.from(0)[..5000].iter().all(|byte| *byte == 7));
-        assert!(Store::try_new(&pool, MAX_BYTES).is_none());
+        assert!(DataOutBuffer::try_new(&pool, MAX_BYTES).is_none());
         assert_eq!(large.freeze().bytes(), 2 * MAX_BYTES + 100);
-        assert!(Store::try_new(&pool, MAX_BYTES).is_some());
+        assert!(DataOutBuffer::try_new(&pool, MAX_BYTES).is_some());
     }
 }

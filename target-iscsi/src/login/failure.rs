@@ -4,17 +4,17 @@ use crate::wire::LoginStatus;
 
 /// A failed login.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub struct LoginFailure {
     /// The initiator name as sent, which may be invalid; empty if none was sent.
     pub initiator: String,
     /// The target name as sent; empty for discovery.
     pub target: String,
     /// The reason. It never contains a secret.
-    pub why: &'static str,
+    pub reason: &'static str,
 }
 
 /// Describes a login status for the log.
-pub(super) fn why(status: LoginStatus) -> &'static str {
+pub(super) fn describe(status: LoginStatus) -> &'static str {
     match status {
         LoginStatus::Success | LoginStatus::MovedTemporarily => "no error",
         LoginStatus::InitiatorError => "the initiator violated the login protocol",
