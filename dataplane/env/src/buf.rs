@@ -28,7 +28,7 @@ use crossbeam_queue::{ArrayQueue, SegQueue};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 pub use quota::BufOwner;
-use quota::{Accounts, Mark};
+use quota::{Accounts, Charge};
 
 /// The alignment of every buffer, in bytes.
 pub const ALIGN_BYTES: usize = 4096;
@@ -69,8 +69,8 @@ impl PoolPlan {
         let share = [8, 8, 4, 4, 4];
         let mut limits = [0; CLASS_BYTES.len()];
         for (class, limit) in limits.iter_mut().enumerate() {
-            let least = if CLASS_BYTES[class] == MAX_BYTES { 2 } else { 16 };
-            *limit = (bytes / share[class] / CLASS_BYTES[class]).max(least);
+            let min_count = if CLASS_BYTES[class] == MAX_BYTES { 2 } else { 16 };
+            *limit = (bytes / share[class] / CLASS_BYTES[class]).max(min_count);
         }
         Self { limits }
     }
@@ -92,22 +92,22 @@ pub struct BufPool {
 struct Pool {
     classes: [Class; CLASS_BYTES.len()],
     /// The pool whose memory this one borrows, while any is available.
-    lender: Option<Arc<Pool>>,
+    parent: Option<Arc<Pool>>,
     /// Per-host accounting, created on the first allocation for a host.
     accounts: OnceLock<Accounts>,
     /// Tasks waiting for any buffer to be freed.
-    waiting: Waiting,
+    waiting: WakerQueue,
     /// Tasks whose host is at its quota, waiting for one of that host's buffers to be freed.
-    waiting_for_own: Waiting,
+    waiting_for_own: WakerQueue,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct WakerQueue {
     wakers: SegQueue<Waker>,
     count: AtomicUsize,
 }
 
-impl Waiting {
+impl WakerQueue {
     fn add(&self, waker: &Waker) {
         self.count.fetch_add(1, Ordering::SeqCst);
         self.wakers.push(waker.clone());
@@ -131,7 +131,7 @@ struct Class {
     /// Chunks freed while another thread held the lock.
     returned: ArrayQueue<Arc<Chunk>>,
     /// Chunks that may still be borrowed or allocated on the heap. 0 for a slab pool, unless chunks were
-    /// written off.
+    /// leaked.
     unallocated: AtomicUsize,
 }
 
@@ -140,9 +140,9 @@ struct Chunk {
     memory: Memory,
     class: u8,
     slab: Option<u16>,
-    mark: Mark,
+    charge: Charge,
     /// Set if the memory must never be reused.
-    is_lost: AtomicBool,
+    is_leaked: AtomicBool,
 }
 
 enum Memory {
@@ -157,8 +157,8 @@ impl Chunk {
             memory: Memory::Heap(memory),
             class: class as u8,
             slab: None,
-            mark: Mark::none(),
-            is_lost: AtomicBool::new(false),
+            charge: Charge::none(),
+            is_leaked: AtomicBool::new(false),
         }
     }
 
@@ -178,13 +178,13 @@ impl Chunk {
 }
 
 impl Class {
-    /// Takes a free chunk, if more than `left` are free or not yet allocated.
-    fn pop(&self, left: usize) -> Option<Arc<Chunk>> {
+    /// Takes a free chunk, if more than `reserved` are free or not yet allocated.
+    fn pop(&self, reserved: usize) -> Option<Arc<Chunk>> {
         let mut free = self.free.try_lock().ok();
         let count = free.as_ref().map_or(0, |free| free.len());
-        if count <= left
-            && left > 0
-            && count + self.returned.len() + self.unallocated.load(Ordering::SeqCst) <= left
+        if count <= reserved
+            && reserved > 0
+            && count + self.returned.len() + self.unallocated.load(Ordering::SeqCst) <= reserved
         {
             return None;
         }
@@ -192,9 +192,9 @@ impl Class {
         hot.or_else(|| self.returned.pop())
     }
 
-    /// Obtains a chunk through `from`, if the class may still add more than `left`.
-    fn add(&self, left: usize, from: impl FnOnce() -> Option<Arc<Chunk>>) -> Option<Arc<Chunk>> {
-        if self.unallocated.load(Ordering::SeqCst) <= left {
+    /// Obtains a chunk through `from`, if the class may still add more than `reserved`.
+    fn add(&self, reserved: usize, from: impl FnOnce() -> Option<Arc<Chunk>>) -> Option<Arc<Chunk>> {
+        if self.unallocated.load(Ordering::SeqCst) <= reserved {
             return None;
         }
         self.unallocated.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1)).ok()?;
@@ -209,7 +209,7 @@ impl Class {
         match self.free.try_lock() {
             Ok(mut free) => free.push(chunk),
             Err(_) => {
-                assert!(self.returned.push(chunk).is_ok(), "a pool holds no more chunks than it made");
+                assert!(self.returned.push(chunk).is_ok(), "a pool holds no more chunks than its limit");
             }
         }
     }
@@ -235,48 +235,50 @@ impl Pool {
 
     fn take_for(&self, owner: BufOwner, class: usize) -> Option<Arc<Chunk>> {
         let Some((accounts, account)) = self.account(owner) else { return self.take(class, |_| 0) };
-        let chunk = self.take(class, |class| accounts.must_leave(account, owner, class))?;
-        accounts.take(account, chunk.class.into(), &chunk.mark);
+        let chunk = self.take(class, |class| accounts.free_required(account, owner, class))?;
+        accounts.take(account, chunk.class.into(), &chunk.charge);
         Some(chunk)
     }
 
-    fn take(&self, class: usize, left: impl Fn(usize) -> usize) -> Option<Arc<Chunk>> {
+    fn take(&self, class: usize, reserved: impl Fn(usize) -> usize) -> Option<Arc<Chunk>> {
         self.classes.iter().enumerate().skip(class).find_map(|(at, class)| {
-            let left = left(at);
-            let lent = self.lender.as_ref().and_then(|lender| class.add(left, || lender.classes[at].pop(0)));
-            lent.or_else(|| class.pop(left))
-                .or_else(|| class.add(left, || Some(Arc::new(Chunk::on_heap(at)))))
+            let reserved = reserved(at);
+            let borrowed =
+                self.parent.as_ref().and_then(|parent| class.add(reserved, || parent.classes[at].pop(0)));
+            borrowed
+                .or_else(|| class.pop(reserved))
+                .or_else(|| class.add(reserved, || Some(Arc::new(Chunk::on_heap(at)))))
         })
     }
 
     fn put(&self, chunk: Arc<Chunk>) {
         let class = usize::from(chunk.class);
         let accounts = self.accounts.get();
-        let of = accounts.and_then(|accounts| Some((accounts, accounts.give_back(class, &chunk.mark)?)));
-        match &self.lender {
-            _ if chunk.is_lost.load(Ordering::Relaxed) => {
+        let of = accounts.and_then(|accounts| Some((accounts, accounts.credit(class, &chunk.charge)?)));
+        match &self.parent {
+            _ if chunk.is_leaked.load(Ordering::Relaxed) => {
                 std::mem::forget(chunk);
                 self.classes[class].unallocated.fetch_add(1, Ordering::SeqCst);
             }
-            // Keep a heap chunk only while the lender has no free chunk.
-            Some(lender) if chunk.slab.is_some() || lender.classes[class].len() > 0 => {
+            // Keep a heap chunk only while the parent has no free chunk.
+            Some(parent) if chunk.slab.is_some() || parent.classes[class].len() > 0 => {
                 if chunk.slab.is_some() {
-                    lender.classes[class].push(chunk);
+                    parent.classes[class].push(chunk);
                 }
                 self.classes[class].unallocated.fetch_add(1, Ordering::SeqCst);
             }
             _ => self.classes[class].push(chunk),
         }
         self.waiting.wake();
-        if of.is_some_and(|(accounts, account)| accounts.waited(account)) {
+        if of.is_some_and(|(accounts, account)| accounts.take_waiting(account)) {
             self.waiting_for_own.wake();
         }
     }
 
     /// Registers `waker` to be woken when a buffer of this class or larger may be available for `owner`.
-    fn listen(&self, owner: BufOwner, class: usize, waker: &Waker) {
+    fn register_waiter(&self, owner: BufOwner, class: usize, waker: &Waker) {
         let limit = self.classes[class].limit();
-        match self.account(owner).filter(|(all, account)| all.has_its_share(*account, class, limit)) {
+        match self.account(owner).filter(|(all, account)| all.is_near_quota(*account, class, limit)) {
             Some((accounts, account)) => {
                 self.waiting_for_own.add(waker);
                 accounts.wait(account);
@@ -298,7 +300,7 @@ fn release(pool: &Pool, mut chunk: Arc<Chunk>) {
 
 fn leak(chunk: Option<&Arc<Chunk>>) {
     if let Some(chunk) = chunk {
-        chunk.is_lost.store(true, Ordering::Relaxed);
+        chunk.is_leaked.store(true, Ordering::Relaxed);
     }
 }
 
@@ -313,11 +315,11 @@ impl BufPool {
         Self::build(plan, true, None)
     }
 
-    /// Creates a pool, limited by `plan`, that borrows memory from `lender` while a buffer is in use. If the
-    /// lender is exhausted it falls back to the heap, so it never waits for another pool.
+    /// Creates a pool, limited by `plan`, that borrows memory from `parent` while a buffer is in use. If the
+    /// parent is exhausted it falls back to the heap, so it never waits for another pool.
     #[must_use]
-    pub fn borrowing(plan: PoolPlan, lender: &Self) -> Self {
-        Self::build(plan, true, Some(Arc::clone(&lender.inner)))
+    pub fn borrowing(plan: PoolPlan, parent: &Self) -> Self {
+        Self::build(plan, true, Some(Arc::clone(&parent.inner)))
     }
 
     /// Creates a pool over `slab`, which must hold [`PoolPlan::total_bytes`]. `number` is the node-wide index
@@ -337,22 +339,22 @@ impl BufPool {
                     memory: Memory::Slab(pages),
                     class: class as u8,
                     slab: Some(number),
-                    mark: Mark::none(),
-                    is_lost: AtomicBool::new(false),
+                    charge: Charge::none(),
+                    is_leaked: AtomicBool::new(false),
                 }));
             }
         }
         pool
     }
 
-    fn build(plan: PoolPlan, on_demand: bool, lender: Option<Arc<Pool>>) -> Self {
+    fn build(plan: PoolPlan, on_demand: bool, parent: Option<Arc<Pool>>) -> Self {
         let classes = plan.limits.map(|limit| Class {
             free: Mutex::new(Vec::with_capacity(if on_demand { 0 } else { limit })),
             returned: ArrayQueue::new(limit.max(1)),
             unallocated: AtomicUsize::new(if on_demand { limit } else { 0 }),
         });
         let (waiting, waiting_for_own) = Default::default();
-        let inner = Pool { classes, lender, accounts: OnceLock::new(), waiting, waiting_for_own };
+        let inner = Pool { classes, parent, accounts: OnceLock::new(), waiting, waiting_for_own };
         Self { inner: Arc::new(inner), owner: BufOwner::NODE }
     }
 
@@ -421,7 +423,7 @@ impl Future for Alloc {
             return Poll::Ready(buf);
         }
         let class = class_for(self.len).expect("the length was checked in alloc");
-        self.pool.inner.listen(self.pool.owner, class, cx.waker());
+        self.pool.inner.register_waiter(self.pool.owner, class, cx.waker());
         // Retry: a buffer freed before the waker was registered caused no wakeup.
         self.pool.try_alloc(self.len).map_or(Poll::Pending, Poll::Ready)
     }
@@ -444,7 +446,7 @@ impl BufMut {
         Buf { inner: Inner::Pooled { chunk: Some(chunk), pool: Arc::clone(&self.pool) }, start: 0, len }
     }
 
-    /// Shortens the buffer to `len` bytes; no effect where it is shorter already.
+    /// Shortens the buffer to `len` bytes; has no effect if it is already shorter.
     pub fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }
@@ -539,7 +541,7 @@ impl Buf {
     /// If the range extends beyond this buffer.
     #[must_use]
     pub fn slice(&self, start: usize, len: usize) -> Self {
-        assert!(start <= self.len && len <= self.len - start, "a window lies within its buffer");
+        assert!(start <= self.len && len <= self.len - start, "the slice lies within the buffer");
         let mut window = self.clone();
         window.start += start;
         window.len = len;
@@ -630,7 +632,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_returns_with_the_last_reference_even_from_another_thread() {
+    fn the_last_reference_frees_the_buffer_on_any_thread() {
         let pool = tiny();
         let mut buf = pool.try_alloc(4096).unwrap();
         buf.fill(7);
@@ -644,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn two_threads_that_drop_the_last_two_references_at_once_lose_nothing() {
+    fn concurrent_drops_of_the_last_two_references_leak_nothing() {
         let pool = tiny();
         for _ in 0..2000 {
             let a = pool.try_alloc(4096).unwrap().freeze();
@@ -669,17 +671,17 @@ mod tests {
     }
 
     #[test]
-    fn pools_borrow_the_same_memory_for_as_long_as_they_use_it() {
+    fn pools_return_borrowed_memory_after_use() {
         let slab: &'static mut [Page] = Box::leak(vec![Page::ZERO; 2].into_boxed_slice());
-        let lender = BufPool::on_slab(PoolPlan { limits: [2, 0, 0, 0, 0] }, slab, 3);
-        let pools = [3, 1].map(|limit| BufPool::borrowing(PoolPlan { limits: [limit, 0, 0, 0, 0] }, &lender));
+        let parent = BufPool::on_slab(PoolPlan { limits: [2, 0, 0, 0, 0] }, slab, 3);
+        let pools = [3, 1].map(|limit| BufPool::borrowing(PoolPlan { limits: [limit, 0, 0, 0, 0] }, &parent));
         for _ in 0..2 {
             let held: Vec<_> = std::iter::from_fn(|| pools[0].try_alloc(4096)).collect();
             let slabs: Vec<_> = held.iter().map(BufMut::slab).collect();
             assert_eq!(
                 slabs,
                 [Some(3), Some(3), None],
-                "falls back to the heap when the lender is exhausted"
+                "falls back to the heap when the parent is exhausted"
             );
             let other = pools[1].try_alloc(1).unwrap();
             assert!(other.slab().is_none() && pools[1].try_alloc(1).is_none());
@@ -688,17 +690,17 @@ mod tests {
             assert_eq!(pools.each_ref().map(BufPool::free_count), [3, 1]);
             let other = pools[1].try_alloc(1).unwrap().freeze();
             assert_eq!(
-                (other.slab(), lender.free_count()),
+                (other.slab(), parent.free_count()),
                 (Some(3), 1),
-                "borrows again once the lender has memory"
+                "borrows again once the parent has memory"
             );
         }
         drop(pools);
-        assert_eq!(lender.free_count(), 2);
+        assert_eq!(parent.free_count(), 2);
     }
 
     #[test]
-    fn a_waiter_gets_the_buffer_that_comes_back() {
+    fn a_waiter_gets_a_freed_buffer() {
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] });
         let slab: &'static mut [Page] = Box::leak(vec![Page::ZERO].into_boxed_slice());
         let plan = PoolPlan { limits: [1, 0, 0, 0, 0] };
@@ -713,18 +715,18 @@ mod tests {
     }
 
     #[test]
-    fn written_off_memory_is_replaced_and_not_charged_to_its_host() {
+    fn leaked_memory_is_replaced_and_not_charged_to_its_host() {
         let slab = |pages| Box::leak(vec![Page::ZERO; pages].into_boxed_slice());
         let plan = |limit| PoolPlan { limits: [limit, 0, 0, 0, 0] };
-        let lender = BufPool::on_slab(plan(1), slab(1), 3);
+        let parent = BufPool::on_slab(plan(1), slab(1), 3);
         let host = BufOwner::for_address([10, 0, 0, 1].into());
-        for pool in [BufPool::on_slab(plan(2), slab(2), 3), BufPool::borrowing(plan(2), &lender)] {
+        for pool in [BufPool::on_slab(plan(2), slab(2), 3), BufPool::borrowing(plan(2), &parent)] {
             let pool = pool.for_owner(host);
             let held = pool.try_alloc(1).unwrap();
             let address = held.as_ptr().addr();
             let mut waiting = Box::pin(pool.alloc(1));
             let mut cx = Context::from_waker(Waker::noop());
-            assert!(waiting.as_mut().poll(&mut cx).is_pending(), "a host leaves some to others");
+            assert!(waiting.as_mut().poll(&mut cx).is_pending(), "the host is at its quota");
             held.leak();
             let held = held.freeze();
             let window = held.slice(0, 1);
@@ -732,7 +734,7 @@ mod tests {
             drop((held, window));
             assert_eq!(pool.free_count(), 2);
             let Poll::Ready(first) = waiting.as_mut().poll(&mut cx) else {
-                panic!("the written-off buffer still counts against the host")
+                panic!("the leaked buffer still counts against the host")
             };
             let all = [first, pool.try_alloc_for(BufOwner::NODE, 1).unwrap()];
             assert!(all.iter().all(|buf| buf.as_ptr().addr() != address));
@@ -741,7 +743,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_cost_nothing() {
+    fn a_zero_buffer_needs_no_pool() {
         let zeroes = Buf::zeroes(MAX_BYTES);
         assert!(zeroes.iter().all(|&b| b == 0));
     }

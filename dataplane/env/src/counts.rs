@@ -119,10 +119,10 @@ impl LatencyHistogram {
     pub fn record(&mut self, latency: Duration) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX).max(1);
         self.total_us = self.total_us.saturating_add(us);
-        let doublings = us.ilog2() as usize;
+        let exponent = us.ilog2() as usize;
         // Lower or upper half of this power of two.
-        let half = if doublings == 0 { 1 } else { (us >> (doublings - 1)) & 1 };
-        self.counts[(2 * doublings + half as usize - 1).min(BUCKETS - 1)] += 1;
+        let half = if exponent == 0 { 1 } else { (us >> (exponent - 1)) & 1 };
+        self.counts[(2 * exponent + half as usize - 1).min(BUCKETS - 1)] += 1;
     }
 
     /// Merges another histogram into this one.
@@ -141,8 +141,8 @@ impl LatencyHistogram {
     /// bucket also counts all samples above its bound.
     pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> {
         let bound = |at: usize| (2 + at as u64 % 2) << (at / 2);
-        let some = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
-        some.map(move |(at, &count)| (bound(at), count))
+        let non_empty = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
+        non_empty.map(move |(at, &count)| (bound(at), count))
     }
 }
 

@@ -39,10 +39,10 @@ pub struct DiskInfo {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskError {
     /// the range is not aligned to the device's block, or lies beyond its end
-    #[error("the device does not have this range")]
+    #[error("the range is unaligned or extends beyond the end of the device")]
     OutOfRange,
     /// the underlying file system or thin pool is full
-    #[error("no space left below the device")]
+    #[error("no space left on the backing storage")]
     NoSpace,
     /// the device cannot be written
     #[error("the device is read-only")]
@@ -51,10 +51,10 @@ pub enum DiskError {
     #[error("medium error: {0}")]
     Medium(String),
     /// an earlier write or flush failed: the device is latched as failed, because its contents are unknown
-    #[error("latched after an earlier failure: {0}")]
+    #[error("the device failed earlier: {0}")]
     Latched(String),
     /// the device is gone, or was closed
-    #[error("the device is gone")]
+    #[error("the device was removed or closed")]
     Gone,
     /// the device does not support the operation
     #[error("not supported by the device")]

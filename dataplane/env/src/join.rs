@@ -12,14 +12,14 @@ pub async fn join<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Out
     all.into_iter().map(|output| output.expect("all futures have completed")).collect()
 }
 
-/// Runs a few futures concurrently until all complete, or until `over` and at least one of them have
+/// Runs a few futures concurrently until all complete, or until `deadline` and at least one of them have
 /// completed. Returns their outputs in input order, with `None` for unfinished futures.
 pub async fn join_until<F: Future>(
-    over: impl Future<Output = ()>,
+    deadline: impl Future<Output = ()>,
     futures: impl IntoIterator<Item = F>,
 ) -> Vec<Option<F::Output>> {
-    let mut over = pin!(over);
-    let mut is_over = false;
+    let mut deadline = pin!(deadline);
+    let mut has_expired = false;
     let futures: Vec<F> = futures.into_iter().collect();
     let mut outputs: Vec<Option<F::Output>> = futures.iter().map(|_| None).collect();
     let mut slots = Slots::new(futures.len());
@@ -38,8 +38,8 @@ pub async fn join_until<F: Future>(
                 Poll::Pending => break,
             }
         }
-        is_over = is_over || over.as_mut().poll(cx).is_ready();
-        if is_over && outputs.iter().any(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
+        has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
+        if has_expired && outputs.iter().any(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
     })
     .await;
     outputs

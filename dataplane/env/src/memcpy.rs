@@ -64,7 +64,7 @@ static THREADS: Mutex<Vec<Arc<Counts>>> = Mutex::new(Vec::new());
 
 // law: allows thread_local, because nothing is decided by what was counted
 thread_local! {
-    static OWN: Arc<Counts> = {
+    static LOCAL: Arc<Counts> = {
         let counts = Arc::<Counts>::default();
         THREADS.lock().expect("no panic while held").push(Arc::clone(&counts));
         counts
@@ -80,7 +80,7 @@ pub fn copy(path: CopyPath, to: &mut [u8], from: &[u8]) {
 
 /// Counts payload that was copied in another way.
 pub fn count(path: CopyPath, bytes: usize) {
-    OWN.with(|counts| {
+    LOCAL.with(|counts| {
         let counter = &counts[path as usize];
         // No other thread writes it.
         counter.store(counter.load(Ordering::Relaxed) + bytes as u64, Ordering::Relaxed);
@@ -103,7 +103,7 @@ pub fn total_copied_bytes(path: CopyPath) -> u64 {
 /// Returns the bytes that this thread has copied on `path`. For tests, which run concurrently.
 #[must_use]
 pub fn thread_copied_bytes(path: CopyPath) -> u64 {
-    OWN.with(|counts| sum(std::iter::once(counts), path))
+    LOCAL.with(|counts| sum(std::iter::once(counts), path))
 }
 
 #[cfg(test)]
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_numbered_as_they_are_listed() {
+    fn all_is_in_discriminant_order() {
         assert!(CopyPath::ALL.iter().enumerate().all(|(number, path)| *path as usize == number));
     }
 }

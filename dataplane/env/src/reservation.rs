@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_no_transport_id_can_hold_are_refused() {
+    fn names_that_do_not_fit_a_transport_id_are_rejected() {
         let long = "i".repeat(INITIATOR_NAME_BYTES_MAX + 1);
         for name in ["", "iqn.a,i,0x1", "iqn.\0", &long] {
             assert!(Nexus::new(name, [0; 6], 1).is_none(), "{name:?}");

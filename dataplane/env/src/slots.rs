@@ -38,7 +38,7 @@ impl SlotId {
 /// # use std::task::{Context, Poll, Waker};
 /// let mut cx = Context::from_waker(Waker::noop());
 /// let mut slots = Slots::new(8);
-/// let id = slots.insert(std::future::ready(7)).expect("there is room");
+/// let id = slots.insert(std::future::ready(7)).expect("a slot is free");
 /// assert_eq!(slots.poll_one(id, &mut cx), Poll::Ready(7));
 /// assert_eq!(slots.poll_next(&mut cx), Poll::Ready(None));
 /// ```
@@ -50,7 +50,7 @@ pub struct Slots<F> {
     len: usize,
     /// The most recently filled slot, if not yet polled. This common case is cheaper than setting a ready
     /// bit.
-    fresh: Option<u32>,
+    unpolled: Option<u32>,
     /// Bits taken out of `shared.ready[word]` and not polled yet.
     taken: u64,
     word: usize,
@@ -116,7 +116,7 @@ impl<F: Future> Slots<F> {
     /// If `capacity` is above 2^32 - 1.
     #[must_use]
     pub fn new(capacity: usize) -> Self {
-        assert!(u32::try_from(capacity).is_ok(), "the number of a slot fits 32 bits");
+        assert!(u32::try_from(capacity).is_ok(), "slot indexes fit in 32 bits");
         let words = capacity.div_ceil(WORD_BITS);
         let ready = (0..words).map(|_| AtomicU64::new(0)).collect();
         Self {
@@ -124,32 +124,32 @@ impl<F: Future> Slots<F> {
             free: Vec::new(),
             capacity,
             len: 0,
-            fresh: None,
+            unpolled: None,
             taken: 0,
             word: 0,
             shared: Arc::new(Shared { ready, task: AtomicWaker::new() }),
         }
     }
 
-    /// How many futures are in flight.
+    /// Returns the number of futures in flight.
     #[must_use]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether none is in flight.
+    /// Returns true if no future is in flight.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// How many may be in flight.
+    /// Returns the maximum number of futures in flight.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.capacity
     }
 
-    /// Whether [`Self::insert`] would refuse.
+    /// Returns true if all slots are in use.
     #[must_use]
     pub fn is_full(&self) -> bool {
         self.len == self.capacity
@@ -169,7 +169,7 @@ impl<F: Future> Slots<F> {
         let slot = &mut self.entries[at as usize];
         slot.future.as_mut().set(Some(future));
         self.len += 1;
-        if let Some(earlier) = self.fresh.replace(at) {
+        if let Some(earlier) = self.unpolled.replace(at) {
             self.shared.mark(earlier as usize);
         }
         Ok(SlotId { at, generation: slot.generation })
@@ -188,12 +188,12 @@ impl<F: Future> Slots<F> {
     /// operation that need not wait complete inline.
     ///
     /// # Panics
-    /// If the future has ended or was cancelled.
+    /// If the future has completed or was cancelled.
     pub fn poll_one(&mut self, id: SlotId, cx: &mut Context<'_>) -> Poll<F::Output> {
-        assert!(self.contains(id), "a slot is polled until it ends and no longer");
+        assert!(self.contains(id), "the future has not completed or been cancelled");
         let at = id.index();
-        if self.fresh == Some(id.at) {
-            self.fresh = None;
+        if self.unpolled == Some(id.at) {
+            self.unpolled = None;
         }
         self.shared.unmark(at);
         if let Poll::Ready(output) = self.poll_slot(at) {
@@ -213,7 +213,7 @@ impl<F: Future> Slots<F> {
         if self.len == 0 {
             return Poll::Ready(None);
         }
-        if let Some(at) = self.fresh.take() {
+        if let Some(at) = self.unpolled.take() {
             self.shared.mark(at as usize);
         }
         // One full pass, plus the rest of the word at which the last call stopped.
@@ -290,13 +290,13 @@ mod tests {
 
     /// A future that completes on demand and counts its polls.
     #[derive(Default)]
-    struct Gate {
+    struct Trigger {
         open: Cell<Option<u32>>,
         waker: RefCell<Option<Waker>>,
         polls: Cell<u32>,
     }
 
-    impl Gate {
+    impl Trigger {
         fn open(&self, value: u32) {
             self.open.set(Some(value));
             if let Some(waker) = self.waker.take() {
@@ -305,11 +305,11 @@ mod tests {
         }
 
         fn wait(self: &Rc<Self>) -> impl Future<Output = u32> + use<> {
-            let gate = Rc::clone(self);
+            let trigger = Rc::clone(self);
             std::future::poll_fn(move |cx| {
-                gate.polls.set(gate.polls.get() + 1);
-                *gate.waker.borrow_mut() = Some(cx.waker().clone());
-                gate.open.get().map_or(Poll::Pending, Poll::Ready)
+                trigger.polls.set(trigger.polls.get() + 1);
+                *trigger.waker.borrow_mut() = Some(cx.waker().clone());
+                trigger.open.get().map_or(Poll::Pending, Poll::Ready)
             })
         }
     }
@@ -324,39 +324,39 @@ mod tests {
     }
 
     #[test]
-    fn only_the_woken_are_polled_and_the_task_is_woken_once() {
+    fn only_woken_futures_are_polled_and_the_task_is_woken_once() {
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         let mut cx = Context::from_waker(&waker);
-        let gates: Vec<_> = (0..200).map(|_| Rc::new(Gate::default())).collect();
+        let triggers: Vec<_> = (0..200).map(|_| Rc::new(Trigger::default())).collect();
         let mut slots = Slots::new(200);
-        for gate in &gates {
-            slots.insert(gate.wait()).ok().unwrap();
+        for trigger in &triggers {
+            slots.insert(trigger.wait()).ok().unwrap();
         }
         assert!(slots.poll_next(&mut cx).is_pending());
-        gates[3].open(30);
-        gates[130].open(1300);
+        triggers[3].open(30);
+        triggers[130].open(1300);
         assert_eq!(count.0.load(Ordering::SeqCst), 1);
-        let mut ended = Vec::new();
+        let mut completed = Vec::new();
         while let Poll::Ready(Some((id, value))) = slots.poll_next(&mut cx) {
-            ended.push((id.index(), value));
+            completed.push((id.index(), value));
         }
-        ended.sort_unstable();
-        assert_eq!(ended, [(3, 30), (130, 1300)]);
+        completed.sort_unstable();
+        assert_eq!(completed, [(3, 30), (130, 1300)]);
         assert_eq!(slots.len(), 198);
-        let polls: u32 = gates.iter().map(|gate| gate.polls.get()).sum();
+        let polls: u32 = triggers.iter().map(|trigger| trigger.polls.get()).sum();
         assert_eq!(polls, 202);
     }
 
     #[test]
-    fn a_full_set_gives_the_future_back() {
+    fn a_full_set_returns_the_future() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut slots = Slots::new(1);
-        let gate = Rc::new(Gate::default());
-        let id = slots.insert(gate.wait()).ok().unwrap();
-        assert!(slots.is_full() && slots.insert(gate.wait()).is_err());
+        let trigger = Rc::new(Trigger::default());
+        let id = slots.insert(trigger.wait()).ok().unwrap();
+        assert!(slots.is_full() && slots.insert(trigger.wait()).is_err());
         assert!(slots.poll_one(id, &mut cx).is_pending());
-        gate.open(1);
+        trigger.open(1);
         assert_eq!(slots.poll_next(&mut cx), Poll::Ready(Some((id, 1))));
         assert_eq!(slots.poll_next(&mut cx), Poll::Ready(None));
     }
@@ -365,15 +365,15 @@ mod tests {
     fn a_slot_is_reused_under_another_id() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut slots = Slots::new(4);
-        let gate = Rc::new(Gate::default());
-        let first = slots.insert(gate.wait()).ok().unwrap();
+        let trigger = Rc::new(Trigger::default());
+        let first = slots.insert(trigger.wait()).ok().unwrap();
         assert!(slots.poll_one(first, &mut cx).is_pending());
         assert!(slots.cancel(first) && !slots.cancel(first));
-        let second = slots.insert(gate.wait()).ok().unwrap();
+        let second = slots.insert(trigger.wait()).ok().unwrap();
         assert_eq!(first.index(), second.index());
         assert!(!slots.contains(first) && slots.contains(second));
         // A stale waker of the first future causes only a spurious poll of the second.
-        gate.open(5);
+        trigger.open(5);
         assert_eq!(slots.poll_next(&mut cx), Poll::Ready(Some((second, 5))));
     }
 
@@ -394,7 +394,7 @@ mod tests {
         let count = Arc::new(Count::default());
         let waker = Waker::from(Arc::clone(&count));
         let mut cx = Context::from_waker(&waker);
-        let gate = Rc::new(Gate::default());
+        let trigger = Rc::new(Trigger::default());
         let busy = || -> Pin<Box<dyn Future<Output = u32>>> {
             Box::pin(std::future::poll_fn(|cx| {
                 cx.waker().wake_by_ref();
@@ -403,14 +403,14 @@ mod tests {
         };
         let mut slots = Slots::new(3);
         slots.insert(busy()).ok().unwrap();
-        let quiet = slots.insert(Box::pin(gate.wait())).ok().unwrap();
+        let quiet = slots.insert(Box::pin(trigger.wait())).ok().unwrap();
         slots.insert(busy()).ok().unwrap();
         for _ in 0..3 {
             let before = count.0.load(Ordering::SeqCst);
             assert!(slots.poll_next(&mut cx).is_pending());
             assert!(count.0.load(Ordering::SeqCst) > before, "the task is to be polled again");
         }
-        gate.open(9);
+        trigger.open(9);
         assert_eq!(slots.poll_next(&mut cx), Poll::Ready(Some((quiet, 9))));
     }
 
@@ -433,16 +433,16 @@ mod tests {
     fn random_operations_keep_the_set_consistent() {
         let mut cx = Context::from_waker(Waker::noop());
         let mut slots = Slots::new(70);
-        let mut live: Vec<(SlotId, Rc<Gate>)> = Vec::new();
+        let mut live: Vec<(SlotId, Rc<Trigger>)> = Vec::new();
         let mut state = 1_u64;
-        let mut ended = 0;
+        let mut completed = 0;
         for step in 0..20_000_u32 {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             let draw = (state >> 33) as usize;
             match draw % 4 {
                 0 | 1 if live.len() < 70 => {
-                    let gate = Rc::new(Gate::default());
-                    live.push((slots.insert(gate.wait()).ok().unwrap(), gate));
+                    let trigger = Rc::new(Trigger::default());
+                    live.push((slots.insert(trigger.wait()).ok().unwrap(), trigger));
                 }
                 2 if !live.is_empty() => live[draw / 4 % live.len()].1.open(step),
                 3 if !live.is_empty() && draw.is_multiple_of(5) => {
@@ -454,10 +454,10 @@ mod tests {
             while let Poll::Ready(Some((id, value))) = slots.poll_next(&mut cx) {
                 let at = live.iter().position(|(live, _)| *live == id).expect("it was in flight");
                 assert_eq!(live.swap_remove(at).1.open.get(), Some(value));
-                ended += 1;
+                completed += 1;
             }
             assert_eq!(slots.len(), live.len());
         }
-        assert!(ended > 1000);
+        assert!(completed > 1000);
     }
 }

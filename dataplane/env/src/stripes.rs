@@ -80,13 +80,13 @@ impl Stripes {
     #[must_use]
     pub fn len_in_part(self, part: usize, at: u64) -> u64 {
         let (stripe, within) = (at >> self.shift, at & (self.stripe_len() - 1));
-        let (round, turn) = (stripe / self.parts, (stripe % self.parts) as usize);
-        let more = match part.cmp(&turn) {
+        let (round, current_part) = (stripe / self.parts, (stripe % self.parts) as usize);
+        let partial = match part.cmp(&current_part) {
             std::cmp::Ordering::Less => self.stripe_len(),
             std::cmp::Ordering::Equal => within,
             std::cmp::Ordering::Greater => 0,
         };
-        (round << self.shift) + more
+        (round << self.shift) + partial
     }
 
     /// Returns the portion of `range` stored in `part`, in that part's addresses, or `None` if it is empty.
@@ -130,9 +130,9 @@ mod tests {
         #[test]
         fn every_offset_maps_to_one_part(parts in 1..=PARTS_MAX, shift in 0_u32..13, at in 0_u64..1 << 40) {
             let stripes = Stripes::new(parts, shift);
-            let (part, there) = stripes.locate(at);
-            prop_assert_eq!(stripes.volume_offset(part, there), at);
-            prop_assert_eq!(stripes.len_in_part(part, at), there);
+            let (part, offset_in_part) = stripes.locate(at);
+            prop_assert_eq!(stripes.volume_offset(part, offset_in_part), at);
+            prop_assert_eq!(stripes.len_in_part(part, at), offset_in_part);
             let all: u64 = (0..parts).map(|part| stripes.len_in_part(part, at)).sum();
             prop_assert_eq!(all, at);
         }
@@ -143,9 +143,9 @@ mod tests {
             let range = BlockRange::new(Lba(first), blocks).unwrap();
             let shares: Vec<_> = (0..parts).filter_map(|part| Some((part, stripes.range_in_part(part, range)?))).collect();
             for at in first..first + blocks {
-                let (part, there) = stripes.locate(at);
+                let (part, offset_in_part) = stripes.locate(at);
                 let has = |(of, share): &&(usize, BlockRange)| {
-                    *of == part && (share.first().0..share.end().0).contains(&there)
+                    *of == part && (share.first().0..share.end().0).contains(&offset_in_part)
                 };
                 prop_assert_eq!(shares.iter().filter(has).count(), 1);
             }

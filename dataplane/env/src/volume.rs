@@ -268,7 +268,7 @@ pub enum Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VolumeError {
     /// the range reaches beyond the end
-    #[error("the range reaches beyond the end of the volume")]
+    #[error("the range extends beyond the end of the volume")]
     OutOfRange,
     /// the volume cannot be written
     #[error("the volume is read-only")]
@@ -277,19 +277,19 @@ pub enum VolumeError {
     #[error("no space is left for this volume")]
     NoSpace,
     /// the data differ
-    #[error("the data differ at byte {at_bytes}")]
+    #[error("miscompare at byte {at_bytes}")]
     Miscompare {
         /// the first byte that differs
         at_bytes: u64,
     },
     /// another host's reservation forbids it
-    #[error("another host's reservation forbids it")]
+    #[error("reservation conflict")]
     ReservationConflict,
     /// the operation's parameters are not allowed here
     #[error("invalid operation")]
     Invalid,
     /// the registrants' table is full
-    #[error("no room for another registrant")]
+    #[error("too many registrants")]
     TooManyRegistrants,
     /// the volume does not support the operation
     #[error("not supported by this volume")]
@@ -298,7 +298,7 @@ pub enum VolumeError {
     #[error("aborted")]
     Aborted,
     /// the volume is not (or no longer) served here; another path may have it
-    #[error("the volume is not served here")]
+    #[error("the volume is not available on this path")]
     NotServed,
     /// the medium failed to read the data
     #[error("unrecovered read error")]

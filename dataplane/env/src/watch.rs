@@ -11,21 +11,21 @@ use crate::clock::Instant;
 use crate::units::{BlockRange, VolumeId};
 use crate::volume::Operation;
 
-/// The interval between sweeps for expired and dropped marks.
-const SWEEP_EVERY: Duration = Duration::from_secs(10);
+/// The interval between sweeps for expired and dropped watches.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The watched block ranges of a node, shared by all reactors.
 #[derive(Debug, Default)]
 pub struct WriteWatch {
     /// The number of volumes with watched ranges.
     volumes: AtomicUsize,
-    table: Mutex<Table>,
+    table: Mutex<Watches>,
 }
 
 #[derive(Debug, Default)]
-struct Table {
+struct Watches {
     /// Never empty for a volume.
-    marks: BTreeMap<VolumeId, Vec<Weak<WatchedRanges>>>,
+    watches: BTreeMap<VolumeId, Vec<Weak<WatchedRanges>>>,
     sweep_at: Instant,
 }
 
@@ -34,7 +34,7 @@ struct Table {
 pub struct WatchedRanges {
     ranges: Box<[BlockRange]>,
     /// The bounding range of `ranges`, which rules out most unrelated writes with one comparison.
-    hull: Option<BlockRange>,
+    bounds: Option<BlockRange>,
     until: AtomicU64,
     changed: AtomicBool,
 }
@@ -57,7 +57,7 @@ impl WatchedRanges {
         self.until.fetch_max(until.0, Ordering::Relaxed);
     }
 
-    fn is_over(&self, now: Instant) -> bool {
+    fn is_expired(&self, now: Instant) -> bool {
         now.0 > self.until.load(Ordering::Relaxed)
     }
 }
@@ -68,17 +68,17 @@ impl WriteWatch {
     #[must_use]
     pub fn watch(&self, volume: VolumeId, ranges: Box<[BlockRange]>, until: Instant) -> Arc<WatchedRanges> {
         let (until, changed) = (AtomicU64::new(until.0), AtomicBool::new(false));
-        let hull = hull_of(&ranges);
-        let mark = Arc::new(WatchedRanges { ranges, hull, until, changed });
+        let bounds = bounding_range(&ranges);
+        let watched = Arc::new(WatchedRanges { ranges, bounds, until, changed });
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        let marks = table.marks.entry(volume).or_default();
-        if marks.len() == marks.capacity() {
-            // Marks are otherwise pruned only on writes, which may not come for a long time.
-            marks.retain(|mark| mark.strong_count() > 0);
+        let watches = table.watches.entry(volume).or_default();
+        if watches.len() == watches.capacity() {
+            // Watches are otherwise pruned only on writes, which may not come for a long time.
+            watches.retain(|watched| watched.strong_count() > 0);
         }
-        marks.push(Arc::downgrade(&mark));
-        self.volumes.store(table.marks.len(), Ordering::Release);
-        mark
+        watches.push(Arc::downgrade(&watched));
+        self.volumes.store(table.watches.len(), Ordering::Release);
+        watched
     }
 
     /// Whether anything is watched.
@@ -97,51 +97,55 @@ impl WriteWatch {
     #[cold]
     fn mark_overlapping(&self, volume: VolumeId, operation: &Operation, now: Instant) {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(marks) = table.marks.get_mut(&volume) {
-            marks.retain(|mark| {
-                let Some(mark) = mark.upgrade().filter(|mark| !mark.is_over(now)) else { return false };
-                let changes = changes(operation, &mark);
+        if let Some(watches) = table.watches.get_mut(&volume) {
+            watches.retain(|watched| {
+                let Some(watched) = watched.upgrade().filter(|watched| !watched.is_expired(now)) else {
+                    return false;
+                };
+                let changes = changes(operation, &watched);
                 if changes {
-                    mark.changed.store(true, Ordering::Release);
+                    watched.changed.store(true, Ordering::Release);
                 }
-                // Only the first write matters, so drop the mark after it.
+                // Only the first write matters, so drop the watch after it.
                 !changes
             });
         }
         if now >= table.sweep_at {
-            table.sweep_at = now.plus(SWEEP_EVERY);
-            let is_needed =
-                |mark: &Weak<WatchedRanges>| mark.upgrade().is_some_and(|mark| !mark.is_over(now));
-            table.marks.values_mut().for_each(|marks| marks.retain(is_needed));
+            table.sweep_at = now.plus(SWEEP_INTERVAL);
+            let is_needed = |watched: &Weak<WatchedRanges>| {
+                watched.upgrade().is_some_and(|watched| !watched.is_expired(now))
+            };
+            table.watches.values_mut().for_each(|watches| watches.retain(is_needed));
         }
-        table.marks.retain(|_, marks| !marks.is_empty());
-        self.volumes.store(table.marks.len(), Ordering::Release);
+        table.watches.retain(|_, watches| !watches.is_empty());
+        self.volumes.store(table.watches.len(), Ordering::Release);
     }
 }
 
-fn hull_of(ranges: &[BlockRange]) -> Option<BlockRange> {
+fn bounding_range(ranges: &[BlockRange]) -> Option<BlockRange> {
     let first = ranges.iter().map(|range| range.first()).min()?;
     let end = ranges.iter().map(|range| range.end()).max()?;
     BlockRange::new(first, end.0 - first.0)
 }
 
-/// Whether the operation may change any of the blocks of `mark`.
-fn changes(operation: &Operation, mark: &WatchedRanges) -> bool {
-    let is_near = |range: &BlockRange| mark.hull.is_none_or(|hull| hull.overlaps(*range));
-    let meets = |range: &BlockRange| is_near(range) && mark.ranges.iter().any(|own| own.overlaps(*range));
+/// Whether the operation may change any of the blocks of `watched`.
+fn changes(operation: &Operation, watched: &WatchedRanges) -> bool {
+    let is_in_bounds = |range: &BlockRange| watched.bounds.is_none_or(|bounds| bounds.overlaps(*range));
+    let overlaps_watched =
+        |range: &BlockRange| is_in_bounds(range) && watched.ranges.iter().any(|own| own.overlaps(*range));
     match operation {
         Operation::Write { range, .. }
         | Operation::WriteZeroes { range, .. }
         | Operation::CompareAndWrite { range, .. }
-        | Operation::CompareAndWritePart { range, .. } => meets(range),
-        Operation::Unmap { ranges } => ranges.iter().any(meets),
+        | Operation::CompareAndWritePart { range, .. } => overlaps_watched(range),
+        Operation::Unmap { ranges } => ranges.iter().any(overlaps_watched),
         Operation::Copy { sources, to, .. } => {
             let sum = sources.iter().try_fold(0_u64, |sum, range| sum.checked_add(range.blocks()));
             // The volume rejects a range that overflows.
-            sum.and_then(|blocks| BlockRange::new(*to, blocks)).is_some_and(|range| meets(&range))
+            sum.and_then(|blocks| BlockRange::new(*to, blocks)).is_some_and(|range| overlaps_watched(&range))
         }
         Operation::CopyFrom { source, to, .. } => {
-            BlockRange::new(*to, source.blocks()).is_some_and(|range| meets(&range))
+            BlockRange::new(*to, source.blocks()).is_some_and(|range| overlaps_watched(&range))
         }
         _ => false,
     }
@@ -161,7 +165,7 @@ mod tests {
         BlockRange::new(Lba(first), blocks).unwrap()
     }
 
-    fn changes_of(at: u64) -> [Operation; 6] {
+    fn writes_at(at: u64) -> [Operation; 6] {
         let (range, durability) = (range(at, 2), Durability::Cached);
         let data = Buf::zeroes(1024);
         let expected = data.clone();
@@ -176,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn every_change_of_these_blocks_is_noticed_and_no_other() {
+    fn only_writes_to_watched_blocks_are_detected() {
         for (volume, at, seen) in [
             (VOLUME, 8, false),
             (VOLUME, 9, true),
@@ -185,26 +189,26 @@ mod tests {
             (VOLUME, 31, true),
             (OTHER, 10, false),
         ] {
-            for operation in changes_of(at) {
+            for operation in writes_at(at) {
                 let watch = WriteWatch::default();
-                let mark = watch.watch(VOLUME, Box::from([range(10, 5), range(30, 5)]), Instant(100));
+                let watched = watch.watch(VOLUME, Box::from([range(10, 5), range(30, 5)]), Instant(100));
                 watch.record(VOLUME, &Operation::Read { range: range(10, 1) }, || unreachable!("no change"));
                 watch.record(volume, &operation, || Instant(5));
-                assert_eq!(mark.is_changed(), seen, "{operation:?}");
+                assert_eq!(watched.is_changed(), seen, "{operation:?}");
                 assert_eq!(watch.volumes.load(Ordering::Relaxed), usize::from(!seen));
             }
         }
     }
 
     #[test]
-    fn expired_and_dropped_marks_cost_nothing() {
+    fn expired_and_dropped_watches_are_removed() {
         let watch = WriteWatch::default();
-        let [write, ..] = changes_of(0);
+        let [write, ..] = writes_at(0);
         watch.record(VOLUME, &write, || unreachable!("nothing is watched"));
-        let (late, kept) = (Instant(0).plus(SWEEP_EVERY), Instant(0).plus(SWEEP_EVERY * 3));
+        let (late, kept) = (Instant(0).plus(SWEEP_INTERVAL), Instant(0).plus(SWEEP_INTERVAL * 3));
         let expired = watch.watch(VOLUME, Box::from([range(0, 1)]), Instant(5));
         let dropped = watch.watch(OTHER, Box::from([range(0, 1)]), kept);
-        watch.record(VOLUME, &changes_of(7)[0], || Instant(1));
+        watch.record(VOLUME, &writes_at(7)[0], || Instant(1));
         assert_eq!(watch.volumes.load(Ordering::Relaxed), 2);
         drop(dropped);
         watch.record(VOLUME, &write, || late.plus(Duration::from_secs(1)));

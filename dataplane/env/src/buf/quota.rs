@@ -51,9 +51,9 @@ impl BufOwner {
 }
 
 /// The account to which a buffer is charged.
-pub(super) struct Mark(AtomicU16);
+pub(super) struct Charge(AtomicU16);
 
-impl Mark {
+impl Charge {
     const NONE: u16 = u16::MAX;
 
     pub const fn none() -> Self {
@@ -70,7 +70,7 @@ struct Account {
     owner: AtomicU64,
     held: [AtomicU32; CLASS_BYTES.len()],
     /// Set while the host waits for one of its own buffers to be freed.
-    waits: AtomicBool,
+    is_waiting: AtomicBool,
 }
 
 impl Account {
@@ -108,7 +108,7 @@ impl Accounts {
     /// Returns how many buffers of `class` must remain free after `owner`, the owner of `account`, takes one
     /// more.
     #[inline]
-    pub fn must_leave(&self, account: usize, owner: BufOwner, class: usize) -> usize {
+    pub fn free_required(&self, account: usize, owner: BufOwner, class: usize) -> usize {
         match self.0[account].held(class) {
             0 => 0,
             held if owner.0 & URGENT == 0 => (held + 1).div_ceil(QUOTA_RATIO),
@@ -118,36 +118,36 @@ impl Accounts {
 
     /// Charges a buffer of `class` to `account`.
     #[inline]
-    pub fn take(&self, account: usize, class: usize, mark: &Mark) {
+    pub fn take(&self, account: usize, class: usize, charge: &Charge) {
         self.0[account].held[class].fetch_add(1, Ordering::SeqCst);
-        mark.0.store(account as u16, Ordering::Relaxed);
+        charge.0.store(account as u16, Ordering::Relaxed);
     }
 
     /// Credits a freed buffer to its account. Returns the account, if the buffer was charged to one.
     #[inline]
-    pub fn give_back(&self, class: usize, mark: &Mark) -> Option<usize> {
-        let account = usize::from(mark.0.load(Ordering::Relaxed));
+    pub fn credit(&self, class: usize, charge: &Charge) -> Option<usize> {
+        let account = usize::from(charge.0.load(Ordering::Relaxed));
         self.0.get(account)?.held[class].fetch_sub(1, Ordering::SeqCst);
-        mark.0.store(Mark::NONE, Ordering::Relaxed);
+        charge.0.store(Charge::NONE, Ordering::Relaxed);
         Some(account)
     }
 
     /// Returns true if the account holds roughly its quota of the `limit` buffers of `class`. Such a host
     /// waits for its own buffers and should not be woken whenever another host frees one.
-    pub fn has_its_share(&self, account: usize, class: usize, limit: usize) -> bool {
+    pub fn is_near_quota(&self, account: usize, class: usize, limit: usize) -> bool {
         4 * self.0[account].held(class) >= 3 * limit
     }
 
     /// Marks the account's host as waiting for one of its own buffers.
     pub fn wait(&self, account: usize) {
-        self.0[account].waits.store(true, Ordering::SeqCst);
+        self.0[account].is_waiting.store(true, Ordering::SeqCst);
     }
 
     /// Clears the account's waiting mark. Returns true if it was set.
     #[inline]
-    pub fn waited(&self, account: usize) -> bool {
-        let waits = &self.0[account].waits;
-        waits.load(Ordering::SeqCst) && waits.swap(false, Ordering::SeqCst)
+    pub fn take_waiting(&self, account: usize) -> bool {
+        let is_waiting = &self.0[account].is_waiting;
+        is_waiting.load(Ordering::SeqCst) && is_waiting.swap(false, Ordering::SeqCst)
     }
 }
 
@@ -217,14 +217,14 @@ mod tests {
         let pool = BufPool::on_heap(PoolPlan { limits: [5, 0, 0, 0, 0] });
         let mut greedy = all(&pool, host(1));
         let other = all(&pool, host(2));
-        let (wakes, waits) = (Arc::new(Wakes::default()), Arc::new(Wakes::default()));
-        let (own, any) = (Waker::from(Arc::clone(&wakes)), Waker::from(Arc::clone(&waits)));
+        let (wakes, is_waiting) = (Arc::new(Wakes::default()), Arc::new(Wakes::default()));
+        let (own, any) = (Waker::from(Arc::clone(&wakes)), Waker::from(Arc::clone(&is_waiting)));
         let mut more = pin!(pool.for_owner(host(1)).alloc(1));
         let mut first = pin!(pool.for_owner(host(3)).alloc(1));
         assert!(more.as_mut().poll(&mut Context::from_waker(&own)).is_pending());
         assert!(first.as_mut().poll(&mut Context::from_waker(&any)).is_pending());
         drop(other);
-        assert_eq!((wakes.0.load(Ordering::Relaxed), waits.0.load(Ordering::Relaxed)), (0, 1));
+        assert_eq!((wakes.0.load(Ordering::Relaxed), is_waiting.0.load(Ordering::Relaxed)), (0, 1));
         assert!(first.as_mut().poll(&mut Context::from_waker(&any)).is_ready());
         greedy.truncate(2);
         assert_eq!(wakes.0.load(Ordering::Relaxed), 1);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_of_one_network_are_told_apart() {
+    fn hosts_in_one_network_have_different_owners() {
         let at = |text: &str| BufOwner::for_address(text.parse().unwrap());
         assert_eq!(at("192.0.2.1"), at("::ffff:192.0.2.1"));
         assert_ne!(at("192.0.2.1"), at("192.0.2.2"));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn more_hosts_than_there_are_accounts_are_served() {
+    fn hosts_share_accounts_when_the_table_is_full() {
         let pool = BufPool::on_heap(PoolPlan { limits: [4096, 0, 0, 0, 0] });
         let hosts = (0..2000_u32)
             .map(|n| BufOwner::for_address(std::net::Ipv4Addr::from_bits(0x0A00_0000 + n).into()));
