@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use ashlar_cluster::service::ControlHandle;
 use ashlar_cluster::state::{ApiErrorKind, Reservation, VolumeId};
-use ashlar_volume::reservation_record::ReservationRecord;
+use ashlar_volume::reservation::record::ReservationRecord;
 use ashlar_volume::{ReservationStore, Reservations, StoreError};
 
 /// The control plane, once it is there: reactors start before it.

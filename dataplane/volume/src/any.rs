@@ -10,8 +10,8 @@ use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use crate::null::Null;
 use crate::pass_through::PassThrough;
-use crate::persist::{NoStore, ReservationStore};
 use crate::remote::{MeshMessage, Remote};
+use crate::reservation::persist::{NoStore, ReservationStore};
 use crate::striped::Striped;
 
 /// A volume of any kind, with static dispatch.

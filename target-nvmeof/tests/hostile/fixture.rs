@@ -23,7 +23,7 @@ use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets}
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_sim::{Control, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv, SimMesh};
 use ashlar_volume::qos::{self, Limited, Limiter, RateLimit, RateLimits, Throttle};
-use ashlar_volume::reservation_record::ReservationRecord;
+use ashlar_volume::reservation::record::ReservationRecord;
 use ashlar_volume::{
     AnyVolume, PassThrough, ReservationStore, Reservations, Settings, StoreError, VolumeMessage, scratch_pool,
 };

@@ -6,7 +6,7 @@ use ashlar_env::volume::{EXTENTS_MAX, Extent, Outcome};
 use ashlar_env::{Env, VolumeError};
 
 use super::Inner;
-use crate::persist::ReservationStore;
+use crate::reservation::persist::ReservationStore;
 
 /// Most allocation queries for one [`Outcome::Usage`]: 4096 extents of a sparse file.
 const USAGE_QUERIES_MAX: usize = 16;

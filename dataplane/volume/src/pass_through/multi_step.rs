@@ -12,8 +12,8 @@ use ashlar_env::volume::Issuer;
 use ashlar_env::{Env, VolumeError};
 
 use super::{Inner, SCRATCH_BYTES};
-use crate::persist::ReservationStore;
 use crate::reservation::Access;
+use crate::reservation::persist::ReservationStore;
 
 /// Bytes zeroed or unmapped per step.
 const ZERO_STEP_BYTES: u64 = 64 << 20;

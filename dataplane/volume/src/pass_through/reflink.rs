@@ -12,8 +12,8 @@ use ashlar_env::volume::Issuer;
 use ashlar_env::{Env, VolumeError};
 
 use super::{Inner, PassThrough};
-use crate::persist::ReservationStore;
 use crate::reservation::Access;
+use crate::reservation::persist::ReservationStore;
 
 /// Bytes copied per range lock acquisition.
 const STEP_BYTES: u64 = 1 << 20;

@@ -12,8 +12,8 @@ use ashlar_env::volume::{Issuer, Outcome};
 use ashlar_env::{Env, VolumeError};
 
 use super::{Inner, SCRATCH_BYTES};
-use crate::persist::ReservationStore;
 use crate::reservation::Access;
+use crate::reservation::persist::ReservationStore;
 
 /// One step through a byte range.
 struct Window {

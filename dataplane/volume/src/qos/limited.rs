@@ -12,8 +12,8 @@ use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use super::throttle::{Throttle, Wait};
 use crate::any::AnyVolume;
-use crate::persist::ReservationStore;
 use crate::remote::MeshMessage;
+use crate::reservation::persist::ReservationStore;
 
 /// A rate-limited volume, as the hosts of this reactor access it. Operations over a limit wait here before
 /// they start.

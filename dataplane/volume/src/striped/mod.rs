@@ -27,8 +27,8 @@ use ashlar_env::{Disk, Env, Volume, VolumeError};
 
 use crate::any::Executes;
 use crate::pass_through::PassThrough;
-use crate::persist::{NoStore, ReservationStore};
 use crate::remote::{MeshMessage, Remote};
+use crate::reservation::persist::{NoStore, ReservationStore};
 
 pub use fifo_mutex::FifoMutex;
 

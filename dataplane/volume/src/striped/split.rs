@@ -18,8 +18,8 @@ use ashlar_env::{Disk, Env, VolumeError};
 
 use super::{Inner, assembly_pool};
 use crate::check::check;
-use crate::persist::ReservationStore;
 use crate::remote::MeshMessage;
+use crate::reservation::persist::ReservationStore;
 
 /// Bytes read and written per step of a copy between parts.
 const COPY_STEP_BYTES: u64 = 256 << 10;

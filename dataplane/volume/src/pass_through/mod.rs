@@ -36,10 +36,10 @@ use ashlar_env::{Env, Volume, VolumeError};
 
 use crate::any::Executes;
 use crate::check::{access, check, within};
-use crate::persist::{NoStore, ReservationManager, ReservationStore};
 use crate::qos::{FairShare, Member, Permit, data_bytes};
+use crate::reservation::persist::{NoStore, ReservationManager, ReservationStore};
+use crate::reservation::shared::SharedReservations;
 use crate::reservation::{Access, Reservations};
-use crate::shared_reservations::SharedReservations;
 
 pub use reflink::ReflinkGroup;
 

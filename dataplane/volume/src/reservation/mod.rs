@@ -13,8 +13,13 @@
 //! * A holder that acquires again succeeds with the same type and gets a conflict with another type. A
 //!   release by a registrant that is not a holder succeeds and has no effect.
 //!
-//! SCSI (SPC-4, section 5.13) uses the same rules, plus those in `reservation_nexus`. An SPC-2 reservation of
+//! SCSI (SPC-4, section 5.13) uses the same rules, plus those in `nexus`. An SPC-2 reservation of
 //! the logical unit blocks changes to registrations, and any registration blocks an SPC-2 reservation.
+
+mod nexus;
+pub mod persist;
+pub mod record;
+pub(crate) mod shared;
 
 use std::sync::Arc;
 
@@ -25,7 +30,7 @@ use ashlar_env::reservation::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::reservation_record::ReservationRecord;
+use crate::reservation::record::ReservationRecord;
 
 /// Maximum number of hosts registered with one volume.
 pub const REGISTRANTS_MAX: usize = 256;

@@ -9,8 +9,8 @@ use ashlar_env::sync::{LockMode, RangeLock};
 use ashlar_env::units::{BlockRange, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Outcome};
 
+use crate::reservation::shared::{CachedReservations, SharedReservations};
 use crate::reservation::{Access, Effect, Reservations};
-use crate::shared_reservations::{CachedReservations, SharedReservations};
 
 /// Why a reservation state could not be stored or read back.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
