@@ -68,9 +68,12 @@ where
 }
 
 /// The future of a volume operation.
-pub(crate) trait Executes: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static {}
+pub(crate) trait OperationFuture:
+    Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static
+{
+}
 
-impl<F: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static> Executes for F {}
+impl<F: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static> OperationFuture for F {}
 
 impl<E, D, X, M, S> AnyVolume<E, D, X, M, S>
 where
@@ -81,7 +84,11 @@ where
     S: ReservationStore,
 {
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, X, M, S> {
+    pub(crate) fn start(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl OperationFuture + use<E, D, X, M, S> {
         match self {
             Self::PassThrough(volume) => Either::PassThrough(volume.start(issuer, operation)),
             Self::Null(volume) => Either::Null(volume.start(&operation)),

@@ -41,36 +41,36 @@ pub fn access(operation: &Operation) -> Option<Access> {
 pub fn check(info: &VolumeInfo, operation: &Operation) -> Result<(), VolumeError> {
     use Operation as O;
     match operation {
-        O::Read { range } => transfer(info, *range, &[]),
+        O::Read { range } => check_transfer(info, *range, &[]),
         O::Write { range, data, .. } => {
-            transfer(info, *range, &[data.len()])?;
-            writable(info)
+            check_transfer(info, *range, &[data.len()])?;
+            check_writable(info)
         }
-        O::Compare { range, expected } => transfer(info, *range, &[expected.len()]),
+        O::Compare { range, expected } => check_transfer(info, *range, &[expected.len()]),
         O::CompareAndWrite { range, expected, data, .. }
         | O::CompareAndWritePart { range, expected, data, .. } => {
-            transfer(info, *range, &[expected.len(), data.len()])?;
-            writable(info)
+            check_transfer(info, *range, &[expected.len(), data.len()])?;
+            check_writable(info)
         }
         O::Verify { range } | O::Allocation { range } => within(info, *range),
         O::WriteZeroes { range, .. } => {
             within(info, *range)?;
-            writable(info)
+            check_writable(info)
         }
         O::Unmap { ranges } => {
             ranges.iter().try_for_each(|range| within(info, *range))?;
-            writable(info)
+            check_writable(info)
         }
         O::Copy { sources, to, .. } => {
             copy(info, sources, *to)?;
-            writable(info)
+            check_writable(info)
         }
         O::CopyFrom { source, to, .. } => {
             if source.blocks() > COPY_BLOCKS_MAX {
                 return Err(VolumeError::Invalid);
             }
             within(info, BlockRange::new(*to, source.blocks()).ok_or(VolumeError::OutOfRange)?)?;
-            writable(info)
+            check_writable(info)
         }
         O::Flush | O::Reserve(_) | O::ReserveNexus(_) | O::CheckAccess(_) | O::Barrier | O::Usage => Ok(()),
     }
@@ -87,7 +87,7 @@ pub fn within(info: &VolumeInfo, range: BlockRange) -> Result<(), VolumeError> {
     if range.end().0 > info.blocks { Err(VolumeError::OutOfRange) } else { Ok(()) }
 }
 
-fn transfer(info: &VolumeInfo, range: BlockRange, lengths: &[usize]) -> Result<(), VolumeError> {
+fn check_transfer(info: &VolumeInfo, range: BlockRange, lengths: &[usize]) -> Result<(), VolumeError> {
     within(info, range)?;
     // The volume's size in bytes fits in 64 bits, so this cannot overflow.
     let bytes = range.blocks() << info.block_size.shift();
@@ -95,7 +95,7 @@ fn transfer(info: &VolumeInfo, range: BlockRange, lengths: &[usize]) -> Result<(
     if fits { Ok(()) } else { Err(VolumeError::Invalid) }
 }
 
-fn writable(info: &VolumeInfo) -> Result<(), VolumeError> {
+fn check_writable(info: &VolumeInfo) -> Result<(), VolumeError> {
     if info.read_only { Err(VolumeError::ReadOnly) } else { Ok(()) }
 }
 

@@ -7,7 +7,7 @@ use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Extent, Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
-use crate::any::Executes;
+use crate::any::OperationFuture;
 use crate::check::check;
 
 /// A volume without a disk. It has no reservations.
@@ -36,11 +36,11 @@ impl Null {
     }
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, operation: &Operation) -> impl Executes + use<> {
-        ready(self.answer(operation))
+    pub(crate) fn start(&self, operation: &Operation) -> impl OperationFuture + use<> {
+        ready(self.outcome_of(operation))
     }
 
-    fn answer(&self, operation: &Operation) -> Result<Outcome, VolumeError> {
+    fn outcome_of(&self, operation: &Operation) -> Result<Outcome, VolumeError> {
         check(&self.info, operation)?;
         match operation {
             Operation::Read { range } => {
@@ -78,6 +78,6 @@ impl Volume for Null {
     }
 
     fn try_execute(&self, _: Issuer, operation: &Operation) -> Option<Outcome> {
-        self.answer(operation).ok()
+        self.outcome_of(operation).ok()
     }
 }

@@ -29,7 +29,7 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The failure reason for a disk that was removed with unflushed writes.
 const LOST_CACHE: &str =
-    "its disk went with writes in its volatile cache that no flush had made durable: some may be lost";
+    "the disk was removed with unflushed writes in its volatile cache, which may be lost";
 
 /// A disk that can be removed and reinserted while in use. Clones refer to the same disk.
 pub struct Replaceable<D> {
@@ -56,7 +56,7 @@ struct Inner<D> {
     /// The first write or flush error, or the reason why writes may be lost.
     failure: RefCell<Option<String>>,
     /// Sleeps for [`REMOVAL_POLL_INTERVAL`].
-    pause: Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>,
+    sleep: Box<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>,
 }
 
 /// The effect of a successful operation on the disk's volatile cache.
@@ -86,7 +86,7 @@ impl<D: Disk + Clone> Replaceable<D> {
             cached: Cell::new(0),
             flushed: Cell::new(0),
             failure: RefCell::default(),
-            pause: Box::new(move || Box::pin(clock.sleep_until(clock.now().plus(REMOVAL_POLL_INTERVAL)))),
+            sleep: Box::new(move || Box::pin(clock.sleep_until(clock.now().plus(REMOVAL_POLL_INTERVAL)))),
         };
         Self { inner: Rc::new(inner) }
     }
@@ -111,15 +111,13 @@ impl<D: Disk + Clone> Replaceable<D> {
     /// # Errors
     /// A description of the mismatch if the disk's properties differ from those reported to hosts.
     pub fn reinsert(&self, disk: D) -> Result<(), String> {
-        let (inner, now) = (&self.inner, disk.info());
+        let (inner, after) = (&self.inner, disk.info());
         let before = inner.info.get();
-        if now.size_bytes != before.size_bytes {
-            return Err(format!("it has {} bytes, and had {}", now.size_bytes, before.size_bytes));
+        if after.size_bytes != before.size_bytes {
+            return Err(format!("its size is {} bytes, expected {}", after.size_bytes, before.size_bytes));
         }
-        if now != before {
-            return Err(
-                "its blocks, its cache or what else hosts were told of it are not as they were".into()
-            );
+        if after != before {
+            return Err("its block size, write cache or another host-visible property has changed".into());
         }
         inner.cached.set(0);
         inner.flushed.set(0);
@@ -141,7 +139,7 @@ impl<D: Disk + Clone> Replaceable<D> {
     }
 
     /// Returns the current disk, or the error to report while it is missing.
-    fn now(&self) -> Result<D, DiskError> {
+    fn current(&self) -> Result<D, DiskError> {
         let disk = self.inner.disk.borrow().clone();
         disk.ok_or_else(|| self.failure().map_or(DiskError::Gone, DiskError::Latched))
     }
@@ -163,13 +161,18 @@ impl<D: Disk + Clone> Replaceable<D> {
                 if removals != inner.removals.get() {
                     break;
                 }
-                (inner.pause)().await;
+                (inner.sleep)().await;
             }
         })
     }
 
     /// Records the result of a write or flush that started at removal count `removals`.
-    fn ended(&self, removals: u64, effect: Effect, result: Result<(), DiskError>) -> Result<(), DiskError> {
+    fn record_result(
+        &self,
+        removals: u64,
+        effect: Effect,
+        result: Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
         let inner = &self.inner;
         if removals != inner.removals.get() {
             // The disk was removed in between, so the data's state is unknown whatever the result.
@@ -196,14 +199,14 @@ macro_rules! change {
         async move {
             let (removals, effect) = (this.inner.removals.get(), $effect(&this));
             let result = {
-                let $disk = this.now()?;
+                let $disk = this.current()?;
                 $operation
             }
             .await;
             if this.may_be_removal(removals, &result) {
                 this.wait_for_removal(removals).await;
             }
-            this.ended(removals, effect, result)
+            this.record_result(removals, effect, result)
         }
     }};
 }
@@ -214,7 +217,7 @@ impl<D: Disk + Clone> Disk for Replaceable<D> {
     }
 
     fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        let disk = self.now();
+        let disk = self.current();
         async move { { disk?.read(start, buf) }.await }
     }
 
@@ -248,12 +251,12 @@ impl<D: Disk + Clone> Disk for Replaceable<D> {
         &self,
         range: ByteRange,
     ) -> impl Future<Output = Result<Box<[DiskExtent]>, DiskError>> + 'static {
-        let disk = self.now();
+        let disk = self.current();
         async move { { disk?.allocation(range) }.await }
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let disk = self.now();
+        let disk = self.current();
         async move { { disk?.resize(size_bytes) }.await }
     }
 }

@@ -69,10 +69,10 @@ fn push(extents: &mut Vec<Extent>, at: &mut u64, end: u64, allocated: bool) {
     match extents.last_mut() {
         Some(last) if last.allocated == allocated => {
             let blocks = last.range.blocks() + blocks;
-            last.range = BlockRange::new(last.range.first(), blocks).expect("it lies in the volume");
+            last.range = BlockRange::new(last.range.first(), blocks).expect("the range is within the volume");
         }
         _ => {
-            let range = BlockRange::new(Lba(*at), blocks).expect("it lies in the volume");
+            let range = BlockRange::new(Lba(*at), blocks).expect("the range is within the volume");
             extents.push(Extent { range, allocated });
         }
     }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_allocated_in_part_is_allocated() {
+    fn a_partly_allocated_block_counts_as_allocated() {
         let found = [(0, 4608, true), (4608, 3584, false), (8192, 4096, false), (12288, 512, true)];
         let want = [(0, 2, true), (2, 1, false), (3, 1, true)];
         assert_eq!(blocks((0, 4), BlockSize::B4096, &found), want);

@@ -34,7 +34,7 @@ use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 
-use crate::any::Executes;
+use crate::any::OperationFuture;
 use crate::check::{access, check, within};
 use crate::qos::{FairShare, Member, Permit, data_bytes};
 use crate::reservation::persist::{NoStore, ReservationManager, ReservationStore};
@@ -74,7 +74,7 @@ pub struct Settings {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// the disk is smaller than one block
-    #[error("the disk has {size_bytes} bytes, less than one block of {block_bytes}")]
+    #[error("the disk ({size_bytes} bytes) is smaller than one block ({block_bytes} bytes)")]
     TooSmall {
         /// the disk's size
         size_bytes: u64,
@@ -82,7 +82,7 @@ pub enum OpenError {
         block_bytes: u32,
     },
     /// the disk's block size is not a power of two, or exceeds 4096 bytes
-    #[error("the disk has blocks of {block_bytes} bytes, which cannot be served")]
+    #[error("the disk's block size of {block_bytes} bytes is not supported")]
     DiskBlock {
         /// the disk's block size
         block_bytes: u32,
@@ -93,19 +93,19 @@ pub enum OpenError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResizeError {
     /// the size is zero or not a multiple of the block size
-    #[error("a size must be a multiple of {granule_bytes} bytes and above 0")]
+    #[error("the size must be a non-zero multiple of {granule_bytes} bytes")]
     Granule {
         /// the required multiple
         granule_bytes: u32,
     },
     /// the size is below the current one, and shrinking was not requested
-    #[error("the volume has {size_bytes} bytes; to make it smaller loses what lies beyond the new end")]
+    #[error("shrinking the volume from {size_bytes} bytes would discard the data beyond the new end")]
     WouldShrink {
         /// the current size
         size_bytes: u64,
     },
     /// the disk has a fixed size
-    #[error("the disk below has {size_bytes} bytes and does not change its size")]
+    #[error("the underlying disk has a fixed size of {size_bytes} bytes")]
     Fixed {
         /// the disk's current size
         size_bytes: u64,
@@ -146,7 +146,7 @@ pub(crate) struct Inner<E, D, S> {
     resizing: RangeLock<HostId>,
 }
 
-fn describe(settings: &Settings, disk: &impl Disk) -> VolumeInfo {
+fn volume_info(settings: &Settings, disk: &impl Disk) -> VolumeInfo {
     let disk = disk.info();
     let block = settings.block_size;
     let in_blocks = |bytes: u32| bytes >> block.shift();
@@ -172,7 +172,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     /// # Errors
     /// See [`OpenError`].
     pub fn new(env: E, disk: D, settings: Settings, store: S) -> Result<Self, OpenError> {
-        let info = describe(&settings, &disk);
+        let info = volume_info(&settings, &disk);
         let disk_block = disk.info().block_bytes;
         if !disk_block.is_power_of_two() || disk_block > 4096 {
             return Err(OpenError::DiskBlock { block_bytes: disk_block });
@@ -199,7 +199,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     }
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, S> {
+    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, S> {
         let detach_on_drop = !matches!(operation, Operation::Read { .. });
         let run = Rc::clone(&self.inner).run(issuer, operation);
         self.inner.detacher.start(&self.inner.env, run, detach_on_drop)
@@ -266,7 +266,8 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
         let size = SizeChange { info: &inner.info, before: before.blocks };
         if blocks < before.blocks {
             size.set(blocks);
-            let tail = BlockRange::new(Lba(blocks), before.blocks - blocks).expect("it lies in the volume");
+            let tail =
+                BlockRange::new(Lba(blocks), before.blocks - blocks).expect("the range is within the volume");
             drop(inner.locks.request(tail, LockMode::Exclusive, NODE_HOST).granted().await);
         }
         let resized = inner.disk.resize(size_bytes).await;
@@ -349,13 +350,13 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 };
                 // Allocate the buffer first: writes queued in the scheduler hold buffers too.
                 let _permit = self.admit(len as u64).await;
-                let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
+                let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
                 let read = self.disk.read(self.byte_start(range), buf).await;
                 Ok(Outcome::Data(read.map_err(|error| VolumeError::from_read(&error))?.freeze()))
             }
             Operation::Write { range, data, durability } if self.is_aligned(range) => {
                 let _permit = self.admit(data.len() as u64).await;
-                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
+                let _guard = self.lock_range(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.write_disk(self.byte_start(range), data, durability).await?;
                 Ok(Outcome::Done)
             }
@@ -377,7 +378,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     /// Waits for admission by the reactor's fair-share scheduler, if enabled.
     async fn admit(&self, bytes: u64) -> Option<Permit<'_>> {
         let permit = self.member.get()?.enter(bytes, self.env.now());
-        Some(if permit.waits() { permit.admit().await } else { permit })
+        Some(if permit.is_queued() { permit.admit().await } else { permit })
     }
 
     async fn run_slow_path(&self, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
@@ -385,7 +386,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         match operation {
             O::Read { range } => return self.read_windows(issuer, range).await,
             O::Write { range, data, durability } => {
-                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
+                let _guard = self.lock_range(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.read_modify_write(self.bytes(range), Some(&data), durability).await?;
             }
             O::Flush => return self.flush().await,
@@ -394,20 +395,20 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             }
             O::Unmap { ranges } => self.unmap(issuer, &ranges).await?,
             O::Compare { range, expected } => {
-                let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
+                let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
                 self.compare(self.bytes(range), &expected).await?;
             }
             O::CompareAndWrite { range, expected, data, durability } => {
-                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
+                let _guard = self.lock_range(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 self.compare(self.bytes(range), &expected).await?;
                 self.write_any(range, data, durability).await?;
             }
             O::CompareAndWritePart { range, expected, data, durability, vote } => {
-                let _guard = self.enter(issuer, range, LockMode::Exclusive, Access::Write).await?;
+                let _guard = self.lock_range(issuer, range, LockMode::Exclusive, Access::Write).await?;
                 let equal = self.compare(self.bytes(range), &expected).await;
-                let all_are = vote.cast(equal.is_ok()).await;
+                let all_match = vote.cast(equal.is_ok()).await;
                 equal?;
-                if !all_are {
+                if !all_match {
                     return Err(VolumeError::Aborted);
                 }
                 self.write_any(range, data, durability).await?;
@@ -417,9 +418,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             O::CopyFrom { volume, source, to } => self.copy_from(issuer, volume, source, to).await?,
             O::Allocation { range } => return self.allocation(range).await,
             O::Usage => return self.usage().await,
-            O::Reserve(action) => return self.reservations.act(issuer.host, action, &self.locks).await,
+            O::Reserve(action) => return self.reservations.execute(issuer.host, action, &self.locks).await,
             O::ReserveNexus(action) => {
-                return self.reservations.act_nexus(issuer, &action, &self.locks).await;
+                return self.reservations.execute_nexus(issuer, &action, &self.locks).await;
             }
             O::CheckAccess(_) => {}
             O::Barrier => self.locks.drain(|_| true).await,
@@ -451,7 +452,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let len = self.byte_len(range) as usize;
         let mut buf = self.env.buffers().try_alloc_for(issuer.owner, len)?;
         let permit = self.member.get().map(|member| member.enter(len as u64, self.env.now()));
-        if permit.is_some_and(|permit| permit.waits()) {
+        if permit.is_some_and(|permit| permit.is_queued()) {
             return None;
         }
         let guard = self.locks.request(self.widen(range), LockMode::Shared, issuer.host);
@@ -477,7 +478,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
 
     /// Locks the range, widened to whole disk blocks. After a wait, checks bounds and reservations again,
     /// because both may have changed.
-    async fn enter(
+    async fn lock_range(
         &self,
         issuer: Issuer,
         range: BlockRange,
@@ -488,11 +489,11 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         if !guard.is_granted() {
             guard = guard.granted().await;
         }
-        self.check_again(issuer, range, access)?;
+        self.recheck(issuer, range, access)?;
         Ok(guard)
     }
 
-    fn check_again(&self, issuer: Issuer, range: BlockRange, access: Access) -> Result<(), VolumeError> {
+    fn recheck(&self, issuer: Issuer, range: BlockRange, access: Access) -> Result<(), VolumeError> {
         within(&self.info.get(), range)?;
         self.reservations.check(issuer.host, access)
     }

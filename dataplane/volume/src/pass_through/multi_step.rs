@@ -48,7 +48,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
 
     pub(super) async fn verify(&self, issuer: Issuer, range: BlockRange) -> Result<(), VolumeError> {
         for piece in range.pieces(self.in_blocks(SCRATCH_BYTES)) {
-            let guard = self.enter(issuer, piece, LockMode::Shared, Access::Read).await?;
+            let guard = self.lock_range(issuer, piece, LockMode::Shared, Access::Read).await?;
             self.read_through(self.bytes(piece)).await?;
             drop(guard);
             yield_now().await;
@@ -66,7 +66,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let step = self.in_blocks(ZERO_STEP_BYTES);
         // A range no longer than one step is zeroed atomically, regardless of alignment.
         for piece in range.pieces(if range.blocks() <= step { u64::MAX } else { step }) {
-            let guard = self.enter(issuer, piece, LockMode::Exclusive, Access::Write).await?;
+            let guard = self.lock_range(issuer, piece, LockMode::Exclusive, Access::Write).await?;
             self.zero(self.bytes(piece), free, durability).await?;
             drop(guard);
             yield_now().await;
@@ -86,17 +86,17 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let fits = discards && granule.is_multiple_of(u64::from(self.info.get().block_size.bytes()));
         let step = if fits { granule * (ZERO_STEP_BYTES / granule).max(1) } else { ZERO_STEP_BYTES };
         let step = self.in_blocks(step);
-        let ask = |range| self.locks.request(self.widen(range), LockMode::Exclusive, issuer.host);
+        let request_lock = |range| self.locks.request(self.widen(range), LockMode::Exclusive, issuer.host);
         let (step, requests) = if ranges.iter().all(|range| range.blocks() <= step) {
-            (u64::MAX, ranges.iter().map(|range| ask(*range)).collect())
+            (u64::MAX, ranges.iter().map(|range| request_lock(*range)).collect())
         } else {
             (step, Vec::new())
         };
         let mut requests = requests.into_iter();
         for piece in ranges.iter().flat_map(|range| range.pieces(step)) {
             // Earlier ranges are unlocked by now, including those that overlap this one.
-            let guard = requests.next().unwrap_or_else(|| ask(piece)).granted().await;
-            self.check_again(issuer, piece, Access::Write)?;
+            let guard = requests.next().unwrap_or_else(|| request_lock(piece)).granted().await;
+            self.recheck(issuer, piece, Access::Write)?;
             let bytes = self.bytes(piece);
             if discards {
                 self.discard(bytes, granule).await?;
@@ -169,7 +169,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         for source in sources {
             for from in source.pieces(self.in_blocks(COPY_STEP_BYTES)) {
                 let to = BlockRange::new(Lba(target), from.blocks()).ok_or(VolumeError::OutOfRange)?;
-                let guard = self.enter_both(issuer, from, to).await?;
+                let guard = self.lock_both(issuer, from, to).await?;
                 self.copy_piece(from, to, durability).await?;
                 drop(guard);
                 target = to.end().0;
@@ -180,7 +180,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     }
 
     /// Locks both ranges. They are requested without yielding, so that two copies cannot deadlock.
-    async fn enter_both(
+    async fn lock_both(
         &self,
         issuer: Issuer,
         from: BlockRange,
@@ -191,7 +191,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             // The ranges share a disk block: two separate locks would self-deadlock.
             let first = wide_from.first().min(wide_to.first());
             let end = wide_from.end().max(wide_to.end());
-            let both = BlockRange::new(first, end.0 - first.0).expect("both lie in the volume");
+            let both = BlockRange::new(first, end.0 - first.0).expect("both ranges are within the volume");
             (self.locks.request(both, LockMode::Exclusive, issuer.host), None)
         } else {
             let write = self.locks.request(wide_to, LockMode::Exclusive, issuer.host);
@@ -202,8 +202,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
             Some(read) => Some(read.granted().await),
             None => None,
         };
-        self.check_again(issuer, from, Access::Read)?;
-        self.check_again(issuer, to, Access::Write)?;
+        self.recheck(issuer, from, Access::Read)?;
+        self.recheck(issuer, to, Access::Write)?;
         Ok((write, read))
     }
 
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_its_aligned_part_and_its_edges() {
+    fn a_range_splits_into_an_aligned_part_and_edges() {
         for (start, len) in [(0, 8192), (100, 5000), (4000, 200), (4096, 4096), (1, 4095)] {
             let range = ByteRange { start, len };
             let part = aligned_part(range, 4096);

@@ -75,7 +75,9 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let mut done = 0;
         while done < source.blocks() {
             let blocks = step.min(source.blocks() - done);
-            let part = |first: Lba| BlockRange::new(Lba(first.0 + done), blocks).expect("both were checked");
+            let part = |first: Lba| {
+                BlockRange::new(Lba(first.0 + done), blocks).expect("both ranges were validated")
+            };
             self.copy_part(issuer, &from, part(source.first()), part(to)).await?;
             done += blocks;
             yield_now().await;
@@ -97,8 +99,8 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let write = self.locks.request(target, LockMode::Exclusive, issuer.host);
         let read = from.locks.request(source, LockMode::Shared, issuer.host);
         let _guard = (write.granted().await, read.granted().await);
-        from.check_again(issuer, source, Access::Read)?;
-        self.check_again(issuer, target, Access::Write)?;
+        from.recheck(issuer, source, Access::Read)?;
+        self.recheck(issuer, target, Access::Write)?;
         match self.disk.copy_from(&from.disk, from.bytes(source), self.byte_start(target)).await {
             Err(DiskError::Unsupported) => Err(VolumeError::Unsupported),
             copied => copied.map_err(|error| VolumeError::from_write(&error)),

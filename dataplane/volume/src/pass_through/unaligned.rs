@@ -74,13 +74,13 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
         let pool = self.env.buffers().for_owner(issuer.owner);
         if wide.len <= MAX_BYTES as u64 {
             let buf = pool.alloc(wide.len as usize).await;
-            let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
+            let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
             let buf = self.read_disk(wide.start, buf).await?;
             let skip = (wanted.start - wide.start) as usize;
             return Ok(Outcome::Data(buf.freeze().slice(skip, wanted.len as usize)));
         }
         let mut whole = pool.alloc(wanted.len as usize).await;
-        let _guard = self.enter(issuer, range, LockMode::Shared, Access::Read).await?;
+        let _guard = self.lock_range(issuer, range, LockMode::Shared, Access::Read).await?;
         for window in windows(wanted, self.disk_block) {
             let part = self.read_disk(window.start, self.scratch.alloc(window.len).await).await?;
             let target = &mut whole[window.done..][..window.wanted];
@@ -120,11 +120,11 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
     pub(super) async fn compare(&self, range: ByteRange, expected: &[u8]) -> Result<(), VolumeError> {
         for window in windows(range, self.disk_block) {
             let buf = self.read_disk(window.start, self.scratch.alloc(window.len).await).await?;
-            let there = &buf[window.skip..][..window.wanted];
+            let on_disk = &buf[window.skip..][..window.wanted];
             let expected = &expected[window.done..][..window.wanted];
-            if there != expected {
-                let differs = there.iter().zip(expected).position(|(a, b)| a != b).unwrap_or_default();
-                return Err(VolumeError::Miscompare { at_bytes: (window.done + differs) as u64 });
+            if on_disk != expected {
+                let mismatch = on_disk.iter().zip(expected).position(|(a, b)| a != b).unwrap_or_default();
+                return Err(VolumeError::Miscompare { at_bytes: (window.done + mismatch) as u64 });
             }
         }
         Ok(())

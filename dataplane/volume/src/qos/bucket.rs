@@ -46,13 +46,13 @@ pub struct Bucket {
     /// In granules.
     burst: u64,
     epoch: Instant,
-    /// Granules taken since the epoch. Each booking first raises it to the number earned so far.
+    /// Granules taken since the epoch. Each grant first raises it to the number earned so far.
     taken: AtomicU64,
 }
 
 /// Tokens taken from a bucket, and the time at which they may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Booking {
+pub struct TokenGrant {
     /// The earliest start time.
     pub ready: Instant,
     granules: u64,
@@ -77,7 +77,7 @@ impl Bucket {
 
     /// Caps the fill level at that of `before`, so that changing a limit grants no new burst.
     #[must_use]
-    pub fn not_above(self, before: &Self, now: Instant) -> Self {
+    pub fn capped_at_level_of(self, before: &Self, now: Instant) -> Self {
         let level = before.level(now).min(self.burst);
         self.taken.store(self.burst - level, Ordering::Relaxed);
         self
@@ -96,14 +96,14 @@ impl Bucket {
     }
 
     /// Returns the time at which `granules` will have been earned.
-    fn when(&self, granules: u64) -> Instant {
+    fn time_when_earned(&self, granules: u64) -> Instant {
         let nanos = (u128::from(granules) * self.divisor).div_ceil(u128::from(self.rate));
         let nanos = u64::try_from(nanos).unwrap_or(u64::MAX);
         Instant(self.epoch.0.saturating_add(nanos))
     }
 
-    /// Takes `amount` units, which may be used from the returned booking's `ready` time.
-    pub fn book(&self, amount: u64, now: Instant) -> Booking {
+    /// Takes `amount` units, which may be used from the returned grant's `ready` time.
+    pub fn reserve(&self, amount: u64, now: Instant) -> TokenGrant {
         let granules = if self.divisor == NANOS { amount } else { amount.div_ceil(SECTOR_BYTES) };
         let earned = self.earned(now);
         let take = |taken: u64| Some(taken.max(earned).saturating_add(granules));
@@ -111,14 +111,14 @@ impl Bucket {
         let before = before.unwrap_or_else(|taken| taken).max(earned);
         // The bucket must hold the whole request, or be full if the request exceeds the burst.
         let needed = before.saturating_add(granules.min(self.burst)).saturating_sub(self.burst);
-        Booking { ready: if needed <= earned { now } else { self.when(needed) }, granules }
+        TokenGrant { ready: if needed <= earned { now } else { self.time_when_earned(needed) }, granules }
     }
 
-    /// Refunds an unused booking, unless it is already due. The bucket may have been full since then, and
+    /// Refunds an unused grant, unless it is already due. The bucket may have been full since then, and
     /// tokens that overflowed must not be restored.
-    pub fn give_back(&self, booking: Booking, now: Instant) {
-        if booking.ready > now {
-            self.taken.fetch_sub(booking.granules, Ordering::Relaxed);
+    pub fn refund(&self, grant: TokenGrant, now: Instant) {
+        if grant.ready > now {
+            self.taken.fetch_sub(grant.granules, Ordering::Relaxed);
         }
     }
 }
@@ -132,22 +132,22 @@ mod tests {
     const SECOND: u64 = 1_000_000_000;
 
     #[test]
-    fn a_burst_and_then_the_rate() {
+    fn the_rate_applies_after_the_burst() {
         let bucket = Bucket::new(Unit::Ios, 10, 3, Instant(7));
-        let ready: Vec<u64> = (0..6).map(|_| bucket.book(1, Instant(7)).ready.0 - 7).collect();
+        let ready: Vec<u64> = (0..6).map(|_| bucket.reserve(1, Instant(7)).ready.0 - 7).collect();
         assert_eq!(ready, [0, 0, 0, SECOND / 10, SECOND / 5, SECOND * 3 / 10]);
         // After a long idle period the bucket holds exactly the burst.
         let later = Instant(7 + 1000 * SECOND);
-        let ready: Vec<u64> = (0..4).map(|_| bucket.book(1, later).ready.0 - later.0).collect();
+        let ready: Vec<u64> = (0..4).map(|_| bucket.reserve(1, later).ready.0 - later.0).collect();
         assert_eq!(ready, [0, 0, 0, SECOND / 10]);
     }
 
     #[test]
-    fn more_than_the_burst_goes_into_debt() {
+    fn a_request_larger_than_the_burst_goes_into_debt() {
         let bucket = Bucket::new(Unit::Bytes, 1 << 20, 64 << 10, Instant(0));
-        assert_eq!(bucket.book(1 << 20, Instant(0)).ready, Instant(0));
+        assert_eq!(bucket.reserve(1 << 20, Instant(0)).ready, Instant(0));
         // The excess over the burst is repaid first, then another 512 bytes must be earned.
-        let ready = bucket.book(512, Instant(0)).ready.0;
+        let ready = bucket.reserve(512, Instant(0)).ready.0;
         let owed = u128::from((1_u64 << 20) - (64 << 10) + 512) * NANOS;
         assert_eq!(u128::from(ready), owed.div_ceil(1 << 20));
     }
@@ -155,33 +155,33 @@ mod tests {
     #[test]
     fn refunded_tokens_can_be_taken_again() {
         let bucket = Bucket::new(Unit::Ios, 1, 1, Instant(0));
-        bucket.book(1, Instant(0));
-        let waits = bucket.book(1, Instant(0));
+        bucket.reserve(1, Instant(0));
+        let waits = bucket.reserve(1, Instant(0));
         assert_eq!(waits.ready, Instant(SECOND));
-        bucket.give_back(waits, Instant(5));
-        assert_eq!(bucket.book(1, Instant(5)).ready, Instant(SECOND));
+        bucket.refund(waits, Instant(5));
+        assert_eq!(bucket.reserve(1, Instant(5)).ready, Instant(SECOND));
     }
 
     #[test]
     fn a_new_limit_gives_no_new_burst() {
         let now = Instant(3);
         let empty = Bucket::new(Unit::Ios, 100, 100, now);
-        empty.book(100, now);
-        let changed = Bucket::new(Unit::Ios, 10, 1000, now).not_above(&empty, now);
-        assert_eq!(changed.book(1, now).ready, Instant(3 + SECOND / 10));
+        empty.reserve(100, now);
+        let changed = Bucket::new(Unit::Ios, 10, 1000, now).capped_at_level_of(&empty, now);
+        assert_eq!(changed.reserve(1, now).ready, Instant(3 + SECOND / 10));
         let full = Bucket::new(Unit::Ios, 100, 100, now);
-        let smaller = Bucket::new(Unit::Ios, 10, 10, now).not_above(&full, now);
-        assert_eq!(smaller.book(10, now).ready, now);
-        assert!(smaller.book(1, now).ready > now);
+        let smaller = Bucket::new(Unit::Ios, 10, 10, now).capped_at_level_of(&full, now);
+        assert_eq!(smaller.reserve(10, now).ready, now);
+        assert!(smaller.reserve(1, now).ready > now);
     }
 
     #[test]
-    fn nothing_drifts_in_a_year() {
+    fn the_rate_does_not_drift_in_a_year() {
         let bucket = Bucket::new(Unit::Ios, 3, 1, Instant(0));
         let year = 365 * 86_400 * SECOND;
         let mut now = Instant(0);
         for _ in 0..1000 {
-            now = bucket.book(1, now).ready.max(now);
+            now = bucket.reserve(1, now).ready.max(now);
         }
         assert_eq!(now, Instant(333 * SECOND));
         assert_eq!(bucket.earned(Instant(year)), 3 * 365 * 86_400);
@@ -205,7 +205,7 @@ mod tests {
             let largest = steps.iter().map(|step| step.1).max().unwrap_or(0).max(burst);
             for (gap, cost, idle) in &steps {
                 now += if *idle { gap } else { &0 };
-                let ready = bucket.book(*cost, Instant(now)).ready.0;
+                let ready = bucket.reserve(*cost, Instant(now)).ready.0;
                 prop_assert!(ready >= now);
                 now = ready;
                 begun.push((now, *cost));
@@ -229,11 +229,11 @@ mod tests {
         #[test]
         fn refunds_create_no_extra_tokens(tries in 1_usize..50, cost in 1_u64..20, gap in 0_u64..200_000_000) {
             let bucket = Bucket::new(Unit::Ios, 100, 10, Instant(0));
-            bucket.book(10, Instant(0));
+            bucket.reserve(10, Instant(0));
             let (mut now, mut used) = (0, 0_u64);
             for _ in 0..tries {
-                let booking = bucket.book(cost, Instant(now));
-                if booking.ready.0 <= now { used += cost } else { bucket.give_back(booking, Instant(now)) }
+                let grant = bucket.reserve(cost, Instant(now));
+                if grant.ready.0 <= now { used += cost } else { bucket.refund(grant, Instant(now)) }
                 now += gap;
             }
             prop_assert!(u128::from(used) * NANOS <= u128::from(now) * 100 + u128::from(10.max(cost)) * NANOS);

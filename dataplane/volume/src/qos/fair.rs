@@ -62,7 +62,7 @@ struct Queue {
 
 struct Waiter {
     cost: u64,
-    begins: bool,
+    is_admitted: bool,
     waker: Option<Waker>,
 }
 
@@ -141,7 +141,7 @@ impl Member {
 impl Permit<'_> {
     /// Returns true if the operation has to wait.
     #[must_use]
-    pub fn waits(&self) -> bool {
+    pub fn is_queued(&self) -> bool {
         self.ticket.is_some()
     }
 
@@ -151,7 +151,7 @@ impl Permit<'_> {
             let Some(ticket) = self.ticket else { return Poll::Ready(()) };
             let mut state = self.member.state.borrow_mut();
             let waiter = &mut state.waiters[ticket as usize];
-            if !waiter.begins {
+            if !waiter.is_admitted {
                 waiter.waker = Some(cx.waker().clone());
                 return Poll::Pending;
             }
@@ -217,7 +217,7 @@ impl State {
     }
 
     fn queue(&mut self, number: u32, cost: u64) -> Ticket {
-        let waiter = Waiter { cost, begins: false, waker: None };
+        let waiter = Waiter { cost, is_admitted: false, waker: None };
         let ticket = match self.free.pop() {
             Some(ticket) => {
                 self.waiters[ticket as usize] = waiter;
@@ -240,7 +240,7 @@ impl State {
     /// Cancels a ticket whose operation has not started. Returns true if it was already admitted.
     fn leave(&mut self, number: u32, ticket: Ticket) -> bool {
         self.free.push(ticket);
-        if self.waiters[ticket as usize].begins {
+        if self.waiters[ticket as usize].is_admitted {
             return true;
         }
         let queue = &mut self.queues[number as usize];
@@ -256,7 +256,7 @@ impl State {
     fn next(&mut self, ended: u32) -> Option<Option<Waker>> {
         let queue = &self.queues[ended as usize];
         if queue.in_flight == 0 && !queue.tickets.is_empty() {
-            return Some(self.begin_first(ended));
+            return Some(self.admit_first(ended));
         }
         if self.shared_until.is_some() && self.in_flight >= self.depth {
             return None;
@@ -270,17 +270,17 @@ impl State {
                 self.ring.rotate_left(1);
                 continue;
             }
-            return Some(self.begin_first(number));
+            return Some(self.admit_first(number));
         }
     }
 
     /// Admits a volume's first queued operation. Returns its waker if it has been polled.
-    fn begin_first(&mut self, number: u32) -> Option<Waker> {
+    fn admit_first(&mut self, number: u32) -> Option<Waker> {
         let queue = &mut self.queues[number as usize];
         let ticket = queue.tickets.pop_front().expect("a volume in the ring has queued operations");
         let waiter = &mut self.waiters[ticket as usize];
         queue.deficit = queue.deficit.saturating_sub(waiter.cost);
-        waiter.begins = true;
+        waiter.is_admitted = true;
         let waker = waiter.waker.take();
         if queue.tickets.is_empty() {
             self.ring.retain(|&of| of != number);
@@ -307,7 +307,7 @@ mod tests {
         let share = FairShare::new(2);
         let (alone, _idle) = (share.join(), share.join());
         let permits: Vec<_> = (0..100).map(|_| alone.enter(4096, ms(1))).collect();
-        assert!(permits.iter().all(|permit| !permit.waits()));
+        assert!(permits.iter().all(|permit| !permit.is_queued()));
     }
 
     #[test]
@@ -316,37 +316,41 @@ mod tests {
         let (noisy, quiet) = (share.join(), share.join());
         let first: Vec<_> = (0..5).map(|_| noisy.enter(4096, ms(1))).collect();
         let one = quiet.enter(4096, ms(2));
-        assert!(!one.waits());
+        assert!(!one.is_queued());
         let more: Vec<_> = (0..5).map(|_| noisy.enter(4096, ms(3))).collect();
-        assert!(more.iter().all(Permit::waits));
+        assert!(more.iter().all(Permit::is_queued));
         assert_eq!(share.waiting(), 5);
         // 6 are in flight: 4 must complete before the next is admitted.
         drop(one);
         drop(first);
         assert_eq!(share.waiting(), 3);
         let again = quiet.enter(4096, ms(4));
-        assert!(!again.waits());
+        assert!(!again.is_queued());
         // Once the other volume has been idle long enough, nothing is delayed.
         drop(again);
-        assert!(!noisy.enter(4096, ms(500)).waits());
+        assert!(!noisy.enter(4096, ms(500)).is_queued());
         assert_eq!(share.waiting(), 0);
         drop(more);
         assert_eq!(share.state.borrow().in_flight, 0);
     }
 
     /// Moves the admitted operations from `waiting` to the in-flight list.
-    fn go<'a>(in_flight: &mut VecDeque<(char, Permit<'a>)>, who: char, waiting: &mut VecDeque<Permit<'a>>) {
-        let begins = |permit: &mut Permit<'_>| {
+    fn collect_admitted<'a>(
+        in_flight: &mut VecDeque<(char, Permit<'a>)>,
+        volume: char,
+        waiting: &mut VecDeque<Permit<'a>>,
+    ) {
+        let is_admitted = |permit: &mut Permit<'_>| {
             let state = permit.member.state.borrow();
-            permit.ticket.is_none_or(|ticket| state.waiters[ticket as usize].begins)
+            permit.ticket.is_none_or(|ticket| state.waiters[ticket as usize].is_admitted)
         };
-        while let Some(permit) = waiting.pop_front_if(begins) {
-            in_flight.push_back((who, permit));
+        while let Some(permit) = waiting.pop_front_if(is_admitted) {
+            in_flight.push_back((volume, permit));
         }
     }
 
     #[test]
-    fn queues_take_turns_by_bytes() {
+    fn queues_are_served_round_robin_by_bytes() {
         let share = FairShare::new(32);
         let (large, small) = (share.join(), share.join());
         let first = small.enter(4096, ms(1));
@@ -354,8 +358,8 @@ mod tests {
         let mut small: VecDeque<_> = (0..1024).map(|_| small.enter(4096, ms(1))).collect();
         let (mut in_flight, mut order) = (VecDeque::from([('s', first)]), Vec::new());
         while order.len() < 64 + 680 {
-            go(&mut in_flight, 'L', &mut large);
-            go(&mut in_flight, 's', &mut small);
+            collect_admitted(&mut in_flight, 'L', &mut large);
+            collect_admitted(&mut in_flight, 's', &mut small);
             // Complete in FIFO order.
             order.push(in_flight.pop_front().expect("an operation is in flight").0);
         }
@@ -366,14 +370,14 @@ mod tests {
 
     /// The volume on the hung disk has more operations in flight than the bound.
     #[test]
-    fn a_volume_that_hangs_stops_no_other() {
+    fn a_hung_volume_does_not_block_others() {
         let share = FairShare::new(2);
         let (hangs, other) = (share.join(), share.join());
         let _hung: Vec<_> = (0..5).map(|_| hangs.enter(4096, ms(1))).collect();
         let mut permits: VecDeque<_> = (0..9).map(|_| other.enter(4096, ms(2))).collect();
         let mut in_flight = VecDeque::new();
         for _ in 0..9 {
-            go(&mut in_flight, 'o', &mut permits);
+            collect_admitted(&mut in_flight, 'o', &mut permits);
             assert_eq!(in_flight.len(), 1, "one at a time");
             in_flight.clear();
         }
@@ -386,7 +390,7 @@ mod tests {
         let _first = large.enter(4096, ms(1));
         let in_flight = other.enter(4096, ms(1));
         let largest = large.enter(u64::MAX, ms(1));
-        assert!(largest.waits());
+        assert!(largest.is_queued());
         drop(in_flight);
         assert_eq!(share.waiting(), 0, "the huge operation is admitted");
     }
@@ -398,15 +402,15 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let first = one.enter(0, ms(1));
         let second = other.enter(0, ms(1));
-        let mut waits = Box::pin(one.enter(0, ms(1)).admit());
-        assert!(waits.as_mut().poll(&mut cx).is_pending());
-        drop(waits);
-        let mut waits = pin!(one.enter(0, ms(1)).admit());
-        assert!(waits.as_mut().poll(&mut cx).is_pending());
+        let mut is_queued = Box::pin(one.enter(0, ms(1)).admit());
+        assert!(is_queued.as_mut().poll(&mut cx).is_pending());
+        drop(is_queued);
+        let mut is_queued = pin!(one.enter(0, ms(1)).admit());
+        assert!(is_queued.as_mut().poll(&mut cx).is_pending());
         drop(second);
-        assert!(waits.as_mut().poll(&mut cx).is_pending(), "the volume still has an operation in flight");
+        assert!(is_queued.as_mut().poll(&mut cx).is_pending(), "the volume still has an operation in flight");
         drop(first);
-        assert!(waits.as_mut().poll(&mut cx).is_ready());
+        assert!(is_queued.as_mut().poll(&mut cx).is_ready());
         assert_eq!(share.waiting(), 0);
     }
 }

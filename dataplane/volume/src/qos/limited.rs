@@ -75,7 +75,7 @@ where
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let wait = if self.throttle.is_on() {
+        let wait = if self.throttle.is_enabled() {
             let info = self.volume.info();
             self.throttle.enter(info.id, info.block_size, issuer, &operation)
         } else {
@@ -86,14 +86,14 @@ where
             (!is_withdrawn).then(|| limited.volume.start(issuer, operation))
         };
         let step = match wait {
-            None => begin(self, operation).map_or(Step::Withdrawn, Step::Runs),
-            Some(wait) => Step::Waits(wait, Some((self.clone(), operation))),
+            None => begin(self, operation).map_or(Step::Withdrawn, Step::Running),
+            Some(wait) => Step::Queued(wait, Some((self.clone(), operation))),
         };
         Throttled { step, begin }
     }
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        if self.throttle.is_on() { None } else { self.volume.try_execute(issuer, operation) }
+        if self.throttle.is_enabled() { None } else { self.volume.try_execute(issuer, operation) }
     }
 
     fn abort_queued(&self, issuer: Issuer) {
@@ -111,8 +111,8 @@ struct Throttled<E: Env, V, F, B> {
 }
 
 enum Step<E: Env, V, F> {
-    Waits(Wait<E>, Option<(V, Operation)>),
-    Runs(F),
+    Queued(Wait<E>, Option<(V, Operation)>),
+    Running(F),
     Withdrawn,
 }
 
@@ -129,14 +129,14 @@ where
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { step, begin } = &mut *self;
-        if let Step::Waits(wait, what) = step {
+        if let Step::Queued(wait, deferred) = step {
             if !ready!(wait.poll(cx)) {
                 return Poll::Ready(Err(VolumeError::Aborted));
             }
-            let (volume, operation) = what.take().expect("an operation begins once");
-            *step = begin(&volume, operation).map_or(Step::Withdrawn, Step::Runs);
+            let (volume, operation) = deferred.take().expect("an operation begins once");
+            *step = begin(&volume, operation).map_or(Step::Withdrawn, Step::Running);
         }
-        let Step::Runs(running) = step else { return Poll::Ready(Err(VolumeError::Aborted)) };
+        let Step::Running(running) = step else { return Poll::Ready(Err(VolumeError::Aborted)) };
         Pin::new(running).poll(cx)
     }
 }

@@ -9,7 +9,7 @@ use ashlar_env::Instant;
 use ashlar_env::units::{BlockRange, BlockSize, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Operation};
 
-use super::bucket::{Booking, Bucket, Unit};
+use super::bucket::{Bucket, TokenGrant, Unit};
 
 /// One rate limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub struct ThrottleStats {
 }
 
 impl ThrottleStats {
-    pub(super) fn note(&self, waited: Duration) {
+    pub(super) fn record(&self, waited: Duration) {
         self.operations.fetch_add(1, Ordering::Relaxed);
         self.nanos.fetch_add(u64::try_from(waited.as_nanos()).unwrap_or(u64::MAX), Ordering::Relaxed);
     }
@@ -61,18 +61,18 @@ pub struct Limiter {
 }
 
 impl Limiter {
-    /// Returns the account that replaces `before` with `rates` at `now`; `before` itself if the rates are
+    /// Returns the limiter that replaces `before` with `rates` at `now`; `before` itself if the rates are
     /// equal.
     #[must_use]
     pub fn updated(rates: RateLimits, before: Option<&Arc<Self>>, now: Instant) -> Arc<Self> {
         if let Some(before) = before.filter(|before| before.rates == rates) {
             return Arc::clone(before);
         }
-        let make = |unit, scale: Option<RateLimit>, old: Option<&Bucket>| {
-            let scale = scale?;
-            let bucket = Bucket::new(unit, scale.rate, scale.burst, now);
+        let make = |unit, limit: Option<RateLimit>, old: Option<&Bucket>| {
+            let limit = limit?;
+            let bucket = Bucket::new(unit, limit.rate, limit.burst, now);
             Some(match old {
-                Some(old) => bucket.not_above(old, now),
+                Some(old) => bucket.capped_at_level_of(old, now),
                 None => bucket,
             })
         };
@@ -84,29 +84,30 @@ impl Limiter {
         })
     }
 
-    pub(super) fn book(&self, cost: Cost, now: Instant) -> Booked {
-        let ios = self.ios.as_ref().map(|bucket| bucket.book(1, now));
-        let bytes = self.bytes.as_ref().filter(|_| cost.bytes > 0).map(|bucket| bucket.book(cost.bytes, now));
-        let ready = ios.iter().chain(&bytes).map(|booking| booking.ready).max();
-        Booked { ready: ready.unwrap_or(now), ios, bytes }
+    pub(super) fn reserve(&self, cost: Cost, now: Instant) -> Grants {
+        let ios = self.ios.as_ref().map(|bucket| bucket.reserve(1, now));
+        let bytes =
+            self.bytes.as_ref().filter(|_| cost.bytes > 0).map(|bucket| bucket.reserve(cost.bytes, now));
+        let ready = ios.iter().chain(&bytes).map(|grant| grant.ready).max();
+        Grants { ready: ready.unwrap_or(now), ios, bytes }
     }
 
-    pub(super) fn give_back(&self, booked: Booked, now: Instant) {
-        let books = [(&self.ios, booked.ios), (&self.bytes, booked.bytes)];
-        for (bucket, booking) in books {
-            if let (Some(bucket), Some(booking)) = (bucket, booking) {
-                bucket.give_back(booking, now);
+    pub(super) fn refund(&self, grants: Grants, now: Instant) {
+        let pairs = [(&self.ios, grants.ios), (&self.bytes, grants.bytes)];
+        for (bucket, grant) in pairs {
+            if let (Some(bucket), Some(grant)) = (bucket, grant) {
+                bucket.refund(grant, now);
             }
         }
     }
 }
 
-/// One operation's bookings in an account's buckets.
+/// One operation's grants in a limiter's buckets.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Booked {
+pub(super) struct Grants {
     pub ready: Instant,
-    ios: Option<Booking>,
-    bytes: Option<Booking>,
+    ios: Option<TokenGrant>,
+    bytes: Option<TokenGrant>,
 }
 
 /// All rate limits of the node.
@@ -114,7 +115,7 @@ pub(super) struct Booked {
 pub struct Limits {
     /// Per-volume limits.
     pub volumes: BTreeMap<VolumeId, Arc<Limiter>>,
-    /// Per-host limits. A host with two names has two entries that share one account.
+    /// Per-host limits. A host with two names has two entries that share one limiter.
     pub hosts: BTreeMap<InitiatorKey, Arc<Limiter>>,
 }
 

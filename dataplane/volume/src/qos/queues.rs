@@ -1,5 +1,5 @@
 //! The throttled operations of one reactor, in one FIFO queue per (volume, host) pair. The head of each queue
-//! has booked its tokens, so queues are served in booking order and none starves.
+//! has reserved its tokens, so queues are served in grant order and none starves.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use ashlar_env::Instant;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{InitiatorKey, Issuer, WritePolicy};
 
-use super::limits::{Booked, Cost, Limiter, Limits};
+use super::limits::{Cost, Grants, Limiter, Limits};
 
 /// An index into the table of waiters.
 pub(super) type Ticket = u32;
@@ -31,7 +31,7 @@ pub(super) struct Origin {
 }
 
 struct Waiter {
-    fate: WaitState,
+    state: WaitState,
     origin: Origin,
     cost: Cost,
     since: Instant,
@@ -41,39 +41,39 @@ struct Waiter {
 struct WaitQueue {
     volume: VolumeId,
     initiator: InitiatorKey,
-    accounts: [Option<Arc<Limiter>>; 2],
-    /// The head operation's bookings in `accounts`.
-    booked: [Option<Booked>; 2],
+    limiters: [Option<Arc<Limiter>>; 2],
+    /// The head operation's grants in `limiters`.
+    grants: [Option<Grants>; 2],
     ready: Instant,
     queue: VecDeque<Ticket>,
 }
 
 impl WaitQueue {
-    fn book(&mut self, cost: Cost, now: Instant) {
+    fn reserve(&mut self, cost: Cost, now: Instant) {
         self.ready = now;
-        for (account, booked) in self.accounts.iter().zip(&mut self.booked) {
-            *booked = account.as_ref().map(|account| account.book(cost, now));
-            self.ready = booked.iter().map(|booked| booked.ready).fold(self.ready, Ord::max);
+        for (limiter, grants) in self.limiters.iter().zip(&mut self.grants) {
+            *grants = limiter.as_ref().map(|limiter| limiter.reserve(cost, now));
+            self.ready = grants.iter().map(|grants| grants.ready).fold(self.ready, Ord::max);
         }
     }
 
-    fn give_back(&mut self, now: Instant) {
-        for (account, booked) in self.accounts.iter().zip(&mut self.booked) {
-            if let (Some(account), Some(booked)) = (account, booked.take()) {
-                account.give_back(booked, now);
+    fn refund(&mut self, now: Instant) {
+        for (limiter, grants) in self.limiters.iter().zip(&mut self.grants) {
+            if let (Some(limiter), Some(grants)) = (limiter, grants.take()) {
+                limiter.refund(grants, now);
             }
         }
     }
 
-    /// Returns the account whose limit delays the head operation the longest.
-    fn limiting_account(&self) -> Option<&Arc<Limiter>> {
-        let both = self.accounts.iter().zip(&self.booked);
-        let ready = both.filter_map(|(account, booked)| Some((booked.as_ref()?.ready, account.as_ref()?)));
-        ready.max_by_key(|(ready, _)| *ready).map(|(_, account)| account)
+    /// Returns the limiter whose limit delays the head operation the longest.
+    fn slowest_limiter(&self) -> Option<&Arc<Limiter>> {
+        let both = self.limiters.iter().zip(&self.grants);
+        let ready = both.filter_map(|(limiter, grants)| Some((grants.as_ref()?.ready, limiter.as_ref()?)));
+        ready.max_by_key(|(ready, _)| *ready).map(|(_, limiter)| limiter)
     }
 }
 
-fn accounts(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Option<Arc<Limiter>>; 2] {
+fn limiters(limits: &Limits, volume: VolumeId, initiator: InitiatorKey) -> [Option<Arc<Limiter>>; 2] {
     [limits.hosts.get(&initiator).cloned(), limits.volumes.get(&volume).cloned()]
 }
 
@@ -85,30 +85,30 @@ pub(super) struct WaitQueues {
     waiters: Vec<Option<Waiter>>,
     free: Vec<Ticket>,
     /// Issuers whose writes are paused or aborted.
-    held: Vec<(Issuer, WritePolicy)>,
+    policies: Vec<(Issuer, WritePolicy)>,
 }
 
 impl WaitQueues {
     /// Returns true if any limit is set or any issuer's writes are paused or aborted.
     pub fn may_wait(&self) -> bool {
-        !self.limits.is_empty() || !self.held.is_empty()
+        !self.limits.is_empty() || !self.policies.is_empty()
     }
 
     /// Returns `None` if the operation may start now, otherwise a ticket to wait on.
     pub fn enter(&mut self, origin: Origin, cost: Cost, now: Instant) -> Option<Ticket> {
-        let line = self.queue_of(origin, cost, now);
-        if line.is_none() && self.write_policy(origin) == WritePolicy::Run {
+        let wait_queue = self.queue_of(origin, cost, now);
+        if wait_queue.is_none() && self.write_policy(origin) == WritePolicy::Run {
             return None;
         }
-        let fate = if line.is_some() { WaitState::Waiting } else { WaitState::Admitted };
-        let waiter = Waiter { fate, origin, cost, since: now, waker: None };
+        let state = if wait_queue.is_some() { WaitState::Waiting } else { WaitState::Admitted };
+        let waiter = Waiter { state, origin, cost, since: now, waker: None };
         let ticket = self.free.pop().unwrap_or_else(|| {
             self.waiters.push(None);
             self.waiters.len() as Ticket - 1
         });
         self.waiters[ticket as usize] = Some(waiter);
-        if let Some(line) = line {
-            self.queues[line].queue.push_back(ticket);
+        if let Some(wait_queue) = wait_queue {
+            self.queues[wait_queue].queue.push_back(ticket);
         }
         Some(ticket)
     }
@@ -116,27 +116,30 @@ impl WaitQueues {
     /// Returns the index of the queue in which the operation must wait, or `None` if it need not wait.
     fn queue_of(&mut self, origin: Origin, cost: Cost, now: Instant) -> Option<usize> {
         let (volume, initiator) = (origin.volume, origin.issuer.initiator);
-        let found = self.queues.iter().position(|line| line.volume == volume && line.initiator == initiator);
+        let found = self
+            .queues
+            .iter()
+            .position(|wait_queue| wait_queue.volume == volume && wait_queue.initiator == initiator);
         if found.is_some() {
             return found;
         }
-        let accounts = accounts(&self.limits, volume, initiator);
-        if accounts.iter().all(Option::is_none) {
+        let limiters = limiters(&self.limits, volume, initiator);
+        if limiters.iter().all(Option::is_none) {
             return None;
         }
         let queue = VecDeque::new();
-        let mut line = WaitQueue { volume, initiator, accounts, booked: [None; 2], ready: now, queue };
-        line.book(cost, now);
-        if line.ready <= now {
+        let mut wait_queue = WaitQueue { volume, initiator, limiters, grants: [None; 2], ready: now, queue };
+        wait_queue.reserve(cost, now);
+        if wait_queue.ready <= now {
             return None;
         }
-        self.queues.push(line);
+        self.queues.push(wait_queue);
         Some(self.queues.len() - 1)
     }
 
     fn write_policy(&self, origin: Origin) -> WritePolicy {
-        let found = self.held.iter().find(|(by, _)| origin.is_write && by.pauses(origin.issuer));
-        found.map_or(WritePolicy::Run, |(_, fate)| *fate)
+        let found = self.policies.iter().find(|(by, _)| origin.is_write && by.pauses(origin.issuer));
+        found.map_or(WritePolicy::Run, |(_, state)| *state)
     }
 
     fn waiter(&mut self, ticket: Ticket) -> &mut Waiter {
@@ -148,29 +151,28 @@ impl WaitQueues {
         let origin = self.waiter(ticket).origin;
         let write_policy = self.write_policy(origin);
         let waiter = self.waiter(ticket);
-        let fate = match write_policy {
+        let state = match write_policy {
             WritePolicy::Abort => WaitState::Aborted,
-            WritePolicy::Pause if waiter.fate == WaitState::Admitted => WaitState::Waiting,
-            _ => waiter.fate,
+            WritePolicy::Pause if waiter.state == WaitState::Admitted => WaitState::Waiting,
+            _ => waiter.state,
         };
-        if fate == WaitState::Waiting {
+        if state == WaitState::Waiting {
             waiter.waker = Some(waker.clone());
         }
-        fate
+        state
     }
 
     /// Pauses, aborts or resumes the writes of the issuer's host queue. Returns the wakers to call.
-    pub fn set_write_policy(&mut self, issuer: Issuer, fate: WritePolicy) -> Vec<Waker> {
-        self.held.retain(|(by, _)| (by.session, by.queue) != (issuer.session, issuer.queue));
-        if fate != WritePolicy::Run {
-            self.held.push((issuer, fate));
+    pub fn set_write_policy(&mut self, issuer: Issuer, state: WritePolicy) -> Vec<Waker> {
+        self.policies.retain(|(by, _)| (by.session, by.queue) != (issuer.session, issuer.queue));
+        if state != WritePolicy::Run {
+            self.policies.push((issuer, state));
         }
-        if fate == WritePolicy::Pause {
+        if state == WritePolicy::Pause {
             return Vec::new();
         }
-        let concerned =
-            self.waiters.iter_mut().flatten().filter(|waiter| issuer.pauses(waiter.origin.issuer));
-        concerned.filter_map(|waiter| waiter.waker.take()).collect()
+        let affected = self.waiters.iter_mut().flatten().filter(|waiter| issuer.pauses(waiter.origin.issuer));
+        affected.filter_map(|waiter| waiter.waker.take()).collect()
     }
 
     /// Returns true if no ticket is outstanding.
@@ -182,90 +184,94 @@ impl WaitQueues {
     pub fn leave(&mut self, ticket: Ticket, now: Instant) {
         let waiter = self.waiters[ticket as usize].take().expect("a ticket is released once");
         self.free.push(ticket);
-        if waiter.fate == WaitState::Waiting {
-            self.unqueue(|of| of == ticket, now);
+        if waiter.state == WaitState::Waiting {
+            self.dequeue(|of| of == ticket, now);
         }
     }
 
     /// Removes the matching tickets from their queues. A removed head's tokens are refunded.
-    fn unqueue(&mut self, goes: impl Fn(Ticket) -> bool, now: Instant) {
-        for line in &mut self.queues {
-            let Some(&head) = line.queue.front() else { continue };
-            line.queue.retain(|&ticket| !goes(ticket));
-            if goes(head) {
-                line.give_back(now);
-                if let Some(&next) = line.queue.front() {
+    fn dequeue(&mut self, is_selected: impl Fn(Ticket) -> bool, now: Instant) {
+        for wait_queue in &mut self.queues {
+            let Some(&head) = wait_queue.queue.front() else { continue };
+            wait_queue.queue.retain(|&ticket| !is_selected(ticket));
+            if is_selected(head) {
+                wait_queue.refund(now);
+                if let Some(&next) = wait_queue.queue.front() {
                     let next = self.waiters[next as usize].as_ref().expect("a queued ticket has a waiter");
-                    line.book(next.cost, now);
+                    wait_queue.reserve(next.cost, now);
                 }
             }
         }
-        self.queues.retain(|line| !line.queue.is_empty());
+        self.queues.retain(|wait_queue| !wait_queue.queue.is_empty());
     }
 
     /// Aborts the operations from the issuer's host queue to `volume` that have not started, even if already
     /// admitted. Returns the wakers to call.
     pub fn abort_queued(&mut self, volume: VolumeId, issuer: Issuer, now: Instant) -> Vec<Waker> {
-        let goes = |waiter: &Waiter| waiter.origin.volume == volume && issuer.aborts(waiter.origin.issuer);
+        let is_selected =
+            |waiter: &Waiter| waiter.origin.volume == volume && issuer.aborts(waiter.origin.issuer);
         let waiters = (0..).zip(&self.waiters);
-        let gone = waiters.filter(|(_, waiter)| waiter.as_ref().is_some_and(goes));
-        let gone: Vec<Ticket> = gone.map(|(ticket, _)| ticket).collect();
-        if gone.is_empty() {
+        let aborted = waiters.filter(|(_, waiter)| waiter.as_ref().is_some_and(is_selected));
+        let aborted: Vec<Ticket> = aborted.map(|(ticket, _)| ticket).collect();
+        if aborted.is_empty() {
             return Vec::new();
         }
-        self.unqueue(|ticket| gone.contains(&ticket), now);
+        self.dequeue(|ticket| aborted.contains(&ticket), now);
         let end = |ticket: &Ticket| {
             let waiter = self.waiter(*ticket);
-            waiter.fate = WaitState::Aborted;
+            waiter.state = WaitState::Aborted;
             waiter.waker.take()
         };
-        gone.iter().filter_map(end).collect()
+        aborted.iter().filter_map(end).collect()
     }
 
     /// Applies new limits, also to queued operations.
-    pub fn follow(&mut self, limits: Arc<Limits>, now: Instant) {
-        for line in &mut self.queues {
-            line.give_back(now);
+    pub fn set_limits(&mut self, limits: Arc<Limits>, now: Instant) {
+        for wait_queue in &mut self.queues {
+            wait_queue.refund(now);
         }
         self.limits = limits;
-        for line in &mut self.queues {
-            line.accounts = accounts(&self.limits, line.volume, line.initiator);
-            let head = *line.queue.front().expect("empty queues are removed");
+        for wait_queue in &mut self.queues {
+            wait_queue.limiters = limiters(&self.limits, wait_queue.volume, wait_queue.initiator);
+            let head = *wait_queue.queue.front().expect("empty queues are removed");
             let head = self.waiters[head as usize].as_ref().expect("a queued ticket has a waiter");
-            line.book(head.cost, now);
+            wait_queue.reserve(head.cost, now);
         }
     }
 
     /// Admits all operations that are due at `now` and collects their wakers.
     pub fn advance(&mut self, now: Instant, wakers: &mut Vec<Waker>) {
-        // Always serve the queue whose head was due first; bookings made in this loop are due later.
-        while let Some(line) =
-            self.queues.iter_mut().filter(|line| line.ready <= now).min_by_key(|line| line.ready)
+        // Always serve the queue whose head was due first; grants made in this loop are due later.
+        while let Some(wait_queue) = self
+            .queues
+            .iter_mut()
+            .filter(|wait_queue| wait_queue.ready <= now)
+            .min_by_key(|wait_queue| wait_queue.ready)
         {
-            let ticket = line.queue.pop_front().expect("empty queues are removed");
+            let ticket = wait_queue.queue.pop_front().expect("empty queues are removed");
             let waiter = self.waiters[ticket as usize].as_mut().expect("a queued ticket has a waiter");
-            waiter.fate = WaitState::Admitted;
+            waiter.state = WaitState::Admitted;
             wakers.extend(waiter.waker.take());
-            if let Some(account) = line.limiting_account() {
-                account.waits.note(now.since(waiter.since));
+            if let Some(limiter) = wait_queue.slowest_limiter() {
+                limiter.waits.record(now.since(waiter.since));
             }
-            match line.queue.front() {
+            match wait_queue.queue.front() {
                 Some(&next) => {
                     let next = self.waiters[next as usize].as_ref().expect("a queued ticket has a waiter");
-                    line.book(next.cost, now);
+                    wait_queue.reserve(next.cost, now);
                 }
-                None => self.queues.retain(|line| !line.queue.is_empty()),
+                None => self.queues.retain(|wait_queue| !wait_queue.queue.is_empty()),
             }
         }
     }
 
     /// Returns the time at which the next operation is due.
     pub fn next(&self) -> Option<Instant> {
-        self.queues.iter().map(|line| line.ready).min()
+        self.queues.iter().map(|wait_queue| wait_queue.ready).min()
     }
 
     /// Returns the number of queued operations.
     pub fn waiting(&self) -> usize {
-        self.queues.iter().map(|line| line.queue.len()).sum()
+        self.queues.iter().map(|wait_queue| wait_queue.queue.len()).sum()
     }
 }

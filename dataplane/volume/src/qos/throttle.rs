@@ -17,7 +17,7 @@ use super::queues::{Origin, Ticket, WaitQueues, WaitState};
 
 /// The minimum timer interval. Operations that become due within it start together. No throughput is lost as
 /// long as the burst exceeds the tokens earned in this interval.
-const PAUSE: Duration = Duration::from_micros(50);
+const TIMER_INTERVAL_MIN: Duration = Duration::from_micros(50);
 
 /// The throttle of a reactor. Clones refer to the same throttle.
 pub struct Throttle<E> {
@@ -33,7 +33,7 @@ impl<E> Clone for Throttle<E> {
 struct Inner<E> {
     env: E,
     /// True if any operation may have to wait. The fast path reads only this field.
-    any: Cell<bool>,
+    is_enabled: Cell<bool>,
     queues: RefCell<WaitQueues>,
     /// Wakes the timer task, once it has been spawned.
     waker: Cell<Option<Waker>>,
@@ -46,7 +46,7 @@ impl<E: Env> Throttle<E> {
     pub fn new(env: E) -> Self {
         let inner = Inner {
             env,
-            any: Cell::new(false),
+            is_enabled: Cell::new(false),
             queues: RefCell::default(),
             waker: Cell::default(),
             spawned: Cell::new(false),
@@ -56,7 +56,7 @@ impl<E: Env> Throttle<E> {
 
     /// Applies new limits immediately, also to queued operations.
     pub fn set(&self, limits: Arc<Limits>) {
-        self.inner.queues.borrow_mut().follow(limits, self.inner.env.now());
+        self.inner.queues.borrow_mut().set_limits(limits, self.inner.env.now());
         self.inner.refresh_enabled();
         self.inner.advance();
         self.inner.wake();
@@ -87,8 +87,8 @@ impl<E: Env> Throttle<E> {
     }
 
     /// Returns true if any operation may have to wait.
-    pub(super) fn is_on(&self) -> bool {
-        self.inner.any.get()
+    pub(super) fn is_enabled(&self) -> bool {
+        self.inner.is_enabled.get()
     }
 
     /// Returns `None` if the operation may start now, otherwise a handle to wait on.
@@ -113,7 +113,7 @@ impl<E: Env> Throttle<E> {
 
 impl<E: Env> Inner<E> {
     fn refresh_enabled(&self) {
-        self.any.set(self.queues.borrow().may_wait());
+        self.is_enabled.set(self.queues.borrow().may_wait());
     }
 
     fn wake(&self) {
@@ -147,9 +147,9 @@ async fn run<E: Env>(inner: Weak<Inner<E>>) {
                 sleep = None;
                 return Poll::Pending;
             };
-            let next = next.max(inner.env.now().plus(PAUSE));
-            let fits = sleep.as_ref().is_some_and(|(until, _)| *until <= next);
-            if !fits {
+            let next = next.max(inner.env.now().plus(TIMER_INTERVAL_MIN));
+            let is_armed = sleep.as_ref().is_some_and(|(until, _)| *until <= next);
+            if !is_armed {
                 sleep = Some((next, Box::pin(inner.env.sleep_until(next))));
             }
             let Some((_, timer)) = &mut sleep else { return Poll::Pending };

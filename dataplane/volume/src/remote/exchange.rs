@@ -17,7 +17,7 @@ use super::client::Client;
 use super::{MeshMessage, Remote, VolumeMessage};
 
 /// Messages received per time slice, before yielding to other tasks.
-const TURN_MESSAGES_MAX: usize = 128;
+const SLICE_MESSAGES_MAX: usize = 128;
 
 /// The bounds of a reactor's exchange.
 #[derive(Clone, Copy, Debug)]
@@ -130,7 +130,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
     /// to `events`. Spawn it once, as a task.
     pub async fn run(self, mut events: impl FnMut(Event<M>)) {
         let mut serving = Slots::new(self.shared.limits.serving_max);
-        let mut line = VecDeque::new();
+        let mut backlog = VecDeque::new();
         let mut start = |request: Request| {
             let Request { from, call, volume, issuer, operation } = request;
             let volume = self.shared.volumes.borrow().get(&volume).cloned();
@@ -142,15 +142,15 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
                 (from, call, result)
             }
         };
-        poll_fn(|cx| self.turn(cx, &mut serving, &mut line, &mut start, &mut events)).await
+        poll_fn(|cx| self.poll_once(cx, &mut serving, &mut backlog, &mut start, &mut events)).await
     }
 
     /// Does all work that is currently possible. Always returns `Pending`.
-    fn turn<F>(
+    fn poll_once<F>(
         &self,
         cx: &mut Context<'_>,
         serving: &mut Slots<F>,
-        line: &mut VecDeque<Request>,
+        backlog: &mut VecDeque<Request>,
         start: &mut impl FnMut(Request) -> F,
         events: &mut impl FnMut(Event<M>),
     ) -> Poll<()>
@@ -160,9 +160,9 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         self.shared.waker.set(Some(cx.waker().clone()));
         let mut received = 0;
         while let Poll::Ready((from, message)) = self.shared.client.mesh().poll_recv(cx) {
-            self.receive(from, message, line, events);
+            self.receive(from, message, backlog, events);
             while !serving.is_full()
-                && let Some(request) = line.pop_front()
+                && let Some(request) = backlog.pop_front()
             {
                 let id = serving.insert(start(request)).unwrap_or_else(|_| unreachable!("a slot is free"));
                 if let Poll::Ready(done) = serving.poll_one(id, cx) {
@@ -170,19 +170,19 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
                 }
             }
             received += 1;
-            if received == TURN_MESSAGES_MAX {
+            if received == SLICE_MESSAGES_MAX {
                 cx.waker().wake_by_ref();
                 break;
             }
         }
         while let Poll::Ready(Some((_, done))) = serving.poll_next(cx) {
             self.reply(done);
-            if let Some(request) = line.pop_front() {
+            if let Some(request) = backlog.pop_front() {
                 // The next poll starts it.
                 serving.insert(start(request)).unwrap_or_else(|_| unreachable!("a slot was just freed"));
             }
         }
-        self.send_rest(cx);
+        self.flush_unsent(cx);
         Poll::Pending
     }
 
@@ -190,12 +190,12 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         &self,
         from: ReactorId,
         message: M,
-        line: &mut VecDeque<Request>,
+        backlog: &mut VecDeque<Request>,
         events: &mut impl FnMut(Event<M>),
     ) {
         match message.try_into() {
             Ok(VolumeMessage::Request { call, volume, issuer, operation }) => {
-                line.push_back(Request { from, call, volume, issuer, operation });
+                backlog.push_back(Request { from, call, volume, issuer, operation });
             }
             Ok(VolumeMessage::Reply { call, result }) => {
                 // A reply that matches no pending call is ignored.
@@ -214,7 +214,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         self.send(to, VolumeMessage::Reply { call, result });
     }
 
-    /// Sends a message, or queues it for [`Self::send_rest`] if the link is full. Order is preserved.
+    /// Sends a message, or queues it for [`Self::flush_unsent`] if the link is full. Order is preserved.
     fn send(&self, to: ReactorId, message: VolumeMessage) {
         let unsent = &mut self.shared.unsent.borrow_mut()[usize::from(to.0)];
         if !unsent.is_empty() {
@@ -224,7 +224,7 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         }
     }
 
-    fn send_rest(&self, cx: &mut Context<'_>) {
+    fn flush_unsent(&self, cx: &mut Context<'_>) {
         let mesh = self.shared.client.mesh();
         for (to, unsent) in self.shared.unsent.borrow_mut().iter_mut().enumerate() {
             let to = ReactorId(to as u16);

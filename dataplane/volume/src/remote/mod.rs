@@ -24,7 +24,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Volume, VolumeError};
 
-use crate::any::Executes;
+use crate::any::OperationFuture;
 use client::Client;
 pub use exchange::{Event, Exchange, Limits};
 
@@ -83,7 +83,7 @@ impl<X: Mesh<M>, M: MeshMessage> Remote<X, M> {
     }
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<X, M> {
+    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<X, M> {
         let volume = self.info.get().id;
         let step = Step::Open { volume, issuer, operation };
         RemoteCall { client: Rc::clone(&self.client), home: self.home, step }
@@ -120,7 +120,7 @@ enum Step<M> {
     /// Waiting for the reply.
     Wait { id: CallId },
     /// Completed.
-    Ended,
+    Done,
 }
 
 // No field is structurally pinned.
@@ -133,7 +133,7 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
         let Self { client, home, step } = &mut *self;
         if let Step::Open { .. } = step {
             let call = ready!(client.poll_open(cx));
-            let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Ended) else {
+            let Step::Open { volume, issuer, operation } = std::mem::replace(step, Step::Done) else {
                 unreachable!("matched above")
             };
             let request = VolumeMessage::Request { call, volume, issuer, operation };
@@ -144,9 +144,9 @@ impl<X: Mesh<M>, M: MeshMessage> Future for RemoteCall<X, M> {
             *step = Step::Wait { id: *id };
         }
         let Step::Wait { id } = step else { panic!("polled after completion") };
-        let answer = ready!(client.calls.poll_result(cx, *id));
-        *step = Step::Ended;
-        Poll::Ready(answer)
+        let result = ready!(client.calls.poll_result(cx, *id));
+        *step = Step::Done;
+        Poll::Ready(result)
     }
 }
 
@@ -155,7 +155,7 @@ impl<X: Mesh<M>, M: MeshMessage> Drop for RemoteCall<X, M> {
         match self.step {
             Step::Send { id, .. } => self.client.calls.cancel(id),
             Step::Wait { id } => self.client.calls.abandon(id),
-            Step::Open { .. } | Step::Ended => {}
+            Step::Open { .. } | Step::Done => {}
         }
     }
 }

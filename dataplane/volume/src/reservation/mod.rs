@@ -93,7 +93,7 @@ pub(crate) const fn all_registrants_hold(kind: ReservationType) -> bool {
 }
 
 /// Returns true if the type grants access to registrants, who must then be notified of its release.
-pub(crate) const fn concerns_registrants(kind: ReservationType) -> bool {
+pub(crate) const fn admits_registrants(kind: ReservationType) -> bool {
     use ReservationType as T;
     !matches!(kind, T::WriteExclusive | T::ExclusiveAccess)
 }
@@ -169,12 +169,12 @@ impl Reservations {
     }
 
     /// Returns true if any reservation is held, so that commands need an access check.
-    pub(crate) fn excludes(&self) -> bool {
+    pub(crate) fn is_reserved(&self) -> bool {
         self.held.is_some() || self.unit.is_some()
     }
 
     /// Returns true if both states have the same stored form.
-    pub(crate) fn is_stored_like(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_record(&self, other: &Self) -> bool {
         let kept = |state: &Self| (state.generation, state.persist, state.held);
         kept(self) == kept(other) && self.registrants == other.registrants
     }
@@ -212,7 +212,7 @@ impl Reservations {
         })
     }
 
-    fn count(&mut self) {
+    fn bump_generation(&mut self) {
         self.generation = self.generation.wrapping_add(1);
     }
 
@@ -233,7 +233,7 @@ impl Reservations {
             Ok(_) => {}
             Err(at) => self.insert(at, Registration { host, key, nexus: None })?,
         }
-        Ok(self.registered(persist))
+        Ok(self.finish_register(persist))
     }
 
     fn replace(
@@ -254,12 +254,12 @@ impl Reservations {
             }
             _ => return Err(VolumeError::ReservationConflict),
         }
-        Ok(self.registered(persist))
+        Ok(self.finish_register(persist))
     }
 
     /// Completes a register action: increments the generation and updates persistence.
-    pub(crate) fn registered(&mut self, persist: Option<bool>) -> Effect {
-        self.count();
+    pub(crate) fn finish_register(&mut self, persist: Option<bool>) -> Effect {
+        self.bump_generation();
         self.persist = persist.unwrap_or(self.persist);
         Effect { changed: true, ..Effect::default() }
     }
@@ -275,12 +275,12 @@ impl Reservations {
             Ok(at) if ignore_key || self.registrants[at].key == key => at,
             _ => return Err(VolumeError::ReservationConflict),
         };
-        Ok(self.removed(at, persist))
+        Ok(self.finish_unregister(at, persist))
     }
 
     /// Completes an unregister action by removing the registrant at index `at`.
-    pub(crate) fn removed(&mut self, at: usize, persist: Option<bool>) -> Effect {
-        let mut effect = self.registered(persist);
+    pub(crate) fn finish_unregister(&mut self, at: usize, persist: Option<bool>) -> Effect {
+        let mut effect = self.finish_register(persist);
         let host = self.registrants.remove(at).host;
         if let Some(held) = self.held {
             let ends = match held.holder {
@@ -338,7 +338,7 @@ impl Reservations {
             return Err(VolumeError::ReservationConflict);
         }
         self.registrants.retain(|registrant| !is_victim(registrant));
-        self.count();
+        self.bump_generation();
         let mut notices: Vec<(HostId, NoticeKind)> = victims
             .iter()
             .filter(|&&victim| victim != host)
@@ -378,12 +378,12 @@ impl Reservations {
         let notices = self.notices_for_others(host, NoticeKind::ReservationPreempted).collect();
         self.registrants.clear();
         self.held = None;
-        self.count();
+        self.bump_generation();
         Ok(Effect { changed: true, notices, to_abort: Vec::new() })
     }
 
     fn released_notices(&self, by: HostId, kind: ReservationType) -> Vec<(HostId, NoticeKind)> {
-        if !concerns_registrants(kind) {
+        if !admits_registrants(kind) {
             return Vec::new();
         }
         self.notices_for_others(by, NoticeKind::ReservationReleased).collect()

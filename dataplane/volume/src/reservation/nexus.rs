@@ -9,7 +9,7 @@ use ashlar_env::reservation::{HostId, Nexus, NexusAction};
 use ashlar_env::volume::Issuer;
 
 use crate::reservation::{
-    Effect, Held, Registration, Reservations, UnitHolder, all_registrants_hold, concerns_registrants,
+    Effect, Held, Registration, Reservations, UnitHolder, admits_registrants, all_registrants_hold,
 };
 
 /// The effect of a state change that needs no notifications or aborts.
@@ -59,47 +59,49 @@ impl Reservations {
         }
     }
 
-    fn register_nexus(&mut self, host: HostId, ask: &Register<'_>) -> Result<Effect, VolumeError> {
-        if ask.nexus.host() != host {
+    fn register_nexus(&mut self, host: HostId, request: &Register<'_>) -> Result<Effect, VolumeError> {
+        if request.nexus.host() != host {
             return Err(VolumeError::Invalid);
         }
-        let persist = Some(ask.persist);
+        let persist = Some(request.persist);
         match self.find(host) {
-            Ok(at) if !ask.ignore_key && self.registrants[at].key != ask.key => {
+            Ok(at) if !request.ignore_key && self.registrants[at].key != request.key => {
                 return Err(VolumeError::ReservationConflict);
             }
-            Err(_) if !ask.ignore_key && ask.key != 0 => return Err(VolumeError::ReservationConflict),
-            Ok(at) if ask.new_key == 0 => return Ok(self.removed(at, persist)),
-            Err(_) if ask.new_key == 0 => return Ok(Effect::default()),
-            Ok(at) => {
-                self.registrants[at].key = ask.new_key;
-                self.registrants[at].nexus = Some(Arc::clone(ask.nexus));
+            Err(_) if !request.ignore_key && request.key != 0 => {
+                return Err(VolumeError::ReservationConflict);
             }
-            Err(at) => self.insert(at, registration(ask.nexus, ask.new_key))?,
+            Ok(at) if request.new_key == 0 => return Ok(self.finish_unregister(at, persist)),
+            Err(_) if request.new_key == 0 => return Ok(Effect::default()),
+            Ok(at) => {
+                self.registrants[at].key = request.new_key;
+                self.registrants[at].nexus = Some(Arc::clone(request.nexus));
+            }
+            Err(at) => self.insert(at, registration(request.nexus, request.new_key))?,
         }
-        Ok(self.registered(persist))
+        Ok(self.finish_register(persist))
     }
 
-    fn move_to(&mut self, host: HostId, ask: &Move<'_>) -> Result<Effect, VolumeError> {
-        self.check_key(host, ask.key)?;
+    fn move_to(&mut self, host: HostId, request: &Move<'_>) -> Result<Effect, VolumeError> {
+        self.check_key(host, request.key)?;
         let kind = match self.held {
             Some(held) if held.holder == Some(host) && !all_registrants_hold(held.kind) => held.kind,
             _ => return Err(VolumeError::ReservationConflict),
         };
-        let to = ask.to.host();
-        if ask.new_key == 0 || to == host {
+        let to = request.to.host();
+        if request.new_key == 0 || to == host {
             return Err(VolumeError::Invalid);
         }
         match self.find(to) {
-            Ok(at) => self.registrants[at].key = ask.new_key,
-            Err(at) => self.insert(at, registration(ask.to, ask.new_key))?,
+            Ok(at) => self.registrants[at].key = request.new_key,
+            Err(at) => self.insert(at, registration(request.to, request.new_key))?,
         }
         self.held = Some(Held { kind, holder: Some(to) });
-        if ask.unregister {
+        if request.unregister {
             let at = self.find(host).expect("its key was checked");
             self.registrants.remove(at);
         }
-        Ok(self.registered(Some(ask.persist)))
+        Ok(self.finish_register(Some(request.persist)))
     }
 
     /// Returns the result of RESERVE or RELEASE while registrants exist: no effect for hosts that share the
@@ -109,7 +111,7 @@ impl Reservations {
             return None;
         }
         let shares =
-            self.held.is_some_and(|held| concerns_registrants(held.kind)) && self.key_of(host).is_some();
+            self.held.is_some_and(|held| admits_registrants(held.kind)) && self.key_of(host).is_some();
         let tolerated = shares || self.is_holder(host);
         Some(if tolerated { Ok(Effect::default()) } else { Err(VolumeError::ReservationConflict) })
     }

@@ -16,7 +16,7 @@ use crate::reservation::{Access, Effect, Reservations};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     /// the store does not support persistence through power loss
-    #[error("reservations of this volume cannot be kept through power loss")]
+    #[error("this volume does not support reservations that persist through power loss")]
     Unsupported,
     /// the store is full
     #[error("no space is left to store the reservation state")]
@@ -78,7 +78,7 @@ const LOCK_RANGE: BlockRange = BlockRange::new(Lba(0), 1).expect("one block is a
 impl<S: ReservationStore> ReservationManager<S> {
     pub(crate) fn new(volume: VolumeId, shared: SharedReservations, store: S) -> Self {
         let volume = shared.volume(volume);
-        Self { volume, state: CachedReservations::of(shared), lock: RangeLock::default(), store }
+        Self { volume, state: CachedReservations::new(shared), lock: RangeLock::default(), store }
     }
 
     /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
@@ -92,7 +92,7 @@ impl<S: ReservationStore> ReservationManager<S> {
     }
 
     /// Executes a host's reservation action; see [`Self::change`].
-    pub(crate) async fn act(
+    pub(crate) async fn execute(
         &self,
         host: HostId,
         action: ReservationAction,
@@ -107,7 +107,7 @@ impl<S: ReservationStore> ReservationManager<S> {
     }
 
     /// Executes a SCSI nexus's reservation action; see [`Self::change`].
-    pub(crate) async fn act_nexus(
+    pub(crate) async fn execute_nexus(
         &self,
         issuer: Issuer,
         action: &NexusAction,
@@ -129,7 +129,7 @@ impl<S: ReservationStore> ReservationManager<S> {
         let Effect { changed, notices, to_abort } = apply(&mut next)?;
         if changed {
             let before = self.state().clone();
-            if (next.persists() || before.persists()) && !next.is_stored_like(&before) {
+            if (next.persists() || before.persists()) && !next.has_same_record(&before) {
                 self.store.save(self.volume, &next).await?;
             }
             self.state.set(next);

@@ -46,15 +46,13 @@ pub enum RecordError {
     #[error("the stored reservation state has more than {REGISTRANTS_MAX} registrants")]
     TooManyRegistrants,
     /// unsorted or duplicate hosts, or a key of 0
-    #[error("the stored reservation state has registrants out of order, twice, or without a key")]
+    #[error("the stored reservation state has unsorted, duplicate or keyless registrants")]
     Registrants,
     /// an unknown type, or a holder that is inconsistent with it
-    #[error("the stored reservation state has an impossible type or holder")]
+    #[error("the stored reservation state has an invalid type or holder")]
     Holder,
     /// an invalid, unregistered or unsorted nexus
-    #[error(
-        "the stored reservation state has a SCSI nexus that is impossible, not registered, or out of order"
-    )]
+    #[error("the stored reservation state has an invalid, unregistered or unsorted SCSI nexus")]
     Nexus,
 }
 
@@ -189,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn impossible_states_are_refused() {
+    fn invalid_states_are_rejected() {
         let refuse = |change: fn(&mut ReservationRecord), why| {
             let mut record = record();
             change(&mut record);

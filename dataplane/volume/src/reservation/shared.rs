@@ -49,7 +49,7 @@ impl SharedReservations {
         self.0.volume.unwrap_or(part)
     }
 
-    fn now(&self) -> Arc<Reservations> {
+    fn current(&self) -> Arc<Reservations> {
         Arc::clone(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -64,18 +64,18 @@ pub(crate) struct CachedReservations {
 }
 
 impl CachedReservations {
-    pub fn of(shared: SharedReservations) -> Self {
+    pub fn new(shared: SharedReservations) -> Self {
         // If the state changes between these two reads, the next check reloads it.
         let version = Cell::new(shared.0.version.load(Ordering::Acquire));
-        let state = shared.now();
-        let held = Cell::new(state.excludes());
+        let state = shared.current();
+        let held = Cell::new(state.is_reserved());
         Self { shared, version, state: RefCell::new(state), held }
     }
 
     /// Returns [`VolumeError::ReservationConflict`] unless `host` is currently allowed this access.
     pub fn check(&self, host: HostId, access: Access) -> Result<(), VolumeError> {
         if self.shared.0.version.load(Ordering::Acquire) != self.version.get() {
-            self.follow();
+            self.refresh();
         }
         if !self.held.get() || self.state.borrow().allows(host, access) {
             Ok(())
@@ -85,16 +85,16 @@ impl CachedReservations {
     }
 
     #[cold]
-    fn follow(&self) {
+    fn refresh(&self) {
         self.version.set(self.shared.0.version.load(Ordering::Acquire));
-        let state = self.shared.now();
-        self.held.set(state.excludes());
+        let state = self.shared.current();
+        self.held.set(state.is_reserved());
         *self.state.borrow_mut() = state;
     }
 
     /// Returns the current state.
     pub fn state(&self) -> Ref<'_, Reservations> {
-        self.follow();
+        self.refresh();
         Ref::map(self.state.borrow(), |state| &**state)
     }
 
@@ -102,7 +102,7 @@ impl CachedReservations {
     pub fn set(&self, next: Reservations) {
         *self.shared.0.state.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(next);
         self.shared.0.version.fetch_add(1, Ordering::Release);
-        self.follow();
+        self.refresh();
     }
 }
 
@@ -115,7 +115,7 @@ mod tests {
     #[test]
     fn an_update_is_visible_to_all_reactors_immediately() {
         let shared = SharedReservations::from(Reservations::default());
-        let (one, other) = (CachedReservations::of(shared.clone()), CachedReservations::of(shared));
+        let (one, other) = (CachedReservations::new(shared.clone()), CachedReservations::new(shared));
         let (holder, stranger) = (HostId([1; 16]), HostId([2; 16]));
         assert_eq!(other.check(stranger, Access::Write), Ok(()));
         let mut next = one.state().clone();

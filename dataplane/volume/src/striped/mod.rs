@@ -25,7 +25,7 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Disk, Env, Volume, VolumeError};
 
-use crate::any::Executes;
+use crate::any::OperationFuture;
 use crate::pass_through::PassThrough;
 use crate::remote::{MeshMessage, Remote};
 use crate::reservation::persist::{NoStore, ReservationStore};
@@ -82,7 +82,7 @@ pub struct Striped<E, D, X, M, S = NoStore> {
 
 struct Inner<E, D, X, M, S> {
     env: E,
-    of: Components<E, D, X, M, S>,
+    components: Components<E, D, X, M, S>,
     detacher: PooledDetacher,
 }
 
@@ -121,7 +121,7 @@ where
     M: MeshMessage,
     S: ReservationStore,
 {
-    fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, X, M, S> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, X, M, S> {
         match self {
             Self::Local(part) => Either::One(part.start(issuer, operation)),
             Self::Remote(part) => Either::Other(part.start(issuer, operation)),
@@ -142,15 +142,19 @@ where
     /// # Panics
     /// If the number of parts does not match the stripe layout.
     #[must_use]
-    pub fn new(env: E, of: Components<E, D, X, M, S>) -> Self {
-        assert_eq!(of.parts.len(), of.stripes.parts(), "the parts match the stripe layout");
-        Self { inner: Rc::new(Inner { env, of, detacher: PooledDetacher::default() }) }
+    pub fn new(env: E, components: Components<E, D, X, M, S>) -> Self {
+        assert_eq!(components.parts.len(), components.stripes.parts(), "the parts match the stripe layout");
+        Self { inner: Rc::new(Inner { env, components, detacher: PooledDetacher::default() }) }
     }
 
     /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(&self, issuer: Issuer, operation: Operation) -> impl Executes + use<E, D, X, M, S> {
+    pub(crate) fn start(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl OperationFuture + use<E, D, X, M, S> {
         match self.inner.route(operation) {
-            Ok((part, operation)) => Either::One(self.inner.of.parts[part].start(issuer, operation)),
+            Ok((part, operation)) => Either::One(self.inner.components.parts[part].start(issuer, operation)),
             Err(operation) => {
                 let detach_on_drop = !matches!(operation, Operation::Read { .. });
                 let run = Rc::clone(&self.inner).run(issuer, operation);
@@ -173,7 +177,9 @@ impl<E, D, X, M, S> Inner<E, D, X, M, S> {
             Operation::CheckAccess(_) => return Ok((0, operation)),
             _ => return Err(operation),
         };
-        let Some((part, there)) = self.of.stripes.within_one_stripe(*range) else { return Err(operation) };
+        let Some((part, there)) = self.components.stripes.within_one_stripe(*range) else {
+            return Err(operation);
+        };
         *range = there;
         Ok((part, operation))
     }
@@ -188,7 +194,7 @@ where
     S: ReservationStore,
 {
     fn info(&self) -> VolumeInfo {
-        self.inner.of.info
+        self.inner.components.info
     }
 
     fn execute(
@@ -201,8 +207,8 @@ where
 
     fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
         let Operation::Read { range } = *operation else { return None };
-        let (part, range) = self.inner.of.stripes.within_one_stripe(range)?;
-        match &self.inner.of.parts[part] {
+        let (part, range) = self.inner.components.stripes.within_one_stripe(range)?;
+        match &self.inner.components.parts[part] {
             Part::Local(part) => part.try_execute(issuer, &Operation::Read { range }),
             Part::Remote(_) => None,
         }

@@ -53,7 +53,7 @@ where
         operation: Operation,
     ) -> Result<Outcome, VolumeError> {
         use Operation as O;
-        check(&self.of.info, &operation)?;
+        check(&self.components.info, &operation)?;
         match operation {
             O::Read { range } => return self.read(issuer, range).await,
             O::Write { range, data, durability } => {
@@ -71,18 +71,18 @@ where
                 self.each_piece(issuer, range, compare).await?;
             }
             O::CompareAndWrite { range, expected, data, durability } => {
-                self.swap(issuer, range, &expected, &data, durability).await?;
+                self.compare_and_write(issuer, range, &expected, &data, durability).await?;
             }
             O::Flush => self.each_part(issuer, |_| Some(O::Flush)).await?,
             O::WriteZeroes { range, free, durability } => {
                 let zero = |range| O::WriteZeroes { range, free, durability };
-                self.each_share(issuer, range, zero).await?;
+                self.each_part_range(issuer, range, zero).await?;
             }
-            O::Verify { range } => self.each_share(issuer, range, |range| O::Verify { range }).await?,
+            O::Verify { range } => self.each_part_range(issuer, range, |range| O::Verify { range }).await?,
             O::Unmap { ranges } => {
                 let unmap = |part| {
                     let shares =
-                        ranges.iter().filter_map(|range| self.of.stripes.range_in_part(part, *range));
+                        ranges.iter().filter_map(|range| self.components.stripes.range_in_part(part, *range));
                     let ranges: Box<[_]> = shares.collect();
                     (!ranges.is_empty()).then_some(O::Unmap { ranges })
                 };
@@ -100,12 +100,12 @@ where
     }
 
     fn pieces(&self, range: BlockRange) -> impl Iterator<Item = Piece> {
-        let (stripes, first, end) = (self.of.stripes, range.first().0, range.end().0);
+        let (stripes, first, end) = (self.components.stripes, range.first().0, range.end().0);
         let mut at = first;
         std::iter::from_fn(move || {
             let blocks = (stripes.stripe_len() - at % stripes.stripe_len()).min(end.checked_sub(at)?);
-            let (part, there) = stripes.locate(at);
-            let range = BlockRange::new(Lba(there), blocks).filter(|range| range.blocks() > 0)?;
+            let (part, part_offset) = stripes.locate(at);
+            let range = BlockRange::new(Lba(part_offset), blocks).filter(|range| range.blocks() > 0)?;
             let before = at - first;
             at += blocks;
             Some(Piece { part, range, before })
@@ -114,19 +114,24 @@ where
 
     /// Returns the slice of an operation's data that belongs to `piece`.
     fn piece_data(&self, data: &Buf, piece: &Piece) -> Buf {
-        let shift = self.of.info.block_size.shift();
+        let shift = self.components.info.block_size.shift();
         data.slice((piece.before << shift) as usize, (piece.range.blocks() << shift) as usize)
     }
 
     /// Runs the operations concurrently and returns the first error in list order. A miscompare offset is
     /// converted to an offset within the whole range.
-    async fn all(&self, issuer: Issuer, operations: Vec<(usize, u64, Operation)>) -> Result<(), VolumeError> {
+    async fn run_all(
+        &self,
+        issuer: Issuer,
+        operations: Vec<(usize, u64, Operation)>,
+    ) -> Result<(), VolumeError> {
         let before: Vec<_> =
-            operations.iter().map(|(_, first, _)| first << self.of.info.block_size.shift()).collect();
-        let begin =
-            |(part, _, operation): (usize, u64, Operation)| self.of.parts[part].start(issuer, operation);
-        let ended = join(operations.into_iter().map(begin)).await.into_iter().enumerate();
-        let failures = ended.filter_map(|(at, ended)| ended.err().map(|error| (at, error)));
+            operations.iter().map(|(_, first, _)| first << self.components.info.block_size.shift()).collect();
+        let begin = |(part, _, operation): (usize, u64, Operation)| {
+            self.components.parts[part].start(issuer, operation)
+        };
+        let results = join(operations.into_iter().map(begin)).await.into_iter().enumerate();
+        let failures = results.filter_map(|(at, result)| result.err().map(|error| (at, error)));
         // An abort caused by another part's failure is not the root cause.
         let rank = |(at, error): &(usize, VolumeError)| (*error == VolumeError::Aborted, *at);
         match failures.min_by_key(rank) {
@@ -145,7 +150,7 @@ where
         operation: impl Fn(&Piece) -> Operation,
     ) -> Result<(), VolumeError> {
         let pieces = self.pieces(range).map(|piece| (piece.part, piece.before, operation(&piece)));
-        self.all(issuer, pieces.collect()).await
+        self.run_all(issuer, pieces.collect()).await
     }
 
     async fn each_part(
@@ -153,40 +158,41 @@ where
         issuer: Issuer,
         operation: impl Fn(usize) -> Option<Operation>,
     ) -> Result<(), VolumeError> {
-        let parts = (0..self.of.parts.len()).filter_map(|part| Some((part, 0, operation(part)?)));
-        self.all(issuer, parts.collect()).await
+        let parts = (0..self.components.parts.len()).filter_map(|part| Some((part, 0, operation(part)?)));
+        self.run_all(issuer, parts.collect()).await
     }
 
-    async fn each_share(
+    async fn each_part_range(
         &self,
         issuer: Issuer,
         range: BlockRange,
         operation: impl Fn(BlockRange) -> Operation,
     ) -> Result<(), VolumeError> {
-        self.each_part(issuer, |part| self.of.stripes.range_in_part(part, range).map(&operation)).await
+        self.each_part(issuer, |part| self.components.stripes.range_in_part(part, range).map(&operation))
+            .await
     }
 
     /// Reads the pieces sequentially, so that it never holds one reactor's buffer while waiting for
     /// another's.
     async fn read(&self, issuer: Issuer, range: BlockRange) -> Result<Outcome, VolumeError> {
-        let shift = self.of.info.block_size.shift();
+        let shift = self.components.info.block_size.shift();
         let len = (range.blocks() << shift) as usize;
         // The buffer is held until the host has received the data. Other reads must not wait for that.
-        let own = || assembly_pool().try_alloc(len).expect("a new pool has a free buffer");
-        let mut whole = self.of.assembly_pool.try_alloc(len).unwrap_or_else(own);
+        let temporary = || assembly_pool().try_alloc(len).expect("a new pool has a free buffer");
+        let mut whole = self.components.assembly_pool.try_alloc(len).unwrap_or_else(temporary);
         for piece in self.pieces(range) {
             let read = Operation::Read { range: piece.range };
-            let Outcome::Data(data) = self.of.parts[piece.part].start(issuer, read).await? else {
+            let Outcome::Data(data) = self.components.parts[piece.part].start(issuer, read).await? else {
                 return Err(VolumeError::ReadFault);
             };
-            let there = &mut whole[(piece.before << shift) as usize..][..data.len()];
-            memcpy::copy(CopyPath::Stripes, there, &data);
+            let target = &mut whole[(piece.before << shift) as usize..][..data.len()];
+            memcpy::copy(CopyPath::Stripes, target, &data);
         }
         Ok(Outcome::Data(whole.freeze()))
     }
 
     /// Executes a compare-and-write atomically across several parts.
-    async fn swap(
+    async fn compare_and_write(
         &self,
         issuer: Issuer,
         range: BlockRange,
@@ -197,15 +203,15 @@ where
         // Each part holds its range lock while it waits for the other parts. Two such commands could
         // deadlock, even on disjoint ranges through copies within a part. No other operation locks ranges in
         // several parts.
-        let _guard = self.of.cross_stripe_lock.lock().await;
+        let _guard = self.components.cross_stripe_lock.lock().await;
         let pieces: Vec<_> = self.pieces(range).collect();
-        let parties = CommitVote::new_ballot(pieces.len());
-        let swap = |(piece, vote): (Piece, CommitVote)| {
+        let votes = CommitVote::new_ballot(pieces.len());
+        let compare_and_write = |(piece, vote): (Piece, CommitVote)| {
             let (expected, data) = (self.piece_data(expected, &piece), self.piece_data(data, &piece));
             let Piece { part, range, before } = piece;
             (part, before, Operation::CompareAndWritePart { range, expected, data, durability, vote })
         };
-        self.all(issuer, pieces.into_iter().zip(parties).map(swap).collect()).await
+        self.run_all(issuer, pieces.into_iter().zip(votes).map(compare_and_write).collect()).await
     }
 
     /// Copies within the volume: inside a part if it has both source and target, otherwise by read and write.
@@ -216,31 +222,31 @@ where
         to: Lba,
         durability: Durability,
     ) -> Result<(), VolumeError> {
-        let stripes = self.of.stripes;
-        let step = COPY_STEP_BYTES.min(MAX_BYTES as u64) >> self.of.info.block_size.shift();
+        let stripes = self.components.stripes;
+        let step = COPY_STEP_BYTES.min(MAX_BYTES as u64) >> self.components.info.block_size.shift();
         let left_in_stripe = |at: u64| stripes.stripe_len() - at % stripes.stripe_len();
         let mut target = to.0;
         for source in sources {
             let mut from = source.first().0;
             while from < source.end().0 {
-                let ((part, first), (other, there)) = (stripes.locate(from), stripes.locate(target));
+                let ((part, first), (other, part_offset)) = (stripes.locate(from), stripes.locate(target));
                 let mut blocks =
                     (source.end().0 - from).min(left_in_stripe(from)).min(left_in_stripe(target));
                 if part != other {
                     blocks = blocks.min(step.max(1));
                 }
-                let range = |first| BlockRange::new(Lba(first), blocks).expect("both were checked");
+                let range = |first| BlockRange::new(Lba(first), blocks).expect("both ranges were validated");
                 if part == other {
-                    let (sources, to) = (Box::new([range(first)]), Lba(there));
+                    let (sources, to) = (Box::new([range(first)]), Lba(part_offset));
                     let copy = Operation::Copy { sources, to, durability };
-                    self.of.parts[part].start(issuer, copy).await?;
+                    self.components.parts[part].start(issuer, copy).await?;
                 } else {
                     let read = Operation::Read { range: range(first) };
-                    let Outcome::Data(data) = self.of.parts[part].start(issuer, read).await? else {
+                    let Outcome::Data(data) = self.components.parts[part].start(issuer, read).await? else {
                         return Err(VolumeError::ReadFault);
                     };
-                    let write = Operation::Write { range: range(there), data, durability };
-                    self.of.parts[other].start(issuer, write).await?;
+                    let write = Operation::Write { range: range(part_offset), data, durability };
+                    self.components.parts[other].start(issuer, write).await?;
                 }
                 (from, target) = (from + blocks, target + blocks);
                 yield_now().await;
@@ -257,14 +263,14 @@ where
         source: BlockRange,
         to: Lba,
     ) -> Result<(), VolumeError> {
-        let round = self.of.stripes.stripe_len() * self.of.parts.len() as u64;
+        let round = self.components.stripes.stripe_len() * self.components.parts.len() as u64;
         if source.first().0 % round != to.0 % round {
             return Err(VolumeError::Unsupported);
         }
         let target = BlockRange::new(to, source.blocks()).ok_or(VolumeError::OutOfRange)?;
         let copy = |part| {
-            let from = self.of.stripes.range_in_part(part, source)?;
-            let to = self.of.stripes.range_in_part(part, target)?.first();
+            let from = self.components.stripes.range_in_part(part, source)?;
+            let to = self.components.stripes.range_in_part(part, target)?.first();
             Some(Operation::CopyFrom { volume: part_id(volume, part), source: from, to })
         };
         self.each_part(issuer, copy).await
@@ -273,18 +279,19 @@ where
     /// Adds up the allocated blocks of all parts.
     async fn usage(&self, issuer: Issuer) -> Result<Outcome, VolumeError> {
         let mut total = 0;
-        for usage in join(self.of.parts.iter().map(|part| part.start(issuer, Operation::Usage))).await {
+        for usage in join(self.components.parts.iter().map(|part| part.start(issuer, Operation::Usage))).await
+        {
             let Outcome::Usage { allocated_blocks } = usage? else { return Err(VolumeError::ReadFault) };
             total += allocated_blocks;
         }
-        Ok(Outcome::Usage { allocated_blocks: total.min(self.of.info.blocks) })
+        Ok(Outcome::Usage { allocated_blocks: total.min(self.components.info.blocks) })
     }
 
     /// Merges the parts' allocation reports, up to the first block that is not covered.
     async fn allocation(&self, issuer: Issuer, range: BlockRange) -> Result<Outcome, VolumeError> {
-        let mut reports = Vec::with_capacity(self.of.parts.len());
-        for (number, part) in self.of.parts.iter().enumerate() {
-            reports.push(match self.of.stripes.range_in_part(number, range) {
+        let mut reports = Vec::with_capacity(self.components.parts.len());
+        for (number, part) in self.components.parts.iter().enumerate() {
+            reports.push(match self.components.stripes.range_in_part(number, range) {
                 None => VecDeque::new(),
                 Some(range) => match part.start(issuer, Operation::Allocation { range }).await? {
                     Outcome::Extents(extents) => extents.into_vec().into(),
@@ -303,7 +310,7 @@ where
                 let Some(extent) = reports.front() else { break 'pieces };
                 let blocks = extent.range.end().0.min(piece.range.end().0) - at;
                 let first = range.first().0 + piece.before + (at - piece.range.first().0);
-                if !add(&mut extents, first, blocks, extent.allocated) {
+                if !push_extent(&mut extents, first, blocks, extent.allocated) {
                     break 'pieces;
                 }
                 at += blocks;
@@ -315,9 +322,9 @@ where
     /// Changes or reports reservations. Preempt and abort also waits for commands in flight on all other
     /// parts.
     async fn reserve(&self, issuer: Issuer, operation: Operation) -> Result<Outcome, VolumeError> {
-        let ends = matches!(operation, Operation::Reserve(ReservationAction::Preempt { abort: true, .. }));
-        let outcome = self.of.parts[FIRST].start(issuer, operation).await?;
-        if ends {
+        let aborts = matches!(operation, Operation::Reserve(ReservationAction::Preempt { abort: true, .. }));
+        let outcome = self.components.parts[FIRST].start(issuer, operation).await?;
+        if aborts {
             self.each_part(issuer, |part| (part != FIRST).then_some(Operation::Barrier)).await?;
         }
         Ok(outcome)
@@ -325,16 +332,16 @@ where
 }
 
 /// Appends an extent, merging it with the previous one if possible. Returns false if the list is full.
-fn add(extents: &mut Vec<Extent>, first: u64, blocks: u64, allocated: bool) -> bool {
+fn push_extent(extents: &mut Vec<Extent>, first: u64, blocks: u64, allocated: bool) -> bool {
     if let Some(last) = extents.last_mut().filter(|last| last.allocated == allocated) {
         let blocks = last.range.blocks() + blocks;
-        last.range = BlockRange::new(last.range.first(), blocks).expect("it lies in the volume");
+        last.range = BlockRange::new(last.range.first(), blocks).expect("the range is within the volume");
         return true;
     }
     if extents.len() == EXTENTS_MAX {
         return false;
     }
-    let range = BlockRange::new(Lba(first), blocks).expect("it lies in the volume");
+    let range = BlockRange::new(Lba(first), blocks).expect("the range is within the volume");
     extents.push(Extent { range, allocated });
     true
 }
