@@ -24,8 +24,8 @@ fn env() -> TestEnv {
     TestEnv::with_pool(1, BufPool::on_heap(PoolPlan { limits: [3 * DEPTH as usize, 0, 0, 0, 0] }))
 }
 
-fn pass_through(env: &TestEnv, late: bool) -> PassThrough<TestEnv, NoAllocDisk> {
-    let disk = NoAllocDisk::new(1 << 20, late);
+fn pass_through(env: &TestEnv, yields: bool) -> PassThrough<TestEnv, NoAllocDisk> {
+    let disk = NoAllocDisk::new(1 << 20, yields);
     let settings = settings(BlockSize::B4096, Reservations::default());
     PassThrough::new(env.clone(), disk, settings, ashlar_volume::NoStore).unwrap()
 }
@@ -57,14 +57,14 @@ fn rounds<F: Future>(
                 check(output);
             }
         }
-        let mut turns = 0;
+        let mut polls = 0;
         while !slots.is_empty() {
             background(&mut cx);
             if let Poll::Ready(Some((_, output))) = slots.poll_next(&mut cx) {
                 check(output);
             }
-            turns += 1;
-            assert!(turns < 10_000, "the operations do not complete");
+            polls += 1;
+            assert!(polls < 10_000, "the operations do not complete");
         }
     }
 }
@@ -80,12 +80,12 @@ fn allocations(mut load: impl FnMut()) -> u64 {
 }
 
 #[test]
-fn the_counter_counts() {
+fn the_counter_detects_allocations() {
     assert_eq!(allocations(|| drop(std::hint::black_box(Box::new(1)))), 1);
 }
 
 #[test]
-fn on_the_null_volume() {
+fn the_null_volume_does_not_allocate() {
     let (env, volume) = (env(), Null::new(volume_id(1), BlockSize::B4096, 1000).unwrap());
     let mut slots = Slots::new(DEPTH as usize);
     let start = |operation| volume.execute(issuer(1), operation);
@@ -93,13 +93,13 @@ fn on_the_null_volume() {
 }
 
 #[test]
-fn on_memory_that_answers_at_once_and_later() {
-    for late in [false, true] {
+fn a_memory_disk_does_not_allocate_whether_or_not_it_yields() {
+    for yields in [false, true] {
         let env = env();
-        let volume = pass_through(&env, late);
+        let volume = pass_through(&env, yields);
         let mut slots = Slots::new(DEPTH as usize);
         let start = |operation| volume.execute(issuer(1), operation);
-        assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, assert_ok)), 0, "late: {late}");
+        assert_eq!(allocations(|| rounds(&env, &mut slots, start, |_| {}, assert_ok)), 0, "yields: {yields}");
     }
 }
 
@@ -126,13 +126,13 @@ impl TryFrom<Message> for VolumeMessage {
     }
 }
 
-const fn carries<M: MeshMessage>() {}
-const _: () = carries::<Message>();
+const fn assert_mesh_message<M: MeshMessage>() {}
+const _: () = assert_mesh_message::<Message>();
 
 type Any = AnyVolume<TestEnv, NoAllocDisk, TestMesh<Message>, Message>;
 
 #[test]
-fn on_a_volume_of_another_reactor() {
+fn a_remote_volume_does_not_allocate() {
     let env = env();
     let ends = mesh::<Message>(2, 4);
     let nodes: Vec<Exchange<_, _, Any>> =
@@ -143,11 +143,11 @@ fn on_a_volume_of_another_reactor() {
     let mut home = pin!(nodes[0].clone().run(|_| {}));
     let mut here = pin!(nodes[1].clone().run(|_| {}));
     let mut slots = Slots::new(DEPTH as usize);
-    let mut turn = |cx: &mut Context<'_>| {
+    let mut poll_exchanges = |cx: &mut Context<'_>| {
         for node in [home.as_mut() as Pin<&mut dyn Future<Output = ()>>, here.as_mut()] {
             assert!(node.poll(cx).is_pending());
         }
     };
     let start = |operation| remote.execute(issuer(1), operation);
-    assert_eq!(allocations(|| rounds(&env, &mut slots, start, &mut turn, assert_ok)), 0);
+    assert_eq!(allocations(|| rounds(&env, &mut slots, start, &mut poll_exchanges, assert_ok)), 0);
 }

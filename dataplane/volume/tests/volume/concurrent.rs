@@ -45,7 +45,7 @@ fn all(env: &TestEnv, count: usize, mut task: impl FnMut(usize, Rc<Cell<usize>>)
 }
 
 #[test]
-fn neighbours_in_one_block_of_the_disk_lose_nothing() {
+fn concurrent_writes_within_one_disk_block_are_not_lost() {
     for seed in 0..40 {
         let env = TestEnv::new(seed);
         let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
@@ -71,7 +71,7 @@ fn neighbours_in_one_block_of_the_disk_lose_nothing() {
 }
 
 #[test]
-fn a_command_is_seen_whole_or_not_at_all() {
+fn a_read_never_sees_a_partial_write() {
     for seed in 0..40 {
         let env = TestEnv::new(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
@@ -93,7 +93,7 @@ fn a_command_is_seen_whole_or_not_at_all() {
 }
 
 #[test]
-fn compare_and_write_counts_right() {
+fn a_compare_and_write_counter_loses_no_increment() {
     for (seed, disk_block) in (0..30).map(|seed| (seed, if seed % 2 == 0 { 512 } else { 4096 })) {
         let env = TestEnv::new(seed);
         let (volume, _) = serve(&env, disk_info(64 << 10, disk_block), BlockSize::B512);
@@ -172,7 +172,7 @@ fn dropped_operations_complete_and_release_their_locks() {
         let (volume, disk) = serve(&env, disk_info(64 << 10, 4096), BlockSize::B512);
         // Sub-block writes, each dropped after a few polls, on the same block of the disk.
         for n in 0..8_u64 {
-            let polls = env.dice().below(4) + 1;
+            let polls = env.rng().below(4) + 1;
             let write = write(&env, n, &[n as u8 + 1; 512], 512);
             let mut execution = Box::pin(volume.execute(issuer(1), write));
             env.run(async {
@@ -195,7 +195,7 @@ fn dropped_operations_complete_and_release_their_locks() {
 }
 
 #[test]
-fn an_operation_that_was_never_polled_never_happens() {
+fn an_unpolled_operation_has_no_effect() {
     let env = TestEnv::new(1);
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     drop(volume.execute(issuer(1), write(&env, 0, &[1; 512], 512)));
@@ -239,7 +239,7 @@ fn a_reservation_is_acknowledged_once_stored_and_survives_a_restart() {
     let (volume, _) = serve_with(&env, info, BlockSize::B512, fresh, store.clone());
     let act = |by, action| env.run(volume.execute(issuer(by), Operation::Reserve(action)));
     act(1, Action::Register { key: 1, persist: None }).unwrap();
-    assert!(store.saved.borrow().is_empty(), "nothing asks for persistence yet");
+    assert!(store.saved.borrow().is_empty(), "persistence has not been requested yet");
     act(1, Action::SetPersist(true)).unwrap();
     act(1, Action::Acquire { key: 1, kind: Type::WriteExclusive }).unwrap();
     act(1, Action::Acquire { key: 1, kind: Type::WriteExclusive }).unwrap();
@@ -260,7 +260,7 @@ fn a_reservation_is_acknowledged_once_stored_and_survives_a_restart() {
 }
 
 #[test]
-fn a_nexus_that_asks_for_persistence_is_known_after_a_restart() {
+fn a_persistent_nexus_registration_survives_a_restart() {
     let env = TestEnv::new(5);
     let (store, info) = (Store::default(), disk_info(64 << 10, 512));
     let (volume, _) = serve_with(&env, info, BlockSize::B512, Reservations::default(), store.clone());
@@ -290,7 +290,7 @@ fn a_nexus_that_asks_for_persistence_is_known_after_a_restart() {
 }
 
 #[test]
-fn a_reserved_unit_excludes_everyone_else_and_is_never_stored() {
+fn an_spc2_reservation_excludes_other_hosts_and_is_not_persisted() {
     let env = TestEnv::new(4);
     let store = Store::default();
     let (volume, _) =
@@ -313,7 +313,7 @@ fn a_reserved_unit_excludes_everyone_else_and_is_never_stored() {
 }
 
 #[test]
-fn reports_and_notices_say_what_happened() {
+fn reservation_actions_produce_reports_and_notifications() {
     let env = TestEnv::new(3);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let act = |by, action| match env.run(volume.execute(issuer(by), Operation::Reserve(action))).unwrap() {
@@ -333,7 +333,7 @@ fn reports_and_notices_say_what_happened() {
 }
 
 #[test]
-fn preempt_and_abort_outlasts_the_victim_s_writes() {
+fn preempt_and_abort_waits_for_the_preempted_writes() {
     for seed in 0..40 {
         let env = TestEnv::new(seed);
         let (volume, disk) = serve(&env, disk_info(256 << 10, 512), BlockSize::B512);
@@ -448,7 +448,7 @@ fn reads_wait_for_buffers_without_a_deadlock() {
 fn memory_reads_are_synchronous_unless_locked_or_reserved() {
     let env = TestEnv::new(3);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
-    let read_at_once = |first, host| {
+    let try_read = |first, host| {
         let read = Operation::Read { range: range(first, 4) };
         match volume.try_execute(issuer(host), &read) {
             Some(Outcome::Data(data)) => Some(data.to_vec()),
@@ -458,17 +458,17 @@ fn memory_reads_are_synchronous_unless_locked_or_reserved() {
     };
     let ones = vec![1; 4 * 512];
     env.run(volume.execute(issuer(1), write(&env, 8, &ones, 512))).unwrap();
-    assert_eq!(read_at_once(8, 1), Some(ones));
-    assert_eq!(read_at_once(126, 1), None, "it reaches beyond the end");
+    assert_eq!(try_read(8, 1), Some(ones));
+    assert_eq!(try_read(126, 1), None, "the range is out of bounds");
     let mut changes = Box::pin(volume.execute(issuer(1), write(&env, 10, &[2; 8 * 512], 512)));
     assert!(changes.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
-    assert_eq!(read_at_once(8, 1), None, "half of it may be new");
-    assert!(read_at_once(18, 1).is_some());
+    assert_eq!(try_read(8, 1), None, "a read during a write could be torn");
+    assert!(try_read(18, 1).is_some());
     env.run(changes).unwrap();
-    assert!(read_at_once(8, 1).is_some());
+    assert!(try_read(8, 1).is_some());
     let register = Action::Register { key: 1, persist: None };
     env.run(volume.execute(issuer(2), Operation::Reserve(register))).unwrap();
     let acquire = Action::Acquire { key: 1, kind: Type::ExclusiveAccess };
     env.run(volume.execute(issuer(2), Operation::Reserve(acquire))).unwrap();
-    assert_eq!((read_at_once(8, 1), read_at_once(8, 2).is_some()), (None, true));
+    assert_eq!((try_read(8, 1), try_read(8, 2).is_some()), (None, true));
 }

@@ -125,7 +125,7 @@ proptest! {
 }
 
 #[test]
-fn the_largest_transfers_work_across_the_disk_s_blocks() {
+fn maximum_size_transfers_may_be_unaligned() {
     let env = TestEnv::new(1);
     let (volume, disk) = serve(&env, disk_info(4 << 20, 4096), BlockSize::B512);
     let data: Vec<u8> = (0..MAX_BYTES).map(|at| (at / 512 + at) as u8).collect();
@@ -167,7 +167,7 @@ fn a_disk_without_a_cache_is_not_flushed() {
 }
 
 #[test]
-fn unmap_discards_whole_granules_only_where_that_gives_zeros() {
+fn unmap_discards_whole_granules_only_if_discard_zeroes() {
     let env = TestEnv::new(3);
     let unmap = || Operation::Unmap { ranges: Box::new([range(1, 30)]) };
     let (volume, disk) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
@@ -205,7 +205,7 @@ fn disk_errors_map_to_volume_errors() {
 }
 
 #[test]
-fn ranges_beyond_the_end_and_read_only_disks_are_refused() {
+fn out_of_range_and_read_only_operations_are_rejected() {
     let env = TestEnv::new(5);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let beyond = Operation::Read { range: range(15, 2) };
@@ -221,7 +221,7 @@ fn ranges_beyond_the_end_and_read_only_disks_are_refused() {
 }
 
 #[test]
-fn a_disk_that_cannot_hold_one_block_is_refused() {
+fn a_disk_smaller_than_one_block_is_rejected() {
     let env = TestEnv::new(6);
     let disk = env.disk(disk_info(3584, 512));
     let error =
@@ -254,8 +254,8 @@ fn shrinking_must_be_requested() {
     let odd = env.run(volume.resize((64 << 10) + 512, true)).unwrap_err();
     assert_eq!(odd, ResizeError::Granule { granule_bytes: 4096 });
     assert_eq!(env.run(volume.resize(64 << 10, true)).unwrap().blocks, 16);
-    let gone = Operation::Read { range: range(16, 1) };
-    assert_eq!(execute(&env, &volume, gone).unwrap_err(), VolumeError::OutOfRange);
+    let truncated = Operation::Read { range: range(16, 1) };
+    assert_eq!(execute(&env, &volume, truncated).unwrap_err(), VolumeError::OutOfRange);
     disk.fix_size();
     let fixed = env.run(volume.resize(128 << 10, false)).unwrap_err();
     assert_eq!(fixed, ResizeError::Fixed { size_bytes: 64 << 10 });
@@ -265,7 +265,7 @@ fn shrinking_must_be_requested() {
 }
 
 #[test]
-fn persistence_is_refused_without_a_store() {
+fn persistence_requires_a_store() {
     let env = TestEnv::new(9);
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B512);
     let register = |persist| Operation::Reserve(ReservationAction::Register { key: 1, persist });

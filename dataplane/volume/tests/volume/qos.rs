@@ -20,18 +20,18 @@ use ashlar_volume::{AnyVolume, NoStore, PassThrough, Reservations, Settings, scr
 
 const BLOCK: u64 = 4096;
 
-type Any = AnyVolume<SimEnv, Paced, SimMesh<Message>, Message>;
+type Any = AnyVolume<SimEnv, FixedLatencyDisk, SimMesh<Message>, Message>;
 type Served = Limited<SimEnv, Any>;
 
 /// A disk that serves a fixed number of commands in parallel, FIFO, with a constant service time.
 #[derive(Clone)]
-struct Paced {
+struct FixedLatencyDisk {
     env: SimEnv,
     service: Duration,
     free_at: Rc<RefCell<Vec<Instant>>>,
 }
 
-impl Paced {
+impl FixedLatencyDisk {
     fn new(env: &SimEnv, channels: usize, service: Duration) -> Self {
         let free_at = Rc::new(RefCell::new(vec![Instant(0); channels]));
         Self { env: env.clone(), service, free_at }
@@ -39,7 +39,7 @@ impl Paced {
 
     fn work(&self) -> impl Future<Output = ()> + 'static {
         let mut channels = self.free_at.borrow_mut();
-        let first = channels.iter_mut().min().expect("it has channels");
+        let first = channels.iter_mut().min().expect("the disk has at least one channel");
         *first = (*first).max(self.env.now()).plus(self.service);
         self.env.sleep_until(*first)
     }
@@ -53,7 +53,7 @@ impl Paced {
     }
 }
 
-impl Disk for Paced {
+impl Disk for FixedLatencyDisk {
     fn info(&self) -> DiskInfo {
         DiskInfo {
             size_bytes: 1 << 30,
@@ -108,7 +108,7 @@ fn id(n: u128) -> VolumeId {
 fn serve(
     env: &SimEnv,
     n: u128,
-    disk: Paced,
+    disk: FixedLatencyDisk,
     throttle: &Throttle<SimEnv>,
     shares: Option<&FairShare>,
 ) -> Served {
@@ -138,14 +138,14 @@ fn read_at(block: u64) -> Operation {
 type Times = Rc<RefCell<Vec<Duration>>>;
 
 /// A host that keeps `depth` reads in flight until `end`.
-fn load(env: &SimEnv, volume: &Served, who: Issuer, depth: u64, end: Instant) -> Times {
+fn load(env: &SimEnv, volume: &Served, issuer: Issuer, depth: u64, end: Instant) -> Times {
     let times = Times::default();
     for n in 0..depth {
         let (env, volume, times) = (env.clone(), volume.clone(), Rc::clone(&times));
         env.clone().spawn(async move {
             while env.now() < end {
                 let began = env.now();
-                volume.execute(who, read_at(n)).await.unwrap();
+                volume.execute(issuer, read_at(n)).await.unwrap();
                 times.borrow_mut().push(env.now().since(began));
             }
         });
@@ -174,15 +174,15 @@ fn in_simulation<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv) -> 
     assert!(done.get());
 }
 
-fn scale(rate: u64, burst: u64) -> Option<RateLimit> {
+fn rate_limit(rate: u64, burst: u64) -> Option<RateLimit> {
     Some(RateLimit { rate, burst })
 }
 
 fn ios(rate: u64, burst: u64) -> RateLimits {
-    RateLimits { ios: scale(rate, burst), bytes: None }
+    RateLimits { ios: rate_limit(rate, burst), bytes: None }
 }
 
-fn account(rates: RateLimits, env: &SimEnv) -> Arc<Limiter> {
+fn limiter(rates: RateLimits, env: &SimEnv) -> Arc<Limiter> {
     Limiter::updated(rates, None, env.now())
 }
 
@@ -194,8 +194,9 @@ fn seconds(n: u64) -> Duration {
 fn two_hosts_share_a_limited_volume_and_none_starves() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
-        let volume = serve(&env, 1, Paced::new(&env, 64, Duration::from_micros(100)), &throttle, None);
-        let limited = account(ios(1000, 10), &env);
+        let volume =
+            serve(&env, 1, FixedLatencyDisk::new(&env, 64, Duration::from_micros(100)), &throttle, None);
+        let limited = limiter(ios(1000, 10), &env);
         throttle.set(Arc::new(Limits { volumes: [(id(1), limited.clone())].into(), ..Limits::default() }));
         let end = env.now().plus(seconds(3));
         let noisy = load(&env, &volume, host("noisy", 1), 128, end);
@@ -204,21 +205,21 @@ fn two_hosts_share_a_limited_volume_and_none_starves() {
         let (noisy, quiet) = (noisy.borrow().len(), quiet.borrow().len());
         assert!(noisy + quiet <= 3000 + 10 + 1, "{noisy} and {quiet}");
         assert!(noisy + quiet >= 2990, "{noisy} and {quiet}");
-        assert!(quiet >= 1300, "they take turns: {noisy} and {quiet}");
+        assert!(quiet >= 1300, "the hosts are served alternately: {noisy} and {quiet}");
         let (waited, time) = limited.waits.get();
         assert!(waited >= 2900 && time > seconds(100), "{waited} {time:?}");
     });
 }
 
 #[test]
-fn a_host_has_one_limit_over_all_volumes_and_bytes_count() {
+fn a_host_limit_spans_all_volumes_and_counts_bytes() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
-        let disk = Paced::new(&env, 64, Duration::from_micros(100));
+        let disk = FixedLatencyDisk::new(&env, 64, Duration::from_micros(100));
         let (one, two) =
             (serve(&env, 1, disk.clone(), &throttle, None), serve(&env, 2, disk, &throttle, None));
-        let of_host = account(RateLimits { ios: None, bytes: scale(4 << 20, 64 << 10) }, &env);
-        let of_volume = account(ios(300, 1), &env);
+        let of_host = limiter(RateLimits { ios: None, bytes: rate_limit(4 << 20, 64 << 10) }, &env);
+        let of_volume = limiter(ios(300, 1), &env);
         throttle.set(Arc::new(Limits {
             volumes: [(id(2), of_volume)].into(),
             hosts: [(InitiatorKey::of("esx"), of_host)].into(),
@@ -248,7 +249,7 @@ fn noisy_neighbour(depth: u64, channels: usize, shared: Option<u32>) -> (Duratio
     let out = Rc::clone(&seen);
     in_simulation(move |env| async move {
         let throttle = Throttle::new(env.clone());
-        let disk = Paced::new(&env, channels, Duration::from_micros(200));
+        let disk = FixedLatencyDisk::new(&env, channels, Duration::from_micros(200));
         let shares = shared.map(FairShare::new);
         let noisy = serve(&env, 1, disk.clone(), &throttle, shares.as_ref());
         let quiet = serve(&env, 2, disk, &throttle, shares.as_ref());
@@ -263,11 +264,13 @@ fn noisy_neighbour(depth: u64, channels: usize, shared: Option<u32>) -> (Duratio
 }
 
 #[test]
-fn a_noisy_neighbour_no_more_than_doubles_the_latency() {
+fn a_noisy_neighbour_at_most_doubles_the_latency() {
     for channels in [1, 8, 32] {
         let (alone, _) = noisy_neighbour(0, channels, Some(channels as u32));
         let (contended, flooded) = noisy_neighbour(128, channels, Some(channels as u32));
-        println!("{channels} at once: p99 {alone:?} alone, {contended:?} next to depth 128 ({flooded} done)");
+        println!(
+            "{channels} channels: p99 {alone:?} alone, {contended:?} next to depth 128 ({flooded} done)"
+        );
         assert!(contended <= 2 * alone, "{channels}: {contended:?} against {alone:?}");
         // Fair sharing does not leave the disk idle, apart from the simulator's scheduling delays.
         assert!(flooded >= channels * 5000 / 4, "{channels}: {flooded}");
@@ -290,8 +293,9 @@ async fn now<F: Future + Unpin>(future: &mut F) -> Option<F::Output> {
 fn throttled_operations_are_aborted_immediately() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
-        let volume = serve(&env, 1, Paced::new(&env, 4, Duration::from_micros(10)), &throttle, None);
-        let slow = account(ios(1, 1), &env);
+        let volume =
+            serve(&env, 1, FixedLatencyDisk::new(&env, 4, Duration::from_micros(10)), &throttle, None);
+        let slow = limiter(ios(1, 1), &env);
         throttle.set(Arc::new(Limits { volumes: [(id(1), slow.clone())].into(), ..Limits::default() }));
         volume.execute(host("a", 1), read_at(0)).await.unwrap();
         let issue = |queue| Box::pin(volume.execute(host("a", queue), read_at(1)));
@@ -320,9 +324,10 @@ fn throttled_operations_are_aborted_immediately() {
 fn paused_writes_do_not_start_when_admitted() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
-        let volume = serve(&env, 1, Paced::new(&env, 4, Duration::from_micros(10)), &throttle, None);
+        let volume =
+            serve(&env, 1, FixedLatencyDisk::new(&env, 4, Duration::from_micros(10)), &throttle, None);
         throttle.set(Arc::new(Limits {
-            volumes: [(id(1), account(ios(1, 1), &env))].into(),
+            volumes: [(id(1), limiter(ios(1, 1), &env))].into(),
             ..Limits::default()
         }));
         volume.execute(host("a", 1), read_at(0)).await.unwrap();
@@ -373,9 +378,10 @@ fn paused_writes_do_not_start_when_admitted() {
 fn throttled_writes_do_not_modify_a_withdrawn_volume() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
-        let mut volume = serve(&env, 1, Paced::new(&env, 4, Duration::from_micros(10)), &throttle, None);
+        let mut volume =
+            serve(&env, 1, FixedLatencyDisk::new(&env, 4, Duration::from_micros(10)), &throttle, None);
         throttle.set(Arc::new(Limits {
-            volumes: [(id(1), account(ios(1, 1), &env))].into(),
+            volumes: [(id(1), limiter(ios(1, 1), &env))].into(),
             ..Limits::default()
         }));
         let range = BlockRange::new(Lba(1), 1).unwrap();
@@ -399,11 +405,12 @@ fn throttled_writes_do_not_modify_a_withdrawn_volume() {
 fn new_limits_apply_to_queued_operations() {
     in_simulation(|env| async move {
         let throttle = Throttle::new(env.clone());
-        let volume = serve(&env, 1, Paced::new(&env, 64, Duration::from_micros(10)), &throttle, None);
-        let table = |account: &Arc<Limiter>| {
-            Arc::new(Limits { volumes: [(id(1), Arc::clone(account))].into(), ..Limits::default() })
+        let volume =
+            serve(&env, 1, FixedLatencyDisk::new(&env, 64, Duration::from_micros(10)), &throttle, None);
+        let table = |limiter: &Arc<Limiter>| {
+            Arc::new(Limits { volumes: [(id(1), Arc::clone(limiter))].into(), ..Limits::default() })
         };
-        let slow = account(ios(1, 1), &env);
+        let slow = limiter(ios(1, 1), &env);
         throttle.set(table(&slow));
         let ended = Rc::new(Cell::new(0));
         for _ in 0..50 {

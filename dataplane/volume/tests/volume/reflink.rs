@@ -14,16 +14,16 @@ use ashlar_volume::{NoStore, PassThrough, ReflinkGroup, Reservations, Settings, 
 
 const BYTES: usize = 4 << 20;
 
-/// A RAM disk that can reflink only from disks of the same family.
+/// A RAM disk that can reflink only from disks on the same file system.
 #[derive(Clone)]
 struct Page {
-    family: u8,
+    file_system: u8,
     bytes: Rc<RefCell<Vec<u8>>>,
 }
 
 impl Page {
-    fn new(family: u8, fill: u8) -> Self {
-        Self { family, bytes: Rc::new(RefCell::new(vec![fill; BYTES])) }
+    fn new(file_system: u8, fill: u8) -> Self {
+        Self { file_system, bytes: Rc::new(RefCell::new(vec![fill; BYTES])) }
     }
 }
 
@@ -80,7 +80,7 @@ impl Disk for Page {
         from: ByteRange,
         to: u64,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        if self.family != other.family {
+        if self.file_system != other.file_system {
             return ready(Err(DiskError::Unsupported));
         }
         let data = other.bytes.borrow()[from.start as usize..from.end() as usize].to_vec();
@@ -135,7 +135,7 @@ fn in_simulation<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv) -> 
 }
 
 #[test]
-fn volumes_copy_from_each_other_where_their_disks_can() {
+fn volumes_reflink_if_their_disks_support_it() {
     in_simulation(|env| async move {
         let others = ReflinkGroup::default();
         let disks = [Page::new(1, 0xA1), Page::new(1, 0xB2), Page::new(2, 0xC3)];

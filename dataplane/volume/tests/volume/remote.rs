@@ -42,29 +42,29 @@ impl TryFrom<NodeMessage> for VolumeMessage {
 
 type Any = AnyVolume<TestEnv, MemoryDisk, TestMesh<NodeMessage>, NodeMessage>;
 type Node = Exchange<TestMesh<NodeMessage>, NodeMessage, Any>;
-type Heard = Rc<RefCell<Vec<String>>>;
+type EventLog = Rc<RefCell<Vec<String>>>;
 
 /// Creates reactors with running exchanges, and a log of the events that they receive.
 fn reactors(
     env: &TestEnv,
     n: u16,
-    room: usize,
+    capacity: usize,
     limits: Limits,
-) -> (Vec<Node>, Vec<TestMesh<NodeMessage>>, Heard) {
-    let ends = mesh(n, room);
-    let heard = Heard::default();
+) -> (Vec<Node>, Vec<TestMesh<NodeMessage>>, EventLog) {
+    let ends = mesh(n, capacity);
+    let events = EventLog::default();
     let nodes: Vec<Node> = ends.iter().map(|end| Exchange::new(end.clone(), limits)).collect();
     for (node, end) in nodes.iter().zip(&ends) {
-        let (heard, here) = (Rc::clone(&heard), end.local_id().0);
+        let (events, here) = (Rc::clone(&events), end.local_id().0);
         env.spawn(node.clone().run(move |event| {
-            heard.borrow_mut().push(match event {
+            events.borrow_mut().push(match event {
                 Event::Other(from, NodeMessage::Ping(n)) => format!("{here}: ping {n} from {}", from.0),
                 Event::Other(_, other) => panic!("not for the node: {other:?}"),
                 Event::Changed(info) => format!("{here}: {} blocks", info.blocks),
             });
         }));
     }
-    (nodes, ends, heard)
+    (nodes, ends, events)
 }
 
 #[test]
@@ -134,19 +134,19 @@ fn errors_are_forwarded_and_a_missing_volume_is_reported() {
     let null = Null::new(volume_id(9), BlockSize::B512, 100).unwrap();
     let remote = nodes[1].remote(ReactorId(0), null.info());
     let read = |blocks| Operation::Read { range: range(0, blocks) };
-    let ask = |operation| env.run(remote.execute(issuer(1), operation));
-    assert_eq!(ask(read(1)).unwrap_err(), VolumeError::NotServed);
+    let execute_now = |operation| env.run(remote.execute(issuer(1), operation));
+    assert_eq!(execute_now(read(1)).unwrap_err(), VolumeError::NotServed);
     nodes[0].publish(AnyVolume::Null(null));
-    assert!(matches!(ask(read(100)), Ok(Outcome::Data(data)) if data[..] == *Buf::zeroes(51200)));
-    assert_eq!(ask(read(101)).unwrap_err(), VolumeError::OutOfRange);
+    assert!(matches!(execute_now(read(100)), Ok(Outcome::Data(data)) if data[..] == *Buf::zeroes(51200)));
+    assert_eq!(execute_now(read(101)).unwrap_err(), VolumeError::OutOfRange);
     assert!(nodes[0].withdraw(volume_id(9)).is_some());
-    assert_eq!(ask(read(1)).unwrap_err(), VolumeError::NotServed);
+    assert_eq!(execute_now(read(1)).unwrap_err(), VolumeError::NotServed);
 }
 
 #[test]
 fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
     let env = TestEnv::new(3);
-    let (nodes, ends, heard) = reactors(&env, 3, 1, Limits::default());
+    let (nodes, ends, events) = reactors(&env, 3, 1, Limits::default());
     let (volume, _) = serve(&env, disk_info(64 << 10, 512), BlockSize::B4096);
     let remote = nodes[1].remote(ReactorId(0), volume.info());
     let again = remote.clone();
@@ -155,12 +155,12 @@ fn a_resize_is_announced_to_reactors_with_a_remote_handle() {
     nodes[0].announce(info);
     nodes[0].announce(info);
     env.run(async {
-        while heard.borrow().len() < 3 {
+        while events.borrow().len() < 3 {
             ashlar_env::spawn::yield_now().await;
         }
     });
     assert_eq!((remote.info().blocks, again.info().blocks), (32, 32));
-    assert_eq!(*heard.borrow(), ["1: ping 5 from 0", "1: 32 blocks", "1: 32 blocks"]);
+    assert_eq!(*events.borrow(), ["1: ping 5 from 0", "1: 32 blocks", "1: 32 blocks"]);
 }
 
 #[test]

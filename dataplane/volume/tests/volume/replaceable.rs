@@ -74,10 +74,10 @@ fn a_write_concurrent_with_a_flush_may_be_lost() {
 fn a_failed_disk_is_not_reported_as_merely_missing() {
     let env = TestEnv::new(1);
     let (disk, there) = replaceable(&env, disk_info(64 << 10, 4096));
-    there.fail_next(DiskError::Medium("it burns".into()));
+    there.fail_next(DiskError::Medium("injected failure".into()));
     assert!(env.run(disk.flush()).is_err());
-    assert_eq!(disk.hot_remove().as_deref(), Some("it burns"));
-    assert_eq!(env.run(disk.flush()), Err(DiskError::Latched("it burns".into())));
+    assert_eq!(disk.hot_remove().as_deref(), Some("injected failure"));
+    assert_eq!(env.run(disk.flush()), Err(DiskError::Latched("injected failure".into())));
     // An error other than a medium error does not mark the disk as failed.
     disk.reinsert(there.clone()).unwrap();
     there.fail_next(DiskError::NoSpace);
@@ -98,8 +98,8 @@ impl Clock for Stopped {
     }
 
     fn sleep_until(&self, _: Instant) -> impl Future<Output = ()> + Unpin + 'static {
-        let goes_on = Rc::clone(&self.0);
-        poll_fn(move |_| if goes_on.get() { Poll::Ready(()) } else { Poll::Pending })
+        let resumed = Rc::clone(&self.0);
+        poll_fn(move |_| if resumed.get() { Poll::Ready(()) } else { Poll::Pending })
     }
 }
 
@@ -107,18 +107,18 @@ impl Clock for Stopped {
 #[test]
 fn a_failure_during_removal_is_retryable() {
     let env = TestEnv::new(1);
-    let (there, goes_on) = (env.disk(disk_info(64 << 10, 4096)), Rc::new(Cell::new(false)));
-    let disk = Replaceable::new(Stopped(Rc::clone(&goes_on)), there.clone());
+    let (there, resumed) = (env.disk(disk_info(64 << 10, 4096)), Rc::new(Cell::new(false)));
+    let disk = Replaceable::new(Stopped(Rc::clone(&resumed)), there.clone());
     let mut cx = Context::from_waker(Waker::noop());
     for is_removed in [true, false] {
-        goes_on.set(false);
+        resumed.set(false);
         there.fail_next(DiskError::Medium("no answer".into()));
         let mut write = pin!(disk.write(0, Buf::zeroes(4096), Durability::Fua));
         assert!(write.as_mut().poll(&mut cx).is_pending());
         if is_removed {
             assert_eq!(disk.hot_remove(), None);
         }
-        goes_on.set(true);
+        resumed.set(true);
         let ended = env.run(write);
         if is_removed {
             assert_eq!(ended, Err(DiskError::Gone));
@@ -137,7 +137,7 @@ fn a_different_disk_is_rejected() {
     let (disk, there) = replaceable(&env, before);
     disk.hot_remove();
     let larger = env.disk(disk_info(128 << 10, 4096));
-    assert_eq!(disk.reinsert(larger).unwrap_err(), "it has 131072 bytes, and had 65536");
+    assert_eq!(disk.reinsert(larger).unwrap_err(), "its size is 131072 bytes, expected 65536");
     let uncached = env.disk(DiskInfo { volatile_cache: false, ..before });
     assert!(disk.reinsert(uncached).is_err() && disk.is_removed());
     disk.reinsert(there).unwrap();

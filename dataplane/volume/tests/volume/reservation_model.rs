@@ -32,8 +32,8 @@ fn is_all(kind: Type) -> bool {
 type Notices = Vec<(HostId, NoticeKind)>;
 
 impl Model {
-    fn holder(&self, who: HostId) -> bool {
-        self.holds.get(&who) == Some(&true)
+    fn holder(&self, host_id: HostId) -> bool {
+        self.holds.get(&host_id) == Some(&true)
     }
 
     fn grant(&mut self, to: HostId, kind: Type) {
@@ -42,7 +42,7 @@ impl Model {
     }
 
     /// Removes unregistered hosts as holders, and ends a reservation that has no holder.
-    fn settle(&mut self) {
+    fn prune_holders(&mut self) {
         self.holds.retain(|host, _| self.keys.contains_key(host));
         if self.kind.is_some_and(is_all) {
             self.holds = self.keys.keys().map(|&host| (host, true)).collect();
@@ -59,8 +59,8 @@ impl Model {
         self.keys.keys().filter(|&&host| host != but).map(|&host| (host, what)).collect()
     }
 
-    fn apply(&mut self, who: HostId, action: Action) -> Result<Notices, VolumeError> {
-        let own = self.keys.get(&who).copied();
+    fn apply(&mut self, host_id: HostId, action: Action) -> Result<Notices, VolumeError> {
+        let own = self.keys.get(&host_id).copied();
         let conflict = Err(VolumeError::ReservationConflict);
         if self.unit.is_some() && !matches!(action, Action::SetPersist(_) | Action::Report) {
             return conflict;
@@ -78,48 +78,52 @@ impl Model {
         match action {
             Action::Register { key: 0, .. } | Action::Replace { new_key: 0, .. } => Err(VolumeError::Invalid),
             Action::Register { key, persist } if own.is_none_or(|own| own == key) => {
-                Ok(self.enrol(who, key, persist))
+                Ok(self.register_host(host_id, key, persist))
             }
             Action::Replace { key, new_key, ignore_key, persist } if ignore_key || own == Some(key) => {
-                Ok(self.enrol(who, new_key, persist))
+                Ok(self.register_host(host_id, new_key, persist))
             }
             Action::Unregister { key, ignore_key, persist }
                 if own.is_some() && (ignore_key || own == Some(key)) =>
             {
                 let before = self.kind;
-                self.keys.remove(&who);
-                self.settle();
+                self.keys.remove(&host_id);
+                self.prune_holders();
                 self.generation += 1;
                 self.persist = persist.unwrap_or(self.persist);
                 let released = before.is_some_and(|kind| kind as u8 > 2) && self.kind.is_none();
-                Ok(if released { self.notify(who, NoticeKind::ReservationReleased) } else { Vec::new() })
+                Ok(if released { self.notify(host_id, NoticeKind::ReservationReleased) } else { Vec::new() })
             }
             Action::Register { .. } | Action::Replace { .. } | Action::Unregister { .. } => conflict,
             Action::Acquire { kind, .. } => match self.kind {
                 None => {
-                    self.grant(who, kind);
+                    self.grant(host_id, kind);
                     Ok(Vec::new())
                 }
-                Some(held) if held == kind && self.holder(who) => Ok(Vec::new()),
+                Some(held) if held == kind && self.holder(host_id) => Ok(Vec::new()),
                 Some(_) => conflict,
             },
             Action::Release { kind, .. } => match self.kind {
-                Some(held) if self.holder(who) && held != kind => Err(VolumeError::Invalid),
-                Some(_) if self.holder(who) => {
+                Some(held) if self.holder(host_id) && held != kind => Err(VolumeError::Invalid),
+                Some(_) if self.holder(host_id) => {
                     self.kind = None;
                     self.holds.clear();
                     let notified = kind as u8 > 2;
-                    Ok(if notified { self.notify(who, NoticeKind::ReservationReleased) } else { Vec::new() })
+                    Ok(if notified {
+                        self.notify(host_id, NoticeKind::ReservationReleased)
+                    } else {
+                        Vec::new()
+                    })
                 }
                 _ => Ok(Vec::new()),
             },
             Action::Clear { .. } => {
-                let notified = self.notify(who, NoticeKind::ReservationPreempted);
+                let notified = self.notify(host_id, NoticeKind::ReservationPreempted);
                 let kept = (self.generation + 1, self.persist);
                 *self = Self { generation: kept.0, persist: kept.1, ..Self::default() };
                 Ok(notified)
             }
-            Action::Preempt { victim, kind, .. } => self.preempt(who, victim, kind),
+            Action::Preempt { victim, kind, .. } => self.preempt(host_id, victim, kind),
             Action::SetPersist(persist) => {
                 self.persist = persist;
                 Ok(Vec::new())
@@ -130,8 +134,8 @@ impl Model {
 
     /// Applies a SCSI-only action.
     fn apply_nexus(&mut self, issuer: Issuer, action: &NexusAction) -> Result<Notices, VolumeError> {
-        let who = issuer.host;
-        let own = self.keys.get(&who).copied();
+        let host_id = issuer.host;
+        let own = self.keys.get(&host_id).copied();
         let conflict = Err(VolumeError::ReservationConflict);
         let registers = matches!(action, NexusAction::Register { .. } | NexusAction::Move { .. });
         if registers && self.unit.is_some() {
@@ -144,24 +148,24 @@ impl Model {
                     (None, true, 0) => Ok(Vec::new()),
                     (Some(own), true, 0) => {
                         let (ignore_key, persist) = (false, Some(persist));
-                        self.apply(who, Action::Unregister { key: own, ignore_key, persist })
+                        self.apply(host_id, Action::Unregister { key: own, ignore_key, persist })
                     }
-                    (_, true, new_key) => Ok(self.enrol(who, new_key, Some(persist))),
+                    (_, true, new_key) => Ok(self.register_host(host_id, new_key, Some(persist))),
                 }
             }
             NexusAction::Move { ref to, key, new_key, unregister, persist } => {
                 let to = to.host();
-                if own != Some(key) || !self.holder(who) || self.kind.is_some_and(is_all) {
+                if own != Some(key) || !self.holder(host_id) || self.kind.is_some_and(is_all) {
                     return conflict;
                 }
-                if to == who || new_key == 0 {
+                if to == host_id || new_key == 0 {
                     return Err(VolumeError::Invalid);
                 }
-                self.enrol(to, new_key, Some(persist));
+                self.register_host(to, new_key, Some(persist));
                 self.grant(to, self.kind.unwrap());
                 if unregister {
-                    self.keys.remove(&who);
-                    self.settle();
+                    self.keys.remove(&host_id);
+                    self.prune_holders();
                 }
                 Ok(Vec::new())
             }
@@ -171,31 +175,31 @@ impl Model {
             }
             NexusAction::ReserveUnit | NexusAction::ReleaseUnit if !self.keys.is_empty() => {
                 let shares = self.kind.is_some_and(|kind| kind as u8 > 2) && own.is_some();
-                if shares || self.holder(who) { Ok(Vec::new()) } else { conflict }
+                if shares || self.holder(host_id) { Ok(Vec::new()) } else { conflict }
             }
             NexusAction::ReserveUnit => match self.unit {
-                Some((other, _)) if other != who => conflict,
+                Some((other, _)) if other != host_id => conflict,
                 _ => {
-                    self.unit = Some((who, issuer.session));
+                    self.unit = Some((host_id, issuer.session));
                     Ok(Vec::new())
                 }
             },
             NexusAction::ReleaseUnit => {
-                self.unit = self.unit.filter(|&unit| unit != (who, issuer.session));
+                self.unit = self.unit.filter(|&unit| unit != (host_id, issuer.session));
                 Ok(Vec::new())
             }
         }
     }
 
-    fn enrol(&mut self, who: HostId, key: u64, persist: Option<bool>) -> Notices {
-        self.keys.insert(who, key);
-        self.settle();
+    fn register_host(&mut self, host_id: HostId, key: u64, persist: Option<bool>) -> Notices {
+        self.keys.insert(host_id, key);
+        self.prune_holders();
         self.generation += 1;
         self.persist = persist.unwrap_or(self.persist);
         Vec::new()
     }
 
-    fn preempt(&mut self, who: HostId, victim: u64, kind: Type) -> Result<Notices, VolumeError> {
+    fn preempt(&mut self, host_id: HostId, victim: u64, kind: Type) -> Result<Notices, VolumeError> {
         let all = self.kind.is_some_and(is_all);
         let holder_key = self.keys.iter().find(|(host, _)| !all && self.holder(**host)).map(|(_, key)| *key);
         let takes = if victim == 0 { all } else { holder_key == Some(victim) };
@@ -204,7 +208,7 @@ impl Model {
         }
         let named = |host: &HostId, key: u64| {
             let by_key = victim == 0 || key == victim;
-            by_key && !(takes && *host == who)
+            by_key && !(takes && *host == host_id)
         };
         let gone: Vec<HostId> =
             self.keys.iter().filter(|(host, key)| named(host, **key)).map(|(host, _)| *host).collect();
@@ -215,31 +219,32 @@ impl Model {
         let mut notified: Notices = Vec::new();
         if takes {
             if self.kind != Some(kind) {
-                notified = self.notify(who, NoticeKind::ReservationReleased);
+                notified = self.notify(host_id, NoticeKind::ReservationReleased);
             }
-            self.grant(who, kind);
+            self.grant(host_id, kind);
         }
-        self.settle();
+        self.prune_holders();
         self.generation += 1;
         notified.extend(
             gone.into_iter()
-                .filter(|&host| host != who)
+                .filter(|&host| host != host_id)
                 .map(|host| (host, NoticeKind::RegistrationPreempted)),
         );
         notified.sort_by_key(|&(host, _)| host);
         Ok(notified)
     }
 
-    fn allows(&self, who: HostId, access: Access) -> bool {
+    fn allows(&self, host_id: HostId, access: Access) -> bool {
         if let Some((unit, _)) = self.unit {
-            return unit == who;
+            return unit == host_id;
         }
         match self.kind {
             None => true,
             Some(_) if access == Access::NonMedia => true,
             Some(kind) => {
                 let exclusive_reads = (kind as u8).is_multiple_of(2);
-                let inside = if kind as u8 <= 2 { self.holder(who) } else { self.keys.contains_key(&who) };
+                let inside =
+                    if kind as u8 <= 2 { self.holder(host_id) } else { self.keys.contains_key(&host_id) };
                 inside || (access == Access::Read && !exclusive_reads)
             }
         }
@@ -270,7 +275,7 @@ fn nexus(n: u8) -> Arc<Nexus> {
 }
 
 /// Hosts 1 to 3 use NVMe, 4 to 6 SCSI.
-fn who(n: u8) -> HostId {
+fn host_id(n: u8) -> HostId {
     if n < 4 { host(n) } else { nexus(n).host() }
 }
 
@@ -320,12 +325,12 @@ fn compare(state: &Reservations, model: &Model) -> Result<(), TestCaseError> {
     prop_assert!(
         report.registrants.iter().all(|r| r.nexus.as_ref().is_none_or(|nexus| nexus.host() == r.host))
     );
-    for who in (1..7).map(who) {
+    for host_id in (1..7).map(host_id) {
         for access in [Access::Read, Access::Write, Access::NonMedia] {
-            prop_assert_eq!(state.allows(who, access), model.allows(who, access));
+            prop_assert_eq!(state.allows(host_id, access), model.allows(host_id, access));
         }
-        prop_assert!(state.allows(who, Access::Read) || !state.allows(who, Access::Write));
-        prop_assert!(state.allows(who, Access::NonMedia) || !state.allows(who, Access::Read));
+        prop_assert!(state.allows(host_id, Access::Read) || !state.allows(host_id, Access::Write));
+        prop_assert!(state.allows(host_id, Access::NonMedia) || !state.allows(host_id, Access::Read));
     }
     let text = serde_json::to_string(state).unwrap();
     let mut read_back = serde_json::from_str::<Reservations>(&text).unwrap();
@@ -342,15 +347,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 600, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn both_agree(steps in proptest::collection::vec(steps(), 1..60)) {
+    fn the_state_machine_matches_the_model(steps in proptest::collection::vec(steps(), 1..60)) {
         let mut state = Reservations::default();
         let mut model = Model::default();
         for step in steps {
             let (before, model_before) = (state.clone(), model.clone());
             let (done, expected) = match &step {
-                Step::Common(by, action) => (state.apply(who(*by), *action), model.apply(who(*by), *action)),
+                Step::Common(by, action) => (state.apply(host_id(*by), *action), model.apply(host_id(*by), *action)),
                 Step::Scsi(by, session, action) => {
-                    let issuer = Issuer::new(who(*by), *session);
+                    let issuer = Issuer::new(host_id(*by), *session);
                     (state.apply_nexus(issuer, action), model.apply_nexus(issuer, action))
                 }
             };

@@ -37,7 +37,7 @@ fn replace(key: u64, new_key: u64, ignore_key: bool) -> Action {
 }
 
 /// Hosts 1 to 3 registered under keys 11 to 13; host 1 holds where a type is given.
-fn three(kind: Option<Type>) -> Reservations {
+fn three_registrants(kind: Option<Type>) -> Reservations {
     let mut state = Reservations::default();
     for n in 1..=3 {
         state.apply(host(n), register(10 + u64::from(n))).unwrap();
@@ -57,7 +57,7 @@ fn hosts(state: &Reservations) -> Vec<HostId> {
 }
 
 /// Applies an action that must fail, and checks that the state is unchanged.
-fn refuse(state: &mut Reservations, by: u8, action: Action, error: ashlar_env::VolumeError) {
+fn assert_rejected(state: &mut Reservations, by: u8, action: Action, error: ashlar_env::VolumeError) {
     let before = state.clone();
     assert_eq!(state.apply(host(by), action), Err(error), "{action:?}");
     assert_eq!(*state, before);
@@ -75,13 +75,13 @@ fn access_rules_per_reservation_type() {
         (Type::ExclusiveAccessAllRegistrants, [(true, true), (true, true), (false, false)]),
     ];
     for (kind, rows) in table {
-        let state = three(Some(kind));
+        let state = three_registrants(Some(kind));
         for (by, (reads, writes)) in [1, 2, 9].into_iter().zip(rows) {
             assert_eq!(state.allows(host(by), Access::Read), reads, "{kind:?} {by}");
             assert_eq!(state.allows(host(by), Access::Write), writes, "{kind:?} {by}");
         }
     }
-    let free = three(None);
+    let free = three_registrants(None);
     assert!(free.allows(host(9), Access::Write) && free.allows(host(9), Access::Read));
 }
 
@@ -91,17 +91,17 @@ fn registering() {
     state.apply(host(1), register(11)).unwrap();
     state.apply(host(1), register(11)).unwrap();
     assert_eq!(state.report().generation, 2);
-    refuse(&mut state, 1, register(12), ReservationConflict);
-    refuse(&mut state, 2, register(0), Invalid);
-    refuse(&mut state, 1, replace(99, 12, false), ReservationConflict);
-    refuse(&mut state, 2, replace(99, 12, false), ReservationConflict);
-    refuse(&mut state, 1, replace(11, 0, false), Invalid);
+    assert_rejected(&mut state, 1, register(12), ReservationConflict);
+    assert_rejected(&mut state, 2, register(0), Invalid);
+    assert_rejected(&mut state, 1, replace(99, 12, false), ReservationConflict);
+    assert_rejected(&mut state, 2, replace(99, 12, false), ReservationConflict);
+    assert_rejected(&mut state, 1, replace(11, 0, false), Invalid);
     state.apply(host(1), replace(11, 12, false)).unwrap();
     state.apply(host(1), replace(99, 13, true)).unwrap();
     state.apply(host(2), replace(99, 13, true)).unwrap();
     assert_eq!(state.report().registrants.iter().map(|r| r.key).collect::<Vec<_>>(), [13, 13]);
-    refuse(&mut state, 3, unregister(13), ReservationConflict);
-    refuse(&mut state, 2, unregister(99), ReservationConflict);
+    assert_rejected(&mut state, 3, unregister(13), ReservationConflict);
+    assert_rejected(&mut state, 2, unregister(99), ReservationConflict);
     state.apply(host(2), unregister(13)).unwrap();
     state.apply(host(1), Action::Unregister { key: 99, ignore_key: true, persist: None }).unwrap();
     assert!(hosts(&state).is_empty());
@@ -109,7 +109,7 @@ fn registering() {
 }
 
 #[test]
-fn persistence_changes_with_the_registration_or_by_itself() {
+fn persistence_is_set_by_register_or_set_persist() {
     let mut state = Reservations::default();
     state.apply(host(1), Action::Register { key: 1, persist: Some(true) }).unwrap();
     state.apply(host(1), register(1)).unwrap();
@@ -123,9 +123,9 @@ fn persistence_changes_with_the_registration_or_by_itself() {
 #[test]
 fn acquiring() {
     for kind in TYPES {
-        let mut state = three(None);
-        refuse(&mut state, 9, Action::Acquire { key: 11, kind }, ReservationConflict);
-        refuse(&mut state, 1, Action::Acquire { key: 12, kind }, ReservationConflict);
+        let mut state = three_registrants(None);
+        assert_rejected(&mut state, 9, Action::Acquire { key: 11, kind }, ReservationConflict);
+        assert_rejected(&mut state, 1, Action::Acquire { key: 12, kind }, ReservationConflict);
         state.apply(host(1), Action::Acquire { key: 11, kind }).unwrap();
         let all = matches!(kind, Type::WriteExclusiveAllRegistrants | Type::ExclusiveAccessAllRegistrants);
         assert_eq!(holders(&state).len(), if all { 3 } else { 1 });
@@ -136,35 +136,35 @@ fn acquiring() {
         if all {
             assert_eq!(state.apply(host(2), other).unwrap(), Effect::default());
         } else {
-            refuse(&mut state, 2, other, ReservationConflict);
+            assert_rejected(&mut state, 2, other, ReservationConflict);
         }
         for another in TYPES.into_iter().filter(|&another| another != kind) {
-            refuse(&mut state, 1, Action::Acquire { key: 11, kind: another }, ReservationConflict);
+            assert_rejected(&mut state, 1, Action::Acquire { key: 11, kind: another }, ReservationConflict);
         }
-        assert_eq!(state.report().generation, 3, "acquiring does not count");
+        assert_eq!(state.report().generation, 3, "acquire does not change the generation");
     }
 }
 
 #[test]
 fn releasing() {
     for kind in TYPES {
-        let mut state = three(Some(kind));
-        refuse(&mut state, 1, Action::Release { key: 12, kind }, ReservationConflict);
-        refuse(&mut state, 9, Action::Release { key: 11, kind }, ReservationConflict);
+        let mut state = three_registrants(Some(kind));
+        assert_rejected(&mut state, 1, Action::Release { key: 12, kind }, ReservationConflict);
+        assert_rejected(&mut state, 9, Action::Release { key: 11, kind }, ReservationConflict);
         for another in TYPES.into_iter().filter(|&another| another != kind) {
-            refuse(&mut state, 1, Action::Release { key: 11, kind: another }, Invalid);
+            assert_rejected(&mut state, 1, Action::Release { key: 11, kind: another }, Invalid);
         }
         let all = matches!(kind, Type::WriteExclusiveAllRegistrants | Type::ExclusiveAccessAllRegistrants);
         if !all {
             let effect = state.apply(host(2), Action::Release { key: 12, kind }).unwrap();
-            assert_eq!(effect, Effect::default(), "a registrant that does not hold");
+            assert_eq!(effect, Effect::default(), "a registrant that is not a holder");
         }
         let notified = if matches!(kind, Type::WriteExclusive | Type::ExclusiveAccess) { 0 } else { 2 };
         let effect = state.apply(host(1), Action::Release { key: 11, kind }).unwrap();
         assert!(effect.notices.iter().all(|n| n.1 == NoticeKind::ReservationReleased));
         assert_eq!(effect.notices.len(), notified);
         assert!(holders(&state).is_empty() && state.report().kind.is_none());
-        assert_eq!(state.report().generation, 3, "releasing does not count");
+        assert_eq!(state.report().generation, 3, "release does not change the generation");
         assert_eq!(state.apply(host(1), Action::Release { key: 11, kind }).unwrap(), Effect::default());
     }
 }
@@ -172,7 +172,7 @@ fn releasing() {
 #[test]
 fn unregistering_releases_the_reservation() {
     for kind in TYPES {
-        let mut state = three(Some(kind));
+        let mut state = three_registrants(Some(kind));
         let effect = state.apply(host(1), unregister(11)).unwrap();
         let all = matches!(kind, Type::WriteExclusiveAllRegistrants | Type::ExclusiveAccessAllRegistrants);
         let shared = !all && !matches!(kind, Type::WriteExclusive | Type::ExclusiveAccess);
@@ -182,14 +182,14 @@ fn unregistering_releases_the_reservation() {
             state.apply(host(2), unregister(12)).unwrap();
             assert_eq!(holders(&state), [host(3)]);
             state.apply(host(3), unregister(13)).unwrap();
-            assert!(state.report().kind.is_none(), "the last one has gone");
+            assert!(state.report().kind.is_none(), "the last holder has unregistered");
         }
     }
 }
 
 #[test]
 fn a_later_registrant_holds_an_all_registrants_reservation() {
-    let mut state = three(Some(Type::ExclusiveAccessAllRegistrants));
+    let mut state = three_registrants(Some(Type::ExclusiveAccessAllRegistrants));
     assert!(!state.allows(host(4), Access::Read));
     state.apply(host(4), register(14)).unwrap();
     assert!(state.allows(host(4), Access::Write));
@@ -200,11 +200,11 @@ fn a_later_registrant_holds_an_all_registrants_reservation() {
 fn preempting_the_holder() {
     for kind in &TYPES[..4] {
         for to in TYPES {
-            let mut state = three(Some(*kind));
-            refuse(&mut state, 2, preempt(99, 11, to), ReservationConflict);
-            refuse(&mut state, 9, preempt(12, 11, to), ReservationConflict);
-            refuse(&mut state, 2, preempt(12, 0, to), Invalid);
-            refuse(&mut state, 2, preempt(12, 77, to), ReservationConflict);
+            let mut state = three_registrants(Some(*kind));
+            assert_rejected(&mut state, 2, preempt(99, 11, to), ReservationConflict);
+            assert_rejected(&mut state, 9, preempt(12, 11, to), ReservationConflict);
+            assert_rejected(&mut state, 2, preempt(12, 0, to), Invalid);
+            assert_rejected(&mut state, 2, preempt(12, 77, to), ReservationConflict);
             let effect = state.apply(host(2), preempt(12, 11, to)).unwrap();
             assert_eq!(hosts(&state), [host(2), host(3)]);
             assert!(holders(&state).contains(&host(2)));
@@ -221,25 +221,25 @@ fn preempting_the_holder() {
 
 #[test]
 fn preempting_registrants_leaves_the_reservation() {
-    let mut state = three(Some(Type::WriteExclusive));
+    let mut state = three_registrants(Some(Type::WriteExclusive));
     let effect = state.apply(host(2), preempt(12, 13, Type::ExclusiveAccess)).unwrap();
     assert_eq!(effect.notices, [(host(3), NoticeKind::RegistrationPreempted)]);
     assert_eq!(hosts(&state), [host(1), host(2)]);
     assert_eq!((holders(&state), state.report().kind), (vec![host(1)], Some(Type::WriteExclusive)));
     // A host can also preempt itself, even without a reservation.
-    let mut state = three(None);
+    let mut state = three_registrants(None);
     let effect = state.apply(host(2), preempt(12, 12, Type::WriteExclusive)).unwrap();
     assert!(effect.notices.is_empty());
     assert_eq!(hosts(&state), [host(1), host(3)]);
-    refuse(&mut state, 1, preempt(11, 0, Type::WriteExclusive), Invalid);
+    assert_rejected(&mut state, 1, preempt(11, 0, Type::WriteExclusive), Invalid);
 }
 
 #[test]
 fn a_holder_that_preempts_itself_changes_the_type() {
-    let mut state = three(Some(Type::WriteExclusive));
+    let mut state = three_registrants(Some(Type::WriteExclusive));
     state.apply(host(3), replace(13, 11, false)).unwrap();
     let effect = state.apply(host(1), preempt(11, 11, Type::ExclusiveAccess)).unwrap();
-    assert_eq!(hosts(&state), [host(1), host(2)], "the other one under the key is removed");
+    assert_eq!(hosts(&state), [host(1), host(2)], "the other registrant with that key is removed");
     assert_eq!(holders(&state), [host(1)]);
     let notified = [(host(2), NoticeKind::ReservationReleased), (host(3), NoticeKind::RegistrationPreempted)];
     assert_eq!(effect.notices, notified);
@@ -248,12 +248,12 @@ fn a_holder_that_preempts_itself_changes_the_type() {
 #[test]
 fn preempting_an_all_registrants_reservation() {
     for kind in &TYPES[4..] {
-        let mut state = three(Some(*kind));
+        let mut state = three_registrants(Some(*kind));
         let action = Action::Preempt { key: 12, victim: 0, kind: Type::WriteExclusive, abort: true };
         let effect = state.apply(host(2), action).unwrap();
         assert_eq!((hosts(&state), holders(&state)), (vec![host(2)], vec![host(2)]));
         assert_eq!(effect.to_abort, [host(1), host(3)]);
-        let mut state = three(Some(*kind));
+        let mut state = three_registrants(Some(*kind));
         state.apply(host(2), preempt(12, 13, Type::WriteExclusive)).unwrap();
         assert_eq!((hosts(&state).len(), state.report().kind), (2, Some(*kind)));
         // Removing all registrants, including the issuer, ends the reservation.
@@ -265,8 +265,8 @@ fn preempting_an_all_registrants_reservation() {
 
 #[test]
 fn clearing() {
-    let mut state = three(Some(Type::WriteExclusive));
-    refuse(&mut state, 2, Action::Clear { key: 11 }, ReservationConflict);
+    let mut state = three_registrants(Some(Type::WriteExclusive));
+    assert_rejected(&mut state, 2, Action::Clear { key: 11 }, ReservationConflict);
     let effect = state.apply(host(2), Action::Clear { key: 12 }).unwrap();
     let notified = [(host(1), NoticeKind::ReservationPreempted), (host(3), NoticeKind::ReservationPreempted)];
     assert_eq!(effect.notices, notified);
@@ -376,12 +376,12 @@ fn scsi_and_nvme_exclude_each_other() {
 }
 
 #[test]
-fn a_move_takes_the_reservation_along() {
+fn register_and_move_transfers_the_reservation() {
     let mut state = Reservations::default();
     state.apply_nexus(issuer(1), &scsi_register(1, 0, 5)).unwrap();
     let moves =
         |unregister| NexusAction::Move { to: nexus(2), key: 5, new_key: 8, unregister, persist: true };
-    assert_eq!(state.apply_nexus(issuer(1), &moves(false)), Err(ReservationConflict), "it holds nothing");
+    assert_eq!(state.apply_nexus(issuer(1), &moves(false)), Err(ReservationConflict), "it is not a holder");
     state
         .apply(issuer(1).host, Action::Acquire { key: 5, kind: Type::WriteExclusiveRegistrantsOnly })
         .unwrap();
@@ -412,7 +412,7 @@ fn the_unit_is_reserved_by_one_session_of_one_host() {
     }
     // No host can register meanwhile, not even the holder, through either protocol.
     assert_eq!(state.apply_nexus(issuer(1), &scsi_register(1, 0, 5)), Err(ReservationConflict));
-    refuse(&mut state, 3, register(5), ReservationConflict);
+    assert_rejected(&mut state, 3, register(5), ReservationConflict);
     // A newer session of the same host takes over the reservation, and only it can release it.
     let newer = Issuer { session: 77, ..issuer(1) };
     state.apply_nexus(newer, &reserve).unwrap();
@@ -425,14 +425,14 @@ fn the_unit_is_reserved_by_one_session_of_one_host() {
 }
 
 #[test]
-fn with_registrants_a_reserve_is_tolerated_or_a_conflict() {
+fn an_spc2_reserve_with_registrants_is_ignored_or_conflicts() {
     for (kind, holder, registrant) in [
         (None, false, false),
         (Some(Type::WriteExclusive), true, false),
         (Some(Type::ExclusiveAccessRegistrantsOnly), true, true),
         (Some(Type::WriteExclusiveAllRegistrants), true, true),
     ] {
-        let mut state = three(kind);
+        let mut state = three_registrants(kind);
         for (by, tolerated) in [(1, holder), (2, registrant), (9, false)] {
             let issuer = Issuer::new(host(by), 1);
             let expected = if tolerated { Ok(Effect::default()) } else { Err(ReservationConflict) };

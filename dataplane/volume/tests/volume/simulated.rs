@@ -153,7 +153,7 @@ impl Host {
             0..4 => self.read(range).await,
             4..7 => self.write(range).await,
             7 => self.zero(range).await,
-            8 => self.swap(range).await,
+            8 => self.compare_and_write(range).await,
             _ => self.flush().await,
         }
     }
@@ -218,13 +218,13 @@ impl Host {
         self.change(range, Value::ZERO, durability, operation).await;
     }
 
-    async fn swap(&self, range: BlockRange) {
+    async fn compare_and_write(&self, range: BlockRange) {
         // The pool may be tiny: copy the expected data, so that no buffer is held while waiting for another.
         let Some(seen) = self.read_data(range).await.map(|data| data.to_vec()) else { return };
         let Some(mut expected) = self.pool().try_alloc(seen.len()) else { return };
         expected.copy_from_slice(&seen);
-        let Some(room) = self.pool().try_alloc(seen.len()) else { return };
-        drop(room);
+        let Some(spare) = self.pool().try_alloc(seen.len()) else { return };
+        drop(spare);
         let (data, value) = self.stamped(range).await;
         let expected = expected.freeze();
         let durability = self.durability();
@@ -248,7 +248,7 @@ impl Host {
                 })
                 .collect()
         };
-        let Some(outcome) = self.perhaps(self.execute(operation)).await else { return };
+        let Some(outcome) = self.maybe_cancel(self.execute(operation)).await else { return };
         let mut model = self.run.model.borrow_mut();
         let at = model.tick();
         for (write, durable) in begun {
@@ -260,7 +260,7 @@ impl Host {
                 Err(VolumeError::Miscompare { .. }) => {
                     model.oracle.fence_write(durable, at);
                     if let Err(violation) = model.checker.reject_write(write, at) {
-                        self.run.fail(format!("a refused write was seen: {violation}"));
+                        self.run.fail(format!("a rejected write was read: {violation}"));
                     }
                 }
                 Err(error) => self.run.fail(format!("write: {error}")),
@@ -268,8 +268,8 @@ impl Host {
         }
     }
 
-    /// The outcome, or `None` where the future was dropped after some time.
-    async fn perhaps<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
+    /// Returns the outcome, or `None` if the future was dropped after a random timeout.
+    async fn maybe_cancel<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
         let timeout = if self.env.random_below(6) == 0 {
             Duration::from_micros(self.env.random_below(300))
         } else {
@@ -293,7 +293,7 @@ impl Host {
     }
 
     /// Reads every block once and checks it against the values allowed after the crash.
-    async fn settle(&self) {
+    async fn verify_after_crash(&self) {
         for unit in 0..BLOCKS {
             let Some(data) = self.read_data(BlockRange::new(Lba(unit), 1).unwrap()).await else { return };
             let mut model = self.run.model.borrow_mut();
@@ -308,7 +308,7 @@ impl Host {
 }
 
 /// Starts hosts on all reactors. The returned counter is the number that have finished.
-fn work(run: &Run, volumes: &[Any], generation: u32) -> Rc<RefCell<u32>> {
+fn start_hosts(run: &Run, volumes: &[Any], generation: u32) -> Rc<RefCell<u32>> {
     let ended = Rc::new(RefCell::new(0));
     for n in 0..6 {
         let reactor = n % REACTORS;
@@ -324,8 +324,8 @@ fn work(run: &Run, volumes: &[Any], generation: u32) -> Rc<RefCell<u32>> {
     ended
 }
 
-async fn through_a_power_failure(run: Run, env: SimEnv) {
-    work(&run, &run.serve(), 1);
+async fn run_with_power_failure(run: Run, env: SimEnv) {
+    start_hosts(&run, &run.serve(), 1);
     let time = Duration::from_micros(env.random_below(6000));
     env.sleep_until(env.now().plus(time)).await;
     run.control.crash(run.node, Crash::Power);
@@ -338,8 +338,8 @@ async fn through_a_power_failure(run: Run, env: SimEnv) {
     }
     run.control.restart(run.node);
     let volumes = run.serve();
-    run.host(&volumes, 1, 900).settle().await;
-    let ended = work(&run, &volumes, 2);
+    run.host(&volumes, 1, 900).verify_after_crash().await;
+    let ended = start_hosts(&run, &volumes, 2);
     while *ended.borrow() < 6 {
         env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
     }
@@ -352,8 +352,7 @@ fn run(seed: u64, disks: usize) -> u64 {
     let shapes = [(BlockSize::B512, 512, 512), (BlockSize::B512, 4096, 512), (BlockSize::B4096, 4096, 4096)];
     let (block, block_bytes, sector_bytes) = shapes[(seed % 3) as usize];
     let sim = Sim::new(seed, Profile::swarm(seed));
-    let sim =
-        sim.reproduce_by("cargo test -p ashlar-volume --test volume simulated (it goes through {seed}, too)");
+    let sim = sim.reproduce_by("cargo test -p ashlar-volume --test volume simulated (includes seed {seed})");
     let geometry = DiskGeometry {
         block_bytes,
         sector_bytes,
@@ -368,19 +367,19 @@ fn run(seed: u64, disks: usize) -> u64 {
     let (node, chaos) = (control.node("node", REACTORS), control.node("chaos", 1));
     let disks = (0..disks).map(|at| control.disk(&format!("disk {at}"), geometry)).collect();
     let run = Run { control: control.clone(), node, disks, block, model: Rc::clone(&model) };
-    control.goal_on(chaos, 0, |env| through_a_power_failure(run, env));
+    control.goal_on(chaos, 0, |env| run_with_power_failure(run, env));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
     model.borrow().checker.checked()
 }
 
 #[test]
-fn blocks_are_registers_and_what_is_durable_survives() {
+fn blocks_are_linearizable_and_durable_writes_survive() {
     let checked: u64 = (0..90).map(|seed| run(seed, 1)).sum();
     assert!(checked > 10_000, "only {checked} reads were checked");
 }
 
 #[test]
-fn blocks_of_a_striped_volume_are_registers_as_well() {
+fn blocks_of_a_striped_volume_are_linearizable() {
     let checked: u64 = (0..90).map(|seed| run(seed, REACTORS.into())).sum();
     assert!(checked > 10_000, "only {checked} reads were checked");
 }

@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 
 use crate::common::mesh::{Message, TestMesh, mesh};
-use crate::common::{Dice, MemoryDisk, TestEnv, disk_info, filled, issuer, range, volume_id};
+use crate::common::{MemoryDisk, TestEnv, TestRng, disk_info, filled, issuer, range, volume_id};
 use ashlar_env::buf::{Buf, BufPool, PoolPlan};
 use ashlar_env::disk::Durability;
 use ashlar_env::mesh::{Mesh, ReactorId};
@@ -71,16 +71,16 @@ fn volumes(env: &TestEnv) -> Vec<Any> {
     nodes.iter().zip(&ends).map(volume).collect()
 }
 
-fn some_range(dice: &Dice) -> BlockRange {
-    let first = dice.below(BLOCKS);
-    range(first, 1 + dice.below((BLOCKS - first).min(20)))
+fn random_range(rng: &TestRng) -> BlockRange {
+    let first = rng.below(BLOCKS);
+    range(first, 1 + rng.below((BLOCKS - first).min(20)))
 }
 
-/// Runs all tasks until `is_over` returns true. Panics on a deadlock.
-fn until(env: &TestEnv, is_over: impl Fn() -> bool) {
+/// Runs all tasks until `is_done` returns true. Panics on a deadlock.
+fn run_until(env: &TestEnv, is_done: impl Fn() -> bool) {
     env.run(async {
         for _ in 0..1_000_000 {
-            if is_over() {
+            if is_done() {
                 return;
             }
             ashlar_env::spawn::yield_now().await;
@@ -91,15 +91,15 @@ fn until(env: &TestEnv, is_over: impl Fn() -> bool) {
 
 /// Applies one random operation to both the volume and `bytes`, and checks the result.
 fn step(env: &TestEnv, volume: &Any, bytes: &mut [u8]) {
-    let dice = env.dice();
+    let rng = env.rng();
     let durability = Durability::Cached;
-    let some = some_range(dice);
+    let some = random_range(rng);
     let at = |range: BlockRange| range.first().0 as usize * BLOCK..range.end().0 as usize * BLOCK;
-    let ask = |operation| env.run(volume.execute(issuer(1), operation));
-    let data: Vec<u8> = (0..at(some).len()).map(|_| dice.next() as u8).collect();
-    match dice.below(8) {
+    let execute_now = |operation| env.run(volume.execute(issuer(1), operation));
+    let data: Vec<u8> = (0..at(some).len()).map(|_| rng.next() as u8).collect();
+    match rng.below(8) {
         0 => {
-            let Ok(Outcome::Data(read)) = ask(Operation::Read { range: some }) else {
+            let Ok(Outcome::Data(read)) = execute_now(Operation::Read { range: some }) else {
                 panic!("a read failed")
             };
             assert_eq!(read[..], bytes[at(some)]);
@@ -107,41 +107,41 @@ fn step(env: &TestEnv, volume: &Any, bytes: &mut [u8]) {
         1 => {
             let data = filled(env, &data);
             bytes[at(some)].copy_from_slice(&data);
-            ask(Operation::Write { range: some, data, durability }).unwrap();
+            execute_now(Operation::Write { range: some, data, durability }).unwrap();
         }
         2 => {
             bytes[at(some)].fill(0);
-            ask(Operation::WriteZeroes { range: some, free: false, durability }).unwrap();
+            execute_now(Operation::WriteZeroes { range: some, free: false, durability }).unwrap();
         }
         3 => {
-            let other = some_range(dice);
+            let other = random_range(rng);
             bytes[at(some)].fill(0);
             bytes[at(other)].fill(0);
-            ask(Operation::Unmap { ranges: Box::new([some, other]) }).unwrap();
+            execute_now(Operation::Unmap { ranges: Box::new([some, other]) }).unwrap();
         }
         4 | 5 => {
             let mut expected = bytes[at(some)].to_vec();
-            let wrong = dice.below(2 * expected.len() as u64) as usize;
+            let wrong = rng.below(2 * expected.len() as u64) as usize;
             let is_equal = wrong >= expected.len();
             if !is_equal {
                 expected[wrong] ^= 1;
             }
             let (expected, data) = (filled(env, &expected), filled(env, &data));
-            let ended = if dice.below(2) == 0 {
-                ask(Operation::Compare { range: some, expected })
+            let ended = if rng.below(2) == 0 {
+                execute_now(Operation::Compare { range: some, expected })
             } else {
                 if is_equal {
                     bytes[at(some)].copy_from_slice(&data);
                 }
-                ask(Operation::CompareAndWrite { range: some, expected, data, durability })
+                execute_now(Operation::CompareAndWrite { range: some, expected, data, durability })
             };
             let miscompare = VolumeError::Miscompare { at_bytes: wrong as u64 };
             assert_eq!(ended.map(drop), if is_equal { Ok(()) } else { Err(miscompare) });
         }
         6 => {
-            let to = Lba(dice.below(BLOCKS - some.blocks() + 1));
+            let to = Lba(rng.below(BLOCKS - some.blocks() + 1));
             let target = BlockRange::new(to, some.blocks()).unwrap();
-            let copied = ask(Operation::Copy { sources: Box::new([some]), to, durability });
+            let copied = execute_now(Operation::Copy { sources: Box::new([some]), to, durability });
             if some.overlaps(target) {
                 assert_eq!(copied.unwrap_err(), VolumeError::Invalid);
             } else {
@@ -150,8 +150,10 @@ fn step(env: &TestEnv, volume: &Any, bytes: &mut [u8]) {
             }
         }
         _ => {
-            ask(Operation::Verify { range: some }).unwrap();
-            let Ok(Outcome::Extents(reported)) = ask(Operation::Allocation { range: some }) else { panic!() };
+            execute_now(Operation::Verify { range: some }).unwrap();
+            let Ok(Outcome::Extents(reported)) = execute_now(Operation::Allocation { range: some }) else {
+                panic!()
+            };
             assert_eq!(*reported, [Extent { range: some, allocated: true }]);
         }
     }
@@ -210,7 +212,7 @@ fn compare_and_write_across_parts_is_atomic() {
                 running.set(running.get() - 1);
             });
         }
-        until(&env, || running.get() == 0);
+        run_until(&env, || running.get() == 0);
         let sum = [3, 7].map(|first| {
             let read = volumes[0].execute(issuer(1), Operation::Read { range: range(first, 2) });
             let Ok(Outcome::Data(data)) = env.run(read) else { panic!("a read failed") };
@@ -223,26 +225,27 @@ fn compare_and_write_across_parts_is_atomic() {
 }
 
 #[test]
-fn reservations_hold_in_every_part_at_once() {
+fn reservations_apply_to_all_parts_immediately() {
     let env = TestEnv::new(1);
     let volumes = volumes(&env);
-    let ask = |by: u8, reactor: usize, operation| env.run(volumes[reactor].execute(issuer(by), operation));
+    let execute_now =
+        |by: u8, reactor: usize, operation| env.run(volumes[reactor].execute(issuer(by), operation));
     let write = |block| Operation::Write {
         range: range(block, 1),
         data: Buf::zeroes(BLOCK),
         durability: Durability::Cached,
     };
     let kind = ReservationType::WriteExclusive;
-    ask(1, 2, Operation::Reserve(Action::Register { key: 1, persist: None })).unwrap();
-    ask(1, 1, Operation::Reserve(Action::Acquire { key: 1, kind })).unwrap();
+    execute_now(1, 2, Operation::Reserve(Action::Register { key: 1, persist: None })).unwrap();
+    execute_now(1, 1, Operation::Reserve(Action::Acquire { key: 1, kind })).unwrap();
     for block in [0, 5, 9] {
         for reactor in 0..PARTS {
-            assert_eq!(ask(2, reactor, write(block)).unwrap_err(), VolumeError::ReservationConflict);
-            assert!(ask(1, reactor, write(block)).is_ok());
+            assert_eq!(execute_now(2, reactor, write(block)).unwrap_err(), VolumeError::ReservationConflict);
+            assert!(execute_now(1, reactor, write(block)).is_ok());
         }
     }
     // Preempt and abort waits for the preempted host's commands in all parts.
-    ask(2, 0, Operation::Reserve(Action::Register { key: 2, persist: None })).unwrap();
+    execute_now(2, 0, Operation::Reserve(Action::Register { key: 2, persist: None })).unwrap();
     let ended = Rc::new(RefCell::new(0));
     for block in [0, 5, 9] {
         let (swap, ended) = (volumes[0].execute(issuer(1), write(block)), Rc::clone(&ended));
@@ -252,8 +255,10 @@ fn reservations_hold_in_every_part_at_once() {
         });
     }
     let preempt = Operation::Reserve(Action::Preempt { key: 2, victim: 1, kind, abort: true });
-    let Ok(Outcome::Reservation { notices, .. }) = ask(2, 1, preempt) else { panic!("it was refused") };
-    assert_eq!(notices[0].volume, volume_id(1), "hosts know the volume, not its parts");
-    assert_eq!(ask(1, 2, write(9)).unwrap_err(), VolumeError::ReservationConflict);
-    until(&env, || *ended.borrow() == 3);
+    let Ok(Outcome::Reservation { notices, .. }) = execute_now(2, 1, preempt) else {
+        panic!("the write was rejected")
+    };
+    assert_eq!(notices[0].volume, volume_id(1), "notifications name the volume, not a part");
+    assert_eq!(execute_now(1, 2, write(9)).unwrap_err(), VolumeError::ReservationConflict);
+    run_until(&env, || *ended.borrow() == 3);
 }

@@ -31,12 +31,12 @@ pub struct TestMesh<M> {
 }
 
 struct Links<M> {
-    room: usize,
+    capacity: usize,
     /// By receiver, then by sender.
     queues: Vec<Vec<VecDeque<M>>>,
     receivers: Vec<Option<Waker>>,
-    waiting_for_room: Vec<Waker>,
-    turn: usize,
+    blocked_senders: Vec<Waker>,
+    next_link: usize,
 }
 
 impl<M> Clone for TestMesh<M> {
@@ -45,12 +45,12 @@ impl<M> Clone for TestMesh<M> {
     }
 }
 
-/// Creates the mesh ends of `reactors` reactors, with links that hold `room` messages each.
-pub fn mesh<M>(reactors: u16, room: usize) -> Vec<TestMesh<M>> {
+/// Creates the mesh ends of `reactors` reactors, with links that hold `capacity` messages each.
+pub fn mesh<M>(reactors: u16, capacity: usize) -> Vec<TestMesh<M>> {
     let n = usize::from(reactors);
-    let queues = (0..n).map(|_| (0..n).map(|_| VecDeque::with_capacity(room)).collect()).collect();
+    let queues = (0..n).map(|_| (0..n).map(|_| VecDeque::with_capacity(capacity)).collect()).collect();
     let receivers = vec![None; n];
-    let links = Links { room, queues, receivers, waiting_for_room: Vec::with_capacity(64), turn: 0 };
+    let links = Links { capacity, queues, receivers, blocked_senders: Vec::with_capacity(64), next_link: 0 };
     let links = Rc::new(RefCell::new(links));
     (0..reactors).map(|n| TestMesh { here: ReactorId(n), links: Rc::clone(&links) }).collect()
 }
@@ -66,9 +66,9 @@ impl<M: Send + 'static> Mesh<M> for TestMesh<M> {
 
     fn try_send(&self, to: ReactorId, message: M) -> Result<(), M> {
         let mut links = self.links.borrow_mut();
-        let room = links.room;
+        let capacity = links.capacity;
         let queue = &mut links.queues[usize::from(to.0)][usize::from(self.here.0)];
-        if queue.len() == room {
+        if queue.len() == capacity {
             return Err(message);
         }
         queue.push_back(message);
@@ -80,10 +80,10 @@ impl<M: Send + 'static> Mesh<M> for TestMesh<M> {
 
     fn poll_capacity(&self, cx: &mut Context<'_>, to: ReactorId) -> Poll<()> {
         let mut links = self.links.borrow_mut();
-        if links.queues[usize::from(to.0)][usize::from(self.here.0)].len() < links.room {
+        if links.queues[usize::from(to.0)][usize::from(self.here.0)].len() < links.capacity {
             return Poll::Ready(());
         }
-        links.waiting_for_room.push(cx.waker().clone());
+        links.blocked_senders.push(cx.waker().clone());
         Poll::Pending
     }
 
@@ -91,11 +91,11 @@ impl<M: Send + 'static> Mesh<M> for TestMesh<M> {
         let mut links = self.links.borrow_mut();
         let here = usize::from(self.here.0);
         let n = links.queues.len();
-        links.turn += 1;
+        links.next_link += 1;
         for from in 0..n {
-            let from = (from + links.turn) % n;
+            let from = (from + links.next_link) % n;
             if let Some(message) = links.queues[here][from].pop_front() {
-                links.waiting_for_room.drain(..).for_each(Waker::wake);
+                links.blocked_senders.drain(..).for_each(Waker::wake);
                 return Poll::Ready((ReactorId(from as u16), message));
             }
         }

@@ -76,9 +76,9 @@ pub fn issuer(n: u8) -> Issuer {
 }
 
 /// A generator of numbers (splitmix64).
-pub struct Dice(Cell<u64>);
+pub struct TestRng(Cell<u64>);
 
-impl Dice {
+impl TestRng {
     pub fn new(seed: u64) -> Self {
         Self(Cell::new(seed))
     }
@@ -110,7 +110,7 @@ struct Task {
 }
 
 struct World {
-    dice: Dice,
+    rng: TestRng,
     pool: BufPool,
     spawned: RefCell<Vec<Task>>,
     disks: RefCell<Vec<MemoryDisk>>,
@@ -126,7 +126,7 @@ impl TestEnv {
 
     pub fn with_pool(seed: u64, pool: BufPool) -> Self {
         Self(Rc::new(World {
-            dice: Dice::new(seed),
+            rng: TestRng::new(seed),
             pool,
             spawned: RefCell::default(),
             disks: RefCell::default(),
@@ -139,8 +139,8 @@ impl TestEnv {
         disk
     }
 
-    pub fn dice(&self) -> &Dice {
-        &self.0.dice
+    pub fn rng(&self) -> &TestRng {
+        &self.0.rng
     }
 
     /// Runs all tasks and disks in random order until `main` completes.
@@ -151,7 +151,7 @@ impl TestEnv {
         let mut idle = 0;
         loop {
             tasks.append(&mut self.0.spawned.borrow_mut());
-            let pick = self.0.dice.below(tasks.len() as u64 + 2) as usize;
+            let pick = self.0.rng.below(tasks.len() as u64 + 2) as usize;
             let mut progress = false;
             if pick == tasks.len() {
                 if main_woken.0.swap(false, Ordering::SeqCst) {
@@ -164,7 +164,7 @@ impl TestEnv {
                 }
             } else if pick > tasks.len() {
                 for disk in &*self.0.disks.borrow() {
-                    progress |= disk.step(&self.0.dice);
+                    progress |= disk.step(&self.0.rng);
                 }
             } else if tasks[pick].woken.0.swap(false, Ordering::SeqCst) {
                 progress = true;
@@ -202,7 +202,7 @@ impl Clock for TestEnv {
 
 impl Rng for TestEnv {
     fn random_u64(&self) -> u64 {
-        self.0.dice.next()
+        self.0.rng.next()
     }
 }
 
@@ -350,14 +350,14 @@ impl MemoryDisk {
     }
 
     /// Moves one block of one operation.
-    fn step(&self, dice: &Dice) -> bool {
+    fn step(&self, rng: &TestRng) -> bool {
         let block = u64::from(self.info.get().block_bytes);
         let mut guard = self.state.borrow_mut();
         let state = &mut *guard;
         if state.pending.is_empty() {
             return false;
         }
-        let at = dice.below(state.pending.len() as u64) as usize;
+        let at = rng.below(state.pending.len() as u64) as usize;
         let op = &mut state.pending[at];
         if op.done < op.len {
             let done = op.done as usize;
