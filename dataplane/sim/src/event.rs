@@ -8,7 +8,7 @@ use std::fmt;
 use crate::rng::mix;
 
 /// Number of events in a failure report.
-const KEPT: usize = 48;
+const RETAINED_EVENTS: usize = 48;
 
 /// The type of an event. Each variant lists the meaning of the [`Event`]'s numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,7 +99,7 @@ impl EventLog {
             self.hash = (self.hash ^ word).wrapping_mul(0x9FB2_1C65_1E98_DF25).rotate_left(29);
         }
         self.count += 1;
-        if self.last.len() == KEPT {
+        if self.last.len() == RETAINED_EVENTS {
             self.last.pop_front();
         }
         self.last.push_back(event);

@@ -490,20 +490,20 @@ impl Control {
 
     /// Cuts or heals the one-way path between two nodes on network `path`, or on all networks if it is
     /// `None`.
-    pub fn set_path_down(&self, from: NodeId, to: NodeId, path: Option<u8>, cut: bool) {
-        self.world.log(Kind::Path, u64::from(from.0), u64::from(to.0), u64::from(cut));
-        self.world.net.borrow_mut().set_path_down(from, to, path, cut);
+    pub fn set_path_down(&self, from: NodeId, to: NodeId, path: Option<u8>, is_down: bool) {
+        self.world.log(Kind::Path, u64::from(from.0), u64::from(to.0), u64::from(is_down));
+        self.world.net.borrow_mut().set_path_down(from, to, path, is_down);
     }
 
     /// Partitions two nodes from each other, or heals the partition.
-    pub fn set_partition(&self, a: NodeId, b: NodeId, cut: bool) {
-        self.set_path_down(a, b, None, cut);
-        self.set_path_down(b, a, None, cut);
+    pub fn set_partition(&self, a: NodeId, b: NodeId, is_down: bool) {
+        self.set_path_down(a, b, None, is_down);
+        self.set_path_down(b, a, None, is_down);
     }
 
     /// Permanently disables resets, losses, stalls and refusals, and heals all cuts, for a liveness phase.
     pub fn heal_network(&self) {
-        self.world.net.borrow_mut().calm();
+        self.world.net.borrow_mut().heal();
     }
 
     /// Resets every open connection of `node`.

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_are_counted_merged_and_missed() {
+    fn marks_are_counted_merged_and_reported_as_missing() {
         let (a, b) = (Marks::default(), Marks::default());
         sometimes!(a, "seen");
         sometimes!(b, 1 + 1 == 2, "seen");

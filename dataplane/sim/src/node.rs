@@ -273,8 +273,8 @@ impl Future for Sleep {
         let world = Rc::clone(&self.env.inner.world);
         let at = world.nodes.borrow().get(self.env.inner.node).true_time_of(self.deadline.0);
         // Timers fire up to 60 us late, as measured on Linux.
-        let late = self.env.inner.rng.borrow_mut().below(60_000);
-        self.armed = Some(world.at(at.saturating_add(late), Due::Wake(cx.waker().clone())));
+        let jitter_ns = self.env.inner.rng.borrow_mut().below(60_000);
+        self.armed = Some(world.at(at.saturating_add(jitter_ns), Due::Wake(cx.waker().clone())));
         Poll::Pending
     }
 }

@@ -174,13 +174,13 @@ impl World {
 
     /// Drops all tasks of `node`. Their destructors have no effect, because the environment is already inert.
     pub fn drop_tasks_of(&self, node: NodeId) {
-        let gone: Vec<Task> = {
+        let dropped: Vec<Task> = {
             let mut tasks = self.tasks.borrow_mut();
             let ids: Vec<TaskId> =
                 tasks.all.iter().filter(|(_, t)| t.node == node).map(|(&id, _)| id).collect();
             ids.iter().filter_map(|id| tasks.remove(*id)).collect()
         };
-        drop(gone);
+        drop(dropped);
     }
 
     /// Drops all tasks and events to break the world's reference cycles.

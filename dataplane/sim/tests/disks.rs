@@ -35,12 +35,12 @@ async fn read(env: &SimEnv, disk: &SimDisk, start: u64, len: usize) -> Result<Ve
     disk.read(start, buf).await.map(|buf| buf.to_vec())
 }
 
-/// Runs `life` on a node with the disk. Returns the simulation for inspection.
-fn live<F: Future<Output = ()> + 'static>(
+/// Runs `body` on a node with the disk. Returns the simulation for inspection.
+fn run_with_disk<F: Future<Output = ()> + 'static>(
     seed: u64,
     geometry: DiskGeometry,
     change: impl FnOnce(&mut Profile),
-    life: impl FnOnce(SimEnv, SimDisk, Control, DiskId, NodeId) -> F,
+    body: impl FnOnce(SimEnv, SimDisk, Control, DiskId, NodeId) -> F,
 ) -> (Sim, DiskId) {
     let mut profile = Profile::fault_free();
     change(&mut profile);
@@ -49,7 +49,7 @@ fn live<F: Future<Output = ()> + 'static>(
     let disk = sim.disk("disk", geometry);
     let handle = sim.env(node, 0).open_disk(disk);
     let (env, control) = (sim.env(node, 0), sim.control());
-    let future = life(env, handle, control, disk, node);
+    let future = body(env, handle, control, disk, node);
     sim.goal_on(other, 0, |_| future);
     run(&sim);
     (sim, disk)
@@ -63,16 +63,16 @@ fn geometry() -> DiskGeometry {
 fn states<F: Future<Output = ()> + 'static>(
     geometry: DiskGeometry,
     how: Crash,
-    life: impl Fn(SimEnv, SimDisk) -> F + Copy + 'static,
+    body: impl Fn(SimEnv, SimDisk) -> F + Copy + 'static,
 ) -> BTreeSet<[u8; 4]> {
     let mut seen = BTreeSet::new();
     for seed in 0..200 {
-        let (sim, disk) = live(
+        let (sim, disk) = run_with_disk(
             seed,
             geometry,
             |_| (),
             |env, disk, control, _, node| async move {
-                life(env, disk).await;
+                body(env, disk).await;
                 control.crash(node, how);
             },
         );
@@ -154,7 +154,7 @@ fn a_write_in_flight_may_be_torn_between_sectors() {
 #[test]
 fn no_write_from_before_a_crash_lands_after_the_restart() {
     for seed in 0..50 {
-        live(
+        run_with_disk(
             seed,
             geometry(),
             |p| p.disk.latency_mean = Duration::from_millis(50),
@@ -174,7 +174,7 @@ fn no_write_from_before_a_crash_lands_after_the_restart() {
 
 #[test]
 fn an_unreadable_sector_fails_reads_until_it_is_written() {
-    live(
+    run_with_disk(
         1,
         geometry(),
         |_| (),
@@ -191,7 +191,7 @@ fn an_unreadable_sector_fails_reads_until_it_is_written() {
             assert_eq!(read(&env, &disk, 0, 512).await.expect("after healing"), [1; 512]);
         },
     );
-    live(
+    run_with_disk(
         2,
         geometry(),
         |p| p.disk.latent_read_error = Rate::ALWAYS,
@@ -203,7 +203,7 @@ fn an_unreadable_sector_fails_reads_until_it_is_written() {
 
 #[test]
 fn a_failed_write_or_flush_latches() {
-    live(
+    run_with_disk(
         1,
         geometry(),
         |p| p.disk.write_error = Rate::ALWAYS,
@@ -223,7 +223,7 @@ fn a_failed_write_or_flush_latches() {
         p.disk.flush_error = Rate::ALWAYS;
         p.disk.write_error_persists = true;
     };
-    live(2, geometry(), stays, |env, disk, _, id, _| async move {
+    run_with_disk(2, geometry(), stays, |env, disk, _, id, _| async move {
         assert!(matches!(disk.flush().await, Err(DiskError::Medium(_))));
         let again = env.open_disk(id).write(0, Buf::zeroes(512), Durability::Cached).await;
         assert!(matches!(again, Err(DiskError::Latched(_))), "{again:?}");
@@ -231,8 +231,8 @@ fn a_failed_write_or_flush_latches() {
 }
 
 #[test]
-fn a_full_disk_takes_overwrites_and_latches_nothing() {
-    live(
+fn a_full_disk_accepts_overwrites_and_does_not_latch() {
+    run_with_disk(
         1,
         geometry(),
         |_| (),
@@ -251,9 +251,9 @@ fn a_full_disk_takes_overwrites_and_latches_nothing() {
 }
 
 #[test]
-fn a_read_only_disk_refuses_writes() {
+fn a_read_only_disk_rejects_writes() {
     let read_only = DiskGeometry { read_only: true, ..geometry() };
-    live(
+    run_with_disk(
         1,
         read_only,
         |_| (),
@@ -276,7 +276,7 @@ fn silent_faults_mask_the_correct_data_until_healed() {
             1 => p.disk.misdirected_write = Rate::ALWAYS,
             _ => p.disk.bit_rot = Rate::ALWAYS,
         };
-        live(5, geometry(), change, |env, disk, control, id, _| async move {
+        run_with_disk(5, geometry(), change, |env, disk, control, id, _| async move {
             write(&env, &disk, 0, 9, 4096, Durability::Cached).await;
             assert_ne!(read(&env, &disk, 0, 4096).await.expect("a read"), [9; 4096], "fault {which}");
             control.heal_disk(id);
@@ -287,7 +287,7 @@ fn silent_faults_mask_the_correct_data_until_healed() {
 
 #[test]
 fn a_misdirected_read_returns_other_data_and_changes_nothing() {
-    live(
+    run_with_disk(
         5,
         geometry(),
         |_| (),
@@ -304,7 +304,7 @@ fn a_misdirected_read_returns_other_data_and_changes_nothing() {
 
 #[test]
 fn a_replacement_disk_is_blank() {
-    live(
+    run_with_disk(
         5,
         geometry(),
         |_| (),
@@ -323,7 +323,7 @@ fn a_fua_write_of_a_crashed_process_is_durable_after_the_next_flush() {
     let mut lost = [0; 2];
     for seed in 0..100 {
         let flushes = seed % 2 == 1;
-        let life = |env: SimEnv, disk: SimDisk, control: Control, id, node| async move {
+        let body = |env: SimEnv, disk: SimDisk, control: Control, id, node| async move {
             drop(disk.write(0, filled(env.buffers(), 1, 512), Durability::Fua));
             control.crash(node, Crash::Process);
             control.restart(node);
@@ -337,15 +337,15 @@ fn a_fua_write_of_a_crashed_process_is_durable_after_the_next_flush() {
             let is_there = control.image(id).read(0, 1) == [1];
             sometimes!(control.marks(), was_there && !is_there, "lost");
         };
-        let (sim, _) = live(seed, geometry(), |_| (), life);
+        let (sim, _) = run_with_disk(seed, geometry(), |_| (), body);
         lost[usize::from(flushes)] += sim.marks().count("lost");
     }
     assert!(lost[0] > 0 && lost[1] == 0, "{lost:?} without a flush, and with one");
 }
 
 #[test]
-fn one_disk_may_have_faults_of_its_own() {
-    live(
+fn fault_rates_can_be_set_per_disk() {
+    run_with_disk(
         3,
         geometry(),
         |_| (),
@@ -365,11 +365,11 @@ fn one_disk_may_have_faults_of_its_own() {
 }
 
 #[test]
-fn a_lying_flush_is_a_profile_of_its_own() {
+fn a_lying_flush_loses_flushed_writes() {
     let mut lost = 0;
     for seed in 0..50 {
         let change = |p: &mut Profile| p.disk.lying_flush = Rate::ALWAYS;
-        let (sim, disk) = live(seed, geometry(), change, |env, disk, control, _, node| async move {
+        let (sim, disk) = run_with_disk(seed, geometry(), change, |env, disk, control, _, node| async move {
             write(&env, &disk, 0, 1, 512, Durability::Cached).await;
             disk.flush().await.expect("a flush");
             control.crash(node, Crash::Power);
@@ -381,12 +381,12 @@ fn a_lying_flush_is_a_profile_of_its_own() {
 
 #[test]
 fn discard_without_the_zeroes_guarantee_leaves_arbitrary_data() {
-    let vague = DiskGeometry { discard_zeroes: false, ..geometry() };
+    let no_zeroes = DiskGeometry { discard_zeroes: false, ..geometry() };
     let mut kinds = BTreeSet::new();
     for seed in 0..20 {
-        let (sim, disk) = live(
+        let (sim, disk) = run_with_disk(
             seed,
-            vague,
+            no_zeroes,
             |_| (),
             |env, disk, _, _, _| async move {
                 write(&env, &disk, 0, 1, 4096, Durability::Fua).await;
@@ -409,7 +409,7 @@ fn discard_without_the_zeroes_guarantee_leaves_arbitrary_data() {
 fn operations_issued_together_take_effect_in_any_order() {
     let mut winners = BTreeSet::new();
     for seed in 0..30 {
-        let (sim, disk) = live(
+        let (sim, disk) = run_with_disk(
             seed,
             geometry(),
             |_| (),
@@ -425,8 +425,8 @@ fn operations_issued_together_take_effect_in_any_order() {
 }
 
 #[test]
-fn a_disk_begins_from_an_image() {
-    let (sim, disk) = live(
+fn a_disk_can_be_created_from_an_image() {
+    let (sim, disk) = run_with_disk(
         1,
         geometry(),
         |_| (),

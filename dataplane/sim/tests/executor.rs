@@ -10,7 +10,7 @@ use ashlar_env::{Clock, Env};
 use ashlar_sim::conformance::{Signal, sleep};
 use ashlar_sim::{Crash, Failure, Profile, Sim};
 
-fn calm(seed: u64) -> Sim {
+fn fault_free_sim(seed: u64) -> Sim {
     Sim::new(seed, Profile::fault_free())
 }
 
@@ -20,7 +20,7 @@ fn failure(sim: &Sim) -> Failure {
 
 #[test]
 fn time_jumps_only_when_nothing_can_run() {
-    let sim = calm(1);
+    let sim = fault_free_sim(1);
     let node = sim.node("node", 1);
     let woken = Rc::new(Cell::new(false));
     let seen = Rc::clone(&woken);
@@ -46,7 +46,7 @@ fn time_jumps_only_when_nothing_can_run() {
 #[test]
 fn the_seed_orders_tasks() {
     let order_of = |seed| {
-        let sim = calm(seed);
+        let sim = fault_free_sim(seed);
         let node = sim.node("node", 2);
         let order = Rc::new(RefCell::new(Vec::new()));
         for task in 0..6 {
@@ -66,20 +66,20 @@ fn the_seed_orders_tasks() {
 
 #[test]
 fn a_failure_reports_its_cause_and_a_reproduction_command() {
-    let sim = calm(0x1f2e).reproduce_by("cargo test -- --seed {seed}");
+    let sim = fault_free_sim(0x1f2e).reproduce_by("cargo test -- --seed {seed}");
     let node = sim.node("node", 1);
-    sim.goal_on(node, 0, |_| async { panic!("the cow is {}", "gone") });
+    sim.goal_on(node, 0, |_| async { panic!("injected {}", "failure") });
     let text = failure(&sim).to_string();
     assert!(text.contains("check=panic seed=0x1f2e"), "{text}");
     assert!(text.contains("cargo test -- --seed 0x1f2e"), "{text}");
-    assert!(text.contains("the cow is gone") && text.contains("Poll"), "{text}");
+    assert!(text.contains("injected failure") && text.contains("Poll"), "{text}");
 
-    let sim = calm(2);
+    let sim = fault_free_sim(2);
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |_| pending());
     assert_eq!(failure(&sim).check, "deadlock");
 
-    let sim = calm(3);
+    let sim = fault_free_sim(3);
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |_| async {
         loop {
@@ -88,7 +88,7 @@ fn a_failure_reports_its_cause_and_a_reproduction_command() {
     });
     assert_eq!(failure(&sim).check, "livelock");
 
-    let sim = calm(4);
+    let sim = fault_free_sim(4);
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |env| async move {
         loop {
@@ -97,7 +97,7 @@ fn a_failure_reports_its_cause_and_a_reproduction_command() {
     });
     assert_eq!(failure(&sim).check, "hang");
 
-    let sim = calm(5);
+    let sim = fault_free_sim(5);
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |env| async move {
         env.fail("register", "first");
@@ -121,7 +121,7 @@ impl<E: Env> Drop for Busy<E> {
 
 #[test]
 fn a_crash_drops_the_tasks_and_invalidates_the_environment() {
-    let sim = calm(6);
+    let sim = fault_free_sim(6);
     let (node, other) = (sim.node("node", 1), sim.node("other", 1));
     let (count, ran) = (Rc::new(Cell::new(0)), Rc::new(Cell::new(0)));
     let (busy, ticks) = (Rc::clone(&count), Rc::clone(&ran));
@@ -156,7 +156,7 @@ fn a_crash_drops_the_tasks_and_invalidates_the_environment() {
 
 #[test]
 fn a_paused_node_misses_time() {
-    let sim = calm(7);
+    let sim = fault_free_sim(7);
     let (node, other) = (sim.node("node", 1), sim.node("other", 1));
     let control = sim.control();
     sim.spawn_on(other, 0, move |env| async move {
@@ -177,7 +177,7 @@ fn a_paused_node_misses_time() {
 
 #[test]
 fn a_clock_that_jumps_never_goes_back() {
-    let sim = calm(3);
+    let sim = fault_free_sim(3);
     let (node, other) = (sim.node("node", 1), sim.node("other", 1));
     let control = sim.control();
     sim.goal_on(node, 0, move |env| async move {

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-fn line(seed: u64) -> String {
+fn summary(seed: u64) -> String {
     let output = Command::new(env!("CARGO_BIN_EXE_sim"))
         .args(["--seed", &seed.to_string()])
         .output()
@@ -15,7 +15,7 @@ fn line(seed: u64) -> String {
 fn a_seed_is_deterministic_across_processes() {
     let mut lines = Vec::new();
     for seed in 0..40 {
-        let (first, second) = (line(seed), line(seed));
+        let (first, second) = (summary(seed), summary(seed));
         assert_eq!(first, second, "two processes disagree about seed {seed}");
         assert!(first.contains("hash=") && first.contains("disks="));
         lines.push(first.split("steps").nth(1).unwrap_or_default().to_owned());

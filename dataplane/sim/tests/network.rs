@@ -41,20 +41,20 @@ async fn ignore(env: SimEnv, stream: SimStream) {
     drop(stream);
 }
 
-struct Scene {
+struct Fixture {
     sim: Sim,
     server: NodeId,
     host: NodeId,
     control: Control,
 }
 
-fn scene(seed: u64, change: impl FnOnce(&mut Profile)) -> Scene {
+fn fixture(seed: u64, change: impl FnOnce(&mut Profile)) -> Fixture {
     let mut profile = Profile::fault_free();
     change(&mut profile);
     let sim = Sim::new(seed, profile);
     let (server, host) = (sim.node("server", 1), sim.node("host", 1));
     let control = sim.control();
-    Scene { sim, server, host, control }
+    Fixture { sim, server, host, control }
 }
 
 fn run(sim: &Sim) {
@@ -75,9 +75,9 @@ async fn send_until_error(stream: &SimStream) -> (NetError, usize) {
 }
 
 #[test]
-fn resets_come_in_mid_stream() {
+fn resets_occur_in_mid_stream() {
     for seed in 0..20 {
-        let it = scene(seed, |profile| profile.net.reset = Rate::percent(1));
+        let it = fixture(seed, |profile| profile.net.reset = Rate::percent(1));
         let to = address(it.server);
         it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
         it.sim.goal_on(it.host, 0, move |env| async move {
@@ -90,9 +90,9 @@ fn resets_come_in_mid_stream() {
 }
 
 #[test]
-fn loss_delays_and_changes_nothing() {
+fn packet_loss_delays_but_does_not_corrupt_data() {
     for seed in 0..10 {
-        let it = scene(seed, |profile| {
+        let it = fixture(seed, |profile| {
             profile.net.loss = Rate::percent(20);
             profile.net.split = Rate::percent(50);
             profile.net.partial = Rate::percent(50);
@@ -132,7 +132,7 @@ fn loss_delays_and_changes_nothing() {
 
 #[test]
 fn a_refused_connection_reports_the_reason() {
-    let it = scene(1, |profile| profile.net.refuse = Rate::ALWAYS);
+    let it = fixture(1, |profile| profile.net.refuse = Rate::ALWAYS);
     let to = address(it.server);
     it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
     it.sim.goal_on(it.host, 0, move |env| async move {
@@ -145,7 +145,7 @@ fn a_refused_connection_reports_the_reason() {
 
 #[test]
 fn a_partition_blocks_all_traffic_until_a_timeout() {
-    let it = scene(2, |_| ());
+    let it = fixture(2, |_| ());
     let (to, control) = (address(it.server), it.control.clone());
     let (server, host) = (it.server, it.host);
     it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
@@ -155,7 +155,7 @@ fn a_partition_blocks_all_traffic_until_a_timeout() {
         let start = env.true_time();
         let refused = env.connect(to).await;
         assert!(matches!(refused, Err(NetError::Unreachable(why)) if why.contains("no answer")));
-        send_all(&stream, b"into the void").await.expect("the data fits in the window");
+        send_all(&stream, b"sent into the partition").await.expect("the data fits in the window");
         let mut byte = [0];
         assert_eq!(receive(&stream, &mut byte).await, Err(NetError::Reset));
         assert!(env.true_time().since(start) > Duration::from_secs(60));
@@ -167,7 +167,7 @@ fn a_partition_blocks_all_traffic_until_a_timeout() {
 
 #[test]
 fn a_healed_partition_loses_nothing() {
-    let it = scene(3, |_| ());
+    let it = fixture(3, |_| ());
     let (to, control) = (address(it.server), it.control.clone());
     let (server, host) = (it.server, it.host);
     let got = Rc::new(Cell::new(0));
@@ -200,9 +200,9 @@ fn a_healed_partition_loses_nothing() {
 }
 
 #[test]
-fn a_host_without_power_is_silent_until_it_is_back() {
+fn a_powered_off_host_is_unresponsive_until_it_restarts() {
     for (how, silent) in [(Crash::Power, true), (Crash::Process, false)] {
-        let it = scene(4, |_| ());
+        let it = fixture(4, |_| ());
         let (to, control, server) = (address(it.server), it.control.clone(), it.server);
         it.sim.spawn_on(it.server, 0, |env| serve_each(env, ignore));
         it.sim.goal_on(it.host, 0, move |env| async move {
@@ -210,8 +210,8 @@ fn a_host_without_power_is_silent_until_it_is_back() {
             sleep(&env, Duration::from_millis(10)).await;
             control.crash(server, how);
             let mut byte = [0];
-            let heard = within(&env, Duration::from_secs(5), receive(&stream, &mut byte)).await;
-            assert_eq!(heard.is_none(), silent, "{how:?}: {heard:?}");
+            let received = within(&env, Duration::from_secs(5), receive(&stream, &mut byte)).await;
+            assert_eq!(received.is_none(), silent, "{how:?}: {received:?}");
             control.restart(server);
             if silent {
                 let (error, _) = send_until_error(&stream).await;
@@ -226,14 +226,14 @@ fn a_host_without_power_is_silent_until_it_is_back() {
 }
 
 #[test]
-fn a_half_closed_connection_still_carries_the_other_way() {
-    let it = scene(5, |_| ());
+fn a_half_closed_connection_works_in_the_other_direction() {
+    let it = fixture(5, |_| ());
     let to = address(it.server);
     it.sim.spawn_on(it.server, 0, |env| {
         serve_each(env, |_, stream| async move {
             let mut buf = [0; 64];
-            let count = receive(&stream, &mut buf).await.expect("a question");
-            send_all(&stream, &buf[..count]).await.expect("an answer after the end of the questions");
+            let count = receive(&stream, &mut buf).await.expect("a request");
+            send_all(&stream, &buf[..count]).await.expect("a response after the half-close");
         })
     });
     it.sim.goal_on(it.host, 0, move |env| async move {
@@ -249,7 +249,7 @@ fn a_half_closed_connection_still_carries_the_other_way() {
 
 #[test]
 fn a_full_backlog_makes_hosts_wait() {
-    let it = scene(6, |profile| profile.net.backlog = 1);
+    let it = fixture(6, |profile| profile.net.backlog = 1);
     let to = address(it.server);
     let open = Signal::default();
     let gate = open.clone();
@@ -264,7 +264,7 @@ fn a_full_backlog_makes_hosts_wait() {
     for _ in 0..4 {
         let count = Rc::clone(&connected);
         it.sim.goal_on(it.host, 0, move |env| async move {
-            env.connect(to).await.expect("a connection in the end");
+            env.connect(to).await.expect("the connection eventually succeeds");
             count.set(count.get() + 1);
         });
     }
@@ -279,7 +279,7 @@ fn a_full_backlog_makes_hosts_wait() {
 
 #[test]
 fn a_stall_delays_one_direction() {
-    let it = scene(7, |profile| {
+    let it = fixture(7, |profile| {
         profile.net.stall = Rate::ALWAYS;
         profile.net.stall_max = Duration::from_secs(10);
     });
@@ -303,7 +303,7 @@ fn a_stall_delays_one_direction() {
         let start = env.now();
         send_all(&stream, b"x").await.expect("a send");
         assert_eq!(receive(&stream, &mut byte).await, Ok(1));
-        assert!(env.now().since(start) < Duration::from_millis(100), "a calm network stalls");
+        assert!(env.now().since(start) < Duration::from_millis(100), "a healed network stalls");
     });
     run(&it.sim);
 }

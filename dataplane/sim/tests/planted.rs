@@ -4,7 +4,7 @@
 use ashlar_sim::{Marks, Planted, scenario};
 
 /// Returns the first seed below `within` that detects the bug, and the name of the failed check.
-fn hunt(planted: Planted, within: u64) -> (u64, String) {
+fn find_failing_seed(planted: Planted, within: u64) -> (u64, String) {
     for seed in 0..within {
         if let Err(failure) = scenario::run(seed, planted) {
             let text = failure.to_string();
@@ -18,31 +18,31 @@ fn hunt(planted: Planted, within: u64) -> (u64, String) {
 
 #[test]
 fn a_fua_write_that_stays_in_the_cache_is_found() {
-    let (_, check) = hunt(Planted { fua_stays_cached: true, ..Planted::default() }, 100);
+    let (_, check) = find_failing_seed(Planted { fua_stays_cached: true, ..Planted::default() }, 100);
     assert_eq!(check, "register");
 }
 
 #[test]
 fn a_flush_that_does_nothing_is_found() {
-    let (_, check) = hunt(Planted { flush_does_nothing: true, ..Planted::default() }, 100);
+    let (_, check) = find_failing_seed(Planted { flush_does_nothing: true, ..Planted::default() }, 100);
     assert_eq!(check, "register");
 }
 
 #[test]
 fn swapped_bytes_are_found() {
-    let (_, check) = hunt(Planted { net_swaps_bytes: true, ..Planted::default() }, 100);
+    let (_, check) = find_failing_seed(Planted { net_swaps_bytes: true, ..Planted::default() }, 100);
     assert!(["stamp", "wire"].contains(&check.as_str()), "{check}");
 }
 
 #[test]
 fn a_stale_read_is_found() {
-    let (_, check) = hunt(Planted { disk_reads_stale: true, ..Planted::default() }, 100);
+    let (_, check) = find_failing_seed(Planted { disk_reads_stale: true, ..Planted::default() }, 100);
     assert_eq!(check, "register");
 }
 
 #[test]
 fn a_write_that_happens_twice_is_found() {
-    let (_, check) = hunt(Planted { disk_repeats_write: true, ..Planted::default() }, 100);
+    let (_, check) = find_failing_seed(Planted { disk_repeats_write: true, ..Planted::default() }, 100);
     assert_eq!(check, "register");
 }
 

@@ -14,9 +14,9 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
     match words[..] {
-        ["--seed", seed] => parse_seed(seed).map_or_else(usage, one),
+        ["--seed", seed] => parse_seed(seed).map_or_else(usage, run_seed),
         ["--seeds", range] => match range.split_once("..").map(|(a, b)| (parse_seed(a), parse_seed(b))) {
-            Some((Some(from), Some(to))) => many(from, to),
+            Some((Some(from), Some(to))) => run_seeds(from, to),
             _ => usage(),
         },
         _ => usage(),
@@ -28,7 +28,7 @@ fn usage() -> ExitCode {
     ExitCode::from(2)
 }
 
-fn one(seed: u64) -> ExitCode {
+fn run_seed(seed: u64) -> ExitCode {
     match scenario::run(seed, Planted::default()) {
         Ok(report) => {
             println!(
@@ -44,7 +44,7 @@ fn one(seed: u64) -> ExitCode {
     }
 }
 
-fn many(from: u64, to: u64) -> ExitCode {
+fn run_seeds(from: u64, to: u64) -> ExitCode {
     let (marks, mut steps, mut failures) = (Marks::default(), 0, 0);
     let mut time = std::time::Duration::ZERO;
     for seed in from..to {

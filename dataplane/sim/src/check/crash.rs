@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_cache_the_last_acknowledged_and_the_unacknowledged_remain() {
+    fn without_a_cache_the_last_acknowledged_or_an_unacknowledged_write_survives() {
         let mut it = Oracle::new(false);
         let a = it.begin_write(0, A, 1);
         it.end_write(a, false, 2);
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_cache_only_flush_and_fua_cover() {
+    fn with_a_cache_only_flush_and_fua_make_writes_durable() {
         let mut it = Oracle::new(true);
         let a = it.begin_write(0, A, 1);
         it.end_write(a, false, 2);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_writes_both_remain() {
+    fn either_of_two_concurrent_writes_may_survive() {
         let mut it = Oracle::new(false);
         let a = it.begin_write(0, A, 1);
         let b = it.begin_write(0, B, 2);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_written_since_do_not_choose_the_survivor() {
+    fn zeros_written_after_the_crash_do_not_choose_the_survivor() {
         let mut it = Oracle::new(true);
         let a = it.begin_write(0, A, 1);
         it.end_write(a, false, 2);

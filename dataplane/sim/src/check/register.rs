@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_without_reply_may_come_late_unless_fenced() {
+    fn an_unanswered_write_may_take_effect_late_unless_fenced() {
         let mut it = Checker::new();
         let lost = it.begin_write(0, A, 1);
         write(&mut it, 2, 3, B);
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_write_is_never_seen() {
+    fn a_rejected_write_is_never_read() {
         let mut it = Checker::new();
         let refused = it.begin_write(0, A, 1);
         assert_eq!(it.reject_write(refused, 2), Ok(()));
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_may_be_written_often() {
+    fn zeros_may_be_written_repeatedly() {
         let mut it = Checker::new();
         write(&mut it, 1, 2, A);
         write(&mut it, 3, 4, Value::ZERO);

@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed() {
+    fn every_flipped_bit_is_detected() {
         let data = block();
         for at in 0..512 {
             let mut bad = data.clone();

@@ -1,9 +1,9 @@
-//! The ledger of one volume: combines the register checker, crash oracle and stamps behind an interface of
-//! multi-block commands, for use by host models.
+//! The consistency checker of one volume. It combines the register checker, crash oracle and stamps behind an
+//! interface of multi-block commands, for use by host models.
 //!
-//! A host begins a command in the ledger, issues it, and reports its outcome. A multi-block command is a set
+//! A host records the start of a command, issues it, and reports its outcome. A multi-block command is a set
 //! of independent register operations that share the command's interval. Retries count as one command, from
-//! the first submission to the final reply. One ledger serves all hosts and paths of a volume, and its
+//! the first submission to the final reply. One checker serves all hosts and paths of a volume, and its
 //! methods must be called in event order.
 
 use std::collections::BTreeSet;
@@ -15,7 +15,7 @@ use super::register::{Checker, OperationId};
 use super::stamp::{Corruption, SECTOR_BYTES, Stamp, value_of};
 use super::{Time, Value, Violation};
 
-/// The ledger of one volume.
+/// The consistency checker of one volume.
 #[derive(Clone, Debug)]
 pub struct VolumeChecker {
     volume: u64,
@@ -35,7 +35,7 @@ pub struct VolumeChecker {
 
 /// A write, write-zeroes, deallocate or copy in flight.
 #[derive(Debug)]
-#[must_use = "report the write's outcome to the ledger"]
+#[must_use = "report the write's outcome to the checker"]
 pub struct WriteTicket {
     fua: bool,
     ids: Vec<(OperationId, WriteId)>,
@@ -45,7 +45,7 @@ pub struct WriteTicket {
 
 /// A read or compare in flight.
 #[derive(Debug)]
-#[must_use = "report the read's outcome to the ledger"]
+#[must_use = "report the read's outcome to the checker"]
 pub struct ReadTicket {
     lba: u64,
     power_failures: u64,
@@ -54,7 +54,7 @@ pub struct ReadTicket {
 
 /// A flush in flight.
 #[derive(Clone, Copy, Debug)]
-#[must_use = "report the flush's outcome to the ledger"]
+#[must_use = "report the flush's outcome to the checker"]
 pub struct FlushTicket {
     flush: FlushId,
     power_failures: u64,
@@ -106,7 +106,7 @@ pub enum Cause {
 }
 
 impl VolumeChecker {
-    /// Creates the ledger for a zeroed volume with blocks of `block_bytes`. `volume` is the ID stamped into
+    /// Creates the checker for a zeroed volume with blocks of `block_bytes`. `volume` is the ID stamped into
     /// its sectors, and `volatile_cache` is the value that it reports to hosts.
     ///
     /// # Panics
@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn zeroes_and_refused_writes() {
+    fn zeroes_and_rejected_writes() {
         let mut it = VolumeChecker::new(7, 4096, true);
         let data = write(&mut it, 0, 1, WriteEnd::Done);
         let refused = write(&mut it, 0, 1, WriteEnd::Rejected);

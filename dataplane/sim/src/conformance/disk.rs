@@ -24,11 +24,11 @@ pub async fn all<E: Env, D: Disk>(env: E, disk: D) {
     assert!(info.block_bytes.is_power_of_two() && info.block_bytes <= 4096);
     let free = env.buffers().free_count();
     writes_read_back(&env, &disk).await;
-    a_write_leaves_its_neighbours_alone(&env, &disk).await;
-    any_window_of_a_buffer_can_be_written(&env, &disk).await;
+    a_write_does_not_change_adjacent_blocks(&env, &disk).await;
+    any_slice_of_a_buffer_can_be_written(&env, &disk).await;
     ranges_are_checked(&env, &disk).await;
-    many_operations_run_at_once(&env, &disk).await;
-    a_dropped_write_still_happens(&env, &disk).await;
+    many_operations_run_concurrently(&env, &disk).await;
+    a_dropped_write_still_takes_effect(&env, &disk).await;
     a_dropped_read_is_harmless(&env, &disk).await;
     zeroes_read_as_zeroes(&env, &disk).await;
     discard_behaves_as_advertised(&env, &disk).await;
@@ -93,7 +93,7 @@ async fn writes_read_back<E: Env, D: Disk>(env: &E, disk: &D) {
     }
 }
 
-async fn a_write_leaves_its_neighbours_alone<E: Env, D: Disk>(env: &E, disk: &D) {
+async fn a_write_does_not_change_adjacent_blocks<E: Env, D: Disk>(env: &E, disk: &D) {
     let block = block(disk);
     let start = 1 << 20;
     write(env, disk, 20, start, 16 * block).await;
@@ -104,7 +104,7 @@ async fn a_write_leaves_its_neighbours_alone<E: Env, D: Disk>(env: &E, disk: &D)
 }
 
 /// Data received from the network can start at any offset in a buffer.
-async fn any_window_of_a_buffer_can_be_written<E: Env, D: Disk>(env: &E, disk: &D) {
+async fn any_slice_of_a_buffer_can_be_written<E: Env, D: Disk>(env: &E, disk: &D) {
     let block = block(disk);
     let mut buf = env.buffers().alloc(65_536).await;
     for offset in [0, 72, 512, 4095, 4096] {
@@ -151,10 +151,10 @@ async fn ranges_are_checked<E: Env, D: Disk>(env: &E, disk: &D) {
     expect(env, disk, 31, 0, block).await;
 }
 
-async fn many_operations_run_at_once<E: Env, D: Disk>(env: &E, disk: &D) {
-    let places: Vec<u64> = (0..12).map(|n| n * 64 * 1024).collect();
-    join_all(places.iter().map(|&start| write(env, disk, 40, start, 4096))).await;
-    join_all(places.iter().map(|&start| expect(env, disk, 40, start, 4096))).await;
+async fn many_operations_run_concurrently<E: Env, D: Disk>(env: &E, disk: &D) {
+    let offsets: Vec<u64> = (0..12).map(|n| n * 64 * 1024).collect();
+    join_all(offsets.iter().map(|&start| write(env, disk, 40, start, 4096))).await;
+    join_all(offsets.iter().map(|&start| expect(env, disk, 40, start, 4096))).await;
     // After overlapping writes, each block holds the data of exactly one of them.
     let block = block(disk);
     join_all([41, 42].map(|salt| write(env, disk, salt, 0, 2 * block))).await;
@@ -175,11 +175,11 @@ async fn poll_once(future: impl Future) {
     .await;
 }
 
-async fn a_dropped_write_still_happens<E: Env, D: Disk>(env: &E, disk: &D) {
+async fn a_dropped_write_still_takes_effect<E: Env, D: Disk>(env: &E, disk: &D) {
     write(env, disk, 50, 0, 8192).await;
     let data = patterned(env, 51, 0, 8192).await;
     poll_once(disk.write(0, data, Durability::Cached)).await;
-    let lands = async {
+    let applied = async {
         loop {
             let got = read(env, disk, 0, 8192).await;
             if first_difference(51, 0, &got).is_none() {
@@ -188,7 +188,7 @@ async fn a_dropped_write_still_happens<E: Env, D: Disk>(env: &E, disk: &D) {
             sleep(env, Duration::from_millis(1)).await;
         }
     };
-    within(env, TIMEOUT, lands).await.expect("a write was cancelled by dropping its future");
+    within(env, TIMEOUT, applied).await.expect("a write was cancelled by dropping its future");
 }
 
 async fn a_dropped_read_is_harmless<E: Env, D: Disk>(env: &E, disk: &D) {

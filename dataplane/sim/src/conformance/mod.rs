@@ -47,7 +47,7 @@ pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F:
         if results.iter().any(Option::is_none) {
             return Poll::Pending;
         }
-        Poll::Ready(results.iter_mut().map(|r| r.take().expect("all have ended")).collect())
+        Poll::Ready(results.iter_mut().map(|r| r.take().expect("all futures have completed")).collect())
     })
     .await
 }
@@ -55,12 +55,12 @@ pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F:
 /// Returns the result of `future`, or `None` if it takes longer than `time`.
 pub async fn within<F: Future>(clock: &impl Clock, time: Duration, future: F) -> Option<F::Output> {
     let mut future = Box::pin(future);
-    let mut late = clock.sleep_until(clock.now().plus(time));
+    let mut timeout = clock.sleep_until(clock.now().plus(time));
     poll_fn(move |cx| {
         if let Poll::Ready(value) = future.as_mut().poll(cx) {
             return Poll::Ready(Some(value));
         }
-        Pin::new(&mut late).poll(cx).map(|()| None)
+        Pin::new(&mut timeout).poll(cx).map(|()| None)
     })
     .await
 }
@@ -72,7 +72,7 @@ pub async fn within<F: Future>(clock: &impl Clock, time: Duration, future: F) ->
 pub async fn send_all(stream: &impl Stream, mut bytes: &[u8]) -> Result<(), NetError> {
     while !bytes.is_empty() {
         let sent = poll_fn(|cx| stream.poll_send(cx, &[IoSlice::new(bytes)])).await?;
-        assert!(sent >= 1 && sent <= bytes.len(), "a send takes from 1 byte to all");
+        assert!(sent >= 1 && sent <= bytes.len(), "a send accepts at least 1 byte and at most all");
         bytes = &bytes[sent..];
     }
     Ok(())

@@ -24,7 +24,7 @@ pub async fn all<E: Env>(env: E, address: SocketAddr) {
     shutdown_delivers_pending_data_then_eof(&env, address).await;
     drop_delivers_pending_data_then_eof(&env, address).await;
     a_writer_waits_for_a_reader_that_stops(&env, address).await;
-    a_writer_learns_that_the_reader_is_gone(&env, address).await;
+    a_send_fails_after_the_peer_closes(&env, address).await;
     an_accepted_connection_may_be_dropped(&env, address).await;
     a_dropped_accept_loses_no_connection(&env, address).await;
 }
@@ -38,7 +38,7 @@ async fn pair<E: Env>(env: &E, address: SocketAddr) -> (E::Stream, E::Stream) {
     let listener = env.listen(address).expect("a free port");
     let to = listener.local_addr();
     let both = within(env, TIMEOUT, join_two(env.connect(to), listener.accept())).await;
-    let (client, accepted) = both.expect("a connection in time");
+    let (client, accepted) = both.expect("connecting timed out");
     let (accepted, peer) = accepted.expect("a connection");
     let client = client.expect("a connection");
     let server = env.adopt(must_be_send(accepted)).expect("a reactor adopts what it accepted");
@@ -93,7 +93,8 @@ async fn connecting_without_a_listener_is_refused<E: Env>(env: &E, address: Sock
     let listener = env.listen(address).expect("a free port");
     let gone = listener.local_addr();
     drop(listener);
-    let refused = within(env, TIMEOUT, env.connect(gone)).await.expect("a refusal in time");
+    let refused =
+        within(env, TIMEOUT, env.connect(gone)).await.expect("the connection attempt did not fail in time");
     assert!(matches!(refused, Err(NetError::Unreachable(_))), "connected without a listener");
 }
 
@@ -106,7 +107,8 @@ async fn bytes_arrive_unchanged_both_ways<E: Env>(env: &E, address: SocketAddr) 
     let (mut up_got, mut down_got) = (vec![0; BYTES], vec![0; BYTES]);
     let sends = join_two(send_all(&client, &up), send_all(&server, &down));
     let receives = join_two(receive(&server, &mut up_got), receive(&client, &mut down_got));
-    let all = within(env, TIMEOUT, join_two(sends, receives)).await.expect("both streams in time");
+    let all =
+        within(env, TIMEOUT, join_two(sends, receives)).await.expect("the bidirectional transfer timed out");
     assert_eq!(all, ((Ok(()), Ok(())), (Ok(BYTES), Ok(BYTES))));
     assert_eq!(first_difference(1, 0, &up_got), None, "a byte changed in transit");
     assert_eq!(first_difference(2, 0, &down_got), None, "a byte changed in transit");
@@ -142,7 +144,7 @@ async fn many_slices_are_one_stream<E: Env>(env: &E, address: SocketAddr) {
             got.extend_from_slice(&b[..count.saturating_sub(7)]);
         }
     };
-    within(env, TIMEOUT, join_two(send, receive)).await.expect("all in time");
+    within(env, TIMEOUT, join_two(send, receive)).await.expect("the transfer timed out");
     assert_eq!(first_difference(3, 0, &got), None, "slices were filled out of order");
     let nothing = poll_fn(|cx| client.poll_send(cx, &[])).await;
     assert_eq!(nothing, Ok(0), "an empty send");
@@ -155,7 +157,7 @@ async fn shutdown_delivers_pending_data_then_eof<E: Env>(env: &E, address: Socke
     send_all(&client, b"the rest").await.expect("a send");
     client.shutdown();
     let mut got = [0; 64];
-    let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("the end in time");
+    let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("EOF did not arrive in time");
     assert_eq!(count, Ok(8), "data sent before a shutdown must arrive before EOF");
     assert_eq!(&got[..8], b"the rest");
     let after = within(env, TIMEOUT, send_all(&client, b"more")).await.expect("an answer");
@@ -170,7 +172,7 @@ async fn drop_delivers_pending_data_then_eof<E: Env>(env: &E, address: SocketAdd
     send_all(&client, b"the rest").await.expect("a send");
     drop(client);
     let mut got = [0; 64];
-    let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("the end in time");
+    let count = within(env, TIMEOUT, receive(&server, &mut got)).await.expect("EOF did not arrive in time");
     assert_eq!(count, Ok(8), "data sent before a close must arrive before EOF");
 }
 
@@ -197,7 +199,7 @@ async fn a_writer_waits_for_a_reader_that_stops<E: Env>(env: &E, address: Socket
     assert_eq!((count, more), (Ok(sent), Ok(())));
 }
 
-async fn a_writer_learns_that_the_reader_is_gone<E: Env>(env: &E, address: SocketAddr) {
+async fn a_send_fails_after_the_peer_closes<E: Env>(env: &E, address: SocketAddr) {
     let (client, server) = pair(env, address).await;
     drop(server);
     let write = async {
@@ -208,7 +210,7 @@ async fn a_writer_learns_that_the_reader_is_gone<E: Env>(env: &E, address: Socke
             sleep(env, Duration::from_millis(1)).await;
         }
     };
-    let error = within(env, TIMEOUT, write).await.expect("the writer gets an error in time");
+    let error = within(env, TIMEOUT, write).await.expect("the writer got no error in time");
     assert_eq!(error, NetError::Reset);
 }
 
@@ -220,7 +222,7 @@ async fn an_accepted_connection_may_be_dropped<E: Env>(env: &E, address: SocketA
     let client = client.expect("a connection");
     drop(accepted);
     let mut byte = [0];
-    let end = within(env, TIMEOUT, receive(&client, &mut byte)).await.expect("the end in time");
+    let end = within(env, TIMEOUT, receive(&client, &mut byte)).await.expect("EOF did not arrive in time");
     assert!(matches!(end, Ok(0) | Err(NetError::Reset)), "{end:?}");
 }
 
@@ -244,7 +246,7 @@ async fn a_dropped_accept_loses_no_connection<E: Env>(env: &E, address: SocketAd
         all
     };
     let both = within(env, TIMEOUT, join_two(connect, accept)).await;
-    let (streams, accepted) = both.expect("three connections in time");
+    let (streams, accepted) = both.expect("accepting 3 connections timed out");
     assert!(streams.iter().all(Result::is_ok));
     assert_eq!(accepted.len(), 3);
 }

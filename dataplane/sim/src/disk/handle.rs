@@ -112,7 +112,7 @@ impl SimDisk {
             total = total.saturating_add(media.rng.below(faults.slow_max.as_nanos() as u64));
         }
         let effect_ns = media.rng.between(0, total);
-        Timing { operation: media.fresh_operation(), effect_ns, rest_ns: total - effect_ns }
+        Timing { operation: media.next_operation_id(), effect_ns, rest_ns: total - effect_ns }
     }
 
     fn log(&self, kind: Kind, operation: u64, what: u64) {
@@ -261,7 +261,7 @@ impl SimDisk {
         if !media.rng.hits(Rate(5000)) {
             return;
         }
-        let again = media.fresh_operation();
+        let again = media.next_operation_id();
         let wait = timing.effect_ns + timing.rest_ns + media.rng.between(1_000_000, 50_000_000);
         let write = InFlight { first: change.first, contents: change.contents.clone(), fua: change.fua };
         drop(disks);

@@ -119,7 +119,7 @@ impl Media {
         if fits { Ok(()) } else { Err(DiskError::OutOfRange) }
     }
 
-    pub fn fresh_operation(&mut self) -> u64 {
+    pub fn next_operation_id(&mut self) -> u64 {
         self.next_operation += 1;
         self.next_operation
     }
@@ -330,9 +330,10 @@ impl Media {
 
     pub fn crash(&mut self, how: Crash, drop_rate: Rate, marks: &Marks) {
         self.epoch += 1;
-        let mut flying: Vec<(u64, InFlight)> = std::mem::take(&mut self.in_flight).into_iter().collect();
-        while !flying.is_empty() {
-            let (operation, write) = flying.swap_remove(self.rng.index(flying.len()));
+        let mut writes_in_flight: Vec<(u64, InFlight)> =
+            std::mem::take(&mut self.in_flight).into_iter().collect();
+        while !writes_in_flight.is_empty() {
+            let (operation, write) = writes_in_flight.swap_remove(self.rng.index(writes_in_flight.len()));
             let total = write.contents.len();
             // If only the process dies, the write stays in the cache: it was never acknowledged as durable.
             let forced = write.fua && how == Crash::Power;

@@ -119,8 +119,8 @@ impl NetState {
 
     /// Returns true if a fault with probability `rate` occurs now.
     pub(super) fn fault(&mut self, id: ConnId, rate: Rate) -> bool {
-        let calm = self.calm;
-        self.conn(id).is_some_and(|conn| conn.rng.hits(rate) && !calm)
+        let faults_disabled = self.faults_disabled;
+        self.conn(id).is_some_and(|conn| conn.rng.hits(rate) && !faults_disabled)
     }
 }
 
@@ -154,7 +154,7 @@ pub(super) fn transmit(world: &Rc<World>, net: &mut NetState, id: ConnId, side: 
     world.after(due - now, move |world| deliver(world, id, side));
     if broken {
         world.marks.hit("net: reset in mid-stream");
-        world.after(due - now, move |world| break_both(world, id));
+        world.after(due - now, move |world| reset_both(world, id));
     }
 }
 
@@ -164,7 +164,7 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conns.get(&id) else { return };
     let (from, to, path) = (conn.ends[side].node, conn.ends[1 - side].node, conn.path);
-    let cut = net.is_cut(from, to, path);
+    let cut = net.is_path_down(from, to, path);
     let conn = net.conn(id).expect("the connection was just looked up");
     loop {
         let [near, far] = if side == 0 { [0, 1] } else { [1, 0] };
@@ -183,7 +183,7 @@ fn deliver(world: &Rc<World>, id: ConnId, side: Side) {
             return;
         }
         if conn.ends[far].state != SocketState::Open {
-            answer_with_reset(world, conn, id, side);
+            reply_with_reset(world, conn, id, side);
             return;
         }
         let pipe = &mut conn.ends[near].out;
@@ -207,7 +207,7 @@ fn retransmit_later(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) 
     let since = *conn.ends[side].out.stuck_since.get_or_insert(now);
     if now - since > RETRANSMIT_TIMEOUT_NS {
         world.marks.hit("net: retransmission gave up");
-        break_side(world, conn, id, side);
+        reset_side(world, conn, id, side);
         return;
     }
     let wait = conn.rng.between(200_000_000, 1_000_000_000);
@@ -215,19 +215,19 @@ fn retransmit_later(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) 
 }
 
 /// Discards the segments that `side` sent to a closed socket, and schedules the reset in response.
-fn answer_with_reset(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) {
+fn reply_with_reset(world: &Rc<World>, conn: &mut Conn, id: ConnId, side: Side) {
     let pipe = &mut conn.ends[side].out;
     let only_fin = pipe.in_flight.iter().all(|(_, bytes)| bytes.is_empty());
     pipe.in_flight.clear();
     pipe.in_flight_bytes = 0;
     if !only_fin {
         let wait = delay(world, &mut conn.rng);
-        world.after(wait, move |world| break_one(world, id, side));
+        world.after(wait, move |world| reset_one(world, id, side));
     }
 }
 
 /// Resets the connection for `side`, which may lose its unread data.
-fn break_side(world: &World, conn: &mut Conn, id: ConnId, side: Side) {
+fn reset_side(world: &World, conn: &mut Conn, id: ConnId, side: Side) {
     if conn.ends[side].broken {
         return;
     }
@@ -242,21 +242,21 @@ fn break_side(world: &World, conn: &mut Conn, id: ConnId, side: Side) {
     world.log(Kind::Reset, name(id, side), 0, 0);
 }
 
-pub(super) fn break_one(world: &Rc<World>, id: ConnId, side: Side) {
+pub(super) fn reset_one(world: &Rc<World>, id: ConnId, side: Side) {
     if let Some(conn) = world.net.borrow_mut().conn(id) {
-        break_side(world, conn, id, side);
+        reset_side(world, conn, id, side);
     }
 }
 
 /// Resets the connection for both sides, the second one after a delay.
-pub(super) fn break_both(world: &Rc<World>, id: ConnId) {
+pub(super) fn reset_both(world: &Rc<World>, id: ConnId) {
     let mut net = world.net.borrow_mut();
     let Some(conn) = net.conn(id) else { return };
     let first = conn.rng.index(2);
     let wait = delay(world, &mut conn.rng);
-    break_side(world, conn, id, first);
+    reset_side(world, conn, id, first);
     drop(net);
-    world.after(wait, move |world| break_one(world, id, 1 - first));
+    world.after(wait, move |world| reset_one(world, id, 1 - first));
 }
 
 /// Sends the FIN of `side`, once.
@@ -288,7 +288,7 @@ pub(super) fn close(world: &Rc<World>, id: ConnId, side: Side) {
         conn.ends[side].out.in_flight.clear();
         conn.ends[side].out.in_flight_bytes = 0;
         let wait = delay(world, &mut conn.rng);
-        world.after(wait, move |world| break_one(world, id, 1 - side));
+        world.after(wait, move |world| reset_one(world, id, 1 - side));
     } else {
         send_fin(world, &mut net, id, side);
     }
@@ -303,7 +303,7 @@ pub(super) fn end_by_crash(world: &Rc<World>, id: ConnId, side: Side, how: Crash
             net.conn(id).is_some_and(|conn| conn.rng.hits(Rate::percent(50)))
         };
         if reset {
-            break_both(world, id);
+            reset_both(world, id);
         }
         close(world, id, side);
         return;

@@ -16,7 +16,7 @@ use crate::rng::{Prng, Rate};
 use crate::world::World;
 
 /// Number of connection requests sent before the attempt times out. The backoff doubles from 1 s.
-const TRIES: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 
 /// Connects to `address` from the node of `env`.
 pub(crate) async fn connect(env: SimEnv, address: SocketAddr) -> Result<SimStream, NetError> {
@@ -69,9 +69,9 @@ impl Drop for Attempt {
 fn request(env: &SimEnv, to: NodeId, path: u8, address: SocketAddr) -> ConnId {
     let world = env.world();
     let mut net = world.net.borrow_mut();
-    let id = net.fresh_id();
+    let id = net.allocate_id();
     let ip: IpAddr = if address.ip().is_loopback() { address.ip() } else { env.node().ip(path) };
-    let local = SocketAddr::new(ip, net.fresh_port());
+    let local = SocketAddr::new(ip, net.allocate_port());
     let mut rng = Prng::split(net.seed, "connection", id);
     let wait = conn::delay(world, &mut rng);
     let mut server = End::new(to, address);
@@ -94,7 +94,7 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
     let address = conn.ends[SERVER].addr;
     let power_is_off = conn.rng.hits(Rate::percent(50));
     let (refused, lost) = (net.fault(id, faults.refuse), net.fault(id, faults.loss));
-    let cut = net.is_cut(from, to, path) || net.is_cut(to, from, path);
+    let cut = net.is_path_down(from, to, path) || net.is_path_down(to, from, path);
     let known = usize::from(to.0) < world.nodes.borrow().all.len();
     let up = known && world.nodes.borrow().get(to).alive;
     if cut || lost || !known || (!up && power_is_off) {
@@ -130,7 +130,7 @@ fn arrive(world: &Rc<World>, id: ConnId, tries: u32) {
 }
 
 fn retry_connect(world: &Rc<World>, id: ConnId, tries: u32) {
-    if tries + 1 == TRIES {
+    if tries + 1 == ATTEMPTS_MAX {
         return fail(world, id, "no answer");
     }
     world.after(1_000_000_000 << tries, move |world| arrive(world, id, tries + 1));

@@ -40,7 +40,7 @@ impl SimListener {
             return Err(NetError::CannotListen(format!("{ip} is not an address of this node")));
         }
         let mut net = env.world().net.borrow_mut();
-        let port = if address.port() == 0 { net.fresh_port() } else { address.port() };
+        let port = if address.port() == 0 { net.allocate_port() } else { address.port() };
         let taken = net.listeners.values().any(|l| {
             let same_ip = l.ip == ip || l.ip.is_unspecified() || ip.is_unspecified();
             l.node == env.node() && l.port == port && same_ip
@@ -48,7 +48,7 @@ impl SimListener {
         if taken {
             return Err(NetError::CannotListen(format!("port {port} is in use")));
         }
-        let id = net.fresh_id();
+        let id = net.allocate_id();
         net.listeners
             .insert(id, ListenerState { node: env.node(), ip, port, backlog: Vec::new(), waker: None });
         Ok(Self { env: env.clone(), id, address: SocketAddr::new(ip, port) })
@@ -101,7 +101,7 @@ impl Drop for SimListener {
     fn drop(&mut self) {
         let state = self.env.world().net.borrow_mut().listeners.remove(&self.id);
         for id in state.map(|state| state.backlog).unwrap_or_default() {
-            conn::break_both(self.env.world(), id);
+            conn::reset_both(self.env.world(), id);
             conn::close(self.env.world(), id, SERVER);
         }
     }

@@ -54,8 +54,8 @@ pub(crate) struct NetState {
     seed: u64,
     conns: BTreeMap<ConnId, Conn>,
     listeners: BTreeMap<u64, ListenerState>,
-    cuts: BTreeSet<(NodeId, NodeId, Option<u8>)>,
-    calm: bool,
+    down_paths: BTreeSet<(NodeId, NodeId, Option<u8>)>,
+    faults_disabled: bool,
     next_id: u64,
     next_port: u16,
     /// Accepted connections that were dropped before a reactor adopted them.
@@ -76,43 +76,43 @@ impl NetState {
             seed,
             conns: BTreeMap::new(),
             listeners: BTreeMap::new(),
-            cuts: BTreeSet::new(),
-            calm: false,
+            down_paths: BTreeSet::new(),
+            faults_disabled: false,
             next_id: 1,
             next_port: 49_152,
             orphans: Arc::default(),
         }
     }
 
-    fn fresh_id(&mut self) -> u64 {
+    fn allocate_id(&mut self) -> u64 {
         self.next_id += 1;
         self.next_id
     }
 
     /// Returns the next port of the dynamic range. The range wraps, so at most 16,384 ports can be in use.
-    fn fresh_port(&mut self) -> u16 {
+    fn allocate_port(&mut self) -> u16 {
         let port = self.next_port;
         self.next_port = if port == u16::MAX { 49_152 } else { port + 1 };
         port
     }
 
-    pub fn set_path_down(&mut self, from: NodeId, to: NodeId, path: Option<u8>, cut: bool) {
-        if cut {
-            self.cuts.insert((from, to, path));
+    pub fn set_path_down(&mut self, from: NodeId, to: NodeId, path: Option<u8>, is_down: bool) {
+        if is_down {
+            self.down_paths.insert((from, to, path));
         } else if path.is_none() {
-            self.cuts.retain(|&(f, t, _)| (f, t) != (from, to));
+            self.down_paths.retain(|&(f, t, _)| (f, t) != (from, to));
         } else {
-            self.cuts.remove(&(from, to, path));
+            self.down_paths.remove(&(from, to, path));
         }
     }
 
-    fn is_cut(&self, from: NodeId, to: NodeId, path: u8) -> bool {
-        self.cuts.contains(&(from, to, None)) || self.cuts.contains(&(from, to, Some(path)))
+    fn is_path_down(&self, from: NodeId, to: NodeId, path: u8) -> bool {
+        self.down_paths.contains(&(from, to, None)) || self.down_paths.contains(&(from, to, Some(path)))
     }
 
-    pub fn calm(&mut self) {
-        self.calm = true;
-        self.cuts.clear();
+    pub fn heal(&mut self) {
+        self.faults_disabled = true;
+        self.down_paths.clear();
     }
 
     pub fn open_sides(&self, node: NodeId) -> usize {
@@ -158,7 +158,7 @@ pub(crate) fn crash(world: &Rc<World>, node: NodeId, how: Crash) {
 pub(crate) fn reset_all(world: &Rc<World>, node: NodeId) {
     let sides = world.net.borrow().sides_of(node);
     for (id, _) in sides {
-        conn::break_both(world, id);
+        conn::reset_both(world, id);
     }
 }
 

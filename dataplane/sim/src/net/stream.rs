@@ -33,7 +33,7 @@ impl SimStream {
 
     /// Resets the connection for both sides.
     pub fn reset(&self) {
-        conn::break_both(self.env.world(), self.id);
+        conn::reset_both(self.env.world(), self.id);
     }
 
     /// Returns true, after waking the task, if this poll should return a spurious `Pending`.
@@ -111,16 +111,16 @@ impl Stream for SimStream {
         if wanted == 0 {
             return Poll::Ready(Ok(0));
         }
-        let room =
+        let free_bytes =
             world.profile.net.window_bytes.saturating_sub(end.out.in_flight_bytes + end.out.arrived.len());
-        if room == 0 {
+        if free_bytes == 0 {
             end.sender = Some(cx.waker().clone());
             return Poll::Pending;
         }
         if self.is_spuriously_pending(&mut net, cx) {
             return Poll::Pending;
         }
-        let count = self.transfer_len(&mut net, wanted.min(room));
+        let count = self.transfer_len(&mut net, wanted.min(free_bytes));
         let mut bytes = Vec::with_capacity(count);
         for buf in bufs {
             let take = buf.len().min(count - bytes.len());

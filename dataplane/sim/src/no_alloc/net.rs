@@ -86,8 +86,8 @@ impl Stream for PipeEnd {
         let before = bytes.len();
         for buf in bufs {
             // Never grow the vector: that allocation would be attributed to the server.
-            let room = bytes.capacity() - bytes.len();
-            bytes.extend_from_slice(&buf[..buf.len().min(room)]);
+            let free_bytes = bytes.capacity() - bytes.len();
+            bytes.extend_from_slice(&buf[..buf.len().min(free_bytes)]);
         }
         if bytes.len() == before { Poll::Pending } else { Poll::Ready(Ok(bytes.len() - before)) }
     }

@@ -78,7 +78,7 @@ async fn connect(env: &SimEnv, paths: [SocketAddr; 2]) -> SimStream {
     }
 }
 
-/// Executes a request and records it in the ledger. Returns false if the connection is no longer usable.
+/// Executes a request and records it in the checker. Returns false if the connection is no longer usable.
 async fn execute_checked(
     env: &SimEnv,
     stream: &SimStream,
@@ -90,10 +90,10 @@ async fn execute_checked(
         Opcode::Read => read(env, stream, request, shared).await,
         Opcode::Write { fua } => write(env, stream, request, fua, writer, shared).await,
         Opcode::Flush => {
-            let ticket = shared.borrow_mut().ledger.begin_flush();
+            let ticket = shared.borrow_mut().checker.begin_flush();
             let end = exchange(env, stream, request, &[]).await;
             if matches!(end, End::Done(_)) {
-                shared.borrow_mut().ledger.end_flush(ticket);
+                shared.borrow_mut().checker.end_flush(ticket);
             }
             end
         }
@@ -102,17 +102,17 @@ async fn execute_checked(
 }
 
 async fn read(env: &SimEnv, stream: &SimStream, request: Request, shared: &Shared) -> End {
-    let ticket = shared.borrow_mut().ledger.begin_read(request.lba, request.sectors);
+    let ticket = shared.borrow_mut().checker.begin_read(request.lba, request.sectors);
     let end = exchange(env, stream, request, &[]).await;
-    let ledger = &mut shared.borrow_mut().ledger;
+    let checker = &mut shared.borrow_mut().checker;
     match &end {
         End::Done(data) => {
-            if let Err(wrong) = ledger.end_read(ticket, data) {
+            if let Err(wrong) = checker.end_read(ticket, data) {
                 let check = if matches!(wrong.cause, Cause::Corruption(_)) { "stamp" } else { "register" };
                 env.fail(check, wrong.to_string());
             }
         }
-        End::Failed | End::Unknown => ledger.drop_read(ticket),
+        End::Failed | End::Unknown => checker.drop_read(ticket),
     }
     end
 }
@@ -126,7 +126,7 @@ async fn write(
     shared: &Shared,
 ) -> End {
     let mut data = vec![0; request.sectors as usize * 512];
-    let ticket = shared.borrow_mut().ledger.begin_write(writer, request.lba, &mut data, fua);
+    let ticket = shared.borrow_mut().checker.begin_write(writer, request.lba, &mut data, fua);
     let end = exchange(env, stream, request, &data).await;
     let how = match end {
         End::Done(_) => WriteEnd::Done,
@@ -136,7 +136,7 @@ async fn write(
             WriteEnd::Unknown
         }
     };
-    if let Err(violation) = shared.borrow_mut().ledger.end_write(ticket, how) {
+    if let Err(violation) = shared.borrow_mut().checker.end_write(ticket, how) {
         env.fail("register", violation.to_string());
     }
     end

@@ -53,7 +53,7 @@ struct Plan {
 
 /// The state shared by all hosts.
 struct SharedState {
-    ledger: VolumeChecker,
+    checker: VolumeChecker,
     hosts_left: u64,
 }
 
@@ -83,8 +83,8 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     let server = sim.node("server", plan.reactors);
     let nemesis = sim.node("nemesis", 1);
     server::start(&sim, server, disk);
-    let ledger = VolumeChecker::new(VOLUME, 512, plan.volatile_cache);
-    let shared = Rc::new(RefCell::new(SharedState { ledger, hosts_left: plan.hosts }));
+    let checker = VolumeChecker::new(VOLUME, 512, plan.volatile_cache);
+    let shared = Rc::new(RefCell::new(SharedState { checker, hosts_left: plan.hosts }));
     for number in 0..plan.hosts {
         let node = sim.node(&format!("host {number}"), 1);
         let shared = Rc::clone(&shared);
@@ -136,10 +136,10 @@ async fn inject_faults(
     if within(&env, Duration::from_secs(600), audit).await.is_none() {
         env.fail("liveness", "the audit did not finish after the network was healed");
     }
-    let live = shared.borrow().ledger.checker().live() as u64;
+    let live = shared.borrow().checker.checker().live() as u64;
     // An unanswered write may still take effect, so the checker retains it: up to 8 sectors each.
     if live > 2 * plan.sectors + 8 * (plan.hosts + env.marks().count("scenario: unknown write")) {
-        env.fail("checker memory", format!("{live} values are remembered"));
+        env.fail("checker memory", format!("{live} values are retained"));
     }
 }
 
@@ -147,10 +147,10 @@ fn crash(control: &Control, server: NodeId, how: Crash, shared: &Shared) {
     let name = if how == Crash::Power { "scenario: power failure" } else { "scenario: process crash" };
     control.marks().hit(name);
     control.crash(server, how);
-    let ledger = &mut shared.borrow_mut().ledger;
+    let checker = &mut shared.borrow_mut().checker;
     match how {
-        Crash::Process => ledger.process_died(),
-        Crash::Power => ledger.power_failed(),
+        Crash::Process => checker.process_died(),
+        Crash::Power => checker.power_failed(),
     }
 }
 

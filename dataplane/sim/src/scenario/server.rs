@@ -14,7 +14,7 @@ use crate::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh, SimS
 pub fn start(control: &Control, server: NodeId, disk: DiskId) {
     for (reactor, mesh) in control.mesh::<SimAccepted>(server).into_iter().enumerate() {
         let listens = (reactor == 0).then(|| mesh.clone());
-        control.spawn_on(server, reactor as u16, |env| take(env, mesh, disk));
+        control.spawn_on(server, reactor as u16, |env| receive_connections(env, mesh, disk));
         if let Some(mesh) = listens {
             control.spawn_on(server, 0, |env| accept(env, mesh));
         }
@@ -38,7 +38,7 @@ async fn accept(env: SimEnv, mesh: SimMesh<SimAccepted>) {
     }
 }
 
-async fn take(env: SimEnv, mesh: SimMesh<SimAccepted>, disk: DiskId) {
+async fn receive_connections(env: SimEnv, mesh: SimMesh<SimAccepted>, disk: DiskId) {
     let disk = env.open_disk(disk);
     loop {
         let (_, accepted) = poll_fn(|cx| mesh.poll_recv(cx)).await;
