@@ -25,7 +25,7 @@ pub struct DiskInfo {
     pub physical_block_bytes: u32,
     /// Whether completed writes may be lost on power failure until a flush. True where it cannot be known.
     pub volatile_cache: bool,
-    /// Whether writes are refused.
+    /// Whether writes are rejected.
     pub read_only: bool,
     /// Whether [`Disk::discard`] frees space, and in which granule (bytes); 0 where it does not.
     pub discard_granularity_bytes: u32,

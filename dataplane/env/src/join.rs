@@ -12,8 +12,8 @@ pub async fn join<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Out
     all.into_iter().map(|output| output.expect("all futures have completed")).collect()
 }
 
-/// Runs a few futures concurrently until all complete, or until `deadline` and at least one of them have
-/// completed. Returns their outputs in input order, with `None` for unfinished futures.
+/// Runs a few futures concurrently until all complete, or until `deadline` has resolved and at least one of
+/// them has completed. Returns their outputs in input order, with `None` for unfinished futures.
 pub async fn join_until<F: Future>(
     deadline: impl Future<Output = ()>,
     futures: impl IntoIterator<Item = F>,

@@ -5,7 +5,10 @@
 //! only through the traits here. `ashlar-runtime` implements them on Linux, `ashlar-sim` as a deterministic
 //! simulator; one conformance suite (`ashlar-sim`, `conformance`) runs against both.
 //!
-//! **Architecture invariant:** this crate depends on nothing of ours, makes no system call and holds no
+//! The crate also holds the building blocks that this code shares: buffers ([`buf`]), sets of futures
+//! ([`slots`]) and synchronization between tasks ([`sync`]).
+//!
+//! **Architecture invariant:** this crate depends on no other Ashlar crate, makes no system call and has no
 //! `unsafe`.
 
 pub mod buf;

@@ -13,10 +13,11 @@ pub trait Mesh<M: Send + 'static>: Clone + 'static {
     /// The reactor this end belongs to.
     fn local_id(&self) -> ReactorId;
 
-    /// How many reactors the node has.
+    /// Returns the number of reactors.
     fn reactors(&self) -> u16;
 
-    /// Sends `message` to reactor `to` and wakes it. If the link is full, retry after [`Self::poll_capacity`].
+    /// Sends `message` to reactor `to` and wakes it. If the link is full, retry after
+    /// [`Self::poll_capacity`].
     ///
     /// # Errors
     /// Returns the message if the link is full.

@@ -253,7 +253,7 @@ impl<F: Future> Slots<F> {
         held
     }
 
-    /// Whether the future is in flight.
+    /// Returns true if the future is in flight.
     #[must_use]
     pub fn contains(&self, id: SlotId) -> bool {
         self.entries

@@ -49,7 +49,7 @@ impl Stripes {
         Self::new(parts, STRIPE_BYTES.trailing_zeros() - size.shift() as u32)
     }
 
-    /// How many parts there are.
+    /// Returns the number of parts.
     #[must_use]
     pub const fn parts(self) -> usize {
         self.parts as usize

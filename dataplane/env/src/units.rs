@@ -49,7 +49,7 @@ pub struct BlockRange {
 }
 
 impl BlockRange {
-    /// `blocks` blocks from `first`, or `None` where the end overflows.
+    /// `blocks` blocks from `first`, or `None` if the end overflows.
     #[must_use]
     pub const fn new(first: Lba, blocks: u64) -> Option<Self> {
         if first.0.checked_add(blocks).is_none() {
@@ -76,7 +76,7 @@ impl BlockRange {
         self.blocks
     }
 
-    /// Whether the two share a block.
+    /// Returns true if the two share a block.
     #[must_use]
     pub const fn overlaps(self, other: Self) -> bool {
         self.first < other.first + other.blocks && other.first < self.first + self.blocks

@@ -84,7 +84,7 @@ pub struct VolumeInfo {
     pub block_size: BlockSize,
     /// The number of blocks.
     pub blocks: u64,
-    /// Whether writes are refused.
+    /// Whether writes are rejected.
     pub read_only: bool,
     /// Whether completed writes may be lost on power failure until a flush.
     pub volatile_cache: bool,

@@ -81,7 +81,7 @@ impl WriteWatch {
         watched
     }
 
-    /// Whether anything is watched.
+    /// Returns true if anything is watched.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.volumes.load(Ordering::Acquire) > 0
@@ -128,7 +128,7 @@ fn bounding_range(ranges: &[BlockRange]) -> Option<BlockRange> {
     BlockRange::new(first, end.0 - first.0)
 }
 
-/// Whether the operation may change any of the blocks of `watched`.
+/// Returns true if the operation may change any of the blocks of `watched`.
 fn changes(operation: &Operation, watched: &WatchedRanges) -> bool {
     let is_in_bounds = |range: &BlockRange| watched.bounds.is_none_or(|bounds| bounds.overlaps(*range));
     let overlaps_watched =

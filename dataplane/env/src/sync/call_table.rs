@@ -20,7 +20,8 @@ pub struct CallId {
 /// The caller opens a call and sends its id with the request. The task that receives the result passes it to
 /// [`Self::complete`]. [`Self::call`] wraps the caller's side in a future.
 ///
-/// * **Wake order:** completing a call wakes its caller immediately, so callers are woken in completion order.
+/// * **Wake order:** completing a call wakes its caller immediately, so callers are woken in completion
+///   order.
 /// * **Fairness:** freeing a slot wakes all tasks in [`Self::poll_open`], and the first one polled gets it.
 /// * **Cancellation:** abandoning a call does not cancel the request. The slot stays in use until the result
 ///   arrives, and the result is dropped.

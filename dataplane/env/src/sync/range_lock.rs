@@ -1,8 +1,8 @@
 //! A FIFO reader-writer lock on block ranges.
 //!
 //! Each queued range counts the earlier ranges that conflict with it, and releasing a range decrements the
-//! counts of later ones. Conflict detection is a linear scan over the ranges in flight, which are few (the sum
-//! of the queue depths) and contiguous in memory. While all ranges are shared, there is no scan.
+//! counts of later ones. Conflict detection is a linear scan over the ranges in flight, which are few (the
+//! sum of the queue depths) and contiguous in memory. While all ranges are shared, there is no scan.
 
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
@@ -106,7 +106,8 @@ impl<O> Table<O> {
         all.filter(|(span, entry)| range.conflicts(**span, entry) && entry.sequence < sequence).count() as u32
     }
 
-    /// Adds `range` to the request that is being queued. Returns the entry's index and its number of blockers.
+    /// Adds `range` to the request that is being queued. Returns the entry's index and its number of
+    /// blockers.
     fn insert(&mut self, range: LockRange, owner: O, next: Option<u32>) -> (u32, u32) {
         let LockRange { volume, first, end, mode } = range;
         let sequence = self.next_sequence;

@@ -1,8 +1,8 @@
 //! A streaming linearizability checker for registers.
 //!
-//! **The rule.** For a value v take its write and all reads that returned it: `f(v)` is their earliest finish,
-//! `s(v)` their latest start. The history of a unit is linearizable exactly when every read returned a value
-//! whose write had begun before the read ended, and no two values u, v have both `f(u) < s(v)` and
+//! **The rule.** For a value v take its write and all reads that returned it: `f(v)` is their earliest
+//! finish, `s(v)` their latest start. The history of a unit is linearizable exactly when every read returned
+//! a value whose write had begun before the read ended, and no two values u, v have both `f(u) < s(v)` and
 //! `f(v) < s(u)`. (Gibbons and Korach 1997, for unique values.)
 //!
 //! **Unknown outcomes.** An unanswered write has no finish, so it contradicts nothing until a read returns it

@@ -56,7 +56,7 @@ pub struct DiskGeometry {
     pub sector_bytes: u32,
     /// Whether completed writes may be lost on power failure until a flush.
     pub volatile_cache: bool,
-    /// Whether writes are refused.
+    /// Whether writes are rejected.
     pub read_only: bool,
     /// The granule in which discard frees, in bytes; 0 where it frees nothing.
     pub discard_granularity_bytes: u32,

@@ -94,8 +94,8 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
         self.shared.volumes.borrow_mut().insert(id, volume);
     }
 
-    /// Stops serving the volume. New requests fail with [`VolumeError::NotServed`]; requests in flight complete
-    /// normally. Returns the volume if it was published.
+    /// Stops serving the volume. New requests fail with [`VolumeError::NotServed`]; requests in flight
+    /// complete normally. Returns the volume if it was published.
     #[must_use]
     pub fn withdraw(&self, volume: VolumeId) -> Option<V> {
         self.shared.volumes.borrow_mut().remove(&volume)
