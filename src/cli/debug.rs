@@ -8,7 +8,7 @@ use ashlar_cluster::api::{CheckRequest, CheckView, CheckedGroupView, OperationSt
 use ashlar_cluster::state::{LaneRecord, State};
 use ashlar_cluster::store::{FILE_NAME, Store, refused_beside};
 use ashlar_config::Bytes;
-use ashlar_engine::debug::{self, Found, Known, StoreCheck, What};
+use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
 use ashlar_engine::segment::ReplicaSet;
@@ -126,7 +126,7 @@ fn parse_segment(text: &str) -> Result<(LaneKey, u16, SegmentId), String> {
     Ok((group, lane, SegmentId(number.parse().map_err(|_| invalid())?)))
 }
 
-impl From<Structure> for What {
+impl From<Structure> for DumpTarget {
     fn from(structure: Structure) -> Self {
         match structure {
             Structure::Superblock => Self::Superblock,
@@ -213,7 +213,7 @@ impl Check {
         })?;
         let report = checked.map_err(|error| CliError::new(Exit::Failed, error, ""))?;
         output::show(global.output, &offline_report_json(&report), |_| offline_report_text(&report))?;
-        Ok(if report.is_sound() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+        Ok(if report.is_healthy() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 }
 
@@ -271,11 +271,11 @@ fn load_state(dir: &Path) -> Result<State, CliError> {
 }
 
 /// Collects the replica counts and lane recovery metadata from the control state.
-fn recovery_metadata(state: &State) -> Known {
-    let mut known = Known::default();
+fn recovery_metadata(state: &State) -> ControlState {
+    let mut known = ControlState::default();
     for group in state.groups().values() {
         let replicas = group.policy.replicas.into();
-        known.copies.extend(group.lanes().map(|lane| (LaneKey(lane.0), replicas)));
+        known.replicas.extend(group.lanes().map(|lane| (LaneKey(lane.0), replicas)));
     }
     for (group, lanes) in state.lanes() {
         for (&lane, record) in lanes {
@@ -285,7 +285,7 @@ fn recovery_metadata(state: &State) -> Known {
     known
 }
 
-fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut Known) {
+fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut ControlState) {
     known.checkpoints.push(CheckpointMin {
         lane,
         epoch: Epoch(record.epoch),
@@ -306,12 +306,12 @@ fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut Known) {
 impl Dump {
     fn run(self) -> Result<(), CliError> {
         let device = open(&self.device)?;
-        let what = What::from(self.structure);
+        let what = DumpTarget::from(self.structure);
         let dumped = on_reactor(move |env| async move {
             let device = device.attach(&env).map_err(|error| (Exit::Failed, error.to_string()))?;
             debug::dump(&device, what).await.map_err(|error| {
                 let exit = match &error {
-                    debug::DumpError::NotThere(_) => Exit::NotFound,
+                    debug::DumpError::NotFound(_) => Exit::NotFound,
                     _ => Exit::Failed,
                 };
                 (exit, error.to_string())
@@ -325,7 +325,7 @@ fn offline_report_json(report: &StoreCheck) -> Value {
     let devices = report.devices.iter().map(|device| {
         json!({
             "path": device.path, "device": device.device, "slots": device.slots, "chunks": device.chunks,
-            "bytes": device.bytes, "records": device.whole,
+            "bytes": device.bytes, "records": device.intact,
         })
     });
     let groups = report.lanes.iter().map(|group| {
@@ -335,18 +335,18 @@ fn offline_report_json(report: &StoreCheck) -> Value {
             "replayed": group.replayed,
         })
     });
-    let found = |found: &Found| {
+    let found = |found: &Finding| {
         json!({
             "device": found.device, "group": found.key.map(group_name), "volume": found.volume.map(|id| id.0),
             "snapshot": found.snapshot, "block": found.block, "segment": found.segment, "byte": found.byte,
-            "description": found.what,
+            "description": found.description,
         })
     };
     json!({
-        "healthy": report.is_sound(),
+        "healthy": report.is_healthy(),
         "devices": devices.collect::<Vec<_>>(),
         "groups": groups.collect::<Vec<_>>(),
-        "corruptions": report.damages.iter().map(found).collect::<Vec<_>>(),
+        "corruptions": report.corruptions.iter().map(found).collect::<Vec<_>>(),
         "notes": report.notes.iter().map(found).collect::<Vec<_>>(),
     })
 }
@@ -363,7 +363,7 @@ fn offline_report_text(report: &StoreCheck) -> String {
             device.path,
             device.chunks,
             count(device.slots.into(), "slot"),
-            count(device.whole, "record"),
+            count(device.intact, "record"),
             Bytes::new(device.bytes).rounded()
         ));
     }
@@ -380,8 +380,8 @@ fn offline_report_text(report: &StoreCheck) -> String {
         ));
     }
     lines.extend(report.notes.iter().map(|found| format!("note: {}", finding_line(found))));
-    lines.extend(report.damages.iter().map(|found| format!("corrupt: {}", finding_line(found))));
-    lines.push(match report.damages.len() {
+    lines.extend(report.corruptions.iter().map(|found| format!("corrupt: {}", finding_line(found))));
+    lines.push(match report.corruptions.len() {
         0 => "no corruption found".to_owned(),
         number => format!("{} found", count(number as u64, "corruption")),
     });
@@ -389,7 +389,7 @@ fn offline_report_text(report: &StoreCheck) -> String {
 }
 
 /// Formats one finding as its location followed by its description.
-fn finding_line(found: &Found) -> String {
+fn finding_line(found: &Finding) -> String {
     let mut location = Vec::new();
     location.extend(found.device.clone());
     location.extend(found.key.map(|group| format!("group {}", group_name(group))));
@@ -398,7 +398,7 @@ fn finding_line(found: &Found) -> String {
     location.extend(found.block.map(|block| format!("block {block}")));
     location.extend(found.segment.map(|segment| format!("segment {segment}")));
     location.extend(found.byte.map(|byte| format!("byte {byte}")));
-    format!("{}: {}", location.join(", "), found.what)
+    format!("{}: {}", location.join(", "), found.description)
 }
 
 #[cfg(test)]

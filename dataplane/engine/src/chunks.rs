@@ -27,12 +27,12 @@ pub enum StoreError {
         fence: u64,
     },
     /// An append does not start at the chunk's end, or differs from the existing data.
-    #[error("the chunk ends at byte {end}, not at {asked}")]
+    #[error("the chunk ends at byte {end}, not at {offset}")]
     NotAtEnd {
         /// The chunk's end, in bytes.
         end: u32,
         /// The requested offset, in bytes.
-        asked: u32,
+        offset: u32,
     },
     /// The chunk is sealed.
     #[error("the chunk is sealed")]
@@ -249,13 +249,13 @@ pub trait Chunks: Clone + 'static {
     /// Returns the chunk's metadata, if it exists.
     fn stat(&self, id: ChunkId) -> Option<ChunkStat>;
 
-    /// Returns the chunks of `key`, or of all groups, ordered by ID.
+    /// Returns the chunks of lane `key`, or of all lanes, ordered by ID.
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat>;
 
     /// Deletes a chunk. Completes when the deletion is durable; only then can its slot be reused.
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 
-    /// Durably fences `key`, rejecting its writers with an epoch below `epoch`. Lowering the fence fails
+    /// Durably fences lane `key`, rejecting its writers with an epoch below `epoch`. Lowering the fence fails
     /// with [`StoreError::Fenced`].
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
 }

@@ -10,7 +10,7 @@ use crate::chunks::{Chunk, StoreError};
 
 /// Number of unreadable ranges after which failed reads are no longer split. Each may take the device
 /// seconds.
-const PLACES_MAX: usize = 32;
+const BAD_RANGES_MAX: usize = 32;
 
 /// Reads `length` bytes at offset `at` of `chunk`, both multiples of `align`, and appends them to `bytes`.
 /// Substitutes zeros for ranges with medium errors and returns their total size in bytes. `pool` must have a
@@ -26,9 +26,9 @@ pub async fn read_skipping_bad_sectors<K: Chunk>(
     bytes: &mut Vec<u8>,
 ) -> Result<u32, StoreError> {
     // A stack of the ranges that remain to be read.
-    let mut pieces = vec![(at, length)];
-    let (mut places, mut missing) = (0, 0);
-    while let Some((at, length)) = pieces.pop() {
+    let mut ranges = vec![(at, length)];
+    let (mut bad_ranges, mut unreadable_bytes) = (0, 0);
+    while let Some((at, length)) = ranges.pop() {
         let error = match chunk.read(at, pool.alloc(length as usize).await).await {
             Ok(read) => {
                 bytes.extend_from_slice(&read);
@@ -39,14 +39,14 @@ pub async fn read_skipping_bad_sectors<K: Chunk>(
         if !matches!(error, StoreError::Disk(DiskError::Medium(_))) {
             return Err(error);
         }
-        if length > align && places < PLACES_MAX {
+        if length > align && bad_ranges < BAD_RANGES_MAX {
             let half = (length / 2).next_multiple_of(align);
-            pieces.extend([(at + half, length - half), (at, half)]);
+            ranges.extend([(at + half, length - half), (at, half)]);
         } else {
-            places += 1;
-            missing += length;
+            bad_ranges += 1;
+            unreadable_bytes += length;
             bytes.resize(bytes.len() + length as usize, 0);
         }
     }
-    Ok(missing)
+    Ok(unreadable_bytes)
 }

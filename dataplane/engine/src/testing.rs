@@ -123,10 +123,10 @@ impl Medium {
         let mut torn = 0;
         for stored in state.chunks.values_mut() {
             for (at, bytes) in std::mem::take(&mut stored.pending).into_values() {
-                let fate = draw(3);
-                torn += usize::from(fate == 1 && bytes.len() > align);
+                let outcome = draw(3);
+                torn += usize::from(outcome == 1 && bytes.len() > align);
                 for (n, part) in bytes.chunks(align).enumerate() {
-                    let kept = fate == 0 || (fate == 1 && draw(2) == 0);
+                    let kept = outcome == 0 || (outcome == 1 && draw(2) == 0);
                     if kept {
                         let from = at as usize + n * align;
                         stored.bytes[from..from + part.len()].copy_from_slice(part);
@@ -138,7 +138,7 @@ impl Medium {
         torn
     }
 
-    /// Returns true if an append to `key` with an epoch below `epoch` is in flight.
+    /// Returns true if an append to lane `key` with an epoch below `epoch` is in flight.
     fn is_appending(&self, key: LaneKey, epoch: Epoch) -> bool {
         let state = self.inner.state.borrow();
         let mut chunks = state.chunks.iter();
@@ -152,7 +152,7 @@ impl Medium {
     }
 
     /// Silently corrupts a chunk by flipping `bits` in byte `at`.
-    pub fn rot(&self, id: ChunkId, at: u32, bits: u8) {
+    pub fn corrupt(&self, id: ChunkId, at: u32, bits: u8) {
         if let Some(stored) = self.inner.state.borrow_mut().chunks.get_mut(&id) {
             stored.bytes[at as usize] ^= bits;
         }
@@ -188,7 +188,7 @@ pub struct MemoryChunk<E> {
 }
 
 /// The result slot of an operation that runs in its own task, whether or not the caller waits.
-struct Going<T> {
+struct DetachedResult<T> {
     done: RefCell<(Option<T>, Option<Waker>)>,
 }
 
@@ -199,12 +199,12 @@ impl<E: Env> MemoryStore<E> {
         Self { env, medium }
     }
 
-    fn disk(what: &str) -> StoreError {
+    fn disk_error(what: &str) -> StoreError {
         StoreError::Disk(DiskError::Latched(what.into()))
     }
 
     /// Sleeps for the simulated latency of one operation.
-    async fn pass_time(&self) {
+    async fn simulate_latency(&self) {
         let faults = self.medium.inner.faults.get();
         if faults.hangs {
             std::future::pending::<()>().await;
@@ -217,35 +217,35 @@ impl<E: Env> MemoryStore<E> {
     }
 
     /// Runs `change` after the simulated latency, even if the returned future is not polled again.
-    async fn go<T: 'static>(
+    async fn run_detached<T: 'static>(
         &self,
         change: impl FnOnce(&mut State, &Inner) -> Result<T, StoreError> + 'static,
     ) -> Result<T, StoreError> {
-        let going = Rc::new(Going { done: RefCell::new((None, None)) });
-        let (store, here) = (self.clone(), Rc::clone(&going));
+        let result = Rc::new(DetachedResult { done: RefCell::new((None, None)) });
+        let (store, shared) = (self.clone(), Rc::clone(&result));
         self.env.spawn(async move {
-            store.pass_time().await;
+            store.simulate_latency().await;
             let inner = &store.medium.inner;
             let faults = inner.faults.get();
             let done = if faults.failed || faults.gone {
-                Err(Self::disk("an earlier write failed"))
+                Err(Self::disk_error("an earlier write failed"))
             } else {
                 change(&mut inner.state.borrow_mut(), inner)
             };
-            let mut place = here.done.borrow_mut();
-            place.0 = Some(done);
-            let waker = place.1.take();
-            drop(place);
+            let mut slot = shared.done.borrow_mut();
+            slot.0 = Some(done);
+            let waker = slot.1.take();
+            drop(slot);
             if let Some(waker) = waker {
                 waker.wake();
             }
         });
         poll_fn(move |cx| {
-            let mut place = going.done.borrow_mut();
-            match place.0.take() {
+            let mut slot = result.done.borrow_mut();
+            match slot.0.take() {
                 Some(done) => Poll::Ready(done),
                 None => {
-                    place.1 = Some(cx.waker().clone());
+                    slot.1 = Some(cx.waker().clone());
                     Poll::Pending
                 }
             }
@@ -283,7 +283,7 @@ impl<E: Env> Chunks for MemoryStore<E> {
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
         let store = self.clone();
         async move {
-            let made = store.go(move |state, inner| {
+            let created = store.run_detached(move |state, inner| {
                 check_fence(state, id.lane.key, epoch)?;
                 if state.chunks.contains_key(&id) {
                     return Err(StoreError::Exists);
@@ -296,14 +296,14 @@ impl<E: Env> Chunks for MemoryStore<E> {
                 state.chunks.insert(id, stored);
                 Ok(())
             });
-            made.await?;
+            created.await?;
             Ok(MemoryChunk { store: store.clone(), id })
         }
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
-        let here = self.medium.inner.state.borrow().chunks.contains_key(&id);
-        here.then(|| MemoryChunk { store: self.clone(), id })
+        let exists = self.medium.inner.state.borrow().chunks.contains_key(&id);
+        exists.then(|| MemoryChunk { store: self.clone(), id })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
@@ -320,20 +320,20 @@ impl<E: Env> Chunks for MemoryStore<E> {
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let store = self.clone();
         async move {
-            let gone = store.go(move |state, _| {
+            let deleted = store.run_detached(move |state, _| {
                 check_fence(state, id.lane.key, epoch)?;
                 let stored = state.chunks.remove(&id).ok_or(StoreError::NotFound)?;
                 state.leftovers.push(stored.bytes);
                 Ok(())
             });
-            gone.await
+            deleted.await
         }
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let store = self.clone();
         async move {
-            let fenced = store.go(move |state, _| {
+            let fenced = store.run_detached(move |state, _| {
                 check_fence(state, key, epoch)?;
                 state.fences.insert(key, epoch);
                 Ok(())
@@ -358,7 +358,7 @@ impl<E: Env> MemoryChunk<E> {
             inner.faults.set(faults);
         }
         if faults.failed || faults.gone {
-            return Err(MemoryStore::<E>::disk("a write failed"));
+            return Err(MemoryStore::<E>::disk_error("a write failed"));
         }
         let mut state = inner.state.borrow_mut();
         check_fence(&state, self.id.lane.key, epoch)?;
@@ -369,7 +369,7 @@ impl<E: Env> MemoryChunk<E> {
             return Err(StoreError::Sealed);
         };
         if end != offset {
-            return Err(StoreError::NotAtEnd { end, asked: offset });
+            return Err(StoreError::NotAtEnd { end, offset });
         }
         let align = inner.align_bytes as usize;
         let end = offset as usize + bytes.len();
@@ -407,7 +407,7 @@ impl<E: Env> Chunk for MemoryChunk<E> {
             }
             let number = chunk.begin(epoch, offset, bytes)?;
             let id = chunk.id;
-            let done = chunk.store.go(move |state, inner| {
+            let done = chunk.store.run_detached(move |state, inner| {
                 // A fence raised in the meantime does not affect an append that has already started.
                 let stored = state.chunks.get_mut(&id).ok_or(StoreError::NotFound)?;
                 let (at, bytes) = stored.pending.remove(&number).ok_or(StoreError::NotFound)?;
@@ -426,10 +426,10 @@ impl<E: Env> Chunk for MemoryChunk<E> {
     ) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
         let chunk = self.clone();
         async move {
-            chunk.store.pass_time().await;
+            chunk.store.simulate_latency().await;
             let inner = &chunk.store.medium.inner;
             if inner.faults.get().gone {
-                return Err(MemoryStore::<E>::disk("the device is gone"));
+                return Err(MemoryStore::<E>::disk_error("the device is gone"));
             }
             let state = inner.state.borrow();
             let stored = state.chunks.get(&chunk.id).ok_or(StoreError::NotFound)?;
@@ -445,7 +445,7 @@ impl<E: Env> Chunk for MemoryChunk<E> {
         let chunk = self.clone();
         async move {
             let id = chunk.id;
-            let sealed = chunk.store.go(move |state, _| {
+            let sealed = chunk.store.run_detached(move |state, _| {
                 check_fence(state, id.lane.key, epoch)?;
                 let stored = state.chunks.get_mut(&id).ok_or(StoreError::NotFound)?;
                 if stored.sealed.is_some_and(|earlier| earlier != seal) {

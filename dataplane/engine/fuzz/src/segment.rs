@@ -5,7 +5,7 @@
 
 use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_engine::debug::scan::scan;
-use ashlar_engine::debug::text::{contents, one};
+use ashlar_engine::debug::text::{contents, structure_at};
 use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
 use ashlar_engine::format::checkpoint::{self, Checkpoint};
 use ashlar_engine::format::control::Control;
@@ -48,7 +48,7 @@ pub fn segment_format(data: &[u8]) {
         let _ = contents(id, is_sealed, ALIGN, &bytes);
         assert!(found.intact <= (bytes.len() / ALIGN) as u64, "nothing is found twice");
     }
-    let _ = one(id, ALIGN, &bytes, 0);
+    let _ = structure_at(id, ALIGN, &bytes, 0);
     match kind {
         SegmentKind::Log => log(&bytes),
         SegmentKind::Map | SegmentKind::Relocated => batches(&bytes),

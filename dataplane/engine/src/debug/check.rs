@@ -19,10 +19,10 @@ use crate::store::{ChunkStore, OpenReport};
 
 /// A finding of the check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct Finding {
     /// The device name that was passed to [`check`].
     pub device: Option<String>,
-    /// The group.
+    /// The lane.
     pub key: Option<LaneKey>,
     /// The volume.
     pub volume: Option<VolumeId>,
@@ -35,7 +35,7 @@ pub struct Found {
     /// The offset in the segment, in bytes.
     pub byte: Option<u32>,
     /// A human-readable description.
-    pub what: String,
+    pub description: String,
 }
 
 /// The check statistics of a device.
@@ -52,15 +52,15 @@ pub struct DeviceCheck {
     /// Bytes of chunks that were read and verified.
     pub bytes: u64,
     /// Number of intact records, batches and checkpoints.
-    pub whole: u64,
+    pub intact: u64,
 }
 
-/// The check statistics of a group.
+/// The check statistics of a lane.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaneCheck {
-    /// The group.
+    /// The lane.
     pub key: LaneKey,
-    /// True if the group can be recovered.
+    /// True if the lane can be recovered.
     pub opened: bool,
     /// Number of volumes.
     pub volumes: u64,
@@ -79,31 +79,31 @@ pub struct LaneCheck {
 pub struct StoreCheck {
     /// Statistics for each device.
     pub devices: Vec<DeviceCheck>,
-    /// Statistics for each group.
+    /// Statistics for each lane.
     pub lanes: Vec<LaneCheck>,
     /// The corruption found.
-    pub damages: Vec<Found>,
+    pub corruptions: Vec<Finding>,
     /// Harmless findings that a crash can explain.
-    pub notes: Vec<Found>,
+    pub notes: Vec<Finding>,
 }
 
 impl StoreCheck {
     /// Returns true if no corruption was found.
     #[must_use]
-    pub fn is_sound(&self) -> bool {
-        self.damages.is_empty()
+    pub fn is_healthy(&self) -> bool {
+        self.corruptions.is_empty()
     }
 
-    fn damage(&mut self, device: &str, what: String) {
-        self.damages.push(Found { device: Some(device.to_owned()), what, ..Found::default() });
+    fn add_corruption(&mut self, device: &str, description: String) {
+        self.corruptions.push(Finding { device: Some(device.to_owned()), description, ..Finding::default() });
     }
 }
 
-/// The control state of groups, which is stored outside their devices.
+/// The control state of lanes, which is stored outside their devices.
 #[derive(Clone, Debug, Default)]
-pub struct Known {
-    /// The replica count of each group. For an unlisted group it is inferred from the chunks.
-    pub copies: BTreeMap<LaneKey, usize>,
+pub struct ControlState {
+    /// The replica count of each lane. For an unlisted lane it is inferred from the chunks.
+    pub replicas: BTreeMap<LaneKey, usize>,
     /// The coordinator's decisions on log segments with excluded replicas.
     pub decisions: Vec<Decision>,
     /// The oldest valid checkpoint of each lane.
@@ -111,7 +111,7 @@ pub struct Known {
 }
 
 /// A chunk with corruption.
-struct Flawed {
+struct CorruptChunk {
     device: String,
     id: ChunkId,
     scanned: ScanResult,
@@ -124,60 +124,70 @@ type Stores<E, D> = Vec<(String, ChunkStore<E, D>)>;
 /// Pass all devices of the node: data on an omitted device is reported as missing. Recovery's writes are
 /// buffered in memory, which takes roughly the size of the map pages changed since the last checkpoint.
 pub async fn check<E: Env, D: Overlaid>(env: &E, disks: Vec<(String, D)>) -> StoreCheck {
-    check_with(env, disks, Known::default()).await
+    check_with(env, disks, ControlState::default()).await
 }
 
-/// Verifies the store on `disks` using the control state in `known`. Replicated groups need that state if a
+/// Verifies the store on `disks` using the control state in `known`. Replicated lanes need that state if a
 /// device was ever missing.
-pub async fn check_with<E: Env, D: Overlaid>(env: &E, disks: Vec<(String, D)>, known: Known) -> StoreCheck {
+pub async fn check_with<E: Env, D: Overlaid>(
+    env: &E,
+    disks: Vec<(String, D)>,
+    known: ControlState,
+) -> StoreCheck {
     let mut report = StoreCheck::default();
     let mut stores: Stores<E, D> = Vec::new();
     for (path, disk) in disks {
         match ChunkStore::open(env.clone(), disk.overlaid()).await {
             Ok(store) => {
-                structures(&path, store.report(), &mut report);
+                add_open_findings(&path, store.report(), &mut report);
                 stores.push((path, store));
             }
-            Err(error) => report.damage(&path, error.to_string()),
+            Err(error) => report.add_corruption(&path, error.to_string()),
         }
     }
-    let mut flawed = Vec::new();
+    let mut corrupt_chunks = Vec::new();
     for (path, store) in &stores {
-        chunks(path, store, &mut report, &mut flawed).await;
+        check_chunks(path, store, &mut report, &mut corrupt_chunks).await;
     }
-    let found = groups(env, &stores, &mut report, &flawed, known).await;
-    flaws(flawed, &found, &mut report);
+    let found = check_lanes(env, &stores, &mut report, &corrupt_chunks, known).await;
+    add_scan_findings(corrupt_chunks, &found, &mut report);
     report
 }
 
 /// Reports the defects found while opening a store.
-fn structures(path: &str, found: &OpenReport, report: &mut StoreCheck) {
+fn add_open_findings(path: &str, found: &OpenReport, report: &mut StoreCheck) {
     if let Some(why) = &found.superblock {
-        report.damage(
+        report.add_corruption(
             path,
             format!("one of the two superblocks cannot be read: {why}; the other one is whole"),
         );
     }
-    for page in &found.fences_impaired {
-        report.damage(path, format!("one copy of fence page {page} cannot be read; the other one is whole"));
+    for page in &found.fences_degraded {
+        report.add_corruption(
+            path,
+            format!("one copy of fence page {page} cannot be read; the other one is whole"),
+        );
     }
     for page in &found.fences_lost {
-        report.damage(path, format!("both copies of fence page {page} cannot be read"));
+        report.add_corruption(path, format!("both copies of fence page {page} cannot be read"));
     }
-    for slot in &found.slots_impaired {
-        report.damage(path, format!("one header of slot {slot} cannot be read; the other one is whole"));
+    for slot in &found.slots_degraded {
+        report.add_corruption(
+            path,
+            format!("one header of slot {slot} cannot be read; the other one is whole"),
+        );
     }
     for (slot, why) in &found.slots_lost {
-        report.damage(path, format!("slot {slot} is lost: {why}"));
+        report.add_corruption(path, format!("slot {slot} is lost: {why}"));
     }
 }
 
 /// Verifies the chunks of a store.
-async fn chunks<E: Env, D: Disk>(
+async fn check_chunks<E: Env, D: Disk>(
     path: &str,
     store: &ChunkStore<E, D>,
     report: &mut StoreCheck,
-    flawed: &mut Vec<Flawed>,
+    corrupt_chunks: &mut Vec<CorruptChunk>,
 ) {
     let info = store.info();
     let mut device = DeviceCheck {
@@ -186,29 +196,29 @@ async fn chunks<E: Env, D: Disk>(
         slots: info.slots,
         chunks: 0,
         bytes: 0,
-        whole: 0,
+        intact: 0,
     };
     for stat in store.list(None) {
         device.chunks += 1;
         let (bytes, unreadable) = read(store, &stat).await;
         device.bytes += bytes.len() as u64;
         let scanned = scan(stat.id, stat.sealed.is_some(), info.align_bytes as usize, &bytes);
-        device.whole += scanned.intact;
-        let place = |byte: u32, what: String| Found {
+        device.intact += scanned.intact;
+        let place = |byte: u32, description: String| Finding {
             device: Some(path.to_owned()),
             key: Some(stat.id.lane.key),
             segment: Some(stat.id.segment.0),
             byte: Some(byte),
-            what,
-            ..Found::default()
+            description,
+            ..Finding::default()
         };
-        report.damages.extend(unreadable.into_iter().map(|(at, why)| place(at, why)));
+        report.corruptions.extend(unreadable.into_iter().map(|(at, why)| place(at, why)));
         if let Some(byte) = scanned.torn {
-            let what = "the last checkpoint is not whole: a crash while it was written, or damage";
-            report.notes.push(place(byte, what.into()));
+            let description = "the last checkpoint is not whole: a crash while it was written, or damage";
+            report.notes.push(place(byte, description.into()));
         }
         if !scanned.corrupt.is_empty() {
-            flawed.push(Flawed { device: path.to_owned(), id: stat.id, scanned });
+            corrupt_chunks.push(CorruptChunk { device: path.to_owned(), id: stat.id, scanned });
         }
     }
     report.devices.push(device);
@@ -235,103 +245,107 @@ async fn read<E: Env, D: Disk>(store: &ChunkStore<E, D>, stat: &ChunkStat) -> (V
     (bytes, unreadable)
 }
 
-/// The results of recovering a group and walking its maps.
-struct Told {
+/// The results of recovering a lane and walking its maps.
+struct LaneWalk {
     /// The corrupt blocks that a volume or snapshot refers to, by segment and byte offset.
-    places: BTreeSet<(SegmentId, u32)>,
-    /// True if the walk was complete, so that any corrupt block not in `places` is unreferenced.
+    corrupt_locations: BTreeSet<(SegmentId, u32)>,
+    /// True if the walk was complete, so that any corrupt block not in `corrupt_locations` is unreferenced.
     complete: bool,
     volumes: BTreeMap<u32, VolumeId>,
 }
 
-/// Recovers every group on the device overlays and verifies the data that its maps refer to.
-async fn groups<E: Env, D: Disk>(
+/// Recovers every lane on the device overlays and verifies the data that its maps refer to.
+async fn check_lanes<E: Env, D: Disk>(
     env: &E,
     stores: &Stores<E, D>,
     report: &mut StoreCheck,
-    flawed: &[Flawed],
-    known: Known,
-) -> BTreeMap<LaneKey, Told> {
-    let mut told = BTreeMap::new();
-    let Some(cluster) = stores.first().map(|(_, store)| store.cluster()) else { return told };
+    corrupt_chunks: &[CorruptChunk],
+    known: ControlState,
+) -> BTreeMap<LaneKey, LaneWalk> {
+    let mut walk = BTreeMap::new();
+    let Some(cluster) = stores.first().map(|(_, store)| store.cluster()) else { return walk };
     // Disable compaction, which would only fill the in-memory overlay.
     let config = LaneConfig { free_share_min: 0, ..LaneConfig::default() };
-    let groups = LaneSet::new(env.clone(), cluster, config);
-    let Known { copies, decisions, checkpoints } = known;
-    groups.set_coordinator(Rc::new(LocalCoordinator::with_commits(decisions, checkpoints)));
+    let lane_set = LaneSet::new(env.clone(), cluster, config);
+    let ControlState { replicas, decisions, checkpoints } = known;
+    lane_set.set_coordinator(Rc::new(LocalCoordinator::with_commits(decisions, checkpoints)));
     for (path, store) in stores {
-        match groups.add(store.clone()).await {
+        match lane_set.add(store.clone()).await {
             Ok(added) => {
                 for id in added.differing {
-                    let what = format!("segment {} is on another device, too, and differs", id.segment.0);
-                    report.damage(path, what);
+                    let description =
+                        format!("segment {} is on another device, too, and differs", id.segment.0);
+                    report.add_corruption(path, description);
                 }
             }
-            Err(error) => report.damage(path, error.to_string()),
+            Err(error) => report.add_corruption(path, error.to_string()),
         }
     }
-    for key in groups.stored_lanes() {
-        if is_leftover(&groups, key, report, flawed) {
-            let what =
+    for key in lane_set.stored_lanes() {
+        if is_leftover(&lane_set, key, report, corrupt_chunks) {
+            let description =
                 "it has no checkpoint: what is left of a group that was deleted or never finished".into();
-            report.notes.push(Found { key: Some(key), what, ..Found::default() });
+            report.notes.push(Finding { key: Some(key), description, ..Finding::default() });
             continue;
         }
-        let known = one_group(&groups, key, copies.get(&key).copied(), report).await;
-        told.insert(key, known);
+        let known = check_lane(&lane_set, key, replicas.get(&key).copied(), report).await;
+        walk.insert(key, known);
     }
-    told
+    walk
 }
 
-/// Returns true if the group was being created or deleted: it has no checkpoint, and none can have been lost.
+/// Returns true if the lane was being created or deleted: it has no checkpoint, and none can have been lost.
 fn is_leftover<E: Env, D: Disk>(
-    groups: &LaneSet<E, D>,
+    lane_set: &LaneSet<E, D>,
     key: LaneKey,
     report: &StoreCheck,
-    flawed: &[Flawed],
+    corrupt_chunks: &[CorruptChunk],
 ) -> bool {
-    let chunks = groups.pool().list(Some(key));
-    let has_one = chunks.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint);
-    let all_there = groups.pool().stores().iter().all(|store| store.lost().is_empty());
-    let flawless = flawed.iter().all(|flawed| flawed.id.lane.key != key);
-    !has_one && all_there && flawless && report.devices.len() == groups.pool().stores().len()
+    let chunks = lane_set.pool().list(Some(key));
+    let has_checkpoint = chunks.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint);
+    let has_no_lost_slots = lane_set.pool().stores().iter().all(|store| store.lost().is_empty());
+    let is_intact = corrupt_chunks.iter().all(|chunk| chunk.id.lane.key != key);
+    !has_checkpoint
+        && has_no_lost_slots
+        && is_intact
+        && report.devices.len() == lane_set.pool().stores().len()
 }
 
-async fn one_group<E: Env, D: Disk>(
-    groups: &LaneSet<E, D>,
+async fn check_lane<E: Env, D: Disk>(
+    lane_set: &LaneSet<E, D>,
     key: LaneKey,
-    copies: Option<usize>,
+    replicas: Option<usize>,
     report: &mut StoreCheck,
-) -> Told {
-    let mut told = Told { places: BTreeSet::new(), complete: false, volumes: BTreeMap::new() };
+) -> LaneWalk {
+    let mut walk = LaneWalk { corrupt_locations: BTreeSet::new(), complete: false, volumes: BTreeMap::new() };
     let mut checked =
         LaneCheck { key, opened: false, volumes: 0, snapshots: 0, blocks: 0, pages: 0, replayed: 0 };
-    let damage = |what: String| Found { key: Some(key), what, ..Found::default() };
-    match recovered(groups, key, copies, &mut checked).await {
+    let corruption = |description: String| Finding { key: Some(key), description, ..Finding::default() };
+    match recover_and_walk(lane_set, key, replicas, &mut checked).await {
         Ok((volumes, found)) => {
-            told.volumes = volumes;
-            told.complete = !found.is_partial;
-            told.places = found.corrupt_blocks.iter().filter_map(|block| block.place).collect();
-            add_check(key, &told, &found, report);
+            walk.volumes = volumes;
+            walk.complete = !found.is_partial;
+            walk.corrupt_locations = found.corrupt_blocks.iter().filter_map(|block| block.place).collect();
+            add_check(key, &walk, &found, report);
         }
-        Err(error) => report.damages.push(damage(format!("the group cannot be recovered: {error}"))),
+        Err(error) => report.corruptions.push(corruption(format!("the group cannot be recovered: {error}"))),
     }
     report.lanes.push(checked);
-    told
+    walk
 }
 
-async fn recovered<E: Env, D: Disk>(
-    groups: &LaneSet<E, D>,
+async fn recover_and_walk<E: Env, D: Disk>(
+    lane_set: &LaneSet<E, D>,
     key: LaneKey,
-    copies: Option<usize>,
+    replicas: Option<usize>,
     checked: &mut LaneCheck,
 ) -> Result<(BTreeMap<u32, VolumeId>, CheckReport), LaneError> {
-    let recovery = match copies {
-        Some(copies) => groups.open_replicated(key, copies).await?,
-        None => groups.open(key).await?,
+    let recovery = match replicas {
+        Some(replicas) => lane_set.open_replicated(key, replicas).await?,
+        None => lane_set.open(key).await?,
     };
     checked.replayed = recovery.replayed;
-    let lane = groups.lane(key).ok_or(LaneError::Closed)?;
+    let lane = lane_set.lane(key).ok_or(LaneError::Closed)?;
     checked.opened = true;
     let before = lane.report();
     checked.volumes = before.volumes.len() as u64;
@@ -343,46 +357,62 @@ async fn recovered<E: Env, D: Disk>(
     Ok((before.volumes.iter().map(|volume| (volume.number, volume.id)).collect(), found))
 }
 
-/// Adds the findings from a group's maps to `report`.
-fn add_check(key: LaneKey, told: &Told, found: &CheckReport, report: &mut StoreCheck) {
-    let blank = || Found { key: Some(key), ..Found::default() };
+/// Adds the findings from a lane's maps to `report`.
+fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut StoreCheck) {
+    let blank = || Finding { key: Some(key), ..Finding::default() };
     for &CorruptBlock { volume, snapshot, block, place } in &found.corrupt_blocks {
-        let (volume_id, block) = (told.volumes.get(&volume).copied(), Some(block));
+        let (volume_id, block) = (walk.volumes.get(&volume).copied(), Some(block));
         let (segment, byte) = (place.map(|(segment, _)| segment.0), place.map(|(_, byte)| byte));
-        let what = match place {
+        let description = match place {
             Some(_) => format!("a block of volume {volume} has a wrong checksum or cannot be read"),
             None => format!("a block of volume {volume} is in no segment"),
         };
-        report.damages.push(Found { volume: volume_id, snapshot, block, segment, byte, what, ..blank() });
+        report.corruptions.push(Finding {
+            volume: volume_id,
+            snapshot,
+            block,
+            segment,
+            byte,
+            description,
+            ..blank()
+        });
     }
     let texts = found.corruptions.iter().filter(|text| !text.contains(", block "));
-    report.damages.extend(texts.map(|text| Found { what: text.clone(), ..blank() }));
+    report.corruptions.extend(texts.map(|text| Finding { description: text.clone(), ..blank() }));
     if found.is_partial || !found.corruptions.is_empty() {
         return;
     }
     for (segment, counted, found) in &found.miscounted {
-        let what = format!("{counted} granules of 64 bytes are counted as live, and {found} are");
-        report.damages.push(Found { segment: Some(segment.0), what, ..blank() });
+        let description = format!("{counted} granules of 64 bytes are counted as live, and {found} are");
+        report.corruptions.push(Finding { segment: Some(segment.0), description, ..blank() });
     }
     for (address, counted, found) in &found.miscounted_reflinks {
         let (segment, byte) = (Some(address.segment.0), Some(address.position * GRANULE_BYTES as u32));
-        let what = format!("{counted:?} holders (original, copies) are counted, and {found:?} are");
-        report.damages.push(Found { segment, byte, what, ..blank() });
+        let description = format!("{counted:?} holders (original, copies) are counted, and {found:?} are");
+        report.corruptions.push(Finding { segment, byte, description, ..blank() });
     }
 }
 
 /// Adds the findings from the chunk scans to `report`, except those already found through the maps.
-fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<LaneKey, Told>, report: &mut StoreCheck) {
-    for Flawed { device, id, scanned } in flawed {
+fn add_scan_findings(
+    corrupt_chunks: Vec<CorruptChunk>,
+    walk: &BTreeMap<LaneKey, LaneWalk>,
+    report: &mut StoreCheck,
+) {
+    for CorruptChunk { device, id, scanned } in corrupt_chunks {
         let key = id.lane.key;
-        let known = told.get(&key);
-        for flaw in scanned.corrupt {
-            let place = (id.segment, flaw.byte);
-            if known.is_some_and(|known| known.places.contains(&place)) {
-                let same = |found: &&mut Found| {
+        let known = walk.get(&key);
+        for range in scanned.corrupt {
+            let place = (id.segment, range.byte);
+            if known.is_some_and(|known| known.corrupt_locations.contains(&place)) {
+                let same = |found: &&mut Finding| {
                     found.key == Some(key) && (found.segment, found.byte) == (Some(place.0.0), Some(place.1))
                 };
-                report.damages.iter_mut().filter(same).for_each(|found| found.device = Some(device.clone()));
+                report
+                    .corruptions
+                    .iter_mut()
+                    .filter(same)
+                    .for_each(|found| found.device = Some(device.clone()));
                 continue;
             }
             let needed = match known {
@@ -390,20 +420,20 @@ fn flaws(flawed: Vec<Flawed>, told: &BTreeMap<LaneKey, Told>, report: &mut Store
                 _ => "",
             };
             let volume =
-                known.zip(flaw.volume).and_then(|(known, volume)| known.volumes.get(&volume).copied());
-            let what = match flaw.volume {
-                Some(volume) => format!("{} (volume {volume}){needed}", flaw.what),
-                None => flaw.what,
+                known.zip(range.volume).and_then(|(known, volume)| known.volumes.get(&volume).copied());
+            let description = match range.volume {
+                Some(volume) => format!("{} (volume {volume}){needed}", range.what),
+                None => range.what,
             };
-            report.damages.push(Found {
+            report.corruptions.push(Finding {
                 device: Some(device.clone()),
                 key: Some(key),
                 volume,
                 snapshot: None,
-                block: flaw.block,
+                block: range.block,
                 segment: Some(id.segment.0),
-                byte: Some(flaw.byte),
-                what,
+                byte: Some(range.byte),
+                description,
             });
         }
     }

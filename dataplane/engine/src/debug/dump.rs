@@ -6,7 +6,7 @@ use ashlar_env::disk::DiskError;
 
 use super::scan::{batch_at, checkpoint_at};
 use super::text::{
-    content, contents, field, line, one, put_digest, put_lists, put_page, put_state, put_superblock,
+    content, contents, field, line, put_delta, put_lists, put_page, put_state, put_superblock, structure_at,
 };
 use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
@@ -20,7 +20,7 @@ const PAGE: usize = PAGE_BYTES as usize;
 
 /// The structure to dump.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum DumpTarget {
     /// Both superblocks.
     Superblock,
     /// All fences, and both copies of their pages.
@@ -50,43 +50,45 @@ pub enum DumpError {
     Superblock(DecodeError),
     /// The requested structure does not exist.
     #[error("{0}")]
-    NotThere(String),
+    NotFound(String),
 }
 
-/// Formats the structure `what` on `disk` as text, one field per line.
+/// Formats the structure `target` on `disk` as text, one field per line.
 ///
 /// # Errors
 /// [`DumpError`]. A corrupt structure is reported in the text and is not an error.
-pub async fn dump<D: Disk>(disk: &D, what: What) -> Result<String, DumpError> {
-    let raw = Raw { disk, pool: BufPool::on_heap(PoolPlan { limits: [1; 5] }) };
-    if what == What::Superblock {
-        return raw.superblocks().await;
+pub async fn dump<D: Disk>(disk: &D, target: DumpTarget) -> Result<String, DumpError> {
+    let device = RawDevice { disk, pool: BufPool::on_heap(PoolPlan { limits: [1; 5] }) };
+    if target == DumpTarget::Superblock {
+        return device.superblocks().await;
     }
-    let it = raw.superblock().await?;
-    match what {
-        What::Superblock => raw.superblocks().await,
-        What::Fences => raw.fences(&it).await,
-        What::Slots => raw.slots(&it).await,
-        What::Slot(slot) => raw.slot(&it, slot).await,
-        What::Segment(key, lane, segment) => {
-            let (id, is_sealed, bytes) = raw.chunk(&it, key, lane, segment).await?;
-            Ok(contents(id, is_sealed, it.geometry.align_bytes as usize, &bytes))
+    let superblock = device.superblock().await?;
+    match target {
+        DumpTarget::Superblock => device.superblocks().await,
+        DumpTarget::Fences => device.fences(&superblock).await,
+        DumpTarget::Slots => device.slots(&superblock).await,
+        DumpTarget::Slot(slot) => device.slot(&superblock, slot).await,
+        DumpTarget::Segment(key, index, segment) => {
+            let (id, is_sealed, bytes) = device.chunk(&superblock, key, index, segment).await?;
+            Ok(contents(id, is_sealed, superblock.geometry.align_bytes as usize, &bytes))
         }
-        What::Checkpoint(key, lane) => raw.checkpoint(&it, key, lane).await,
-        What::Page(key, lane, segment, byte) => raw.page(&it, key, lane, (segment, byte)).await,
-        What::Record(key, lane, segment, byte) => {
-            let (id, _, bytes) = raw.chunk(&it, key, lane, segment).await?;
-            one(id, it.geometry.align_bytes as usize, &bytes, byte)
+        DumpTarget::Checkpoint(key, index) => device.checkpoint(&superblock, key, index).await,
+        DumpTarget::Page(key, index, segment, byte) => {
+            device.page(&superblock, key, index, (segment, byte)).await
+        }
+        DumpTarget::Record(key, index, segment, byte) => {
+            let (id, _, bytes) = device.chunk(&superblock, key, index, segment).await?;
+            structure_at(id, superblock.geometry.align_bytes as usize, &bytes, byte)
         }
     }
 }
 
-struct Raw<'a, D> {
+struct RawDevice<'a, D> {
     disk: &'a D,
     pool: BufPool,
 }
 
-impl<D: Disk> Raw<'_, D> {
+impl<D: Disk> RawDevice<'_, D> {
     async fn read(&self, at: u64, len: usize) -> Result<Vec<u8>, DiskError> {
         let mut bytes = Vec::with_capacity(len);
         while bytes.len() < len {
@@ -104,7 +106,7 @@ impl<D: Disk> Raw<'_, D> {
     /// Returns the offset of the second superblock, given the result of reading the first.
     fn second(&self, first: &Result<Superblock, DecodeError>) -> Option<u64> {
         let size = self.disk.info().size_bytes;
-        let formatted = first.as_ref().map_or(size, |it| it.geometry.size_bytes.min(size));
+        let formatted = first.as_ref().map_or(size, |superblock| superblock.geometry.size_bytes.min(size));
         Geometry::second_superblock(formatted)
     }
 
@@ -127,16 +129,16 @@ impl<D: Disk> Raw<'_, D> {
         Ok(out)
     }
 
-    async fn fences(&self, it: &Superblock) -> Result<String, DumpError> {
+    async fn fences(&self, superblock: &Superblock) -> Result<String, DumpError> {
         let mut out = String::new();
-        for number in 0..it.geometry.fence_pages {
-            let at = it.geometry.fence_page_start(number);
+        for number in 0..superblock.geometry.fence_pages {
+            let at = superblock.geometry.fence_page_start(number);
             for (name, at) in [("A", at), ("B", at + PAGE as u64)] {
                 let page = self.read(at, PAGE).await?;
                 let page = FencePage::decode(page[..].try_into().expect("a page is a page"));
                 line(&mut out, 0, format!("fence page {number}, copy {name}, at byte {at}"));
                 match page {
-                    Err(damage) => field(&mut out, "damage", damage),
+                    Err(error) => field(&mut out, "damage", error),
                     Ok(page) => {
                         field(&mut out, "device", page.device);
                         field(&mut out, "sequence", page.sequence);
@@ -153,57 +155,61 @@ impl<D: Disk> Raw<'_, D> {
 
     async fn headers(
         &self,
-        it: &Superblock,
+        superblock: &Superblock,
         slot: u32,
     ) -> Result<[Result<SlotHeader, DecodeError>; 2], DiskError> {
-        let both = self.read(it.geometry.slot_start(slot), 2 * PAGE).await?;
+        let both = self.read(superblock.geometry.slot_start(slot), 2 * PAGE).await?;
         let decode =
             |at: usize| SlotHeader::decode(both[at..at + HEADER_BYTES].try_into().expect("its length"));
         Ok([decode(0), decode(PAGE)])
     }
 
     /// Returns the authoritative header of `slot`: the valid copy with the greater sequence number.
-    async fn header(&self, it: &Superblock, slot: u32) -> Result<Result<SlotHeader, DecodeError>, DiskError> {
-        let [a, b] = self.headers(it, slot).await?;
+    async fn header(
+        &self,
+        superblock: &Superblock,
+        slot: u32,
+    ) -> Result<Result<SlotHeader, DecodeError>, DiskError> {
+        let [a, b] = self.headers(superblock, slot).await?;
         Ok(match (a, b) {
             (Ok(a), Ok(b)) => Ok(if b.sequence > a.sequence { b } else { a }),
             (a, b) => a.or(b),
         })
     }
 
-    async fn slots(&self, it: &Superblock) -> Result<String, DumpError> {
+    async fn slots(&self, superblock: &Superblock) -> Result<String, DumpError> {
         let (mut out, mut free) = (String::new(), 0);
-        for slot in 0..it.geometry.slots {
-            match self.header(it, slot).await? {
+        for slot in 0..superblock.geometry.slots {
+            match self.header(superblock, slot).await? {
                 Ok(SlotHeader { content: Content::Free, .. }) => free += 1,
                 Ok(header) => line(&mut out, 0, format!("slot {slot:>6}  {}", content(&header.content))),
-                Err(damage) => line(&mut out, 0, format!("slot {slot:>6}  damaged: {damage}")),
+                Err(error) => line(&mut out, 0, format!("slot {slot:>6}  damaged: {error}")),
             }
         }
-        line(&mut out, 0, format!("{free} of {} slots are free", it.geometry.slots));
+        line(&mut out, 0, format!("{free} of {} slots are free", superblock.geometry.slots));
         Ok(out)
     }
 
-    async fn slot(&self, it: &Superblock, slot: u32) -> Result<String, DumpError> {
-        let slots = it.geometry.slots;
+    async fn slot(&self, superblock: &Superblock, slot: u32) -> Result<String, DumpError> {
+        let slots = superblock.geometry.slots;
         if slot >= slots {
-            return Err(DumpError::NotThere(format!(
+            return Err(DumpError::NotFound(format!(
                 "the device has slots 0 to {}",
                 slots.saturating_sub(1)
             )));
         }
-        let (mut out, start) = (String::new(), it.geometry.slot_start(slot));
+        let (mut out, start) = (String::new(), superblock.geometry.slot_start(slot));
         let names = [("A", start), ("B", start + PAGE as u64)];
-        for (header, (name, at)) in self.headers(it, slot).await?.into_iter().zip(names) {
+        for (header, (name, at)) in self.headers(superblock, slot).await?.into_iter().zip(names) {
             line(&mut out, 0, format!("slot {slot}, header {name}, at byte {at}"));
             match header {
-                Err(damage) => field(&mut out, "damage", damage),
+                Err(error) => field(&mut out, "damage", error),
                 Ok(header) => {
                     field(&mut out, "device", header.device);
                     field(&mut out, "slot", header.slot);
                     field(&mut out, "sequence", header.sequence);
                     field(&mut out, "content", content(&header.content));
-                    field(&mut out, "data at byte", it.geometry.data_start(slot));
+                    field(&mut out, "data at byte", superblock.geometry.data_start(slot));
                 }
             }
         }
@@ -213,36 +219,38 @@ impl<D: Disk> Raw<'_, D> {
     /// Reads the chunk of a segment. Returns its ID, whether it is sealed, and its bytes.
     async fn chunk(
         &self,
-        it: &Superblock,
+        superblock: &Superblock,
         key: LaneKey,
-        lane: u16,
+        index: u16,
         segment: SegmentId,
     ) -> Result<(ChunkId, bool, Vec<u8>), DumpError> {
-        let wanted = |id: &ChunkId| (id.lane.key, id.lane.index, id.segment) == (key, lane, segment);
-        let found = self.chunks(it, wanted).await?.pop();
+        let wanted = |id: &ChunkId| (id.lane.key, id.lane.index, id.segment) == (key, index, segment);
+        let found = self.chunks(superblock, wanted).await?.pop();
         let what = format!(
-            "this device has no chunk of segment {} of lane {lane} of group {:016x}; dump slots lists what it has",
+            "this device has no chunk of segment {} of lane {index} of group {:016x}; dump slots lists what it has",
             segment.0, key.0
         );
-        let (id, sealed, slot) = found.ok_or(DumpError::NotThere(what))?;
-        let len = sealed.unwrap_or(it.geometry.chunk_bytes());
-        let aligned = len.next_multiple_of(it.geometry.align_bytes) as usize;
-        let bytes = self.read(it.geometry.data_start(slot), aligned).await?;
+        let (id, sealed, slot) = found.ok_or(DumpError::NotFound(what))?;
+        let len = sealed.unwrap_or(superblock.geometry.chunk_bytes());
+        let aligned = len.next_multiple_of(superblock.geometry.align_bytes) as usize;
+        let bytes = self.read(superblock.geometry.data_start(slot), aligned).await?;
         Ok((id, sealed.is_some(), bytes[..len as usize].to_vec()))
     }
 
     /// Returns the chunks that match `wanted`, with their sealed lengths and slots.
     async fn chunks(
         &self,
-        it: &Superblock,
+        superblock: &Superblock,
         wanted: impl Fn(&ChunkId) -> bool,
     ) -> Result<Vec<(ChunkId, Option<u32>, u32)>, DiskError> {
         let mut found = Vec::new();
-        for slot in 0..it.geometry.slots {
-            let Ok(header) = self.header(it, slot).await? else { continue };
+        for slot in 0..superblock.geometry.slots {
+            let Ok(header) = self.header(superblock, slot).await? else { continue };
             let (label, sealed) = match header.content {
                 Content::Open(label) => (label, None),
-                Content::Sealed(label, seal) => (label, Some(seal.length.min(it.geometry.chunk_bytes()))),
+                Content::Sealed(label, seal) => {
+                    (label, Some(seal.length.min(superblock.geometry.chunk_bytes())))
+                }
                 Content::Free | Content::Copying(_) => continue,
             };
             if wanted(&label.id) {
@@ -252,14 +260,19 @@ impl<D: Disk> Raw<'_, D> {
         Ok(found)
     }
 
-    async fn checkpoint(&self, it: &Superblock, key: LaneKey, lane: u16) -> Result<String, DumpError> {
+    async fn checkpoint(
+        &self,
+        superblock: &Superblock,
+        key: LaneKey,
+        index: u16,
+    ) -> Result<String, DumpError> {
         let wanted =
-            |id: &ChunkId| (id.lane.key, id.lane.index, id.kind) == (key, lane, SegmentKind::Checkpoint);
+            |id: &ChunkId| (id.lane.key, id.lane.index, id.kind) == (key, index, SegmentKind::Checkpoint);
         let mut newest: Option<(Checkpoint, SegmentId, usize)> = None;
-        let align = it.geometry.align_bytes as usize;
-        for (id, sealed, slot) in self.chunks(it, wanted).await? {
-            let len = sealed.unwrap_or(it.geometry.chunk_bytes()).next_multiple_of(align as u32);
-            let bytes = self.read(it.geometry.data_start(slot), len as usize).await?;
+        let align = superblock.geometry.align_bytes as usize;
+        for (id, sealed, slot) in self.chunks(superblock, wanted).await? {
+            let len = sealed.unwrap_or(superblock.geometry.chunk_bytes()).next_multiple_of(align as u32);
+            let bytes = self.read(superblock.geometry.data_start(slot), len as usize).await?;
             let mut at = 0;
             while let Some((total, Some(state))) = checkpoint_at(id, &bytes, at, align) {
                 if !state.is_part
@@ -270,16 +283,17 @@ impl<D: Disk> Raw<'_, D> {
                 at += total;
             }
         }
-        let what = || format!("this device has no whole checkpoint of lane {lane} of group {:016x}", key.0);
-        let (state, segment, at) = newest.ok_or_else(|| DumpError::NotThere(what()))?;
+        let what = || format!("this device has no whole checkpoint of lane {index} of group {:016x}", key.0);
+        let (state, segment, at) = newest.ok_or_else(|| DumpError::NotFound(what()))?;
         let mut out = String::new();
         line(&mut out, 0, format!("checkpoint in segment {}, at byte {at}", segment.0));
         put_state(&mut out, &state);
-        let parts = state.parts.iter().map(|spot| (spot, "part", put_lists as fn(&mut String, &Checkpoint)));
-        let earlier = state.earlier_deltas.iter().map(|spot| (spot, "earlier digest", put_digest as _));
-        for (spot, name, put) in parts.chain(earlier) {
-            line(&mut out, 0, format!("{name} in segment {}, at byte {}", spot.0.0, spot.1));
-            match self.state_at(it, key, lane, *spot).await? {
+        let parts =
+            state.parts.iter().map(|address| (address, "part", put_lists as fn(&mut String, &Checkpoint)));
+        let earlier = state.earlier_deltas.iter().map(|address| (address, "earlier digest", put_delta as _));
+        for (address, name, put) in parts.chain(earlier) {
+            line(&mut out, 0, format!("{name} in segment {}, at byte {}", address.0.0, address.1));
+            match self.state_at(superblock, key, index, *address).await? {
                 Some(part) => put(&mut out, &part),
                 None => field(&mut out, "damage", "it is not whole on this device"),
             }
@@ -290,17 +304,18 @@ impl<D: Disk> Raw<'_, D> {
     /// Returns the checkpoint at the given address, if this device has it intact.
     async fn state_at(
         &self,
-        it: &Superblock,
+        superblock: &Superblock,
         key: LaneKey,
-        lane: u16,
+        index: u16,
         (segment, byte): CheckpointAddress,
     ) -> Result<Option<Checkpoint>, DumpError> {
-        match self.chunk(it, key, lane, segment).await {
+        match self.chunk(superblock, key, index, segment).await {
             Ok((id, _, bytes)) => {
-                let found = checkpoint_at(id, &bytes, byte as usize, it.geometry.align_bytes as usize);
+                let found =
+                    checkpoint_at(id, &bytes, byte as usize, superblock.geometry.align_bytes as usize);
                 Ok(found.and_then(|(_, state)| state))
             }
-            Err(DumpError::NotThere(_)) => Ok(None),
+            Err(DumpError::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -308,27 +323,27 @@ impl<D: Disk> Raw<'_, D> {
     /// Formats the map page at the given virtual address.
     async fn page(
         &self,
-        it: &Superblock,
+        superblock: &Superblock,
         key: LaneKey,
-        lane: u16,
+        index: u16,
         (segment, byte): CheckpointAddress,
     ) -> Result<String, DumpError> {
         let has_pages = |id: &ChunkId| {
-            (id.lane.key, id.lane.index) == (key, lane)
+            (id.lane.key, id.lane.index) == (key, index)
                 && matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated)
         };
-        let known = |item: &&Item| {
+        let matches_address = |item: &&Item| {
             let address = item.address;
             let at = u64::from(address.position) * GRANULE_BYTES as u64;
             item.kind != ItemKind::Block && (address.segment, at) == (segment, byte.into())
         };
-        let (mut out, align) = (String::new(), it.geometry.align_bytes as usize);
-        for (id, sealed, slot) in self.chunks(it, has_pages).await? {
-            let len = sealed.unwrap_or(it.geometry.chunk_bytes()).next_multiple_of(align as u32);
-            let bytes = self.read(it.geometry.data_start(slot), len as usize).await?;
+        let (mut out, align) = (String::new(), superblock.geometry.align_bytes as usize);
+        for (id, sealed, slot) in self.chunks(superblock, has_pages).await? {
+            let len = sealed.unwrap_or(superblock.geometry.chunk_bytes()).next_multiple_of(align as u32);
+            let bytes = self.read(superblock.geometry.data_start(slot), len as usize).await?;
             let mut at = 0;
             while let Some((total, items)) = batch_at(id, &bytes, at, align) {
-                for item in items.iter().filter(known) {
+                for item in items.iter().filter(matches_address) {
                     line(&mut out, 0, format!("in segment {}", id.segment.0));
                     put_page(&mut out, item, &bytes);
                 }
@@ -339,6 +354,6 @@ impl<D: Disk> Raw<'_, D> {
             return Ok(out);
         }
         let what = format!("this device has no page that maps know as byte {byte} of segment {}", segment.0);
-        Err(DumpError::NotThere(what))
+        Err(DumpError::NotFound(what))
     }
 }

@@ -6,12 +6,12 @@
 //!
 //! *Coverage.* The check verifies both superblocks, both copies of every fence page and slot header, and all
 //! checksums of every record, batch and checkpoint in every chunk, live or not ([`scan`]). It then recovers
-//! each group and reads every page and block of each volume and snapshot through its map.
+//! each lane and reads every page and block of each volume and snapshot through its map.
 
 pub mod check;
 pub mod dump;
 pub mod scan;
 pub mod text;
 
-pub use check::{DeviceCheck, Found, Known, LaneCheck, StoreCheck, check, check_with};
-pub use dump::{DumpError, What, dump};
+pub use check::{ControlState, DeviceCheck, Finding, LaneCheck, StoreCheck, check, check_with};
+pub use dump::{DumpError, DumpTarget, dump};

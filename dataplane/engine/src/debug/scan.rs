@@ -57,9 +57,9 @@ pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanRes
 /// Decodes the record at offset `at` of chunk `id`.
 pub(super) fn record_at(id: ChunkId, bytes: &[u8], at: usize) -> Result<Record<'_>, RecordError> {
     let record = decode_header(&bytes[at..])?;
-    let own = record.header.lane == id.lane && record.header.segment == id.segment;
+    let belongs = record.header.lane == id.lane && record.header.segment == id.segment;
     let total = record.total_bytes();
-    match own {
+    match belongs {
         false => Err(RecordError::Magic),
         true if total > bytes.len() - at => Err(RecordError::Short { need: total }),
         true => Ok(record),
@@ -70,7 +70,7 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
     let mut found = ScanResult::default();
     // Flaws with their record's sequence number, and the sequence number below which all records were
     // acknowledged.
-    let (mut flaws, mut acknowledged) = (Vec::new(), 0);
+    let (mut corrupt, mut acknowledged) = (Vec::new(), 0);
     let (mut at, mut last) = (0, None);
     while at + align <= bytes.len() {
         match record_at(id, bytes, at) {
@@ -78,7 +78,7 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
                 let sequence = record.header.sequence;
                 acknowledged = record.acknowledged_below().max(acknowledged);
                 found.intact += 1;
-                found.items += payload(&record, &bytes[at..], at, |flaw| flaws.push((sequence, flaw)));
+                found.items += payload(&record, &bytes[at..], at, |range| corrupt.push((sequence, range)));
                 at += record.total_bytes();
                 last = Some(sequence);
                 if record.next().is_some() && !is_sealed {
@@ -96,36 +96,36 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
                 }
                 let end = next.unwrap_or(bytes.len());
                 let what = format!("no record can be read up to byte {end}: {error}");
-                flaws.push((last.map_or(0, |last| last + 1), CorruptRange::at(at, what)));
+                corrupt.push((last.map_or(0, |last| last + 1), CorruptRange::at(at, what)));
                 at = end;
             }
         }
     }
-    flaws.retain(|(sequence, _)| is_sealed || *sequence < acknowledged);
-    found.corrupt = flaws.into_iter().map(|(_, flaw)| flaw).collect();
+    corrupt.retain(|(sequence, _)| is_sealed || *sequence < acknowledged);
+    found.corrupt = corrupt.into_iter().map(|(_, range)| range).collect();
     found
 }
 
 /// Verifies a record's payload. Returns its number of blocks.
-fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut flaw: impl FnMut(CorruptRange)) -> u64 {
-    let (mut checksums, mut blocks, mut wrong) = (Vec::new(), 0, false);
-    record.for_each(&mut checksums, |extent, place| {
+fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut range: impl FnMut(CorruptRange)) -> u64 {
+    let (mut checksums, mut blocks, mut has_mismatch) = (Vec::new(), 0, false);
+    record.for_each(&mut checksums, |extent, offset| {
         let Extent::Data { volume, first, checksums } = extent else { return };
-        let mut place = place;
-        for (block, sum) in (first..).zip(checksums) {
-            let end = place + usize::from(sum.granules) * GRANULE_BYTES;
+        let mut offset = offset;
+        for (block, checksum) in (first..).zip(checksums) {
+            let end = offset + usize::from(checksum.granules) * GRANULE_BYTES;
             blocks += 1;
-            if crc32c(&bytes[place..end]) != sum.crc {
-                wrong = true;
+            if crc32c(&bytes[offset..end]) != checksum.crc {
+                has_mismatch = true;
                 let what = "a block has a wrong checksum".into();
-                let byte = (at + place) as u32;
-                flaw(CorruptRange { byte, volume: Some(volume), block: Some(block), what });
+                let byte = (at + offset) as u32;
+                range(CorruptRange { byte, volume: Some(volume), block: Some(block), what });
             }
-            place = end;
+            offset = end;
         }
     });
-    if !wrong && let Err(error) = verify_payload(record, bytes) {
-        flaw(CorruptRange::at(at, error.to_string()));
+    if !has_mismatch && let Err(error) = verify_payload(record, bytes) {
+        range(CorruptRange::at(at, error.to_string()));
     }
     blocks
 }
@@ -134,10 +134,10 @@ fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut flaw: impl FnMut(Co
 pub(super) fn batch_at(id: ChunkId, bytes: &[u8], at: usize, align: usize) -> Option<(usize, Vec<Item>)> {
     let bytes = bytes.get(at..)?;
     let header = batch::peek(bytes)?;
-    let own = header.lane == id.lane && header.segment == id.segment;
+    let belongs = header.lane == id.lane && header.segment == id.segment;
     let items = batch::decode(&bytes[..HEADER_BYTES], bytes.get(header.items_at()..)?)?;
     let total = header.bytes().next_multiple_of(align);
-    (own && total <= bytes.len()).then_some((total, items))
+    (belongs && total <= bytes.len()).then_some((total, items))
 }
 
 fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
@@ -147,7 +147,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
         if let Some((total, items)) = batch_at(id, bytes, at, align) {
             found.intact += 1;
             found.items += items.len() as u64;
-            found.corrupt.extend(items.iter().filter_map(|item| item_flaw(item, bytes)));
+            found.corrupt.extend(items.iter().filter_map(|item| verify_item(item, bytes)));
             if items.is_empty() && relocation_index::sources(&bytes[at..at + total], id.segment).is_none() {
                 found.corrupt.push(CorruptRange::at(at, "where its blocks came from cannot be read"));
             }
@@ -171,7 +171,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
     found
 }
 
-fn item_flaw(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
+fn verify_item(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
     if stored.is_some_and(|stored| crc32c(stored) == item.crc) {
@@ -247,11 +247,11 @@ mod tests {
         let (lane, segment) = (LaneId { key: LaneKey(1), index: 0 }, SegmentId(1));
         let id = ChunkId { lane, segment, kind: SegmentKind::Relocated, replica_index: 0 };
         let mut bytes = RelocationIndex::default().encode(lane, segment, 512, 512).expect("nothing fits");
-        for (at, whole) in [(200, true), (0, false)] {
+        for (at, intact) in [(200, true), (0, false)] {
             assert_eq!(scan(id, true, 512, &bytes).corrupt.len(), 0);
             bytes[at] ^= 1;
             let found = scan(id, true, 512, &bytes);
-            assert_eq!((found.corrupt.len(), found.intact), (1, u64::from(whole)), "byte {at}");
+            assert_eq!((found.corrupt.len(), found.intact), (1, u64::from(intact)), "byte {at}");
             bytes[at] ^= 1;
         }
     }

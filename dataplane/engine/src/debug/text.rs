@@ -27,14 +27,14 @@ pub(super) fn field(out: &mut String, name: &str, value: impl std::fmt::Display)
 
 pub(super) fn put_superblock(out: &mut String, name: &str, at: u64, found: &Result<Superblock, DecodeError>) {
     line(out, 0, format!("superblock {name}, at byte {at}"));
-    let it = match found {
-        Ok(it) => it,
-        Err(damage) => return field(out, "damage", damage),
+    let decoded = match found {
+        Ok(decoded) => decoded,
+        Err(error) => return field(out, "damage", error),
     };
-    let geometry = &it.geometry;
-    field(out, "device", it.device);
-    field(out, "cluster", it.cluster);
-    field(out, "compatible features", format!("{:#x}", it.compatible));
+    let geometry = &decoded.geometry;
+    field(out, "device", decoded.device);
+    field(out, "cluster", decoded.cluster);
+    field(out, "compatible features", format!("{:#x}", decoded.compatible));
     field(out, "size in bytes", geometry.size_bytes);
     field(out, "bytes of a slot", geometry.slot_bytes);
     field(out, "slots", geometry.slots);
@@ -101,9 +101,9 @@ pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Str
     let mut at = 0;
     while at + align <= bytes.len() {
         let found = match id.kind {
-            SegmentKind::Log => {
-                record_at(id, bytes, at).map(|it| (it.total_bytes(), record_line(&it, &bytes[at..]))).ok()
-            }
+            SegmentKind::Log => record_at(id, bytes, at)
+                .map(|decoded| (decoded.total_bytes(), record_line(&decoded, &bytes[at..])))
+                .ok(),
             SegmentKind::Map | SegmentKind::Relocated => batch_at(id, bytes, at, align)
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
             SegmentKind::Checkpoint => checkpoint_at(id, bytes, at, align)
@@ -134,24 +134,24 @@ fn record_line(record: &Record<'_>, bytes: &[u8]) -> String {
 /// Formats all fields of the structure at offset `byte` of chunk `id`.
 ///
 /// # Errors
-/// [`DumpError::NotThere`] if no intact structure starts there.
-pub fn one(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String, DumpError> {
+/// [`DumpError::NotFound`] if no intact structure starts there.
+pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String, DumpError> {
     let at = byte as usize;
-    let nothing = |why: String| {
-        DumpError::NotThere(format!("nothing whole begins at byte {at} of segment {}: {why}", id.segment.0))
+    let not_found = |why: String| {
+        DumpError::NotFound(format!("nothing whole begins at byte {at} of segment {}: {why}", id.segment.0))
     };
     if at >= bytes.len() {
-        return Err(nothing(format!("it has {} bytes", bytes.len())));
+        return Err(not_found(format!("it has {} bytes", bytes.len())));
     }
     let mut out = String::new();
     match id.kind {
         SegmentKind::Log => {
-            let record = record_at(id, bytes, at).map_err(|error| nothing(error.to_string()))?;
+            let record = record_at(id, bytes, at).map_err(|error| not_found(error.to_string()))?;
             put_record(&mut out, &record, &bytes[at..]);
         }
         SegmentKind::Map | SegmentKind::Relocated => {
             let (total, items) =
-                batch_at(id, bytes, at, align).ok_or_else(|| nothing("no batch".to_owned()))?;
+                batch_at(id, bytes, at, align).ok_or_else(|| not_found("no batch".to_owned()))?;
             line(&mut out, 0, format!("batch of {} items, {total} bytes", items.len()));
             items.iter().for_each(|item| put_item(&mut out, item, bytes));
             let sources =
@@ -163,7 +163,7 @@ pub fn one(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String,
         }
         SegmentKind::Checkpoint => {
             let state = checkpoint_at(id, bytes, at, align).and_then(|(_, state)| state);
-            put_state(&mut out, &state.ok_or_else(|| nothing("no checkpoint".to_owned()))?);
+            put_state(&mut out, &state.ok_or_else(|| not_found("no checkpoint".to_owned()))?);
         }
     }
     Ok(out)
@@ -215,10 +215,10 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
 }
 
 /// Prints the stored size and checksum of each block, starting at block `first`.
-fn put_sums(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
-    for (block, sum) in (first..).zip(checksums) {
-        let stored = usize::from(sum.granules) * GRANULE_BYTES;
-        line(out, 2, format!("block {block}: {stored} bytes, CRC {:08x}", sum.crc));
+fn put_checksums(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
+    for (block, checksum) in (first..).zip(checksums) {
+        let stored = usize::from(checksum.granules) * GRANULE_BYTES;
+        line(out, 2, format!("block {block}: {stored} bytes, CRC {:08x}", checksum.crc));
     }
 }
 
@@ -247,7 +247,7 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
                 1,
                 format!("data: volume {volume}, {} blocks from {first}, at byte {place}", checksums.len()),
             );
-            put_sums(out, first, checksums);
+            put_checksums(out, first, checksums);
         }
         Extent::Zero { volume, first, count } => {
             line(out, 1, format!("zero: volume {volume}, {count} blocks from {first}"));
@@ -294,7 +294,7 @@ pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     for (segment, byte) in &state.parts {
         line(out, 1, format!("more of it: in segment {}, at byte {byte}", segment.0));
     }
-    put_digest(out, state);
+    put_delta(out, state);
 }
 
 /// Prints the origin, usage and map root of a volume version.
@@ -361,12 +361,12 @@ fn segment_text(segment: &SegmentRecord) -> String {
 }
 
 /// Prints the metadata delta of a checkpoint.
-pub(super) fn put_digest(out: &mut String, state: &Checkpoint) {
+pub(super) fn put_delta(out: &mut String, state: &Checkpoint) {
     let Some(all) = delta::decode(&state.delta) else {
         return field(out, "damage", "its digest cannot be read");
     };
-    for told in all {
-        match told {
+    for event in all {
+        match event {
             DeltaEvent::Opened(segment) => line(out, 1, format!("log: goes on in segment {}", segment.0)),
             DeltaEvent::Sealed(segment, length) => {
                 line(out, 1, format!("log: segment {} is sealed at {length} bytes", segment.0));
@@ -382,7 +382,7 @@ pub(super) fn put_digest(out: &mut String, state: &Checkpoint) {
                         checksums.len()
                     ),
                 );
-                put_sums(out, first, &checksums);
+                put_checksums(out, first, &checksums);
             }
             DeltaEvent::Clear { volume, first, count } => {
                 line(out, 1, format!("log: cleared: volume {volume}, {count} blocks from {first}"));

@@ -11,7 +11,7 @@ pub const ENTRY_BYTES: usize = 16;
 const POSITION_BITS: u32 = 18;
 const GRANULE_BITS: u32 = 8;
 /// Flag for an entry that shares another block's data (a reflink copy).
-const COPY: u32 = 1 << (POSITION_BITS + GRANULE_BITS);
+const REFLINK: u32 = 1 << (POSITION_BITS + GRANULE_BITS);
 
 /// A virtual address: a segment, and a position in it in granules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,23 +31,23 @@ impl Address {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     segment: u32,
-    place: u32,
+    location: u32,
     crc: u32,
     birth: u32,
 }
 
 impl Entry {
     /// A block that was never written or is unmapped. Reads as zeros.
-    pub const EMPTY: Self = Self { segment: 0, place: 0, crc: 0, birth: 0 };
+    pub const EMPTY: Self = Self { segment: 0, location: 0, crc: 0, birth: 0 };
 
     /// Marks a node that needs no page. Never stored.
-    pub(crate) const VACANT: Self = Self { segment: u32::MAX, place: 0, crc: 0, birth: 0 };
+    pub(crate) const VACANT: Self = Self { segment: u32::MAX, location: 0, crc: 0, birth: 0 };
 
     /// Returns a hole created at `birth`, which an unmap leaves until the leaf is merged. Stored as
     /// [`Self::EMPTY`].
     #[must_use]
     pub const fn hole(birth: u32) -> Self {
-        Self { segment: 0, place: 0, crc: 0, birth }
+        Self { segment: 0, location: 0, crc: 0, birth }
     }
 
     /// Creates an entry for `granules` granules at `address`.
@@ -58,8 +58,8 @@ impl Entry {
     pub fn new(address: Address, granules: u8, crc: u32, birth: u32) -> Self {
         assert!(address.segment.0 != 0 && granules != 0, "an entry names something");
         assert!(address.position < CHUNK_GRANULES_MAX, "positions are below a chunk's size");
-        let place = address.position | u32::from(granules) << POSITION_BITS;
-        Self { segment: address.segment.0, place, crc, birth }
+        let location = address.position | u32::from(granules) << POSITION_BITS;
+        Self { segment: address.segment.0, location, crc, birth }
     }
 
     /// Returns true if the entry refers to no data.
@@ -71,13 +71,13 @@ impl Entry {
     /// Returns the virtual address of the stored bytes.
     #[must_use]
     pub const fn address(self) -> Address {
-        Address { segment: SegmentId(self.segment), position: self.place & (CHUNK_GRANULES_MAX - 1) }
+        Address { segment: SegmentId(self.segment), position: self.location & (CHUNK_GRANULES_MAX - 1) }
     }
 
     /// Returns the stored size, in granules.
     #[must_use]
     pub const fn granules(self) -> u8 {
-        (self.place >> POSITION_BITS) as u8
+        (self.location >> POSITION_BITS) as u8
     }
 
     /// Returns true if the block is stored compressed.
@@ -90,13 +90,17 @@ impl Entry {
     /// copy of a hole is a hole.
     #[must_use]
     pub const fn reflinked(self, birth: u32) -> Self {
-        if self.is_empty() { Self::hole(birth) } else { Self { place: self.place | COPY, birth, ..self } }
+        if self.is_empty() {
+            Self::hole(birth)
+        } else {
+            Self { location: self.location | REFLINK, birth, ..self }
+        }
     }
 
     /// Returns true if the entry shares data that was written for another block.
     #[must_use]
     pub const fn is_reflink(self) -> bool {
-        self.place & COPY != 0
+        self.location & REFLINK != 0
     }
 
     /// Returns the CRC32C of the stored bytes.
@@ -119,7 +123,7 @@ impl Entry {
             return [0; ENTRY_BYTES];
         }
         let (low, high) =
-            (self.segment as u64 | (self.place as u64) << 32, self.crc as u64 | (self.birth as u64) << 32);
+            (self.segment as u64 | (self.location as u64) << 32, self.crc as u64 | (self.birth as u64) << 32);
         (low as u128 | (high as u128) << 64).to_le_bytes()
     }
 
@@ -128,11 +132,11 @@ impl Entry {
     #[inline]
     pub fn decode(bytes: &[u8; ENTRY_BYTES]) -> Option<Self> {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let entry = Self { segment: word(0), place: word(4), crc: word(8), birth: word(12) };
+        let entry = Self { segment: word(0), location: word(4), crc: word(8), birth: word(12) };
         if entry.segment == 0 {
             return (entry == Self::EMPTY).then_some(entry);
         }
-        let flags = entry.place >> (POSITION_BITS + GRANULE_BITS);
+        let flags = entry.location >> (POSITION_BITS + GRANULE_BITS);
         (flags <= 1 && entry.granules() != 0).then_some(entry)
     }
 }

@@ -10,8 +10,8 @@ use super::map_entry::{ENTRY_BYTES, Entry};
 use crate::map::Shape;
 
 const HEADER_BYTES: usize = 8;
-const FORM_ALL: u16 = 0;
-const FORM_SOME: u16 = 1;
+const FORM_DENSE: u16 = 0;
+const FORM_SPARSE: u16 = 1;
 
 /// Returns the maximum size in bytes of a page with `fanout` entries, rounded up to granules.
 #[must_use]
@@ -19,7 +19,7 @@ pub fn page_bytes_max(fanout: usize) -> usize {
     (HEADER_BYTES + fanout * ENTRY_BYTES).next_multiple_of(GRANULE_BYTES)
 }
 
-fn some_bytes(used: usize) -> usize {
+fn sparse_bytes(used: usize) -> usize {
     HEADER_BYTES + (used * 2).next_multiple_of(ENTRY_BYTES) + used * ENTRY_BYTES
 }
 
@@ -38,9 +38,9 @@ pub fn encode(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut V
     let fanout = entries.len();
     let used = entries.clone().filter(|entry| !entry.is_empty()).count();
     let all = HEADER_BYTES + fanout * ENTRY_BYTES;
-    if some_bytes(used) < all {
+    if sparse_bytes(used) < all {
         out.extend_from_slice(&(used as u16).to_le_bytes());
-        out.extend_from_slice(&FORM_SOME.to_le_bytes());
+        out.extend_from_slice(&FORM_SPARSE.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         let filled = || entries.clone().enumerate().filter(|(_, entry)| !entry.is_empty());
         for (at, _) in filled() {
@@ -50,7 +50,7 @@ pub fn encode(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut V
         append(filled().map(|(_, entry)| entry), used, out);
     } else {
         out.extend_from_slice(&(fanout as u16).to_le_bytes());
-        out.extend_from_slice(&FORM_ALL.to_le_bytes());
+        out.extend_from_slice(&FORM_DENSE.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         append(entries, fanout, out);
     }
@@ -70,12 +70,12 @@ pub fn decode(bytes: &[u8], fanout: usize) -> Option<Box<[Entry]>> {
     }
     let mut entries = vec![Entry::EMPTY; fanout].into_boxed_slice();
     match form {
-        FORM_ALL if count == fanout => {
+        FORM_DENSE if count == fanout => {
             for (entry, bytes) in entries.iter_mut().zip(body.get(..fanout * ENTRY_BYTES)?.as_chunks().0) {
                 *entry = Entry::decode(bytes)?;
             }
         }
-        FORM_SOME => {
+        FORM_SPARSE => {
             let (indexes, rest) = body.split_at_checked((count * 2).next_multiple_of(ENTRY_BYTES))?;
             let stored = rest.get(..count * ENTRY_BYTES)?.as_chunks().0;
             let mut next = 0;
@@ -97,7 +97,7 @@ pub fn decode(bytes: &[u8], fanout: usize) -> Option<Box<[Entry]>> {
 #[must_use]
 pub fn decode_any(bytes: &[u8]) -> Option<Box<[Entry]>> {
     let [count, form] = bytes.first_chunk::<4>()?.as_chunks().0 else { return None };
-    let all = u16::from_le_bytes(*form) == FORM_ALL;
+    let all = u16::from_le_bytes(*form) == FORM_DENSE;
     decode(bytes, if all { u16::from_le_bytes(*count).into() } else { Shape::DEFAULT.fanout() })
 }
 

@@ -1,8 +1,8 @@
-//! The groups of one reactor: a lane per group ID, over a pool of devices.
+//! The lanes of one reactor: a lane per lane ID, over a pool of devices.
 //!
-//! One reactor of a node owns the pool. Groups may run on that reactor or on others ([`LaneSet::remote`]), and
+//! One reactor of a node owns the pool. Lanes may run on that reactor or on others ([`LaneSet::remote`]), and
 //! other reactors access their volumes by message. A volume group that spans several reactors appears here as
-//! one group per lane.
+//! one lane per lane.
 
 mod unwritten;
 
@@ -29,26 +29,26 @@ use crate::store::pool::{Added, Pool, PoolError};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
-/// Minimum number of map leaves that each group may cache, regardless of the number of groups.
+/// Minimum number of map leaves that each lane may cache, regardless of the number of lanes.
 const LEAVES_MIN: usize = 16;
 
-/// Minimum interval between the starts of two scrubs of a group.
+/// Minimum interval between the starts of two scrubs of a lane.
 const SCRUB_PERIOD: Duration = Duration::from_secs(24 * 3600);
 
-/// Interval at which the scrub task checks for a group that is due.
-const SCRUB_LOOK: Duration = Duration::from_secs(5);
+/// Interval at which the scrub task checks for a lane that is due.
+const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The lane of a group in a pool, with one store per replica.
+/// The lane of a lane in a pool, with one store per replica.
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
 
-/// Maximum replica count of a group.
+/// Maximum replica count of a lane.
 pub const LANE_REPLICAS_MAX: usize = 3;
 const _: () = assert!(LANE_REPLICAS_MAX <= REPLICAS_MAX);
 
-/// Maximum number of attempts to open a group when devices fail during recovery.
-const OPEN_TRIES: usize = 3;
+/// Maximum number of attempts to open a lane when devices fail during recovery.
+const OPEN_ATTEMPTS_MAX: usize = 3;
 
-/// The groups of a reactor. Clones share state.
+/// The lanes of a reactor. Clones share state.
 pub struct LaneSet<E: Env, D: Disk> {
     inner: Rc<Inner<E, D>>,
 }
@@ -65,41 +65,41 @@ struct Inner<E: Env, D: Disk> {
     config: LaneConfig,
     coordinator: RefCell<Rc<dyn Coordinator>>,
     lanes: RefCell<BTreeMap<LaneKey, PoolLane<E, D>>>,
-    /// Groups that the control state records as never written. One that is being materialized also has a
+    /// Lanes that the control state records as never written. One that is being materialized also has a
     /// lane.
     unwritten: RefCell<BTreeMap<LaneKey, Rc<Unwritten>>>,
-    /// Number of groups on the node's other reactors.
-    elsewhere: Cell<usize>,
+    /// Number of lanes on the node's other reactors.
+    remote_lane_count: Cell<usize>,
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
-    /// Creates an empty set of groups over a new, empty pool of `cluster`. `config` applies to each group,
-    /// except that its leaf cache limit is shared by all groups.
+    /// Creates an empty set of lanes over a new, empty pool of `cluster`. `config` applies to each lane,
+    /// except that its leaf cache limit is shared by all lanes.
     #[must_use]
     pub fn new(env: E, cluster: Uuid, config: LaneConfig) -> Self {
         let pool = AnyPool::Local(Pool::new(&env, cluster));
-        Self::over(env, pool, config)
+        Self::with_pool(env, pool, config)
     }
 
-    /// Creates an empty set of groups over a pool on another reactor.
+    /// Creates an empty set of lanes over a pool on another reactor.
     #[must_use]
     pub fn remote(env: E, pool: RemotePool, config: LaneConfig) -> Self {
-        Self::over(env, AnyPool::Remote(pool, ReadHandles::default()), config)
+        Self::with_pool(env, AnyPool::Remote(pool, ReadHandles::default()), config)
     }
 
-    fn over(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
+    fn with_pool(env: E, pool: AnyPool<E, D>, config: LaneConfig) -> Self {
         let coordinator: Rc<dyn Coordinator> = Rc::new(LocalCoordinator::default());
         let coordinator = RefCell::new(coordinator);
-        let (lanes, unwritten, elsewhere) = (RefCell::default(), RefCell::default(), Cell::new(0));
-        let inner = Rc::new(Inner { env, pool, config, coordinator, lanes, unwritten, elsewhere });
+        let (lanes, unwritten, remote_lane_count) = (RefCell::default(), RefCell::default(), Cell::new(0));
+        let inner = Rc::new(Inner { env, pool, config, coordinator, lanes, unwritten, remote_lane_count });
         if config.scrub_bytes_per_second > 0 {
             inner.env.spawn(scrub(inner.env.clone(), Rc::downgrade(&inner), config.scrub_bytes_per_second));
         }
         Self { inner }
     }
 
-    /// Sets the coordinator for groups that are created or opened from now on. The default in-memory
-    /// coordinator suffices for unreplicated groups.
+    /// Sets the coordinator for lanes that are created or opened from now on. The default in-memory
+    /// coordinator suffices for unreplicated lanes.
     pub fn set_coordinator(&self, coordinator: Rc<dyn Coordinator>) {
         *self.inner.coordinator.borrow_mut() = coordinator;
     }
@@ -147,11 +147,11 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     pub fn read_handles(&self) -> Option<&ReadHandles<D>> {
         match &self.inner.pool {
             AnyPool::Local(_) => None,
-            AnyPool::Remote(_, near) => Some(near),
+            AnyPool::Remote(_, read_handles) => Some(read_handles),
         }
     }
 
-    /// Returns all groups that have chunks in the pool, whether or not they are open on any reactor.
+    /// Returns all lanes that have chunks in the pool, whether or not they are open on any reactor.
     ///
     /// # Panics
     /// If the pool is on another reactor.
@@ -160,7 +160,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.pool().list(None).into_iter().map(|stat| stat.id.lane.key).collect()
     }
 
-    /// Returns the open groups, including those that were never written and have no lane.
+    /// Returns the open lanes, including those that were never written and have no lane.
     #[must_use]
     pub fn open_lanes(&self) -> Vec<LaneKey> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
@@ -173,13 +173,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.lane(key).is_some() || self.unwritten(key).is_some()
     }
 
-    /// Returns the lane of an open group.
+    /// Returns the lane of an open lane.
     #[must_use]
     pub fn lane(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
         self.inner.lanes.borrow().get(&key).cloned()
     }
 
-    /// Recovers a group from the pool, inferring its replica count from its chunks.
+    /// Recovers a lane from the pool, inferring its replica count from its chunks.
     ///
     /// # Errors
     /// See [`Lane::open`].
@@ -187,43 +187,43 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.open_with(key, None).await
     }
 
-    /// Recovers a group with `copies` replicas, some of which may be missing.
+    /// Recovers a lane with `replicas` replicas, some of which may be missing.
     ///
     /// # Errors
     /// See [`Lane::open_with`].
-    pub async fn open_replicated(&self, key: LaneKey, copies: usize) -> Result<Recovery, LaneError> {
-        self.open_with(key, Some(copies)).await
+    pub async fn open_replicated(&self, key: LaneKey, replicas: usize) -> Result<Recovery, LaneError> {
+        self.open_with(key, Some(replicas)).await
     }
 
-    async fn open_with(&self, key: LaneKey, copies: Option<usize>) -> Result<Recovery, LaneError> {
+    async fn open_with(&self, key: LaneKey, replicas: Option<usize>) -> Result<Recovery, LaneError> {
         let inner = &self.inner;
-        let mut tries = 0;
-        let (lane, copies, recovery) = loop {
-            tries += 1;
-            let (env, stores) = (inner.env.clone(), inner.pool.enter(lane_of(key), copies).await);
-            let copies = stores.len();
+        let mut attempts = 0;
+        let (lane, replicas, recovery) = loop {
+            attempts += 1;
+            let (env, stores) = (inner.env.clone(), inner.pool.register_lane(lane_of(key), replicas).await);
+            let replicas = stores.len();
             let coordinator = self.coordinator();
             match Lane::open_with(env, stores, lane_of(key), coordinator, inner.config).await {
                 // A device failed during recovery. Retry without it.
                 Err(LaneError::Store(error))
-                    if copies > 1 && error.is_device_error() && tries < OPEN_TRIES => {}
+                    if replicas > 1 && error.is_device_error() && attempts < OPEN_ATTEMPTS_MAX => {}
                 opened => {
                     let (lane, recovery) = opened?;
-                    break (lane, copies, recovery);
+                    break (lane, replicas, recovery);
                 }
             }
         };
         inner.lanes.borrow_mut().insert(key, lane.clone());
-        if copies > 1 {
+        if replicas > 1 {
             inner.pool.delete_shadowed(key).await;
         }
         self.share_cache();
-        // Do this before opening the next group, which may need the slot.
+        // Do this before opening the next lane, which may need the slot.
         lane.release_empty_log_segments().await;
         Ok(recovery)
     }
 
-    /// Deletes all remaining chunks of a group that is not open.
+    /// Deletes all remaining chunks of a lane that is not open.
     ///
     /// # Errors
     /// The first error from a store.
@@ -232,7 +232,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Ok(self.inner.pool.discard(lane_of(key)).await?)
     }
 
-    /// Creates an empty volume, and its unreplicated group if that does not exist.
+    /// Creates an empty volume, and its unreplicated lane if that does not exist.
     ///
     /// # Errors
     /// [`LaneError::Exists`], [`LaneError::Full`], or a store error.
@@ -246,7 +246,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.create_replicated_volume(key, 1, id, size_bytes, compression).await
     }
 
-    /// Creates an empty volume. If its group does not exist, creates it with `copies` replicas on distinct
+    /// Creates an empty volume. If its lane does not exist, creates it with `replicas` replicas on distinct
     /// devices.
     ///
     /// # Errors
@@ -254,83 +254,84 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     pub async fn create_replicated_volume(
         &self,
         key: LaneKey,
-        copies: usize,
+        replicas: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        if let Some(unwritten) = self.unwritten_at_rest(key).await
+        if let Some(unwritten) = self.unwritten_when_idle(key).await
             && self.lane(key).is_none()
         {
             return unwritten.add(id, size_bytes);
         }
-        let lane = self.lane_for_volume(key, copies, compression).await?;
-        let made = lane.create_volume(id, size_bytes).await;
-        if made.is_err() && lane.report().volumes.is_empty() {
+        let lane = self.lane_for_volume(key, replicas, compression).await?;
+        let created = lane.create_volume(id, size_bytes).await;
+        if created.is_err() && lane.report().volumes.is_empty() {
             self.delete(key).await?;
         }
-        made.map(|_| ())
+        created.map(|_| ())
     }
 
-    /// Creates an empty thick volume, and its group with `copies` replicas if necessary. If the space cannot
-    /// be reserved, has the other groups reclaim space and retries.
+    /// Creates an empty thick volume, and its lane with `replicas` replicas if necessary. If the space cannot
+    /// be reserved, has the other lanes reclaim space and retries.
     ///
     /// # Errors
     /// As [`Self::create_replicated_volume`]; [`LaneError::ReservationRefused`].
     pub async fn create_thick_volume(
         &self,
         key: LaneKey,
-        copies: usize,
+        replicas: usize,
         id: VolumeId,
         size_bytes: u64,
         compression: Compression,
     ) -> Result<(), LaneError> {
-        let lane = self.lane_for_volume(key, copies, compression).await?;
-        let mut made = lane.create_thick_volume(id, size_bytes).await;
-        if matches!(made, Err(LaneError::ReservationRefused { .. })) {
+        let lane = self.lane_for_volume(key, replicas, compression).await?;
+        let mut created = lane.create_thick_volume(id, size_bytes).await;
+        if matches!(created, Err(LaneError::ReservationRefused { .. })) {
             self.make_space(Some(key)).await;
-            made = lane.create_thick_volume(id, size_bytes).await;
+            created = lane.create_thick_volume(id, size_bytes).await;
         }
-        if made.is_err() && lane.report().volumes.is_empty() {
+        if created.is_err() && lane.report().volumes.is_empty() {
             self.delete(key).await?;
         }
-        made.map(|_| ())
+        created.map(|_| ())
     }
 
-    /// Has all groups except `but` reclaim as much space as they can.
-    pub async fn make_space(&self, but: Option<LaneKey>) {
+    /// Has all lanes except `except` reclaim as much space as they can.
+    pub async fn make_space(&self, except: Option<LaneKey>) {
         let lanes: Vec<_> =
             self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.clone())).collect();
-        for (_, lane) in lanes.into_iter().filter(|(key, _)| Some(*key) != but) {
-            // Best effort: a group that fails simply reclaims nothing.
+        for (_, lane) in lanes.into_iter().filter(|(key, _)| Some(*key) != except) {
+            // Best effort: a lane that fails simply reclaims nothing.
             let _ = lane.reclaim_space().await;
         }
     }
 
-    /// Returns the lane in which a volume is to be created, and creates it if the group has none.
+    /// Returns the lane in which a volume is to be created, and creates it if the lane has none.
     async fn lane_for_volume(
         &self,
         key: LaneKey,
-        copies: usize,
+        replicas: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
         self.materialize(key).await?;
         match self.lane(key) {
             Some(lane) => Ok(lane),
-            None => self.create(key, copies, copies, compression).await,
+            None => self.create(key, replicas, replicas, compression).await,
         }
     }
 
-    /// Creates a lane of `copies` replicas, if at least `devices_min` devices accept chunks.
+    /// Creates a lane of `replicas` replicas, if at least `devices_min` devices accept chunks.
     async fn create(
         &self,
         key: LaneKey,
-        copies: usize,
+        replicas: usize,
         devices_min: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
         let inner = &self.inner;
-        let (env, mut stores) = (inner.env.clone(), inner.pool.enter(lane_of(key), Some(copies)).await);
+        let (env, mut stores) =
+            (inner.env.clone(), inner.pool.register_lane(lane_of(key), Some(replicas)).await);
         if devices_min > 1 && !stores[0].can_hold(devices_min - 1) {
             return Err(StoreError::NoDevice.into());
         }
@@ -339,15 +340,15 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             return Err(LaneError::Unavailable("the group has data on devices and is not open".into()));
         }
         if !left.is_empty() {
-            // These segments were being created while the group was deleted. Without a checkpoint they are
+            // These segments were being created while the lane was deleted. Without a checkpoint they are
             // unreadable.
             self.discard(key).await?;
-            stores = inner.pool.enter(lane_of(key), Some(copies)).await;
+            stores = inner.pool.register_lane(lane_of(key), Some(replicas)).await;
         }
-        let made = Lane::create_with(env, stores, lane_of(key), self.coordinator(), inner.config).await;
-        let lane = match made {
+        let created = Lane::create_with(env, stores, lane_of(key), self.coordinator(), inner.config).await;
+        let lane = match created {
             Ok(lane) => lane,
-            // The group had an earlier writer, so this call must not delete its chunks.
+            // The lane had an earlier writer, so this call must not delete its chunks.
             Err(error @ LaneError::Store(StoreError::Fenced { .. })) => return Err(error),
             Err(error) => {
                 // Remove the partial lane. If that fails too, the next startup finds it.
@@ -363,26 +364,26 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Ok(lane)
     }
 
-    /// Sets the number of groups on the node's other reactors, which share the leaf cache limit and the scrub
+    /// Sets the number of lanes on the node's other reactors, which share the leaf cache limit and the scrub
     /// rate.
-    pub fn set_remote_lane_count(&self, groups: usize) {
-        self.inner.elsewhere.set(groups);
+    pub fn set_remote_lane_count(&self, count: usize) {
+        self.inner.remote_lane_count.set(count);
         self.share_cache();
     }
 
-    /// Divides the leaf cache limit equally among the groups.
+    /// Divides the leaf cache limit equally among the lanes.
     fn share_cache(&self) {
         let lanes = self.inner.lanes.borrow();
-        let each = self.inner.config.leaves_max / (lanes.len() + self.inner.elsewhere.get()).max(1);
+        let each = self.inner.config.leaves_max / (lanes.len() + self.inner.remote_lane_count.get()).max(1);
         lanes.values().for_each(|lane| lane.set_leaves_max(each.max(LEAVES_MIN)));
     }
 
-    /// Deletes a volume, and its group if it was the last volume. Succeeds if the volume does not exist.
+    /// Deletes a volume, and its lane if it was the last volume. Succeeds if the volume does not exist.
     ///
     /// # Errors
     /// An error from the log or a store.
     pub async fn delete_volume(&self, key: LaneKey, id: VolumeId) -> Result<(), LaneError> {
-        let unwritten = self.unwritten_at_rest(key).await;
+        let unwritten = self.unwritten_when_idle(key).await;
         let was_in_memory = unwritten.as_ref().is_some_and(|unwritten| unwritten.remove(id));
         let others_in_memory = unwritten.is_some_and(|unwritten| unwritten.has_volumes());
         let is_empty = |lane: PoolLane<E, D>| lane.report().volumes.is_empty();
@@ -399,16 +400,16 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Ok(())
     }
 
-    /// Deletes a group and all its data.
+    /// Deletes a lane and all its data.
     async fn delete(&self, key: LaneKey) -> Result<(), LaneError> {
         self.take_offline(key).await;
         self.discard(key).await
     }
 
-    /// Closes a group without a checkpoint, because storage that it needs is unavailable. Its volumes return
+    /// Closes a lane without a checkpoint, because storage that it needs is unavailable. Its volumes return
     /// errors until it is reopened.
     pub async fn take_offline(&self, key: LaneKey) {
-        if self.unwritten_at_rest(key).await.is_some() {
+        if self.unwritten_when_idle(key).await.is_some() {
             self.inner.unwritten.borrow_mut().remove(&key);
         }
         let lane = self.inner.lanes.borrow_mut().remove(&key);
@@ -418,35 +419,35 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.share_cache();
     }
 
-    /// Closes the groups that reject writes after a device failure, except those in `stay`. Returns the
-    /// closed groups.
-    pub async fn take_failed_offline(&self, stay: &BTreeSet<LaneKey>) -> Vec<LaneKey> {
+    /// Closes the lanes that reject writes after a device failure, except those in `keep_open`. Returns the
+    /// closed lanes.
+    pub async fn take_failed_offline(&self, keep_open: &BTreeSet<LaneKey>) -> Vec<LaneKey> {
         let failed = |lane: &PoolLane<E, D>| lane.failure().is_some();
-        let groups: Vec<_> = {
+        let keys: Vec<_> = {
             let lanes = self.inner.lanes.borrow();
-            let closes = |(key, lane): &(&LaneKey, &PoolLane<E, D>)| failed(lane) && !stay.contains(key);
+            let closes = |(key, lane): &(&LaneKey, &PoolLane<E, D>)| failed(lane) && !keep_open.contains(key);
             lanes.iter().filter(closes).map(|(key, _)| *key).collect()
         };
-        for key in &groups {
+        for key in &keys {
             self.take_offline(*key).await;
         }
-        groups
+        keys
     }
 
-    /// Returns the open groups that need a segment without a replica on any device in the pool.
+    /// Returns the open lanes that need a segment without a replica on any device in the pool.
     pub async fn with_unreachable_data(&self) -> Vec<LaneKey> {
-        self.inner.pool.look().await;
+        self.inner.pool.refresh().await;
         let lanes = self.inner.lanes.borrow().clone();
-        let mut groups = Vec::new();
+        let mut keys = Vec::new();
         for (key, lane) in lanes {
             if lane.has_unreachable_data().await {
-                groups.push(key);
+                keys.push(key);
             }
         }
-        groups
+        keys
     }
 
-    /// Returns a volume as a disk with blocks of `block_bytes`. Returns `None` for a group that was never
+    /// Returns a volume as a disk with blocks of `block_bytes`. Returns `None` for a lane that was never
     /// written; see [`Self::unwritten_disk`].
     #[must_use]
     pub fn disk(
@@ -475,7 +476,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         lane.clone_volume(to, snapshot, of).await.map(|_| ())
     }
 
-    /// Checkpoints and closes all groups, so that the next startup has no log to replay.
+    /// Checkpoints and closes all lanes, so that the next startup has no log to replay.
     pub async fn close(&self) {
         self.inner.unwritten.borrow_mut().clear();
         let lanes = std::mem::take(&mut *self.inner.lanes.borrow_mut());
@@ -485,50 +486,50 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
     }
 
-    /// Returns the replication status of each open group.
+    /// Returns the replication status of each open lane.
     #[must_use]
     pub fn replication(&self) -> BTreeMap<LaneKey, ReplicationStatus> {
         self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.replication_status())).collect()
     }
 
-    /// Rebuilds missing replicas, one group at a time. Calls `progress` with the bytes done and the total
+    /// Rebuilds missing replicas, one lane at a time. Calls `progress` with the bytes done and the total
     /// bytes. Returns the number of replicas rebuilt.
     ///
     /// # Errors
-    /// The error of the first group that could not be rebuilt, after all groups have been tried.
+    /// The error of the first lane that could not be rebuilt, after all lanes have been tried.
     pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
-        self.inner.pool.look().await;
+        self.inner.pool.refresh().await;
         let lanes: Vec<_> = self.inner.lanes.borrow().values().cloned().collect();
         let left = |from: usize| {
             lanes[from..].iter().map(|lane| lane.replication_status().degraded_bytes).sum::<u64>()
         };
-        let (mut before, mut made, mut failed) = (0, 0, Ok(()));
+        let (mut before, mut rebuilt_total, mut failed) = (0, 0, Ok(()));
         for (at, lane) in lanes.iter().enumerate() {
             let others = left(at + 1);
-            let mut mine = 0;
+            let mut lane_done = 0;
             let rebuilt = lane.rebuild(|done, total| {
-                mine = done;
+                lane_done = done;
                 progress(before + done, before + total + others);
             });
             match rebuilt.await {
-                Ok(replicas) => made += replicas,
-                // A group that was deleted in the meantime needs no rebuild.
+                Ok(replicas) => rebuilt_total += replicas,
+                // A lane that was deleted in the meantime needs no rebuild.
                 Err(LaneError::Closed) => {}
                 Err(error) => failed = failed.and(Err(error)),
             }
-            before += mine;
+            before += lane_done;
         }
-        failed.map(|()| made)
+        failed.map(|()| rebuilt_total)
     }
 
-    /// Returns the bytes that scrub has read in the open groups, and the amount of corruption it found.
+    /// Returns the bytes that scrub has read in the open lanes, and the amount of corruption it found.
     #[must_use]
     pub fn scrub_totals(&self) -> (u64, u64) {
         let lanes = self.inner.lanes.borrow();
         lanes.values().map(Lane::scrub_totals).fold((0, 0), |sum, lane| (sum.0 + lane.0, sum.1 + lane.1))
     }
 
-    /// Returns the scrub progress of each open group; empty if scrub is disabled.
+    /// Returns the scrub progress of each open lane; empty if scrub is disabled.
     #[must_use]
     pub fn scrubs(&self) -> BTreeMap<LaneKey, ScrubProgress> {
         if self.inner.config.scrub_bytes_per_second == 0 {
@@ -537,7 +538,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.scrub_progress())).collect()
     }
 
-    /// Returns a report for each open group.
+    /// Returns a report for each open lane.
     #[must_use]
     pub fn reports(&self) -> BTreeMap<LaneKey, LaneReport> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
@@ -554,31 +555,33 @@ pub fn reserve_slots(slots: u32) -> u32 {
     12 + slots / 128
 }
 
-/// Scrubs the groups one at a time, repeatedly, until `groups` is dropped.
-async fn scrub<E: Env, D: Disk>(env: E, groups: Weak<Inner<E, D>>, bytes_per_second: u64) {
-    let mut begun = BTreeMap::new();
+/// Scrubs the lanes one at a time, repeatedly, until `lane_set` is dropped.
+async fn scrub<E: Env, D: Disk>(env: E, lane_set: Weak<Inner<E, D>>, bytes_per_second: u64) {
+    let mut started = BTreeMap::new();
     loop {
-        env.sleep_until(env.now().plus(SCRUB_LOOK)).await;
-        let Some(inner) = groups.upgrade() else { return };
-        begun.retain(|key, _| inner.lanes.borrow().contains_key(key));
-        let last = |key: &LaneKey| begun.get(key).copied();
+        env.sleep_until(env.now().plus(SCRUB_POLL_INTERVAL)).await;
+        let Some(inner) = lane_set.upgrade() else { return };
+        started.retain(|key, _| inner.lanes.borrow().contains_key(key));
+        let last = |key: &LaneKey| started.get(key).copied();
         let is_due = |(key, _): &(&LaneKey, &PoolLane<E, D>)| {
             last(key).is_none_or(|last: Instant| env.now().since(last) >= SCRUB_PERIOD)
         };
-        // Pick the least recently scrubbed group. If a full pass exceeds the period, the first group would
+        // Pick the least recently scrubbed lane. If a full pass exceeds the period, the first lane would
         // otherwise starve the last.
         let next = {
             let lanes = inner.lanes.borrow();
             let next = lanes.iter().filter(is_due).min_by_key(|(key, _)| last(key));
             next.map(|(key, lane)| (*key, lane.clone()))
         };
-        // This reactor's share of the scrub rate is proportional to its number of groups.
-        let (here, elsewhere) = (inner.lanes.borrow().len() as u64, inner.elsewhere.get() as u64);
-        // Do not keep the groups alive during the scrub or the sleep.
+        // This reactor's share of the scrub rate is proportional to its number of lanes.
+        let (local_lane_count, remote_lane_count) =
+            (inner.lanes.borrow().len() as u64, inner.remote_lane_count.get() as u64);
+        // Do not keep the lanes alive during the scrub or the sleep.
         drop(inner);
         if let Some((key, lane)) = next {
-            begun.insert(key, env.now());
-            lane.scrub((bytes_per_second * here / (here + elsewhere)).max(1)).await;
+            started.insert(key, env.now());
+            lane.scrub((bytes_per_second * local_lane_count / (local_lane_count + remote_lane_count)).max(1))
+                .await;
         }
     }
 }

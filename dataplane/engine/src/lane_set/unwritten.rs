@@ -1,14 +1,14 @@
-//! Groups that were never written. Such a group has no lane and takes no slot: its volumes exist only in the
+//! Lanes that were never written. Such a lane has no lane and takes no slot: its volumes exist only in the
 //! control state and in memory, and read as zeros.
 //!
-//! The first write *materializes* the group: it creates the lane and its volumes, then has the coordinator
-//! commit that the group has data. No write reaches the lane before that commit.
+//! The first write *materializes* the lane: it creates the lane and its volumes, then has the coordinator
+//! commit that the lane has data. No write reaches the lane before that commit.
 //!
 //! | Crash | What startup finds ([`LaneSet::open_unwritten`]) |
 //! |---|---|
 //! | before the lane's first checkpoint | chunks that hold no data; they are deleted |
 //! | after it, before the commit | a lane that may lack volumes; it is opened and completed |
-//! | after the commit | an ordinary group, which is unavailable while its devices are missing |
+//! | after the commit | an ordinary lane, which is unavailable while its devices are missing |
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ use crate::segment::heap_buffer;
 /// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
 const NEW_LANE_SEGMENTS: u32 = 4;
 
-/// A group that was never written.
+/// A lane that was never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnwrittenLane {
     /// The replica count of its future lane.
@@ -46,7 +46,7 @@ pub struct UnwrittenLane {
     pub volumes: BTreeMap<VolumeId, u64>,
 }
 
-/// The state of a group until the coordinator has committed that it has data.
+/// The state of a lane until the coordinator has committed that it has data.
 pub(super) struct Unwritten {
     /// A volume is removed from here once it exists in the lane.
     spec: RefCell<UnwrittenLane>,
@@ -111,7 +111,7 @@ impl Unwritten {
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
-    /// Registers a group that is not on any device. The caller's control state must record that the group was
+    /// Registers a lane that is not on any device. The caller's control state must record that the lane was
     /// never written, until [`Coordinator::commit_written`](crate::log::Coordinator::commit_written).
     pub fn declare_unwritten(&self, key: LaneKey, spec: UnwrittenLane) {
         let unwritten = Unwritten {
@@ -124,7 +124,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.unwritten.borrow_mut().entry(key).or_insert_with(|| Rc::new(unwritten));
     }
 
-    /// Opens a group that the control state records as never written. The devices may still hold a lane,
+    /// Opens a lane that the control state records as never written. The devices may still hold a lane,
     /// after a crash during the first write or if the control state was restored from a backup. That lane is
     /// used. The caller must ensure that no missing device can hold part of it.
     ///
@@ -132,7 +132,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// As [`Self::open_replicated`], if there is a lane that may hold data and cannot be opened.
     pub async fn open_unwritten(&self, key: LaneKey, spec: UnwrittenLane) -> Result<(), LaneError> {
         if self.lane(key).is_none() {
-            let stores = self.inner.pool.enter(lane_of(key), Some(spec.replicas)).await;
+            let stores = self.inner.pool.register_lane(lane_of(key), Some(spec.replicas)).await;
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
                 match self.open_replicated(key, spec.replicas).await {
@@ -156,9 +156,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.unwritten.borrow().get(&key).cloned()
     }
 
-    /// Waits until the group is not being materialized. If it is still unwritten, returns its state, which
+    /// Waits until the lane is not being materialized. If it is still unwritten, returns its state, which
     /// the caller may change until its next await.
-    pub(super) async fn unwritten_at_rest(&self, key: LaneKey) -> Option<Rc<Unwritten>> {
+    pub(super) async fn unwritten_when_idle(&self, key: LaneKey) -> Option<Rc<Unwritten>> {
         let unwritten = self.unwritten(key)?;
         unwritten.attempt_ended.wait_until(|| !unwritten.is_materializing.get()).await;
         self.unwritten(key)
@@ -172,20 +172,20 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         id: VolumeId,
         resize: impl FnOnce(u64) -> u64,
     ) -> Option<u64> {
-        let unwritten = self.unwritten_at_rest(key).await?;
+        let unwritten = self.unwritten_when_idle(key).await?;
         let mut spec = unwritten.spec.borrow_mut();
         let size_bytes = spec.volumes.get_mut(&id)?;
         Some(std::mem::replace(size_bytes, resize(*size_bytes)))
     }
 
-    /// Sets the compression of a group's future lane. Does nothing to a group that has data.
+    /// Sets the compression of a lane's future lane. Does nothing to a lane that has data.
     pub async fn compress_unwritten(&self, key: LaneKey, compression: Compression) {
-        if let Some(unwritten) = self.unwritten_at_rest(key).await {
+        if let Some(unwritten) = self.unwritten_when_idle(key).await {
             unwritten.spec.borrow_mut().compression = compression;
         }
     }
 
-    /// Returns a volume of a group that was never written as a disk with blocks of `block_bytes`.
+    /// Returns a volume of a lane that was never written as a disk with blocks of `block_bytes`.
     #[must_use]
     pub fn unwritten_disk(
         &self,
@@ -194,26 +194,27 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         block_bytes: u32,
     ) -> Option<UnwrittenDisk<E, D>> {
         self.unwritten(key)?;
-        let volume = UnwrittenVolume { groups: self.clone(), key, id, block_bytes, size_bytes: Cell::new(0) };
+        let volume =
+            UnwrittenVolume { lane_set: self.clone(), key, id, block_bytes, size_bytes: Cell::new(0) };
         volume.contents().ok()?;
         Some(UnwrittenDisk(Rc::new(volume)))
     }
 
-    /// Creates the lane of a group that was never written, and commits that the group has data. Does nothing
-    /// to any other group. Concurrent callers share one attempt, which continues if they are dropped.
+    /// Creates the lane of a lane that was never written, and commits that the lane has data. Does nothing
+    /// to any other lane. Concurrent callers share one attempt, which continues if they are dropped.
     ///
     /// # Errors
     /// [`LaneError::Full`] if there is no space for a lane, or the error of a store or of the coordinator.
-    /// The group's volumes still read as before, and the next call tries again.
+    /// The lane's volumes still read as before, and the next call tries again.
     pub async fn materialize(&self, key: LaneKey) -> Result<(), LaneError> {
         let Some(unwritten) = self.unwritten(key) else { return Ok(()) };
         let ended = unwritten.attempts.borrow().0;
         if !unwritten.is_materializing.replace(true) {
-            let (groups, unwritten) = (self.clone(), Rc::clone(&unwritten));
+            let (lane_set, unwritten) = (self.clone(), Rc::clone(&unwritten));
             self.inner.env.spawn(async move {
-                let result = groups.try_materialize(key, &unwritten).await;
+                let result = lane_set.try_materialize(key, &unwritten).await;
                 if result.is_ok() {
-                    groups.inner.unwritten.borrow_mut().remove(&key);
+                    lane_set.inner.unwritten.borrow_mut().remove(&key);
                 }
                 *unwritten.attempts.borrow_mut() = (ended + 1, result);
                 unwritten.is_materializing.set(false);
@@ -248,8 +249,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             unwritten.remove(volume);
         }
         // A failed commit may still be durable, so keep the lane.
-        self.coordinator().commit_written(lane_of(key)).await.map_err(|refused| {
-            let why = format!("the control state cannot record the group's first write: {refused}");
+        self.coordinator().commit_written(lane_of(key)).await.map_err(|error| {
+            let why = format!("the control state cannot record the group's first write: {error}");
             StoreError::Disk(DiskError::Medium(why)).into()
         })
     }
@@ -263,19 +264,20 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         replicas: usize,
     ) -> Result<PoolLane<E, D>, LaneError> {
         let lane = lane_of(key);
-        let store = self.inner.pool.enter(lane, Some(replicas)).await.swap_remove(0);
-        let copies = (0..replicas).filter(|beside| store.can_hold(*beside)).count() as u8;
-        if copies == 0 {
+        let store = self.inner.pool.register_lane(lane, Some(replicas)).await.swap_remove(0);
+        let available = (0..replicas).filter(|existing| store.can_hold(*existing)).count() as u8;
+        if available == 0 {
             return Err(StoreError::NoDevice.into());
         }
-        let reserve = |segments| store.reserve_space(lane, Reservation { segments, replicas: copies }, false);
-        let mut may_gain = true;
+        let reserve =
+            |segments| store.reserve_space(lane, Reservation { segments, replicas: available }, false);
+        let mut may_reclaim = true;
         let created = loop {
             match reserve(NEW_LANE_SEGMENTS).await {
                 Ok(()) => break self.create(key, replicas, 1, Compression::None).await,
-                Err(possible) if may_gain => {
+                Err(possible) if may_reclaim => {
                     let _ = reserve(possible).await;
-                    may_gain = store.request_gc(lane).await;
+                    may_reclaim = store.request_gc(lane).await;
                 }
                 Err(_) => break Err(LaneError::Full),
             }
@@ -304,7 +306,7 @@ async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
     false
 }
 
-/// A volume of a group that was never written, as a disk. The first write materializes the group, and the
+/// A volume of a lane that was never written, as a disk. The first write materializes the lane, and the
 /// disk forwards to the lane from then on. Clones refer to the same volume.
 pub struct UnwrittenDisk<E: Env, D: Disk>(Rc<UnwrittenVolume<E, D>>);
 
@@ -315,25 +317,25 @@ impl<E: Env, D: Disk> Clone for UnwrittenDisk<E, D> {
 }
 
 struct UnwrittenVolume<E: Env, D: Disk> {
-    groups: LaneSet<E, D>,
+    lane_set: LaneSet<E, D>,
     key: LaneKey,
     id: VolumeId,
     block_bytes: u32,
-    /// The last known size, in bytes. A disk keeps its size while its group is closed.
+    /// The last known size, in bytes. A disk keeps its size while its lane is closed.
     size_bytes: Cell<u64>,
 }
 
 type LaneDisk<E, D> = VolumeDisk<E, AnyStore<E, D>>;
 
 impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
-    /// Returns the volume in the group's lane, or `None` while the volume exists in memory only.
+    /// Returns the volume in the lane's lane, or `None` while the volume exists in memory only.
     fn contents(&self) -> Result<Option<LaneDisk<E, D>>, DiskError> {
-        let unwritten = self.groups.unwritten(self.key);
+        let unwritten = self.lane_set.unwritten(self.key);
         if let Some(size_bytes) = unwritten.and_then(|it| it.spec.borrow().volumes.get(&self.id).copied()) {
             self.size_bytes.set(size_bytes);
             return Ok(None);
         }
-        let lane = self.groups.lane(self.key).ok_or(DiskError::Gone)?;
+        let lane = self.lane_set.lane(self.key).ok_or(DiskError::Gone)?;
         let disk = lane.disk(lane.number_of(self.id).ok_or(DiskError::Gone)?, self.block_bytes);
         self.size_bytes.set(disk.info().size_bytes);
         Ok(Some(disk))
@@ -347,18 +349,18 @@ impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
         if is_aligned && is_inside { Ok(contents) } else { Err(DiskError::OutOfRange) }
     }
 
-    /// Materializes the group, and returns the volume in its lane.
+    /// Materializes the lane, and returns the volume in its lane.
     async fn writable(&self) -> Result<LaneDisk<E, D>, DiskError> {
-        self.groups.materialize(self.key).await.map_err(disk_error)?;
-        self.groups.disk(self.key, self.id, self.block_bytes).ok_or(DiskError::Gone)
+        self.lane_set.materialize(self.key).await.map_err(disk_error)?;
+        self.lane_set.disk(self.key, self.id, self.block_bytes).ok_or(DiskError::Gone)
     }
 }
 
 impl<E: Env, D: Disk> UnwrittenDisk<E, D> {
-    /// Returns the volume in its lane once the group is materialized. It can replace this disk.
+    /// Returns the volume in its lane once the lane is materialized. It can replace this disk.
     #[must_use]
     pub fn materialized(&self) -> Option<VolumeDisk<E, AnyStore<E, D>>> {
-        self.0.groups.disk(self.0.key, self.0.id, self.0.block_bytes)
+        self.0.lane_set.disk(self.0.key, self.0.id, self.0.block_bytes)
     }
 }
 
@@ -444,7 +446,7 @@ impl<E: Env, D: Disk> Disk for UnwrittenDisk<E, D> {
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let volume = Rc::clone(&self.0);
         async move {
-            if volume.groups.resize_unwritten(volume.key, volume.id, |_| size_bytes).await.is_some() {
+            if volume.lane_set.resize_unwritten(volume.key, volume.id, |_| size_bytes).await.is_some() {
                 return Ok(());
             }
             volume.contents()?.ok_or(DiskError::Gone)?.resize(size_bytes).await

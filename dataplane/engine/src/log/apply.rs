@@ -13,16 +13,16 @@ use crate::timeout::pause_tolerant_sleep;
 
 use super::op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink, runs};
 use super::state::{InFlight, Item, State};
-use super::writer::{Done, Shared};
+use super::writer::{Completion, Shared};
 use crate::format::record::stored_bytes;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Handles the completion of an append to one replica.
-    pub fn ended(&self, done: Done) {
+    pub fn on_completion(&self, done: Completion) {
         let mut state = self.state.borrow_mut();
         match done.result {
             Ok(()) => {
-                let took = self.env.now().since(done.begun);
+                let took = self.env.now().since(done.started);
                 state.latency[usize::from(done.replica_index)].add(took);
                 let record = state.in_flight.iter_mut().find(|record| record.sequence == done.sequence);
                 if let Some(record) = record {
@@ -36,7 +36,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // Ignore errors for records no longer in flight: a dropped replica may fail late, and its store
             // may hold a new replica by now.
             Err(error) if state.in_flight.iter().any(|record| record.sequence == done.sequence) => {
-                state.break_shard(ReplicaError { replica_index: done.replica_index, error });
+                state.mark_broken(ReplicaError { replica_index: done.replica_index, error });
             }
             Err(_) => {}
         }
@@ -46,9 +46,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// were any.
     pub fn apply(self: &Rc<Self>) -> bool {
         let mut any = false;
-        while let Some(mut record) = self.durable() {
+        while let Some(mut record) = self.pop_durable() {
             any = true;
-            self.tell(&record);
+            self.notify_sink(&record);
             let mut state = self.state.borrow_mut();
             let (sequence, previous) = (record.sequence + 1, record.crc);
             let position = Position { offset: record.end, sequence, previous, ..state.applied };
@@ -61,16 +61,16 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             drop(state);
             if let Some(next) = record.next {
                 self.sink.segment_opened(next);
-                self.seal_behind(record.segment, Seal { length: record.end, next: Some(next) });
+                self.seal_in_background(record.segment, Seal { length: record.end, next: Some(next) });
             }
-            self.end(&mut record.ops, &Ok(()));
+            self.complete_all(&mut record.ops, &Ok(()));
             self.state.borrow_mut().batches.push(record.ops);
         }
         any
     }
 
     /// Dequeues the next record that is ready to be applied.
-    fn durable(&self) -> Option<InFlight> {
+    fn pop_durable(&self) -> Option<InFlight> {
         let mut state = self.state.borrow_mut();
         let planted = self.config.planted;
         let at = match state.in_flight.front() {
@@ -85,7 +85,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Reports each operation of `record` to the sink.
-    fn tell(&self, record: &InFlight) {
+    fn notify_sink(&self, record: &InFlight) {
         if record.ops.len() > 1 {
             let ops = record.ops.iter().filter_map(|queued| match &queued.item {
                 Item::Op(op) => Some(op),
@@ -96,13 +96,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut at = record.payload_at;
         for queued in &record.ops {
             let Item::Op(op) = &queued.item else { continue };
-            let tell = |op: Applied<'_>| self.sink.applied(&AppliedOp { sequence: record.sequence, op });
-            at += each_applied(op, record.segment, at, tell) as u32;
+            let report = |op: Applied<'_>| self.sink.applied(&AppliedOp { sequence: record.sequence, op });
+            at += each_applied(op, record.segment, at, report) as u32;
         }
     }
 
     /// Seals a finished segment in the background.
-    pub fn seal_behind(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
+    pub fn seal_in_background(self: &Rc<Self>, segment: SegmentId, seal: Seal) {
         let shared = Rc::clone(self);
         self.env.spawn(async move { shared.seal(segment, seal).await });
     }
@@ -111,9 +111,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let (replica_set, epoch) = (self.segments.replica_set(segment), self.epoch);
         let replicas = self.segments.replicas(segment).into_iter();
         let seals = replicas.map(|replica| async move { replica.chunk.seal(epoch, seal).await });
-        let over = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
+        let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
         let mut failures = Vec::new();
-        for (replica_index, sealed) in replica_set.iter().zip(join_until(over, seals).await) {
+        for (replica_index, sealed) in replica_set.iter().zip(join_until(deadline, seals).await) {
             match sealed.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(()) => {}
                 Err(StoreError::Fenced { fence }) => return self.fail(LogError::Fenced { fence }),
@@ -138,34 +138,34 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // The replica may have moved to another device since.
             let has_moved = old.iter().any(fails) || device_in(&old) != device_in(&state.current.replicas);
             if !has_moved || state.current.replicas.iter().any(fails) {
-                state.break_shard(failed);
+                state.mark_broken(failed);
             }
             drop(state);
             self.wake();
         }
         self.sink.segment_sealed(segment, seal.length);
-        let settlers = {
+        let seal_waiters = {
             let mut state = self.state.borrow_mut();
             state.unsealed -= 1;
-            take_settlers(&mut state)
+            take_seal_waiters(&mut state)
         };
-        settlers.notify();
+        seal_waiters.notify();
     }
 }
 
-fn take_settlers<K>(state: &mut State<K>) -> WaitList {
-    if state.unsealed == 0 { std::mem::take(&mut state.settlers) } else { WaitList::default() }
+fn take_seal_waiters<K>(state: &mut State<K>) -> WaitList {
+    if state.unsealed == 0 { std::mem::take(&mut state.seal_waiters) } else { WaitList::default() }
 }
 
-/// Calls `tell` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call per
+/// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call per
 /// run of blocks. Returns the stored payload length in bytes.
-fn each_applied(op: &Op, segment: SegmentId, at: u32, mut tell: impl FnMut(Applied<'_>)) -> usize {
+fn each_applied(op: &Op, segment: SegmentId, at: u32, mut report: impl FnMut(Applied<'_>)) -> usize {
     match op {
         Op::Data { volume, first, checksums, .. } => {
             let (volume, mut end) = (*volume, at as usize);
             for (first, checksums) in runs(*first, checksums) {
                 let place = BlockLocation { segment, granule: (end / GRANULE_BYTES) as u32 };
-                tell(match checksums[0].is_hole() {
+                report(match checksums[0].is_hole() {
                     true => Applied::Zero { volume, first, count: checksums.len() as u32 },
                     false => Applied::Data { volume, first, checksums, place },
                 });
@@ -174,15 +174,15 @@ fn each_applied(op: &Op, segment: SegmentId, at: u32, mut tell: impl FnMut(Appli
             end - at as usize
         }
         &Op::Zero { volume, first, count } => {
-            tell(Applied::Zero { volume, first, count });
+            report(Applied::Zero { volume, first, count });
             0
         }
         &Op::Unmap { volume, first, count } => {
-            tell(Applied::Unmap { volume, first, count });
+            report(Applied::Unmap { volume, first, count });
             0
         }
         Op::Control(bytes) => {
-            tell(Applied::Control(bytes));
+            report(Applied::Control(bytes));
             bytes.len().next_multiple_of(GRANULE_BYTES)
         }
     }

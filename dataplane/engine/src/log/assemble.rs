@@ -23,7 +23,7 @@ const PLAN: PoolPlan = PoolPlan { limits: [512, 256, 128, 64, 0] };
 const EMPTY: &[u8] = &[];
 
 /// The buffers of one record; usually just one.
-pub(super) type Pieces = SmallVec<[Buf; 2]>;
+pub(super) type RecordBuffers = SmallVec<[Buf; 2]>;
 
 /// Assembles records, reusing its vectors between them.
 pub(super) struct Assembler {
@@ -33,10 +33,10 @@ pub(super) struct Assembler {
     align: usize,
     zero_copy_bytes_min: usize,
     /// For each operation, the length of the payload prefix that is passed through without a copy.
-    own: Vec<usize>,
+    zero_copy_bytes: Vec<usize>,
     /// Lengths of the copied runs before, between and after the zero-copy buffers, in reverse order.
     runs: Vec<usize>,
-    pieces: Pieces,
+    buffers: RecordBuffers,
     buffer: Option<BufMut>,
     filled: usize,
     run_left: usize,
@@ -51,9 +51,9 @@ impl Assembler {
             make_pool: Box::new(make_pool),
             align,
             zero_copy_bytes_min,
-            own: Vec::new(),
+            zero_copy_bytes: Vec::new(),
             runs: Vec::new(),
-            pieces: Pieces::new(),
+            buffers: RecordBuffers::new(),
             buffer: None,
             filled: 0,
             run_left: 0,
@@ -62,7 +62,7 @@ impl Assembler {
 
     /// Returns the buffers of the record with `header` and the payloads of `ops`. Each is a multiple of the
     /// alignment. Moves the data payloads out of `ops`.
-    pub fn assemble(&mut self, header: &[u8], ops: &mut [Queued]) -> Pieces {
+    pub fn assemble(&mut self, header: &[u8], ops: &mut [Queued]) -> RecordBuffers {
         self.plan(header.len(), ops);
         self.run_left = self.runs.pop().expect("there is a run for the header");
         self.copy(header);
@@ -72,7 +72,7 @@ impl Assembler {
             match op {
                 Op::Data { payload, .. } => {
                     let payload = std::mem::replace(payload, Buf::from_static(EMPTY));
-                    self.push(payload, self.own[at]);
+                    self.push(payload, self.zero_copy_bytes[at]);
                 }
                 Op::Control(bytes) => {
                     self.copy(bytes);
@@ -83,25 +83,25 @@ impl Assembler {
         }
         self.pad(self.align);
         self.flush();
-        std::mem::take(&mut self.pieces)
+        std::mem::take(&mut self.buffers)
     }
 
     fn plan(&mut self, header: usize, ops: &[Queued]) {
-        self.own.clear();
+        self.zero_copy_bytes.clear();
         self.runs.clear();
         let mut run = header.next_multiple_of(self.align);
         let mut at = 0;
         for queued in ops {
-            let mut own = 0;
+            let mut zero_copy_bytes = 0;
             match &queued.item {
                 Item::Op(Op::Data { payload, .. }) => {
                     let aligned = at % self.align == 0 && payload.as_ptr().addr().is_multiple_of(self.align);
                     if aligned && payload.len() >= self.zero_copy_bytes_min.max(self.align) {
-                        own = payload.len() - payload.len() % self.align;
+                        zero_copy_bytes = payload.len() - payload.len() % self.align;
                         self.runs.push(run);
                         run = 0;
                     }
-                    run += payload.len() - own;
+                    run += payload.len() - zero_copy_bytes;
                     at += payload.len();
                 }
                 Item::Op(Op::Control(bytes)) => {
@@ -111,22 +111,22 @@ impl Assembler {
                 }
                 Item::Op(Op::Zero { .. } | Op::Unmap { .. }) | Item::Roll => {}
             }
-            self.own.push(own);
+            self.zero_copy_bytes.push(zero_copy_bytes);
         }
         self.runs.push(run.next_multiple_of(self.align));
         self.runs.reverse();
     }
 
-    fn push(&mut self, payload: Buf, own: usize) {
-        memcpy::count(CopyPath::LogWrite, payload.len() - own);
-        if own == 0 {
+    fn push(&mut self, payload: Buf, zero_copy_bytes: usize) {
+        memcpy::count(CopyPath::LogWrite, payload.len() - zero_copy_bytes);
+        if zero_copy_bytes == 0 {
             self.copy(&payload);
             return;
         }
         self.flush();
         self.run_left = self.runs.pop().expect("a run follows each piece that is handed on");
-        self.pieces.push(payload.slice(0, own));
-        self.copy(&payload[own..]);
+        self.buffers.push(payload.slice(0, zero_copy_bytes));
+        self.copy(&payload[zero_copy_bytes..]);
     }
 
     fn copy(&mut self, mut bytes: &[u8]) {
@@ -159,7 +159,7 @@ impl Assembler {
         if let Some(mut buffer) = self.buffer.take() {
             assert!(self.filled.is_multiple_of(self.align), "a piece ends at the alignment");
             buffer.truncate(self.filled);
-            self.pieces.push(buffer.freeze());
+            self.buffers.push(buffer.freeze());
         }
         self.filled = 0;
     }

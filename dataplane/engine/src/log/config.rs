@@ -54,7 +54,7 @@ pub struct Planted {
     /// Records are acknowledged as they complete, not in order.
     pub acknowledge_unordered: bool,
     /// A replica is dropped without a commit by the coordinator.
-    pub leave_uncommitted: bool,
+    pub drop_uncommitted: bool,
     /// Recovery does not check that a record chains to its predecessor.
     pub skip_chain: bool,
     /// Recovery does not verify payloads.

@@ -138,17 +138,17 @@ impl LocalCoordinator {
     }
 
     /// Refuses further commits from writers of `lane` with an epoch below `epoch`.
-    pub fn take(&self, lane: LaneId, epoch: Epoch) {
+    pub fn advance_epoch(&self, lane: LaneId, epoch: Epoch) {
         let mut epochs = self.epochs.borrow_mut();
-        let taken = epochs.entry(lane).or_insert(epoch);
-        *taken = epoch.max(*taken);
+        let current = epochs.entry(lane).or_insert(epoch);
+        *current = epoch.max(*current);
     }
 
     /// Admits a commit by the writer of `lane` with `epoch`, unless a newer writer has taken over.
     fn admit(&self, lane: LaneId, epoch: Epoch) -> Result<(), CommitError> {
-        self.take(lane, epoch);
-        let taken = self.epochs.borrow()[&lane];
-        if epoch < taken { Err(CommitError(format!("epoch {} has taken over", taken.0))) } else { Ok(()) }
+        self.advance_epoch(lane, epoch);
+        let current = self.epochs.borrow()[&lane];
+        if epoch < current { Err(CommitError(format!("epoch {} has taken over", current.0))) } else { Ok(()) }
     }
 
     /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.
@@ -180,8 +180,8 @@ impl Coordinator for LocalCoordinator {
         &self,
         checkpoint: CheckpointMin,
     ) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
-        if let Err(refused) = self.admit(checkpoint.lane, checkpoint.epoch) {
-            return Box::pin(ready(Err(refused)));
+        if let Err(error) = self.admit(checkpoint.lane, checkpoint.epoch) {
+            return Box::pin(ready(Err(error)));
         }
         self.checkpoints.borrow_mut().insert(checkpoint.lane, checkpoint);
         let is_needed =
@@ -198,8 +198,8 @@ impl Coordinator for LocalCoordinator {
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         let known = self.checkpoints.borrow().get(&lane).copied()?;
-        let taken = self.epochs.borrow().get(&lane).copied();
-        Some(CheckpointMin { epoch: taken.unwrap_or(known.epoch), ..known })
+        let current = self.epochs.borrow().get(&lane).copied();
+        Some(CheckpointMin { epoch: current.unwrap_or(known.epoch), ..known })
     }
 
     fn inventory(&self) -> Inventory {

@@ -48,7 +48,7 @@ impl Latency {
     }
 
     /// Returns the append timeout: `multiple` times the p99.9 latency, but at least `floor`.
-    pub fn bound(&self, multiple: u32, floor: Duration) -> Duration {
+    pub fn timeout(&self, multiple: u32, floor: Duration) -> Duration {
         if self.total < SAMPLES_MIN {
             return floor;
         }
@@ -81,15 +81,15 @@ mod tests {
     fn the_bound_follows_the_slow_ones_and_not_the_slowest() {
         let mut latency = Latency::default();
         let floor = Duration::from_micros(100);
-        assert_eq!(latency.bound(10, floor), floor);
+        assert_eq!(latency.timeout(10, floor), floor);
         for n in 0..2000 {
             latency.add(Duration::from_micros(if n == 7 { 1_000_000 } else { 50 }));
         }
-        let bound = latency.bound(10, floor);
-        assert!((500..=700).contains(&bound.as_micros()), "{bound:?}");
+        let timeout = latency.timeout(10, floor);
+        assert!((500..=700).contains(&timeout.as_micros()), "{timeout:?}");
         for _ in 0..100_000 {
             latency.add(Duration::from_millis(3));
         }
-        assert!(latency.bound(10, floor) > Duration::from_millis(30));
+        assert!(latency.timeout(10, floor) > Duration::from_millis(30));
     }
 }

@@ -52,7 +52,7 @@ impl Op {
             Self::Data { first, payload, checksums, .. } => {
                 is_range(*first, checksums.len() as u64)
                     && checksums.len() <= DATA_BLOCKS_MAX
-                    && checksums.iter().all(|sum| sum.granules <= 64)
+                    && checksums.iter().all(|checksum| checksum.granules <= 64)
                     && !checksums.iter().all(BlockChecksum::is_hole)
                     && payload.len() == stored_bytes(checksums)
             }

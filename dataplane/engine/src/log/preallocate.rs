@@ -12,7 +12,7 @@ use crate::segment::{ReplicaError, ReplicaSet, Replicas};
 use crate::timeout::pause_tolerant_sleep;
 
 use super::op::{LogError, Sink};
-use super::state::{Open, Spare};
+use super::state::{OpenSegment, Spare};
 use super::writer::{Log, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
@@ -22,7 +22,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let shared = self.shared();
         let current = {
             let state = shared.state.borrow();
-            if state.failed.is_some() || state.closed || state.must_leave() {
+            if state.failed.is_some() || state.closed || state.must_reconfigure() {
                 return false;
             }
             state.current.replica_set()
@@ -31,20 +31,20 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         if !current.without(replica_set).is_empty() || replica_set == current {
             return false;
         }
-        let Ok((segment, replicas)) = shared.make_segment(replica_set, false).await else { return false };
-        let made = Open { segment, replicas, end: 0 };
+        let Ok((segment, replicas)) = shared.create_segment(replica_set, false).await else { return false };
+        let created = OpenSegment { segment, replicas, end: 0 };
         let mut state = shared.state.borrow_mut();
         let is_wider = state.current.replica_set().len() < replica_set.len() && state.wider.is_none();
         // The log may have rolled during the creation, and segment numbers must increase along the log.
         let is_next = segment > state.current.segment;
         if state.failed.is_some() || state.closed || !is_wider || !is_next {
             drop(state);
-            shared.give_back(Spare::Ready(made));
+            shared.discard_spare(Spare::Ready(created));
             return false;
         }
         // The returning replicas have just responded, so they are no longer broken.
         state.broken = state.broken.without(replica_set.without(state.current.replica_set()));
-        state.wider = Some(made);
+        state.wider = Some(created);
         drop(state);
         shared.wake();
         true
@@ -65,38 +65,38 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Starts preallocating the next segment, unless it exists or is being created.
-    pub fn make_spare(self: &Rc<Self>) {
-        self.begin_spare(false);
+    pub fn preallocate(self: &Rc<Self>) {
+        self.start_preallocation(false);
     }
 
     /// Starts preallocating the next segment from the stores' reserve, for operations that consume no space
     /// and may free some.
-    pub fn make_reserved_spare(self: &Rc<Self>) {
-        self.begin_spare(true);
+    pub fn preallocate_from_reserve(self: &Rc<Self>) {
+        self.start_preallocation(true);
     }
 
-    fn begin_spare(self: &Rc<Self>, reserved: bool) {
+    fn start_preallocation(self: &Rc<Self>, reserved: bool) {
         let mut state = self.state.borrow_mut();
         if state.failed.is_some() || !matches!(state.spare, Spare::Missing) {
             return;
         }
-        state.tries += 1;
-        let number = state.tries;
-        state.spare = Spare::Making(number);
+        state.preallocations += 1;
+        let number = state.preallocations;
+        state.spare = Spare::Creating(number);
         let replica_set = state.healthy();
         let may_be_pinned = replica_set.len() > 1 && state.is_rolling();
         drop(state);
         let shared = Rc::clone(self);
         self.env.spawn(async move {
-            let mut made = shared.make_segment(replica_set, reserved).await;
-            let error = made.as_ref().err().map(|failed| &failed.error);
+            let mut created = shared.create_segment(replica_set, reserved).await;
+            let error = created.as_ref().err().map(|failed| &failed.error);
             if may_be_pinned && matches!(error, Some(StoreError::Full | StoreError::NoDevice)) {
                 // The previous segment pins its devices until it is sealed: see `store/pool/placement.rs`.
                 if shared.is_wanted_after_roll(number).await {
-                    made = shared.make_segment(replica_set, reserved).await;
+                    created = shared.create_segment(replica_set, reserved).await;
                 }
             }
-            if let Some(segment) = shared.spare_made(number, reserved, made) {
+            if let Some(segment) = shared.finish_preallocation(number, reserved, created) {
                 // If the delete fails, the next recovery finds the segment.
                 let _ = shared.segments.delete(segment, shared.epoch).await;
             }
@@ -108,13 +108,13 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     async fn is_wanted_after_roll(&self, number: u64) -> bool {
         poll_fn(|cx| {
             let mut state = self.state.borrow_mut();
-            let is_awaited = matches!(state.spare, Spare::Making(wanted) if wanted == number);
+            let is_awaited = matches!(state.spare, Spare::Creating(wanted) if wanted == number);
             let is_wanted = is_awaited && state.failed.is_none() && !state.closed;
             if is_wanted && state.is_rolling() {
                 // Hold back data: the rest of the current segment may be needed for operations that free
                 // space.
                 state.full = true;
-                state.settlers.register(cx.waker());
+                state.seal_waiters.register(cx.waker());
                 return Poll::Pending;
             }
             Poll::Ready(is_wanted)
@@ -125,23 +125,23 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Replaces the preallocated segment. The log has not written to it, so nothing is lost.
     pub fn replace_spare(self: &Rc<Self>) {
         let spare = std::mem::replace(&mut self.state.borrow_mut().spare, Spare::Missing);
-        self.give_back(spare);
-        self.make_spare();
+        self.discard_spare(spare);
+        self.preallocate();
     }
 
     /// Creates a segment on `replica_set`, using the stores' reserve if `reserved`. A store that times out counts
     /// as failed if another one has responded.
-    pub async fn make_segment(
+    pub async fn create_segment(
         &self,
         replica_set: ReplicaSet,
         reserved: bool,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let over = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
-        self.segments.create_until(over, reserved, SegmentKind::Log, self.epoch, replica_set).await
+        let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
+        self.segments.create_until(deadline, reserved, SegmentKind::Log, self.epoch, replica_set).await
     }
 
     /// Deletes an unused preallocated segment in the background.
-    pub fn give_back(self: &Rc<Self>, spare: Spare<C::Chunk>) {
+    pub fn discard_spare(self: &Rc<Self>, spare: Spare<C::Chunk>) {
         if let Spare::Ready(unused) = spare {
             let shared = Rc::clone(self);
             self.env.spawn(async move {
@@ -153,21 +153,21 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Records the result of preallocation attempt `number`. Returns the new segment if the log no longer
     /// needs it.
-    fn spare_made(
+    fn finish_preallocation(
         self: &Rc<Self>,
         number: u64,
         reserved: bool,
-        made: Result<(SegmentId, Replicas<C::Chunk>), ReplicaError>,
+        created: Result<(SegmentId, Replicas<C::Chunk>), ReplicaError>,
     ) -> Option<SegmentId> {
         let mut state = self.state.borrow_mut();
-        if state.closed || !matches!(state.spare, Spare::Making(wanted) if wanted == number) {
-            return made.ok().map(|(segment, _)| segment);
+        if state.closed || !matches!(state.spare, Spare::Creating(wanted) if wanted == number) {
+            return created.ok().map(|(segment, _)| segment);
         }
         state.spare = Spare::Missing;
         let mut fenced = None;
-        match made {
+        match created {
             Ok((segment, replicas)) => {
-                state.spare = Spare::Ready(Open { segment, replicas, end: 0 });
+                state.spare = Spare::Ready(OpenSegment { segment, replicas, end: 0 });
                 state.full = reserved;
             }
             Err(ReplicaError { error: StoreError::Full, .. }) => {
@@ -175,12 +175,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 state.exhausted = reserved;
             }
             Err(ReplicaError { error: StoreError::Fenced { fence }, .. }) => fenced = Some(fence),
-            Err(failed) => state.break_shard(failed),
+            Err(failed) => state.mark_broken(failed),
         }
-        let again = matches!(state.spare, Spare::Missing) && !state.full && !state.must_leave();
+        let again = matches!(state.spare, Spare::Missing) && !state.full && !state.must_reconfigure();
         drop(state);
         if again && fenced.is_none() {
-            self.make_spare();
+            self.preallocate();
         }
         match fenced {
             Some(fence) => self.fail(LogError::Fenced { fence }),

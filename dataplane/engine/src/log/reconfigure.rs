@@ -24,36 +24,36 @@ use crate::segment::ReplicaSet;
 
 use super::coordinator::Decision;
 use super::op::{LogError, Position, Sink};
-use super::state::{Open, Spare};
-use super::writer::{Done, Shared};
+use super::state::{OpenSegment, Spare};
+use super::writer::{Completion, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Continues the log without the broken replicas. Fails the log if no replica is left.
-    pub async fn leave_behind<F: Future<Output = Done>, T: Future<Output = ()> + Unpin>(
+    pub async fn reconfigure<F: Future<Output = Completion>, T: Future<Output = ()> + Unpin>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
         timer: &mut Option<T>,
         sleep: &impl Fn(Instant) -> T,
     ) {
         poll_fn(|cx| {
-            self.take_ended(slots, cx);
-            self.watch(timer, sleep, cx);
-            if self.others_end() { Poll::Ready(()) } else { Poll::Pending }
+            self.reap_completions(slots, cx);
+            self.detect_slow_replicas(timer, sleep, cx);
+            if self.healthy_appends_done() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        let Some((next, broken)) = self.next_on_healthy().await else { return };
-        if !self.config.planted.leave_uncommitted
+        let Some((next, broken)) = self.create_on_healthy().await else { return };
+        if !self.config.planted.drop_uncommitted
             && let Err(error) = self.commit(&next, broken).await
         {
             return self.fail(error);
         }
         if self.state.borrow().failed.is_none() {
-            self.go_on_in(next, broken);
+            self.switch_to(next, broken);
         }
     }
 
     /// Returns true if the log has failed, or every record in flight is durable on all healthy replicas.
-    fn others_end(&self) -> bool {
+    fn healthy_appends_done(&self) -> bool {
         let state = self.state.borrow();
         let waits = |pending: ReplicaSet| !pending.without(state.broken).is_empty();
         state.failed.is_some() || !state.in_flight.iter().any(|record| waits(record.pending))
@@ -61,7 +61,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Returns a new segment on the remaining replicas, and the set of broken ones. Returns `None` if the log
     /// has failed.
-    async fn next_on_healthy(self: &Rc<Self>) -> Option<(Open<C::Chunk>, ReplicaSet)> {
+    async fn create_on_healthy(self: &Rc<Self>) -> Option<(OpenSegment<C::Chunk>, ReplicaSet)> {
         loop {
             let (present, healthy, broken, mut spare, wider) = {
                 let mut state = self.state.borrow_mut();
@@ -74,18 +74,18 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             };
             // Fail even if other stores are writable: the current segment would have no valid replica.
             if healthy.is_empty() {
-                let why = self.state.borrow_mut().breakage.clone().expect("a replica broke for a reason");
+                let why = self.state.borrow_mut().last_error.clone().expect("a replica broke for a reason");
                 self.fail(why.into());
                 return None;
             }
             if let Some(wider) = wider {
                 let is_next = wider.segment > present;
                 let wider = Spare::Ready(wider);
-                self.give_back(if is_next { std::mem::replace(&mut spare, wider) } else { wider });
+                self.discard_spare(if is_next { std::mem::replace(&mut spare, wider) } else { wider });
             }
             // The preallocated segment may be on another device, which may have failed unnoticed by the log.
             if matches!(&spare, Spare::Ready(next) if !next.failing().without(broken).is_empty()) {
-                self.give_back(std::mem::replace(&mut spare, Spare::Missing));
+                self.discard_spare(std::mem::replace(&mut spare, Spare::Missing));
             }
             if let Spare::Ready(mut next) = spare {
                 next.replicas.retain(|replica| !broken.contains(replica.replica_index));
@@ -93,22 +93,22 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 return Some((next, broken));
             }
             // Use the reserve if necessary: the queued operations may be the ones that free space.
-            match self.make_segment(healthy, true).await {
-                Ok((segment, replicas)) => return Some((Open { segment, replicas, end: 0 }, broken)),
+            match self.create_segment(healthy, true).await {
+                Ok((segment, replicas)) => return Some((OpenSegment { segment, replicas, end: 0 }, broken)),
                 Err(failed) => match failed.error {
                     StoreError::Full => {
                         let again = self.env.now().plus(self.config.create_retry_interval);
                         self.env.sleep_until(again).await;
                     }
                     StoreError::Fenced { fence } => self.fail(LogError::Fenced { fence }),
-                    _ => self.state.borrow_mut().break_shard(failed),
+                    _ => self.state.borrow_mut().mark_broken(failed),
                 },
             }
         }
     }
 
     /// Commits the ends of the current segment and of all segments with records in flight.
-    async fn commit(&self, next: &Open<C::Chunk>, broken: ReplicaSet) -> Result<(), LogError> {
+    async fn commit(&self, next: &OpenSegment<C::Chunk>, broken: ReplicaSet) -> Result<(), LogError> {
         let decisions = {
             let state = self.state.borrow();
             let decide = |segment, length, next, next_replica_set: ReplicaSet| Decision {
@@ -133,14 +133,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         };
         for decision in decisions {
             let committed = self.coordinator.commit_seal(decision).await;
-            committed.map_err(|refused| LogError::Commit(refused.to_string()))?;
+            committed.map_err(|error| LogError::Commit(error.to_string()))?;
         }
         Ok(())
     }
 
     /// Continues in `next` without the `broken` replicas, whose exclusion is committed. A replica that broke
     /// since then is handled in the next round.
-    fn go_on_in(self: &Rc<Self>, next: Open<C::Chunk>, broken: ReplicaSet) {
+    fn switch_to(self: &Rc<Self>, next: OpenSegment<C::Chunk>, broken: ReplicaSet) {
         let (ended, length) = {
             let mut state = self.state.borrow_mut();
             for record in &mut state.in_flight {
@@ -161,7 +161,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.unsealed += 1;
         }
         self.sink.segment_opened(segment);
-        self.seal_behind(ended, Seal { length, next: Some(segment) });
-        self.make_spare();
+        self.seal_in_background(ended, Seal { length, next: Some(segment) });
+        self.preallocate();
     }
 }

@@ -12,10 +12,10 @@ use smallvec::SmallVec;
 use crate::chunks::Chunks;
 use crate::ids::GRANULE_BYTES;
 
-use super::assemble::Pieces;
+use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
 use super::state::{InFlight, Item, Queued, Spare, State};
-use super::writer::{Attempt, Done, Shared};
+use super::writer::{Completion, ReplicaAppend, Shared};
 use crate::format::record::{
     BlockChecksum, CHECKSUM_BYTES, EXTENT_BYTES, Extent, FIXED_BYTES, HEADER_BYTES_MAX, Header,
     PAYLOAD_BYTES_MAX, encode_header,
@@ -31,7 +31,7 @@ enum Step {
     /// Roll to the preallocated segment. Holds the explicit roll request, if there was one.
     Next(Option<Queued>),
     /// Reject these operations for lack of space.
-    Refuse(Vec<Queued>),
+    Reject(Vec<Queued>),
     /// Create a segment from the reserve, for a queued operation that consumes no space.
     Reserved,
     /// The preallocated segment is on a failed device that the current segment does not use.
@@ -58,7 +58,7 @@ impl Size {
         };
         let header = match op {
             Op::Data { checksums, .. } => {
-                let data = checksums.iter().filter(|sum| !sum.is_hole()).count();
+                let data = checksums.iter().filter(|checksum| !checksum.is_hole()).count();
                 runs(0, checksums).count() * EXTENT_BYTES + data * CHECKSUM_BYTES
             }
             _ => EXTENT_BYTES,
@@ -83,52 +83,52 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Sends as many records as possible. Returns true if it made progress.
-    pub fn send<F: Future<Output = Done>>(
+    pub fn send<F: Future<Output = Completion>>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
-        attempt: &impl Fn(Attempt<C::Chunk>) -> F,
+        attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
         cx: &mut Context<'_>,
     ) -> bool {
-        let mut moved = false;
+        let mut progressed = false;
         loop {
             let step = self.step();
             let ids = match step {
-                Step::Wait => return moved,
+                Step::Wait => return progressed,
                 Step::Reserved => {
-                    self.make_reserved_spare();
-                    return moved;
+                    self.preallocate_from_reserve();
+                    return progressed;
                 }
                 Step::ReplaceSpare => {
                     self.replace_spare();
-                    return moved;
+                    return progressed;
                 }
-                Step::Refuse(mut refused) => {
-                    self.make_spare();
-                    self.end(&mut refused, &Err(LogError::Full));
-                    self.state.borrow_mut().batches.push(refused);
-                    moved = true;
+                Step::Reject(mut rejected) => {
+                    self.preallocate();
+                    self.complete_all(&mut rejected, &Err(LogError::Full));
+                    self.state.borrow_mut().batches.push(rejected);
+                    progressed = true;
                     continue;
                 }
                 Step::Record(ops) => self.send_record(ops, slots, attempt),
-                Step::Next(asked) => {
-                    let ids = self.send_next(asked, slots, attempt);
-                    self.make_spare();
+                Step::Next(roll_request) => {
+                    let ids = self.send_next(roll_request, slots, attempt);
+                    self.preallocate();
                     ids
                 }
             };
             // Poll in call order, because a store may start an append only when it is first polled.
             for id in ids {
                 if let Poll::Ready(done) = slots.poll_one(id, cx) {
-                    self.ended(done);
+                    self.on_completion(done);
                 }
             }
-            moved = true;
+            progressed = true;
         }
     }
 
     fn step(&self) -> Step {
         let mut state = self.state.borrow_mut();
-        if state.failed.is_some() || state.must_leave() || state.in_flight.len() >= self.config.window {
+        if state.failed.is_some() || state.must_reconfigure() || state.in_flight.len() >= self.config.window {
             return Step::Wait;
         }
         let Some(front) = state.queue.front() else { return Step::Wait };
@@ -137,8 +137,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Op(op) if op.takes_space() && state.full => {
                 // Wait for the allocation in flight, or a caller that has just freed space would keep
                 // failing.
-                let asks = matches!(state.spare, Spare::Making(_));
-                return if asks { Step::Wait } else { refuse(&mut state) };
+                let is_allocating = matches!(state.spare, Spare::Creating(_));
+                return if is_allocating { Step::Wait } else { reject(&mut state) };
             }
             Item::Op(op) => {
                 let total = Size::EMPTY.plus(op).total(self.align);
@@ -152,25 +152,25 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             if !spare.failing().without(state.current.failing()).is_empty() {
                 return Step::ReplaceSpare;
             }
-            let asked = state.queue.pop_front_if(|queued| matches!(queued.item, Item::Roll));
-            return Step::Next(asked);
+            let roll_request = state.queue.pop_front_if(|queued| matches!(queued.item, Item::Roll));
+            return Step::Next(roll_request);
         }
-        if matches!(state.spare, Spare::Making(_)) || !state.full {
+        if matches!(state.spare, Spare::Creating(_)) || !state.full {
             return Step::Wait;
         }
         // Operations that consume no space continue in a segment from the reserve, until that is exhausted.
-        if std::mem::take(&mut state.exhausted) { refuse(&mut state) } else { Step::Reserved }
+        if std::mem::take(&mut state.exhausted) { reject(&mut state) } else { Step::Reserved }
     }
 
     /// Dequeues the operations for one record in the current segment; always at least one.
     fn collect(&self, state: &mut State<C::Chunk>) -> Vec<Queued> {
         let mut batch = state.batch();
-        let room = (self.limit - state.current.end) as usize;
+        let remaining_bytes = (self.limit - state.current.end) as usize;
         let mut size = Size::EMPTY;
         while let Some(Queued { item: Item::Op(op), .. }) = state.queue.front() {
             let with = size.plus(op);
             let total = with.total(self.align);
-            let joins = with.is_record() && total <= self.config.record_bytes_max.min(room);
+            let joins = with.is_record() && total <= self.config.record_bytes_max.min(remaining_bytes);
             if !batch.is_empty() && (!joins || (op.takes_space() && state.full)) {
                 break;
             }
@@ -180,11 +180,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         batch
     }
 
-    fn send_record<F: Future<Output = Done>>(
+    fn send_record<F: Future<Output = Completion>>(
         &self,
         mut ops: Vec<Queued>,
         slots: &mut Slots<F>,
-        attempt: &impl Fn(Attempt<C::Chunk>) -> F,
+        attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
     ) -> SmallVec<[SlotId; 4]> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
@@ -199,8 +199,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Roll => None,
         });
         let crc = encode_header(&header, logged.flat_map(extents), &mut state.header);
-        let pieces = state.assembler.assemble(&state.header, &mut ops);
-        let ids = start(state, pieces, slots, attempt);
+        let buffers = state.assembler.assemble(&state.header, &mut ops);
+        let ids = start(state, buffers, slots, attempt);
         let (sequence, offset) = (state.sequence, state.current.end);
         let payload_at = offset + size.header.next_multiple_of(self.align as usize) as u32;
         let end = offset + size.total(self.align) as u32;
@@ -216,7 +216,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             next: None,
             replica_set,
             pending: replica_set,
-            begun: self.env.now(),
+            started: self.env.now(),
         };
         state.in_flight.push_back(record);
         state.current.end = end;
@@ -226,11 +226,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Ends the current segment with a *next* record and switches to the preallocated segment.
-    fn send_next<F: Future<Output = Done>>(
+    fn send_next<F: Future<Output = Completion>>(
         &self,
-        asked: Option<Queued>,
+        roll_request: Option<Queued>,
         slots: &mut Slots<F>,
-        attempt: &impl Fn(Attempt<C::Chunk>) -> F,
+        attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
     ) -> SmallVec<[SlotId; 4]> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
@@ -241,9 +241,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let header = self.header(state, 0);
         let crc = encode_header(&header, [Extent::Next(next.segment)].into_iter(), &mut state.header);
         let mut ops = state.batch();
-        ops.extend(asked);
-        let pieces = state.assembler.assemble(&state.header, &mut ops);
-        let ids = start(state, pieces, slots, attempt);
+        ops.extend(roll_request);
+        let buffers = state.assembler.assemble(&state.header, &mut ops);
+        let ids = start(state, buffers, slots, attempt);
         let (sequence, replica_set, end) = (state.sequence, state.healthy(), state.current.end + self.align);
         state.in_flight.push_back(InFlight {
             sequence,
@@ -255,7 +255,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             next: Some(next.segment),
             replica_set,
             pending: replica_set,
-            begun: self.env.now(),
+            started: self.env.now(),
         });
         state.current = next;
         state.sequence += 1;
@@ -278,19 +278,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 }
 
 /// Starts the appends of a record to all replicas that are not broken.
-fn start<K: Clone, F: Future<Output = Done>>(
+fn start<K: Clone, F: Future<Output = Completion>>(
     state: &State<K>,
-    pieces: Pieces,
+    buffers: RecordBuffers,
     slots: &mut Slots<F>,
-    attempt: &impl Fn(Attempt<K>) -> F,
+    attempt: &impl Fn(ReplicaAppend<K>) -> F,
 ) -> SmallVec<[SlotId; 4]> {
     let broken = state.broken;
     let healthy = state.current.replicas.iter().filter(|replica| !broken.contains(replica.replica_index));
     healthy
         .map(|replica| {
-            let (replica, pieces) = (replica.clone(), pieces.clone());
+            let (replica, buffers) = (replica.clone(), buffers.clone());
             let (sequence, offset) = (state.sequence, state.current.end);
-            let sent = attempt(Attempt { sequence, replica, offset, pieces });
+            let sent = attempt(ReplicaAppend { sequence, replica, offset, buffers });
             slots.insert(sent).ok().expect("there are slots for every replica")
         })
         .collect()
@@ -298,14 +298,14 @@ fn start<K: Clone, F: Future<Output = Done>>(
 
 /// Rejects the first queued operation for lack of space, together with the space-consuming ones directly
 /// after it.
-fn refuse<K>(state: &mut State<K>) -> Step {
-    let mut refused = state.batch();
-    refused.extend(state.queue.pop_front());
+fn reject<K>(state: &mut State<K>) -> Step {
+    let mut rejected = state.batch();
+    rejected.extend(state.queue.pop_front());
     let takes_space = |queued: &mut Queued| matches!(&queued.item, Item::Op(op) if op.takes_space());
     while let Some(next) = state.queue.pop_front_if(takes_space) {
-        refused.push(next);
+        rejected.push(next);
     }
-    Step::Refuse(refused)
+    Step::Reject(rejected)
 }
 
 /// Returns the extents of `op`. Data with holes yields one extent per run of blocks.

@@ -22,7 +22,7 @@ use super::writer::Shared;
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Keeps `timer` armed while a replica can time out, and marks timed-out replicas as broken.
-    pub fn watch<T: Future<Output = ()> + Unpin>(
+    pub fn detect_slow_replicas<T: Future<Output = ()> + Unpin>(
         &self,
         timer: &mut Option<T>,
         sleep: &impl Fn(Instant) -> T,
@@ -31,7 +31,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         loop {
             if timer.is_none() {
                 let Some(deadline) = self.earliest_deadline() else { return };
-                self.alarm.set(deadline.max(self.env.now()));
+                self.timer_deadline.set(deadline.max(self.env.now()));
                 *timer = Some(sleep(deadline));
             }
             let armed = timer.as_mut().expect("it was just armed");
@@ -39,18 +39,18 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 return;
             }
             *timer = None;
-            self.forgive(self.env.now().since(self.alarm.get()));
-            self.break_late();
+            self.restart_timeouts_after_pause(self.env.now().since(self.timer_deadline.get()));
+            self.mark_timed_out();
         }
     }
 
-    /// Restarts all append timeouts if the timer fired so late (`overslept`) that the node must have been
+    /// Restarts all append timeouts if the timer fired so late (`delay`) that the node must have been
     /// paused. The start of the pause is unknown, so the replicas may have had no time to respond before it
     /// either.
-    fn forgive(&self, overslept: Duration) {
-        if overslept > self.config.latency_floor / STEPS {
+    fn restart_timeouts_after_pause(&self, delay: Duration) {
+        if delay > self.config.latency_floor / STEPS {
             let now = self.env.now();
-            self.state.borrow_mut().in_flight.iter_mut().for_each(|record| record.begun = now);
+            self.state.borrow_mut().in_flight.iter_mut().for_each(|record| record.started = now);
         }
     }
 
@@ -64,38 +64,38 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let pending = state.in_flight.iter().flat_map(|record| {
             let replica_set = record.pending.and(healthy);
             replica_set.iter().map(|replica_index| {
-                record.begun.plus(self.bound(&state.latency[usize::from(replica_index)]))
+                record.started.plus(self.timeout(&state.latency[usize::from(replica_index)]))
             })
         });
         pending.min()
     }
 
     /// Marks the timed-out replicas as broken, unless all replicas have timed out.
-    fn break_late(&self) {
+    fn mark_timed_out(&self) {
         let now = self.env.now();
         let mut state = self.state.borrow_mut();
         let healthy = state.healthy();
-        let mut late = ReplicaSet::EMPTY;
+        let mut timed_out = ReplicaSet::EMPTY;
         for record in &state.in_flight {
             for replica_index in record.pending.and(healthy).iter() {
-                if now >= record.begun.plus(self.bound(&state.latency[usize::from(replica_index)])) {
-                    late = late.with(ReplicaSet::of(replica_index));
+                if now >= record.started.plus(self.timeout(&state.latency[usize::from(replica_index)])) {
+                    timed_out = timed_out.with(ReplicaSet::of(replica_index));
                 }
             }
         }
-        if late == healthy {
+        if timed_out == healthy {
             // Restart all timeouts, so that the first replica to respond survives.
-            state.in_flight.iter_mut().for_each(|record| record.begun = now);
+            state.in_flight.iter_mut().for_each(|record| record.started = now);
             return;
         }
-        for replica_index in late.iter() {
-            let bound = self.bound(&state.latency[usize::from(replica_index)]);
-            let error = StoreError::Disk(DiskError::Medium(format!("no answer within {bound:?}")));
-            state.break_shard(ReplicaError { replica_index, error });
+        for replica_index in timed_out.iter() {
+            let timeout = self.timeout(&state.latency[usize::from(replica_index)]);
+            let error = StoreError::Disk(DiskError::Medium(format!("no answer within {timeout:?}")));
+            state.mark_broken(ReplicaError { replica_index, error });
         }
     }
 
-    fn bound(&self, latency: &super::latency::Latency) -> Duration {
-        latency.bound(self.config.latency_multiple, self.config.latency_floor)
+    fn timeout(&self, latency: &super::latency::Latency) -> Duration {
+        latency.timeout(self.config.latency_multiple, self.config.latency_floor)
     }
 }

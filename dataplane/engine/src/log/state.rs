@@ -41,23 +41,23 @@ pub(super) struct InFlight {
     pub replica_set: ReplicaSet,
     pub pending: ReplicaSet,
     /// The time at which the record was sent.
-    pub begun: Instant,
+    pub started: Instant,
 }
 
 /// The current or a preallocated segment.
-pub(super) struct Open<K> {
+pub(super) struct OpenSegment<K> {
     pub segment: SegmentId,
     pub replicas: Replicas<K>,
     pub end: u32,
 }
 
-impl<K> Open<K> {
+impl<K> OpenSegment<K> {
     pub fn replica_set(&self) -> ReplicaSet {
         self.replicas.iter().map(|replica| replica.replica_index).collect()
     }
 }
 
-impl<K: Chunk> Open<K> {
+impl<K: Chunk> OpenSegment<K> {
     /// Returns the replicas whose devices have failed.
     pub fn failing(&self) -> ReplicaSet {
         let failing = self.replicas.iter().filter(|replica| replica.chunk.is_failing());
@@ -70,18 +70,18 @@ pub(super) enum Spare<K> {
     /// No segment exists or is being created: the last attempt failed.
     Missing,
     /// A segment is being created; holds the attempt number.
-    Making(u64),
-    Ready(Open<K>),
+    Creating(u64),
+    Ready(OpenSegment<K>),
 }
 
 pub(super) struct State<K> {
     pub queue: VecDeque<Queued>,
     pub in_flight: VecDeque<InFlight>,
-    pub current: Open<K>,
+    pub current: OpenSegment<K>,
     pub spare: Spare<K>,
     /// A segment on more stores than the current one, which the log is to switch to.
-    pub wider: Option<Open<K>>,
-    pub tries: u64,
+    pub wider: Option<OpenSegment<K>>,
+    pub preallocations: u64,
     /// True if the last attempt to create a segment found no space for data.
     pub full: bool,
     /// True if the last attempt found no space in the stores' reserve either.
@@ -94,12 +94,12 @@ pub(super) struct State<K> {
     pub applied: Position,
     /// The latched error. Once it is set, every operation fails.
     pub failed: Option<LogError>,
-    /// The failed or slow replicas (`broken`), and the error of the most recent one (`breakage`).
+    /// The failed or slow replicas (`broken`), and the error of the most recent one (`last_error`).
     pub broken: ReplicaSet,
-    pub breakage: Option<ReplicaError>,
+    pub last_error: Option<ReplicaError>,
     /// The number of unsealed segments before that of `applied`, and the tasks waiting for it to reach 0.
     pub unsealed: usize,
-    pub settlers: WaitList,
+    pub seal_waiters: WaitList,
     /// True if the driver should exit once it is idle.
     pub closed: bool,
     pub latency: [Latency; REPLICAS_MAX],
@@ -122,21 +122,21 @@ impl<K> State<K> {
 
     /// Returns true if the log must switch to a segment on other stores, to drop a broken replica or to add a
     /// returning one.
-    pub fn must_leave(&self) -> bool {
-        let leaves = !self.current.replica_set().and(self.broken).is_empty();
-        self.failed.is_none() && (leaves || self.wider.is_some())
+    pub fn must_reconfigure(&self) -> bool {
+        let has_broken = !self.current.replica_set().and(self.broken).is_empty();
+        self.failed.is_none() && (has_broken || self.wider.is_some())
     }
 
     /// Marks replica `failed.replica_index` as broken.
-    pub fn break_shard(&mut self, failed: ReplicaError) {
-        let wider = self.wider.as_ref().map_or(ReplicaSet::EMPTY, Open::replica_set);
+    pub fn mark_broken(&mut self, failed: ReplicaError) {
+        let wider = self.wider.as_ref().map_or(ReplicaSet::EMPTY, OpenSegment::replica_set);
         // Ignore errors from a replica that has already been dropped.
-        let has_part = self.current.replica_set().with(wider).contains(failed.replica_index);
+        let is_member = self.current.replica_set().with(wider).contains(failed.replica_index);
         // The last healthy replica never times out.
         let is_last = self.healthy().without(ReplicaSet::of(failed.replica_index)).is_empty();
-        if has_part && !(is_last && failed.error == timeout_error()) {
+        if is_member && !(is_last && failed.error == timeout_error()) {
             self.broken = self.broken.with(ReplicaSet::of(failed.replica_index));
-            self.breakage = Some(failed);
+            self.last_error = Some(failed);
         }
     }
 

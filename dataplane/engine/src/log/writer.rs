@@ -13,12 +13,12 @@ use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{Epoch, SegmentKind};
 use crate::segment::{REPLICAS_MAX, Replica, Segments};
 
-use super::assemble::{Assembler, Pieces};
+use super::assemble::{Assembler, RecordBuffers};
 use super::config::LogConfig;
 use super::coordinator::Coordinator;
 use super::op::{LogError, Op, Position, Sink};
 use super::recover::Recovered;
-use super::state::{Item, Open, Queued, Spare, State};
+use super::state::{Item, OpenSegment, Queued, Spare, State};
 
 /// The future of a log operation. Completes when the operation is durable on every replica and applied.
 /// Dropping it does not cancel the operation.
@@ -49,29 +49,29 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
     pub waiters: Rc<CallTable<Result<(), LogError>>>,
     driver: Cell<Option<Waker>>,
     /// The expiry time of the timer that detects slow replicas.
-    pub alarm: Cell<Instant>,
+    pub timer_deadline: Cell<Instant>,
 }
 
 /// An append to one replica.
-pub(super) struct Attempt<K> {
+pub(super) struct ReplicaAppend<K> {
     pub sequence: u64,
     pub replica: Replica<K>,
     pub offset: u32,
-    pub pieces: Pieces,
+    pub buffers: RecordBuffers,
 }
 
 /// A completed append to one replica.
-pub(super) struct Done {
+pub(super) struct Completion {
     pub sequence: u64,
     pub replica_index: u8,
-    pub begun: Instant,
+    pub started: Instant,
     pub result: Result<(), StoreError>,
 }
 
 /// The reason the driver leaves its main loop.
 enum Stop {
     /// The replica set must change.
-    Leave,
+    Reconfigure,
     /// The log is idle and its last handle has been dropped.
     Closed,
 }
@@ -103,12 +103,12 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         config: LogConfig,
         sink: S,
     ) -> Result<Self, LogError> {
-        let made = segments.create_some(false, SegmentKind::Log, epoch, segments.all()).await;
-        let (segment, replicas) = made.map_err(|failed| match failed.error {
+        let created = segments.create_some(false, SegmentKind::Log, epoch, segments.all()).await;
+        let (segment, replicas) = created.map_err(|failed| match failed.error {
             StoreError::Full => LogError::Full,
             _ => failed.into(),
         })?;
-        let open = Open { segment, replicas, end: 0 };
+        let open = OpenSegment { segment, replicas, end: 0 };
         let position = Position { segment, ..Position::origin(open.replica_set()) };
         Ok(Self::start(env, segments, coordinator, epoch, config, sink, open, position))
     }
@@ -125,7 +125,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         recovered: Recovered<C::Chunk>,
     ) -> Self {
         let Recovered { position, replicas } = recovered;
-        let open = Open { segment: position.segment, replicas, end: 0 };
+        let open = OpenSegment { segment: position.segment, replicas, end: 0 };
         Self::start(env, segments, coordinator, epoch, config, sink, open, position)
     }
 
@@ -141,7 +141,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         epoch: Epoch,
         config: LogConfig,
         sink: S,
-        open: Open<C::Chunk>,
+        open: OpenSegment<C::Chunk>,
         position: Position,
     ) -> Self {
         assert!((1..=1024).contains(&config.window), "a window of {} records", config.window);
@@ -154,7 +154,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             current: open,
             spare: Spare::Missing,
             wider: None,
-            tries: 0,
+            preallocations: 0,
             full: false,
             exhausted: false,
             sequence: position.sequence,
@@ -162,9 +162,9 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             applied: position,
             failed: None,
             broken: segments.all().without(position.replica_set),
-            breakage: None,
+            last_error: None,
             unsealed: 0,
-            settlers: WaitList::default(),
+            seal_waiters: WaitList::default(),
             closed: false,
             latency: Default::default(),
             assembler: Assembler::new(&env, align as usize, config.zero_copy_bytes_min),
@@ -184,9 +184,9 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             state: RefCell::new(state),
             waiters: Rc::default(),
             driver: Cell::default(),
-            alarm: Cell::default(),
+            timer_deadline: Cell::default(),
         });
-        shared.make_spare();
+        shared.preallocate();
         shared.env.spawn(drive(Rc::clone(&shared)));
         Self { handle: Rc::new(Handle(shared)) }
     }
@@ -199,8 +199,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// rejects all appends.
     pub fn append(&self, op: Op) -> Append {
         let shared = &self.handle.0;
-        let refused = (!shared.fits(&op)).then_some(LogError::Invalid);
-        shared.queue(Item::Op(op), refused)
+        let rejected = (!shared.fits(&op)).then_some(LogError::Invalid);
+        shared.queue(Item::Op(op), rejected)
     }
 
     /// Starts a new segment: nothing appended after this call goes into the current one. Completes when the
@@ -210,10 +210,10 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// As [`Self::append`].
     pub fn roll(&self) -> impl Future<Output = Result<(), LogError>> + use<E, C, S> {
         let rolled = self.handle.0.queue(Item::Roll, None);
-        let settled = self.sealed_position();
+        let sealed = self.sealed_position();
         async move {
             rolled.await?;
-            settled.await.map(|_| ())
+            sealed.await.map(|_| ())
         }
     }
 
@@ -237,7 +237,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
                 Some(failed) => Poll::Ready(Err(failed.clone())),
                 None if state.unsealed == 0 => Poll::Ready(Ok(state.applied)),
                 None => {
-                    state.settlers.register(cx.waker());
+                    state.seal_waiters.register(cx.waker());
                     Poll::Pending
                 }
             }
@@ -269,11 +269,11 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
 }
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    fn queue(&self, item: Item, refused: Option<LogError>) -> Append {
+    fn queue(&self, item: Item, rejected: Option<LogError>) -> Append {
         let mut state = self.state.borrow_mut();
         let append = self.waiters.call();
         let waiter = append.id();
-        match state.failed.clone().or(refused) {
+        match state.failed.clone().or(rejected) {
             Some(error) => self.complete(waiter, Err(error)),
             None => state.queue.push_back(Queued { item, waiter }),
         }
@@ -300,9 +300,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.driver.set(Some(waker.unwrap_or_else(|| cx.waker().clone())));
     }
 
-    /// Completes the operations in `ended` with `result`, in order.
-    pub fn end(&self, ended: &mut Vec<Queued>, result: &Result<(), LogError>) {
-        for queued in ended.drain(..) {
+    /// Completes the operations in `ops` with `result`, in order.
+    pub fn complete_all(&self, ops: &mut Vec<Queued>, result: &Result<(), LogError>) {
+        for queued in ops.drain(..) {
             self.complete(queued.waiter, result.clone());
         }
     }
@@ -313,36 +313,36 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let error = state.failed.get_or_insert(error).clone();
         let records = std::mem::take(&mut state.in_flight);
         let queue = std::mem::take(&mut state.queue);
-        let settlers = std::mem::take(&mut state.settlers);
+        let seal_waiters = std::mem::take(&mut state.seal_waiters);
         drop(state);
         for mut record in records {
-            self.end(&mut record.ops, &Err(error.clone()));
+            self.complete_all(&mut record.ops, &Err(error.clone()));
         }
-        self.end(&mut queue.into(), &Err(error));
-        settlers.notify();
+        self.complete_all(&mut queue.into(), &Err(error));
+        seal_waiters.notify();
         self.wake();
     }
 
     /// Polls the driver: reaps completions, applies durable records and sends new ones until it makes no more
     /// progress.
-    fn turn<F: Future<Output = Done>, T: Future<Output = ()> + Unpin>(
+    fn poll_driver<F: Future<Output = Completion>, T: Future<Output = ()> + Unpin>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
-        attempt: &impl Fn(Attempt<C::Chunk>) -> F,
+        attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
         timer: &mut Option<T>,
         sleep: &impl Fn(Instant) -> T,
         cx: &mut Context<'_>,
     ) -> Poll<Stop> {
         self.register(cx);
         loop {
-            let mut moved = self.take_ended(slots, cx);
-            self.watch(timer, sleep, cx);
-            if self.state.borrow().must_leave() {
-                return Poll::Ready(Stop::Leave);
+            let mut progressed = self.reap_completions(slots, cx);
+            self.detect_slow_replicas(timer, sleep, cx);
+            if self.state.borrow().must_reconfigure() {
+                return Poll::Ready(Stop::Reconfigure);
             }
-            moved |= self.apply();
-            moved |= self.send(slots, attempt, cx);
-            if !moved {
+            progressed |= self.apply();
+            progressed |= self.send(slots, attempt, cx);
+            if !progressed {
                 break;
             }
         }
@@ -352,10 +352,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Reaps completed appends. Returns true if there were any.
-    pub fn take_ended<F: Future<Output = Done>>(&self, slots: &mut Slots<F>, cx: &mut Context<'_>) -> bool {
+    pub fn reap_completions<F: Future<Output = Completion>>(
+        &self,
+        slots: &mut Slots<F>,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let mut any = false;
         while let Poll::Ready(Some((_, done))) = slots.poll_next(cx) {
-            self.ended(done);
+            self.on_completion(done);
             any = true;
         }
         any
@@ -371,20 +375,21 @@ fn slots_max(window: usize) -> usize {
 async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
     let mut slots = Slots::new(slots_max(shared.config.window));
     let (env, epoch) = (shared.env.clone(), shared.epoch);
-    let attempt = move |attempt: Attempt<C::Chunk>| {
-        let begun = env.now();
+    let attempt = move |attempt: ReplicaAppend<C::Chunk>| {
+        let started = env.now();
         async move {
-            let Attempt { sequence, replica: Replica { replica_index, chunk }, offset, pieces } = attempt;
-            let append = chunk.append(epoch, offset, &pieces);
-            Done { sequence, replica_index, begun, result: append.await }
+            let ReplicaAppend { sequence, replica: Replica { replica_index, chunk }, offset, buffers } =
+                attempt;
+            let append = chunk.append(epoch, offset, &buffers);
+            Completion { sequence, replica_index, started, result: append.await }
         }
     };
     let (clock, mut timer) = (shared.env.clone(), None);
     let sleep = |until| clock.sleep_until(until);
     loop {
-        match poll_fn(|cx| shared.turn(&mut slots, &attempt, &mut timer, &sleep, cx)).await {
+        match poll_fn(|cx| shared.poll_driver(&mut slots, &attempt, &mut timer, &sleep, cx)).await {
             Stop::Closed => return,
-            Stop::Leave => shared.leave_behind(&mut slots, &mut timer, &sleep).await,
+            Stop::Reconfigure => shared.reconfigure(&mut slots, &mut timer, &sleep).await,
         }
     }
 }

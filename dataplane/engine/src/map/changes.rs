@@ -17,7 +17,7 @@ pub struct Changes(Vec<Change>);
 
 impl Changes {
     /// Memory per change, in bytes.
-    pub const EACH_BYTES: usize = size_of::<Change>();
+    pub const CHANGE_BYTES: usize = size_of::<Change>();
 
     /// Returns the number of changes.
     #[must_use]
@@ -28,7 +28,7 @@ impl Changes {
     /// Returns the memory used by the changes, in bytes.
     #[must_use]
     pub const fn bytes(&self) -> usize {
-        self.0.capacity() * Self::EACH_BYTES
+        self.0.capacity() * Self::CHANGE_BYTES
     }
 
     /// Returns the last entry written at index `at`, if any.
@@ -44,17 +44,17 @@ impl Changes {
         match self.0.iter_mut().find(|change| change.range().contains(&at)) {
             Some(change) if change.count == 1 => return std::mem::replace(&mut change.entry, entry),
             // A run of several blocks is a hole, so there is no entry to return.
-            Some(_) => self.make_way(at, at + 1, |_| {}),
+            Some(_) => self.remove_range(at, at + 1, |_| {}),
             None => {}
         }
         self.0.push(Change { first: at as u16, count: 1, entry });
         Entry::EMPTY
     }
 
-    /// Sets `count` blocks starting at `first` to `hole`. Calls `gone` with each non-hole entry that this
+    /// Sets `count` blocks starting at `first` to `hole`. Calls `on_replaced` with each non-hole entry that this
     /// replaces.
-    pub fn clear(&mut self, first: usize, count: usize, hole: Entry, gone: impl FnMut(Entry)) {
-        self.make_way(first, first + count, gone);
+    pub fn clear(&mut self, first: usize, count: usize, hole: Entry, on_replaced: impl FnMut(Entry)) {
+        self.remove_range(first, first + count, on_replaced);
         self.0.push(Change { first: first as u16, count: count as u16, entry: hole });
     }
 
@@ -64,7 +64,7 @@ impl Changes {
     }
 
     /// Removes the range `first..end` from all changes.
-    fn make_way(&mut self, first: usize, end: usize, mut gone: impl FnMut(Entry)) {
+    fn remove_range(&mut self, first: usize, end: usize, mut on_replaced: impl FnMut(Entry)) {
         let mut rest = None;
         self.0.retain_mut(|change| {
             let old = change.range();
@@ -72,16 +72,16 @@ impl Changes {
                 return true;
             }
             if !change.entry.is_empty() {
-                gone(change.entry);
+                on_replaced(change.entry);
             }
             let before = Change::of(old.start, first, change.entry);
-            let behind = Change::of(end, old.end, change.entry);
-            match (before, behind) {
-                (Some(before), behind) => {
+            let after = Change::of(end, old.end, change.entry);
+            match (before, after) {
+                (Some(before), after) => {
                     *change = before;
-                    rest = rest.or(behind);
+                    rest = rest.or(after);
                 }
-                (None, Some(behind)) => *change = behind,
+                (None, Some(after)) => *change = after,
                 (None, None) => return false,
             }
             true

@@ -213,7 +213,7 @@ impl Node {
 
     /// Marks the node dirty and returns it for modification. If it is shared, first replaces `this` with a
     /// copy.
-    pub fn own(this: &mut Rc<Self>, birth: u32, generation: u64) -> &mut Self {
+    pub fn make_mut(this: &mut Rc<Self>, birth: u32, generation: u64) -> &mut Self {
         if Rc::strong_count(this) != 1 {
             *this = Rc::new(Self::fork(this));
         }
@@ -234,13 +234,13 @@ impl Leaf {
 
     /// Creates a fully merged leaf from `entries`.
     #[must_use]
-    pub fn whole(entries: Box<[Entry]>) -> Self {
+    pub fn merged(entries: Box<[Entry]>) -> Self {
         Self { full: Some(entries), changes: Changes::default(), base: Base::Empty }
     }
 
     fn fork(&self, this: &Rc<Node>) -> Self {
         match (&self.full, this.is_dirty()) {
-            (Some(entries), _) => Self::whole(entries.clone()),
+            (Some(entries), _) => Self::merged(entries.clone()),
             // Refer to the dirty version, so that the entries it replaces are counted only once, at its
             // merge.
             (None, true) => Self::over(Base::Earlier(Rc::clone(this))),
@@ -291,13 +291,13 @@ impl Leaf {
     }
 
     /// Evicts the base from memory, keeping the changes and the base's page address. An earlier version is
-    /// replaced by its page only if `may` allows reading that back. Returns true if no full entry array
+    /// replaced by its page only if `is_readable` allows reading that back. Returns true if no full entry array
     /// remains.
-    pub fn forget_base(&mut self, may: &impl Fn(Entry) -> bool) -> bool {
+    pub fn evict_base(&mut self, is_readable: &impl Fn(Entry) -> bool) -> bool {
         if let Base::Earlier(node) = &self.base {
-            match node.saved().filter(|page| !page.is_empty() && may(*page)) {
+            match node.saved().filter(|page| !page.is_empty() && is_readable(*page)) {
                 Some(page) => self.base = Base::Stored(page),
-                None => return node.leaf().borrow_mut().forget_base(may),
+                None => return node.leaf().borrow_mut().evict_base(is_readable),
             }
         }
         if let Base::Cached(page, _) = &self.base {

@@ -16,11 +16,11 @@ const BLOCKS: u64 = 200;
 enum Step {
     Write(u64),
     Unmap(u64),
-    Keep,
+    Snapshot,
     Checkpoint,
     Unload(u64),
     Read(u64),
-    Crowd(bool),
+    MemoryPressure(bool),
     /// Clears a range of blocks, truncated to one leaf.
     Clear(u64, usize),
 }
@@ -29,29 +29,29 @@ fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (0..BLOCKS).prop_map(Step::Write),
         2 => (0..BLOCKS).prop_map(Step::Unmap),
-        1 => Just(Step::Keep),
+        1 => Just(Step::Snapshot),
         1 => Just(Step::Checkpoint),
         2 => (0..BLOCKS).prop_map(Step::Unload),
         4 => (0..BLOCKS).prop_map(Step::Read),
-        1 => any::<bool>().prop_map(Step::Crowd),
+        1 => any::<bool>().prop_map(Step::MemoryPressure),
         3 => (0..BLOCKS, 2..20_usize).prop_map(|(first, count)| Step::Clear(first, count)),
     ]
 }
 
 /// A simulated disk of pages, and the space accounting.
 #[derive(Default)]
-struct World {
+struct Model {
     pages: Vec<Vec<u8>>,
     next_block: u32,
     released: BTreeMap<u32, u32>,
     mapped: i64,
-    is_crowded: bool,
+    is_under_pressure: bool,
     /// The dirty bytes that the trees estimated, and the bytes actually saved.
     unsaved_bytes: u64,
     saved_bytes: u64,
 }
 
-impl MapAccounting for World {
+impl MapAccounting for Model {
     fn replaced(&mut self, old: Entry, new: Entry, _generation: u64) {
         self.mapped += i64::from(!new.is_empty()) - i64::from(!old.is_empty());
         if !old.is_empty() {
@@ -68,11 +68,11 @@ impl MapAccounting for World {
     fn leaf_in_memory(&mut self, _block: u64) {}
 
     fn should_evict(&self, _page: Entry) -> bool {
-        self.is_crowded
+        self.is_under_pressure
     }
 }
 
-impl World {
+impl Model {
     fn block(&mut self, birth: u32) -> Entry {
         self.next_block += 1;
         Entry::new(Address { segment: SegmentId(1), position: 0 }, 64, self.next_block, birth)
@@ -104,8 +104,8 @@ impl World {
                 Err(missing) => missing,
             };
             // The failed call dirtied the nodes on the path without reporting their bytes.
-            let on_the_way = u64::from(tree.level() - missing.level);
-            self.unsaved_bytes += on_the_way * (map_page::page_bytes_max(tree.shape().fanout()) as u64 + 64);
+            let path_nodes = u64::from(tree.level() - missing.level);
+            self.unsaved_bytes += path_nodes * (map_page::page_bytes_max(tree.shape().fanout()) as u64 + 64);
             let bytes = self.page(missing.page);
             tree.install(missing, &bytes, self).unwrap();
         }
@@ -147,10 +147,10 @@ proptest! {
     #[test]
     fn a_tree_is_a_map_and_its_versions_stay(bits in 1u32..5, steps in proptest::collection::vec(step(), 1..250)) {
         let shape = Shape::new(bits).unwrap();
-        let mut world = World::default();
+        let mut world = Model::default();
         let mut tree = Tree::new(shape, BLOCKS, Entry::EMPTY);
         let mut model = BTreeMap::new();
-        let mut kept: Vec<(Tree, BTreeMap<u64, Entry>)> = Vec::new();
+        let mut snapshots: Vec<(Tree, BTreeMap<u64, Entry>)> = Vec::new();
         let mut released: BTreeMap<u32, u32> = BTreeMap::new();
         let mut generation = 1;
         for step in steps {
@@ -168,15 +168,15 @@ proptest! {
                         *released.entry(old.crc()).or_default() += 1;
                     }
                 }
-                Step::Keep => kept.push((tree.clone(), model.clone())),
+                Step::Snapshot => snapshots.push((tree.clone(), model.clone())),
                 Step::Checkpoint => {
                     let frozen = tree.clone();
                     generation += 1;
-                    for (version, _) in &kept {
+                    for (version, _) in &snapshots {
                         world.save(version);
                     }
                     world.save(&frozen);
-                    for (version, _) in &mut kept {
+                    for (version, _) in &mut snapshots {
                         version.unload();
                     }
                     let (saved, unsaved) = (world.saved_bytes, world.unsaved_bytes);
@@ -188,7 +188,7 @@ proptest! {
                 Step::Unload(block) => {
                     tree.unload_leaf(block, |_| true);
                 }
-                Step::Crowd(is_crowded) => world.is_crowded = is_crowded,
+                Step::MemoryPressure(is_under_pressure) => world.is_under_pressure = is_under_pressure,
                 Step::Clear(first, count) => {
                     let count = count.min(shape.fanout() - shape.index(0, first));
                     let holes = std::iter::repeat_n(Entry::hole(1), count);
@@ -203,8 +203,8 @@ proptest! {
                 }
             }
         }
-        kept.push((tree, model));
-        for (mut version, model) in kept {
+        snapshots.push((tree, model));
+        for (mut version, model) in snapshots {
             for block in 0..BLOCKS {
                 let found = world.find(&mut version, block);
                 let (mapped, end) = version.extent(block).expect("its path is in memory");

@@ -61,10 +61,10 @@ impl Shape {
 }
 
 /// A leaf whose base is in memory is merged once it has `fanout / CHANGES_PART` changes.
-const CHANGES_PART: usize = 8;
+const MERGE_DIVISOR: usize = 8;
 
 /// Size of an entry with its index in a sparse page, in bytes.
-const EACH_BYTES: usize = ENTRY_BYTES + 2;
+const SPARSE_ENTRY_BYTES: usize = ENTRY_BYTES + 2;
 
 /// A page that must be loaded before an operation can continue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -149,7 +149,7 @@ impl Tree {
             let mut children = empty_children(self.shape);
             children[0] = old;
             let mut node = Rc::new(Node::changed(Entry::EMPTY, Body::Inner(RefCell::new(children))));
-            Node::own(&mut node, birth, generation);
+            Node::make_mut(&mut node, birth, generation);
             self.root = Slot::Loaded(node);
         }
     }
@@ -189,16 +189,16 @@ impl Tree {
         &mut self,
         missing: Missing,
         bytes: &[u8],
-        counts: &mut impl MapAccounting,
+        accounting: &mut impl MapAccounting,
     ) -> Result<(), NotAPage> {
         let entries = map_page::decode(bytes, self.shape.fanout()).ok_or(NotAPage)?;
         let level = self.level;
         if level == missing.level {
             match &self.root {
                 Slot::Stored(page) if *page == missing.page => {
-                    self.root = Slot::Loaded(Rc::new(load(missing, entries, counts)));
+                    self.root = Slot::Loaded(Rc::new(load(missing, entries, accounting)));
                 }
-                Slot::Loaded(node) if level == 0 => cache(node, missing, entries, counts),
+                Slot::Loaded(node) if level == 0 => cache(node, missing, entries, accounting),
                 _ => {}
             }
             return Ok(());
@@ -208,9 +208,9 @@ impl Tree {
         let slot = &mut children[self.shape.index(missing.level + 1, missing.block)];
         match slot {
             Slot::Stored(page) if *page == missing.page => {
-                *slot = Slot::Loaded(Rc::new(load(missing, entries, counts)));
+                *slot = Slot::Loaded(Rc::new(load(missing, entries, accounting)));
             }
-            Slot::Loaded(leaf) if missing.level == 0 => cache(leaf, missing, entries, counts),
+            Slot::Loaded(leaf) if missing.level == 0 => cache(leaf, missing, entries, accounting),
             _ => {}
         }
         Ok(())
@@ -227,7 +227,7 @@ impl Tree {
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
         birth: u32,
         generation: u64,
-        counts: &mut impl MapAccounting,
+        accounting: &mut impl MapAccounting,
     ) -> Result<u64, Missing> {
         debug_assert!(self.shape.index(0, block) + entries.len() <= self.shape.fanout(), "a leaf at a time");
         if entries.clone().all(Entry::is_empty) && self.is_empty_at(block) {
@@ -235,41 +235,44 @@ impl Tree {
         }
         let shape = self.shape;
         let filled = entries.clone().filter(|entry| !entry.is_empty()).count();
-        let mut more = filled * EACH_BYTES;
+        let mut added_bytes = filled * SPARSE_ENTRY_BYTES;
         let mut level = self.level;
         let mut slot = &mut self.root;
         while level > 0 {
-            more += new_page_bytes(slot, shape);
-            let node =
-                own_inner(slot, shape, birth, generation).map_err(|page| Missing { level, block, page })?;
+            added_bytes += new_page_bytes(slot, shape);
+            let node = make_inner_mut(slot, shape, birth, generation).map_err(|page| Missing {
+                level,
+                block,
+                page,
+            })?;
             let Body::Inner(children) = &mut node.body else {
                 unreachable!("levels above 0 are inner nodes")
             };
             slot = &mut children.get_mut()[shape.index(level, block)];
             level -= 1;
         }
-        more += new_page_bytes(slot, shape);
-        if let Some(page) = slot.saved().filter(|page| !page.is_empty() && counts.should_evict(*page)) {
+        added_bytes += new_page_bytes(slot, shape);
+        if let Some(page) = slot.saved().filter(|page| !page.is_empty() && accounting.should_evict(*page)) {
             *slot = Slot::Stored(page);
         }
-        let node = own_leaf(slot, birth, generation);
+        let node = make_leaf_mut(slot, birth, generation);
         let Body::Leaf(leaf) = &mut node.body else { unreachable!("level 0 is a leaf") };
         let leaf = leaf.get_mut();
         let first = shape.index(0, block);
         if let Some(all) = &mut leaf.full {
             for (old, new) in all[first..].iter_mut().zip(entries) {
-                counts.replaced(std::mem::replace(old, new), new, generation);
+                accounting.replaced(std::mem::replace(old, new), new, generation);
             }
         } else {
-            change(leaf, first, entries, generation, counts);
+            change(leaf, first, entries, generation, accounting);
         }
-        if leaf.full.is_none() && leaf.changes.count() * CHANGES_PART >= shape.fanout() {
-            merge_in_memory(leaf, shape, generation, counts);
+        if leaf.full.is_none() && leaf.changes.count() * MERGE_DIVISOR >= shape.fanout() {
+            merge_in_memory(leaf, shape, generation, accounting);
             if leaf.full.is_some() {
-                list(node, block, counts);
+                list(node, block, accounting);
             }
         }
-        Ok(more as u64)
+        Ok(added_bytes as u64)
     }
 
     /// Returns whether `block` is mapped, and the end of the run of blocks known to have the same state. The
@@ -365,14 +368,14 @@ impl Tree {
     }
 
     /// Evicts the leaf of `block`, except for its unsaved changes, if it was not accessed since the last call
-    /// and `may` allows reading its page back. Returns true if the leaf stays in memory.
-    pub fn unload_leaf(&mut self, block: u64, may: impl Fn(Entry) -> bool) -> bool {
+    /// and `is_readable` allows reading its page back. Returns true if the leaf stays in memory.
+    pub fn unload_leaf(&mut self, block: u64, is_readable: impl Fn(Entry) -> bool) -> bool {
         if self.level == 0 {
-            return unload(&mut self.root, may);
+            return unload(&mut self.root, is_readable);
         }
         let Some(parent) = self.node_at(1, block) else { return false };
         let mut children = parent.children().borrow_mut();
-        unload(&mut children[self.shape.index(1, block)], may)
+        unload(&mut children[self.shape.index(1, block)], is_readable)
     }
 
     /// Replaces the leaf of `block` with a reference to its page, if it is clean and not the root. It then
@@ -413,39 +416,39 @@ fn empty_children(shape: Shape) -> Box<[Slot]> {
     (0..shape.fanout()).map(|_| Slot::Empty).collect()
 }
 
-fn load(missing: Missing, entries: Box<[Entry]>, counts: &mut impl MapAccounting) -> Node {
+fn load(missing: Missing, entries: Box<[Entry]>, accounting: &mut impl MapAccounting) -> Node {
     if missing.level > 0 {
         let children = entries.iter().map(|entry| Slot::of(*entry)).collect();
         return Node::loaded(missing.page, Body::Inner(RefCell::new(children)));
     }
-    let leaf = Node::loaded(missing.page, Body::Leaf(RefCell::new(Leaf::whole(entries))));
-    list(&leaf, missing.block, counts);
+    let leaf = Node::loaded(missing.page, Body::Leaf(RefCell::new(Leaf::merged(entries))));
+    list(&leaf, missing.block, accounting);
     leaf
 }
 
 /// Caches the base of `leaf` for readers.
-fn cache(leaf: &Node, missing: Missing, entries: Box<[Entry]>, counts: &mut impl MapAccounting) {
+fn cache(leaf: &Node, missing: Missing, entries: Box<[Entry]>, accounting: &mut impl MapAccounting) {
     if leaf.leaf().borrow_mut().cache(missing.page, entries) {
         leaf.used.set(true);
-        list(leaf, missing.block, counts);
+        list(leaf, missing.block, accounting);
     }
 }
 
-fn list(leaf: &Node, block: u64, counts: &mut impl MapAccounting) {
+fn list(leaf: &Node, block: u64, accounting: &mut impl MapAccounting) {
     if leaf.list() {
-        counts.leaf_in_memory(block);
+        accounting.leaf_in_memory(block);
     }
 }
 
 /// See [`Tree::unload_leaf`].
-fn unload(slot: &mut Slot, may: impl Fn(Entry) -> bool) -> bool {
+fn unload(slot: &mut Slot, is_readable: impl Fn(Entry) -> bool) -> bool {
     let Slot::Loaded(leaf) = slot else { return false };
-    let page = leaf.saved().filter(|page| Rc::strong_count(leaf) == 1 && may(*page));
-    let is_whole = leaf.leaf().borrow().full.is_some();
-    if (page.is_none() && is_whole) || leaf.used.replace(false) {
+    let page = leaf.saved().filter(|page| Rc::strong_count(leaf) == 1 && is_readable(*page));
+    let is_merged = leaf.leaf().borrow().full.is_some();
+    if (page.is_none() && is_merged) || leaf.used.replace(false) {
         return true;
     }
-    if page.is_none() && !leaf.leaf().borrow_mut().forget_base(&may) {
+    if page.is_none() && !leaf.leaf().borrow_mut().evict_base(&is_readable) {
         return true;
     }
     leaf.unlist();
@@ -456,13 +459,13 @@ fn unload(slot: &mut Slot, may: impl Fn(Entry) -> bool) -> bool {
 }
 
 /// Returns the inner node in `slot` for modification, or the page to load first.
-fn own_inner(slot: &mut Slot, shape: Shape, birth: u32, generation: u64) -> Result<&mut Node, Entry> {
+fn make_inner_mut(slot: &mut Slot, shape: Shape, birth: u32, generation: u64) -> Result<&mut Node, Entry> {
     if matches!(slot, Slot::Empty) {
         let body = Body::Inner(RefCell::new(empty_children(shape)));
         *slot = Slot::Loaded(Rc::new(Node::changed(Entry::EMPTY, body)));
     }
     match slot {
-        Slot::Loaded(node) => Ok(Node::own(node, birth, generation)),
+        Slot::Loaded(node) => Ok(Node::make_mut(node, birth, generation)),
         Slot::Stored(page) => Err(*page),
         Slot::Empty => unreachable!("filled above"),
     }
@@ -483,15 +486,15 @@ fn new_page_bytes(slot: &Slot, shape: Shape) -> usize {
     (usize::from(before.granules()) + 2) * GRANULE_BYTES
 }
 
-fn own_leaf(slot: &mut Slot, birth: u32, generation: u64) -> &mut Node {
+fn make_leaf_mut(slot: &mut Slot, birth: u32, generation: u64) -> &mut Node {
     let (page, base) = match slot {
         Slot::Empty => (Entry::EMPTY, Base::Empty),
         Slot::Stored(page) => (*page, Base::Stored(*page)),
-        Slot::Loaded(node) => return Node::own(node, birth, generation),
+        Slot::Loaded(node) => return Node::make_mut(node, birth, generation),
     };
     *slot = Slot::Loaded(Rc::new(Node::changed(page, Body::Leaf(RefCell::new(Leaf::over(base))))));
     let Slot::Loaded(node) = slot else { unreachable!("just made") };
-    Node::own(node, birth, generation)
+    Node::make_mut(node, birth, generation)
 }
 
 /// Returns the hole if all `entries` are the same hole.
@@ -507,25 +510,25 @@ fn change(
     first: usize,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
     generation: u64,
-    counts: &mut impl MapAccounting,
+    accounting: &mut impl MapAccounting,
 ) {
-    let over_nothing = matches!(leaf.base, Base::Empty);
-    let mut give_way = |old: Entry, new: Entry| {
-        if over_nothing {
-            counts.replaced(old, new, generation);
+    let has_empty_base = matches!(leaf.base, Base::Empty);
+    let mut account = |old: Entry, new: Entry| {
+        if has_empty_base {
+            accounting.replaced(old, new, generation);
         } else if !old.is_empty() {
-            counts.dropped(old, generation);
+            accounting.dropped(old, generation);
         }
     };
     if let Some(hole) = hole_of(&entries) {
-        leaf.changes.clear(first, entries.len(), hole, |old| give_way(old, hole));
+        leaf.changes.clear(first, entries.len(), hole, |old| account(old, hole));
     } else {
-        (first..).zip(entries).for_each(|(at, new)| give_way(leaf.changes.write(at, new), new));
+        (first..).zip(entries).for_each(|(at, new)| account(leaf.changes.write(at, new), new));
     }
 }
 
 /// Merges a leaf if that requires no page from disk.
-fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, counts: &mut impl MapAccounting) {
+fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, accounting: &mut impl MapAccounting) {
     let below = match &leaf.base {
         Base::Empty => Some(vec![Entry::EMPTY; shape.fanout()].into_boxed_slice()),
         Base::Stored(_) => None,
@@ -533,19 +536,24 @@ fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, counts: &mut 
         Base::Earlier(node) => node.leaf().borrow().full.clone(),
     };
     if let Some(entries) = below {
-        merge_over(leaf, entries, generation, counts);
+        merge_over(leaf, entries, generation, accounting);
     }
 }
 
-fn merge_over(leaf: &mut Leaf, mut entries: Box<[Entry]>, generation: u64, counts: &mut impl MapAccounting) {
+fn merge_over(
+    leaf: &mut Leaf,
+    mut entries: Box<[Entry]>,
+    generation: u64,
+    accounting: &mut impl MapAccounting,
+) {
     let counted = matches!(leaf.base, Base::Empty);
     for (at, new) in leaf.changes.all() {
         let old = std::mem::replace(&mut entries[at], new);
         if !counted {
-            counts.replaced(old, new, generation);
+            accounting.replaced(old, new, generation);
         }
     }
-    *leaf = Leaf::whole(entries);
+    *leaf = Leaf::merged(entries);
 }
 
 /// Merges `node` after merging its earlier versions. `lowest` optionally supplies the oldest version's base
@@ -554,7 +562,7 @@ fn merge(
     node: &Rc<Node>,
     fanout: usize,
     lowest: &mut Option<(Entry, Box<[Entry]>)>,
-    counts: &mut impl MapAccounting,
+    accounting: &mut impl MapAccounting,
 ) {
     let mut leaf = node.leaf().borrow_mut();
     if leaf.full.is_some() {
@@ -568,14 +576,14 @@ fn merge(
         Base::Cached(_, cached) => cached.clone(),
         Base::Empty => vec![Entry::EMPTY; fanout].into_boxed_slice(),
         Base::Earlier(earlier) => {
-            merge(earlier, fanout, lowest, counts);
+            merge(earlier, fanout, lowest, accounting);
             match &earlier.leaf().borrow().full {
                 Some(entries) => entries.clone(),
                 None => return,
             }
         }
     };
-    merge_over(&mut leaf, below, node.generation(), counts);
+    merge_over(&mut leaf, below, node.generation(), accounting);
 }
 
 impl Tree {
@@ -587,13 +595,13 @@ impl Tree {
         &self,
         node: &Rc<Node>,
         block: u64,
-        counts: &mut impl MapAccounting,
+        accounting: &mut impl MapAccounting,
     ) -> Result<(), Missing> {
         let page = lowest_page(node);
         match page {
             Some(page) if node.leaf().borrow().full.is_none() => Err(Missing { level: 0, block, page }),
             _ => {
-                merge(node, self.shape.fanout(), &mut None, counts);
+                merge(node, self.shape.fanout(), &mut None, accounting);
                 Ok(())
             }
         }
@@ -622,9 +630,9 @@ pub fn merge_with(
     shape: Shape,
     page: Entry,
     bytes: &[u8],
-    counts: &mut impl MapAccounting,
+    accounting: &mut impl MapAccounting,
 ) -> Result<(), NotAPage> {
     let entries = map_page::decode(bytes, shape.fanout()).ok_or(NotAPage)?;
-    merge(node, shape.fanout(), &mut Some((page, entries)), counts);
+    merge(node, shape.fanout(), &mut Some((page, entries)), accounting);
     Ok(())
 }

@@ -42,7 +42,7 @@ enum Either<A, B> {
 }
 
 impl<A: Future, B: Future<Output = A::Output>> Either<A, B> {
-    async fn end(self) -> A::Output {
+    async fn resolve(self) -> A::Output {
         match self {
             Self::Local(future) => future.await,
             Self::Remote(future) => future.await,
@@ -56,7 +56,7 @@ macro_rules! clones {
             fn clone(&self) -> Self {
                 match self {
                     Self::Local(it) => Self::Local(it.clone()),
-                    Self::Remote(it, near) => Self::Remote(it.clone(), near.clone()),
+                    Self::Remote(it, read_handles) => Self::Remote(it.clone(), read_handles.clone()),
                 }
             }
         }
@@ -72,7 +72,7 @@ macro_rules! begin {
             Self::Local($it) => Either::Local($operation),
             Self::Remote($it, _) => Either::Remote($operation),
         }
-        .end()
+        .resolve()
     };
 }
 
@@ -81,35 +81,37 @@ macro_rules! make {
     ($self:expr, $it:ident => $operation:expr) => {
         match $self {
             Self::Local($it) => {
-                let made = $operation;
-                Either::Local(async move { made.await.map(AnyChunk::Local) })
+                let created = $operation;
+                Either::Local(async move { created.await.map(AnyChunk::Local) })
             }
-            Self::Remote($it, near) => {
-                let (made, near) = ($operation, near.clone());
-                Either::Remote(async move { made.await.map(|chunk| AnyChunk::Remote(chunk, near)) })
+            Self::Remote($it, read_handles) => {
+                let (created, read_handles) = ($operation, read_handles.clone());
+                Either::Remote(
+                    async move { created.await.map(|chunk| AnyChunk::Remote(chunk, read_handles)) },
+                )
             }
         }
-        .end()
+        .resolve()
     };
 }
 
 impl<E: Env, D: Disk> AnyPool<E, D> {
-    /// Returns one store per replica for a lane that is about to be created or opened. If `copies` is `None`,
+    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is `None`,
     /// the replica count is inferred from the lane's chunks.
-    pub async fn enter(&self, lane: LaneId, copies: Option<usize>) -> Vec<AnyStore<E, D>> {
+    pub async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<AnyStore<E, D>> {
         match self {
             Self::Local(pool) => {
-                let copies = copies.unwrap_or_else(|| pool.replica_count(lane));
-                ReplicaStore::all(pool, copies).into_iter().map(AnyStore::Local).collect()
+                let replicas = replicas.unwrap_or_else(|| pool.replica_count(lane));
+                ReplicaStore::all(pool, replicas).into_iter().map(AnyStore::Local).collect()
             }
-            Self::Remote(pool, near) => {
-                let stores = pool.enter(lane, copies).await.into_iter();
-                stores.map(|store| AnyStore::Remote(store, near.clone())).collect()
+            Self::Remote(pool, read_handles) => {
+                let stores = pool.register_lane(lane, replicas).await.into_iter();
+                stores.map(|store| AnyStore::Remote(store, read_handles.clone())).collect()
             }
         }
     }
 
-    /// Deletes the chunks of `key` that are shadowed by sealed chunks on other stores. The group must have
+    /// Deletes the chunks of lane `key` that are shadowed by sealed chunks on other stores. The lane must have
     /// been opened with those sealed chunks.
     pub async fn delete_shadowed(&self, key: LaneKey) {
         match self {
@@ -118,8 +120,8 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its group. Also removes
-    /// the group's fences, because group IDs are never reused.
+    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its lane. Also removes
+    /// the lane's fences, because lane keys are never reused.
     ///
     /// # Errors
     /// The first error from a store. The next call deletes the remainder.
@@ -131,9 +133,9 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
     }
 
     /// Refreshes the cached state of a remote pool.
-    pub async fn look(&self) {
+    pub async fn refresh(&self) {
         if let Self::Remote(pool, _) = self {
-            pool.look().await;
+            pool.refresh().await;
         }
     }
 }
@@ -148,28 +150,28 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         }
     }
 
-    fn can_hold(&self, beside: usize) -> bool {
+    fn can_hold(&self, existing: usize) -> bool {
         match self {
-            Self::Local(store) => store.can_hold(beside),
-            Self::Remote(store, _) => store.can_hold(beside),
+            Self::Local(store) => store.can_hold(existing),
+            Self::Remote(store, _) => store.can_hold(existing),
         }
     }
 
     fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Reservation,
+        reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        begin!(self, store => store.reserve_space(lane, promise, force))
+        begin!(self, store => store.reserve_space(lane, reservation, force))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         begin!(self, store => store.request_gc(lane))
     }
 
-    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
-        begin!(self, store => store.next_gc_request(lane, help))
+    fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
+        begin!(self, store => store.next_gc_request(lane, gc_response))
     }
 
     fn create(
@@ -191,7 +193,9 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
         match self {
             Self::Local(store) => store.open(id).map(AnyChunk::Local),
-            Self::Remote(store, near) => store.open(id).map(|chunk| AnyChunk::Remote(chunk, near.clone())),
+            Self::Remote(store, read_handles) => {
+                store.open(id).map(|chunk| AnyChunk::Remote(chunk, read_handles.clone()))
+            }
         }
     }
 
@@ -244,9 +248,9 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         offset: u32,
         buf: BufMut,
     ) -> Result<impl Future<Output = Result<BufMut, StoreError>> + 'static, BufMut> {
-        let Self::Remote(chunk, near) = self else { return Err(buf) };
+        let Self::Remote(chunk, read_handles) = self else { return Err(buf) };
         let Some((device, start)) = chunk.at() else { return Err(buf) };
-        near.read(device, start + u64::from(offset), buf)
+        read_handles.read(device, start + u64::from(offset), buf)
     }
 
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {

@@ -9,9 +9,9 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::sync::{Call, CallTable};
 use uuid::Uuid;
 
-use super::sender::{Post, way};
+use super::sender::{Sender, spawn_sender};
 use super::store::RemoteStore;
-use super::{Answer, Facts, Message, Request, Shown, StoreMessage};
+use super::{ChunkState, Message, PoolState, Request, Response, StoreMessage};
 use crate::chunks::{ChunkStat, StoreError, StoreInfo};
 use crate::ids::{ChunkId, LaneId, LaneKey};
 use crate::segment::REPLICAS_MAX;
@@ -21,90 +21,91 @@ use crate::segment::REPLICAS_MAX;
 pub struct RemotePool(Rc<Client>);
 
 pub(super) struct Client {
-    post: Rc<dyn Post>,
-    calls: Rc<CallTable<Answer>>,
-    facts: Cell<Facts>,
-    lanes: RefCell<BTreeMap<LaneId, Rc<Mirror>>>,
+    sender: Rc<dyn Sender>,
+    calls: Rc<CallTable<Response>>,
+    pool_state: Cell<PoolState>,
+    lanes: RefCell<BTreeMap<LaneId, Rc<ChunkCache>>>,
 }
 
 /// The cached state of a lane's chunks.
 #[derive(Default)]
-pub(super) struct Mirror(RefCell<BTreeMap<ChunkId, Rc<Known>>>);
+pub(super) struct ChunkCache(RefCell<BTreeMap<ChunkId, Rc<CachedChunk>>>);
 
 /// The cached state of a chunk.
-pub(super) struct Known {
-    shown: Cell<Shown>,
+pub(super) struct CachedChunk {
+    state: Cell<ChunkState>,
     /// True if the chunk is being deleted or no longer exists.
-    gone: Cell<bool>,
+    is_deleted: Cell<bool>,
 }
 
-impl Known {
+impl CachedChunk {
     pub fn id(&self) -> ChunkId {
-        self.shown.get().stat.id
+        self.state.get().stat.id
     }
 
     /// Returns the chunk's last known device and the device offset of its data, in bytes.
     pub fn at(&self) -> Option<(Uuid, u64)> {
-        self.shown.get().at
+        self.state.get().at
     }
 
     pub fn is_failing(&self) -> bool {
-        self.gone.get() || self.shown.get().is_failing
+        self.is_deleted.get() || self.state.get().is_failing
     }
 }
 
-impl Mirror {
+impl ChunkCache {
     /// Returns the chunk unless it is unknown or being deleted.
-    pub fn find(&self, id: ChunkId) -> Option<Rc<Known>> {
-        self.0.borrow().get(&id).filter(|known| !known.gone.get()).cloned()
+    pub fn find(&self, id: ChunkId) -> Option<Rc<CachedChunk>> {
+        self.0.borrow().get(&id).filter(|cached| !cached.is_deleted.get()).cloned()
     }
 
     pub fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.find(id).map(|known| known.shown.get().stat)
+        self.find(id).map(|cached| cached.state.get().stat)
     }
 
     pub fn list(&self) -> Vec<ChunkStat> {
         let all = self.0.borrow();
-        all.values().filter(|known| !known.gone.get()).map(|known| known.shown.get().stat).collect()
+        all.values().filter(|cached| !cached.is_deleted.get()).map(|cached| cached.state.get().stat).collect()
     }
 
     /// Hides a chunk whose deletion is in flight.
     pub fn hide(&self, id: ChunkId) {
-        if let Some(known) = self.0.borrow().get(&id) {
-            known.gone.set(true);
+        if let Some(cached) = self.0.borrow().get(&id) {
+            cached.is_deleted.set(true);
         }
     }
 
     /// Updates the cached state of a chunk; `None` removes it.
-    fn note(&self, id: ChunkId, now: Option<Shown>) {
+    fn update(&self, id: ChunkId, now: Option<ChunkState>) {
         let mut all = self.0.borrow_mut();
         match (now, all.get(&id)) {
-            (Some(shown), Some(known)) => {
-                known.shown.set(shown);
-                known.gone.set(false);
+            (Some(state), Some(cached)) => {
+                cached.state.set(state);
+                cached.is_deleted.set(false);
             }
-            (Some(shown), None) => {
-                let gone = Cell::new(false);
-                all.insert(id, Rc::new(Known { shown: Cell::new(shown), gone }));
+            (Some(state), None) => {
+                let is_deleted = Cell::new(false);
+                all.insert(id, Rc::new(CachedChunk { state: Cell::new(state), is_deleted }));
             }
             (None, _) => {
-                if let Some(known) = all.remove(&id) {
-                    known.gone.set(true);
+                if let Some(cached) = all.remove(&id) {
+                    cached.is_deleted.set(true);
                 }
             }
         }
     }
 
     /// Replaces the cache with `chunks`, the lane's complete chunk list sorted by ID.
-    fn renew(&self, chunks: Vec<Shown>) {
-        let is_there = |id: &ChunkId| chunks.binary_search_by_key(id, |shown| shown.stat.id).is_ok();
-        let lost: Vec<_> = self.0.borrow().keys().filter(|id| !is_there(id)).copied().collect();
-        lost.into_iter().for_each(|id| self.note(id, None));
-        for shown in chunks {
+    fn replace_all(&self, chunks: Vec<ChunkState>) {
+        let is_listed = |id: &ChunkId| chunks.binary_search_by_key(id, |state| state.stat.id).is_ok();
+        let lost: Vec<_> = self.0.borrow().keys().filter(|id| !is_listed(id)).copied().collect();
+        lost.into_iter().for_each(|id| self.update(id, None));
+        for state in chunks {
             // The list may predate a delete that is in flight.
-            let is_going = self.0.borrow().get(&shown.stat.id).is_some_and(|known| known.gone.get());
-            if !is_going {
-                self.note(shown.stat.id, Some(shown));
+            let is_deleting =
+                self.0.borrow().get(&state.stat.id).is_some_and(|cached| cached.is_deleted.get());
+            if !is_deleting {
+                self.update(state.stat.id, Some(state));
             }
         }
     }
@@ -112,27 +113,27 @@ impl Mirror {
 
 impl Client {
     /// Sends `request` immediately and returns the future of its response.
-    pub fn ask(&self, request: Request) -> Call<Answer> {
+    pub fn request(&self, request: Request) -> Call<Response> {
         let call = self.calls.call();
-        self.post.post(StoreMessage(Message::Ask(call.id(), request)));
+        self.sender.send(StoreMessage(Message::Request(call.id(), request)));
         call
     }
 
-    pub fn facts(&self) -> Facts {
-        self.facts.get()
+    pub fn pool_state(&self) -> PoolState {
+        self.pool_state.get()
     }
 
     /// Sends a request whose response is only success or an error.
-    pub async fn order(&self, request: Request) -> Result<(), StoreError> {
-        done(self.ask(request).await)
+    pub async fn request_status(&self, request: Request) -> Result<(), StoreError> {
+        into_status(self.request(request).await)
     }
 }
 
-/// Extracts the success or error status from `answer`.
-pub(super) fn done(answer: Answer) -> Result<(), StoreError> {
-    match answer {
-        Answer::Done(result) => result,
-        Answer::Changed(changed) => changed.result,
+/// Extracts the success or error status from `response`.
+pub(super) fn into_status(response: Response) -> Result<(), StoreError> {
+    match response {
+        Response::Done(result) => result,
+        Response::Changed(changed) => changed.result,
         other => unreachable!("an answer of another kind: {other:?}"),
     }
 }
@@ -154,9 +155,9 @@ impl RemotePool {
             failed: false,
         };
         Self(Rc::new(Client {
-            post: way(spawn, mesh, at),
+            sender: spawn_sender(spawn, mesh, at),
             calls: Rc::default(),
-            facts: Cell::new(Facts { infos: [info; REPLICAS_MAX], devices: 0 }),
+            pool_state: Cell::new(PoolState { infos: [info; REPLICAS_MAX], devices: 0 }),
             lanes: RefCell::default(),
         }))
     }
@@ -164,52 +165,54 @@ impl RemotePool {
     /// Handles a message from the pool's reactor.
     pub fn handle_message(&self, message: StoreMessage) {
         match message.0 {
-            Message::Answer(call, answer) => {
-                if let Answer::Changed(changed) = &answer
-                    && let Some(mirror) = self.0.lanes.borrow().get(&changed.id.lane)
+            Message::Response(call, response) => {
+                if let Response::Changed(changed) = &response
+                    && let Some(cache) = self.0.lanes.borrow().get(&changed.id.lane)
                 {
-                    mirror.note(changed.id, changed.now);
+                    cache.update(changed.id, changed.now);
                 }
-                let is_first = self.0.calls.complete(call, answer);
+                let is_first = self.0.calls.complete(call, response);
                 assert!(is_first, "{call:?} received two responses");
             }
-            Message::Notice(notice) => {
-                self.0.facts.set(notice.facts);
+            Message::Update(update) => {
+                self.0.pool_state.set(update.pool_state);
                 let lanes = self.0.lanes.borrow();
-                for (lane, chunks) in notice.lanes {
-                    if let Some(mirror) = lanes.get(&lane) {
-                        mirror.renew(chunks);
+                for (lane, chunks) in update.lanes {
+                    if let Some(cache) = lanes.get(&lane) {
+                        cache.replace_all(chunks);
                     }
                 }
             }
-            Message::Ask(..) => unreachable!("the pool asks nothing"),
+            Message::Request(..) => unreachable!("the pool asks nothing"),
         }
     }
 
-    /// Returns one store per replica for a lane that is about to be created or opened. If `copies` is `None`,
+    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is `None`,
     /// the replica count is inferred from the lane's chunks.
-    pub(super) async fn enter(&self, lane: LaneId, copies: Option<usize>) -> Vec<RemoteStore> {
-        let mirror = Rc::<Mirror>::default();
+    pub(super) async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<RemoteStore> {
+        let cache = Rc::<ChunkCache>::default();
         // This supersedes any earlier instance of the lane, whose cache gets no more updates.
-        self.0.lanes.borrow_mut().insert(lane, Rc::clone(&mirror));
-        let Answer::Entered { copies, chunks } = self.0.ask(Request::Enter { lane, copies }).await else {
+        self.0.lanes.borrow_mut().insert(lane, Rc::clone(&cache));
+        let Response::Registered { replicas, chunks } =
+            self.0.request(Request::Register { lane, replicas }).await
+        else {
             unreachable!("an answer of another kind")
         };
-        mirror.renew(chunks);
-        let store = |replica_index| RemoteStore::new(&self.0, &mirror, lane, replica_index, copies);
-        (0..copies as u8).map(store).collect()
+        cache.replace_all(chunks);
+        let store = |replica_index| RemoteStore::new(&self.0, &cache, lane, replica_index, replicas);
+        (0..replicas as u8).map(store).collect()
     }
 
     pub(super) async fn delete_shadowed(&self, key: LaneKey) {
-        let _ = self.0.order(Request::DeleteShadowed { key }).await;
+        let _ = self.0.request_status(Request::DeleteShadowed { key }).await;
     }
 
     pub(super) async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
         self.0.lanes.borrow_mut().remove(&lane);
-        self.0.order(Request::Discard { lane }).await
+        self.0.request_status(Request::Discard { lane }).await
     }
 
-    pub(super) async fn look(&self) {
-        let _ = self.0.order(Request::Look).await;
+    pub(super) async fn refresh(&self) {
+        let _ = self.0.request_status(Request::Refresh).await;
     }
 }

@@ -11,7 +11,7 @@
 //! * **Synchronous queries** (chunk lists, seals, free space) are answered from a local cache. The server
 //!   sends cache updates before any response that may have changed the state. Only a lane itself creates,
 //!   seals and deletes its chunks, so the cache is current for those. Other changes to the pool arrive with
-//!   the lane's next change, or after [`LOOK`].
+//!   the lane's next change, or after [`UPDATE_INTERVAL`].
 //! * **Reads.** A reactor with a shared read handle to a device ([`ReadHandles`]) reads checksummed data directly
 //!   from the chunk's last known location. If the data there has changed, it sends a request instead.
 //! * **Bounds.** A pending request either holds a buffer from a bounded pool or is one of the few that a lane
@@ -43,7 +43,7 @@ pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 
 /// Interval at which the server checks the pool for changes to report.
-const LOOK: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A message between a pool and lanes on other reactors. A node's message type wraps it as one variant.
 #[derive(Debug)]
@@ -52,11 +52,11 @@ pub struct StoreMessage(Message);
 #[derive(Debug)]
 enum Message {
     /// A request and its call ID.
-    Ask(CallId, Request),
+    Request(CallId, Request),
     /// The response to the call with this ID.
-    Answer(CallId, Answer),
+    Response(CallId, Response),
     /// An unsolicited update of the pool's state.
-    Notice(Box<Notice>),
+    Update(Box<Update>),
 }
 
 /// A request from a lane to a pool.
@@ -74,7 +74,7 @@ enum Request {
         buf: BufMut,
     },
     /// Queries the device and slot of a chunk.
-    Place {
+    Slot {
         id: ChunkId,
     },
     Create {
@@ -95,27 +95,27 @@ enum Request {
         key: LaneKey,
         epoch: Epoch,
     },
-    Reservation {
+    ReserveSpace {
         lane: LaneId,
-        promise: Reservation,
+        reservation: Reservation,
         force: bool,
     },
     /// See [`Chunks::request_gc`](crate::chunks::Chunks::request_gc).
-    AskOthers {
+    RequestGc {
         lane: LaneId,
     },
     /// See [`Chunks::next_gc_request`](crate::chunks::Chunks::next_gc_request).
-    Asked {
+    NextGcRequest {
         lane: LaneId,
-        help: GcResponse,
+        gc_response: GcResponse,
     },
     /// Registers a lane that is about to be created or opened, with its replica count if known.
-    Enter {
+    Register {
         lane: LaneId,
-        copies: Option<usize>,
+        replicas: Option<usize>,
     },
     /// Requests an immediate update of the pool's state.
-    Look,
+    Refresh,
     /// See [`AnyPool::delete_shadowed`].
     DeleteShadowed {
         key: LaneKey,
@@ -127,17 +127,17 @@ enum Request {
 }
 
 #[derive(Debug)]
-enum Answer {
+enum Response {
     Done(Result<(), StoreError>),
     Read(Result<BufMut, StoreError>),
-    Place(Option<(Uuid, u32)>),
+    Slot(Option<(Uuid, u32)>),
     Changed(Box<Changed>),
-    Promised(Result<(), u32>),
+    Reserved(Result<(), u32>),
     /// True if other lanes have reclaimed space, or if this lane has received a GC request.
-    Helped(bool),
-    Entered {
-        copies: usize,
-        chunks: Vec<Shown>,
+    Gc(bool),
+    Registered {
+        replicas: usize,
+        chunks: Vec<ChunkState>,
     },
 }
 
@@ -147,12 +147,12 @@ struct Changed {
     result: Result<(), StoreError>,
     id: ChunkId,
     /// The chunk's new state, if it exists.
-    now: Option<Shown>,
+    now: Option<ChunkState>,
 }
 
 /// The state of a chunk as reported to its lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Shown {
+struct ChunkState {
     stat: ChunkStat,
     is_failing: bool,
     /// The device and the device offset of the chunk's data in bytes, at the time of the report.
@@ -161,7 +161,7 @@ struct Shown {
 
 /// The state of the pool as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Facts {
+struct PoolState {
     /// The pool's info for each replica count, starting at 1.
     infos: [StoreInfo; REPLICAS_MAX],
     /// Number of devices that accept new chunks.
@@ -170,10 +170,10 @@ struct Facts {
 
 /// An update of the pool's state.
 #[derive(Debug)]
-struct Notice {
-    facts: Facts,
+struct Update {
+    pool_state: PoolState,
     /// The complete chunk lists of lanes that are affected by a failed or removed device.
-    lanes: Vec<(LaneId, Vec<Shown>)>,
+    lanes: Vec<(LaneId, Vec<ChunkState>)>,
 }
 
 /// Links carry messages by value, so these must be no larger than volume messages.

@@ -10,10 +10,10 @@ use uuid::Uuid;
 use crate::chunks::StoreError;
 
 /// A device's UUID and this reactor's handle to it.
-type Lent<D> = (Uuid, Rc<D>);
+type Handle<D> = (Uuid, Rc<D>);
 
 /// A reactor's shared read handles. Clones refer to the same set.
-pub struct ReadHandles<D>(Rc<RefCell<Vec<Lent<D>>>>);
+pub struct ReadHandles<D>(Rc<RefCell<Vec<Handle<D>>>>);
 
 impl<D> Clone for ReadHandles<D> {
     fn clone(&self) -> Self {
@@ -36,7 +36,7 @@ impl<D: Disk> ReadHandles<D> {
 
     /// Removes the read handle for `device`.
     pub fn remove(&self, device: Uuid) {
-        self.0.borrow_mut().retain(|(lent, _)| *lent != device);
+        self.0.borrow_mut().retain(|(id, _)| *id != device);
     }
 
     /// Starts filling `buf` from byte `start` of `device`. Returns the buffer as the error if there is no
@@ -47,7 +47,7 @@ impl<D: Disk> ReadHandles<D> {
         start: u64,
         buf: BufMut,
     ) -> Result<impl Future<Output = Result<BufMut, StoreError>> + 'static, BufMut> {
-        let disk = self.0.borrow().iter().find(|(lent, _)| *lent == device).map(|(_, disk)| Rc::clone(disk));
+        let disk = self.0.borrow().iter().find(|(id, _)| *id == device).map(|(_, disk)| Rc::clone(disk));
         match disk {
             Some(disk) => Ok(async move { Ok(disk.read(start, buf).await?) }),
             None => Err(buf),

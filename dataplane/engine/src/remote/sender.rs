@@ -12,9 +12,9 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use super::StoreMessage;
 
 /// A sender to one reactor, independent of the link's message type.
-pub(super) trait Post {
+pub(super) trait Sender {
     /// Sends `message`, or queues it if the link is full. Preserves order in both cases.
-    fn post(&self, message: StoreMessage);
+    fn send(&self, message: StoreMessage);
 }
 
 struct Outbox<X, M> {
@@ -27,7 +27,7 @@ struct Outbox<X, M> {
 }
 
 /// Creates a sender to reactor `to` and spawns its task.
-pub(super) fn way<X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Post>
+pub(super) fn spawn_sender<X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Sender>
 where
     X: Mesh<M>,
     M: From<StoreMessage> + Send + 'static,
@@ -35,13 +35,13 @@ where
     let (mesh, unsent, waker) = (mesh.clone(), RefCell::default(), Cell::default());
     let outbox = Rc::new(Outbox { mesh, to, unsent, waker });
     let sender = Rc::clone(&outbox);
-    spawn.spawn(poll_fn(move |cx| sender.send_rest(cx)));
+    spawn.spawn(poll_fn(move |cx| sender.drain(cx)));
     outbox
 }
 
 impl<X: Mesh<M>, M: Send + 'static> Outbox<X, M> {
     /// Sends queued messages until the link is full. Always returns `Pending`.
-    fn send_rest(&self, cx: &mut Context<'_>) -> Poll<()> {
+    fn drain(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.waker.set(Some(cx.waker().clone()));
         let mut unsent = self.unsent.borrow_mut();
         while let Some(message) = unsent.pop_front() {
@@ -56,8 +56,8 @@ impl<X: Mesh<M>, M: Send + 'static> Outbox<X, M> {
     }
 }
 
-impl<X: Mesh<M>, M: From<StoreMessage> + Send + 'static> Post for Outbox<X, M> {
-    fn post(&self, message: StoreMessage) {
+impl<X: Mesh<M>, M: From<StoreMessage> + Send + 'static> Sender for Outbox<X, M> {
+    fn send(&self, message: StoreMessage) {
         let mut unsent = self.unsent.borrow_mut();
         if !unsent.is_empty() {
             unsent.push_back(message.into());

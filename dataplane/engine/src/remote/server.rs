@@ -14,18 +14,20 @@ use ashlar_env::{Disk, Env};
 use rustc_hash::{FxHashMap, FxHasher};
 use uuid::Uuid;
 
-use super::sender::{Post, way};
-use super::{Answer, Changed, Facts, LOOK, Message, Notice, Request, Shown, StoreMessage};
+use super::sender::{Sender, spawn_sender};
+use super::{
+    Changed, ChunkState, Message, PoolState, Request, Response, StoreMessage, UPDATE_INTERVAL, Update,
+};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};
 use crate::segment::REPLICAS_MAX;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
 /// Maximum number of requests executing concurrently. Further requests are queued.
-const SERVING_MAX: usize = 8192;
+const IN_FLIGHT_MAX: usize = 8192;
 
 /// Maximum number of requests started before yielding to other tasks.
-const TURN_MAX: usize = 128;
+const BATCH_MAX: usize = 128;
 
 /// Serves a pool to the lanes of other reactors. Clones refer to the same server.
 pub struct PoolServer<E, D>(Rc<Inner<E, D>>);
@@ -39,32 +41,32 @@ impl<E, D> Clone for PoolServer<E, D> {
 struct Inner<E, D> {
     pool: Pool<E, D>,
     /// The senders to the reactors, by reactor number.
-    posts: Vec<Rc<dyn Post>>,
-    lanes: RefCell<BTreeMap<LaneId, Served<E, D>>>,
+    senders: Vec<Rc<dyn Sender>>,
+    lanes: RefCell<BTreeMap<LaneId, RemoteLane<E, D>>>,
     /// Cached handles of the chunks that requests have used.
     chunks: RefCell<FxHashMap<ChunkId, PoolChunk<E, D>>>,
     /// Queued requests that have not been started.
-    line: RefCell<VecDeque<Asked>>,
+    queue: RefCell<VecDeque<QueuedRequest>>,
     /// Wakes the serving task.
     waker: Cell<Option<Waker>>,
     /// The pool state last reported to each reactor, by reactor number.
-    told: RefCell<Vec<Option<Facts>>>,
+    reported: RefCell<Vec<Option<PoolState>>>,
     /// Each device and whether it had failed, as of the last check for changes to report.
     health: RefCell<Vec<(Uuid, bool)>>,
     env: E,
     /// True while the periodic update task runs.
-    tells: Cell<bool>,
+    is_publishing: Cell<bool>,
 }
 
 /// A lane on another reactor.
-struct Served<E, D> {
+struct RemoteLane<E, D> {
     at: ReactorId,
-    copies: Vec<ReplicaStore<E, D>>,
-    /// Hash of the chunk locations last reported to the lane's reactor; see [`places`].
-    told: u64,
+    replicas: Vec<ReplicaStore<E, D>>,
+    /// Hash of the chunk locations last reported to the lane's reactor; see [`hash_locations`].
+    reported: u64,
 }
 
-struct Asked {
+struct QueuedRequest {
     from: ReactorId,
     call: CallId,
     request: Request,
@@ -81,15 +83,15 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
         let reactors = mesh.reactors();
         let inner = Rc::new(Inner {
             pool,
-            posts: (0..reactors).map(|to| way(env, mesh, ReactorId(to))).collect(),
+            senders: (0..reactors).map(|to| spawn_sender(env, mesh, ReactorId(to))).collect(),
             lanes: RefCell::default(),
             chunks: RefCell::default(),
-            line: RefCell::default(),
+            queue: RefCell::default(),
             waker: Cell::default(),
-            told: RefCell::new(vec![None; usize::from(reactors)]),
+            reported: RefCell::new(vec![None; usize::from(reactors)]),
             health: RefCell::default(),
             env: env.clone(),
-            tells: Cell::new(false),
+            is_publishing: Cell::new(false),
         });
         env.spawn(serve(Rc::clone(&inner)));
         Self(inner)
@@ -97,144 +99,151 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     /// Handles a message from reactor `from`.
     pub fn handle_message(&self, from: ReactorId, message: StoreMessage) {
-        let Message::Ask(call, request) = message.0 else { unreachable!("nobody was asked anything") };
+        let Message::Request(call, request) = message.0 else { unreachable!("nobody was asked anything") };
         let request = match request {
-            Request::AskOthers { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
-            Request::Asked { lane, help } => {
-                let asked = self.0.pool.next_gc_request(lane, help);
+            Request::RequestGc { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
+            Request::NextGcRequest { lane, gc_response } => {
+                let request = self.0.pool.next_gc_request(lane, gc_response);
                 return self.wait(from, call, async move {
-                    asked.await;
+                    request.await;
                     true
                 });
             }
             request => request,
         };
-        self.0.line.borrow_mut().push_back(Asked { from, call, request });
+        self.0.queue.borrow_mut().push_back(QueuedRequest { from, call, request });
         if let Some(waker) = self.0.waker.take() {
             waker.wake();
         }
     }
 
-    /// Responds when `helped` completes. Bypasses the request queue, because `helped` waits for lanes that
+    /// Responds when `outcome` completes. Bypasses the request queue, because `outcome` waits for lanes that
     /// use it.
-    fn wait(&self, from: ReactorId, call: CallId, helped: impl Future<Output = bool> + 'static) {
-        let post = Rc::clone(&self.0.posts[usize::from(from.0)]);
+    fn wait(&self, from: ReactorId, call: CallId, outcome: impl Future<Output = bool> + 'static) {
+        let sender = Rc::clone(&self.0.senders[usize::from(from.0)]);
         self.0.env.spawn(async move {
-            let answer = Answer::Helped(helped.await);
-            post.post(StoreMessage(Message::Answer(call, answer)));
+            let response = Response::Gc(outcome.await);
+            sender.send(StoreMessage(Message::Response(call, response)));
         });
     }
 }
 
 /// Executes requests, starting them in arrival order.
 async fn serve<E: Env, D: Disk>(server: Rc<Inner<E, D>>) {
-    let mut serving = Slots::new(SERVING_MAX);
-    let start = |asked: Asked| {
+    let mut in_flight = Slots::new(IN_FLIGHT_MAX);
+    let start = |queued: QueuedRequest| {
         let server = Rc::clone(&server);
         async move {
-            let answer = server.execute(asked.from, asked.request).await;
-            if !server.lanes.borrow().is_empty() && !server.tells.replace(true) {
-                server.env.spawn(tell(server.env.clone(), Rc::downgrade(&server)));
+            let response = server.execute(queued.from, queued.request).await;
+            if !server.lanes.borrow().is_empty() && !server.is_publishing.replace(true) {
+                server.env.spawn(publish_periodically(server.env.clone(), Rc::downgrade(&server)));
             }
-            (asked.from, asked.call, answer)
+            (queued.from, queued.call, response)
         }
     };
-    poll_fn(|cx| server.turn(cx, &mut serving, start)).await
+    poll_fn(|cx| server.poll_requests(cx, &mut in_flight, start)).await
 }
 
 /// Periodically reports pool changes to the remote lanes. Exits when there are none.
-async fn tell<E: Env, D: Disk>(env: E, server: Weak<Inner<E, D>>) {
+async fn publish_periodically<E: Env, D: Disk>(env: E, server: Weak<Inner<E, D>>) {
     loop {
-        env.sleep_until(env.now().plus(LOOK)).await;
+        env.sleep_until(env.now().plus(UPDATE_INTERVAL)).await;
         let Some(server) = server.upgrade() else { return };
         if server.lanes.borrow().is_empty() {
-            return server.tells.set(false);
+            return server.is_publishing.set(false);
         }
-        server.look(true);
+        server.publish_changes(true);
     }
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
     /// Starts queued requests and responds to completed ones. Always returns `Pending`.
-    fn turn<F>(&self, cx: &mut Context<'_>, serving: &mut Slots<F>, start: impl Fn(Asked) -> F) -> Poll<()>
+    fn poll_requests<F>(
+        &self,
+        cx: &mut Context<'_>,
+        in_flight: &mut Slots<F>,
+        start: impl Fn(QueuedRequest) -> F,
+    ) -> Poll<()>
     where
-        F: Future<Output = (ReactorId, CallId, Answer)>,
+        F: Future<Output = (ReactorId, CallId, Response)>,
     {
         self.waker.set(Some(cx.waker().clone()));
-        let mut begun = 0;
+        let mut started = 0;
         loop {
-            while !serving.is_full() {
-                let Some(asked) = self.line.borrow_mut().pop_front() else { break };
-                let id = serving.insert(start(asked)).unwrap_or_else(|_| unreachable!("there is room"));
-                if let Poll::Ready(done) = serving.poll_one(id, cx) {
-                    self.answer(done);
+            while !in_flight.is_full() {
+                let Some(queued) = self.queue.borrow_mut().pop_front() else { break };
+                let id = in_flight.insert(start(queued)).unwrap_or_else(|_| unreachable!("there is room"));
+                if let Poll::Ready(done) = in_flight.poll_one(id, cx) {
+                    self.respond(done);
                 }
-                begun += 1;
-                if begun == TURN_MAX {
+                started += 1;
+                if started == BATCH_MAX {
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }
             }
-            match serving.poll_next(cx) {
-                Poll::Ready(Some((_, done))) => self.answer(done),
+            match in_flight.poll_next(cx) {
+                Poll::Ready(Some((_, done))) => self.respond(done),
                 _ => return Poll::Pending,
             }
         }
     }
 
-    fn answer(&self, (to, call, answer): (ReactorId, CallId, Answer)) {
-        let may_have_changed = match &answer {
-            Answer::Changed(_) | Answer::Entered { .. } => true,
-            Answer::Done(result) => result.is_err(),
-            Answer::Read(result) => result.is_err(),
-            Answer::Promised(_) | Answer::Place(_) | Answer::Helped(_) => false,
+    fn respond(&self, (to, call, response): (ReactorId, CallId, Response)) {
+        let may_have_changed = match &response {
+            Response::Changed(_) | Response::Registered { .. } => true,
+            Response::Done(result) => result.is_err(),
+            Response::Read(result) => result.is_err(),
+            Response::Reserved(_) | Response::Slot(_) | Response::Gc(_) => false,
         };
         if may_have_changed {
-            self.look(false);
+            self.publish_changes(false);
         }
-        self.posts[usize::from(to.0)].post(StoreMessage(Message::Answer(call, answer)));
+        self.senders[usize::from(to.0)].send(StoreMessage(Message::Response(call, response)));
     }
 
-    async fn execute(&self, from: ReactorId, request: Request) -> Answer {
+    async fn execute(&self, from: ReactorId, request: Request) -> Response {
         match request {
-            Request::Append { id, epoch, offset, data } => Answer::Done(match self.chunk(id) {
+            Request::Append { id, epoch, offset, data } => Response::Done(match self.chunk(id) {
                 Some(chunk) => chunk.append(epoch, offset, &data).await,
                 None => Err(StoreError::NotFound),
             }),
-            Request::Read { id, offset, buf } => Answer::Read(match self.chunk(id) {
+            Request::Read { id, offset, buf } => Response::Read(match self.chunk(id) {
                 Some(chunk) => chunk.read(offset, buf).await,
                 None => Err(StoreError::NotFound),
             }),
-            Request::Place { id } => Answer::Place(match self.chunk(id) {
+            Request::Slot { id } => Response::Slot(match self.chunk(id) {
                 Some(chunk) => chunk.device_slot().await,
                 None => None,
             }),
             Request::Create { .. } | Request::Seal { .. } | Request::Delete { .. } => {
                 Box::pin(self.change(request)).await
             }
-            Request::Fence { key, epoch } => Answer::Done(self.pool.fence(key, epoch).await),
-            Request::Reservation { lane, promise, force } => {
-                Answer::Promised(self.pool.reserve_space(lane, promise, force).await)
+            Request::Fence { key, epoch } => Response::Done(self.pool.fence(key, epoch).await),
+            Request::ReserveSpace { lane, reservation, force } => {
+                Response::Reserved(self.pool.reserve_space(lane, reservation, force).await)
             }
-            Request::AskOthers { .. } | Request::Asked { .. } => unreachable!("it does not wait in the line"),
-            Request::Enter { lane, copies } => self.enter(from, lane, copies),
-            Request::Look => {
-                self.look(true);
-                Answer::Done(Ok(()))
+            Request::RequestGc { .. } | Request::NextGcRequest { .. } => {
+                unreachable!("it does not wait in the line")
+            }
+            Request::Register { lane, replicas } => self.register_lane(from, lane, replicas),
+            Request::Refresh => {
+                self.publish_changes(true);
+                Response::Done(Ok(()))
             }
             Request::DeleteShadowed { key } => {
                 Box::pin(self.pool.delete_shadowed(key)).await;
-                Answer::Done(Ok(()))
+                Response::Done(Ok(()))
             }
             Request::Discard { lane } => {
                 self.forget(lane);
-                Answer::Done(Box::pin(self.pool.discard(lane)).await)
+                Response::Done(Box::pin(self.pool.discard(lane)).await)
             }
         }
     }
 
     /// Creates, seals or deletes a chunk.
-    async fn change(&self, request: Request) -> Answer {
+    async fn change(&self, request: Request) -> Response {
         let (id, result) = match request {
             Request::Create { id, epoch, from_reserve } => (id, self.create(id, epoch, from_reserve).await),
             Request::Seal { id, epoch, seal } => {
@@ -253,14 +262,14 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
             other => unreachable!("no change of a chunk: {other:?}"),
         };
-        Answer::Changed(Box::new(Changed { result, id, now: self.show(id) }))
+        Response::Changed(Box::new(Changed { result, id, now: self.chunk_state(id) }))
     }
 
     async fn create(&self, id: ChunkId, epoch: Epoch, from_reserve: bool) -> Result<(), StoreError> {
         let store = {
             let lanes = self.lanes.borrow();
             let replica_index = usize::from(id.replica_index) % REPLICAS_MAX;
-            lanes.get(&id.lane).and_then(|lane| lane.copies.get(replica_index)).cloned()
+            lanes.get(&id.lane).and_then(|lane| lane.replicas.get(replica_index)).cloned()
         };
         let store = store.ok_or(StoreError::NotFound)?;
         let chunk = match from_reserve {
@@ -286,24 +295,28 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Some(chunk)
     }
 
-    fn show(&self, id: ChunkId) -> Option<Shown> {
+    fn chunk_state(&self, id: ChunkId) -> Option<ChunkState> {
         let (stat, chunk) = (self.pool.stat(id)?, self.pool.open(id)?);
-        Some(Shown { stat, is_failing: chunk.is_failing(), at: chunk.at() })
+        Some(ChunkState { stat, is_failing: chunk.is_failing(), at: chunk.at() })
     }
 
     /// Returns all chunks of `lane`, ordered by ID.
-    fn show_all(&self, lane: LaneId) -> Vec<Shown> {
+    fn chunk_states(&self, lane: LaneId) -> Vec<ChunkState> {
         let chunks = self.pool.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
-        chunks.filter_map(|stat| self.show(stat.id)).collect()
+        chunks.filter_map(|stat| self.chunk_state(stat.id)).collect()
     }
 
-    fn enter(&self, at: ReactorId, lane: LaneId, copies: Option<usize>) -> Answer {
+    fn register_lane(&self, at: ReactorId, lane: LaneId, replicas: Option<usize>) -> Response {
         self.forget(lane);
-        let copies = copies.unwrap_or_else(|| self.pool.replica_count(lane));
-        let chunks = self.show_all(lane);
-        let served = Served { at, copies: ReplicaStore::all(&self.pool, copies), told: places(&chunks) };
-        self.lanes.borrow_mut().insert(lane, served);
-        Answer::Entered { copies, chunks }
+        let replicas = replicas.unwrap_or_else(|| self.pool.replica_count(lane));
+        let chunks = self.chunk_states(lane);
+        let remote_lane = RemoteLane {
+            at,
+            replicas: ReplicaStore::all(&self.pool, replicas),
+            reported: hash_locations(&chunks),
+        };
+        self.lanes.borrow_mut().insert(lane, remote_lane);
+        Response::Registered { replicas, chunks }
     }
 
     fn forget(&self, lane: LaneId) {
@@ -313,44 +326,44 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     /// Reports pool changes to the reactors that have lanes. With `all`, also checks the chunk lists when no
     /// device has changed state, because chunks may have moved off a failed device.
-    fn look(&self, all: bool) {
+    fn publish_changes(&self, all: bool) {
         if self.lanes.borrow().is_empty() {
             return;
         }
         let infos = std::array::from_fn(|at| self.pool.info_for(at + 1));
-        let facts = Facts { infos, devices: self.pool.writable_devices() };
+        let pool_state = PoolState { infos, devices: self.pool.writable_devices() };
         let health: Vec<_> =
             self.pool.stores().iter().map(|store| (store.device(), store.info().failed)).collect();
         // Chunks move off devices that have failed or are being removed.
-        let is_ill = facts.devices < health.len();
-        let is_other = *self.health.borrow() != health;
+        let has_unwritable_device = pool_state.devices < health.len();
+        let health_changed = *self.health.borrow() != health;
         *self.health.borrow_mut() = health;
-        let mut news: BTreeMap<ReactorId, Vec<(LaneId, Vec<Shown>)>> = BTreeMap::new();
-        for (lane, served) in self.lanes.borrow_mut().iter_mut() {
-            let news = news.entry(served.at).or_default();
-            let may_differ = is_other || (all && is_ill);
+        let mut updates: BTreeMap<ReactorId, Vec<(LaneId, Vec<ChunkState>)>> = BTreeMap::new();
+        for (lane, remote_lane) in self.lanes.borrow_mut().iter_mut() {
+            let updates = updates.entry(remote_lane.at).or_default();
+            let may_differ = health_changed || (all && has_unwritable_device);
             if !may_differ {
                 continue;
             }
-            let chunks = self.show_all(*lane);
-            let told = places(&chunks);
-            if is_other || told != served.told {
-                served.told = told;
-                news.push((*lane, chunks));
+            let chunks = self.chunk_states(*lane);
+            let reported = hash_locations(&chunks);
+            if health_changed || reported != remote_lane.reported {
+                remote_lane.reported = reported;
+                updates.push((*lane, chunks));
             }
         }
-        for (at, lanes) in news {
-            let before = self.told.borrow_mut()[usize::from(at.0)].replace(facts);
-            if before != Some(facts) || !lanes.is_empty() {
-                let notice = Box::new(Notice { facts, lanes });
-                self.posts[usize::from(at.0)].post(StoreMessage(Message::Notice(notice)));
+        for (at, lanes) in updates {
+            let before = self.reported.borrow_mut()[usize::from(at.0)].replace(pool_state);
+            if before != Some(pool_state) || !lanes.is_empty() {
+                let update = Box::new(Update { pool_state, lanes });
+                self.senders[usize::from(at.0)].send(StoreMessage(Message::Update(update)));
             }
         }
     }
 }
 
 /// Returns a hash of the locations and device health of `chunks`, for change detection.
-fn places(chunks: &[Shown]) -> u64 {
+fn hash_locations(chunks: &[ChunkState]) -> u64 {
     let mut hasher = FxHasher::default();
     chunks.iter().for_each(|chunk| (chunk.stat.id, chunk.is_failing, chunk.at).hash(&mut hasher));
     hasher.finish()

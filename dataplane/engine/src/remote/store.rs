@@ -6,8 +6,8 @@ use std::rc::Rc;
 use ashlar_env::buf::{Buf, BufMut};
 use uuid::Uuid;
 
-use super::client::{Client, Known, Mirror, done};
-use super::{Answer, Request};
+use super::client::{CachedChunk, ChunkCache, Client, into_status};
+use super::{Request, Response};
 use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::REPLICAS_MAX;
@@ -16,28 +16,28 @@ use crate::segment::REPLICAS_MAX;
 #[derive(Clone)]
 pub struct RemoteStore {
     client: Rc<Client>,
-    mirror: Rc<Mirror>,
+    cache: Rc<ChunkCache>,
     lane: LaneId,
     replica_index: u8,
-    copies: usize,
+    replicas: usize,
 }
 
 /// A handle to a chunk in a remote pool.
 #[derive(Clone)]
 pub struct RemoteChunk {
     client: Rc<Client>,
-    known: Rc<Known>,
+    cached: Rc<CachedChunk>,
 }
 
 impl RemoteStore {
     pub(super) fn new(
         client: &Rc<Client>,
-        mirror: &Rc<Mirror>,
+        cache: &Rc<ChunkCache>,
         lane: LaneId,
         replica_index: u8,
-        copies: usize,
+        replicas: usize,
     ) -> Self {
-        Self { client: Rc::clone(client), mirror: Rc::clone(mirror), lane, replica_index, copies }
+        Self { client: Rc::clone(client), cache: Rc::clone(cache), lane, replica_index, replicas }
     }
 
     fn begin_create(
@@ -46,10 +46,10 @@ impl RemoteStore {
         epoch: Epoch,
         from_reserve: bool,
     ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
-        let call = self.client.ask(Request::Create { id, epoch, from_reserve });
+        let call = self.client.request(Request::Create { id, epoch, from_reserve });
         let store = self.clone();
         async move {
-            done(call.await)?;
+            into_status(call.await)?;
             store.open(id).ok_or(StoreError::NotFound)
         }
     }
@@ -59,35 +59,35 @@ impl Chunks for RemoteStore {
     type Chunk = RemoteChunk;
 
     fn info(&self) -> StoreInfo {
-        self.client.facts().infos[self.copies - 1]
+        self.client.pool_state().infos[self.replicas - 1]
     }
 
-    fn can_hold(&self, beside: usize) -> bool {
-        self.client.facts().devices > beside
+    fn can_hold(&self, existing: usize) -> bool {
+        self.client.pool_state().devices > existing
     }
 
     fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Reservation,
+        reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        let call = self.client.ask(Request::Reservation { lane, promise, force });
+        let call = self.client.request(Request::ReserveSpace { lane, reservation, force });
         async move {
             match call.await {
-                Answer::Promised(promised) => promised,
+                Response::Reserved(reserved) => reserved,
                 _ => Err(0),
             }
         }
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        let call = self.client.ask(Request::AskOthers { lane });
-        async move { matches!(call.await, Answer::Helped(true)) }
+        let call = self.client.request(Request::RequestGc { lane });
+        async move { matches!(call.await, Response::Gc(true)) }
     }
 
-    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
-        let call = self.client.ask(Request::Asked { lane, help });
+    fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
+        let call = self.client.request(Request::NextGcRequest { lane, gc_response });
         async move { drop(call.await) }
     }
 
@@ -108,12 +108,12 @@ impl Chunks for RemoteStore {
     }
 
     fn open(&self, id: ChunkId) -> Option<RemoteChunk> {
-        let known = self.mirror.find(id)?;
-        Some(RemoteChunk { client: Rc::clone(&self.client), known })
+        let cached = self.cache.find(id)?;
+        Some(RemoteChunk { client: Rc::clone(&self.client), cached })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.mirror.stat(id)
+        self.cache.stat(id)
     }
 
     /// Lists only the lane's own chunks, because no others are cached.
@@ -121,27 +121,27 @@ impl Chunks for RemoteStore {
         if key.is_some_and(|key| key != self.lane.key) {
             return Vec::new();
         }
-        let mut all = self.mirror.list();
+        let mut all = self.cache.list();
         all.retain(|stat| stat.id.replica_index % REPLICAS_MAX as u8 == self.replica_index);
         all
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        self.mirror.hide(id);
-        let call = self.client.ask(Request::Delete { id, epoch });
-        async move { done(call.await) }
+        self.cache.hide(id);
+        let call = self.client.request(Request::Delete { id, epoch });
+        async move { into_status(call.await) }
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let call = self.client.ask(Request::Fence { key, epoch });
-        async move { done(call.await) }
+        let call = self.client.request(Request::Fence { key, epoch });
+        async move { into_status(call.await) }
     }
 }
 
 impl RemoteChunk {
     /// Returns the chunk's last known device and the device offset of its data, in bytes.
     pub(super) fn at(&self) -> Option<(Uuid, u64)> {
-        self.known.at()
+        self.cached.at()
     }
 }
 
@@ -153,22 +153,22 @@ impl Chunk for RemoteChunk {
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let data = data.iter().cloned().collect();
-        let call = self.client.ask(Request::Append { id: self.known.id(), epoch, offset, data });
-        async move { done(call.await) }
+        let call = self.client.request(Request::Append { id: self.cached.id(), epoch, offset, data });
+        async move { into_status(call.await) }
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        let call = self.client.ask(Request::Read { id: self.known.id(), offset, buf });
+        let call = self.client.request(Request::Read { id: self.cached.id(), offset, buf });
         async move {
             match call.await {
-                Answer::Read(result) => result,
+                Response::Read(result) => result,
                 other => unreachable!("an answer of another kind: {other:?}"),
             }
         }
     }
 
     fn is_failing(&self) -> bool {
-        self.known.is_failing()
+        self.cached.is_failing()
     }
 
     fn device(&self) -> Option<Uuid> {
@@ -176,17 +176,17 @@ impl Chunk for RemoteChunk {
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
-        let call = self.client.ask(Request::Place { id: self.known.id() });
+        let call = self.client.request(Request::Slot { id: self.cached.id() });
         async move {
             match call.await {
-                Answer::Place(place) => place,
+                Response::Slot(place) => place,
                 other => unreachable!("an answer of another kind: {other:?}"),
             }
         }
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let call = self.client.ask(Request::Seal { id: self.known.id(), epoch, seal });
-        async move { done(call.await) }
+        let call = self.client.request(Request::Seal { id: self.cached.id(), epoch, seal });
+        async move { into_status(call.await) }
     }
 }

@@ -17,64 +17,64 @@ use uuid::Uuid;
 use super::{Inner, Replica, Segments, heap_buffer, timeout_error};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::SegmentId;
-use crate::timeout::before;
+use crate::timeout::with_deadline;
 
 /// Watchdog ticks after which a read times out. 2 ticks guarantee at least one full interval.
-const LOOKS: u64 = 2;
+const TIMEOUT_TICKS: u64 = 2;
 
 /// Tracks pending reads and unresponsive devices.
 #[derive(Default)]
-pub(super) struct Lateness {
-    looks: Cell<u64>,
+pub(super) struct ReadWatchdog {
+    ticks: Cell<u64>,
     /// The wakers of pending reads (`waiting`), and the unused indexes of that slab (`free`).
     waiting: RefCell<Vec<Option<Waker>>>,
     free: RefCell<Vec<usize>>,
-    begun: WaitList,
+    started: WaitList,
     devices: RefCell<SmallVec<[Uuid; 2]>>,
 }
 
-impl Lateness {
+impl ReadWatchdog {
     /// Returns true if `device` is marked unresponsive.
-    pub fn is_late(&self, device: Option<Uuid>) -> bool {
-        let late = self.devices.borrow();
-        !late.is_empty() && device.is_some_and(|device| late.contains(&device))
+    pub fn is_unresponsive(&self, device: Option<Uuid>) -> bool {
+        let unresponsive = self.devices.borrow();
+        !unresponsive.is_empty() && device.is_some_and(|device| unresponsive.contains(&device))
     }
 
     /// Marks `device` as unresponsive or responsive. Returns true if its state changed.
-    pub fn note(&self, device: Uuid, is_late: bool) -> bool {
-        let was_late = self.is_late(Some(device));
-        let mut late = self.devices.borrow_mut();
-        late.retain(|other| *other != device);
-        if is_late {
-            late.push(device);
+    pub fn set_unresponsive(&self, device: Uuid, is_unresponsive: bool) -> bool {
+        let was_unresponsive = self.is_unresponsive(Some(device));
+        let mut unresponsive = self.devices.borrow_mut();
+        unresponsive.retain(|other| *other != device);
+        if is_unresponsive {
+            unresponsive.push(device);
         }
-        was_late != is_late
+        was_unresponsive != is_unresponsive
     }
 
     /// Returns true if any read is pending.
-    fn any_waits(&self) -> bool {
+    fn has_pending_reads(&self) -> bool {
         self.waiting.borrow().len() > self.free.borrow().len()
     }
 
     /// Advances the watchdog by one tick and wakes all pending reads to check their timeouts.
-    pub fn look(&self) {
-        self.looks.set(self.looks.get() + 1);
+    pub fn tick(&self) {
+        self.ticks.set(self.ticks.get() + 1);
         let all = self.waiting.borrow();
         all.iter().flatten().for_each(Waker::wake_by_ref);
     }
 
-    /// Awaits `read`. Returns `None` if it has timed out and `gives_up` returns true.
-    pub async fn watch<F: Future>(&self, read: F, gives_up: impl Fn() -> bool) -> Option<F::Output> {
+    /// Awaits `read`. Returns `None` if it has timed out and `may_abandon` returns true.
+    pub async fn watch<F: Future>(&self, read: F, may_abandon: impl Fn() -> bool) -> Option<F::Output> {
         let mut read = pin!(read);
-        let mut waits = Waits { of: self, since: self.looks.get(), at: None };
+        let mut pending_read = PendingRead { of: self, since: self.ticks.get(), at: None };
         poll_fn(|cx| {
             if let Poll::Ready(read) = read.as_mut().poll(cx) {
                 return Poll::Ready(Some(read));
             }
-            if self.looks.get() >= waits.since + LOOKS && gives_up() {
+            if self.ticks.get() >= pending_read.since + TIMEOUT_TICKS && may_abandon() {
                 return Poll::Ready(None);
             }
-            waits.note(cx);
+            pending_read.register(cx);
             Poll::Pending
         })
         .await
@@ -84,7 +84,7 @@ impl Lateness {
 impl<C: Chunks> Segments<C> {
     /// Reads from `replica`. If its device times out and another device has the segment, retries on the
     /// replica that is then `nth` in read order.
-    pub(super) async fn read_in_time(
+    pub(super) async fn read_with_failover(
         &self,
         segment: SegmentId,
         nth: usize,
@@ -114,8 +114,8 @@ impl<C: Chunks> Segments<C> {
         buf: BufMut,
     ) -> Result<BufMut, StoreError> {
         let Some(chunk) = self.chunk_on(segment, replica_index) else { return Err(StoreError::NotFound) };
-        let late = chunk.device().filter(|device| self.inner.late.is_late(Some(*device)));
-        if late.is_some_and(|device| self.inner.has_other(segment, device)) {
+        let unresponsive = chunk.device().filter(|device| self.inner.watchdog.is_unresponsive(Some(*device)));
+        if unresponsive.is_some_and(|device| self.inner.has_other_replica(segment, device)) {
             return Err(timeout_error());
         }
         let read = self.watch_read(segment, &chunk, chunk.read(offset, buf)).await;
@@ -124,7 +124,8 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns true if the device that holds replica `replica_index` of `segment` is marked unresponsive.
     pub(crate) fn is_unresponsive(&self, segment: SegmentId, replica_index: u8) -> bool {
-        self.chunk_on(segment, replica_index).is_some_and(|chunk| self.inner.late.is_late(chunk.device()))
+        self.chunk_on(segment, replica_index)
+            .is_some_and(|chunk| self.inner.watchdog.is_unresponsive(chunk.device()))
     }
 
     /// Awaits `read` from `chunk`, a replica of `segment`. Returns `None` if its device times out and another
@@ -135,14 +136,14 @@ impl<C: Chunks> Segments<C> {
         chunk: &C::Chunk,
         read: F,
     ) -> Option<F::Output> {
-        let late = &self.inner.late;
-        let Some(device) = chunk.device().filter(|device| !late.is_late(Some(*device))) else {
+        let watchdog = &self.inner.watchdog;
+        let Some(device) = chunk.device().filter(|device| !watchdog.is_unresponsive(Some(*device))) else {
             // An unresponsive device is read only as a last resort, so wait without a timeout.
             return Some(read.await);
         };
-        let ended = late.watch(read, || self.inner.has_other(segment, device)).await;
+        let ended = watchdog.watch(read, || self.inner.has_other_replica(segment, device)).await;
         if ended.is_none() {
-            self.inner.note_late(chunk);
+            self.inner.mark_unresponsive(chunk);
         }
         ended
     }
@@ -156,12 +157,12 @@ impl<C: Chunks> Segments<C> {
         read: F,
     ) -> Option<F::Output> {
         let chunk = self.chunk_on(segment, replica_index)?;
-        if self.inner.late.is_late(chunk.device()) {
+        if self.inner.watchdog.is_unresponsive(chunk.device()) {
             return None;
         }
-        let ended = before(self.patience(), read).await;
+        let ended = with_deadline(self.timer(), read).await;
         if ended.is_none() {
-            self.inner.note_late(&chunk);
+            self.inner.mark_unresponsive(&chunk);
         }
         ended
     }
@@ -170,51 +171,54 @@ impl<C: Chunks> Segments<C> {
     /// that has become unresponsive since the last call. The caller probes it with a read and calls
     /// [`Self::mark_responsive`] when that completes.
     pub(crate) async fn next_unresponsive(&self) -> Vec<C::Chunk> {
-        let (late, silent) = (&self.inner.late, &self.inner.silent);
-        late.begun.wait_until(|| late.any_waits() || !silent.borrow().is_empty()).await;
-        self.patience().await;
-        late.look();
-        silent.take()
+        let (watchdog, unprobed) = (&self.inner.watchdog, &self.inner.unprobed);
+        watchdog.started.wait_until(|| watchdog.has_pending_reads() || !unprobed.borrow().is_empty()).await;
+        self.timer().await;
+        watchdog.tick();
+        unprobed.take()
     }
 
     /// Marks the device of `chunk` as responsive again.
     pub(crate) fn mark_responsive(&self, chunk: &C::Chunk) {
         if let Some(device) = chunk.device() {
-            self.inner.late.note(device, false);
+            self.inner.watchdog.set_unresponsive(device, false);
         }
     }
 }
 
 impl<C: Chunks> Inner<C> {
     /// Marks the device of `chunk` as unresponsive.
-    fn note_late(&self, chunk: &C::Chunk) {
-        if chunk.device().is_some_and(|device| self.late.note(device, true)) {
-            self.silent.borrow_mut().push(chunk.clone());
-            self.late.begun.notify();
+    fn mark_unresponsive(&self, chunk: &C::Chunk) {
+        if chunk.device().is_some_and(|device| self.watchdog.set_unresponsive(device, true)) {
+            self.unprobed.borrow_mut().push(chunk.clone());
+            self.watchdog.started.notify();
         }
     }
 
     /// Returns true if a healthy, responsive device other than `device` has the segment.
-    fn has_other(&self, segment: SegmentId, device: Uuid) -> bool {
-        let known = self.known.borrow();
-        let mut chunks =
-            known.get(&segment).into_iter().flat_map(|known| &known.replicas).map(|replica| &replica.chunk);
+    fn has_other_replica(&self, segment: SegmentId, device: Uuid) -> bool {
+        let registry = self.registry.borrow();
+        let mut chunks = registry
+            .get(&segment)
+            .into_iter()
+            .flat_map(|entry| &entry.replicas)
+            .map(|replica| &replica.chunk);
         chunks.any(|chunk| {
-            chunk.device().is_some_and(|other| other != device && !self.late.is_late(Some(other)))
+            chunk.device().is_some_and(|other| other != device && !self.watchdog.is_unresponsive(Some(other)))
                 && !chunk.is_failing()
         })
     }
 }
 
 /// The watchdog registration of a pending read.
-struct Waits<'a> {
-    of: &'a Lateness,
+struct PendingRead<'a> {
+    of: &'a ReadWatchdog,
     since: u64,
     at: Option<usize>,
 }
 
-impl Waits<'_> {
-    fn note(&mut self, cx: &Context<'_>) {
+impl PendingRead<'_> {
+    fn register(&mut self, cx: &Context<'_>) {
         let mut waiting = self.of.waiting.borrow_mut();
         let at = *self.at.get_or_insert_with(|| {
             self.of.free.borrow_mut().pop().unwrap_or_else(|| {
@@ -227,13 +231,13 @@ impl Waits<'_> {
             place => {
                 *place = Some(cx.waker().clone());
                 drop(waiting);
-                self.of.begun.notify();
+                self.of.started.notify();
             }
         }
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for PendingRead<'_> {
     fn drop(&mut self) {
         if let Some(at) = self.at {
             let waker = self.of.waiting.borrow_mut()[at].take();

@@ -4,7 +4,7 @@
 //! every segment in use. [`SegmentWriter`] appends raw bytes to its own segment; the log ([`crate::log`])
 //! appends records.
 //!
-//! A store's index in the list is the replica index (`replica_index`) of its chunks. Chunks are append-only, so
+//! A store's index in the list is the replica index of its chunks. Chunks are append-only, so
 //! nothing is repaired in place. A rebuilt replica is written under an alternate ID ([`Segments::alternate_id`])
 //! and replaces the original once it is sealed, so redundancy never decreases. Log recovery rebuilds replicas
 //! this way, as does the lane's repair of missing or corrupt replicas.
@@ -28,14 +28,14 @@ use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
-use crate::timeout::before;
+use crate::timeout::with_deadline;
 
-use failover::Lateness;
+use failover::ReadWatchdog;
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use writer::SegmentWriter;
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
-const TRIES: u32 = 64;
+const CREATE_ATTEMPTS_MAX: u32 = 64;
 
 /// A store error and the replica index of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -68,17 +68,17 @@ struct Inner<C: Chunks> {
     lane: LaneId,
     stores: Vec<C>,
     next: Cell<u32>,
-    known: RefCell<FxHashMap<SegmentId, Known<C::Chunk>>>,
-    patience: RefCell<Option<Patience>>,
-    late: Lateness,
+    registry: RefCell<FxHashMap<SegmentId, SegmentHandles<C::Chunk>>>,
+    timer_factory: RefCell<Option<TimerFactory>>,
+    watchdog: ReadWatchdog,
     /// One chunk for each newly unresponsive device that is not being probed yet.
-    silent: RefCell<Vec<C::Chunk>>,
+    unprobed: RefCell<Vec<C::Chunk>>,
 }
 
 impl<C: Chunks> Inner<C> {
     fn nth(&self, segment: SegmentId, nth: usize) -> Option<Replica<C::Chunk>> {
-        let known = self.known.borrow();
-        known.get(&segment).and_then(|known| known.nth(nth, &self.late)).cloned()
+        let registry = self.registry.borrow();
+        registry.get(&segment).and_then(|entry| entry.nth(nth, &self.watchdog)).cloned()
     }
 }
 
@@ -89,25 +89,26 @@ pub(crate) async fn heap_buffer(len: usize) -> BufMut {
 }
 
 /// Creates timers for the store timeout, which applies once another store has responded.
-type Patience = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
+type TimerFactory = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
 
-struct Known<K> {
+struct SegmentHandles<K> {
     kind: SegmentKind,
     replicas: Replicas<K>,
 }
 
-impl<K: Chunk> Known<K> {
+impl<K: Chunk> SegmentHandles<K> {
     /// Returns the `nth` replica in read order. Replicas on healthy, responsive devices come first.
-    fn nth(&self, nth: usize, late: &Lateness) -> Option<&Replica<K>> {
+    fn nth(&self, nth: usize, watchdog: &ReadWatchdog) -> Option<&Replica<K>> {
         let nth = nth % self.replicas.len().max(1);
         if self.replicas.len() < 2 {
             return self.replicas.first();
         }
-        let is_sound =
-            |replica: &&Replica<K>| !replica.chunk.is_failing() && !late.is_late(replica.chunk.device());
-        let sound = self.replicas.iter().filter(is_sound);
-        let others = self.replicas.iter().filter(|replica| !is_sound(replica));
-        sound.chain(others).nth(nth)
+        let is_healthy = |replica: &&Replica<K>| {
+            !replica.chunk.is_failing() && !watchdog.is_unresponsive(replica.chunk.device())
+        };
+        let healthy = self.replicas.iter().filter(is_healthy);
+        let others = self.replicas.iter().filter(|replica| !is_healthy(replica));
+        healthy.chain(others).nth(nth)
     }
 }
 
@@ -128,30 +129,30 @@ impl<C: Chunks> Segments<C> {
         assert!((1..=REPLICAS_MAX).contains(&stores.len()), "{} replicas", stores.len());
         let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
         let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
-        let (next, known) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
+        let (next, registry) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
         let inner = Inner {
             lane,
             stores,
             next,
-            known,
-            patience: RefCell::default(),
-            late: Lateness::default(),
-            silent: RefCell::default(),
+            registry,
+            timer_factory: RefCell::default(),
+            watchdog: ReadWatchdog::default(),
+            unprobed: RefCell::default(),
         };
         Self { inner: Rc::new(inner) }
     }
 
-    /// Sets the store timeout. A store that has not responded when a future from `pause` completes is treated
+    /// Sets the store timeout. A store that has not responded when a future from `make_timer` completes is treated
     /// as failed, provided that another store has responded.
-    pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, pause: impl Fn() -> F + 'static) {
-        let patience: Patience = Rc::new(move || Box::pin(pause()));
-        *self.inner.patience.borrow_mut() = Some(patience);
+    pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, make_timer: impl Fn() -> F + 'static) {
+        let timer_factory: TimerFactory = Rc::new(move || Box::pin(make_timer()));
+        *self.inner.timer_factory.borrow_mut() = Some(timer_factory);
     }
 
     /// Returns a timer for the store timeout. It never expires for an unreplicated lane.
-    pub(crate) fn patience(&self) -> Pin<Box<dyn Future<Output = ()>>> {
-        match &*self.inner.patience.borrow() {
-            Some(pause) if self.is_replicated() => pause(),
+    pub(crate) fn timer(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        match &*self.inner.timer_factory.borrow() {
+            Some(make_timer) if self.is_replicated() => make_timer(),
             _ => Box::pin(std::future::pending()),
         }
     }
@@ -162,7 +163,7 @@ impl<C: Chunks> Segments<C> {
         &self,
         change: impl Future<Output = Result<T, StoreError>>,
     ) -> Result<T, StoreError> {
-        before(self.patience(), change).await.unwrap_or_else(|| Err(timeout_error()))
+        with_deadline(self.timer(), change).await.unwrap_or_else(|| Err(timeout_error()))
     }
 
     /// Returns true if the lane is configured with more than one replica.
@@ -228,7 +229,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Allocates a segment number. Returns `None` if they are exhausted, which takes 64 PiB of writes to one
     /// lane or a device that reports such a number.
-    fn take_number(&self) -> Option<SegmentId> {
+    fn allocate_number(&self) -> Option<SegmentId> {
         let number = self.inner.next.get();
         self.inner.next.set(number.checked_add(1)?);
         Some(SegmentId(number))
@@ -251,13 +252,13 @@ impl<C: Chunks> Segments<C> {
     /// sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
     #[must_use]
     pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
-        let (first, copy) =
+        let (first, alternate) =
             (self.chunk_id(segment, kind, replica_index), self.alternate_id(segment, kind, replica_index));
         let store = self.store(replica_index);
         let is_complete = |id| store.stat(id).is_some_and(|stat| stat.sealed.is_some());
         let fails = |id| store.open(id).is_none_or(|chunk| chunk.is_failing());
-        let is_copied = is_complete(copy) && !(fails(copy) && is_complete(first) && !fails(first));
-        if is_copied { copy } else { first }
+        let is_rebuilt = is_complete(alternate) && !(fails(alternate) && is_complete(first) && !fails(first));
+        if is_rebuilt { alternate } else { first }
     }
 
     /// Durably creates a segment with a chunk on each store in `replica_set`, and registers it.
@@ -303,39 +304,39 @@ impl<C: Chunks> Segments<C> {
         let placeable = self.placeable(ReplicaSet::EMPTY).and(replica_set);
         let mut left = if placeable.is_empty() { replica_set } else { placeable };
         loop {
-            match self.create_until(self.patience(), reserved, kind, epoch, left).await {
+            match self.create_until(self.timer(), reserved, kind, epoch, left).await {
                 Err(failed) if failed.error.is_device_error() && left.len() > 1 => {
                     left = left.without(ReplicaSet::of(failed.replica_index));
                 }
-                made => return made,
+                created => return created,
             }
         }
     }
 
-    /// Creates a segment like [`Self::create`], using the stores' reserve if `reserved`. When `over`
+    /// Creates a segment like [`Self::create`], using the stores' reserve if `reserved`. When `deadline`
     /// completes, a store that has not responded is treated as failed, provided that another one has.
     ///
     /// # Errors
     /// As [`Self::create`].
     pub async fn create_until(
         &self,
-        over: impl Future<Output = ()>,
+        deadline: impl Future<Output = ()>,
         reserved: bool,
         kind: SegmentKind,
         epoch: Epoch,
         replica_set: ReplicaSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
-        let (mut over, mut is_over) = (pin!(over), false);
+        let (mut deadline, mut has_expired) = (pin!(deadline), false);
         let mut last = None;
-        for _ in 0..TRIES {
-            let Some(segment) = self.take_number() else {
+        for _ in 0..CREATE_ATTEMPTS_MAX {
+            let Some(segment) = self.allocate_number() else {
                 return Err(ReplicaError { replica_index: 0, error: StoreError::Full });
             };
-            let over = std::future::poll_fn(|cx| {
-                is_over = is_over || over.as_mut().poll(cx).is_ready();
-                if is_over { Poll::Ready(()) } else { Poll::Pending }
+            let deadline = std::future::poll_fn(|cx| {
+                has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
+                if has_expired { Poll::Ready(()) } else { Poll::Pending }
             });
-            match self.create_as(over, reserved, segment, kind, epoch, replica_set).await {
+            match self.create_as(deadline, reserved, segment, kind, epoch, replica_set).await {
                 Err(exists @ ReplicaError { error: StoreError::Exists, .. }) => last = Some(exists),
                 Err(error) => return Err(error),
                 Ok(replicas) => {
@@ -349,7 +350,7 @@ impl<C: Chunks> Segments<C> {
 
     async fn create_as(
         &self,
-        over: impl Future<Output = ()>,
+        deadline: impl Future<Output = ()>,
         reserved: bool,
         segment: SegmentId,
         kind: SegmentKind,
@@ -364,10 +365,10 @@ impl<C: Chunks> Segments<C> {
         };
         let mut replicas = Replicas::new();
         let mut failed = None;
-        for (replica_index, made) in
-            replica_set.iter().zip(join_until(over, replica_set.iter().map(create)).await)
+        for (replica_index, created) in
+            replica_set.iter().zip(join_until(deadline, replica_set.iter().map(create)).await)
         {
-            match made.unwrap_or_else(|| Err(timeout_error())) {
+            match created.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(chunk) => replicas.push(Replica { replica_index, chunk }),
                 Err(error) => {
                     failed.get_or_insert(ReplicaError { replica_index, error });
@@ -396,7 +397,7 @@ impl<C: Chunks> Segments<C> {
     /// Registers an existing segment.
     pub fn insert(&self, segment: SegmentId, kind: SegmentKind, replicas: Replicas<C::Chunk>) {
         self.skip_to(segment.0);
-        self.inner.known.borrow_mut().insert(segment, Known { kind, replicas });
+        self.inner.registry.borrow_mut().insert(segment, SegmentHandles { kind, replicas });
     }
 
     /// Opens the existing replicas of a segment on `replica_set` and registers them. Returns their number.
@@ -415,7 +416,7 @@ impl<C: Chunks> Segments<C> {
     /// Returns all known segments, in ascending order.
     #[must_use]
     pub fn ids(&self) -> Vec<SegmentId> {
-        let mut ids: Vec<_> = self.inner.known.borrow().keys().copied().collect();
+        let mut ids: Vec<_> = self.inner.registry.borrow().keys().copied().collect();
         ids.sort_unstable();
         ids
     }
@@ -423,28 +424,28 @@ impl<C: Chunks> Segments<C> {
     /// Returns true if the segment is registered.
     #[must_use]
     pub fn contains(&self, segment: SegmentId) -> bool {
-        self.inner.known.borrow().contains_key(&segment)
+        self.inner.registry.borrow().contains_key(&segment)
     }
 
     /// Returns the stores that have a replica of the segment.
     #[must_use]
     pub fn replica_set(&self, segment: SegmentId) -> ReplicaSet {
-        let known = self.inner.known.borrow();
-        known.get(&segment).map_or(ReplicaSet::EMPTY, |known| {
-            known.replicas.iter().map(|replica| replica.replica_index).collect()
+        let registry = self.inner.registry.borrow();
+        registry.get(&segment).map_or(ReplicaSet::EMPTY, |entry| {
+            entry.replicas.iter().map(|replica| replica.replica_index).collect()
         })
     }
 
     /// Returns the replicas of the segment; none if it is not registered.
     #[must_use]
     pub fn replicas(&self, segment: SegmentId) -> Replicas<C::Chunk> {
-        self.inner.known.borrow().get(&segment).map(|known| known.replicas.clone()).unwrap_or_default()
+        self.inner.registry.borrow().get(&segment).map(|entry| entry.replicas.clone()).unwrap_or_default()
     }
 
     /// Unregisters the segment's replicas on the stores in `without`.
     pub fn drop_replicas(&self, segment: SegmentId, without: ReplicaSet) {
-        if let Some(known) = self.inner.known.borrow_mut().get_mut(&segment) {
-            known.replicas.retain(|replica| !without.contains(replica.replica_index));
+        if let Some(entry) = self.inner.registry.borrow_mut().get_mut(&segment) {
+            entry.replicas.retain(|replica| !without.contains(replica.replica_index));
         }
     }
 
@@ -494,7 +495,7 @@ impl<C: Chunks> Segments<C> {
             match (replica, others) {
                 (Some(replica), None) => replica.chunk.read(offset, buf).await,
                 (Some(replica), Some(others)) => {
-                    others.read_in_time(segment, nth, replica, offset, buf).await
+                    others.read_with_failover(segment, nth, replica, offset, buf).await
                 }
                 (None, _) => Err(StoreError::NotFound),
             }
@@ -511,8 +512,8 @@ impl<C: Chunks> Segments<C> {
     /// its store has the bytes in memory.
     #[must_use]
     pub fn read_now(&self, segment: SegmentId, offset: u32, out: &mut [u8]) -> bool {
-        let known = self.inner.known.borrow();
-        let first = known.get(&segment).and_then(|known| known.nth(0, &self.inner.late));
+        let registry = self.inner.registry.borrow();
+        let first = registry.get(&segment).and_then(|entry| entry.nth(0, &self.inner.watchdog));
         first.is_some_and(|replica| replica.chunk.read_now(offset, out))
     }
 
@@ -556,10 +557,10 @@ impl<C: Chunks> Segments<C> {
 
     /// Registers `replica`, replacing any previous replica with the same index.
     pub fn replace(&self, segment: SegmentId, replica: Replica<C::Chunk>) {
-        if let Some(known) = self.inner.known.borrow_mut().get_mut(&segment) {
-            known.replicas.retain(|other| other.replica_index != replica.replica_index);
-            known.replicas.push(replica);
-            known.replicas.sort_by_key(|replica| replica.replica_index);
+        if let Some(entry) = self.inner.registry.borrow_mut().get_mut(&segment) {
+            entry.replicas.retain(|other| other.replica_index != replica.replica_index);
+            entry.replicas.push(replica);
+            entry.replicas.sort_by_key(|replica| replica.replica_index);
         }
     }
 
@@ -588,47 +589,48 @@ impl<C: Chunks> Segments<C> {
         segments: impl IntoIterator<Item = SegmentId>,
         epoch: Epoch,
     ) -> Result<(), ReplicaError> {
-        let mut is_late = false;
+        let mut has_timed_out = false;
         for segment in segments {
-            let over: Pin<Box<dyn Future<Output = ()>>> =
-                if is_late { Box::pin(ready(())) } else { self.patience() };
-            is_late |= !self.delete_until(over, segment, epoch).await?;
+            let deadline: Pin<Box<dyn Future<Output = ()>>> =
+                if has_timed_out { Box::pin(ready(())) } else { self.timer() };
+            has_timed_out |= !self.delete_until(deadline, segment, epoch).await?;
         }
         Ok(())
     }
 
-    /// Deletes a segment. Once `over` has completed and one store has responded, the remaining deletes
+    /// Deletes a segment. Once `deadline` has completed and one store has responded, the remaining deletes
     /// continue in the background. Returns true if all stores responded.
     async fn delete_until(
         &self,
-        over: impl Future<Output = ()>,
+        deadline: impl Future<Output = ()>,
         segment: SegmentId,
         epoch: Epoch,
     ) -> Result<bool, ReplicaError> {
-        let Some(known) = self.inner.known.borrow_mut().remove(&segment) else { return Ok(true) };
+        let Some(entry) = self.inner.registry.borrow_mut().remove(&segment) else { return Ok(true) };
         // In a replicated lane, any store may still hold an excluded replica.
         let replica_set: Vec<u8> = match self.is_replicated() {
             true => self.all().iter().collect(),
-            false => known.replicas.iter().map(|replica| replica.replica_index).collect(),
+            false => entry.replicas.iter().map(|replica| replica.replica_index).collect(),
         };
-        let names: Vec<(u8, ChunkId)> = replica_set
+        let chunk_ids: Vec<(u8, ChunkId)> = replica_set
             .into_iter()
             .flat_map(|replica_index| {
-                let (first, copy) = (
-                    self.chunk_id(segment, known.kind, replica_index),
-                    self.alternate_id(segment, known.kind, replica_index),
+                let (first, alternate) = (
+                    self.chunk_id(segment, entry.kind, replica_index),
+                    self.alternate_id(segment, entry.kind, replica_index),
                 );
-                [(replica_index, first), (replica_index, copy)]
+                [(replica_index, first), (replica_index, alternate)]
             })
             .filter(|(replica_index, id)| {
                 !self.is_replicated() || self.store(*replica_index).stat(*id).is_some()
             })
             .collect();
-        let gone = names.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
-        let gone = join_until(over, gone).await;
-        let mut result = Ok(gone.iter().all(Option::is_some));
-        for ((replica_index, _), gone) in names.iter().zip(gone) {
-            match gone.unwrap_or_else(|| Err(timeout_error())) {
+        let deletes =
+            chunk_ids.iter().map(|(replica_index, id)| self.store(*replica_index).delete(*id, epoch));
+        let deletes = join_until(deadline, deletes).await;
+        let mut result = Ok(deletes.iter().all(Option::is_some));
+        for ((replica_index, _), deletes) in chunk_ids.iter().zip(deletes) {
+            match deletes.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 // The leftover chunk is found when the device returns.
                 Err(error) if self.is_replicated() && error.is_device_error() => {}

@@ -28,7 +28,7 @@ pub struct SegmentWriter<C: Chunks> {
     epoch: Epoch,
     replicas: Replicas<C::Chunk>,
     /// The replicas that have been dropped.
-    left: Rc<Cell<ReplicaSet>>,
+    dropped: Rc<Cell<ReplicaSet>>,
     end: u32,
     bytes_max: u32,
     align_bytes: u32,
@@ -36,16 +36,16 @@ pub struct SegmentWriter<C: Chunks> {
 
 /// Combines the per-replica results of one operation and drops the failed replicas. Fails if no replica
 /// remains.
-fn settle<C: Chunks>(
+fn merge_results<C: Chunks>(
     segments: &Segments<C>,
     segment: SegmentId,
-    left: &Cell<ReplicaSet>,
+    dropped: &Cell<ReplicaSet>,
     all: ReplicaSet,
-    done: impl Iterator<Item = (u8, Option<Result<(), StoreError>>)>,
+    results: impl Iterator<Item = (u8, Option<Result<(), StoreError>>)>,
 ) -> Result<(), ReplicaError> {
     let mut first = None;
     let mut failed = ReplicaSet::EMPTY;
-    for (replica_index, result) in done {
+    for (replica_index, result) in results {
         match result.unwrap_or_else(|| Err(timeout_error())) {
             Ok(()) => {}
             // A chunk that is being written disappears only when its device leaves the pool.
@@ -56,8 +56,8 @@ fn settle<C: Chunks>(
             Err(error) => return Err(ReplicaError { replica_index, error }),
         }
     }
-    left.set(left.get().with(failed));
-    if all.without(left.get()).is_empty() {
+    dropped.set(dropped.get().with(failed));
+    if all.without(dropped.get()).is_empty() {
         // Every replica has missed some write, though not necessarily this one.
         let lost = StoreError::Disk(ashlar_env::DiskError::Medium("every replica has failed".into()));
         return Err(first.unwrap_or(ReplicaError { replica_index: 0, error: lost }));
@@ -76,11 +76,20 @@ impl<C: Chunks> SegmentWriter<C> {
         kind: SegmentKind,
         epoch: Epoch,
     ) -> Result<Self, ReplicaError> {
-        let made = segments.create_some(kind != SegmentKind::Log, kind, epoch, segments.all()).await;
-        let (segment, replicas) = made?;
+        let created = segments.create_some(kind != SegmentKind::Log, kind, epoch, segments.all()).await;
+        let (segment, replicas) = created?;
         let (bytes_max, align_bytes) = (segments.segment_bytes(), segments.align_bytes());
         let segments = segments.clone();
-        Ok(Self { segments, segment, epoch, replicas, left: Rc::default(), end: 0, bytes_max, align_bytes })
+        Ok(Self {
+            segments,
+            segment,
+            epoch,
+            replicas,
+            dropped: Rc::default(),
+            end: 0,
+            bytes_max,
+            align_bytes,
+        })
     }
 
     /// Returns the segment's number.
@@ -110,7 +119,7 @@ impl<C: Chunks> SegmentWriter<C> {
     /// Returns the replicas that have not been dropped.
     #[must_use]
     pub fn replica_set(&self) -> ReplicaSet {
-        self.all().without(self.left.get())
+        self.all().without(self.dropped.get())
     }
 
     fn all(&self) -> ReplicaSet {
@@ -133,22 +142,22 @@ impl<C: Chunks> SegmentWriter<C> {
         let (mut appends, mut replica_set) = (Vec::new(), Vec::new());
         if fits {
             self.end += bytes as u32;
-            let left = self.left.get();
-            let goes_on = |replica: &&Replica<C::Chunk>| !left.contains(replica.replica_index);
-            for Replica { replica_index, chunk } in self.replicas.iter().filter(goes_on).cloned() {
+            let dropped = self.dropped.get();
+            let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.replica_index);
+            for Replica { replica_index, chunk } in self.replicas.iter().filter(is_active).cloned() {
                 let (epoch, data) = (self.epoch, SmallVec::<[Buf; 4]>::from(data));
                 replica_set.push(replica_index);
                 appends.push(async move { chunk.append(epoch, offset, &data).await });
             }
         }
-        let (segments, segment, left) = (self.segments.clone(), self.segment, Rc::clone(&self.left));
+        let (segments, segment, dropped) = (self.segments.clone(), self.segment, Rc::clone(&self.dropped));
         let all = self.all();
         async move {
             if !fits {
                 return Err(ReplicaError { replica_index: 0, error: StoreError::OutOfRange });
             }
-            let done = join_until(segments.patience(), appends).await;
-            settle(&segments, segment, &left, all, replica_set.into_iter().zip(done))?;
+            let results = join_until(segments.timer(), appends).await;
+            merge_results(&segments, segment, &dropped, all, replica_set.into_iter().zip(results))?;
             Ok(offset)
         }
     }
@@ -162,8 +171,14 @@ impl<C: Chunks> SegmentWriter<C> {
         let replica_set: Vec<u8> = self.replica_set().iter().collect();
         let sealed = self.replicas.iter().filter(|replica| replica_set.contains(&replica.replica_index));
         let sealed: Vec<_> = sealed.map(|replica| replica.chunk.seal(self.epoch, seal)).collect();
-        let done = join_until(self.segments.patience(), sealed).await;
-        settle(&self.segments, self.segment, &self.left, self.all(), replica_set.into_iter().zip(done))?;
+        let results = join_until(self.segments.timer(), sealed).await;
+        merge_results(
+            &self.segments,
+            self.segment,
+            &self.dropped,
+            self.all(),
+            replica_set.into_iter().zip(results),
+        )?;
         Ok((self.segment, self.end))
     }
 }

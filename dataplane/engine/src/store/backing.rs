@@ -20,7 +20,7 @@ use ashlar_env::disk::FileSpace;
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Disk, DiskError, Env};
 
-use super::table::Taken;
+use super::table::Allocation;
 use super::{ChunkStore, Inner, trim};
 use crate::chunks::{ChunkStat, StoreError};
 use crate::format::store::SLOT_HEADERS_BYTES;
@@ -57,7 +57,7 @@ pub(super) struct Backing {
     file: Cell<Option<FileSpace>>,
     /// True from an out-of-space error until a trial write succeeds. This is the only sign of an exhausted
     /// quota or thin block device.
-    has_refused: Cell<bool>,
+    hit_no_space: Cell<bool>,
     /// True if the storage was seen full since `recoveries` was last incremented.
     was_full: Cell<bool>,
     recoveries: Cell<u64>,
@@ -66,7 +66,7 @@ pub(super) struct Backing {
 impl Backing {
     /// Records that a write or a preallocation ran out of space.
     pub fn note_no_space(&self) {
-        self.has_refused.set(true);
+        self.hit_no_space.set(true);
         self.was_full.set(true);
     }
 }
@@ -109,7 +109,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         // Recovery may have rebuilt replicas before, but it has sealed those.
         let is_writing =
             |stat: ChunkStat| stat.id.lane == id.lane && stat.epoch == epoch && stat.sealed.is_none();
-        let is_running = || self.table.borrow().of(Some(id.lane.key)).any(|held| is_writing(held.stat()));
+        let is_running = || self.table.borrow().of(Some(id.lane.key)).any(|entry| is_writing(entry.stat()));
         match id.kind {
             SegmentKind::Log if !is_running() => Priority::Recovery,
             SegmentKind::Log | SegmentKind::Relocated => Priority::Reclaim,
@@ -137,14 +137,14 @@ impl<E: Env, D: Disk> Inner<E, D> {
         }
     }
 
-    fn has_room(&self, priority: Priority) -> bool {
+    fn has_space(&self, priority: Priority) -> bool {
         let chunk_bytes = u64::from(self.superblock.get().geometry.chunk_bytes());
         self.available_bytes(priority).is_none_or(|bytes| bytes >= chunk_bytes)
     }
 
     /// Returns true while host data is refused for lack of space below the device.
     pub(super) fn is_backing_full(&self) -> bool {
-        self.backing.has_refused.get() || !self.has_room(Priority::Data)
+        self.backing.hit_no_space.get() || !self.has_space(Priority::Data)
     }
 
     /// Updates the free space of the file system. Returns the device's size in bytes; `None` if the probe
@@ -163,12 +163,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
         if self.backing.file.get().is_some() {
             self.probe().await;
         }
-        let is_refused = priority == Priority::Data && self.backing.has_refused.get();
-        if is_refused || !self.has_room(priority) { Err(StoreError::Full) } else { Ok(()) }
+        let is_rejected = priority == Priority::Data && self.backing.hit_no_space.get();
+        if is_rejected || !self.has_space(priority) { Err(StoreError::Full) } else { Ok(()) }
     }
 
     /// Preallocates the data area of `slot`, which the caller has taken. On an error the slot is free again.
-    pub(super) async fn back_slot(&self, slot: u32, priority: Priority) -> Result<(), StoreError> {
+    pub(super) async fn preallocate_slot(&self, slot: u32, priority: Priority) -> Result<(), StoreError> {
         let geometry = self.superblock.get().geometry;
         let data = ByteRange { start: geometry.data_start(slot), len: geometry.chunk_bytes().into() };
         let Err(error) = self.device.disk.preallocate(data).await else { return Ok(()) };
@@ -206,8 +206,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Accepts host data again if the last probe found space and a trial write succeeds.
     pub(super) async fn recover_backing(&self) {
         let backing = &self.backing;
-        if backing.has_refused.get() && self.has_room(Priority::Data) && self.try_free_slot().await {
-            backing.has_refused.set(false);
+        if backing.hit_no_space.get() && self.has_space(Priority::Data) && self.try_free_slot().await {
+            backing.hit_no_space.set(false);
         }
         if !self.is_backing_full() && backing.was_full.take() {
             backing.recoveries.set(backing.recoveries.get() + 1);
@@ -217,15 +217,15 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Preallocates a free slot and writes a page of its data area. Returns false if that ran out of space.
     async fn try_free_slot(&self) -> bool {
         // Without a free slot the device is full in its own right, which lanes recover from by themselves.
-        let Taken::Slot(slot) = self.table.borrow_mut().take(0) else { return true };
-        if self.back_slot(slot, Priority::Data).await.is_err() {
+        let Allocation::Slot(slot) = self.table.borrow_mut().take(0) else { return true };
+        if self.preallocate_slot(slot, Priority::Data).await.is_err() {
             return false;
         }
         let mut page = self.device.page().await;
         // A compressing file system stores zeros without allocating.
         page.fill(0xA5);
         let written = self.device.write(self.superblock.get().geometry.data_start(slot), page.freeze()).await;
-        self.table.borrow_mut().kept.push(slot);
+        self.table.borrow_mut().undiscarded.push(slot);
         self.released.notify();
         written.is_ok()
     }

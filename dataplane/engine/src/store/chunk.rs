@@ -42,13 +42,13 @@ pub(crate) enum State {
 }
 
 /// The in-memory state of a chunk.
-pub(crate) struct Held {
+pub(crate) struct ChunkEntry {
     pub label: Label,
     pub slot: u32,
     /// Device offset of the chunk's data, in bytes.
     data_start: u64,
     pub state: Cell<State>,
-    /// The group's fence, so that an append need not look it up.
+    /// The lane's fence, so that an append need not look it up.
     pub fence: Cell<Epoch>,
     /// Offset of the next append, counting appends in flight. `None` if unknown because the chunk was already
     /// open when the store was opened.
@@ -69,11 +69,11 @@ pub(crate) struct Held {
 enum Claim {
     Write,
     /// A retry of the last append.
-    Repeated,
-    Nothing,
+    Retry,
+    Empty,
 }
 
-impl Held {
+impl ChunkEntry {
     pub fn new(
         label: Label,
         slot: u32,
@@ -99,7 +99,7 @@ impl Held {
     }
 
     /// Returns true if the chunk is visible to users of the store.
-    pub fn is_there(&self) -> bool {
+    pub fn is_visible(&self) -> bool {
         matches!(self.state.get(), State::Open | State::Sealing(_) | State::Sealed(_))
     }
 
@@ -121,8 +121,8 @@ impl Held {
 
     /// Fails with `StoreError::Fenced` if a newer writer has superseded `epoch`.
     pub fn admit(&self, epoch: Epoch) -> Result<(), StoreError> {
-        let least = self.label.epoch.max(self.fence.get());
-        if epoch < least { Err(StoreError::Fenced { fence: least.0 }) } else { Ok(()) }
+        let epoch_min = self.label.epoch.max(self.fence.get());
+        if epoch < epoch_min { Err(StoreError::Fenced { fence: epoch_min.0 }) } else { Ok(()) }
     }
 
     /// Validates an append of `len` bytes at `offset` and claims its range.
@@ -139,13 +139,13 @@ impl Held {
         };
         self.check_written(u32::MAX)?;
         if len > 0 && (offset, len) == self.last.get() {
-            return Ok(Claim::Repeated);
+            return Ok(Claim::Retry);
         }
         if offset != end {
-            return Err(StoreError::NotAtEnd { end, asked: offset });
+            return Err(StoreError::NotAtEnd { end, offset });
         }
         if len == 0 {
-            return Ok(Claim::Nothing);
+            return Ok(Claim::Empty);
         }
         let end = end.checked_add(len).filter(|&end| end <= capacity).ok_or(StoreError::OutOfRange)?;
         self.end.set(Some(end));
@@ -179,19 +179,19 @@ impl Held {
             return Err(StoreError::OutOfRange);
         }
         match self.end.get() {
-            Some(end) if seal.length > end => Err(StoreError::NotAtEnd { end, asked: seal.length }),
+            Some(end) if seal.length > end => Err(StoreError::NotAtEnd { end, offset: seal.length }),
             _ => Ok(true),
         }
     }
 }
 
 /// A guard that delays deletion of a chunk during a read.
-struct Reading(Rc<Held>);
+struct Reading(Rc<ChunkEntry>);
 
 impl Reading {
-    fn begin(held: &Rc<Held>) -> Self {
-        held.reading.set(held.reading.get() + 1);
-        Self(Rc::clone(held))
+    fn begin(entry: &Rc<ChunkEntry>) -> Self {
+        entry.reading.set(entry.reading.get() + 1);
+        Self(Rc::clone(entry))
     }
 }
 
@@ -205,18 +205,18 @@ impl Drop for Reading {
 /// A handle to a chunk of a local store.
 pub struct LocalChunk<E, D> {
     store: Rc<Inner<E, D>>,
-    held: Rc<Held>,
+    entry: Rc<ChunkEntry>,
 }
 
 impl<E, D> Clone for LocalChunk<E, D> {
     fn clone(&self) -> Self {
-        Self { store: Rc::clone(&self.store), held: Rc::clone(&self.held) }
+        Self { store: Rc::clone(&self.store), entry: Rc::clone(&self.entry) }
     }
 }
 
 impl<E, D> LocalChunk<E, D> {
-    pub(crate) fn new(store: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Self {
-        Self { store: Rc::clone(store), held: Rc::clone(held) }
+    pub(crate) fn new(store: &Rc<Inner<E, D>>, entry: &Rc<ChunkEntry>) -> Self {
+        Self { store: Rc::clone(store), entry: Rc::clone(entry) }
     }
 }
 
@@ -224,7 +224,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     /// Returns the chunk's ID, epoch and seal.
     #[must_use]
     pub fn stat(&self) -> ChunkStat {
-        self.held.stat()
+        self.entry.stat()
     }
 
     /// Returns the store that holds the chunk.
@@ -240,19 +240,19 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     /// that was created before the store was opened.
     #[must_use]
     pub fn end(&self) -> Option<u32> {
-        match self.held.state.get() {
+        match self.entry.state.get() {
             State::Sealed(seal) => Some(seal.length),
-            _ => self.held.end.get(),
+            _ => self.entry.end.get(),
         }
     }
 
-    pub(crate) fn is_there(&self) -> bool {
-        self.held.is_there()
+    pub(crate) fn is_visible(&self) -> bool {
+        self.entry.is_visible()
     }
 
     /// Returns the device UUID and the device offset of the chunk's data, in bytes.
     pub(crate) fn at(&self) -> (uuid::Uuid, u64) {
-        (self.store.superblock.get().device, self.held.data_start)
+        (self.store.superblock.get().device, self.entry.data_start)
     }
 
     pub(crate) fn align_bytes(&self) -> u32 {
@@ -267,7 +267,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         }
         let len: usize = data.iter().map(|piece| piece.len()).sum();
         let len = u32::try_from(len).map_err(|_| StoreError::OutOfRange)?;
-        self.held.claim(epoch, offset, len, self.store.superblock.get().geometry.chunk_bytes())
+        self.entry.claim(epoch, offset, len, self.store.superblock.get().geometry.chunk_bytes())
     }
 
     /// Implements [`Chunk::append`].
@@ -282,23 +282,23 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
             Ok(Claim::Write) => data.iter().filter(|piece| !piece.is_empty()).cloned().collect(),
             _ => SmallVec::new(),
         };
-        let (store, held) = (Rc::clone(&self.store), Rc::clone(&self.held));
+        let (store, entry) = (Rc::clone(&self.store), Rc::clone(&self.entry));
         self.store.detacher.run(async move {
             match claim? {
-                Claim::Nothing => Ok(()),
+                Claim::Empty => Ok(()),
                 Claim::Write => {
-                    let written = write_pieces(&store, held.data_start + u64::from(offset), data).await;
+                    let written = write_pieces(&store, entry.data_start + u64::from(offset), data).await;
                     if written == Err(DiskError::NoSpace.into()) {
-                        held.gap.set(Some(held.gap.get().map_or(offset, |gap| gap.min(offset))));
+                        entry.gap.set(Some(entry.gap.get().map_or(offset, |gap| gap.min(offset))));
                         store.backing.note_no_space();
                     }
-                    held.appended(offset);
+                    entry.appended(offset);
                     written
                 }
-                Claim::Repeated => {
-                    let ended = || !held.appending.borrow().contains(&offset);
-                    store.detacher.wait_until(&held.changed, ended).await;
-                    store.device.check().and(held.check_written(offset + 1))
+                Claim::Retry => {
+                    let result = || !entry.appending.borrow().contains(&offset);
+                    store.detacher.wait_until(&entry.changed, result).await;
+                    store.device.check().and(entry.check_written(offset + 1))
                 }
             }
         })
@@ -306,7 +306,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
 
     /// Implements [`Chunk::seal`].
     pub(crate) fn begin_seal(&self, epoch: Epoch, seal: Seal) -> DetachOnDrop<Result<(), StoreError>> {
-        self.seal_as(self.held.admit(epoch), seal, epoch == self.held.label.epoch)
+        self.seal_as(self.entry.admit(epoch), seal, epoch == self.entry.label.epoch)
     }
 
     /// Implements [`Chunk::seal`] with `admitted` as the result of the epoch check.
@@ -325,13 +325,13 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         seal: Seal,
         is_writer: bool,
     ) -> DetachOnDrop<Result<(), StoreError>> {
-        let held = Rc::clone(&self.held);
+        let entry = Rc::clone(&self.entry);
         let claimed = admitted.and_then(|()| self.claim_seal(seal));
         let store = Rc::clone(&self.store);
         self.store.detacher.run(async move {
             match claimed? {
-                Some(before) => write_seal(&store, &held, seal, before, is_writer).await,
-                None => await_seal(&store, &held, seal).await,
+                Some(before) => write_seal(&store, &entry, seal, before, is_writer).await,
+                None => await_seal(&store, &entry, seal).await,
             }
         })
     }
@@ -339,13 +339,13 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     /// Closes the chunk to appends and returns its previous state. Returns `None` if it is already sealed, or
     /// being sealed, with the same seal.
     fn claim_seal(&self, seal: Seal) -> Result<Option<State>, StoreError> {
-        let before = self.held.state.get();
-        if !self.held.may_seal(seal, self.store.superblock.get().geometry.chunk_bytes())? {
+        let before = self.entry.state.get();
+        if !self.entry.may_seal(seal, self.store.superblock.get().geometry.chunk_bytes())? {
             return Ok(None);
         }
         self.store.device.check()?;
-        self.held.writing_header.set(true);
-        self.held.state.set(State::Sealing(seal));
+        self.entry.writing_header.set(true);
+        self.entry.state.set(State::Sealing(seal));
         Ok(Some(before))
     }
 
@@ -353,7 +353,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     fn locate(&self, offset: u32, len: usize) -> Result<u64, StoreError> {
         let geometry = &self.store.superblock.get().geometry;
         let align = geometry.align_bytes;
-        let readable = match self.held.state.get() {
+        let readable = match self.entry.state.get() {
             State::Open | State::Copying | State::Sealing(_) => geometry.chunk_bytes(),
             State::Sealed(seal) => seal.length.next_multiple_of(align),
             State::Deleting | State::Deleted => return Err(StoreError::NotFound),
@@ -361,7 +361,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
         let aligned = offset.is_multiple_of(align) && len.is_multiple_of(align as usize);
         let within = u64::from(offset) + len as u64 <= u64::from(readable);
         if aligned && within {
-            Ok(self.held.data_start + u64::from(offset))
+            Ok(self.entry.data_start + u64::from(offset))
         } else {
             Err(StoreError::OutOfRange)
         }
@@ -379,13 +379,13 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
-        let begun = self.locate(offset, buf.len()).map(|at| {
-            let reading = Reading::begin(&self.held);
+        let started = self.locate(offset, buf.len()).map(|at| {
+            let reading = Reading::begin(&self.entry);
             (reading, self.store.device.disk.read(at, buf))
         });
         let store = Rc::clone(&self.store);
         async move {
-            let (reading, read) = begun?;
+            let (reading, read) = started?;
             let read = read.await;
             drop(reading);
             if let Err(error @ DiskError::Gone) = &read {
@@ -408,7 +408,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {
-        std::future::ready(Some((self.store.superblock.get().device, self.held.slot)))
+        std::future::ready(Some((self.store.superblock.get().device, self.entry.slot)))
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -443,9 +443,9 @@ async fn all<F: Future<Output = Result<(), StoreError>>>(
     std::future::poll_fn(move |cx| {
         writes.retain_mut(|write| match write.as_mut().poll(cx) {
             Poll::Pending => true,
-            Poll::Ready(ended) => {
+            Poll::Ready(result) => {
                 if outcome.is_ok() {
-                    outcome = ended;
+                    outcome = result;
                 }
                 false
             }
@@ -457,42 +457,48 @@ async fn all<F: Future<Output = Result<(), StoreError>>>(
 
 async fn write_seal<E: Env, D: Disk>(
     store: &Inner<E, D>,
-    held: &Held,
+    entry: &ChunkEntry,
     seal: Seal,
     before: State,
     is_writer: bool,
 ) -> Result<(), StoreError> {
-    store.detacher.wait_until(&held.changed, || !held.is_appending()).await;
-    let written = match held.check_written(seal.length) {
+    store.detacher.wait_until(&entry.changed, || !entry.is_appending()).await;
+    let written = match entry.check_written(seal.length) {
         Err(error) if is_writer => Err(error),
-        _ => store.write_header(held.slot, Content::Sealed(held.label, seal)).await,
+        _ => store.write_header(entry.slot, Content::Sealed(entry.label, seal)).await,
     };
     match written {
         Ok(()) => {
-            held.state.set(State::Sealed(seal));
+            entry.state.set(State::Sealed(seal));
             // The fence did not apply while the chunk was being copied.
-            held.fence.set(store.fences.get(held.label.id.lane.key));
+            entry.fence.set(store.fences.get(entry.label.id.lane.key));
         }
         Err(_) => {
             // The store has failed, or the chunk has a gap. The chunk stays readable but accepts no appends.
-            held.end.set(None);
-            held.state.set(before);
+            entry.end.set(None);
+            entry.state.set(before);
         }
     }
-    held.writing_header.set(false);
-    held.changed.notify();
+    entry.writing_header.set(false);
+    entry.changed.notify();
     written
 }
 
 /// Waits for an identical seal that is in flight.
-async fn await_seal<E, D: Disk>(store: &Inner<E, D>, held: &Held, seal: Seal) -> Result<(), StoreError> {
+async fn await_seal<E, D: Disk>(
+    store: &Inner<E, D>,
+    entry: &ChunkEntry,
+    seal: Seal,
+) -> Result<(), StoreError> {
     store
         .detacher
-        .wait_until(&held.changed, || !held.writing_header.get() || held.state.get() == State::Sealed(seal))
+        .wait_until(&entry.changed, || {
+            !entry.writing_header.get() || entry.state.get() == State::Sealed(seal)
+        })
         .await;
-    match held.state.get() {
+    match entry.state.get() {
         State::Sealed(_) => Ok(()),
         State::Deleting | State::Deleted => Err(StoreError::NotFound),
-        _ => store.device.check().and(held.check_written(seal.length)).and(Err(StoreError::Sealed)),
+        _ => store.device.check().and(entry.check_written(seal.length)).and(Err(StoreError::Sealed)),
     }
 }

@@ -96,7 +96,7 @@ impl<D: Disk> Device<D> {
     }
 
     /// Flushes the device's volatile cache, if any, so that all readable data is durable.
-    pub async fn settle(&self) {
+    pub async fn flush(&self) {
         if self.durability == Durability::Fua
             && !self.is_failed()
             && let Err(error) = self.disk.flush().await

@@ -1,4 +1,4 @@
-//! The fences of a store: for each group, the epoch below which writers are rejected.
+//! The fences of a store: for each lane, the epoch below which writers are rejected.
 //!
 //! A fence takes effect as soon as it is requested, because rejecting a writer early is harmless. It is
 //! acknowledged once its page is durable. Pages are written one at a time.
@@ -59,7 +59,7 @@ impl Fences {
         Self { table: RefCell::new(table), writing: Cell::new(false), written: WaitList::default() }
     }
 
-    /// Loads a page read from the device. After a crash, a group whose fence was removed and set again may
+    /// Loads a page read from the device. After a crash, a lane whose fence was removed and set again may
     /// have two entries; the higher epoch wins.
     pub fn load(&self, read: FencePage, first: Side) {
         let mut table = self.table.borrow_mut();
@@ -70,27 +70,27 @@ impl Fences {
             let Some(FenceEntry { key, epoch }) = entry else { continue };
             let other = table.index.get(&key).copied().unwrap_or(at as u32) as usize;
             let is_higher = table.entries[other].now.is_none_or(|other| epoch >= other.epoch);
-            let (holds, falls) = if is_higher { (at, other) } else { (other, at) };
-            table.index.insert(key, holds as u32);
-            if holds != falls {
-                table.entries[falls].now = None;
+            let (winner, loser) = if is_higher { (at, other) } else { (other, at) };
+            table.index.insert(key, winner as u32);
+            if winner != loser {
+                table.entries[loser].now = None;
             }
         }
     }
 
-    /// Returns the fence of `key`, or epoch 0 if it has none.
+    /// Returns the fence of lane `key`, or epoch 0 if it has none.
     pub fn get(&self, key: LaneKey) -> Epoch {
         let table = self.table.borrow();
         table.index.get(&key).and_then(|&at| table.entries[at as usize].now).map_or(Epoch(0), |e| e.epoch)
     }
 
-    /// Returns all fences, ordered by group.
+    /// Returns all fences, ordered by lane.
     pub fn all(&self) -> Vec<FenceEntry> {
         let table = self.table.borrow();
         table.index.values().filter_map(|&at| table.entries[at as usize].now).collect()
     }
 
-    /// Sets or removes the fence of `key` in memory. Returns the entry's index, or `None` if the table is
+    /// Sets or removes the fence of lane `key` in memory. Returns the entry's index, or `None` if the table is
     /// full.
     pub fn set(&self, key: LaneKey, epoch: Option<Epoch>) -> Option<u32> {
         let mut table = self.table.borrow_mut();
@@ -98,7 +98,7 @@ impl Fences {
         let at = match known {
             Some(at) => at,
             // Reuse an entry only once it is free on the device as well, so that a failed write for another
-            // group cannot lose this group's fence.
+            // lane cannot lose this lane's fence.
             None => table.entries.iter().position(|e| e.now.is_none() && e.durable.is_none())? as u32,
         };
         table.entries[at as usize].now = epoch.map(|epoch| FenceEntry { key, epoch });
@@ -126,7 +126,7 @@ impl Fences {
     }
 
     /// Records that `page` is durable.
-    pub fn settle(&self, page: FencePage) {
+    pub fn mark_durable(&self, page: FencePage) {
         let mut table = self.table.borrow_mut();
         table.pages[page.page as usize] = Page { sequence: page.sequence, first: Side::A };
         let begin = page.page as usize * FENCE_PAGE_ENTRIES;

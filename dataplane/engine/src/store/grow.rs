@@ -12,11 +12,11 @@ use std::rc::Rc;
 
 use ashlar_env::{Disk, DiskError, Env};
 
-use super::mkfs::{FLUSH_MAX, Writer};
+use super::mkfs::{FLUSH_TIMEOUT, Writer};
 use super::{ChunkStore, Inner, OpenError};
 use crate::chunks::StoreError;
 use crate::format::store::Superblock;
-use crate::timeout::while_answered;
+use crate::timeout::with_progress_timeout;
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns the size of the device as the store uses it, in bytes.
@@ -76,9 +76,11 @@ impl<E: Env, D: Disk> Inner<E, D> {
             return Err(DiskError::NoSpace.into());
         }
         self.device.check()?;
-        let answers = &Cell::new(0);
-        let writer = Writer::new(&self.device.disk, answers);
-        let extended = while_answered(self.env.clone(), FLUSH_MAX, answers, writer.extend(&old, &new)).await;
+        let completions = &Cell::new(0);
+        let writer = Writer::new(&self.device.disk, completions);
+        let extended =
+            with_progress_timeout(self.env.clone(), FLUSH_TIMEOUT, completions, writer.extend(&old, &new))
+                .await;
         // A timeout latches the store: a header write that completed late could free a slot that is in use.
         let timeout = || Err(DiskError::Medium("the device did not answer while it was grown".into()));
         extended.unwrap_or_else(timeout).inspect_err(|error| self.device.fail(error))?;

@@ -16,19 +16,19 @@ use uuid::Uuid;
 
 use super::ChunkStore;
 use super::error::{FormatError, OpenError};
-use super::open::{ANSWER_MAX, superblock};
+use super::open::{RESPONSE_TIMEOUT, superblock};
 use crate::format::store::{
     Content, FENCE_PAGE_ENTRIES, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SLOT_HEADERS_BYTES,
     SUPERBLOCK_BYTES, SlotHeader, Superblock,
 };
-use crate::timeout::while_answered;
+use crate::timeout::with_progress_timeout;
 
 /// Maximum number of structure writes in flight.
 const WRITES_MAX: usize = 32;
 
 /// Timeout for a device that has already responded. A rotating disk may need this long to flush the scattered
 /// headers.
-pub(super) const FLUSH_MAX: Duration = Duration::from_secs(600);
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
 const PAGE: usize = PAGE_BYTES as usize;
 const PAIR: usize = SLOT_HEADERS_BYTES as usize;
@@ -45,14 +45,14 @@ pub struct FormatOptions {
     /// Minimum alignment of appends and reads, in bytes; the same for all devices of a pool. A larger
     /// physical block size takes precedence, up to 4096.
     pub align_bytes_min: u32,
-    /// Minimum capacity of the fence table, in groups.
+    /// Minimum capacity of the fence table, in lanes.
     pub fence_entries: u32,
     /// True to format the device even if it is not blank.
     pub overwrite: bool,
 }
 
 impl FormatOptions {
-    /// Returns the defaults: 16 MiB slots, fences for 4032 groups (128 KiB), and no overwriting.
+    /// Returns the defaults: 16 MiB slots, fences for 4032 lanes (128 KiB), and no overwriting.
     #[must_use]
     pub const fn new(device: Uuid, cluster: Uuid) -> Self {
         Self {
@@ -74,8 +74,8 @@ fn plan<D: Disk>(disk: &D, options: &FormatOptions) -> Result<Superblock, Format
     let fence_pages = options.fence_entries.div_ceil(FENCE_PAGE_ENTRIES as u32).max(1);
     let plan = |size_bytes| Geometry::plan(size_bytes, slot_bytes, align_bytes, fence_pages);
     let Some(geometry) = plan(info.size_bytes) else {
-        let fits_a_large_one = plan(1 << 40).is_some();
-        return Err(if fits_a_large_one {
+        let fits_large_device = plan(1 << 40).is_some();
+        return Err(if fits_large_device {
             FormatError::TooSmall { size_bytes: info.size_bytes, slot_bytes }
         } else {
             FormatError::Sizes { slot_bytes, align_bytes }
@@ -85,7 +85,7 @@ fn plan<D: Disk>(disk: &D, options: &FormatOptions) -> Result<Superblock, Format
 }
 
 /// Fails if the disk holds data that formatting would destroy.
-async fn look<D: Disk>(disk: &D) -> Result<(), FormatError> {
+async fn check_unused<D: Disk>(disk: &D) -> Result<(), FormatError> {
     match superblock(disk).await {
         Err(OpenError::NotFormatted) if is_blank(disk).await? => Ok(()),
         Err(OpenError::NotFormatted) => Err(FormatError::Occupied(OpenError::Foreign)),
@@ -102,7 +102,7 @@ async fn is_blank<D: Disk>(disk: &D) -> Result<bool, FormatError> {
     let len = size_bytes.min(MAX_BYTES as u64);
     for at in [0, size_bytes - len] {
         let read = disk.read(at, pool.alloc(len as usize).await).await?;
-        if !read.chunks(PAGE).all(|page| page.iter().all(|&byte| byte == 0) || is_begun(page)) {
+        if !read.chunks(PAGE).all(|page| page.iter().all(|&byte| byte == 0) || is_partial_format(page)) {
             return Ok(false);
         }
     }
@@ -110,7 +110,7 @@ async fn is_blank<D: Disk>(disk: &D) -> Result<bool, FormatError> {
 }
 
 /// Returns true if `page` is left over from an interrupted format.
-fn is_begun(page: &[u8]) -> bool {
+fn is_partial_format(page: &[u8]) -> bool {
     let Ok(page) = <&[u8; PAGE]>::try_from(page) else { return false };
     let header = page.first_chunk().expect("a page is larger than a header");
     let is_free = |it: SlotHeader| it.content == Content::Free;
@@ -123,12 +123,12 @@ pub(super) struct Writer<'a, D> {
     disk: &'a D,
     pool: BufPool,
     /// Number of completed writes, used to detect an unresponsive device.
-    answers: &'a Cell<u64>,
+    completions: &'a Cell<u64>,
 }
 
 impl<'a, D: Disk> Writer<'a, D> {
-    pub fn new(disk: &'a D, answers: &'a Cell<u64>) -> Self {
-        Self { disk, pool: BufPool::on_heap(PoolPlan { limits: [1, WRITES_MAX, 0, 0, 0] }), answers }
+    pub fn new(disk: &'a D, completions: &'a Cell<u64>) -> Self {
+        Self { disk, pool: BufPool::on_heap(PoolPlan { limits: [1, WRITES_MAX, 0, 0, 0] }), completions }
     }
 
     async fn zeroed(&self, len: usize) -> BufMut {
@@ -154,7 +154,7 @@ impl<'a, D: Disk> Writer<'a, D> {
 
     async fn write(&self, at: u64, data: BufMut, durability: Durability) -> Result<(), DiskError> {
         let written = self.disk.write(at, data.freeze(), durability).await;
-        self.answers.set(self.answers.get() + 1);
+        self.completions.set(self.completions.get() + 1);
         written
     }
 
@@ -177,14 +177,14 @@ impl<'a, D: Disk> Writer<'a, D> {
     /// Writes the structures from number `first` on.
     async fn structures(&self, it: &Superblock, first: u64) -> Result<(), DiskError> {
         let count = u64::from(it.geometry.fence_pages) + u64::from(it.geometry.slots);
-        let mut flying = Slots::new(WRITES_MAX);
+        let mut in_flight = Slots::new(WRITES_MAX);
         let mut next = first;
         loop {
-            while next < count && !flying.is_full() {
-                let _ = flying.insert(self.structure(it, next));
+            while next < count && !in_flight.is_full() {
+                let _ = in_flight.insert(self.structure(it, next));
                 next += 1;
             }
-            let Some((_, written)) = poll_fn(|cx| flying.poll_next(cx)).await else { return Ok(()) };
+            let Some((_, written)) = poll_fn(|cx| in_flight.poll_next(cx)).await else { return Ok(()) };
             written?;
         }
     }
@@ -225,17 +225,18 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// [`FormatError`]
     pub async fn format(env: E, disk: D, options: FormatOptions) -> Result<Self, FormatError> {
         let superblock = plan(&disk, &options)?;
-        let answers = &Cell::new(0);
-        let writer = Writer::new(&disk, answers);
-        let begun = async {
+        let completions = &Cell::new(0);
+        let writer = Writer::new(&disk, completions);
+        let started = async {
             if !options.overwrite {
-                look(&disk).await?;
+                check_unused(&disk).await?;
             }
             writer.blank(&superblock).await.map_err(FormatError::Disk)
         };
-        let begun = while_answered(env.clone(), ANSWER_MAX, answers, begun).await;
-        begun.unwrap_or(Err(FormatError::Unresponsive))?;
-        let filled = while_answered(env.clone(), FLUSH_MAX, answers, writer.fill(&superblock, 0)).await;
+        let started = with_progress_timeout(env.clone(), RESPONSE_TIMEOUT, completions, started).await;
+        started.unwrap_or(Err(FormatError::Unresponsive))?;
+        let filled =
+            with_progress_timeout(env.clone(), FLUSH_TIMEOUT, completions, writer.fill(&superblock, 0)).await;
         filled.ok_or(FormatError::Unresponsive)??;
         Self::open(env, disk).await.map_err(FormatError::Reopen)
     }

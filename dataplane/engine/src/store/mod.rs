@@ -70,21 +70,21 @@ use uuid::Uuid;
 use crate::chunks::{ChunkStat, Chunks, StoreError, StoreInfo};
 use crate::format::store::{Content, FenceEntry, Label, SlotHeader, Superblock};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentKind};
-use crate::timeout::{before, pause_tolerant_sleep};
+use crate::timeout::{pause_tolerant_sleep, with_deadline};
 pub use backing::BackingReport;
 use backing::{Backing, Priority};
 pub use chunk::LocalChunk;
-use chunk::{Held, State};
+use chunk::{ChunkEntry, State};
 use device::{Device, Side};
 pub use error::{FormatError, OpenError};
 use fences::Fences;
 pub use mkfs::FormatOptions;
 pub use open::{OpenOptions, OpenReport};
 pub use pool::Pool;
-use table::{Table, Taken};
+use table::{Allocation, Table};
 
 /// Timeout for creating a chunk, after which new chunks are placed on other devices.
-const CREATION_MAX: Duration = Duration::from_secs(5);
+const CREATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A chunk store on a disk. Clones refer to the same store.
 pub struct ChunkStore<E, D> {
@@ -109,12 +109,12 @@ pub(crate) struct Inner<E, D> {
     /// The current and the target number of slots that only [`Chunks::create_reserved`] may take. If too few
     /// slots were free, or checkpoints have used some, the next freed slots refill the reserve.
     reserve_slots: Cell<u32>,
-    reserve_slots_wanted: Cell<u32>,
+    reserve_slots_target: Cell<u32>,
     /// Slots that compaction has borrowed and not yet returned. They count towards the reserve, so that other
     /// writers keep the free space they had.
-    lent_slots: Cell<u32>,
-    /// Number of chunk creations in flight that have exceeded `CREATION_MAX`.
-    late_creations: Cell<u32>,
+    borrowed_slots: Cell<u32>,
+    /// Number of chunk creations in flight that have exceeded `CREATION_TIMEOUT`.
+    timed_out_creations: Cell<u32>,
     /// Sequence number of the last header written.
     sequence: Cell<u64>,
     table: RefCell<Table>,
@@ -156,7 +156,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             let start = self.superblock.get().geometry.fence_page_start(draft.page.page);
             outcome = self.write_pair(start, draft.first, bytes).await;
             if outcome.is_ok() {
-                fences.settle(draft.page);
+                fences.mark_durable(draft.page);
             }
         }
         fences.writing.set(false);
@@ -206,7 +206,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.table.borrow().lost.iter().copied().collect()
     }
 
-    /// Returns all fences, ordered by group.
+    /// Returns all fences, ordered by lane.
     #[must_use]
     pub fn fences(&self) -> Vec<FenceEntry> {
         self.inner.fences.all()
@@ -218,7 +218,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.superblock.get().geometry.fence_pages as usize * crate::format::store::FENCE_PAGE_ENTRIES
     }
 
-    /// Returns the fence of `key`, or epoch 0 if it has none.
+    /// Returns the fence of lane `key`, or epoch 0 if it has none.
     #[must_use]
     pub fn fence_of(&self, key: LaneKey) -> Epoch {
         self.inner.fences.get(key)
@@ -230,13 +230,13 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 
     /// Returns true if a chunk creation in flight has timed out, which suggests that the device hangs.
-    pub(crate) fn is_late(&self) -> bool {
-        self.inner.late_creations.get() > 0
+    pub(crate) fn is_unresponsive(&self) -> bool {
+        self.inner.timed_out_creations.get() > 0
     }
 
     /// Sets the number of slots reserved for [`Chunks::create_reserved`].
     pub fn set_reserve(&self, slots: u32) {
-        self.inner.reserve_slots_wanted.set(slots);
+        self.inner.reserve_slots_target.set(slots);
         self.inner.reserve_slots.set(slots.min(self.inner.table.borrow().available() as u32));
     }
 
@@ -272,8 +272,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         })
     }
 
-    /// Durably removes the fence of a permanently deleted group. Returns false, and keeps the fence, while
-    /// the store has chunks of the group.
+    /// Durably removes the fence of a permanently deleted lane. Returns false, and keeps the fence, while
+    /// the store has chunks of the lane.
     pub fn forget_fence(&self, key: LaneKey) -> impl Future<Output = Result<bool, StoreError>> + 'static {
         let table = self.inner.table.borrow();
         let used = table.of(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX));
@@ -292,14 +292,14 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// data is written.
     pub(crate) fn begin_copy(&self, stat: ChunkStat) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let label = Label { id: stat.id, epoch: stat.epoch };
-        self.begin(label, State::Copying, self.inner.kept_slots(), Priority::Data)
+        self.begin(label, State::Copying, self.inner.withheld_slots(), Priority::Data)
     }
 
     /// Deletes a chunk regardless of its epoch, because it is stored elsewhere.
-    pub(crate) fn give_up(&self, id: ChunkId) -> DetachOnDrop<Result<(), StoreError>> {
-        let held = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
+    pub(crate) fn evict(&self, id: ChunkId) -> DetachOnDrop<Result<(), StoreError>> {
+        let entry = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
         let inner = Rc::clone(&self.inner);
-        self.inner.detacher.run(async move { delete(&inner, &held.ok_or(StoreError::NotFound)?).await })
+        self.inner.detacher.run(async move { delete(&inner, &entry.ok_or(StoreError::NotFound)?).await })
     }
 
     /// Implements [`Chunks::create`] and [`Chunks::create_reserved`].
@@ -310,10 +310,10 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         from_reserve: bool,
     ) -> DetachOnDrop<Result<LocalChunk<E, D>, StoreError>> {
         let reserve = match (from_reserve, id.kind) {
-            (false, _) => self.inner.kept_slots(),
+            (false, _) => self.inner.withheld_slots(),
             // Without its first log segment the lane could neither be used nor free any space.
             (true, SegmentKind::Log) if !self.has_chunks_of(id.lane, epoch) => 0,
-            (true, kind) => self.inner.kept_from(kind),
+            (true, kind) => self.inner.withheld_from(kind),
         };
         let priority = if from_reserve { self.inner.reserved_priority(id, epoch) } else { Priority::Data };
         self.begin(Label { id, epoch }, State::Open, reserve, priority)
@@ -322,7 +322,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns true if the writer of `lane` with `epoch` has a chunk in this store.
     fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
         let table = self.inner.table.borrow();
-        table.of(Some(lane.key)).any(|held| held.label.id.lane == lane && held.label.epoch == epoch)
+        table.of(Some(lane.key)).any(|entry| entry.label.id.lane == lane && entry.label.epoch == epoch)
     }
 
     fn begin(
@@ -336,7 +336,8 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
             claimed?;
-            let created = watched(&inner, create(&inner, label, state, reserve, priority)).await;
+            let created =
+                with_creation_timeout(&inner, create(&inner, label, state, reserve, priority)).await;
             inner.table.borrow_mut().creating.remove(&label.id);
             inner.released.notify();
             let created = created?;
@@ -363,17 +364,17 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 }
 
-/// Awaits `creation`. If it exceeds `CREATION_MAX`, marks the store unresponsive until it completes.
-async fn watched<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output = T>) -> T {
+/// Awaits `creation`. If it exceeds `CREATION_TIMEOUT`, marks the store unresponsive until it completes.
+async fn with_creation_timeout<E: Env, D, T>(inner: &Inner<E, D>, creation: impl Future<Output = T>) -> T {
     let mut creation = pin!(creation);
     if let Some(created) =
-        before(pause_tolerant_sleep(inner.env.clone(), CREATION_MAX), creation.as_mut()).await
+        with_deadline(pause_tolerant_sleep(inner.env.clone(), CREATION_TIMEOUT), creation.as_mut()).await
     {
         return created;
     }
-    inner.late_creations.set(inner.late_creations.get() + 1);
+    inner.timed_out_creations.set(inner.timed_out_creations.get() + 1);
     let created = creation.await;
-    inner.late_creations.set(inner.late_creations.get() - 1);
+    inner.timed_out_creations.set(inner.timed_out_creations.get() - 1);
     created
 }
 
@@ -384,55 +385,55 @@ async fn create<E: Env, D: Disk>(
     state: State,
     reserve: u32,
     priority: Priority,
-) -> Result<Rc<Held>, StoreError> {
+) -> Result<Rc<ChunkEntry>, StoreError> {
     inner.check_headroom(priority).await?;
-    let mut taken = Taken::Soon;
+    let mut taken = Allocation::AwaitingDiscard;
     let decided = || {
         taken = inner.table.borrow_mut().take(reserve);
-        !matches!(taken, Taken::Soon)
+        !matches!(taken, Allocation::AwaitingDiscard)
     };
     inner.detacher.wait_until(&inner.released, decided).await;
-    let Taken::Slot(slot) = taken else { return Err(StoreError::Full) };
-    inner.back_slot(slot, priority).await?;
+    let Allocation::Slot(slot) = taken else { return Err(StoreError::Full) };
+    inner.preallocate_slot(slot, priority).await?;
     let content = if state == State::Copying { Content::Copying(label) } else { Content::Open(label) };
     inner.write_header(slot, content).await?;
     let fence = if state == State::Copying { Epoch(0) } else { inner.fences.get(label.id.lane.key) };
     let data_start = inner.superblock.get().geometry.data_start(slot);
-    let held = Rc::new(Held::new(label, slot, data_start, state, fence, Some(0)));
-    inner.table.borrow_mut().chunks.insert(label.id, Rc::clone(&held));
-    Ok(held)
+    let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, Some(0)));
+    inner.table.borrow_mut().chunks.insert(label.id, Rc::clone(&entry));
+    Ok(entry)
 }
 
 /// Invalidates a chunk's handles, waits for its I/O in flight, and frees the slot.
-async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, held: &Rc<Held>) -> Result<(), StoreError> {
+async fn delete<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, entry: &Rc<ChunkEntry>) -> Result<(), StoreError> {
     let claim = || {
-        let idle = !held.writing_header.get();
-        if idle && !matches!(held.state.get(), State::Deleted) {
-            held.writing_header.set(true);
+        let idle = !entry.writing_header.get();
+        if idle && !matches!(entry.state.get(), State::Deleted) {
+            entry.writing_header.set(true);
         }
         idle
     };
-    inner.detacher.wait_until(&held.changed, claim).await;
-    let before = held.state.get();
+    inner.detacher.wait_until(&entry.changed, claim).await;
+    let before = entry.state.get();
     if before == State::Deleted {
         // A concurrent call has already deleted the chunk.
         return Ok(());
     }
-    held.state.set(State::Deleting);
-    inner.detacher.wait_until(&held.changed, || !held.is_appending() && !held.is_reading()).await;
-    let written = inner.write_header(held.slot, Content::Free).await;
+    entry.state.set(State::Deleting);
+    inner.detacher.wait_until(&entry.changed, || !entry.is_appending() && !entry.is_reading()).await;
+    let written = inner.write_header(entry.slot, Content::Free).await;
     match &written {
         Ok(()) => {
-            held.state.set(State::Deleted);
-            inner.table.borrow_mut().chunks.remove(&held.label.id);
-            trim::release(inner, held.slot);
+            entry.state.set(State::Deleted);
+            inner.table.borrow_mut().chunks.remove(&entry.label.id);
+            trim::release(inner, entry.slot);
             inner.count_freed();
         }
         // The store has failed. The chunk stays readable.
-        Err(_) => held.state.set(before),
+        Err(_) => entry.state.set(before),
     }
-    held.writing_header.set(false);
-    held.changed.notify();
+    entry.writing_header.set(false);
+    entry.changed.notify();
     written
 }
 
@@ -445,10 +446,10 @@ async fn fence<E: Env, D: Disk>(
 ) -> Result<(), StoreError> {
     inner.write_fence(at).await?;
     inner.detacher.wait_until(&inner.released, || !inner.table.borrow().is_creating(key, epoch)).await;
-    let older = |held: &&Rc<Held>| held.label.epoch < epoch && held.is_appending();
-    let busy: Vec<Rc<Held>> = inner.table.borrow().of(Some(key)).filter(older).map(Rc::clone).collect();
-    for held in busy.iter().filter(|held| held.state.get() != State::Copying) {
-        inner.detacher.wait_until(&held.changed, || !held.is_appending()).await;
+    let older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && entry.is_appending();
+    let busy: Vec<Rc<ChunkEntry>> = inner.table.borrow().of(Some(key)).filter(older).map(Rc::clone).collect();
+    for entry in busy.iter().filter(|entry| entry.state.get() != State::Copying) {
+        inner.detacher.wait_until(&entry.changed, || !entry.is_appending()).await;
     }
     Ok(())
 }
@@ -467,7 +468,7 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
             free: if inner.is_backing_full() {
                 0
             } else {
-                self.free_with_reserve().saturating_sub(inner.kept_slots())
+                self.free_with_reserve().saturating_sub(inner.withheld_slots())
             },
             failed: inner.device.is_failed(),
         }
@@ -491,18 +492,18 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
 
     fn open(&self, id: ChunkId) -> Option<LocalChunk<E, D>> {
         let table = self.inner.table.borrow();
-        let held = table.chunks.get(&id).filter(|held| held.is_there())?;
-        Some(LocalChunk::new(&self.inner, held))
+        let entry = table.chunks.get(&id).filter(|entry| entry.is_visible())?;
+        Some(LocalChunk::new(&self.inner, entry))
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
         let table = self.inner.table.borrow();
-        table.chunks.get(&id).filter(|held| held.is_there()).map(|held| held.stat())
+        table.chunks.get(&id).filter(|entry| entry.is_visible()).map(|entry| entry.stat())
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let table = self.inner.table.borrow();
-        table.of(key).filter(|held| held.is_there()).map(|held| held.stat()).collect()
+        table.of(key).filter(|entry| entry.is_visible()).map(|entry| entry.stat()).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -518,12 +519,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Implements [`Chunks::delete`].
     pub(crate) fn begin_delete(&self, id: ChunkId, epoch: Epoch) -> DetachOnDrop<Result<(), StoreError>> {
         let found = self.inner.table.borrow().chunks.get(&id).map(Rc::clone);
-        let claimed = found.filter(|held| held.state.get() != State::Copying).ok_or(StoreError::NotFound);
-        let claimed = claimed.and_then(|held| held.admit(epoch).map(|()| held));
+        let claimed = found.filter(|entry| entry.state.get() != State::Copying).ok_or(StoreError::NotFound);
+        let claimed = claimed.and_then(|entry| entry.admit(epoch).map(|()| entry));
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
-            let held = claimed?;
-            delete(&inner, &held).await
+            let entry = claimed?;
+            delete(&inner, &entry).await
         })
     }
 
@@ -550,9 +551,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             return Ok(None);
         }
         let at = self.inner.fences.set(key, Some(epoch)).ok_or(StoreError::Full)?;
-        for held in self.inner.table.borrow().of(Some(key)) {
-            if held.state.get() != State::Copying {
-                held.fence.set(epoch);
+        for entry in self.inner.table.borrow().of(Some(key)) {
+            if entry.state.get() != State::Copying {
+                entry.fence.set(epoch);
             }
         }
         Ok(Some(at))

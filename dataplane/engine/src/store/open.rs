@@ -16,7 +16,7 @@ use ashlar_env::{Disk, DiskError, DiskInfo, Env};
 use uuid::Uuid;
 
 use super::backing::Backing;
-use super::chunk::{Held, State};
+use super::chunk::{ChunkEntry, State};
 use super::device::{Device, Side};
 use super::error::OpenError;
 use super::fences::Fences;
@@ -27,11 +27,11 @@ use crate::format::store::{
     Content, DecodeError, FencePage, Geometry, HEADER_BYTES, PAGE_BYTES, SUPERBLOCK_BYTES, SlotHeader,
     Superblock,
 };
-use crate::timeout::while_answered;
+use crate::timeout::with_progress_timeout;
 
 /// Response timeout while opening a device. A device that times out stays excluded until the next startup if
-/// groups are used without it.
-pub(super) const ANSWER_MAX: Duration = Duration::from_secs(30);
+/// lanes are used without it.
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of header reads in flight.
 const READS_MAX: usize = 32;
@@ -64,11 +64,11 @@ pub struct OpenReport {
     /// The reason, if one of the superblocks is unreadable.
     pub superblock: Option<String>,
     /// Slots with one unreadable header copy, due to corruption or a torn write.
-    pub slots_impaired: Vec<u32>,
+    pub slots_degraded: Vec<u32>,
     /// Lost slots, each with the reason.
     pub slots_lost: Vec<(u32, String)>,
     /// Fence pages with one unreadable copy.
-    pub fences_impaired: Vec<u32>,
+    pub fences_degraded: Vec<u32>,
     /// Fence pages with both copies unreadable.
     pub fences_lost: Vec<u32>,
     /// Number of chunk copies that were in flight when the store stopped. Their slots are free.
@@ -92,24 +92,24 @@ struct Pair<T> {
     /// The copy that is to be written first.
     first: Side,
     /// The defect, if either copy is unreadable.
-    wrong: Option<String>,
+    defect: Option<String>,
 }
 
 impl<T> Pair<T> {
     fn of([a, b]: [Read<T>; 2], sequence: impl Fn(&T) -> u64) -> Self {
         match (a, b) {
             (Ok(a), Ok(b)) if sequence(&b) > sequence(&a) => {
-                Self { newest: Some(b), first: Side::A, wrong: None }
+                Self { newest: Some(b), first: Side::A, defect: None }
             }
             (Ok(a), Ok(b)) if sequence(&a) > sequence(&b) => {
-                Self { newest: Some(a), first: Side::B, wrong: None }
+                Self { newest: Some(a), first: Side::B, defect: None }
             }
-            (Ok(a), Ok(_)) => Self { newest: Some(a), first: Side::A, wrong: None },
-            (Ok(a), Err(wrong)) => Self { newest: Some(a), first: Side::B, wrong: Some(wrong) },
-            (Err(wrong), Ok(b)) => Self { newest: Some(b), first: Side::A, wrong: Some(wrong) },
+            (Ok(a), Ok(_)) => Self { newest: Some(a), first: Side::A, defect: None },
+            (Ok(a), Err(defect)) => Self { newest: Some(a), first: Side::B, defect: Some(defect) },
+            (Err(defect), Ok(b)) => Self { newest: Some(b), first: Side::A, defect: Some(defect) },
             (Err(a), Err(b)) => {
-                let wrong = if a == b { format!("both copies: {a}") } else { format!("{a}; {b}") };
-                Self { newest: None, first: Side::A, wrong: Some(wrong) }
+                let defect = if a == b { format!("both copies: {a}") } else { format!("{a}; {b}") };
+                Self { newest: None, first: Side::A, defect: Some(defect) }
             }
         }
     }
@@ -120,13 +120,13 @@ struct Reader<'a, D> {
     disk: &'a D,
     pool: BufPool,
     /// Number of completed reads, used to detect an unresponsive device.
-    answers: &'a Cell<u64>,
+    completions: &'a Cell<u64>,
 }
 
 impl<D: Disk> Reader<'_, D> {
     async fn read(&self, at: u64, buf: BufMut) -> Result<BufMut, DiskError> {
         let read = self.disk.read(at, buf).await;
-        self.answers.set(self.answers.get() + 1);
+        self.completions.set(self.completions.get() + 1);
         read
     }
 
@@ -135,7 +135,7 @@ impl<D: Disk> Reader<'_, D> {
         let buf = self.pool.alloc(PAIR).await;
         if let Ok(pages) = self.read(start, buf).await {
             let (a, b) = pages.split_at(PAGE);
-            let both = [a, b].map(|page| decode(page).map_err(|damage| damage.to_string()));
+            let both = [a, b].map(|page| decode(page).map_err(|error| error.to_string()));
             // If neither copy is valid, the device may have returned wrong data transiently. Read them again.
             if both.iter().any(Result::is_ok) {
                 return both;
@@ -147,40 +147,40 @@ impl<D: Disk> Reader<'_, D> {
     async fn page<T>(&self, at: u64, decode: impl Fn(&[u8]) -> Result<T, DecodeError>) -> Read<T> {
         let buf = self.pool.alloc(PAGE).await;
         let page = self.read(at, buf).await.map_err(|error| error.to_string())?;
-        decode(&page).map_err(|damage| damage.to_string())
+        decode(&page).map_err(|error| error.to_string())
     }
 
-    async fn superblock(&self, at: Option<u64>) -> Found {
-        let Some(at) = at else { return Found::Invalid(DecodeError::Blank) };
+    async fn superblock(&self, at: Option<u64>) -> SuperblockRead {
+        let Some(at) = at else { return SuperblockRead::Invalid(DecodeError::Blank) };
         let buf = self.pool.alloc(PAGE).await;
         let page = match self.read(at, buf).await {
             Ok(page) => page,
-            Err(error) => return Found::Unreadable(error.to_string()),
+            Err(error) => return SuperblockRead::Unreadable(error.to_string()),
         };
         let bytes = page[..SUPERBLOCK_BYTES].try_into().expect("a page is larger than a superblock");
         match Superblock::decode(bytes) {
-            Ok(superblock) => Found::Superblock(superblock),
+            Ok(superblock) => SuperblockRead::Superblock(superblock),
             Err(DecodeError::Blank) if page.iter().any(|&byte| byte != 0) => {
-                Found::Invalid(DecodeError::Magic)
+                SuperblockRead::Invalid(DecodeError::Magic)
             }
-            Err(damage) => Found::Invalid(damage),
+            Err(error) => SuperblockRead::Invalid(error),
         }
     }
 }
 
 /// The result of reading a superblock location.
 #[derive(PartialEq, Eq)]
-enum Found {
+enum SuperblockRead {
     Superblock(Superblock),
     Invalid(DecodeError),
     Unreadable(String),
 }
 
-impl Found {
+impl SuperblockRead {
     fn text(&self) -> String {
         match self {
             Self::Superblock(_) => "it is of another formatting".into(),
-            Self::Invalid(damage) => damage.to_string(),
+            Self::Invalid(error) => error.to_string(),
             Self::Unreadable(error) => error.clone(),
         }
     }
@@ -188,21 +188,21 @@ impl Found {
 
 /// Returns the superblock of a device and the defect of the unused copy, if any.
 pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<String>), OpenError> {
-    let (pool, answers) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
-    let reader = Reader { disk, pool, answers };
+    let (pool, completions) = (BufPool::on_heap(PoolPlan { limits: [1, 0, 0, 0, 0] }), &Cell::new(0));
+    let reader = Reader { disk, pool, completions };
     let size_bytes = disk.info().size_bytes;
     let first = if size_bytes >= PAGE as u64 { Some(0) } else { None };
     let first = reader.superblock(first).await;
     let formatted = match &first {
-        Found::Superblock(it) if it.geometry.size_bytes <= size_bytes => it.geometry.size_bytes,
+        SuperblockRead::Superblock(it) if it.geometry.size_bytes <= size_bytes => it.geometry.size_bytes,
         _ => size_bytes,
     };
     let second = reader.superblock(Geometry::second_superblock(formatted)).await;
     choose(first, second)
 }
 
-fn choose(first: Found, second: Found) -> Result<(Superblock, Option<String>), OpenError> {
-    use Found::{Invalid as Bad, Superblock as Good, Unreadable};
+fn choose(first: SuperblockRead, second: SuperblockRead) -> Result<(Superblock, Option<String>), OpenError> {
+    use SuperblockRead::{Invalid as Bad, Superblock as Good, Unreadable};
     match (&first, &second) {
         (Good(it), other) => Ok((*it, (*other != first).then(|| other.text()))),
         (other, Good(it)) => Ok((*it, Some(other.text()))),
@@ -252,21 +252,29 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// # Errors
     /// [`OpenError`]; nothing was written.
     pub async fn open_with(env: E, disk: D, options: OpenOptions) -> Result<Self, OpenError> {
-        let (answers, response_timeout) = (Cell::new(0), options.response_timeout.unwrap_or(ANSWER_MAX));
-        let opened = Self::read_all(env.clone(), disk, options, &answers);
-        while_answered(env, response_timeout, &answers, opened).await.unwrap_or(Err(OpenError::Unresponsive))
+        let (completions, response_timeout) =
+            (Cell::new(0), options.response_timeout.unwrap_or(RESPONSE_TIMEOUT));
+        let opened = Self::read_all(env.clone(), disk, options, &completions);
+        with_progress_timeout(env, response_timeout, &completions, opened)
+            .await
+            .unwrap_or(Err(OpenError::Unresponsive))
     }
 
-    async fn read_all(env: E, disk: D, options: OpenOptions, answers: &Cell<u64>) -> Result<Self, OpenError> {
-        let (superblock, wrong) = superblock(&disk).await?;
+    async fn read_all(
+        env: E,
+        disk: D,
+        options: OpenOptions,
+        completions: &Cell<u64>,
+    ) -> Result<Self, OpenError> {
+        let (superblock, defect) = superblock(&disk).await?;
         check(&superblock, &disk.info(), &options)?;
         let device = Device::new(&env, disk);
-        device.settle().await;
-        let mut report = OpenReport { superblock: wrong, ..OpenReport::default() };
+        device.flush().await;
+        let mut report = OpenReport { superblock: defect, ..OpenReport::default() };
         let reader = Reader {
             disk: &device.disk,
             pool: BufPool::on_heap(PoolPlan { limits: [0, READS_MAX, 0, 0, 0] }),
-            answers,
+            completions,
         };
         let fences = read_fences(&reader, &superblock, &mut report).await;
         let headers = read_headers(&reader, &superblock).await;
@@ -289,9 +297,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             refreshing: Cell::new(false),
             report,
             reserve_slots: Cell::new(options.reserve_slots),
-            reserve_slots_wanted: Cell::new(options.reserve_slots),
-            lent_slots: Cell::new(0),
-            late_creations: Cell::new(0),
+            reserve_slots_target: Cell::new(options.reserve_slots),
+            borrowed_slots: Cell::new(0),
+            timed_out_creations: Cell::new(0),
             sequence: Cell::new(sequence.saturating_add(SEQUENCE_GAP)),
             table: RefCell::new(table),
             fences,
@@ -308,14 +316,14 @@ async fn read_fences<D: Disk>(reader: &Reader<'_, D>, it: &Superblock, report: &
     for number in 0..it.geometry.fence_pages {
         let decode = |bytes: &[u8]| {
             let page = FencePage::decode(bytes.try_into().expect("a page is a page"))?;
-            ours(page.device == it.device && page.page == number).map(|()| page)
+            check_identity(page.device == it.device && page.page == number).map(|()| page)
         };
         let copies = reader.pair(it.geometry.fence_page_start(number), decode).await;
         let pair = Pair::of(copies, |page| page.sequence);
         match pair.newest {
             Some(page) => {
-                if pair.wrong.is_some() {
-                    report.fences_impaired.push(number);
+                if pair.defect.is_some() {
+                    report.fences_degraded.push(number);
                 }
                 fences.load(page, pair.first);
             }
@@ -331,7 +339,7 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
         let decode = |bytes: &[u8]| {
             let bytes = bytes[..HEADER_BYTES].try_into().expect("a page is larger than a header");
             let header = SlotHeader::decode(bytes)?;
-            ours(header.device == it.device && header.slot == slot)?;
+            check_identity(header.device == it.device && header.slot == slot)?;
             match header.content {
                 Content::Sealed(_, seal) if seal.length > it.geometry.chunk_bytes() => {
                     Err(DecodeError::Field("length"))
@@ -343,22 +351,22 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
         (slot, Pair::of(copies, |header| header.sequence))
     };
     let mut pairs: Vec<_> = (0..it.geometry.slots).map(|_| None).collect();
-    let mut flying = Slots::new(READS_MAX);
+    let mut in_flight = Slots::new(READS_MAX);
     let mut next = 0;
     loop {
-        while next < it.geometry.slots && !flying.is_full() {
-            let _ = flying.insert(read(next));
+        while next < it.geometry.slots && !in_flight.is_full() {
+            let _ = in_flight.insert(read(next));
             next += 1;
         }
-        let Some((_, (slot, pair))) = poll_fn(|cx| flying.poll_next(cx)).await else { break };
+        let Some((_, (slot, pair))) = poll_fn(|cx| in_flight.poll_next(cx)).await else { break };
         pairs[slot as usize] = Some(pair);
     }
     pairs.into_iter().map(|pair| pair.expect("each slot was read")).collect()
 }
 
 /// Rejects a structure that is misplaced or left over from an earlier format.
-fn ours(holds: bool) -> Result<(), DecodeError> {
-    if holds { Ok(()) } else { Err(DecodeError::Field("place or device")) }
+fn check_identity(matches: bool) -> Result<(), DecodeError> {
+    if matches { Ok(()) } else { Err(DecodeError::Field("place or device")) }
 }
 
 /// Builds the slot table. Also returns the highest sequence number seen.
@@ -376,12 +384,12 @@ fn build(
             table.second_first.insert(slot);
         }
         let Some(header) = pair.newest else {
-            let wrong = pair.wrong.unwrap_or_default();
-            lose(&mut table, report, slot, wrong);
+            let defect = pair.defect.unwrap_or_default();
+            mark_lost(&mut table, report, slot, defect);
             continue;
         };
-        if pair.wrong.is_some() {
-            report.slots_impaired.push(slot);
+        if pair.defect.is_some() {
+            report.slots_degraded.push(slot);
         }
         sequence = sequence.max(header.sequence);
         sequences[slot as usize] = header.sequence;
@@ -395,30 +403,30 @@ fn build(
             }
         };
         let (data_start, fence) = (it.geometry.data_start(slot), fences.get(label.id.lane.key));
-        let held = Rc::new(Held::new(label, slot, data_start, state, fence, None));
-        take_in(&mut table, report, &sequences, held);
+        let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, None));
+        register_chunk(&mut table, report, &sequences, entry);
     }
     (table, sequence)
 }
 
 /// Registers a chunk. Of two chunks with the same ID, the sealed one wins, or else the one with the newer
 /// header.
-fn take_in(table: &mut Table, report: &mut OpenReport, sequences: &[u64], held: Rc<Held>) {
-    let rank = |held: &Held| {
-        let sealed: Option<Seal> = held.stat().sealed;
-        (sealed.is_some(), sequences[held.slot as usize])
+fn register_chunk(table: &mut Table, report: &mut OpenReport, sequences: &[u64], entry: Rc<ChunkEntry>) {
+    let rank = |entry: &ChunkEntry| {
+        let sealed: Option<Seal> = entry.stat().sealed;
+        (sealed.is_some(), sequences[entry.slot as usize])
     };
-    let id = held.label.id;
+    let id = entry.label.id;
     let loser = match table.chunks.get(&id) {
-        Some(other) if rank(other) > rank(&held) => Some(held),
-        _ => table.chunks.insert(id, held),
+        Some(other) if rank(other) > rank(&entry) => Some(entry),
+        _ => table.chunks.insert(id, entry),
     };
     if let Some(loser) = loser {
-        lose(table, report, loser.slot, format!("a second slot with the chunk {id:?}"));
+        mark_lost(table, report, loser.slot, format!("a second slot with the chunk {id:?}"));
     }
 }
 
-fn lose(table: &mut Table, report: &mut OpenReport, slot: u32, why: String) {
+fn mark_lost(table: &mut Table, report: &mut OpenReport, slot: u32, why: String) {
     table.lost.insert(slot);
     report.slots_lost.push((slot, why));
 }
@@ -439,11 +447,11 @@ mod tests {
             (bad(), Ok(1), Some(1), Side::A, true),
             (bad(), bad(), None, Side::A, true),
         ];
-        for (a, b, newest, first, wrong) in rows {
+        for (a, b, newest, first, defect) in rows {
             let pair = Pair::of([a.clone(), b.clone()], |&sequence: &u64| sequence);
             assert_eq!(
-                (pair.newest, pair.first, pair.wrong.is_some()),
-                (newest, first, wrong),
+                (pair.newest, pair.first, pair.defect.is_some()),
+                (newest, first, defect),
                 "{a:?} {b:?}"
             );
         }
@@ -453,8 +461,8 @@ mod tests {
     fn what_two_superblocks_come_to() {
         let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1).unwrap();
         let it = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
-        let bad = Found::Invalid;
-        let good = || Found::Superblock(it);
+        let bad = SuperblockRead::Invalid;
+        let good = || SuperblockRead::Superblock(it);
         assert_eq!(choose(good(), good()), Ok((it, None)));
         for other in [
             DecodeError::Blank,
@@ -482,8 +490,8 @@ mod tests {
             (bad(DecodeError::Checksum), bad(DecodeError::Checksum)),
             (bad(DecodeError::Blank), bad(DecodeError::Checksum)),
             (bad(DecodeError::Field("size")), bad(DecodeError::Magic)),
-            (Found::Unreadable("medium".into()), bad(DecodeError::Blank)),
-            (bad(DecodeError::Magic), Found::Unreadable("medium".into())),
+            (SuperblockRead::Unreadable("medium".into()), bad(DecodeError::Blank)),
+            (bad(DecodeError::Magic), SuperblockRead::Unreadable("medium".into())),
         ] {
             assert!(matches!(error(a, b), OpenError::Corrupt { .. }));
         }

@@ -1,6 +1,6 @@
 //! The GC reserve: slots set aside for checkpoints, compaction and changes that free space.
 //!
-//! Checkpoints may use the whole reserve, the others only part of it. Slots taken by compaction are *lent*:
+//! Checkpoints may use the whole reserve, the others only part of it. Slots taken by compaction are *borrowed*:
 //! they count towards the reserve until as many slots have been freed, so that host writes keep the free
 //! space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so that
 //! compaction gets its share of the remainder even after a checkpoint has used most of it.
@@ -17,12 +17,12 @@ const CHECKPOINT_SLOTS_MIN: u32 = 3;
 
 impl<E, D> Inner<E, D> {
     /// Returns the number of free slots currently withheld from host writes.
-    pub fn kept_slots(&self) -> u32 {
-        self.reserve_slots.get().saturating_sub(self.lent_slots.get())
+    pub fn withheld_slots(&self) -> u32 {
+        self.reserve_slots.get().saturating_sub(self.borrowed_slots.get())
     }
 
     /// Returns the number of reserve slots that a chunk of `kind` may not use.
-    pub fn kept_from(&self, kind: SegmentKind) -> u32 {
+    pub fn withheld_from(&self, kind: SegmentKind) -> u32 {
         let all = self.reserve_slots.get();
         match kind {
             // Compaction and changes that free space release no slots until the next checkpoint, so there
@@ -35,31 +35,33 @@ impl<E, D> Inner<E, D> {
         }
     }
 
-    /// Returns the number of free slots plus those lent to compaction.
-    fn free_with_lent(&self) -> u32 {
-        self.table.borrow().available() as u32 + self.lent_slots.get()
+    /// Returns the number of free slots plus those borrowed by compaction.
+    fn free_with_borrowed(&self) -> u32 {
+        self.table.borrow().available() as u32 + self.borrowed_slots.get()
     }
 
     /// Accounts for a chunk of `kind` created with access to the reserve.
     pub fn count_taken(&self, kind: SegmentKind) {
-        let kept = self.reserve_slots.get();
+        let reserve = self.reserve_slots.get();
         match kind {
             SegmentKind::Log => {}
-            SegmentKind::Relocated => self.lent_slots.set((self.lent_slots.get() + 1).min(kept / 2)),
+            SegmentKind::Relocated => {
+                self.borrowed_slots.set((self.borrowed_slots.get() + 1).min(reserve / 2))
+            }
             SegmentKind::Map | SegmentKind::Checkpoint => {
-                if self.free_with_lent() < kept {
-                    self.reserve_slots.set(kept - 1);
+                if self.free_with_borrowed() < reserve {
+                    self.reserve_slots.set(reserve - 1);
                 }
             }
         }
     }
 
-    /// Accounts for a freed slot. It first repays a slot lent to compaction, then refills the reserve.
+    /// Accounts for a freed slot. It first repays a slot borrowed by compaction, then refills the reserve.
     pub fn count_freed(&self) {
-        self.lent_slots.set(self.lent_slots.get().saturating_sub(1));
-        let kept = self.reserve_slots.get();
-        if self.free_with_lent() > kept {
-            self.reserve_slots.set((kept + 1).min(self.reserve_slots_wanted.get()));
+        self.borrowed_slots.set(self.borrowed_slots.get().saturating_sub(1));
+        let reserve = self.reserve_slots.get();
+        if self.free_with_borrowed() > reserve {
+            self.reserve_slots.set((reserve + 1).min(self.reserve_slots_target.get()));
         }
     }
 }

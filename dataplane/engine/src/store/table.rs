@@ -4,26 +4,26 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::rc::Rc;
 
-use super::chunk::Held;
+use super::chunk::ChunkEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 
 /// The result of a slot allocation.
-pub(crate) enum Taken {
+pub(crate) enum Allocation {
     Slot(u32),
     /// A slot will be available when its discard completes.
-    Soon,
+    AwaitingDiscard,
     None,
 }
 
 /// Slots and chunks.
 #[derive(Default)]
 pub(crate) struct Table {
-    pub chunks: BTreeMap<ChunkId, Rc<Held>>,
+    pub chunks: BTreeMap<ChunkId, Rc<ChunkEntry>>,
     /// Chunks whose first header is being written, or that wait for a slot.
     pub creating: BTreeMap<ChunkId, Epoch>,
     pub free: BinaryHeap<Reverse<u32>>,
     /// Free slots that were not discarded. They are allocated first, most recently freed first.
-    pub kept: Vec<u32>,
+    pub undiscarded: Vec<u32>,
     /// Free slots queued for discard. The discard of the first one is in flight.
     pub discarding: VecDeque<u32>,
     /// Slots whose contents are unknown.
@@ -36,36 +36,36 @@ pub(crate) struct Table {
 impl Table {
     /// Returns the number of free slots, including those being discarded.
     pub fn available(&self) -> usize {
-        self.free.len() + self.kept.len() + self.discarding.len()
+        self.free.len() + self.undiscarded.len() + self.discarding.len()
     }
 
     /// Allocates a slot if more than `reserve` are free. Prefers an undiscarded slot, then the lowest free
     /// one. Otherwise takes a slot whose discard has not started and skips that discard, because the one in
     /// flight may take minutes.
-    pub fn take(&mut self, reserve: u32) -> Taken {
+    pub fn take(&mut self, reserve: u32) -> Allocation {
         if self.available() <= reserve as usize {
-            return Taken::None;
+            return Allocation::None;
         }
-        let slot = self.kept.pop().or_else(|| self.free.pop().map(|Reverse(slot)| slot));
+        let slot = self.undiscarded.pop().or_else(|| self.free.pop().map(|Reverse(slot)| slot));
         let slot = slot.or_else(|| if self.discarding.len() > 1 { self.discarding.pop_back() } else { None });
-        slot.map_or(Taken::Soon, Taken::Slot)
+        slot.map_or(Allocation::AwaitingDiscard, Allocation::Slot)
     }
 
-    /// Returns the chunks of `key`, or of all groups, ordered by ID.
-    pub fn of(&self, key: Option<LaneKey>) -> impl Iterator<Item = &Rc<Held>> {
+    /// Returns the chunks of lane `key`, or of all lanes, ordered by ID.
+    pub fn of(&self, key: Option<LaneKey>) -> impl Iterator<Item = &Rc<ChunkEntry>> {
         let from = first_of(key.unwrap_or(LaneKey(0)));
-        let all = self.chunks.range(from..).map(|(_, held)| held);
-        all.take_while(move |held| key.is_none_or(|key| held.label.id.lane.key == key))
+        let all = self.chunks.range(from..).map(|(_, entry)| entry);
+        all.take_while(move |entry| key.is_none_or(|key| entry.label.id.lane.key == key))
     }
 
-    /// Returns true if a writer with an epoch below `epoch` is creating a chunk of `key`.
+    /// Returns true if a writer with an epoch below `epoch` is creating a chunk of lane `key`.
     pub fn is_creating(&self, key: LaneKey, epoch: Epoch) -> bool {
         let mut creating = self.creating.range(first_of(key)..).take_while(|(id, _)| id.lane.key == key);
         creating.any(|(_, &writer)| writer < epoch)
     }
 }
 
-/// Returns the lowest possible chunk ID of `key`.
+/// Returns the lowest possible chunk ID of lane `key`.
 pub(crate) fn first_of(key: LaneKey) -> ChunkId {
     let lane = LaneId { key, index: 0 };
     ChunkId { lane, segment: SegmentId(0), kind: SegmentKind::Log, replica_index: 0 }

@@ -14,13 +14,13 @@ use ashlar_env::{Disk, Env};
 use super::Inner;
 
 /// Maximum number of free slots left undiscarded, capped at 1/16 of the device's slots.
-const KEPT_MAX: u32 = 8;
+const UNDISCARDED_MAX: u32 = 8;
 
 /// Returns `slot` to the free lists. Its free header must be durable.
 pub(crate) fn release<E: Env, D: Disk>(inner: &Rc<Inner<E, D>>, slot: u32) {
     let mut table = inner.table.borrow_mut();
-    if table.kept.len() < (inner.superblock.get().geometry.slots / 16).min(KEPT_MAX) as usize {
-        table.kept.push(slot);
+    if table.undiscarded.len() < (inner.superblock.get().geometry.slots / 16).min(UNDISCARDED_MAX) as usize {
+        table.undiscarded.push(slot);
     } else if range(inner, slot).is_none() || inner.device.is_failed() {
         table.free.push(Reverse(slot));
     } else {

@@ -50,7 +50,7 @@ impl World {
     async fn open(&self, env: &SimEnv, epoch: u64) -> Log<SimEnv, Store, Told> {
         let stores = self.stores(env).await;
         let (coordinator, epoch, told) = (Rc::new(self.decisions.clone()), Epoch(epoch), Told::default());
-        self.decisions.take(LANE, epoch);
+        self.decisions.advance_epoch(LANE, epoch);
         let segments = Segments::new(LANE, stores);
         if !self.formatted.get() {
             let log = Log::create(env.clone(), segments, coordinator, epoch, self.config, told).await;

@@ -233,7 +233,11 @@ async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
     let starts = records(&bytes);
     assert_eq!(starts.len(), 4);
     for at in starts[1]..starts[2] {
-        media[0].rot(id, (starts[3] + at - starts[1]) as u32, bytes[at] ^ bytes[starts[3] + at - starts[1]]);
+        media[0].corrupt(
+            id,
+            (starts[3] + at - starts[1]) as u32,
+            bytes[at] ^ bytes[starts[3] + at - starts[1]],
+        );
     }
     let again = Seen::default();
     let note = again.clone();
@@ -272,7 +276,7 @@ fn damage_among_acknowledged_records_is_not_taken_for_the_end() {
         let id = segments.chunk_id(SegmentId(1), SegmentKind::Log, 0);
         let (bytes, _) = media[0].chunk(id).unwrap();
         let at = records(&bytes)[2] as u32;
-        media[0].rot(id, at + 30, 1);
+        media[0].corrupt(id, at + 30, 1);
         let segments = Segments::new(LANE, segments.stores().to_vec());
         let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
         let found = recover(&env, &segments, &coordinator, Epoch(2), start, &config, |_| {}).await;

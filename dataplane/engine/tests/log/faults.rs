@@ -95,7 +95,7 @@ impl World {
     async fn try_open(&self, env: &SimEnv) -> Result<Option<(TestLog, Segments<Store>, u64)>, String> {
         self.epoch.set(self.epoch.get() + 1);
         let epoch = Epoch(self.epoch.get());
-        self.decisions.take(LANE, epoch);
+        self.decisions.advance_epoch(LANE, epoch);
         if self.books.owner.get() == 0 {
             self.media.iter().for_each(Medium::erase);
         }
@@ -307,7 +307,7 @@ impl World {
             1 if self.books.owner.get() == self.epoch.get() => {
                 let open: Vec<_> = victim.list().into_iter().filter(|stat| stat.sealed.is_none()).collect();
                 if let Some(stat) = open.first() {
-                    victim.rot(stat.id, env.random_below(u64::from(SEGMENT_BYTES)) as u32, 4);
+                    victim.corrupt(stat.id, env.random_below(u64::from(SEGMENT_BYTES)) as u32, 4);
                     self.rotten.set(true);
                     sometimes!(self.control.marks(), "rotten");
                 }
@@ -453,7 +453,7 @@ fn planted_bugs_are_found() {
     found(0..20, 1, Planted { skip_payload: true, ..none });
     found(0..20, 1, Planted { skip_fence: true, ..none });
     found(2000..2030, 3, Planted { acknowledge_first: true, ..none });
-    found(1000..1060, 2, Planted { leave_uncommitted: true, ..none });
+    found(1000..1060, 2, Planted { drop_uncommitted: true, ..none });
 }
 
 #[test]

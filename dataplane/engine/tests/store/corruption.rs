@@ -221,8 +221,8 @@ fn rot_of_either_copy_changes_nothing_and_is_made_good() {
             rot(&env, disk, plan().slot_start(0) + side).await;
             rot(&env, disk, plan().fence_page_start(0) + side).await;
             let store = open(&env, disk).await.unwrap();
-            assert_eq!(store.report().slots_impaired, [0]);
-            assert_eq!(store.report().fences_impaired, [0]);
+            assert_eq!(store.report().slots_degraded, [0]);
+            assert_eq!(store.report().fences_degraded, [0]);
             assert_eq!(store.fence_of(LaneKey(1)), Epoch(3));
             assert!(store.stat(id(1, 1)).unwrap().sealed.is_some());
             store.delete(id(1, 1), Epoch(3)).await.unwrap();
@@ -246,7 +246,7 @@ fn a_copy_that_cannot_be_read_counts_as_damaged() {
         control.break_sectors(disk, plan().slot_start(1) + PAGE, 512);
         let store = open(&env, disk).await.unwrap();
         assert_eq!(
-            (store.report().slots_impaired.as_slice(), store.list(None).len()),
+            (store.report().slots_degraded.as_slice(), store.list(None).len()),
             ([0, 1].as_slice(), 2)
         );
     });

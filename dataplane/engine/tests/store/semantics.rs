@@ -53,14 +53,14 @@ fn appends_are_at_the_end_aligned_and_of_the_creator() {
             |epoch, at, data: Vec<Buf>| -> Boxed<_> { Box::pin(chunk.append(Epoch(epoch), at, &data)) };
         assert_eq!(append(5, 0, vec![piece.clone()]).await, Ok(()));
         let rows: [(u64, u32, Buf, StoreError); 8] = [
-            (5, 1024, piece.clone(), StoreError::NotAtEnd { end: 512, asked: 1024 }),
-            (5, 0, data(&env, 1, 1024), StoreError::NotAtEnd { end: 512, asked: 0 }),
-            (5, 100, piece.clone(), StoreError::NotAtEnd { end: 512, asked: 100 }),
+            (5, 1024, piece.clone(), StoreError::NotAtEnd { end: 512, offset: 1024 }),
+            (5, 0, data(&env, 1, 1024), StoreError::NotAtEnd { end: 512, offset: 0 }),
+            (5, 100, piece.clone(), StoreError::NotAtEnd { end: 512, offset: 100 }),
             (4, 512, piece.clone(), StoreError::Fenced { fence: 5 }),
             (6, 512, piece.clone(), StoreError::Sealed),
             (5, 512, piece.slice(0, 100), StoreError::OutOfRange),
             (5, 512, data(&env, 1, CAPACITY), StoreError::OutOfRange),
-            (5, u32::MAX, piece.clone(), StoreError::NotAtEnd { end: 512, asked: u32::MAX }),
+            (5, u32::MAX, piece.clone(), StoreError::NotAtEnd { end: 512, offset: u32::MAX }),
         ];
         for (epoch, at, data, error) in rows {
             assert_eq!(append(epoch, at, vec![data]).await, Err(error), "epoch {epoch} at {at}");
@@ -89,7 +89,7 @@ fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
         let late = chunk.append(Epoch(5), 0, &[piece]);
         let flying: Vec<Boxed<_>> = vec![Box::pin(again), Box::pin(more), Box::pin(first), Box::pin(late)];
         let ended = join(flying).await;
-        let not_last = Err(StoreError::NotAtEnd { end: 1024, asked: 0 });
+        let not_last = Err(StoreError::NotAtEnd { end: 1024, offset: 0 });
         assert_eq!(ended, [Ok(()), Ok(()), Ok(()), not_last]);
         let all = read(&env, &chunk, 0, 1024).await.unwrap();
         assert_eq!((all[0], all[511], all[512]), (1, 1, 2));
@@ -124,7 +124,7 @@ fn a_seal_holds_what_was_appended_and_is_said_once() {
         let append = chunk.append(Epoch(5), 0, &[data(&env, 1, 1024)]);
         let end = |length, error| (seal(length), error);
         for (asked, error) in [
-            end(1536, StoreError::NotAtEnd { end: 1024, asked: 1536 }),
+            end(1536, StoreError::NotAtEnd { end: 1024, offset: 1536 }),
             end(CAPACITY + 1, StoreError::OutOfRange),
         ] {
             assert_eq!(chunk.seal(Epoch(5), asked).await, Err(error));

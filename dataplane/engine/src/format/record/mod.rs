@@ -74,7 +74,7 @@ impl BlockChecksum {
 /// Returns the total stored size of the blocks described by `checksums`, in bytes.
 #[must_use]
 pub fn stored_bytes(checksums: &[BlockChecksum]) -> usize {
-    checksums.iter().map(|sum| usize::from(sum.granules) * GRANULE_BYTES).sum()
+    checksums.iter().map(|checksum| usize::from(checksum.granules) * GRANULE_BYTES).sum()
 }
 
 /// A header without its extents.
@@ -262,9 +262,9 @@ fn encode_extent(extent: &Extent<'_>, out: &mut Vec<u8>) {
     out.extend_from_slice(&first.to_le_bytes());
     out.extend_from_slice(&count.to_le_bytes());
     out.extend_from_slice(&crc.to_le_bytes());
-    for sum in checksums {
-        out.extend_from_slice(&sum.crc.to_le_bytes());
-        out.extend_from_slice(&[sum.granules, 0, 0, 0]);
+    for checksum in checksums {
+        out.extend_from_slice(&checksum.crc.to_le_bytes());
+        out.extend_from_slice(&[checksum.granules, 0, 0, 0]);
     }
 }
 
@@ -368,8 +368,8 @@ fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
                     return Err(range);
                 }
                 let end = at + blocks as usize * CHECKSUM_BYTES;
-                for sum in bytes.get(at..end).ok_or(RecordError::Extents)?.chunks_exact(CHECKSUM_BYTES) {
-                    payload += usize::from(check_sum(sum)?) * GRANULE_BYTES;
+                for checksum in bytes.get(at..end).ok_or(RecordError::Extents)?.chunks_exact(CHECKSUM_BYTES) {
+                    payload += usize::from(check_checksum_entry(checksum)?) * GRANULE_BYTES;
                 }
                 at = end;
             }
@@ -391,11 +391,11 @@ fn check_extents(bytes: &[u8], count: u32) -> Result<usize, RecordError> {
     if at == bytes.len() { Ok(payload) } else { Err(RecordError::Extents) }
 }
 
-fn check_sum(sum: &[u8]) -> Result<u8, RecordError> {
-    if sum[4] == 0 || sum[4] > BLOCK_GRANULES {
-        return Err(RecordError::Granules(sum[4]));
+fn check_checksum_entry(checksum: &[u8]) -> Result<u8, RecordError> {
+    if checksum[4] == 0 || checksum[4] > BLOCK_GRANULES {
+        return Err(RecordError::Granules(checksum[4]));
     }
-    if sum[5..8] == [0; 3] { Ok(sum[4]) } else { Err(RecordError::Reserved(FIXED_BYTES)) }
+    if checksum[5..8] == [0; 3] { Ok(checksum[4]) } else { Err(RecordError::Reserved(FIXED_BYTES)) }
 }
 
 impl<'a> Record<'a> {
@@ -433,7 +433,7 @@ impl<'a> Record<'a> {
     /// Calls `each` with every extent and the byte offset of its payload in the record. `checksums` is a
     /// reusable scratch buffer.
     pub fn for_each(&self, checksums: &mut Vec<BlockChecksum>, mut each: impl FnMut(Extent<'_>, usize)) {
-        let (mut at, mut place) = (0, self.payload_at());
+        let (mut at, mut payload_offset) = (0, self.payload_at());
         while at < self.extents.len() {
             let extent = &self.extents[at..at + EXTENT_BYTES];
             at += EXTENT_BYTES;
@@ -444,21 +444,22 @@ impl<'a> Record<'a> {
                     let end = at + count as usize * CHECKSUM_BYTES;
                     checksums.clear();
                     checksums.extend(
-                        self.extents[at..end]
-                            .chunks_exact(CHECKSUM_BYTES)
-                            .map(|sum| BlockChecksum { crc: u32_at(sum, 0), granules: sum[4] }),
+                        self.extents[at..end].chunks_exact(CHECKSUM_BYTES).map(|checksum| BlockChecksum {
+                            crc: u32_at(checksum, 0),
+                            granules: checksum[4],
+                        }),
                     );
                     at = end;
-                    each(Extent::Data { volume, first, checksums }, place);
-                    place += stored_bytes(checksums);
+                    each(Extent::Data { volume, first, checksums }, payload_offset);
+                    payload_offset += stored_bytes(checksums);
                 }
-                2 => each(Extent::Zero { volume, first, count }, place),
-                3 => each(Extent::Unmap { volume, first, count }, place),
+                2 => each(Extent::Zero { volume, first, count }, payload_offset),
+                3 => each(Extent::Unmap { volume, first, count }, payload_offset),
                 4 => {
-                    each(Extent::Control { bytes: count, crc: u32_at(extent, 20) }, place);
-                    place += (count as usize).next_multiple_of(GRANULE_BYTES);
+                    each(Extent::Control { bytes: count, crc: u32_at(extent, 20) }, payload_offset);
+                    payload_offset += (count as usize).next_multiple_of(GRANULE_BYTES);
                 }
-                _ => each(Extent::Next(SegmentId(first as u32)), place),
+                _ => each(Extent::Next(SegmentId(first as u32)), payload_offset),
             }
         }
     }
@@ -477,31 +478,31 @@ pub fn verify_payload(record: &Record<'_>, bytes: &[u8]) -> Result<(), RecordErr
         false => Ok(()),
     };
     zero(FIXED_BYTES + record.extents.len(), record.payload_at())?;
-    let (mut at, mut place) = (0, record.payload_at());
+    let (mut at, mut payload_offset) = (0, record.payload_at());
     while at < record.extents.len() {
         let extent = &record.extents[at..at + EXTENT_BYTES];
         at += EXTENT_BYTES;
         let count = u32_at(extent, 16) as usize;
         if extent[0] == 1 {
             let end = at + count * CHECKSUM_BYTES;
-            for sum in record.extents[at..end].chunks_exact(CHECKSUM_BYTES) {
-                let block_end = place + usize::from(sum[4]) * GRANULE_BYTES;
-                if crc32c(&bytes[place..block_end]) != u32_at(sum, 0) {
-                    return Err(RecordError::Payload(place));
+            for checksum in record.extents[at..end].chunks_exact(CHECKSUM_BYTES) {
+                let block_end = payload_offset + usize::from(checksum[4]) * GRANULE_BYTES;
+                if crc32c(&bytes[payload_offset..block_end]) != u32_at(checksum, 0) {
+                    return Err(RecordError::Payload(payload_offset));
                 }
-                place = block_end;
+                payload_offset = block_end;
             }
             at = end;
         } else if extent[0] == 4 {
-            if crc32c(&bytes[place..place + count]) != u32_at(extent, 20) {
-                return Err(RecordError::Payload(place));
+            if crc32c(&bytes[payload_offset..payload_offset + count]) != u32_at(extent, 20) {
+                return Err(RecordError::Payload(payload_offset));
             }
-            let end = place + count.next_multiple_of(GRANULE_BYTES);
-            zero(place + count, end)?;
-            place = end;
+            let end = payload_offset + count.next_multiple_of(GRANULE_BYTES);
+            zero(payload_offset + count, end)?;
+            payload_offset = end;
         }
     }
-    zero(place, total)
+    zero(payload_offset, total)
 }
 
 #[cfg(test)]

@@ -152,15 +152,15 @@ proptest! {
         prop_assert_eq!(Header { payload_bytes: 0, ..record.header }, header);
         prop_assert_eq!(record.total_bytes(), bytes.len());
         prop_assert_eq!(verify_payload(&record, &bytes), Ok(()));
-        let (mut at, mut room) = (0, Vec::new());
-        record.for_each(&mut room, |extent, place| {
+        let (mut at, mut scratch) = (0, Vec::new());
+        record.for_each(&mut scratch, |extent, payload_offset| {
             match (&parts[at], extent) {
                 (Part::Data(v, f, blocks), Extent::Data { volume, first, checksums }) => {
                     assert_eq!((volume, first, checksums.len()), (*v, *f, blocks.len()));
-                    let mut from = place;
-                    for (sum, &(granules, fill)) in checksums.iter().zip(blocks) {
+                    let mut from = payload_offset;
+                    for (checksum, &(granules, fill)) in checksums.iter().zip(blocks) {
                         let end = from + usize::from(granules) * GRANULE_BYTES;
-                        assert_eq!(sum.granules, granules);
+                        assert_eq!(checksum.granules, granules);
                         assert!(bytes[from..end].iter().all(|&byte| byte == fill));
                         from = end;
                     }
@@ -170,7 +170,7 @@ proptest! {
                     assert_eq!((volume, first, count), (*v, *f, *c));
                 }
                 (Part::Control(sent), Extent::Control { bytes: length, .. }) => {
-                    assert_eq!(&bytes[place..place + length as usize], &sent[..]);
+                    assert_eq!(&bytes[payload_offset..payload_offset + length as usize], &sent[..]);
                 }
                 (sent, got) => panic!("{sent:?} became {got:?}"),
             }

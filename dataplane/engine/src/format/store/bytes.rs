@@ -65,6 +65,6 @@ pub fn reserved(bytes: &[u8]) -> Result<(), DecodeError> {
     valid(bytes.iter().all(|&byte| byte == 0), "reserved range")
 }
 
-pub fn valid(holds: bool, field: &'static str) -> Result<(), DecodeError> {
-    if holds { Ok(()) } else { Err(DecodeError::Field(field)) }
+pub fn valid(condition: bool, field: &'static str) -> Result<(), DecodeError> {
+    if condition { Ok(()) } else { Err(DecodeError::Field(field)) }
 }

@@ -1,6 +1,6 @@
-//! A fence page: for each group, the epoch below which writers are rejected.
+//! A fence page: for each lane, the epoch below which writers are rejected.
 //!
-//! A group's entry never moves while it has a fence, so an update changes only one page.
+//! A lane's entry never moves while it has a fence, so an update changes only one page.
 
 use uuid::Uuid;
 
@@ -18,10 +18,10 @@ pub const FENCE_PAGE_ENTRIES: usize = (PAGE - ENTRIES_AT) / ENTRY_BYTES;
 
 const _: () = assert!(ENTRIES_AT + FENCE_PAGE_ENTRIES * ENTRY_BYTES == PAGE);
 
-/// A group and its fence epoch, which is greater than 0.
+/// A lane and its fence epoch, which is greater than 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceEntry {
-    /// The group.
+    /// The lane.
     pub key: LaneKey,
     /// Writers with a lower epoch are rejected.
     pub epoch: Epoch,

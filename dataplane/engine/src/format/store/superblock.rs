@@ -53,8 +53,8 @@ impl Geometry {
         // Align the slots to a likely flash erase block size, but to no more than the slot size.
         let slots_start =
             fence_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
-        let room = size_bytes.checked_sub(slots_start + page)?;
-        let slots = u32::try_from(room / u64::from(slot_bytes.max(1))).ok()?;
+        let slots_bytes = size_bytes.checked_sub(slots_start + page)?;
+        let slots = u32::try_from(slots_bytes / u64::from(slot_bytes.max(1))).ok()?;
         let it = Self { size_bytes, slot_bytes, slots, align_bytes, fence_start, fence_pages, slots_start };
         it.check().ok().map(|()| it)
     }

@@ -95,8 +95,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mapped: i64 = state.volumes.values().map(|volume| volume.space.mapped.now()).sum();
         let (mapped, fanout) = (mapped.max(0) as usize, state.shape.fanout());
         let memory = self.leaves_max.get() * fanout * size_of::<Entry>() / 2;
-        let apart = memory / (CHANGED_LEAF_BYTES + Changes::EACH_BYTES);
-        let together = memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::EACH_BYTES;
+        let apart = memory / (CHANGED_LEAF_BYTES + Changes::CHANGE_BYTES);
+        let together = memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::CHANGE_BYTES;
         let held = apart.max(together) * DELTA_BYTES_PER_WRITE;
         self.config.delta_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
     }

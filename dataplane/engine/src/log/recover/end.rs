@@ -8,31 +8,31 @@ use crate::ids::{ChunkId, SegmentKind};
 use crate::salvage::read_skipping_bad_sectors;
 
 use super::super::op::Position;
-use super::walk::Walked;
+use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 
 /// A location to search for records.
-struct Place {
+struct Probe {
     replica_index: u8,
     id: ChunkId,
     offset: u32,
     /// True to search up to the end of the chunk; false to check only `offset`.
-    whole: bool,
+    to_end: bool,
 }
 
 impl<C: Chunks> Recovery<'_, C> {
     /// Searches for records after `end`. Fails if one proves that the record at `end` had been acknowledged.
-    pub async fn check_end(&self, walked: &[Walked], end: &Position) -> Result<(), RecoverError> {
+    pub async fn check_end(&self, walked: &[WalkedSegment], end: &Position) -> Result<(), RecoverError> {
         let last = walked.last().expect("the walk has at least one segment");
         let (segment, at) = (last.segment, last.end);
-        let damaged = RecoverError::Corrupt { segment, at, length: at };
+        let corrupt = RecoverError::Corrupt { segment, at, length: at };
         if self.may_hide_record(last, end).await {
-            return Err(damaged);
+            return Err(corrupt);
         }
-        for place in self.places_behind(walked, last) {
-            if self.shows_loss(&place, end.sequence).await {
-                return Err(damaged);
+        for probe in self.probes_after_end(walked, last) {
+            if self.proves_loss(&probe, end.sequence).await {
+                return Err(corrupt);
             }
         }
         Ok(())
@@ -40,7 +40,7 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Returns true if part of a possible next record is unreadable. Without a second replica, recovery
     /// cannot tell whether that record was acknowledged.
-    async fn may_hide_record(&self, last: &Walked, end: &Position) -> bool {
+    async fn may_hide_record(&self, last: &WalkedSegment, end: &Position) -> bool {
         if self.segments.is_replicated() || last.is_sealed {
             return false;
         }
@@ -70,40 +70,40 @@ impl<C: Chunks> Recovery<'_, C> {
         false
     }
 
-    fn places_behind(&self, walked: &[Walked], last: &Walked) -> Vec<Place> {
-        let mut places = Vec::new();
+    fn probes_after_end(&self, walked: &[WalkedSegment], last: &WalkedSegment) -> Vec<Probe> {
+        let mut probes = Vec::new();
         if !last.is_sealed {
             let (segment, offset) = (last.segment, last.end);
             let replica_set = last.members.and(self.reachable);
-            places.extend(replica_set.iter().map(|replica_index| {
+            probes.extend(replica_set.iter().map(|replica_index| {
                 let id = self.segments.find(segment, SegmentKind::Log, replica_index);
-                Place { replica_index, id, offset, whole: true }
+                Probe { replica_index, id, offset, to_end: true }
             }));
         }
         for (replica_index, stat) in self.segments.list() {
             let segment = stat.id.segment;
-            let passed = walked.iter().any(|one| one.segment == segment);
+            let passed = walked.iter().any(|visited| visited.segment == segment);
             let later = stat.sealed.is_none() || segment > last.segment;
             if stat.id.kind == SegmentKind::Log && !passed && later && self.reachable.contains(replica_index)
             {
-                places.push(Place { replica_index, id: stat.id, offset: 0, whole: false });
+                probes.push(Probe { replica_index, id: stat.id, offset: 0, to_end: false });
             }
         }
-        places
+        probes
     }
 
-    /// Returns true if `place` holds a record that was sent after record `sequence` had been acknowledged.
-    async fn shows_loss(&self, place: &Place, sequence: u64) -> bool {
-        let store = self.segments.store(place.replica_index);
-        let Some(chunk) = store.open(place.id) else { return false };
+    /// Returns true if `probe` holds a record that was sent after record `sequence` had been acknowledged.
+    async fn proves_loss(&self, probe: &Probe, sequence: u64) -> bool {
+        let store = self.segments.store(probe.replica_index);
+        let Some(chunk) = store.open(probe.id) else { return false };
         let align = self.segments.align_bytes() as usize;
-        let sealed = store.stat(place.id).and_then(|stat| stat.sealed);
+        let sealed = store.stat(probe.id).and_then(|stat| stat.sealed);
         let limit = sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
-        let step = if place.whole { MAX_BYTES } else { HEADER_BYTES_MAX } as u32;
+        let step = if probe.to_end { MAX_BYTES } else { HEADER_BYTES_MAX } as u32;
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 1, 1, 1] });
-        let (mut at, mut bytes, mut missing) = (place.offset, Vec::new(), 0);
+        let (mut at, mut bytes, mut missing) = (probe.offset, Vec::new(), 0);
         // Without a second replica, the contents of an unreadable range are unknown.
-        let is_alone = !self.segments.is_replicated();
+        let is_unreplicated = !self.segments.is_replicated();
         while at < limit {
             let length = step.min(limit - at);
             // A header may start in the previously read range.
@@ -111,25 +111,25 @@ impl<C: Chunks> Recovery<'_, C> {
             // An unreadable range is no evidence, but the data after it may be.
             match read_skipping_bad_sectors(&chunk, &pool, (at, length), align as u32, &mut bytes).await {
                 Ok(some) => missing += some,
-                Err(_) => return is_alone,
+                Err(_) => return is_unreplicated,
             }
             at += length;
             let starts = (0..bytes.len().saturating_sub(FIXED_BYTES)).step_by(align);
-            for from in starts.take(if place.whole { usize::MAX } else { 1 }) {
+            for from in starts.take(if probe.to_end { usize::MAX } else { 1 }) {
                 if let Ok(record) = decode_header(&bytes[from..])
                     && record.header.lane == self.segments.lane()
-                    && record.header.segment == place.id.segment
+                    && record.header.segment == probe.id.segment
                     && record.acknowledged_below() > sequence
                 {
                     return true;
                 }
             }
-            if !place.whole {
+            if !probe.to_end {
                 return false;
             }
             bytes.drain(..known);
         }
         // If nothing at all was readable, the device may be failing only transiently.
-        is_alone && missing > 0 && missing == limit - place.offset
+        is_unreplicated && missing > 0 && missing == limit - probe.offset
     }
 }

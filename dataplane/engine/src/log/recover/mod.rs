@@ -58,9 +58,9 @@ use crate::timeout::pause_tolerant_sleep;
 use super::config::{LogConfig, Planted};
 use super::coordinator::{Coordinator, Decision};
 use super::op::{AppliedOp, Position};
-use walk::Walked;
+use walk::WalkedSegment;
 
-pub use table::{Action, Content, EpochIs, ROWS, ReplicaState, Row, SealIs, action};
+pub use table::{Action, Content, EpochState, ROWS, ReplicaState, Row, SealState, action};
 
 /// An event that recovery reports to its caller, in log order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -160,8 +160,9 @@ pub async fn recover<E: Env, C: Chunks>(
     mut each: impl FnMut(Event<'_>),
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let planted = config.planted;
-    let over = pause_tolerant_sleep(env.clone(), config.response_timeout);
-    let reachable = if planted.skip_fence { segments.all() } else { fence(segments, epoch, over).await? };
+    let deadline = pause_tolerant_sleep(env.clone(), config.response_timeout);
+    let reachable =
+        if planted.skip_fence { segments.all() } else { fence(segments, epoch, deadline).await? };
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
@@ -170,12 +171,12 @@ pub async fn recover<E: Env, C: Chunks>(
     let replica_set = replicas.iter().map(|replica| replica.replica_index).collect();
     let position = Position { segment, offset: 0, replica_set, ..end };
     let mut walked = link(walked, &position);
-    walked.iter_mut().for_each(|one| one.lost = recovery.lost(one));
+    walked.iter_mut().for_each(|visited| visited.lost = recovery.lost(visited));
     recovery.commit(&walked).await?;
-    for one in &mut walked {
-        let plan = recovery.plan(one).await?;
-        recovery.mend(one, &plan).await?;
-        each(Event::Sealed(one.segment, one.end));
+    for visited in &mut walked {
+        let plan = recovery.plan(visited).await?;
+        recovery.repair(visited, &plan).await?;
+        each(Event::Sealed(visited.segment, visited.end));
     }
     Ok(Recovered { position, replicas })
 }
@@ -189,17 +190,17 @@ struct Recovery<'a, C: Chunks> {
     planted: Planted,
 }
 
-/// Fences the stores. Returns those that succeeded before the timeout `over`.
+/// Fences the stores. Returns those that succeeded before the timeout `deadline`.
 async fn fence<C: Chunks>(
     segments: &Segments<C>,
     epoch: Epoch,
-    over: impl Future<Output = ()>,
+    deadline: impl Future<Output = ()>,
 ) -> Result<ReplicaSet, RecoverError> {
     let key = segments.lane().key;
     let fences = segments.stores().iter().cloned().map(|store| async move { store.fence(key, epoch).await });
     let mut reachable = ReplicaSet::EMPTY;
     let mut failed = None;
-    for (replica_index, fenced) in (0..).zip(join_until(over, fences).await) {
+    for (replica_index, fenced) in (0..).zip(join_until(deadline, fences).await) {
         match fenced {
             Some(Ok(())) => reachable = reachable.with(ReplicaSet::of(replica_index)),
             Some(Err(StoreError::Fenced { fence })) => return Err(RecoverError::Fenced { fence }),
@@ -214,7 +215,7 @@ async fn fence<C: Chunks>(
 }
 
 /// Makes the new segment the successor of the last walked one.
-fn link(mut walked: Vec<Walked>, new: &Position) -> Vec<Walked> {
+fn link(mut walked: Vec<WalkedSegment>, new: &Position) -> Vec<WalkedSegment> {
     let last = walked.last_mut().expect("the walk has at least one segment");
     last.next = Some((new.segment, new.replica_set));
     walked
@@ -222,9 +223,9 @@ fn link(mut walked: Vec<Walked>, new: &Position) -> Vec<Walked> {
 
 impl<C: Chunks> Recovery<'_, C> {
     /// Deletes unreferenced log segments from the reachable stores.
-    async fn delete_unused(&self, walked: &[Walked]) -> Result<(), RecoverError> {
+    async fn delete_unused(&self, walked: &[WalkedSegment]) -> Result<(), RecoverError> {
         for (replica_index, stat) in self.segments.list() {
-            let is_passed = walked.iter().any(|one| one.segment == stat.id.segment);
+            let is_passed = walked.iter().any(|visited| visited.segment == stat.id.segment);
             let is_unused = if is_passed {
                 // Delete an incomplete rebuild, or the chunk that a complete one replaces: its device may be
                 // needed for another replica. Keep an excluded replica, whose data may still be needed.
@@ -248,17 +249,17 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// Returns the replicas of `one` to exclude: those on unreachable stores, those on devices that cannot
+    /// Returns the replicas of `visited` to exclude: those on unreachable stores, those on devices that cannot
     /// seal, and missing ones for which no device is available. Never returns all replicas.
-    fn lost(&self, one: &Walked) -> ReplicaSet {
-        let away = one.members.without(self.reachable);
+    fn lost(&self, visited: &WalkedSegment) -> ReplicaSet {
+        let unreachable = visited.members.without(self.reachable);
         if !self.segments.is_replicated() {
-            return away;
+            return unreachable;
         }
-        let (mut lost, mut kept) = (away, 0);
+        let (mut lost, mut kept) = (unreachable, 0);
         let mut missing = ReplicaSet::EMPTY;
-        for replica_index in one.members.without(away).iter() {
-            let id = self.segments.find(one.segment, SegmentKind::Log, replica_index);
+        for replica_index in visited.members.without(unreachable).iter() {
+            let id = self.segments.find(visited.segment, SegmentKind::Log, replica_index);
             match self.segments.store(replica_index).open(id) {
                 Some(chunk) if chunk.is_failing() => lost = lost.with(ReplicaSet::of(replica_index)),
                 Some(_) => kept += 1,
@@ -266,7 +267,7 @@ impl<C: Chunks> Recovery<'_, C> {
             }
         }
         if kept == 0 {
-            return away;
+            return unreachable;
         }
         for replica_index in missing.iter() {
             match self.segments.store(replica_index).can_hold(kept) {
@@ -279,37 +280,41 @@ impl<C: Chunks> Recovery<'_, C> {
 
     /// Returns true if a valid replica is missing and will be rebuilt. Its old device may later return alone,
     /// and recovery must not then mistake that stale replica's end for the end of the log.
-    fn is_short(&self, one: &Walked) -> bool {
-        one.members
-            .without(one.lost)
+    fn is_under_replicated(&self, visited: &WalkedSegment) -> bool {
+        visited
+            .members
+            .without(visited.lost)
             .iter()
-            .any(|replica_index| self.stat(one.segment, replica_index).is_none())
+            .any(|replica_index| self.stat(visited.segment, replica_index).is_none())
     }
 
     /// Commits, oldest first, the end and the excluded replicas of each segment that has a lost or missing
     /// replica, or whose successor has a different replica set.
-    async fn commit(&self, walked: &[Walked]) -> Result<(), RecoverError> {
-        for one in walked {
-            let next_replica_set = one.next.map(|(_, replica_set)| replica_set);
-            if !one.lost.is_empty() || next_replica_set != Some(one.replica_set) || self.is_short(one) {
-                self.commit_one(one).await?;
+    async fn commit(&self, walked: &[WalkedSegment]) -> Result<(), RecoverError> {
+        for visited in walked {
+            let next_replica_set = visited.next.map(|(_, replica_set)| replica_set);
+            if !visited.lost.is_empty()
+                || next_replica_set != Some(visited.replica_set)
+                || self.is_under_replicated(visited)
+            {
+                self.commit_segment(visited).await?;
             }
         }
         Ok(())
     }
 
-    async fn commit_one(&self, one: &Walked) -> Result<(), RecoverError> {
-        let (next, next_replica_set) = one.next.expect("the segments are linked");
+    async fn commit_segment(&self, visited: &WalkedSegment) -> Result<(), RecoverError> {
+        let (next, next_replica_set) = visited.next.expect("the segments are linked");
         let decision = Decision {
             lane: self.segments.lane(),
             epoch: self.epoch,
-            segment: one.segment,
-            length: one.end,
-            without: one.replica_set.without(one.members).with(one.lost),
+            segment: visited.segment,
+            length: visited.end,
+            without: visited.replica_set.without(visited.members).with(visited.lost),
             next,
             next_replica_set,
         };
         let committed = self.coordinator.commit_seal(decision).await;
-        committed.map_err(|refused| RecoverError::Commit(refused.to_string()))
+        committed.map_err(|error| RecoverError::Commit(error.to_string()))
     }
 }

@@ -8,8 +8,8 @@ use crate::ids::{ChunkId, SegmentKind};
 use crate::segment::{Replica, ReplicaError, ReplicaSet, Replicas};
 
 use super::scan::Scan;
-use super::table::{Action, Content, EpochIs, ReplicaState, SealIs, action};
-use super::walk::Walked;
+use super::table::{Action, Content, EpochState, ReplicaState, SealState, action};
+use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 
 /// Maximum buffer size for copying a replica, in bytes.
@@ -21,94 +21,99 @@ pub(super) struct Plan {
     /// Replicas to seal.
     pub seal: ReplicaSet,
     /// Replicas to rebuild from the others and then seal.
-    pub remake: ReplicaSet,
+    pub rebuild: ReplicaSet,
 }
 
 impl<C: Chunks> Recovery<'_, C> {
-    /// Decides the action for each valid, reachable replica of `one`.
-    pub async fn plan(&self, one: &Walked) -> Result<Plan, RecoverError> {
-        let seal = one.seal();
+    /// Decides the action for each valid, reachable replica of `visited`.
+    pub async fn plan(&self, visited: &WalkedSegment) -> Result<Plan, RecoverError> {
+        let seal = visited.seal();
         let mut plan = Plan::default();
-        for replica_index in one.members.without(one.lost).iter() {
-            match action(&self.look(one, replica_index, &seal).await) {
+        for replica_index in visited.members.without(visited.lost).iter() {
+            match action(&self.replica_state(visited, replica_index, &seal).await) {
                 Action::Ignore | Action::Keep => {}
                 Action::Seal => plan.seal = plan.seal.with(ReplicaSet::of(replica_index)),
-                Action::Remake => plan.remake = plan.remake.with(ReplicaSet::of(replica_index)),
-                Action::YieldTo => return Err(RecoverError::Fenced { fence: self.epoch.0 + 1 }),
-                Action::Conflict => return Err(RecoverError::Conflict { segment: one.segment }),
+                Action::Rebuild => plan.rebuild = plan.rebuild.with(ReplicaSet::of(replica_index)),
+                Action::Yield => return Err(RecoverError::Fenced { fence: self.epoch.0 + 1 }),
+                Action::Conflict => return Err(RecoverError::Conflict { segment: visited.segment }),
             }
         }
         Ok(plan)
     }
 
-    /// Brings every valid, reachable replica to the end of `one` and seals it. If there is no space to
+    /// Brings every valid, reachable replica to the end of `visited` and seals it. If there is no space to
     /// rebuild a replica and a healthy one exists, the replica is dropped. It is rebuilt later, when the lane
     /// is open and has space.
-    pub async fn mend(&self, one: &mut Walked, plan: &Plan) -> Result<(), RecoverError> {
-        let seal = one.seal();
-        let whole = if plan.remake.is_empty() { Vec::new() } else { self.whole(one).await? };
+    pub async fn repair(&self, visited: &mut WalkedSegment, plan: &Plan) -> Result<(), RecoverError> {
+        let seal = visited.seal();
+        let contents = if plan.rebuild.is_empty() { Vec::new() } else { self.read_segment(visited).await? };
         for replica_index in plan.seal.iter() {
-            self.seal_one(one, replica_index, seal).await?;
+            self.seal_replica(visited, replica_index, seal).await?;
         }
-        let mut sound = one.members.without(one.lost).without(plan.remake);
-        for replica_index in plan.remake.iter() {
-            match self.remake(one, replica_index, &whole).await {
-                Err(RecoverError::Full) if !sound.is_empty() => {
-                    one.lost = one.lost.with(ReplicaSet::of(replica_index));
-                    self.commit_one(one).await?;
+        let mut healthy = visited.members.without(visited.lost).without(plan.rebuild);
+        for replica_index in plan.rebuild.iter() {
+            match self.rebuild(visited, replica_index, &contents).await {
+                Err(RecoverError::Full) if !healthy.is_empty() => {
+                    visited.lost = visited.lost.with(ReplicaSet::of(replica_index));
+                    self.commit_segment(visited).await?;
                 }
-                made => {
-                    made?;
-                    sound = sound.with(ReplicaSet::of(replica_index));
+                created => {
+                    created?;
+                    healthy = healthy.with(ReplicaSet::of(replica_index));
                 }
             }
         }
-        self.segments.open(one.segment, SegmentKind::Log, one.members.without(one.lost));
+        self.segments.open(visited.segment, SegmentKind::Log, visited.members.without(visited.lost));
         Ok(())
     }
 
-    /// Returns the state of replica `replica_index` of `one`, for the decision table.
-    async fn look(&self, one: &Walked, replica_index: u8, seal: &Seal) -> ReplicaState {
+    /// Returns the state of replica `replica_index` of `visited`, for the decision table.
+    async fn replica_state(&self, visited: &WalkedSegment, replica_index: u8, seal: &Seal) -> ReplicaState {
         let mut state = ReplicaState {
-            excluded: !one.members.contains(replica_index),
+            excluded: !visited.members.contains(replica_index),
             missing: true,
-            epoch: EpochIs::Sound,
-            seal: SealIs::Open,
+            epoch: EpochState::Current,
+            seal: SealState::Open,
             content: Content::Equal,
         };
-        let id = self.segments.find(one.segment, SegmentKind::Log, replica_index);
-        let Some(stat) = self.stat(one.segment, replica_index) else { return state };
+        let id = self.segments.find(visited.segment, SegmentKind::Log, replica_index);
+        let Some(stat) = self.stat(visited.segment, replica_index) else { return state };
         let Some(chunk) = self.segments.store(replica_index).open(id) else { return state };
         state.missing = false;
         if stat.epoch > self.epoch {
-            state.epoch = EpochIs::Newer;
-        } else if one.epoch.is_some_and(|epoch| stat.epoch < epoch) {
-            state.epoch = EpochIs::Older;
+            state.epoch = EpochState::Newer;
+        } else if visited.epoch.is_some_and(|epoch| stat.epoch < epoch) {
+            state.epoch = EpochState::Older;
         }
         match stat.sealed {
             // The replica was complete when it was sealed. Scrub detects later corruption.
-            Some(sealed) if sealed == *seal => state.seal = SealIs::Agreeing,
-            Some(_) => state.seal = SealIs::Differing,
-            None => state.content = self.content(one, chunk).await,
+            Some(sealed) if sealed == *seal => state.seal = SealState::Agreeing,
+            Some(_) => state.seal = SealState::Differing,
+            None => state.content = self.content(visited, chunk).await,
         }
         state
     }
 
     /// Checks whether a replica's records reach the agreed end. Scans from the start of the segment, because
     /// the replica is about to be sealed as valid.
-    async fn content(&self, one: &Walked, chunk: C::Chunk) -> Content {
-        if one.members.and(self.reachable).len() == 1 {
+    async fn content(&self, visited: &WalkedSegment, chunk: C::Chunk) -> Content {
+        if visited.members.and(self.reachable).len() == 1 {
             // The agreed end was derived from this replica alone.
             return Content::Equal;
         }
-        let mut chain = one.whole();
+        let mut chain = visited.chain_from_start();
         let replica = Replica { replica_index: 0, chunk };
         Scan::new(Replicas::from_iter([replica]), false).run(&mut chain, |_, _| {}).await;
-        if chain.offset == one.end { Content::Equal } else { Content::Shorter }
+        if chain.offset == visited.end { Content::Equal } else { Content::Shorter }
     }
 
-    async fn seal_one(&self, one: &Walked, replica_index: u8, seal: Seal) -> Result<(), RecoverError> {
-        let id = self.segments.chunk_id(one.segment, SegmentKind::Log, replica_index);
+    async fn seal_replica(
+        &self,
+        visited: &WalkedSegment,
+        replica_index: u8,
+        seal: Seal,
+    ) -> Result<(), RecoverError> {
+        let id = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
         let sealed = match self.segments.store(replica_index).open(id) {
             Some(chunk) => chunk.seal(self.epoch, seal).await,
             None => Err(StoreError::NotFound),
@@ -117,26 +122,32 @@ impl<C: Chunks> Recovery<'_, C> {
     }
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
-    async fn whole(&self, one: &Walked) -> Result<Vec<u8>, RecoverError> {
-        let mut scan = Scan::new(self.segments.replicas(one.segment), !self.segments.is_replicated());
-        let mut chain = one.whole();
-        let mut whole = Vec::with_capacity(one.end as usize);
-        scan.run(&mut chain, |record, bytes| whole.extend_from_slice(&bytes[..record.total_bytes()])).await;
-        if chain.offset == one.end {
-            return Ok(whole);
+    async fn read_segment(&self, visited: &WalkedSegment) -> Result<Vec<u8>, RecoverError> {
+        let mut scan = Scan::new(self.segments.replicas(visited.segment), !self.segments.is_replicated());
+        let mut chain = visited.chain_from_start();
+        let mut contents = Vec::with_capacity(visited.end as usize);
+        scan.run(&mut chain, |record, bytes| contents.extend_from_slice(&bytes[..record.total_bytes()]))
+            .await;
+        if chain.offset == visited.end {
+            return Ok(contents);
         }
-        Err(RecoverError::Interrupted { segment: one.segment })
+        Err(RecoverError::Interrupted { segment: visited.segment })
     }
 
     /// Rebuilds replica `replica_index` from `bytes` under its alternate chunk ID. The old chunk is deleted only
     /// after the new one is sealed: until then it is valid and may hold records that no other replica has.
-    async fn remake(&self, one: &Walked, replica_index: u8, bytes: &[u8]) -> Result<(), RecoverError> {
+    async fn rebuild(
+        &self,
+        visited: &WalkedSegment,
+        replica_index: u8,
+        bytes: &[u8],
+    ) -> Result<(), RecoverError> {
         let fail = |error| RecoverError::from(ReplicaError { replica_index, error });
         let store = self.segments.store(replica_index);
-        let id = self.segments.alternate_id(one.segment, SegmentKind::Log, replica_index);
-        let old = self.segments.chunk_id(one.segment, SegmentKind::Log, replica_index);
+        let id = self.segments.alternate_id(visited.segment, SegmentKind::Log, replica_index);
+        let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
         self.delete(replica_index, id).await?;
-        // Use the reserve: a full group can free space only after it has been opened.
+        // Use the reserve: a full lane can free space only after it has been opened.
         let target = store.create_reserved(id, self.epoch).await.map_err(fail)?;
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 0] });
         let mut offset = 0;
@@ -153,7 +164,7 @@ impl<C: Chunks> Recovery<'_, C> {
             }
             offset += part.len() as u32;
         }
-        target.seal(self.epoch, one.seal()).await.map_err(fail)?;
+        target.seal(self.epoch, visited.seal()).await.map_err(fail)?;
         self.delete(replica_index, old).await
     }
 

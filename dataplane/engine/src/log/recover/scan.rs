@@ -51,7 +51,7 @@ impl Chain {
     }
 
     /// Advances the chain past `record`.
-    pub fn pass(&mut self, record: &Record<'_>) {
+    pub fn advance(&mut self, record: &Record<'_>) {
         self.offset += record.total_bytes() as u32;
         self.sequence = record.header.sequence + 1;
         self.previous = Some(record.crc);
@@ -127,23 +127,23 @@ pub(super) struct Scan<K> {
     /// The replica that had the last record.
     at: usize,
     /// True if the lane is not replicated.
-    is_alone: bool,
+    is_unreplicated: bool,
     pool: BufPool,
 }
 
 impl<K: Chunk> Scan<K> {
-    pub fn new(replicas: Replicas<K>, is_alone: bool) -> Self {
+    pub fn new(replicas: Replicas<K>, is_unreplicated: bool) -> Self {
         let reader = |chunk| Reader { chunk, start: 0, bytes: Vec::new() };
         let readers = replicas.into_iter().map(|replica| reader(replica.chunk)).collect();
-        Self { readers, at: 0, is_alone, pool: BufPool::on_heap(PLAN) }
+        Self { readers, at: 0, is_unreplicated, pool: BufPool::on_heap(PLAN) }
     }
 
     /// Returns the bytes starting at the next record of `chain`, or `None` if no replica has that record.
     pub async fn next(&mut self, chain: &Chain) -> Option<&[u8]> {
         let all = self.readers.len();
         // Without a second replica to compare with, read twice.
-        let looks = if self.is_alone { 2 } else { 1 };
-        for nth in 0..looks * all {
+        let passes = if self.is_unreplicated { 2 } else { 1 };
+        for nth in 0..passes * all {
             let reader = &mut self.readers[self.at];
             if nth >= all {
                 // The device may have returned wrong data transiently, and the log is truncated at its
@@ -164,7 +164,7 @@ impl<K: Chunk> Scan<K> {
             let Some(bytes) = self.next(chain).await else { return };
             let record = decode_header(bytes).expect("it was just decoded");
             each(&record, bytes);
-            chain.pass(&record);
+            chain.advance(&record);
             if record.next().is_some() {
                 return;
             }

@@ -4,19 +4,19 @@
 
 /// The epoch of a replica's chunk, relative to those of the records and of the recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EpochIs {
+pub enum EpochState {
     /// Below the epoch of the segment's records: a superseded writer created the chunk under the same number.
     Older,
     /// Between the records' epoch and the recovery's, inclusive. A replica rebuilt by an earlier recovery has
     /// that recovery's epoch.
-    Sound,
+    Current,
     /// Above the recovery's epoch.
     Newer,
 }
 
 /// The seal state of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SealIs {
+pub enum SealState {
     /// Not sealed.
     Open,
     /// Sealed at the agreed end.
@@ -46,9 +46,9 @@ pub struct ReplicaState {
     /// The store has no chunk for the replica.
     pub missing: bool,
     /// The chunk's epoch.
-    pub epoch: EpochIs,
+    pub epoch: EpochState,
     /// The chunk's seal state.
-    pub seal: SealIs,
+    pub seal: SealState,
     /// The chunk's contents.
     pub content: Content,
 }
@@ -63,9 +63,9 @@ pub enum Action {
     /// Seal the replica at the agreed end, truncating any data after it.
     Seal,
     /// Rebuild the replica from the others and seal it.
-    Remake,
+    Rebuild,
     /// Abort recovery: there is a newer owner.
-    YieldTo,
+    Yield,
     /// Abort recovery: valid replicas contradict each other.
     Conflict,
 }
@@ -78,23 +78,23 @@ pub struct Row {
     /// The required value; `None` matches both.
     pub missing: Option<bool>,
     /// The matching epoch states.
-    pub epoch: &'static [EpochIs],
+    pub epoch: &'static [EpochState],
     /// The matching seal states.
-    pub seal: &'static [SealIs],
+    pub seal: &'static [SealState],
     /// The matching contents.
     pub content: &'static [Content],
     /// The action for a matching replica.
     pub action: Action,
     /// The rationale for the action.
-    pub why: &'static str,
+    pub rationale: &'static str,
 }
 
 use Content::{Equal, Longer, Mismatch, Shorter};
-use EpochIs::{Newer, Older, Sound};
-use SealIs::{Agreeing, Differing, Open};
+use EpochState::{Current, Newer, Older};
+use SealState::{Agreeing, Differing, Open};
 
-const ANY_EPOCH: &[EpochIs] = &[Older, Sound, Newer];
-const ANY_SEAL: &[SealIs] = &[Open, Agreeing, Differing];
+const ANY_EPOCH: &[EpochState] = &[Older, Current, Newer];
+const ANY_SEAL: &[SealState] = &[Open, Agreeing, Differing];
 const ANY_CONTENT: &[Content] = &[Shorter, Equal, Longer, Mismatch];
 
 /// The decision table. Every replica state matches exactly one row.
@@ -106,7 +106,7 @@ pub const ROWS: [Row; 9] = [
         seal: ANY_SEAL,
         content: ANY_CONTENT,
         action: Action::Ignore,
-        why: "it may lack acknowledged records",
+        rationale: "it may lack acknowledged records",
     },
     Row {
         excluded: Some(false),
@@ -114,8 +114,8 @@ pub const ROWS: [Row; 9] = [
         epoch: ANY_EPOCH,
         seal: ANY_SEAL,
         content: ANY_CONTENT,
-        action: Action::Remake,
-        why: "a store was replaced, or an earlier recovery stopped while it made the replica again",
+        action: Action::Rebuild,
+        rationale: "a store was replaced, or an earlier recovery stopped while it made the replica again",
     },
     Row {
         excluded: Some(false),
@@ -123,8 +123,8 @@ pub const ROWS: [Row; 9] = [
         epoch: &[Newer],
         seal: ANY_SEAL,
         content: ANY_CONTENT,
-        action: Action::YieldTo,
-        why: "only a newer owner makes chunks of a newer epoch",
+        action: Action::Yield,
+        rationale: "only a newer owner makes chunks of a newer epoch",
     },
     Row {
         excluded: Some(false),
@@ -132,60 +132,60 @@ pub const ROWS: [Row; 9] = [
         epoch: &[Older],
         seal: ANY_SEAL,
         content: ANY_CONTENT,
-        action: Action::Remake,
-        why: "it is a leftover of another segment of this number that was never used",
+        action: Action::Rebuild,
+        rationale: "it is a leftover of another segment of this number that was never used",
     },
     Row {
         excluded: Some(false),
         missing: Some(false),
-        epoch: &[Sound],
+        epoch: &[Current],
         seal: &[Differing],
         content: ANY_CONTENT,
         action: Action::Conflict,
-        why: "whoever seals at another length excludes this replica first; one of the two lost its memory",
+        rationale: "whoever seals at another length excludes this replica first; one of the two lost its memory",
     },
     Row {
         excluded: Some(false),
         missing: Some(false),
-        epoch: &[Sound],
+        epoch: &[Current],
         seal: &[Agreeing],
         content: &[Equal, Longer],
         action: Action::Keep,
-        why: "it is complete; what follows the seal is not part of it",
+        rationale: "it is complete; what follows the seal is not part of it",
     },
     Row {
         excluded: Some(false),
         missing: Some(false),
-        epoch: &[Sound],
+        epoch: &[Current],
         seal: &[Agreeing],
         content: &[Shorter, Mismatch],
-        action: Action::Remake,
-        why: "it was complete when it was sealed and has been damaged since",
+        action: Action::Rebuild,
+        rationale: "it was complete when it was sealed and has been damaged since",
     },
     Row {
         excluded: Some(false),
         missing: Some(false),
-        epoch: &[Sound],
+        epoch: &[Current],
         seal: &[Open],
         content: &[Equal, Longer],
         action: Action::Seal,
-        why: "it is complete",
+        rationale: "it is complete",
     },
     Row {
         excluded: Some(false),
         missing: Some(false),
-        epoch: &[Sound],
+        epoch: &[Current],
         seal: &[Open],
         content: &[Shorter, Mismatch],
-        action: Action::Remake,
-        why: "the crash kept its last records from it, or it has been damaged",
+        action: Action::Rebuild,
+        rationale: "the crash kept its last records from it, or it has been damaged",
     },
 ];
 
 impl Row {
     /// Returns true if `state` matches this row.
     #[must_use]
-    pub fn fits(&self, state: &ReplicaState) -> bool {
+    pub fn matches(&self, state: &ReplicaState) -> bool {
         self.excluded.is_none_or(|excluded| excluded == state.excluded)
             && self.missing.is_none_or(|missing| missing == state.missing)
             && self.epoch.contains(&state.epoch)
@@ -197,7 +197,7 @@ impl Row {
 /// Returns the action for a replica in `state`.
 #[must_use]
 pub fn action(state: &ReplicaState) -> Action {
-    ROWS.iter().find(|row| row.fits(state)).expect("every replica fits a row").action
+    ROWS.iter().find(|row| row.matches(state)).expect("every replica fits a row").action
 }
 
 #[cfg(test)]
@@ -224,11 +224,12 @@ mod tests {
     fn every_replica_fits_exactly_one_row_and_every_row_is_used() {
         assert_eq!(all().len(), 2 * 2 * 3 * 3 * 4);
         for state in all() {
-            let rows: Vec<_> = ROWS.iter().filter(|row| row.fits(&state)).map(|row| row.why).collect();
+            let rows: Vec<_> =
+                ROWS.iter().filter(|row| row.matches(&state)).map(|row| row.rationale).collect();
             assert_eq!(rows.len(), 1, "{state:?} fits {rows:?}");
         }
         for row in &ROWS {
-            assert!(all().iter().any(|state| row.fits(state)), "no replica fits: {}", row.why);
+            assert!(all().iter().any(|state| row.matches(state)), "no replica fits: {}", row.rationale);
         }
     }
 
@@ -238,11 +239,11 @@ mod tests {
             let complete = matches!(state.content, Equal | Longer);
             match action(&state) {
                 Action::Seal | Action::Keep => {
-                    assert!(complete && !state.missing && !state.excluded && state.epoch == Sound);
+                    assert!(complete && !state.missing && !state.excluded && state.epoch == Current);
                 }
-                Action::Remake => assert!(state.missing || !complete || state.epoch == Older, "{state:?}"),
+                Action::Rebuild => assert!(state.missing || !complete || state.epoch == Older, "{state:?}"),
                 Action::Ignore => assert!(state.excluded),
-                Action::YieldTo => assert_eq!(state.epoch, Newer),
+                Action::Yield => assert_eq!(state.epoch, Newer),
                 Action::Conflict => assert_eq!(state.seal, Differing),
             }
         }

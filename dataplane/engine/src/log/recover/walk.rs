@@ -10,7 +10,7 @@ use super::{Event, RecoverError, Recovery};
 
 /// A segment visited by the walk.
 #[derive(Clone, Debug)]
-pub(super) struct Walked {
+pub(super) struct WalkedSegment {
     pub segment: SegmentId,
     /// The replicas that the segment was created with (`replica_set`), and those that are still valid (`members`).
     pub replica_set: ReplicaSet,
@@ -29,7 +29,7 @@ pub(super) struct Walked {
     pub next: Option<(SegmentId, ReplicaSet)>,
 }
 
-impl Walked {
+impl WalkedSegment {
     /// Returns the seal for this segment.
     pub fn seal(&self) -> Seal {
         Seal { length: self.end, next: self.next.map(|(next, _)| next) }
@@ -38,7 +38,7 @@ impl Walked {
     /// Returns a chain that covers the segment from its start to the agreed end. If the walk entered in
     /// mid-segment, the first record's link is not checked: that record was acknowledged, and the rest chain
     /// to it.
-    pub fn whole(&self) -> Chain {
+    pub fn chain_from_start(&self) -> Chain {
         let previous = self.entered.previous.filter(|_| self.entered.offset == 0);
         Chain { offset: 0, limit: self.end, previous, ..self.entered }
     }
@@ -51,18 +51,18 @@ impl<C: Chunks> Recovery<'_, C> {
         &self,
         from: Position,
         each: &mut impl FnMut(Event<'_>),
-    ) -> Result<(Vec<Walked>, Position), RecoverError> {
-        let mut walked: Vec<Walked> = Vec::new();
+    ) -> Result<(Vec<WalkedSegment>, Position), RecoverError> {
+        let mut walked: Vec<WalkedSegment> = Vec::new();
         let mut at = from;
         loop {
             each(Event::Opened(at.segment));
-            let (one, end) = self.segment(at, each).await?;
-            let next = one.next;
-            walked.push(one);
+            let (visited, end) = self.segment(at, each).await?;
+            let next = visited.next;
+            walked.push(visited);
             let Some((segment, replica_set)) = next else { return Ok((walked, end)) };
-            if walked.iter().any(|one| one.segment == segment) {
-                let damaged = walked.last().expect("one was just put in");
-                let (segment, length) = (damaged.segment, damaged.end);
+            if walked.iter().any(|visited| visited.segment == segment) {
+                let corrupt = walked.last().expect("one was just put in");
+                let (segment, length) = (corrupt.segment, corrupt.end);
                 return Err(RecoverError::Corrupt { segment, at: length, length });
             }
             at = Position { segment, offset: 0, replica_set, ..end };
@@ -74,17 +74,17 @@ impl<C: Chunks> Recovery<'_, C> {
         &self,
         at: Position,
         each: &mut impl FnMut(Event<'_>),
-    ) -> Result<(Walked, Position), RecoverError> {
+    ) -> Result<(WalkedSegment, Position), RecoverError> {
         let segment = at.segment;
         let decision = self.coordinator.decision(self.segments.lane(), segment);
         let members = at.replica_set.without(decision.map_or(ReplicaSet::EMPTY, |decision| decision.without));
-        let in_reach = members.and(self.reachable);
-        if self.segments.open(segment, SegmentKind::Log, in_reach) == 0 {
+        let available = members.and(self.reachable);
+        if self.segments.open(segment, SegmentKind::Log, available) == 0 {
             return Err(RecoverError::Missing { segment });
         }
         let seal = match decision {
             Some(decision) => Some(Seal { length: decision.length, next: Some(decision.next) }),
-            None => self.seal(segment, in_reach)?,
+            None => self.seal(segment, available)?,
         };
         let mut chain = self.chain(at, seal);
         let entered = chain;
@@ -105,7 +105,7 @@ impl<C: Chunks> Recovery<'_, C> {
         }
         let next = seal.and_then(|seal| seal.next).or(next);
         let replica_set = decision.map_or(at.replica_set, |decision| decision.next_replica_set);
-        let walked = Walked {
+        let walked = WalkedSegment {
             segment,
             replica_set: at.replica_set,
             members,

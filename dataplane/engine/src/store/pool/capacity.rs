@@ -6,7 +6,7 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::Pool;
-use super::reservation::{most_segments, most_segments_beside};
+use super::reservation::{max_additional_segments, max_segments};
 use crate::chunks::Chunks;
 use crate::ids::LaneKey;
 
@@ -37,24 +37,24 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let reclaimable = reclaimable_bytes.get(&info.device).map_or(0, |bytes| bytes / chunk_bytes);
             (u64::from(info.free) + reclaimable).min(info.slots.into())
         });
-        let free = most_segments_beside(&self.inner.demands(), replicas as u8, &free.collect::<Vec<_>>());
+        let free = max_additional_segments(&self.inner.demands(), replicas as u8, &free.collect::<Vec<_>>());
         let segment_bytes = replicas as u64 * chunk_bytes;
         Capacity {
-            total_bytes: most_segments(replicas, slots) * segment_bytes,
+            total_bytes: max_segments(replicas, slots) * segment_bytes,
             free_bytes: free * segment_bytes,
         }
     }
 
-    /// Apportions each group's bytes to the devices, by the number of the group's chunks on each. Visits
+    /// Apportions each lane's bytes to the devices, by the number of the lane's chunks on each. Visits
     /// every chunk of the pool.
     #[must_use]
     pub fn apportion(&self, bytes_by_group: &BTreeMap<LaneKey, u64>) -> BTreeMap<Uuid, u64> {
-        let places = self.inner.places.borrow();
+        let locations = self.inner.locations.borrow();
         let mut bytes_by_device = BTreeMap::new();
-        for (id, place) in places.iter() {
+        for (id, location) in locations.iter() {
             let Some(bytes) = bytes_by_group.get(&id.lane.key) else { continue };
-            let share = bytes.div_ceil(places.held(id.lane).into());
-            *bytes_by_device.entry(place.device.get()).or_default() += share;
+            let share = bytes.div_ceil(locations.chunk_count(id.lane).into());
+            *bytes_by_device.entry(location.device.get()).or_default() += share;
         }
         bytes_by_device
     }

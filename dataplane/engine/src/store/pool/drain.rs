@@ -12,7 +12,7 @@ use ashlar_codec::crc32c_append;
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{Inner, Place, Pool, PoolError, Wish};
+use super::{ChunkLocation, Inner, PlacementHint, Pool, PoolError};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::ids::ChunkId;
 use crate::store::{ChunkStore, LocalChunk};
@@ -21,7 +21,7 @@ use crate::store::{ChunkStore, LocalChunk};
 const PIECE_BYTES: u32 = 256 << 10;
 
 /// Maximum number of attempts to copy a chunk whose read-back does not match.
-const TRIES: u32 = 3;
+const COPY_ATTEMPTS_MAX: u32 = 3;
 
 /// The progress of a drain.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,16 +51,16 @@ enum Moved {
     /// The chunk was moved; holds its length in bytes.
     Bytes(u32),
     /// The chunk is not sealed, or is no longer on this store.
-    Stays,
+    Skipped,
     Unreadable,
-    NoPlace(StoreError),
+    NoTarget(StoreError),
 }
 
 /// The reason a chunk copy failed.
-enum Trouble {
+enum CopyError {
     Source,
     /// Reading back the source or the target returned data other than what was copied.
-    Differs,
+    Mismatch,
     Target(StoreError),
 }
 
@@ -79,12 +79,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
     ) -> Result<Drained, PoolError> {
         let member = self.inner.member(device)?;
         member.closed.set(true);
-        let sealed: Vec<_> = self.inner.on(device).into_iter().filter(|place| is_sealed(place)).collect();
+        let sealed: Vec<_> =
+            self.inner.on(device).into_iter().filter(|location| is_sealed(location)).collect();
         let mut drained = Drained::default();
         drained.progress.chunks_total = sealed.len();
-        for (index, place) in sealed.iter().enumerate() {
+        for (index, location) in sealed.iter().enumerate() {
             let inner = Rc::clone(&self.inner);
-            let at = Rc::clone(place);
+            let at = Rc::clone(location);
             // A move runs to completion even if this future is dropped.
             let moved = self.inner.detacher.run(async move { inner.relocate(&at, device).await });
             match moved.await {
@@ -92,9 +93,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
                     drained.progress.chunks_moved += 1;
                     drained.progress.bytes_moved += u64::from(bytes);
                 }
-                Moved::Stays => {}
-                Moved::Unreadable => drained.unreadable.push(place.id),
-                Moved::NoPlace(error) => {
+                Moved::Skipped => {}
+                Moved::Unreadable => drained.unreadable.push(location.id),
+                Moved::NoTarget(error) => {
                     return Err(PoolError::NoTarget { device, left: sealed.len() - index, error });
                 }
             }
@@ -103,7 +104,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         if !self.inner.member(device).is_ok_and(|now| Rc::ptr_eq(&now, &member)) {
             return Err(PoolError::Unknown { device });
         }
-        let left = self.inner.on(device).into_iter().map(|place| place.id);
+        let left = self.inner.on(device).into_iter().map(|location| location.id);
         drained.open = left.filter(|id| !drained.unreadable.contains(id)).collect();
         Ok(drained)
     }
@@ -118,55 +119,58 @@ impl<E: Env, D: Disk> Pool<E, D> {
     }
 }
 
-pub(super) fn is_sealed<E: Env, D: Disk>(place: &Place<E, D>) -> bool {
-    Inner::stat(place).is_some_and(|stat| stat.sealed.is_some())
+pub(super) fn is_sealed<E: Env, D: Disk>(location: &ChunkLocation<E, D>) -> bool {
+    Inner::stat(location).is_some_and(|stat| stat.sealed.is_some())
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    async fn relocate(&self, place: &Place<E, D>, from: Uuid) -> Moved {
-        self.detacher.wait_until(&self.rested, || !place.busy.replace(true)).await;
-        let moved = self.relocate_resting(place, from).await;
-        place.coming.set(None);
-        place.busy.set(false);
-        self.rested.notify();
+    async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> Moved {
+        self.detacher.wait_until(&self.relocated_or_deleted, || !location.busy.replace(true)).await;
+        let moved = self.relocate_locked(location, from).await;
+        location.pending_device.set(None);
+        location.busy.set(false);
+        self.relocated_or_deleted.notify();
         moved
     }
 
-    async fn relocate_resting(&self, place: &Place<E, D>, from: Uuid) -> Moved {
-        let (Some(chunk), Some(stat)) = (place.chunk(), Self::stat(place)) else { return Moved::Stays };
-        let Some(seal) = stat.sealed.filter(|_| place.device.get() == from) else { return Moved::Stays };
+    async fn relocate_locked(&self, location: &ChunkLocation<E, D>, from: Uuid) -> Moved {
+        let (Some(chunk), Some(stat)) = (location.chunk(), Self::stat(location)) else {
+            return Moved::Skipped;
+        };
+        let Some(seal) = stat.sealed.filter(|_| location.device.get() == from) else { return Moved::Skipped };
         let begin = |store: ChunkStore<E, D>| store.begin_copy(stat);
         let mut tries = 0;
         loop {
             tries += 1;
-            let copy = match self.try_stores(place, Some(from), false, &Wish::default(), begin).await {
-                Ok(copy) => copy,
-                Err(error) => return Moved::NoPlace(error),
-            };
+            let copy =
+                match self.try_stores(location, Some(from), false, &PlacementHint::default(), begin).await {
+                    Ok(copy) => copy,
+                    Err(error) => return Moved::NoTarget(error),
+                };
             match self.copy(&chunk, &copy, stat, seal).await {
                 // The source store was removed during the copy. When it returns, the chunk would exist twice.
-                Ok(()) if place.chunk.borrow().is_none() => {
-                    let _ = copy.store().give_up(stat.id).await;
-                    return Moved::Stays;
+                Ok(()) if location.chunk.borrow().is_none() => {
+                    let _ = copy.store().evict(stat.id).await;
+                    return Moved::Skipped;
                 }
                 Ok(()) => {
-                    place.device.set(copy.store().device());
-                    *place.chunk.borrow_mut() = Some(copy);
+                    location.device.set(copy.store().device());
+                    *location.chunk.borrow_mut() = Some(copy);
                     // An error means that the store has failed. The leftover is found when it is added again.
-                    let _ = chunk.store().give_up(stat.id).await;
+                    let _ = chunk.store().evict(stat.id).await;
                     return Moved::Bytes(seal.length);
                 }
-                Err(trouble @ (Trouble::Source | Trouble::Differs)) => {
-                    let _ = copy.store().give_up(stat.id).await;
-                    if matches!(trouble, Trouble::Source) || tries == TRIES {
+                Err(error @ (CopyError::Source | CopyError::Mismatch)) => {
+                    let _ = copy.store().evict(stat.id).await;
+                    if matches!(error, CopyError::Source) || tries == COPY_ATTEMPTS_MAX {
                         return Moved::Unreadable;
                     }
                 }
                 // The target store has failed and will not be chosen again.
-                Err(Trouble::Target(_)) if copy.store().info().failed => {}
-                Err(Trouble::Target(error)) => {
-                    let _ = copy.store().give_up(stat.id).await;
-                    return Moved::NoPlace(error);
+                Err(CopyError::Target(_)) if copy.store().info().failed => {}
+                Err(CopyError::Target(error)) => {
+                    let _ = copy.store().evict(stat.id).await;
+                    return Moved::NoTarget(error);
                 }
             }
         }
@@ -179,16 +183,16 @@ impl<E: Env, D: Disk> Inner<E, D> {
         copy: &LocalChunk<E, D>,
         stat: ChunkStat,
         seal: Seal,
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), CopyError> {
         let written = self.transfer(chunk, copy, stat, seal).await?;
-        let copied = self.checksum(copy, seal).await.map_err(Trouble::Target)?;
+        let copied = self.checksum(copy, seal).await.map_err(CopyError::Target)?;
         // Read the source again: a device may return wrong data transiently, and the source is deleted next.
         // A read error now does not invalidate the data read before.
         let read = self.checksum(chunk, seal).await;
         if copied != written || read.is_ok_and(|read| read != written) {
-            return Err(Trouble::Differs);
+            return Err(CopyError::Mismatch);
         }
-        copy.seal_now(Ok(()), seal).await.map_err(Trouble::Target)
+        copy.seal_now(Ok(()), seal).await.map_err(CopyError::Target)
     }
 
     /// Copies the data and returns its CRC32C.
@@ -198,28 +202,30 @@ impl<E: Env, D: Disk> Inner<E, D> {
         copy: &LocalChunk<E, D>,
         stat: ChunkStat,
         seal: Seal,
-    ) -> Result<u32, Trouble> {
+    ) -> Result<u32, CopyError> {
         let (from_align, to_align) = (chunk.align_bytes(), copy.align_bytes());
         let mut crc = 0;
         for at in (0..seal.length).step_by(PIECE_BYTES as usize) {
             let len = PIECE_BYTES.min(seal.length - at);
-            let (there, here) = (len.next_multiple_of(from_align), len.next_multiple_of(to_align));
-            let buf = self.scratch.alloc(there as usize).await;
-            let data = chunk.read(at, buf).await.map_err(|_| Trouble::Source)?;
+            let (source_bytes, target_bytes) =
+                (len.next_multiple_of(from_align), len.next_multiple_of(to_align));
+            let buf = self.scratch.alloc(source_bytes as usize).await;
+            let data = chunk.read(at, buf).await.map_err(|_| CopyError::Source)?;
             crc = crc32c_append(crc, &data[..len as usize]);
             let data = data.freeze();
             // Pad with zeros if the target has a larger alignment. The tail buffer is of another size class
             // and only the holder of the main buffer allocates it, so that allocation never waits.
-            let pieces = if here <= there {
-                vec![data.slice(0, here as usize)]
+            let pieces = if target_bytes <= source_bytes {
+                vec![data.slice(0, target_bytes as usize)]
             } else {
-                let whole = there / to_align * to_align;
-                let mut tail = self.scratch.alloc((here - whole) as usize).await;
+                let aligned_bytes = source_bytes / to_align * to_align;
+                let mut tail = self.scratch.alloc((target_bytes - aligned_bytes) as usize).await;
                 tail.fill(0);
-                tail[..(there - whole) as usize].copy_from_slice(&data[whole as usize..]);
-                vec![data.slice(0, whole as usize), tail.freeze()]
+                tail[..(source_bytes - aligned_bytes) as usize]
+                    .copy_from_slice(&data[aligned_bytes as usize..]);
+                vec![data.slice(0, aligned_bytes as usize), tail.freeze()]
             };
-            copy.append_now(stat.epoch, at, &pieces).await.map_err(Trouble::Target)?;
+            copy.append_now(stat.epoch, at, &pieces).await.map_err(CopyError::Target)?;
         }
         Ok(crc)
     }

@@ -3,7 +3,7 @@
 use ashlar_env::{Disk, Env};
 
 use super::Pool;
-use super::timeouts::Patience;
+use super::timeouts::DeviceTimeouts;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::LaneId;
 use crate::lane::delete_chunk;
@@ -17,22 +17,22 @@ impl<E: Env, D: Disk> Pool<E, D> {
         chunks.map(|stat| usize::from(stat.id.replica_index) % REPLICAS_MAX).max().unwrap_or(0) + 1
     }
 
-    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its group. Also removes
-    /// the group's fences, which are unnecessary because group IDs are never reused.
+    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its lane. Also removes
+    /// the lane's fences, which are unnecessary because lane keys are never reused.
     ///
     /// An unresponsive device completes its deletions when it responds.
     ///
     /// # Errors
     /// The first error from a store. The next call deletes the remainder.
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
-        let mut patience = Patience::new(&self.inner.env);
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
         for stat in self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane) {
             if let Some(chunk) = self.open(stat.id) {
-                patience.wait(chunk.device(), delete_chunk(self, &stat)).await.transpose()?;
+                timeouts.wait(chunk.device(), delete_chunk(self, &stat)).await.transpose()?;
             }
         }
         for store in self.stores() {
-            match patience.wait(store.device(), store.forget_fence(lane.key)).await {
+            match timeouts.wait(store.device(), store.forget_fence(lane.key)).await {
                 None | Some(Ok(_) | Err(StoreError::NotFound)) => {}
                 Some(Err(error)) => return Err(error),
             }

@@ -47,15 +47,15 @@ use crate::timeout::pause_tolerant_sleep;
 pub use capacity::Capacity;
 pub use drain::{Drained, Progress};
 pub use error::PoolError;
-use gc_requests::Helpers;
+use gc_requests::GcRequests;
 use placement::{Candidate, FreeSlots, Pin, Request, choose};
 pub use replica_store::ReplicaStore;
-use reservation::{Places, Promises};
-use timeouts::Patience;
+use reservation::{ChunkLocations, Reservations};
+use timeouts::DeviceTimeouts;
 
 /// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
 /// timeout for the whole fence.
-const FENCE_MORE: Duration = Duration::from_millis(500);
+const FENCE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 /// A pool of chunk stores. Clones refer to the same pool.
 pub struct Pool<E, D> {
@@ -72,14 +72,14 @@ struct Inner<E, D> {
     env: E,
     id: Uuid,
     members: RefCell<Vec<Rc<Member<E, D>>>>,
-    places: RefCell<Places<E, D>>,
-    promises: RefCell<Promises>,
-    helpers: Rc<Helpers>,
+    locations: RefCell<ChunkLocations<E, D>>,
+    reservations: RefCell<Reservations>,
+    gc_requests: Rc<GcRequests>,
     /// Unused chunks that are shadowed by a chunk with the same ID on another store.
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
     detacher: Rc<Detacher>,
     /// Notified when a move or delete of a chunk completes.
-    rested: WaitList,
+    relocated_or_deleted: WaitList,
     /// Buffers for copying chunks, one I/O at a time.
     scratch: BufPool,
 }
@@ -100,34 +100,34 @@ impl<E: Env, D: Disk> Member<E, D> {
 
 /// Constraints on the device of a new chunk.
 #[derive(Clone, Default)]
-struct Wish {
+struct PlacementHint {
     /// For a new segment of a replicated log: the writer's epoch and the replica count.
     log: Option<(Epoch, usize)>,
     /// True if the writer itself asked for a slot of the reserve.
     is_urgent: bool,
     /// Devices to avoid.
-    off: SmallVec<[Uuid; 4]>,
+    avoid: SmallVec<[Uuid; 4]>,
 }
 
 /// The location of a chunk.
-struct Place<E, D> {
+struct ChunkLocation<E, D> {
     id: ChunkId,
     /// `None` until the chunk has been created.
     chunk: RefCell<Option<LocalChunk<E, D>>>,
     /// The device that holds the chunk; nil until the chunk has been created.
     device: Cell<Uuid>,
     /// The device that the chunk is being created on.
-    coming: Cell<Option<Uuid>>,
+    pending_device: Cell<Option<Uuid>>,
     /// True while the chunk is being moved or deleted.
     busy: Cell<bool>,
     /// True if deletion failed because the device rejects writes. The chunk ID may then be reused.
-    is_given_up: Cell<bool>,
+    is_abandoned: Cell<bool>,
 }
 
-impl<E, D> Place<E, D> {
+impl<E, D> ChunkLocation<E, D> {
     fn new(id: ChunkId, chunk: Option<LocalChunk<E, D>>, device: Uuid) -> Self {
-        let (coming, busy, is_given_up) = (Cell::new(None), Cell::new(false), Cell::new(false));
-        Self { id, chunk: RefCell::new(chunk), device: Cell::new(device), coming, busy, is_given_up }
+        let (pending_device, busy, is_abandoned) = (Cell::new(None), Cell::new(false), Cell::new(false));
+        Self { id, chunk: RefCell::new(chunk), device: Cell::new(device), pending_device, busy, is_abandoned }
     }
 
     fn chunk(&self) -> Option<LocalChunk<E, D>> {
@@ -148,12 +148,12 @@ pub struct Added {
 
 /// A handle to a chunk of a pool. It remains valid when the chunk moves to another store.
 pub struct PoolChunk<E, D> {
-    place: Rc<Place<E, D>>,
+    location: Rc<ChunkLocation<E, D>>,
 }
 
 impl<E, D> Clone for PoolChunk<E, D> {
     fn clone(&self) -> Self {
-        Self { place: Rc::clone(&self.place) }
+        Self { location: Rc::clone(&self.location) }
     }
 }
 
@@ -161,17 +161,17 @@ impl<E: Env, D: Disk> PoolChunk<E, D> {
     /// Returns the device that currently holds the chunk.
     #[must_use]
     pub fn device(&self) -> Uuid {
-        self.place.device.get()
+        self.location.device.get()
     }
 
     /// Returns the chunk's current device and the device offset of its data, in bytes.
     pub(crate) fn at(&self) -> Option<(Uuid, u64)> {
-        self.place.chunk.borrow().as_ref().map(LocalChunk::at)
+        self.location.chunk.borrow().as_ref().map(LocalChunk::at)
     }
 
     /// Returns the chunk on its current store. A move waits for reads in flight before it deletes the source.
     pub(crate) fn local(&self) -> Result<LocalChunk<E, D>, StoreError> {
-        self.place.chunk().ok_or(StoreError::NotFound)
+        self.location.chunk().ok_or(StoreError::NotFound)
     }
 }
 
@@ -182,8 +182,8 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
         offset: u32,
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let begun = self.place.chunk().map(|chunk| chunk.append_now(epoch, offset, data));
-        async move { begun.ok_or(StoreError::NotFound)?.await }
+        let started = self.location.chunk().map(|chunk| chunk.append_now(epoch, offset, data));
+        async move { started.ok_or(StoreError::NotFound)?.await }
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
@@ -192,25 +192,25 @@ impl<E: Env, D: Disk> Chunk for PoolChunk<E, D> {
     }
 
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
-        self.place.chunk.borrow().as_ref().is_some_and(|chunk| chunk.read_now(offset, out))
+        self.location.chunk.borrow().as_ref().is_some_and(|chunk| chunk.read_now(offset, out))
     }
 
     fn is_failing(&self) -> bool {
-        self.place.chunk.borrow().as_ref().is_none_or(Chunk::is_failing)
+        self.location.chunk.borrow().as_ref().is_none_or(Chunk::is_failing)
     }
 
     fn device(&self) -> Option<Uuid> {
-        Some(self.place.device.get())
+        Some(self.location.device.get())
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {
-        let chunk = self.place.chunk();
+        let chunk = self.location.chunk();
         async move { chunk?.device_slot().await }
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let begun = self.place.chunk().map(|chunk| chunk.begin_seal(epoch, seal));
-        async move { begun.ok_or(StoreError::NotFound)?.await }
+        let started = self.location.chunk().map(|chunk| chunk.begin_seal(epoch, seal));
+        async move { started.ok_or(StoreError::NotFound)?.await }
     }
 }
 
@@ -222,12 +222,12 @@ impl<E: Env, D: Disk> Pool<E, D> {
             env: env.clone(),
             id,
             members: RefCell::default(),
-            places: RefCell::default(),
-            promises: RefCell::default(),
-            helpers: Rc::default(),
+            locations: RefCell::default(),
+            reservations: RefCell::default(),
+            gc_requests: Rc::default(),
             shadowed: RefCell::default(),
             detacher: Detacher::start(env),
-            rested: WaitList::default(),
+            relocated_or_deleted: WaitList::default(),
             scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
         };
         Self { inner: Rc::new(inner) }
@@ -243,15 +243,18 @@ impl<E: Env, D: Disk> Pool<E, D> {
     #[must_use]
     pub fn writable_devices(&self) -> usize {
         let members = self.inner.members.borrow();
-        let hanging = self.inner.hanging();
-        members.iter().filter(|member| member.is_open() && !hanging.contains(&member.store.device())).count()
+        let unresponsive_devices = self.inner.unresponsive_devices();
+        members
+            .iter()
+            .filter(|member| member.is_open() && !unresponsive_devices.contains(&member.store.device()))
+            .count()
     }
 
     /// Returns true if `device` accepts new chunks.
     #[must_use]
     pub fn accepts_chunks(&self, device: Uuid) -> bool {
         self.inner.member(device).is_ok_and(|member| member.is_open())
-            && !self.inner.hanging().contains(&device)
+            && !self.inner.unresponsive_devices().contains(&device)
     }
 
     /// Returns the number of chunks that lanes have reserved but not yet created. Other lanes cannot use
@@ -286,20 +289,20 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
         let mut added = Added::default();
         for stat in member.store.list(None) {
-            self.inner.take_in(&member, stat, &mut added);
+            self.inner.register_chunk(&member, stat, &mut added);
         }
-        let mut patience = Patience::new(&self.inner.env);
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
         for &(unused, id) in &added.deleted {
             if let Ok(unused) = self.inner.member(unused) {
                 // An error means that the store has failed. The duplicate is found when it is added again.
-                let _ = patience.wait(unused.store.device(), unused.store.give_up(id)).await;
+                let _ = timeouts.wait(unused.store.device(), unused.store.evict(id)).await;
             }
         }
         member.closed.set(false);
         Ok(added)
     }
 
-    /// Raises each group's fence on all writable stores to the highest one on any store. An unresponsive
+    /// Raises each lane's fence on all writable stores to the highest one on any store. An unresponsive
     /// store enforces the fence immediately and persists it when it responds.
     async fn share_fences(&self) -> Result<(), StoreError> {
         let stores = self.stores();
@@ -308,10 +311,10 @@ impl<E: Env, D: Disk> Pool<E, D> {
             let fence = highest.entry(key).or_insert(epoch);
             *fence = epoch.max(*fence);
         }
-        let mut patience = Patience::new(&self.inner.env);
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
         for (key, epoch) in highest {
             for store in stores.iter().filter(|store| store.fence_of(key) < epoch) {
-                match patience.wait(store.device(), store.begin_fence(key, epoch)).await {
+                match timeouts.wait(store.device(), store.begin_fence(key, epoch)).await {
                     // A concurrent call may have raised the fence further.
                     None | Some(Ok(()) | Err(StoreError::Fenced { .. })) => {}
                     Some(Err(StoreError::Disk(_))) if store.info().failed => {}
@@ -322,8 +325,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Deletes the shadowed chunks of `key` whose counterparts on other stores are sealed or deleted. The
-    /// group must have been opened with those counterparts.
+    /// Deletes the shadowed chunks of lane `key` whose counterparts on other stores are sealed or deleted. The
+    /// lane must have been opened with those counterparts.
     pub async fn delete_shadowed(&self, key: LaneKey) {
         let all = std::mem::take(&mut *self.inner.shadowed.borrow_mut());
         for (device, id) in all {
@@ -332,21 +335,21 @@ impl<E: Env, D: Disk> Pool<E, D> {
                 self.inner.shadowed.borrow_mut().push((device, id));
             } else if let Ok(member) = self.inner.member(device) {
                 // An error means that the store has failed. The chunk is found when it is added again.
-                let _ = member.store.give_up(id).await;
+                let _ = member.store.evict(id).await;
             }
         }
     }
 
-    /// Returns the groups that have chunks, including chunks being created. Does not iterate over the chunks.
+    /// Returns the lanes that have chunks, including chunks being created. Does not iterate over the chunks.
     #[must_use]
     pub fn lane_keys(&self) -> BTreeSet<LaneKey> {
-        self.inner.places.borrow().lanes().map(|lane| lane.key).collect()
+        self.inner.locations.borrow().lanes().map(|lane| lane.key).collect()
     }
 
-    /// Returns the groups that have chunks on `device`, including chunks being created there.
+    /// Returns the lanes that have chunks on `device`, including chunks being created there.
     #[must_use]
     pub fn lanes_on(&self, device: Uuid) -> BTreeSet<LaneKey> {
-        self.inner.on(device).iter().map(|place| place.id.lane.key).collect()
+        self.inner.on(device).iter().map(|location| location.id.lane.key).collect()
     }
 
     /// Removes a store from the pool. Without `force` the store must be empty. With `force` the pool forgets
@@ -363,15 +366,15 @@ impl<E: Env, D: Disk> Pool<E, D> {
         }
         // Keep chunks that are only being created or copied there: that operation picks another store, or
         // leaves the chunk at its source.
-        left.retain(|place| place.device.get() == device);
+        left.retain(|location| location.device.get() == device);
         inner.members.borrow_mut().retain(|member| member.store.device() != device);
-        let mut places = inner.places.borrow_mut();
-        let gone: Vec<_> = left.iter().filter_map(|place| places.remove(&place.id)).collect();
-        drop(places);
-        for place in gone {
-            place.chunk.take();
+        let mut locations = inner.locations.borrow_mut();
+        let removed: Vec<_> = left.iter().filter_map(|location| locations.remove(&location.id)).collect();
+        drop(locations);
+        for location in removed {
+            location.chunk.take();
         }
-        Ok(left.iter().map(|place| place.id).collect())
+        Ok(left.iter().map(|location| location.id).collect())
     }
 
     fn begin_create(
@@ -379,21 +382,21 @@ impl<E: Env, D: Disk> Pool<E, D> {
         id: ChunkId,
         epoch: Epoch,
         from_reserve: bool,
-        wish: Wish,
+        hint: PlacementHint,
     ) -> DetachOnDrop<Result<PoolChunk<E, D>, StoreError>> {
-        let place = self.inner.claim(id);
+        let location = self.inner.claim(id);
         let inner = Rc::clone(&self.inner);
         self.inner.detacher.run(async move {
-            let place = place?;
-            match inner.create(&place, epoch, from_reserve, &wish).await {
+            let location = location?;
+            match inner.create(&location, epoch, from_reserve, &hint).await {
                 Ok(chunk) => {
-                    place.device.set(chunk.store().device());
-                    *place.chunk.borrow_mut() = Some(chunk);
-                    place.coming.set(None);
-                    Ok(PoolChunk { place })
+                    location.device.set(chunk.store().device());
+                    *location.chunk.borrow_mut() = Some(chunk);
+                    location.pending_device.set(None);
+                    Ok(PoolChunk { location })
                 }
                 Err(error) => {
-                    inner.places.borrow_mut().remove(&id);
+                    inner.locations.borrow_mut().remove(&id);
                     Err(error)
                 }
             }
@@ -432,46 +435,51 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     /// Returns the devices whose chunk creation has timed out, provided that another device is responsive.
     /// They are avoided until the creation completes.
-    fn hanging(&self) -> SmallVec<[Uuid; 4]> {
+    fn unresponsive_devices(&self) -> SmallVec<[Uuid; 4]> {
         let members = self.members.borrow();
-        let late = members.iter().filter(|member| member.store.is_late() && member.is_open());
-        let late: SmallVec<[Uuid; 4]> = late.map(|member| member.store.device()).collect();
-        let answers = |member: &Rc<Member<E, D>>| !member.store.is_late() && member.is_open();
-        if late.is_empty() || members.iter().any(answers) { late } else { SmallVec::new() }
+        let unresponsive = members.iter().filter(|member| member.store.is_unresponsive() && member.is_open());
+        let unresponsive: SmallVec<[Uuid; 4]> = unresponsive.map(|member| member.store.device()).collect();
+        let is_responsive = |member: &Rc<Member<E, D>>| !member.store.is_unresponsive() && member.is_open();
+        if unresponsive.is_empty() || members.iter().any(is_responsive) {
+            unresponsive
+        } else {
+            SmallVec::new()
+        }
     }
 
     /// Returns the chunks on `device`, including those being created there.
-    fn on(&self, device: Uuid) -> Vec<Rc<Place<E, D>>> {
-        let places = self.places.borrow();
-        let is_on =
-            |place: &&Rc<Place<E, D>>| place.device.get() == device || place.coming.get() == Some(device);
-        places.values().filter(is_on).map(Rc::clone).collect()
+    fn on(&self, device: Uuid) -> Vec<Rc<ChunkLocation<E, D>>> {
+        let locations = self.locations.borrow();
+        let is_on = |location: &&Rc<ChunkLocation<E, D>>| {
+            location.device.get() == device || location.pending_device.get() == Some(device)
+        };
+        locations.values().filter(is_on).map(Rc::clone).collect()
     }
 
     /// Registers a chunk of a store that is being added. Of two chunks with the same ID the pool prefers, in
     /// this order: the sealed one (an open one was left by a failed writer); the one of the later epoch (it
     /// replaced the other while that device was missing); the one on a writable device (the other was moved
     /// off a failed device); the one that was registered first.
-    fn take_in(&self, member: &Rc<Member<E, D>>, stat: ChunkStat, added: &mut Added) {
+    fn register_chunk(&self, member: &Rc<Member<E, D>>, stat: ChunkStat, added: &mut Added) {
         let Some(chunk) = member.store.open(stat.id) else { return };
-        let mut places = self.places.borrow_mut();
+        let mut locations = self.locations.borrow_mut();
         let device = member.store.device();
-        let Some(place) = places.get(&stat.id) else {
-            places.insert(stat.id, Rc::new(Place::new(stat.id, Some(chunk), device)));
+        let Some(location) = locations.get(&stat.id) else {
+            locations.insert(stat.id, Rc::new(ChunkLocation::new(stat.id, Some(chunk), device)));
             return;
         };
-        let other = place.chunk().map(|other| other.stat());
+        let other = location.chunk().map(|other| other.stat());
         let is_equal = stat.sealed.is_some() && other == Some(stat);
         let is_other_sealed = other.is_some_and(|other| other.sealed.is_some());
-        let does_other_take = self.member(place.device.get()).is_ok_and(|member| member.is_open());
+        let is_other_writable = self.member(location.device.get()).is_ok_and(|member| member.is_open());
         // The new store stays closed until all its chunks are registered, so `is_open` does not apply.
-        let does_take = !member.store.info().failed;
+        let is_writable = !member.store.info().failed;
         let other_epoch = other.map_or(Epoch(0), |other| other.epoch);
-        let is_better =
-            (stat.sealed.is_some(), stat.epoch, does_take) > (is_other_sealed, other_epoch, does_other_take);
-        let unused = if is_better { place.device.replace(device) } else { device };
+        let is_better = (stat.sealed.is_some(), stat.epoch, is_writable)
+            > (is_other_sealed, other_epoch, is_other_writable);
+        let unused = if is_better { location.device.replace(device) } else { device };
         if is_better {
-            *place.chunk.borrow_mut() = Some(chunk);
+            *location.chunk.borrow_mut() = Some(chunk);
         }
         if is_equal {
             added.deleted.push((unused, stat.id));
@@ -482,27 +490,27 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     /// Claims the ID of a new chunk.
-    fn claim(&self, id: ChunkId) -> Result<Rc<Place<E, D>>, StoreError> {
-        let mut places = self.places.borrow_mut();
-        if places.get(&id).is_some_and(|place| !place.is_given_up.get()) {
+    fn claim(&self, id: ChunkId) -> Result<Rc<ChunkLocation<E, D>>, StoreError> {
+        let mut locations = self.locations.borrow_mut();
+        if locations.get(&id).is_some_and(|location| !location.is_abandoned.get()) {
             return Err(StoreError::Exists);
         }
-        let place = Rc::new(Place::new(id, None, Uuid::nil()));
-        places.insert(id, Rc::clone(&place));
-        Ok(place)
+        let location = Rc::new(ChunkLocation::new(id, None, Uuid::nil()));
+        locations.insert(id, Rc::clone(&location));
+        Ok(location)
     }
 
     /// Creates the chunk on the best store that accepts it.
     async fn create(
         &self,
-        place: &Place<E, D>,
+        location: &ChunkLocation<E, D>,
         epoch: Epoch,
         from_reserve: bool,
-        wish: &Wish,
+        hint: &PlacementHint,
     ) -> Result<LocalChunk<E, D>, StoreError> {
-        let from_reserve = from_reserve || self.is_promised(place.id);
-        let begin = |store: ChunkStore<E, D>| store.begin_create(place.id, epoch, from_reserve);
-        self.try_stores(place, None, from_reserve, wish, begin).await
+        let from_reserve = from_reserve || self.is_reserved(location.id);
+        let begin = |store: ChunkStore<E, D>| store.begin_create(location.id, epoch, from_reserve);
+        self.try_stores(location, None, from_reserve, hint, begin).await
     }
 
     /// Tries the stores, best first, until one accepts the chunk or returns an error that every store would
@@ -513,26 +521,29 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// existing. A rebuilt replica is retried, because it is valid only once sealed.
     async fn try_stores<F>(
         &self,
-        place: &Place<E, D>,
+        location: &ChunkLocation<E, D>,
         except: Option<Uuid>,
         from_reserve: bool,
-        wish: &Wish,
+        hint: &PlacementHint,
         begin: impl Fn(ChunkStore<E, D>) -> F,
     ) -> Result<LocalChunk<E, D>, StoreError>
     where
         F: Future<Output = Result<LocalChunk<E, D>, StoreError>>,
     {
         let mut tried: Vec<Uuid> = except.into_iter().collect();
-        let mut last =
-            if self.is_alone(place.id, &tried, wish) { StoreError::NoDevice } else { StoreError::Full };
+        let mut last = if self.has_no_eligible_device(location.id, &tried, hint) {
+            StoreError::NoDevice
+        } else {
+            StoreError::Full
+        };
         loop {
-            let Some(store) = self.best(place.id, &tried, from_reserve, wish) else { break };
-            if matches!(last, StoreError::Disk(_)) && !self.is_made_again(place.id) {
+            let Some(store) = self.best(location.id, &tried, from_reserve, hint) else { break };
+            if matches!(last, StoreError::Disk(_)) && !self.is_rebuild(location.id) {
                 return Err(StoreError::Exists);
             }
             tried.push(store.device());
             // Publish the device, so that concurrently created replicas of the segment avoid it.
-            place.coming.set(Some(store.device()));
+            location.pending_device.set(Some(store.device()));
             match retry(begin(store).await) {
                 ControlFlow::Break(Ok(chunk)) => return Ok(chunk),
                 ControlFlow::Break(Err(error)) => {
@@ -546,25 +557,31 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     /// Returns true if every store that accepts chunks is excluded, because it holds another replica or by
-    /// `wish` or `except`.
-    fn is_alone(&self, id: ChunkId, except: &[Uuid], wish: &Wish) -> bool {
-        let (mut siblings, pins) = (self.siblings(id), self.pins(id, wish));
-        siblings.extend(&wish.off);
+    /// `hint` or `except`.
+    fn has_no_eligible_device(&self, id: ChunkId, except: &[Uuid], hint: &PlacementHint) -> bool {
+        let (mut siblings, pins) = (self.siblings(id), self.pins(id, hint));
+        siblings.extend(&hint.avoid);
         siblings.extend(pins.iter().filter(|pin| pin.replica != id.replica_index).map(|pin| pin.device));
-        let takes = |member: &&Rc<Member<E, D>>| {
+        let writable = |member: &&Rc<Member<E, D>>| {
             let device = member.store.device();
             member.is_open() && !siblings.contains(&device) && !except.contains(&device)
         };
-        !siblings.is_empty() && !self.members.borrow().iter().any(|member| takes(&member))
+        !siblings.is_empty() && !self.members.borrow().iter().any(|member| writable(&member))
     }
 
     /// Returns the store that the placement rule picks for a chunk, other than those already `tried`.
-    fn best(&self, id: ChunkId, tried: &[Uuid], from_reserve: bool, wish: &Wish) -> Option<ChunkStore<E, D>> {
+    fn best(
+        &self,
+        id: ChunkId,
+        tried: &[Uuid],
+        from_reserve: bool,
+        hint: &PlacementHint,
+    ) -> Option<ChunkStore<E, D>> {
         let candidate = |member: &Rc<Member<E, D>>| {
             let (store, device) = (&member.store, member.store.device());
             let for_hosts = store.info().free;
             let for_chunk = if from_reserve { store.free_with_reserve() } else { for_hosts };
-            let is_usable = member.is_open() && !wish.off.contains(&device);
+            let is_usable = member.is_open() && !hint.avoid.contains(&device);
             let has_slot = for_chunk > 0 && (from_reserve || self.can_spare(device));
             let free = FreeSlots { for_hosts, for_chunk };
             (is_usable && has_slot).then(|| Candidate { device, free, is_busy: store.is_creating() })
@@ -572,65 +589,68 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let candidates: Vec<_> = self.members.borrow().iter().filter_map(candidate).collect();
         let mut excluded = self.siblings(id);
         excluded.extend(tried);
-        let replicas = wish.log.map_or(1, |(_, replicas)| replicas);
+        let replicas = hint.log.map_or(1, |(_, replicas)| replicas);
         let request = Request {
             segment: id.segment,
-            is_urgent: wish.is_urgent,
+            is_urgent: hint.is_urgent,
             replica: id.replica_index,
             replicas,
             excluded: &excluded,
-            pins: &self.pins(id, wish),
+            pins: &self.pins(id, hint),
         };
         let device = choose(&request, &candidates)?;
         self.member(device).ok().map(|member| member.store.clone())
     }
 
     /// Returns the open log chunks that constrain the placement of chunk `id`, newest first.
-    fn pins(&self, id: ChunkId, wish: &Wish) -> Vec<Pin> {
-        wish.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
+    fn pins(&self, id: ChunkId, hint: &PlacementHint) -> Vec<Pin> {
+        hint.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
     }
 
     /// Returns the devices that hold other replicas of the segment. A replica's two possible IDs count as one
     /// replica.
     fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
-        let places = self.places.borrow();
+        let locations = self.locations.borrow();
         let replica_set = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
         let own = id.replica_index % REPLICAS_MAX as u8;
         let others =
-            places.range(replica_set).filter(|(other, _)| other.replica_index % REPLICAS_MAX as u8 != own);
-        others.flat_map(|(_, place)| [Some(place.device.get()), place.coming.get()]).flatten().collect()
+            locations.range(replica_set).filter(|(other, _)| other.replica_index % REPLICAS_MAX as u8 != own);
+        others
+            .flat_map(|(_, location)| [Some(location.device.get()), location.pending_device.get()])
+            .flatten()
+            .collect()
     }
 
-    async fn delete(&self, place: &Rc<Place<E, D>>, epoch: Epoch) -> Result<(), StoreError> {
-        self.detacher.wait_until(&self.rested, || !place.busy.replace(true)).await;
-        let outcome = match place.chunk() {
-            Some(chunk) => chunk.store().begin_delete(place.id, epoch).await,
+    async fn delete(&self, location: &Rc<ChunkLocation<E, D>>, epoch: Epoch) -> Result<(), StoreError> {
+        self.detacher.wait_until(&self.relocated_or_deleted, || !location.busy.replace(true)).await;
+        let outcome = match location.chunk() {
+            Some(chunk) => chunk.store().begin_delete(location.id, epoch).await,
             None => Err(StoreError::NotFound),
         };
         if outcome.is_ok() {
-            place.chunk.take();
-            let mut places = self.places.borrow_mut();
-            if places.get(&place.id).is_some_and(|present| Rc::ptr_eq(present, place)) {
-                places.remove(&place.id);
+            location.chunk.take();
+            let mut locations = self.locations.borrow_mut();
+            if locations.get(&location.id).is_some_and(|present| Rc::ptr_eq(present, location)) {
+                locations.remove(&location.id);
             }
         }
         if matches!(outcome, Err(StoreError::Disk(_))) {
-            place.is_given_up.set(place.chunk().is_some_and(|chunk| chunk.is_failing()));
+            location.is_abandoned.set(location.chunk().is_some_and(|chunk| chunk.is_failing()));
         }
-        place.busy.set(false);
-        self.rested.notify();
+        location.busy.set(false);
+        self.relocated_or_deleted.notify();
         outcome
     }
 
     /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
-    /// that one persists the fence. The others then get `FENCE_MORE`; a slower store persists it when it
+    /// that one persists the fence. The others then get `FENCE_GRACE_PERIOD`; a slower store persists it when it
     /// responds.
     async fn fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
         let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
         // Start the fence on every store before waiting for any.
-        let begun: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
+        let started: Vec<_> = stores.iter().map(|store| store.begin_fence(key, epoch)).collect();
         let (is_raised, raised) = (&Cell::new(false), &WaitList::default());
-        let fences = begun.into_iter().map(|fence| async move {
+        let fences = started.into_iter().map(|fence| async move {
             let outcome = fence.await;
             if outcome.is_ok() {
                 is_raised.set(true);
@@ -638,26 +658,26 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
             outcome
         });
-        let over = async {
+        let deadline = async {
             raised.wait_until(|| is_raised.get()).await;
-            pause_tolerant_sleep(self.env.clone(), FENCE_MORE).await;
+            pause_tolerant_sleep(self.env.clone(), FENCE_GRACE_PERIOD).await;
         };
-        let mut refused = Ok(());
-        for (fence, store) in join_until(over, fences).await.into_iter().zip(&stores) {
+        let mut failure = Ok(());
+        for (fence, store) in join_until(deadline, fences).await.into_iter().zip(&stores) {
             match fence {
                 None | Some(Ok(())) => {}
                 // A failed store rejects appends anyway, and adopts the pool's fences when it returns.
                 Some(Err(error @ StoreError::Disk(_))) if store.info().failed => {
-                    refused = refused.and(Err(error));
+                    failure = failure.and(Err(error));
                 }
                 Some(Err(error)) => return Err(error),
             }
         }
-        if is_raised.get() { Ok(()) } else { refused.and(Err(StoreError::Full)) }
+        if is_raised.get() { Ok(()) } else { failure.and(Err(StoreError::Full)) }
     }
 
-    fn stat(place: &Place<E, D>) -> Option<ChunkStat> {
-        place.chunk().filter(LocalChunk::is_there).map(|chunk| chunk.stat())
+    fn stat(location: &ChunkLocation<E, D>) -> Option<ChunkStat> {
+        location.chunk().filter(LocalChunk::is_visible).map(|chunk| chunk.stat())
     }
 }
 
@@ -677,9 +697,9 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     fn info(&self) -> StoreInfo {
         let members = self.inner.members.borrow();
         let infos = || members.iter().map(|member| (member.store.info(), member.closed.get()));
-        let hanging = self.inner.hanging();
-        let open =
-            infos().filter(|(info, closed)| !closed && !info.failed && !hanging.contains(&info.device));
+        let unresponsive_devices = self.inner.unresponsive_devices();
+        let open = infos()
+            .filter(|(info, closed)| !closed && !info.failed && !unresponsive_devices.contains(&info.device));
         StoreInfo {
             device: self.inner.id,
             chunk_bytes: infos().map(|(info, _)| info.chunk_bytes).min().unwrap_or(0),
@@ -693,18 +713,18 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
     fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Reservation,
+        reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        ready(self.inner.reserve_space(lane, promise, force))
+        ready(self.inner.reserve_space(lane, reservation, force))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        self.inner.helpers.ask(lane)
+        self.inner.gc_requests.request(lane)
     }
 
-    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
-        self.inner.helpers.asked(lane, help)
+    fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
+        self.inner.gc_requests.next_request(lane, response)
     }
 
     fn create(
@@ -712,7 +732,7 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, false, Wish::default())
+        self.begin_create(id, epoch, false, PlacementHint::default())
     }
 
     fn create_reserved(
@@ -720,30 +740,32 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        self.begin_create(id, epoch, true, Wish::default())
+        self.begin_create(id, epoch, true, PlacementHint::default())
     }
 
     fn open(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {
-        let places = self.inner.places.borrow();
-        let place = places.get(&id).filter(|place| Inner::stat(place).is_some())?;
-        Some(PoolChunk { place: Rc::clone(place) })
+        let locations = self.inner.locations.borrow();
+        let location = locations.get(&id).filter(|location| Inner::stat(location).is_some())?;
+        Some(PoolChunk { location: Rc::clone(location) })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
-        self.inner.places.borrow().get(&id).and_then(|place| Inner::stat(place))
+        self.inner.locations.borrow().get(&id).and_then(|location| Inner::stat(location))
     }
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
-        let places = self.inner.places.borrow();
-        let from = places.range(first_of(key.unwrap_or(LaneKey(0)))..);
+        let locations = self.inner.locations.borrow();
+        let from = locations.range(first_of(key.unwrap_or(LaneKey(0)))..);
         let of = from.take_while(|(id, _)| key.is_none_or(|key| id.lane.key == key));
-        of.filter_map(|(_, place)| Inner::stat(place)).collect()
+        of.filter_map(|(_, location)| Inner::stat(location)).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let place = self.inner.places.borrow().get(&id).map(Rc::clone);
+        let location = self.inner.locations.borrow().get(&id).map(Rc::clone);
         let inner = Rc::clone(&self.inner);
-        self.inner.detacher.run(async move { inner.delete(&place.ok_or(StoreError::NotFound)?, epoch).await })
+        self.inner
+            .detacher
+            .run(async move { inner.delete(&location.ok_or(StoreError::NotFound)?, epoch).await })
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {

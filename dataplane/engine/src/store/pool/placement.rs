@@ -105,7 +105,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::super::reservation::most_segments;
+    use super::super::reservation::max_segments;
     use super::*;
 
     fn candidates(free: &[u32]) -> Vec<Candidate> {
@@ -178,7 +178,7 @@ mod tests {
             logs in 1_usize..5,
             open_max in 0_usize..4,
         ) {
-            let possible = most_segments(replicas, free.iter().map(|slots| u64::from(*slots)).collect());
+            let possible = max_segments(replicas, free.iter().map(|slots| u64::from(*slots)).collect());
             let placed = fill(free, replicas, logs, open_max);
             prop_assert!(placed <= possible && placed * 10 >= possible * 9, "{placed} of {possible}");
         }

@@ -1,6 +1,6 @@
-//! A device returns while groups that have chunks on it are open.
+//! A device returns while lanes that have chunks on it are open.
 //!
-//! Those groups continued without the device, so some of its chunks are obsolete. Recovery would sort them
+//! Those lanes continued without the device, so some of its chunks are obsolete. Recovery would sort them
 //! out, but an open lane must not be interrupted. The obsolete chunks are therefore deleted before the device
 //! rejoins the pool. The others stay as they are: recovery validates them, and until then the rebuild
 //! replaces them one by one.
@@ -16,9 +16,9 @@ use crate::segment::REPLICAS_MAX;
 use crate::store::ChunkStore;
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Deletes the obsolete chunks of the `open` groups from `store`, which is about to rejoin the pool.
+    /// Deletes the obsolete chunks of the `open` lanes from `store`, which is about to rejoin the pool.
     ///
-    /// No group in `open` may have unreachable data ([`crate::lane::Lane::has_unreachable_data`]), because
+    /// No lane in `open` may have unreachable data ([`crate::lane::Lane::has_unreachable_data`]), because
     /// the pool's chunks are taken as the complete list of its segments.
     ///
     /// # Errors
@@ -30,7 +30,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     ) -> Result<(), StoreError> {
         for stat in store.list(None) {
             if open.contains(&stat.id.lane.key) && self.is_obsolete(&stat) {
-                store.give_up(stat.id).await?;
+                store.evict(stat.id).await?;
             }
         }
         Ok(())
@@ -39,9 +39,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns true if the chunk missed appends, if its segment was deleted, or if it has been replaced.
     fn is_obsolete(&self, stat: &ChunkStat) -> bool {
         let replica_index = |id: &ChunkId| usize::from(id.replica_index) % REPLICAS_MAX;
-        let places = self.inner.places.borrow();
+        let locations = self.inner.locations.borrow();
         let segment = ChunkId { replica_index: 0, ..stat.id }..=ChunkId { replica_index: u8::MAX, ..stat.id };
-        let present: Vec<_> = places.range(segment).map(|(id, _)| replica_index(id)).collect();
+        let present: Vec<_> = locations.range(segment).map(|(id, _)| replica_index(id)).collect();
         stat.sealed.is_none() || present.is_empty() || present.contains(&replica_index(&stat.id))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A lane with N replicas has N such views of one pool. The pool chooses the device for each chunk and never
 //! places two replicas of a segment on the same device. A replica index is therefore not tied to a device,
-//! and a device failure degrades the group only until new segments have been started elsewhere.
+//! and a device failure degrades the lane only until new segments have been started elsewhere.
 //!
 //! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
@@ -12,8 +12,8 @@ use ashlar_env::{Disk, Env};
 
 use super::drain::is_sealed;
 use super::placement::Pin;
-use super::reservation::most_segments;
-use super::{Inner, Pool, PoolChunk, Wish};
+use super::reservation::max_segments;
+use super::{Inner, PlacementHint, Pool, PoolChunk};
 use crate::chunks::{ChunkStat, Chunks, GcResponse, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use crate::segment::REPLICAS_MAX;
@@ -32,16 +32,16 @@ impl<E, D> Clone for ReplicaStore<E, D> {
 }
 
 impl<E: Env, D: Disk> Pool<E, D> {
-    /// Returns the pool's info, counting only the slots that segments with `copies` replicas on distinct
+    /// Returns the pool's info, counting only the slots that segments with `replicas` replicas on distinct
     /// devices can use. If fewer devices accept new chunks, segments have fewer replicas.
-    pub(crate) fn info_for(&self, copies: usize) -> StoreInfo {
+    pub(crate) fn info_for(&self, replicas: usize) -> StoreInfo {
         let all = self.info();
-        if copies <= 1 {
+        if replicas <= 1 {
             return all;
         }
         let chunks = |slots: Vec<u64>| {
-            let copies = copies.min(slots.len());
-            (copies as u64 * most_segments(copies, slots)) as u32
+            let replicas = replicas.min(slots.len());
+            (replicas as u64 * max_segments(replicas, slots)) as u32
         };
         let members = self.inner.members.borrow();
         let slots = members.iter().map(|member| member.store.info().slots.into());
@@ -53,11 +53,11 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Returns true if `id` rebuilds a replica of a segment that is no longer written. That is the case if it
     /// has the replica's alternate ID, which recovery may give to all replicas when each is incomplete, or if
     /// the segment is sealed elsewhere.
-    pub(super) fn is_made_again(&self, id: ChunkId) -> bool {
-        let names = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
-        let places = self.places.borrow();
+    pub(super) fn is_rebuild(&self, id: ChunkId) -> bool {
+        let ids = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
+        let locations = self.locations.borrow();
         usize::from(id.replica_index) >= REPLICAS_MAX
-            || places.range(names).any(|(_, place)| is_sealed(place))
+            || locations.range(ids).any(|(_, location)| is_sealed(location))
     }
 
     /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest
@@ -65,19 +65,21 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// records up to that segment's end, so the search stops at the first sealed replica.
     pub(super) fn open_log_chunks(&self, new: ChunkId, epoch: Epoch) -> Vec<Pin> {
         let bound = |segment| ChunkId { segment: SegmentId(segment), replica_index: 0, ..new };
-        let places = self.places.borrow();
+        let locations = self.locations.borrow();
         let mut open: Vec<Pin> = Vec::new();
-        for (id, place) in places.range(bound(0)..bound(u32::MAX)).rev() {
+        for (id, location) in locations.range(bound(0)..bound(u32::MAX)).rev() {
             if id.kind != SegmentKind::Log || *id == new {
                 continue;
             }
-            if is_sealed(place) {
+            if is_sealed(location) {
                 open.retain(|pin| pin.segment > id.segment);
                 break;
             }
-            let written = Self::stat(place).filter(|stat| stat.epoch == epoch).map(|_| place.device.get());
-            if let Some(device) =
-                written.or(place.coming.get()).filter(|_| usize::from(id.replica_index) < REPLICAS_MAX)
+            let written =
+                Self::stat(location).filter(|stat| stat.epoch == epoch).map(|_| location.device.get());
+            if let Some(device) = written
+                .or(location.pending_device.get())
+                .filter(|_| usize::from(id.replica_index) < REPLICAS_MAX)
             {
                 open.push(Pin { device, segment: id.segment, replica: id.replica_index });
             }
@@ -87,11 +89,11 @@ impl<E: Env, D: Disk> Inner<E, D> {
 }
 
 impl<E: Env, D: Disk> ReplicaStore<E, D> {
-    /// Returns the stores for replica indexes `0..copies` in `pool`.
+    /// Returns the stores for replica indexes `0..replicas` in `pool`.
     #[must_use]
-    pub fn all(pool: &Pool<E, D>, copies: usize) -> Vec<Self> {
-        let store = |replica_index| Self { pool: pool.clone(), replica_index, replicas: copies };
-        (0..copies as u8).map(store).collect()
+    pub fn all(pool: &Pool<E, D>, replicas: usize) -> Vec<Self> {
+        let store = |replica_index| Self { pool: pool.clone(), replica_index, replicas };
+        (0..replicas as u8).map(store).collect()
     }
 
     fn begin(
@@ -100,14 +102,14 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         epoch: Epoch,
         from_reserve: bool,
     ) -> impl Future<Output = Result<PoolChunk<E, D>, StoreError>> + 'static {
-        let mut wish = Wish { is_urgent: from_reserve, ..Wish::default() };
+        let mut hint = PlacementHint { is_urgent: from_reserve, ..PlacementHint::default() };
         if self.replicas > 1 {
             // Prefer one replica fewer to a replica on an unresponsive device.
-            wish.off = self.pool.inner.hanging();
-            let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_made_again(id);
-            wish.log = is_new_log.then_some((epoch, self.replicas));
+            hint.avoid = self.pool.inner.unresponsive_devices();
+            let is_new_log = id.kind == SegmentKind::Log && !self.pool.inner.is_rebuild(id);
+            hint.log = is_new_log.then_some((epoch, self.replicas));
         }
-        self.pool.begin_create(id, epoch, from_reserve, wish)
+        self.pool.begin_create(id, epoch, from_reserve, hint)
     }
 
     /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
@@ -124,25 +126,25 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
         self.pool.info_for(self.replicas)
     }
 
-    fn can_hold(&self, beside: usize) -> bool {
-        self.pool.writable_devices() > beside
+    fn can_hold(&self, existing: usize) -> bool {
+        self.pool.writable_devices() > existing
     }
 
     fn reserve_space(
         &self,
         lane: LaneId,
-        promise: Reservation,
+        reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        self.pool.reserve_space(lane, promise, force)
+        self.pool.reserve_space(lane, reservation, force)
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
         self.pool.request_gc(lane)
     }
 
-    fn next_gc_request(&self, lane: LaneId, help: GcResponse) -> impl Future<Output = ()> + 'static {
-        self.pool.next_gc_request(lane, help)
+    fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
+        self.pool.next_gc_request(lane, response)
     }
 
     fn create(

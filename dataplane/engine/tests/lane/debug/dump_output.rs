@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_engine::debug::What;
+use ashlar_engine::debug::DumpTarget;
 use ashlar_engine::ids::SegmentId;
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_env::Clock;
@@ -21,13 +21,13 @@ fn place(line: &str) -> (SegmentId, u32) {
 
 /// Walks the volume's map from the newest checkpoint, and returns the dump line for `block`.
 async fn entry(world: &World, block: u64) -> Option<String> {
-    let text = world.dump(What::Checkpoint(GROUP, 0)).await;
+    let text = world.dump(DumpTarget::Checkpoint(GROUP, 0)).await;
     let volume = text.lines().skip_while(|line| !line.contains(&volume().0.to_string()));
     let mut found = volume.into_iter().find(|line| line.contains("root of level")).unwrap().to_owned();
     let mut level: u32 = found.split("level ").nth(1).unwrap().split(':').next().unwrap().parse().unwrap();
     loop {
         let (segment, byte) = place(&found);
-        let page = world.dump(What::Page(GROUP, 0, segment, byte)).await;
+        let page = world.dump(DumpTarget::Page(GROUP, 0, segment, byte)).await;
         let name = match level {
             0 => format!("    block {block}: "),
             _ => format!("    page {} below: ", block >> (9 * level) & 511),
@@ -71,7 +71,7 @@ fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(500))).await;
         }
         assert!(lane.activity().incremental_checkpoints > 1, "{:?}", lane.activity());
-        let text = world.dump(What::Checkpoint(GROUP, 0)).await;
+        let text = world.dump(DumpTarget::Checkpoint(GROUP, 0)).await;
         for words in [
             "part in segment",
             "earlier digest in segment",

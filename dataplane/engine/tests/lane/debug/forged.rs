@@ -6,7 +6,7 @@ use std::future::Future;
 use std::rc::Rc;
 
 use ashlar_codec::crc32c;
-use ashlar_engine::debug::Found;
+use ashlar_engine::debug::Finding;
 use ashlar_engine::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use ashlar_engine::format::map_page;
 use ashlar_engine::ids::{LaneKey, SegmentId, SegmentKind};
@@ -130,7 +130,7 @@ fn a_map_that_names_a_segment_that_is_not_there_harms_its_group_alone() {
         drop((disk, groups));
 
         let report = world.check().await;
-        let key = |found: &&Found| found.key == Some(GROUP);
+        let key = |found: &&Finding| found.key == Some(GROUP);
         assert!(report.damages.iter().filter(key).any(|found| found.what.contains(named)), "{report:?}");
         assert_eq!(report.damages.iter().filter(key).count(), report.damages.len(), "{report:?}");
     });

@@ -11,7 +11,7 @@ mod verify;
 use std::future::Future;
 use std::time::Duration;
 
-use ashlar_engine::debug::{Found, StoreCheck, What, check, dump};
+use ashlar_engine::debug::{DumpTarget, Finding, StoreCheck, check, dump};
 use ashlar_engine::ids::{LaneKey, SegmentId};
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::LaneSet;
@@ -135,7 +135,7 @@ impl World {
         check(&self.env, vec![("disk".to_owned(), self.open())]).await
     }
 
-    async fn dump(&self, what: What) -> String {
+    async fn dump(&self, what: DumpTarget) -> String {
         dump(&self.open(), what).await.unwrap()
     }
 
@@ -148,7 +148,7 @@ impl World {
     }
 
     /// Returns the corruption that a check reports while the byte at `at` is flipped.
-    async fn with_flipped(&self, at: u64) -> Vec<Found> {
+    async fn with_flipped(&self, at: u64) -> Vec<Finding> {
         self.flip(at).await;
         let report = self.check().await;
         self.flip(at).await;
@@ -168,25 +168,25 @@ impl World {
 
     /// Returns the device offset, in bytes, of the data of `segment`.
     async fn data_start(&self, segment: u32) -> u64 {
-        let slots = self.dump(What::Slots).await;
+        let slots = self.dump(DumpTarget::Slots).await;
         let name = format!("{:016x}/0/{segment} ", GROUP.0);
         let line = slots.lines().find(|line| line.contains(&name)).expect("the segment is there");
         let slot: u32 = line.split_whitespace().nth(1).unwrap().parse().unwrap();
-        let header = self.dump(What::Slot(slot)).await;
+        let header = self.dump(DumpTarget::Slot(slot)).await;
         let line = header.lines().find(|line| line.contains("data at byte")).unwrap();
         line.split_whitespace().last().unwrap().parse().unwrap()
     }
 
     /// Returns the number of a segment of the given kind.
     async fn segment(&self, kind: &str) -> u32 {
-        let slots = self.dump(What::Slots).await;
+        let slots = self.dump(DumpTarget::Slots).await;
         let line = slots.lines().find(|line| line.contains(&format!("({kind})"))).expect("there is one");
         let name = line.split_whitespace().nth(2).unwrap();
         name.rsplit('/').next().unwrap().parse().unwrap()
     }
 }
 
-fn texts(found: &[Found]) -> Vec<&str> {
+fn texts(found: &[Finding]) -> Vec<&str> {
     found.iter().map(|found| found.what.as_str()).collect()
 }
 
@@ -269,7 +269,7 @@ fn whichever_structure_is_damaged_is_named() {
         // The map's first page.
         let map = world.segment("map").await;
         let found = world.with_flipped(world.data_start(map).await + 64 + 8).await;
-        let named = |found: &&Found| found.key == Some(GROUP);
+        let named = |found: &&Finding| found.key == Some(GROUP);
         assert!(found.iter().any(|found| found.what.contains("map")), "{found:?}");
         assert_eq!(found.iter().filter(named).count(), found.len(), "{found:?}");
         assert!(world.check().await.is_sound(), "as it was");
@@ -281,7 +281,7 @@ fn whichever_structure_is_damaged_is_named() {
 fn any_byte_of_a_sealed_log_segment_is_found_and_segment_and_place_are_named() {
     run(|world| async move {
         world.fill(true).await;
-        let slots = world.dump(What::Slots).await;
+        let slots = world.dump(DumpTarget::Slots).await;
         let sealed = slots.lines().find(|line| line.contains("(log)") && line.contains("sealed at"));
         let words: Vec<_> = sealed.expect("the first one was full").split_whitespace().collect();
         let segment: u32 = words[2].rsplit('/').next().unwrap().parse().unwrap();
@@ -327,8 +327,8 @@ fn what_is_no_store_is_said_to_be_none() {
         let report = world.check().await;
         assert_eq!(texts(&report.damages).len(), 1);
         assert!(texts(&report.damages)[0].contains("not formatted"), "{report:?}");
-        assert!(dump(&world.open(), What::Slots).await.is_err());
-        assert!(world.dump(What::Superblock).await.contains("blank"));
+        assert!(dump(&world.open(), DumpTarget::Slots).await.is_err());
+        assert!(world.dump(DumpTarget::Superblock).await.contains("blank"));
     });
 }
 
@@ -338,13 +338,16 @@ fn every_structure_is_printed() {
         world.fill(true).await;
         let before = world.hash();
         for (what, words) in [
-            (What::Superblock, &["superblock A, at byte 0", "superblock B", "alignment in bytes"][..]),
-            (What::Fences, &["fence page 0, copy A", "group 000000000000abcd"]),
-            (What::Slots, &["000000000000abcd/0/1 (log)", "(checkpoints)", "slots are free"]),
-            (What::Slot(0), &["header A", "header B", "sequence"]),
-            (What::Segment(GROUP, 0, SegmentId(1)), &["segment 1 (log)", "record 1, epoch 1", "extents"]),
-            (What::Checkpoint(GROUP, 0), &["volume 1 (00000000-", "snapshot 1", "granules live"]),
-            (What::Record(GROUP, 0, SegmentId(1), 0), &["header CRC", "payload", "whole", "Create"]),
+            (DumpTarget::Superblock, &["superblock A, at byte 0", "superblock B", "alignment in bytes"][..]),
+            (DumpTarget::Fences, &["fence page 0, copy A", "group 000000000000abcd"]),
+            (DumpTarget::Slots, &["000000000000abcd/0/1 (log)", "(checkpoints)", "slots are free"]),
+            (DumpTarget::Slot(0), &["header A", "header B", "sequence"]),
+            (
+                DumpTarget::Segment(GROUP, 0, SegmentId(1)),
+                &["segment 1 (log)", "record 1, epoch 1", "extents"],
+            ),
+            (DumpTarget::Checkpoint(GROUP, 0), &["volume 1 (00000000-", "snapshot 1", "granules live"]),
+            (DumpTarget::Record(GROUP, 0, SegmentId(1), 0), &["header CRC", "payload", "whole", "Create"]),
         ] {
             let text = world.dump(what).await;
             for word in words {
@@ -352,16 +355,16 @@ fn every_structure_is_printed() {
             }
         }
         let map = world.segment("map").await;
-        let text = world.dump(What::Segment(GROUP, 0, SegmentId(map))).await;
+        let text = world.dump(DumpTarget::Segment(GROUP, 0, SegmentId(map))).await;
         assert!(text.contains("batch of"), "{text}");
-        let text = world.dump(What::Record(GROUP, 0, SegmentId(map), 0)).await;
+        let text = world.dump(DumpTarget::Record(GROUP, 0, SegmentId(map), 0)).await;
         assert!(text.contains("page of level 0") && text.contains("    block 30: segment"), "{text}");
         assert_eq!(world.hash(), before, "printing writes nothing");
         for what in [
-            What::Slot(9999),
-            What::Checkpoint(LaneKey(1), 0),
-            What::Record(GROUP, 0, SegmentId(1), 12),
-            What::Page(GROUP, 0, SegmentId(1), 0),
+            DumpTarget::Slot(9999),
+            DumpTarget::Checkpoint(LaneKey(1), 0),
+            DumpTarget::Record(GROUP, 0, SegmentId(1), 12),
+            DumpTarget::Page(GROUP, 0, SegmentId(1), 0),
         ] {
             assert!(dump(&world.open(), what).await.is_err(), "{what:?}");
         }

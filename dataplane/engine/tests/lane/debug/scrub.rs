@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use ashlar_engine::debug::What;
+use ashlar_engine::debug::DumpTarget;
 use ashlar_engine::lane::{Compression, LaneConfig, ScrubProgress, ScrubReport};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
@@ -252,7 +252,7 @@ fn what_is_still_written_is_verified_too() {
         // Stay idle until a checkpoint has been written.
         world.env.sleep_until(world.env.now().plus(Duration::from_secs(60))).await;
         let lane = groups.lane(GROUP).unwrap();
-        let slots = world.dump(What::Slots).await;
+        let slots = world.dump(DumpTarget::Slots).await;
         assert!(!slots.contains("sealed"), "{slots}");
         let map = world.data_start(world.segment("map").await).await;
         for (at, block) in [(world.find(7) + 99, Some(7)), (map + 64 + 8, None)] {
@@ -265,7 +265,7 @@ fn what_is_still_written_is_verified_too() {
             lane.scrub(FAST).await;
             assert_eq!(lane.report().scrub.corruptions, vec![]);
         }
-        let slots = world.dump(What::Slots).await;
+        let slots = world.dump(DumpTarget::Slots).await;
         assert!(!slots.contains("sealed"), "it takes no space: {slots}");
         groups.close().await;
     });

@@ -87,7 +87,7 @@ fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
             assert_eq!(world.data_start(place.segment.0).await + u64::from(place.byte), at, "{found:?}");
             let (device, slot) = place.slot.expect("it is on a device");
             assert_eq!(device, uuid::Uuid::from_u128(1));
-            let slots = world.dump(ashlar_engine::debug::What::Slots).await;
+            let slots = world.dump(ashlar_engine::debug::DumpTarget::Slots).await;
             let line = slots.lines().find(|line| line.contains(&format!("/0/{} ", place.segment.0))).unwrap();
             assert_eq!(line.split_whitespace().nth(1), Some(&*slot.to_string()), "{slots}");
             // The lane records the corruption, and clears the record once the block is valid again.

@@ -262,7 +262,7 @@ impl World {
     async fn reach(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
         self.remotes.borrow_mut().clear();
         if self.reactor == 0 {
-            return AnyPool::Local(pool).enter(LANE, Some(self.copies)).await;
+            return AnyPool::Local(pool).register_lane(LANE, Some(self.copies)).await;
         }
         self.share(pool);
         self.enter(LANE).await
@@ -303,7 +303,7 @@ impl World {
     }
 
     async fn enter(&self, lane: LaneId) -> Vec<Store> {
-        self.remote().enter(lane, Some(self.copies)).await
+        self.remote().register_lane(lane, Some(self.copies)).await
     }
 
     /// Returns the stores for `lane`, which shares its disks with [`LANE`]. `stores` are the stores of the

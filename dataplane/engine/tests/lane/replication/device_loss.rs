@@ -94,7 +94,7 @@ fn a_group_at_rest_is_made_whole_when_a_device_fails() {
     for (first, second) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         run(3, move |world, env| async move {
             let pool = world.format_pool().await;
-            let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+            let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
             let volume = fill(&lane).await;
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
             fail(&world, &pool, first).await;
@@ -110,7 +110,7 @@ fn a_group_at_rest_is_made_whole_when_a_device_fails() {
 fn the_last_checkpoint_is_made_again_for_a_device_that_missed_it() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+        let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
         let volume = fill(&lane).await;
         fail(&world, &pool, 1).await;
         // Closing writes nothing to the log.
@@ -131,7 +131,8 @@ fn copies_are_made_again_though_devices_that_failed_are_still_there() {
         for second in (0..4).filter(|second| *second != first) {
             run(4, move |world, env| async move {
                 let pool = world.format_pool().await;
-                let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+                let lane =
+                    world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
                 let volume = fill(&lane).await;
                 for device in [first, second] {
                     fail(&world, &pool, device).await;
@@ -212,7 +213,7 @@ fn a_full_group_is_opened_after_power_failed_while_it_gave_space_back() {
 fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(2)).await).await;
+        let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
         let volume = fill(&lane).await;
         let mut taken = take_all_slots(&pool).await;
         // This write reaches only the first device before the power fails.

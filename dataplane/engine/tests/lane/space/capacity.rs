@@ -67,7 +67,7 @@ fn thin_volumes_fill_what_the_replica_count_allows() {
             let mut open = Vec::new();
             for at in 0..lanes {
                 let lane = LaneId { key: LaneKey(0x70 + at), index: 0 };
-                let stores = AnyPool::Local(pool.clone()).enter(lane, Some(replicas)).await;
+                let stores = AnyPool::Local(pool.clone()).register_lane(lane, Some(replicas)).await;
                 let lane = world.create_lane(&stores, lane).await;
                 lane.create_volume(id(1), 1 << 30).await.unwrap();
                 open.push(lane);
@@ -87,7 +87,7 @@ fn thin_volumes_fill_what_the_replica_count_allows() {
 fn the_largest_thick_volume_can_be_written_and_leaves_the_reserve_alone() {
     run(1, config(), &[70, 50, 40], 2, |world| async move {
         let pool = world.format_pool().await;
-        let stores = AnyPool::Local(pool.clone()).enter(crate::harness::world::LANE, Some(2)).await;
+        let stores = AnyPool::Local(pool.clone()).register_lane(crate::harness::world::LANE, Some(2)).await;
         let lane = world.create(&stores).await;
         let refused = lane.create_thick_volume(id(1), 1 << 30).await;
         let Err(LaneError::ReservationRefused { bytes_max, .. }) = refused else { panic!("{refused:?}") };

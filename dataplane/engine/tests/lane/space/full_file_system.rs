@@ -45,7 +45,8 @@ fn run<F: Future<Output = ()> + 'static>(
     world.disks.iter().for_each(|disk| control.put_on_file_system(*disk, allocator, FILE_SYSTEM_BYTES));
     control.goal_on(control.node("host", 1), 0, |env| async move {
         let pool = world.format_pool().await;
-        let lane = world.create(&AnyPool::Local(pool.clone()).enter(LANE, Some(world.copies)).await).await;
+        let lane =
+            world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(world.copies)).await).await;
         let volume = lane.create_volume(id(1), 1 << 30).await.unwrap();
         body(Bench { world, pool, lane, volume, written: 0..0 }, env).await;
     });

@@ -56,7 +56,7 @@ impl Seat {
     }
 
     async fn create(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).enter(self.id, Some(self.world.copies)).await;
+        let stores = self.pool(pool).register_lane(self.id, Some(self.world.copies)).await;
         let lane = self.world.create_lane(&stores, self.id).await;
         let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.key.0)));
         assert_eq!(lane.create_volume(id, self.host.size_bytes()).await, Ok(1));
@@ -64,7 +64,7 @@ impl Seat {
     }
 
     async fn open(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).enter(self.id, Some(self.world.copies)).await;
+        let stores = self.pool(pool).register_lane(self.id, Some(self.world.copies)).await;
         self.host.ledger.borrow_mut().power_failed();
         self.host.active.set(0);
         match self.world.open_lane(&stores, self.id).await {

@@ -115,7 +115,7 @@ impl Cluster {
         // later, because it must not write to a corrupt lane.
         let chunks = stores.iter().flat_map(|store| store.list(Some(LANE.key)));
         let next = Epoch(chunks.map(|stat| stat.epoch.0).max().unwrap_or(0) + 1);
-        self.world.decisions.take(LANE, next);
+        self.world.decisions.advance_epoch(LANE, next);
         for store in &stores {
             let _ = store.fence(LANE.key, next).await;
         }
