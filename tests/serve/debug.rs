@@ -58,7 +58,7 @@ fn a_stopped_store_is_verified_and_printed_and_stays_as_it_is() {
     let (code, said) = debug(&["dump", "checkpoint", group], &disk);
     assert!(code == 0 && said.contains("snapshot 1") && said.contains("root of level"), "{code} {said}");
     let (code, said) = debug(&["dump", "page", segment, "0"], &disk);
-    assert!(code == 3 && said.contains("no page that maps know as byte 0"), "{code} {said}");
+    assert!(code == 3 && said.contains("no map page with the virtual address"), "{code} {said}");
     let (code, said) = debug(&["dump", "slot", "99999"], &disk);
     assert_eq!(code, 3, "{said}");
     assert_eq!(changed(), before, "nothing was written");
@@ -71,7 +71,7 @@ fn a_stopped_store_is_verified_and_printed_and_stays_as_it_is() {
     assert!(damage["description"].as_str().unwrap().contains("superblock"), "{said}");
     assert_eq!(report["corruptions"].as_array().unwrap().len(), 1, "{said}");
     let (code, said) = debug(&["dump", "superblock"], &disk);
-    assert!(code == 0 && said.contains("its checksum does not match"), "{code} {said}");
+    assert!(code == 0 && said.contains("checksum mismatch"), "{code} {said}");
 
     let (code, said) = debug(&["check"], &place.path("none"));
     assert!(code == 3 && said.contains("no such file"), "{code} {said}");

@@ -162,7 +162,7 @@ fn a_device_of_another_node_is_not_formatted_though_nothing_is_on_it() {
     node.stop();
     let other = elsewhere.start();
     let (code, said) = other.cli(&["device", "add", disk]);
-    assert_says(&said, &["disk0", "formatted already", "nothing was changed", "--force"]);
+    assert_says(&said, &["disk0", "already formatted", "nothing was changed", "--force"]);
     assert_eq!(code, 2, "{said}");
     other.stop();
     let node = place.start();

@@ -18,10 +18,10 @@ pub enum StoreError {
     #[error("no such chunk")]
     NotFound,
     /// The chunk already exists.
-    #[error("the chunk exists already")]
+    #[error("the chunk already exists")]
     Exists,
     /// A newer writer has fenced this one.
-    #[error("fenced: epoch {fence} has taken over")]
+    #[error("fenced by a writer with epoch {fence}")]
     Fenced {
         /// The epoch below which the store rejects writers.
         fence: u64,
@@ -38,13 +38,13 @@ pub enum StoreError {
     #[error("the chunk is sealed")]
     Sealed,
     /// The range is misaligned or outside the chunk.
-    #[error("the chunk does not have this range")]
+    #[error("the range is misaligned or outside the chunk")]
     OutOfRange,
     /// No slot is free.
     #[error("no space is left in the store")]
     Full,
     /// Every working device already has a replica of the segment.
-    #[error("no device is left that could take another copy")]
+    #[error("no device is available for another replica")]
     NoDevice,
     /// The device failed.
     #[error(transparent)]

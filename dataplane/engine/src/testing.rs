@@ -453,7 +453,7 @@ impl<E: Env> Chunk for MemoryChunk<E> {
                 }
                 assert!(
                     stored.pending.values().all(|(at, _)| *at >= seal.length),
-                    "sealed over an append under way"
+                    "sealed over an append in flight"
                 );
                 stored.sealed = Some(seal);
                 Ok(())

@@ -159,7 +159,7 @@ fn a_device_that_grows_is_used_and_one_that_shrank_is_refused() {
 
     set_len(&disk, 5 * DEVICE_BYTES);
     let node = bench.start();
-    assert!(warns(&node, "it has shrunk"), "{}", node.log());
+    assert!(warns(&node, "has shrunk"), "{}", node.log());
     node.stop();
     assert_eq!(fs::metadata(&disk).unwrap().len(), 5 * DEVICE_BYTES);
 }

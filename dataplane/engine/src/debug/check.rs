@@ -159,23 +159,20 @@ fn add_open_findings(path: &str, found: &OpenReport, report: &mut StoreCheck) {
     if let Some(why) = &found.superblock {
         report.add_corruption(
             path,
-            format!("one of the two superblocks cannot be read: {why}; the other one is whole"),
+            format!("one of the two superblocks is unreadable ({why}); the other is intact"),
         );
     }
     for page in &found.fences_degraded {
         report.add_corruption(
             path,
-            format!("one copy of fence page {page} cannot be read; the other one is whole"),
+            format!("one copy of fence page {page} is unreadable; the other is intact"),
         );
     }
     for page in &found.fences_lost {
-        report.add_corruption(path, format!("both copies of fence page {page} cannot be read"));
+        report.add_corruption(path, format!("both copies of fence page {page} are unreadable"));
     }
     for slot in &found.slots_degraded {
-        report.add_corruption(
-            path,
-            format!("one header of slot {slot} cannot be read; the other one is whole"),
-        );
+        report.add_corruption(path, format!("one header of slot {slot} is unreadable; the other is intact"));
     }
     for (slot, why) in &found.slots_lost {
         report.add_corruption(path, format!("slot {slot} is lost: {why}"));
@@ -214,7 +211,7 @@ async fn check_chunks<E: Env, D: Disk>(
         };
         report.corruptions.extend(unreadable.into_iter().map(|(at, why)| place(at, why)));
         if let Some(byte) = scanned.torn {
-            let description = "the last checkpoint is not whole: a crash while it was written, or damage";
+            let description = "the last checkpoint is incomplete: either torn by a crash, or corrupt";
             report.notes.push(place(byte, description.into()));
         }
         if !scanned.corrupt.is_empty() {
@@ -274,7 +271,7 @@ async fn check_lanes<E: Env, D: Disk>(
             Ok(added) => {
                 for id in added.differing {
                     let description =
-                        format!("segment {} is on another device, too, and differs", id.segment.0);
+                        format!("segment {} conflicts with a duplicate on another device", id.segment.0);
                     report.add_corruption(path, description);
                 }
             }
@@ -283,8 +280,7 @@ async fn check_lanes<E: Env, D: Disk>(
     }
     for key in lane_set.stored_lanes() {
         if is_leftover(&lane_set, key, report, corrupt_chunks) {
-            let description =
-                "it has no checkpoint: what is left of a group that was deleted or never finished".into();
+            let description = "no checkpoint: leftovers of an interrupted lane creation or deletion".into();
             report.notes.push(Finding { key: Some(key), description, ..Finding::default() });
             continue;
         }
@@ -328,7 +324,7 @@ async fn check_lane<E: Env, D: Disk>(
             walk.corrupt_locations = found.corrupt_blocks.iter().filter_map(|block| block.place).collect();
             add_check(key, &walk, &found, report);
         }
-        Err(error) => report.corruptions.push(corruption(format!("the group cannot be recovered: {error}"))),
+        Err(error) => report.corruptions.push(corruption(format!("the lane cannot be recovered: {error}"))),
     }
     report.lanes.push(checked);
     walk
@@ -364,8 +360,8 @@ fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut St
         let (volume_id, block) = (walk.volumes.get(&volume).copied(), Some(block));
         let (segment, byte) = (place.map(|(segment, _)| segment.0), place.map(|(_, byte)| byte));
         let description = match place {
-            Some(_) => format!("a block of volume {volume} has a wrong checksum or cannot be read"),
-            None => format!("a block of volume {volume} is in no segment"),
+            Some(_) => format!("a block of volume {volume} is unreadable or has a checksum mismatch"),
+            None => format!("a block of volume {volume} refers to a missing segment"),
         };
         report.corruptions.push(Finding {
             volume: volume_id,
@@ -383,12 +379,14 @@ fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut St
         return;
     }
     for (segment, counted, found) in &found.miscounted {
-        let description = format!("{counted} granules of 64 bytes are counted as live, and {found} are");
+        let description =
+            format!("live count mismatch: {counted} granules (64 bytes each) recorded, {found} found");
         report.corruptions.push(Finding { segment: Some(segment.0), description, ..blank() });
     }
     for (address, counted, found) in &found.miscounted_reflinks {
         let (segment, byte) = (Some(address.segment.0), Some(address.position * GRANULE_BYTES as u32));
-        let description = format!("{counted:?} holders (original, copies) are counted, and {found:?} are");
+        let description =
+            format!("reference count mismatch (original, reflinks): {counted:?} recorded, {found:?} found");
         report.corruptions.push(Finding { segment, byte, description, ..blank() });
     }
 }
@@ -416,7 +414,7 @@ fn add_scan_findings(
                 continue;
             }
             let needed = match known {
-                Some(known) if known.complete => "; no volume and no snapshot holds it any more",
+                Some(known) if known.complete => "; no volume or snapshot references it",
                 _ => "",
             };
             let volume =

@@ -46,7 +46,7 @@ pub enum DumpError {
     #[error("the device cannot be read: {0}")]
     Disk(#[from] DiskError),
     /// Neither superblock is valid.
-    #[error("neither superblock can be read ({0}), so nobody knows where anything else is")]
+    #[error("neither superblock is readable ({0}), so the device's layout is unknown")]
     Superblock(DecodeError),
     /// The requested structure does not exist.
     #[error("{0}")]
@@ -100,7 +100,9 @@ impl<D: Disk> RawDevice<'_, D> {
 
     async fn superblock_at(&self, at: u64) -> Result<Result<Superblock, DecodeError>, DiskError> {
         let page = self.read(at, PAGE).await?;
-        Ok(Superblock::decode(page[..SUPERBLOCK_BYTES].try_into().expect("a page is larger")))
+        Ok(Superblock::decode(
+            page[..SUPERBLOCK_BYTES].try_into().expect("a page is larger than a superblock"),
+        ))
     }
 
     /// Returns the offset of the second superblock, given the result of reading the first.
@@ -135,16 +137,16 @@ impl<D: Disk> RawDevice<'_, D> {
             let at = superblock.geometry.fence_page_start(number);
             for (name, at) in [("A", at), ("B", at + PAGE as u64)] {
                 let page = self.read(at, PAGE).await?;
-                let page = FencePage::decode(page[..].try_into().expect("a page is a page"));
+                let page = FencePage::decode(page[..].try_into().expect("the buffer is one page long"));
                 line(&mut out, 0, format!("fence page {number}, copy {name}, at byte {at}"));
                 match page {
-                    Err(error) => field(&mut out, "damage", error),
+                    Err(error) => field(&mut out, "corrupt", error),
                     Ok(page) => {
                         field(&mut out, "device", page.device);
                         field(&mut out, "sequence", page.sequence);
                         for entry in page.entries.iter().flatten() {
-                            let fence = format!("below epoch {} refused", entry.epoch.0);
-                            field(&mut out, &format!("group {:016x}", entry.key.0), fence);
+                            let fence = format!("epochs below {} are fenced", entry.epoch.0);
+                            field(&mut out, &format!("lane {:016x}", entry.key.0), fence);
                         }
                     }
                 }
@@ -159,8 +161,11 @@ impl<D: Disk> RawDevice<'_, D> {
         slot: u32,
     ) -> Result<[Result<SlotHeader, DecodeError>; 2], DiskError> {
         let both = self.read(superblock.geometry.slot_start(slot), 2 * PAGE).await?;
-        let decode =
-            |at: usize| SlotHeader::decode(both[at..at + HEADER_BYTES].try_into().expect("its length"));
+        let decode = |at: usize| {
+            SlotHeader::decode(
+                both[at..at + HEADER_BYTES].try_into().expect("the slice has the header's length"),
+            )
+        };
         Ok([decode(0), decode(PAGE)])
     }
 
@@ -183,7 +188,7 @@ impl<D: Disk> RawDevice<'_, D> {
             match self.header(superblock, slot).await? {
                 Ok(SlotHeader { content: Content::Free, .. }) => free += 1,
                 Ok(header) => line(&mut out, 0, format!("slot {slot:>6}  {}", content(&header.content))),
-                Err(error) => line(&mut out, 0, format!("slot {slot:>6}  damaged: {error}")),
+                Err(error) => line(&mut out, 0, format!("slot {slot:>6}  corrupt: {error}")),
             }
         }
         line(&mut out, 0, format!("{free} of {} slots are free", superblock.geometry.slots));
@@ -203,7 +208,7 @@ impl<D: Disk> RawDevice<'_, D> {
         for (header, (name, at)) in self.headers(superblock, slot).await?.into_iter().zip(names) {
             line(&mut out, 0, format!("slot {slot}, header {name}, at byte {at}"));
             match header {
-                Err(error) => field(&mut out, "damage", error),
+                Err(error) => field(&mut out, "corrupt", error),
                 Ok(header) => {
                     field(&mut out, "device", header.device);
                     field(&mut out, "slot", header.slot);
@@ -227,8 +232,8 @@ impl<D: Disk> RawDevice<'_, D> {
         let wanted = |id: &ChunkId| (id.lane.key, id.lane.index, id.segment) == (key, index, segment);
         let found = self.chunks(superblock, wanted).await?.pop();
         let what = format!(
-            "this device has no chunk of segment {} of lane {index} of group {:016x}; dump slots lists what it has",
-            segment.0, key.0
+            "this device has no chunk of segment {:016x}/{index}/{}; `dump slots` lists its chunks",
+            key.0, segment.0
         );
         let (id, sealed, slot) = found.ok_or(DumpError::NotFound(what))?;
         let len = sealed.unwrap_or(superblock.geometry.chunk_bytes());
@@ -283,19 +288,19 @@ impl<D: Disk> RawDevice<'_, D> {
                 at += total;
             }
         }
-        let what = || format!("this device has no whole checkpoint of lane {index} of group {:016x}", key.0);
+        let what = || format!("this device has no intact checkpoint of lane {:016x}/{index}", key.0);
         let (state, segment, at) = newest.ok_or_else(|| DumpError::NotFound(what()))?;
         let mut out = String::new();
         line(&mut out, 0, format!("checkpoint in segment {}, at byte {at}", segment.0));
         put_state(&mut out, &state);
         let parts =
             state.parts.iter().map(|address| (address, "part", put_lists as fn(&mut String, &Checkpoint)));
-        let earlier = state.earlier_deltas.iter().map(|address| (address, "earlier digest", put_delta as _));
+        let earlier = state.earlier_deltas.iter().map(|address| (address, "earlier delta", put_delta as _));
         for (address, name, put) in parts.chain(earlier) {
             line(&mut out, 0, format!("{name} in segment {}, at byte {}", address.0.0, address.1));
             match self.state_at(superblock, key, index, *address).await? {
                 Some(part) => put(&mut out, &part),
-                None => field(&mut out, "damage", "it is not whole on this device"),
+                None => field(&mut out, "corrupt", "missing or incomplete on this device"),
             }
         }
         Ok(out)
@@ -353,7 +358,8 @@ impl<D: Disk> RawDevice<'_, D> {
         if !out.is_empty() {
             return Ok(out);
         }
-        let what = format!("this device has no page that maps know as byte {byte} of segment {}", segment.0);
+        let what =
+            format!("this device has no map page with the virtual address segment {} byte {byte}", segment.0);
         Err(DumpError::NotFound(what))
     }
 }

@@ -95,7 +95,7 @@ fn log(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResult {
                     break;
                 }
                 let end = next.unwrap_or(bytes.len());
-                let what = format!("no record can be read up to byte {end}: {error}");
+                let what = format!("no valid record before byte {end}: {error}");
                 corrupt.push((last.map_or(0, |last| last + 1), CorruptRange::at(at, what)));
                 at = end;
             }
@@ -117,7 +117,7 @@ fn payload(record: &Record<'_>, bytes: &[u8], at: usize, mut range: impl FnMut(C
             blocks += 1;
             if crc32c(&bytes[offset..end]) != checksum.crc {
                 has_mismatch = true;
-                let what = "a block has a wrong checksum".into();
+                let what = "block checksum mismatch".into();
                 let byte = (at + offset) as u32;
                 range(CorruptRange { byte, volume: Some(volume), block: Some(block), what });
             }
@@ -149,7 +149,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
             found.items += items.len() as u64;
             found.corrupt.extend(items.iter().filter_map(|item| verify_item(item, bytes)));
             if items.is_empty() && relocation_index::sources(&bytes[at..at + total], id.segment).is_none() {
-                found.corrupt.push(CorruptRange::at(at, "where its blocks came from cannot be read"));
+                found.corrupt.push(CorruptRange::at(at, "the relocation index is corrupt"));
             }
             at += total;
             continue;
@@ -160,7 +160,7 @@ fn batches(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanResu
             break;
         }
         let end = next.unwrap_or(bytes.len());
-        found.corrupt.push(CorruptRange::at(at, format!("no batch can be read up to byte {end}")));
+        found.corrupt.push(CorruptRange::at(at, format!("no valid batch before byte {end}")));
         at = end;
     }
     if !is_sealed {
@@ -178,11 +178,10 @@ fn verify_item(item: &Item, bytes: &[u8]) -> Option<CorruptRange> {
         return None;
     }
     let (what, block) = match item.kind {
-        ItemKind::Block => ("a block has a wrong checksum".to_owned(), Some(item.block)),
-        ItemKind::Page(level) => (
-            format!("a page of the map (level {level}, from block {}) has a wrong checksum", item.block),
-            None,
-        ),
+        ItemKind::Block => ("block checksum mismatch".to_owned(), Some(item.block)),
+        ItemKind::Page(level) => {
+            (format!("map page checksum mismatch (level {level}, first block {})", item.block), None)
+        }
     };
     Some(CorruptRange { byte: start as u32, volume: Some(item.volume), block, what })
 }
@@ -227,7 +226,7 @@ fn checkpoints(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Scan
             break;
         }
         let end = next.unwrap_or(bytes.len());
-        found.corrupt.push(CorruptRange::at(at, format!("no checkpoint can be read up to byte {end}")));
+        found.corrupt.push(CorruptRange::at(at, format!("no valid checkpoint before byte {end}")));
         at = end;
     }
     found
@@ -243,10 +242,11 @@ mod tests {
     use crate::ids::{LaneId, LaneKey, SegmentId};
 
     #[test]
-    fn damage_to_where_blocks_came_from_is_found() {
+    fn corrupt_relocation_index_is_detected() {
         let (lane, segment) = (LaneId { key: LaneKey(1), index: 0 }, SegmentId(1));
         let id = ChunkId { lane, segment, kind: SegmentKind::Relocated, replica_index: 0 };
-        let mut bytes = RelocationIndex::default().encode(lane, segment, 512, 512).expect("nothing fits");
+        let mut bytes =
+            RelocationIndex::default().encode(lane, segment, 512, 512).expect("an empty index fits");
         for (at, intact) in [(200, true), (0, false)] {
             assert_eq!(scan(id, true, 512, &bytes).corrupt.len(), 0);
             bytes[at] ^= 1;
@@ -258,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_scanned_to_their_end(
+        fn scan_handles_arbitrary_bytes(
             mut bytes in proptest::collection::vec(any::<u8>(), 0..4096),
             kind in 1_u8..=4,
             sealed: bool,

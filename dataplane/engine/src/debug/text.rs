@@ -18,7 +18,7 @@ use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
 use crate::map::Entry;
 
 pub(super) fn line(out: &mut String, depth: usize, text: impl std::fmt::Display) {
-    writeln!(out, "{:width$}{text}", "", width = depth * 2).expect("strings take all");
+    writeln!(out, "{:width$}{text}", "", width = depth * 2).expect("writing to a string cannot fail");
 }
 
 pub(super) fn field(out: &mut String, name: &str, value: impl std::fmt::Display) {
@@ -29,14 +29,14 @@ pub(super) fn put_superblock(out: &mut String, name: &str, at: u64, found: &Resu
     line(out, 0, format!("superblock {name}, at byte {at}"));
     let decoded = match found {
         Ok(decoded) => decoded,
-        Err(error) => return field(out, "damage", error),
+        Err(error) => return field(out, "corrupt", error),
     };
     let geometry = &decoded.geometry;
     field(out, "device", decoded.device);
     field(out, "cluster", decoded.cluster);
     field(out, "compatible features", format!("{:#x}", decoded.compatible));
     field(out, "size in bytes", geometry.size_bytes);
-    field(out, "bytes of a slot", geometry.slot_bytes);
+    field(out, "slot size in bytes", geometry.slot_bytes);
     field(out, "slots", geometry.slots);
     field(out, "alignment in bytes", geometry.align_bytes);
     field(out, "fence pages", geometry.fence_pages);
@@ -48,7 +48,7 @@ fn kind(kind: SegmentKind) -> &'static str {
     match kind {
         SegmentKind::Log => "log",
         SegmentKind::Map => "map",
-        SegmentKind::Relocated => "moved",
+        SegmentKind::Relocated => "relocated",
         SegmentKind::Checkpoint => "checkpoints",
     }
 }
@@ -57,7 +57,7 @@ pub(super) fn content(content: &Content) -> String {
     let (label, state) = match content {
         Content::Free => return "free".into(),
         Content::Open(label) => (label, "open".to_owned()),
-        Content::Copying(label) => (label, "a copy that is not complete".to_owned()),
+        Content::Copying(label) => (label, "incomplete copy".to_owned()),
         Content::Sealed(label, seal) => {
             let next = seal.next.map_or(String::new(), |next| format!(", next segment {}", next.0));
             (label, format!("sealed at {} bytes{next}", seal.length))
@@ -65,7 +65,7 @@ pub(super) fn content(content: &Content) -> String {
     };
     let id = &label.id;
     format!(
-        "{:016x}/{}/{} ({}), shard {}, epoch {}, {state}",
+        "{:016x}/{}/{} ({}), replica {}, epoch {}, {state}",
         id.lane.key.0,
         id.lane.index,
         id.segment.0,
@@ -87,7 +87,7 @@ fn entry(entry: Entry) -> String {
         usize::from(entry.granules()) * GRANULE_BYTES,
         entry.crc(),
         entry.birth(),
-        if entry.is_reflink() { ", a copy" } else { "" }
+        if entry.is_reflink() { ", reflink" } else { "" }
     )
 }
 
@@ -114,7 +114,7 @@ pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Str
         at += total;
     }
     if at < bytes.len() && is_sealed {
-        line(&mut out, 1, format!("byte {at:>9}: damaged, the segment goes on to {}", bytes.len()));
+        line(&mut out, 1, format!("byte {at:>9}: corrupt; the segment ends at byte {}", bytes.len()));
     }
     out
 }
@@ -138,10 +138,13 @@ fn record_line(record: &Record<'_>, bytes: &[u8]) -> String {
 pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Result<String, DumpError> {
     let at = byte as usize;
     let not_found = |why: String| {
-        DumpError::NotFound(format!("nothing whole begins at byte {at} of segment {}: {why}", id.segment.0))
+        DumpError::NotFound(format!(
+            "no intact structure starts at byte {at} of segment {}: {why}",
+            id.segment.0
+        ))
     };
     if at >= bytes.len() {
-        return Err(not_found(format!("it has {} bytes", bytes.len())));
+        return Err(not_found(format!("the segment has {} bytes", bytes.len())));
     }
     let mut out = String::new();
     match id.kind {
@@ -158,7 +161,7 @@ pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Resul
                 relocation_index::sources(&bytes[at..at + total], id.segment).filter(|_| items.is_empty());
             for (segment, granules) in sources.into_iter().flatten() {
                 let moved = u64::from(granules) * GRANULE_BYTES as u64;
-                line(&mut out, 1, format!("{moved} bytes of segment {} are in this one", segment.0));
+                line(&mut out, 1, format!("{moved} bytes relocated from segment {}", segment.0));
             }
         }
         SegmentKind::Checkpoint => {
@@ -178,7 +181,7 @@ fn item_text(item: &Item) -> String {
     };
     let granule = GRANULE_BYTES as u64;
     format!(
-        "{what}: byte {}, {} bytes, CRC {:08x}, birth {}, known as segment {} byte {}",
+        "{what}: byte {}, {} bytes, CRC {:08x}, birth {}, virtual address segment {} byte {}",
         u64::from(item.position) * granule,
         u64::from(item.granules) * granule,
         item.crc,
@@ -202,13 +205,15 @@ pub(super) fn put_page(out: &mut String, item: &Item, bytes: &[u8]) {
     let start = item.position as usize * GRANULE_BYTES;
     let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
     let Some(stored) = stored.filter(|stored| crc32c(stored) == item.crc) else {
-        return line(out, 2, "damaged: it does not have its checksum");
+        return line(out, 2, "corrupt: checksum mismatch");
     };
-    let Some(entries) = map_page::decode_any(stored) else { return line(out, 2, "damaged: it is no page") };
+    let Some(entries) = map_page::decode_any(stored) else {
+        return line(out, 2, "corrupt: not a valid map page");
+    };
     for (nth, found) in entries.iter().enumerate().filter(|(_, entry)| !entry.is_empty()) {
         let name = match item.kind {
             ItemKind::Page(0) => format!("block {}", item.block.saturating_add(nth as u64)),
-            _ => format!("page {nth} below"),
+            _ => format!("child {nth}"),
         };
         line(out, 2, format!("{name}: {}", entry(*found)));
     }
@@ -225,19 +230,19 @@ fn put_checksums(out: &mut String, first: u64, checksums: &[BlockChecksum]) {
 fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
     let header = &record.header;
     line(out, 0, format!("record {}", header.sequence));
-    field(out, "group", format!("{:016x}", header.lane.key.0));
-    field(out, "lane", header.lane.index);
+    field(out, "lane key", format!("{:016x}", header.lane.key.0));
+    field(out, "lane index", header.lane.index);
     field(out, "segment", header.segment.0);
     field(out, "epoch", header.epoch.0);
     field(out, "sequence", header.sequence);
     field(out, "records in flight", header.in_flight);
-    field(out, "header CRC before", format!("{:08x}", header.previous));
+    field(out, "previous header CRC", format!("{:08x}", header.previous));
     field(out, "header CRC", format!("{:08x}", record.crc));
     field(out, "alignment in bytes", record.align_bytes());
     field(out, "payload at byte", record.payload_at());
     field(out, "payload bytes", header.payload_bytes);
-    field(out, "bytes in all", record.total_bytes());
-    let payload = verify_payload(record, bytes).map_or_else(|error| error.to_string(), |()| "whole".into());
+    field(out, "total bytes", record.total_bytes());
+    let payload = verify_payload(record, bytes).map_or_else(|error| error.to_string(), |()| "intact".into());
     field(out, "payload", payload);
     let mut checksums = Vec::new();
     record.for_each(&mut checksums, |extent, place| match extent {
@@ -267,21 +272,21 @@ fn put_record(out: &mut String, record: &Record<'_>, bytes: &[u8]) {
 /// Prints all fields of a checkpoint.
 pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     field(out, "sequence", state.sequence);
-    field(out, "group", format!("{:016x}", state.lane.key.0));
-    field(out, "lane", state.lane.index);
+    field(out, "lane key", format!("{:016x}", state.lane.key.0));
+    field(out, "lane index", state.lane.index);
     field(out, "in segment", state.segment.0);
     field(out, "epoch", state.epoch.0);
-    field(out, "written", if state.has_duplicate { "twice" } else { "once" });
-    field(out, "part of another", state.is_part);
+    field(out, "duplicated", if state.has_duplicate { "yes" } else { "no" });
+    field(out, "is a part", state.is_part);
     field(out, "segments lost", state.lost);
-    field(out, "lanes being restored", state.restoring);
+    field(out, "restore in progress", state.restoring);
     let position = &state.position;
-    field(out, "log from", format!("segment {} byte {}", position.segment.0, position.offset));
+    field(out, "replay starts at", format!("segment {} byte {}", position.segment.0, position.offset));
     field(out, "next record", position.sequence);
-    field(out, "header CRC before", format!("{:08x}", position.previous));
+    field(out, "previous header CRC", format!("{:08x}", position.previous));
     let replica_set: Vec<_> =
         position.replica_set.iter().map(|replica_index| replica_index.to_string()).collect();
-    field(out, "shards of that segment", replica_set.join(", "));
+    field(out, "log replicas", replica_set.join(", "));
     field(out, "birth", state.birth);
     field(out, "next segment", state.next_segment);
     field(out, "next volume", state.next_volume);
@@ -289,10 +294,10 @@ pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
     field(out, "fan-out", 1_u64 << state.fanout_bits.min(63));
     put_lists(out, state);
     for (segment, byte) in &state.earlier_deltas {
-        line(out, 1, format!("earlier digest: in segment {}, at byte {byte}", segment.0));
+        line(out, 1, format!("earlier delta: in segment {}, at byte {byte}", segment.0));
     }
     for (segment, byte) in &state.parts {
-        line(out, 1, format!("more of it: in segment {}, at byte {byte}", segment.0));
+        line(out, 1, format!("part: in segment {}, at byte {byte}", segment.0));
     }
     put_delta(out, state);
 }
@@ -333,20 +338,20 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
     for version in &state.discarded {
         let (volume, floor, birth) = (version.volume, version.floor, version.birth);
         let root = root_text(version.root);
-        line(out, 1, format!("leaving: volume {volume}, floor {floor}, birth {birth}, {root}"));
+        line(out, 1, format!("discarded: volume {volume}, floor {floor}, birth {birth}, {root}"));
     }
     state.segments.iter().for_each(|segment| line(out, 1, segment_text(segment)));
     for gone in &state.removed_segments {
-        line(out, 1, format!("segment {} is gone", gone.0));
+        line(out, 1, format!("segment {} was removed", gone.0));
     }
     for (segment, bytes) in &state.open {
-        line(out, 1, format!("segment {} is being written, {bytes} bytes of it count", segment.0));
+        line(out, 1, format!("segment {} is open, with {bytes} valid bytes", segment.0));
     }
     for block in &state.reflinks {
         let (address, original) = (block.address, if block.original { "the original and " } else { "" });
         let byte = u64::from(address.position) * GRANULE_BYTES as u64;
         let place = format!("segment {} byte {byte}, {} granules", address.segment.0, block.granules);
-        line(out, 1, format!("shared: {place}, held by {original}{} copies", block.count));
+        line(out, 1, format!("shared: {place}, referenced by {original}{} reflinks", block.count));
     }
 }
 
@@ -354,7 +359,7 @@ fn segment_text(segment: &SegmentRecord) -> String {
     let length = segment.sealed.map_or("open".to_owned(), |length| format!("sealed at {length} bytes"));
     let host = segment.targets.as_ref().map_or(String::new(), |hosts| {
         let hosts: Vec<_> = hosts.iter().map(|host| host.0.to_string()).collect();
-        format!(", held by {}", if hosts.is_empty() { "none".into() } else { hosts.join(", ") })
+        format!(", relocated to {}", if hosts.is_empty() { "none".into() } else { hosts.join(", ") })
     });
     let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);
     format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{host}", segment.birth)
@@ -363,11 +368,11 @@ fn segment_text(segment: &SegmentRecord) -> String {
 /// Prints the metadata delta of a checkpoint.
 pub(super) fn put_delta(out: &mut String, state: &Checkpoint) {
     let Some(all) = delta::decode(&state.delta) else {
-        return field(out, "damage", "its digest cannot be read");
+        return field(out, "corrupt", "the metadata delta cannot be decoded");
     };
     for event in all {
         match event {
-            DeltaEvent::Opened(segment) => line(out, 1, format!("log: goes on in segment {}", segment.0)),
+            DeltaEvent::Opened(segment) => line(out, 1, format!("log: continues in segment {}", segment.0)),
             DeltaEvent::Sealed(segment, length) => {
                 line(out, 1, format!("log: segment {} is sealed at {length} bytes", segment.0));
             }
@@ -388,7 +393,7 @@ pub(super) fn put_delta(out: &mut String, state: &Checkpoint) {
                 line(out, 1, format!("log: cleared: volume {volume}, {count} blocks from {first}"));
             }
             DeltaEvent::Control(control) => line(out, 1, format!("log: {control:?}")),
-            DeltaEvent::Unknown => line(out, 1, "log: a change that this version does not know"),
+            DeltaEvent::Unknown => line(out, 1, "log: unknown control operation"),
         }
     }
 }

@@ -56,8 +56,8 @@ impl Entry {
     /// If the segment or `granules` is 0, or the position is out of range.
     #[must_use]
     pub fn new(address: Address, granules: u8, crc: u32, birth: u32) -> Self {
-        assert!(address.segment.0 != 0 && granules != 0, "an entry names something");
-        assert!(address.position < CHUNK_GRANULES_MAX, "positions are below a chunk's size");
+        assert!(address.segment.0 != 0 && granules != 0, "an entry must refer to data");
+        assert!(address.position < CHUNK_GRANULES_MAX, "the position is outside the chunk");
         let location = address.position | u32::from(granules) << POSITION_BITS;
         Self { segment: address.segment.0, location, crc, birth }
     }
@@ -148,7 +148,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(segment in 1u32.., position in 0..CHUNK_GRANULES_MAX, granules in 1u8..=128, crc: u32, birth: u32) {
+        fn encoding_round_trips(segment in 1u32.., position in 0..CHUNK_GRANULES_MAX, granules in 1u8..=128, crc: u32, birth: u32) {
             let entry = Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, birth);
             prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
             prop_assert_eq!(entry.address(), Address { segment: SegmentId(segment), position });
@@ -160,7 +160,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_an_entry_or_none(bytes: [u8; ENTRY_BYTES]) {
+        fn decoded_entries_encode_to_the_same_bytes(bytes: [u8; ENTRY_BYTES]) {
             if let Some(entry) = Entry::decode(&bytes) {
                 prop_assert_eq!(entry.encode(), bytes);
             }

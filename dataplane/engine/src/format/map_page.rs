@@ -121,25 +121,25 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_encoded_is_decoded(entries in prop_oneof![entries(4), entries(512)]) {
+        fn encoding_round_trips(entries in prop_oneof![entries(4), entries(512)]) {
             let mut out = vec![7; 3];
             let len = encode(entries.iter().copied(), &mut out);
             prop_assert_eq!(out.len(), 3 + len);
             prop_assert!(len.is_multiple_of(GRANULE_BYTES) && len <= page_bytes_max(entries.len()));
             let decoded = decode(&out[3..], entries.len());
             prop_assert_eq!(decoded.as_deref(), Some(&entries[..]));
-            let any = decode_any(&out[3..]).expect("it is a page");
+            let any = decode_any(&out[3..]).expect("the page is valid");
             prop_assert!(any.starts_with(&entries) && any[entries.len()..].iter().all(|entry| entry.is_empty()));
         }
 
         #[test]
-        fn any_bytes_are_a_page_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = (decode(&bytes, 4), decode_any(&bytes));
         }
     }
 
     #[test]
-    fn a_page_of_few_entries_is_small() {
+    fn sparse_pages_are_small() {
         let mut entries = vec![Entry::EMPTY; 512];
         entries[17] = Entry::new(Address { segment: SegmentId(1), position: 5 }, 64, 9, 1);
         let mut out = Vec::new();

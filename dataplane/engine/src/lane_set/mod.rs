@@ -337,7 +337,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
         let left: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
         if left.iter().any(|stat| stat.id.kind == SegmentKind::Checkpoint) {
-            return Err(LaneError::Unavailable("the group has data on devices and is not open".into()));
+            return Err(LaneError::Unavailable("the lane has data on the devices but is not open".into()));
         }
         if !left.is_empty() {
             // These segments were being created while the lane was deleted. Without a checkpoint they are

@@ -233,7 +233,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             None if unwritten.may_have_leftovers.get()
                 && self.coordinator().inventory() == Inventory::Partial =>
             {
-                return Err(LaneError::Unavailable("a missing device may hold a part of the group".into()));
+                return Err(LaneError::Unavailable("a missing device may hold part of the lane".into()));
             }
             None => self.create_in_reserved_space(key, replicas).await.inspect_err(|error| {
                 if !matches!(error, LaneError::Full | LaneError::Store(StoreError::NoDevice)) {

@@ -64,7 +64,7 @@ impl Assembler {
     /// alignment. Moves the data payloads out of `ops`.
     pub fn assemble(&mut self, header: &[u8], ops: &mut [Queued]) -> RecordBuffers {
         self.plan(header.len(), ops);
-        self.run_left = self.runs.pop().expect("there is a run for the header");
+        self.run_left = self.runs.pop().expect("the header has a run");
         self.copy(header);
         self.pad(self.align);
         for (at, queued) in ops.iter_mut().enumerate() {
@@ -124,7 +124,7 @@ impl Assembler {
             return;
         }
         self.flush();
-        self.run_left = self.runs.pop().expect("a run follows each piece that is handed on");
+        self.run_left = self.runs.pop().expect("a run follows each zero-copy buffer");
         self.buffers.push(payload.slice(0, zero_copy_bytes));
         self.copy(&payload[zero_copy_bytes..]);
     }
@@ -136,7 +136,7 @@ impl Assembler {
                 self.run_left -= length;
                 self.buffer = Some(self.take(length.next_multiple_of(self.align)));
             }
-            let buffer = self.buffer.as_mut().expect("it was just made");
+            let buffer = self.buffer.as_mut().expect("the buffer was allocated above");
             let part = bytes.len().min(buffer.len() - self.filled);
             // law: allows copy_from_slice, because headers are copied here too; `push` counts payloads
             buffer[self.filled..self.filled + part].copy_from_slice(&bytes[..part]);
@@ -157,7 +157,7 @@ impl Assembler {
 
     fn flush(&mut self) {
         if let Some(mut buffer) = self.buffer.take() {
-            assert!(self.filled.is_multiple_of(self.align), "a piece ends at the alignment");
+            assert!(self.filled.is_multiple_of(self.align), "buffers are aligned");
             buffer.truncate(self.filled);
             self.buffers.push(buffer.freeze());
         }

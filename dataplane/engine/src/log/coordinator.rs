@@ -148,7 +148,7 @@ impl LocalCoordinator {
     fn admit(&self, lane: LaneId, epoch: Epoch) -> Result<(), CommitError> {
         self.advance_epoch(lane, epoch);
         let current = self.epochs.borrow()[&lane];
-        if epoch < current { Err(CommitError(format!("epoch {} has taken over", current.0))) } else { Ok(()) }
+        if epoch < current { Err(CommitError(format!("superseded by epoch {}", current.0))) } else { Ok(()) }
     }
 
     /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_lies_below_its_buckets_upper_end() {
+    fn samples_are_below_their_bucket_upper_bound() {
         for micros in [0, 1, 4, 5, 7, 8, 9, 100, 1000, 12_345, 10_000_000] {
             let time = Duration::from_micros(micros);
             assert!(time < upper(bucket(time)), "{micros}");
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_follows_the_slow_ones_and_not_the_slowest() {
+    fn timeout_tracks_p999_and_ignores_outliers() {
         let mut latency = Latency::default();
         let floor = Duration::from_micros(100);
         assert_eq!(latency.timeout(10, floor), floor);

@@ -184,22 +184,22 @@ impl Position {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
     /// The pool is full. The operation can be retried when there is free space.
-    #[error("no space is left for new data; nothing stored was lost. Delete or unmap data, or add a device")]
+    #[error("no space is left for new data; no stored data was lost. Delete or unmap data, or add a device")]
     Full,
     /// The operation's lengths are inconsistent, or it does not fit into a record or a segment.
-    #[error("the operation cannot be logged: its lengths do not agree or are too large")]
+    #[error("the operation cannot be logged: its lengths are inconsistent or too large")]
     Invalid,
     /// A newer writer has taken over the lane.
-    #[error("another writer has taken over the lane at epoch {fence}; nothing acknowledged was lost")]
+    #[error("another writer has taken over the lane at epoch {fence}; no acknowledged write was lost")]
     Fenced {
         /// The newer writer's epoch.
         fence: u64,
     },
     /// No writable replica is left.
-    #[error("the log cannot be written any more: {0}; what was acknowledged can still be read")]
+    #[error("the log no longer accepts writes: {0}; acknowledged data is still readable")]
     Failed(ReplicaError),
     /// The coordinator did not commit the exclusion of a replica.
-    #[error("the log cannot be written any more: {0}; what was acknowledged can still be read")]
+    #[error("the log no longer accepts writes: {0}; acknowledged data is still readable")]
     Commit(String),
 }
 

@@ -74,7 +74,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             };
             // Fail even if other stores are writable: the current segment would have no valid replica.
             if healthy.is_empty() {
-                let why = self.state.borrow_mut().last_error.clone().expect("a replica broke for a reason");
+                let why = self.state.borrow_mut().last_error.clone().expect("a broken replica has an error");
                 self.fail(why.into());
                 return None;
             }

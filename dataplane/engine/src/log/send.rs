@@ -175,7 +175,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 break;
             }
             size = with;
-            batch.push(state.queue.pop_front().expect("it was looked at"));
+            batch.push(state.queue.pop_front().expect("the queue is not empty"));
         }
         batch
     }
@@ -235,7 +235,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let mut state = self.state.borrow_mut();
         let state = &mut *state;
         let Spare::Ready(next) = std::mem::replace(&mut state.spare, Spare::Missing) else {
-            unreachable!("the step was chosen because there is a segment made ahead")
+            unreachable!("rolling requires a preallocated segment")
         };
         state.header.clear();
         let header = self.header(state, 0);

@@ -90,7 +90,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
         for replica_index in timed_out.iter() {
             let timeout = self.timeout(&state.latency[usize::from(replica_index)]);
-            let error = StoreError::Disk(DiskError::Medium(format!("no answer within {timeout:?}")));
+            let error = StoreError::Disk(DiskError::Medium(format!("append timed out after {timeout:?}")));
             state.mark_broken(ReplicaError { replica_index, error });
         }
     }

@@ -133,7 +133,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     ///
     /// # Panics
     /// If the window is 0 or above 1024.
-    #[expect(clippy::too_many_arguments, reason = "the parts of a log, each once")]
+    #[expect(clippy::too_many_arguments, reason = "shared by both constructors")]
     fn start(
         env: E,
         segments: Segments<C>,
@@ -144,7 +144,7 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         open: OpenSegment<C::Chunk>,
         position: Position,
     ) -> Self {
-        assert!((1..=1024).contains(&config.window), "a window of {} records", config.window);
+        assert!((1..=1024).contains(&config.window), "invalid window of {} records", config.window);
         let align = segments.align_bytes();
         let bytes = segments.segment_bytes().min(config.segment_bytes_max);
         let limit = bytes - bytes % align - align;

@@ -179,7 +179,7 @@ impl Node {
     pub fn leaf(&self) -> &RefCell<Leaf> {
         match &self.body {
             Body::Leaf(leaf) => leaf,
-            Body::Inner(_) => panic!("a leaf lies at level 0"),
+            Body::Inner(_) => panic!("not a leaf"),
         }
     }
 
@@ -191,7 +191,7 @@ impl Node {
     pub fn children(&self) -> &RefCell<Box<[Slot]>> {
         match &self.body {
             Body::Inner(children) => children,
-            Body::Leaf(_) => panic!("an inner node lies above level 0"),
+            Body::Leaf(_) => panic!("not an inner node"),
         }
     }
 
@@ -217,7 +217,7 @@ impl Node {
         if Rc::strong_count(this) != 1 {
             *this = Rc::new(Self::fork(this));
         }
-        let node = Rc::get_mut(this).expect("nobody else holds it, and there are no weak references");
+        let node = Rc::get_mut(this).expect("the node is unshared and has no weak references");
         node.saved.set(Entry::EMPTY);
         node.birth.set(birth);
         node.generation.set(generation);

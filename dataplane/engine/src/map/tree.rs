@@ -229,7 +229,10 @@ impl Tree {
         generation: u64,
         accounting: &mut impl MapAccounting,
     ) -> Result<u64, Missing> {
-        debug_assert!(self.shape.index(0, block) + entries.len() <= self.shape.fanout(), "a leaf at a time");
+        debug_assert!(
+            self.shape.index(0, block) + entries.len() <= self.shape.fanout(),
+            "the entries span several leaves"
+        );
         if entries.clone().all(Entry::is_empty) && self.is_empty_at(block) {
             return Ok(0);
         }
@@ -409,7 +412,7 @@ impl Tree {
 
 /// The bytes have a valid checksum but are not a valid map page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a page of the map")]
+#[error("not a valid map page")]
 pub struct NotAPage;
 
 fn empty_children(shape: Shape) -> Box<[Slot]> {
@@ -493,7 +496,7 @@ fn make_leaf_mut(slot: &mut Slot, birth: u32, generation: u64) -> &mut Node {
         Slot::Loaded(node) => return Node::make_mut(node, birth, generation),
     };
     *slot = Slot::Loaded(Rc::new(Node::changed(page, Body::Leaf(RefCell::new(Leaf::over(base))))));
-    let Slot::Loaded(node) = slot else { unreachable!("just made") };
+    let Slot::Loaded(node) = slot else { unreachable!("created above") };
     Node::make_mut(node, birth, generation)
 }
 

@@ -134,7 +134,7 @@ pub(super) fn into_status(response: Response) -> Result<(), StoreError> {
     match response {
         Response::Done(result) => result,
         Response::Changed(changed) => changed.result,
-        other => unreachable!("an answer of another kind: {other:?}"),
+        other => unreachable!("unexpected response: {other:?}"),
     }
 }
 
@@ -183,7 +183,7 @@ impl RemotePool {
                     }
                 }
             }
-            Message::Request(..) => unreachable!("the pool asks nothing"),
+            Message::Request(..) => unreachable!("the pool sends no requests"),
         }
     }
 
@@ -196,7 +196,7 @@ impl RemotePool {
         let Response::Registered { replicas, chunks } =
             self.0.request(Request::Register { lane, replicas }).await
         else {
-            unreachable!("an answer of another kind")
+            unreachable!("unexpected response")
         };
         cache.replace_all(chunks);
         let store = |replica_index| RemoteStore::new(&self.0, &cache, lane, replica_index, replicas);

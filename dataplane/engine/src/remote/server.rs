@@ -99,7 +99,9 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     /// Handles a message from reactor `from`.
     pub fn handle_message(&self, from: ReactorId, message: StoreMessage) {
-        let Message::Request(call, request) = message.0 else { unreachable!("nobody was asked anything") };
+        let Message::Request(call, request) = message.0 else {
+            unreachable!("the pool receives only requests")
+        };
         let request = match request {
             Request::RequestGc { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
             Request::NextGcRequest { lane, gc_response } => {
@@ -172,7 +174,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         loop {
             while !in_flight.is_full() {
                 let Some(queued) = self.queue.borrow_mut().pop_front() else { break };
-                let id = in_flight.insert(start(queued)).unwrap_or_else(|_| unreachable!("there is room"));
+                let id = in_flight.insert(start(queued)).unwrap_or_else(|_| unreachable!("a slot is free"));
                 if let Poll::Ready(done) = in_flight.poll_one(id, cx) {
                     self.respond(done);
                 }
@@ -224,7 +226,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 Response::Reserved(self.pool.reserve_space(lane, reservation, force).await)
             }
             Request::RequestGc { .. } | Request::NextGcRequest { .. } => {
-                unreachable!("it does not wait in the line")
+                unreachable!("GC requests bypass the queue")
             }
             Request::Register { lane, replicas } => self.register_lane(from, lane, replicas),
             Request::Refresh => {
@@ -260,7 +262,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 }
                 (id, deleted)
             }
-            other => unreachable!("no change of a chunk: {other:?}"),
+            other => unreachable!("not a create, seal or delete: {other:?}"),
         };
         Response::Changed(Box::new(Changed { result, id, now: self.chunk_state(id) }))
     }

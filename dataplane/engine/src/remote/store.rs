@@ -162,7 +162,7 @@ impl Chunk for RemoteChunk {
         async move {
             match call.await {
                 Response::Read(result) => result,
-                other => unreachable!("an answer of another kind: {other:?}"),
+                other => unreachable!("unexpected response: {other:?}"),
             }
         }
     }
@@ -180,7 +180,7 @@ impl Chunk for RemoteChunk {
         async move {
             match call.await {
                 Response::Slot(place) => place,
-                other => unreachable!("an answer of another kind: {other:?}"),
+                other => unreachable!("unexpected response: {other:?}"),
             }
         }
     }

@@ -345,7 +345,7 @@ impl<C: Chunks> Segments<C> {
                 }
             }
         }
-        Err(last.expect("every try found the number taken"))
+        Err(last.expect("every attempt found an existing segment"))
     }
 
     async fn create_as(
@@ -643,5 +643,5 @@ impl<C: Chunks> Segments<C> {
 
 /// Returns the error for a store that has timed out.
 pub(crate) fn timeout_error() -> StoreError {
-    StoreError::Disk(DiskError::Medium("no answer in time".into()))
+    StoreError::Disk(DiskError::Medium("the device timed out".into()))
 }

@@ -198,7 +198,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
             self.env.sleep_until(self.env.now().plus(RETRY_INTERVAL)).await;
         }
-        let why = "the storage below it has no space for its metadata; free some, then add the device again";
+        let why = "the backing storage has no space for metadata; free space, then add the device again";
         self.device.latch(why);
         Err(DiskError::Medium(why.into()).into())
     }

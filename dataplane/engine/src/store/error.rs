@@ -9,7 +9,7 @@ use crate::format::store::VERSION;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FormatError {
     /// The device already holds a store.
-    #[error("the device is formatted already, as {device} of cluster {cluster}; nothing was changed")]
+    #[error("the device is already formatted, as {device} of cluster {cluster}; nothing was changed")]
     AlreadyFormatted {
         /// The device's UUID.
         device: Uuid,
@@ -21,7 +21,7 @@ pub enum FormatError {
     Occupied(OpenError),
     /// The device is too small for a single slot.
     #[error(
-        "the device has {size_bytes} bytes, too few for one slot of {slot_bytes} bytes and what comes before it; \
+        "the device has {size_bytes} bytes, too few for its metadata and one slot of {slot_bytes} bytes; \
          nothing was changed"
     )]
     TooSmall {
@@ -32,8 +32,9 @@ pub enum FormatError {
     },
     /// The requested slot size or alignment is invalid.
     #[error(
-        "a slot of {slot_bytes} bytes with pieces of {align_bytes} cannot be: slots are a power of two from 16 KiB to \
-         16 MiB, pieces a power of two from 512 to 4096 and no smaller than the device's block; nothing was changed"
+        "invalid slot size ({slot_bytes} bytes) or alignment ({align_bytes} bytes): the slot size must be a \
+         power of two from 16 KiB to 16 MiB, and the alignment a power of two from 512 to 4096 that is at \
+         least the device's block size; nothing was changed"
     )]
     Sizes {
         /// The slot size.
@@ -42,16 +43,13 @@ pub enum FormatError {
         align_bytes: u32,
     },
     /// The device returned an I/O error.
-    #[error("{0}. The device is not formatted, and what it held may be gone; format it again, or replace it")]
+    #[error("{0}. The device is not formatted and may have lost its previous contents; retry, or replace it")]
     Disk(#[from] DiskError),
     /// The device is unresponsive.
-    #[error(
-        "the device does not answer: it has taken a command and neither done nor refused it. It is not in use; the kernel's log may say what \
-         is wrong with it"
-    )]
+    #[error("the device is unresponsive: a command timed out. It is not in use; check the kernel log")]
     Unresponsive,
     /// The store could not be opened after formatting.
-    #[error("the device was formatted and does not give back what was written: {0}. Replace it")]
+    #[error("the device was formatted but cannot be read back: {0}. Replace it")]
     Reopen(OpenError),
 }
 
@@ -59,15 +57,18 @@ pub enum FormatError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
     /// The device is blank.
-    #[error("the device is not formatted: it is blank where a store begins. Check that it is the right disk")]
+    #[error(
+        "the device is not formatted: both superblock locations are blank. Check that it is the right disk"
+    )]
     NotFormatted,
     /// The device holds data that Ashlar did not write.
     #[error(
-        "the device is not formatted and not blank: it holds something that Ashlar did not write. Check that it is the right disk"
+        "the device is not formatted and not blank: it holds data that Ashlar did not write. Check \
+         that it is the right disk"
     )]
     Foreign,
     /// The device belongs to another cluster.
-    #[error("the device {device} belongs to cluster {found}, not to {wanted}. It was left as it is")]
+    #[error("the device {device} belongs to cluster {found}, not to {wanted}. Nothing was changed")]
     OtherCluster {
         /// The device's UUID.
         device: Uuid,
@@ -88,8 +89,8 @@ pub enum OpenError {
     },
     /// The device has a newer format version.
     #[error(
-        "the device has format version {found}, and this program knows versions up to {known}. Its data are as they \
-         were; open it with the version of Ashlar that wrote it, or a newer one", known = VERSION as u16
+        "the device has format version {found}, but this release supports versions up to {known}. Nothing \
+         was changed; open it with the Ashlar release that wrote it, or a newer one", known = VERSION as u16
     )]
     Newer {
         /// The device's format version.
@@ -97,8 +98,8 @@ pub enum OpenError {
     },
     /// The device uses unknown incompatible features.
     #[error(
-        "the device uses features {bits:#x} that this program does not know. Its data are as they were; open it with \
-         the version of Ashlar that wrote it, or a newer one"
+        "the device uses unsupported features {bits:#x}. Nothing was changed; open it with the Ashlar release \
+         that wrote it, or a newer one"
     )]
     UnknownFeatures {
         /// The unknown feature flags.
@@ -106,8 +107,8 @@ pub enum OpenError {
     },
     /// The device is smaller than when it was formatted or last grown.
     #[error(
-        "the device has {size_bytes} bytes and had {formatted_bytes} when it was last used: it has shrunk, and its end is missing. \
-         Nothing was changed; give it its size back"
+        "the device has shrunk from {formatted_bytes} to {size_bytes} bytes since it was last used. Nothing \
+         was changed; restore its previous size"
     )]
     Truncated {
         /// The current size.
@@ -117,8 +118,8 @@ pub enum OpenError {
     },
     /// The device's block size exceeds the alignment it was formatted with.
     #[error(
-        "the device transfers blocks of {block_bytes} bytes and was formatted for pieces of {align_bytes}. Nothing \
-         was changed; attach it as it was attached when it was formatted"
+        "the device has a block size of {block_bytes} bytes but was formatted with an alignment of \
+         {align_bytes}. Nothing was changed; attach it with its original block size"
     )]
     Block {
         /// The current block size.
@@ -127,15 +128,12 @@ pub enum OpenError {
         align_bytes: u32,
     },
     /// The device is unresponsive.
-    #[error(
-        "the device does not answer: it has taken a command and neither done nor refused it. Nothing was changed; the kernel's log may say \
-         what is wrong with it"
-    )]
+    #[error("the device is unresponsive: a command timed out. Nothing was changed; check the kernel log")]
     Unresponsive,
     /// Both superblocks are corrupt.
     #[error(
-        "both superblocks of the device are damaged ({first}; {second}). It was left as it is. Check its \
-         connection and the kernel's log, and copy the disk before anything else: the data on it may be intact"
+        "both superblocks of the device are corrupt ({first}; {second}). Nothing was changed. Image the \
+         disk first, because its data may be intact, then check its connection and the kernel log"
     )]
     Corrupt {
         /// The defect of the first superblock.

@@ -82,7 +82,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             with_progress_timeout(self.env.clone(), FLUSH_TIMEOUT, completions, writer.extend(&old, &new))
                 .await;
         // A timeout latches the store: a header write that completed late could free a slot that is in use.
-        let timeout = || Err(DiskError::Medium("the device did not answer while it was grown".into()));
+        let timeout = || Err(DiskError::Medium("the device timed out while it was being grown".into()));
         extended.unwrap_or_else(timeout).inspect_err(|error| self.device.fail(error))?;
         self.superblock.set(new);
         self.table.borrow_mut().free.extend((old.geometry.slots..geometry.slots).map(Reverse));

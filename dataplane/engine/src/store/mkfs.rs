@@ -165,7 +165,7 @@ impl<'a, D: Disk> Writer<'a, D> {
         if index < pages {
             let entries = vec![None; FENCE_PAGE_ENTRIES];
             let page = FencePage { device, page: index as u32, sequence: 1, entries };
-            let fill = |bytes: &mut [u8]| page.encode(bytes.try_into().expect("a page is a page"));
+            let fill = |bytes: &mut [u8]| page.encode(bytes.try_into().expect("the buffer is one page long"));
             return self.pair(it.geometry.fence_page_start(page.page), PAGE, fill).await;
         }
         let slot = (index - pages) as u32;

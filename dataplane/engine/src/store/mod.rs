@@ -152,7 +152,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         let mut outcome = self.device.check();
         if let (Ok(()), Some(draft)) = (&outcome, fences.draft(at, self.superblock.get().device)) {
             let mut bytes = self.device.page().await;
-            draft.page.encode((&mut bytes[..]).try_into().expect("a page is a page"));
+            draft.page.encode((&mut bytes[..]).try_into().expect("the buffer is one page long"));
             let start = self.superblock.get().geometry.fence_page_start(draft.page.page);
             outcome = self.write_pair(start, draft.first, bytes).await;
             if outcome.is_ok() {

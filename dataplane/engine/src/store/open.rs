@@ -179,7 +179,7 @@ enum SuperblockRead {
 impl SuperblockRead {
     fn text(&self) -> String {
         match self {
-            Self::Superblock(_) => "it is of another formatting".into(),
+            Self::Superblock(_) => "it differs from the other superblock".into(),
             Self::Invalid(error) => error.to_string(),
             Self::Unreadable(error) => error.clone(),
         }
@@ -284,7 +284,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         }
         if let Some(page) = report.fences_lost.first() {
             device.latch(format!(
-                "both copies of fence page {page} are unreadable: old writers might be let in"
+                "both copies of fence page {page} are unreadable: stale writers cannot be fenced"
             ));
         }
         let (table, sequence) = build(headers, &superblock, &fences, &mut report);
@@ -315,7 +315,7 @@ async fn read_fences<D: Disk>(reader: &Reader<'_, D>, it: &Superblock, report: &
     let fences = Fences::new(it.geometry.fence_pages);
     for number in 0..it.geometry.fence_pages {
         let decode = |bytes: &[u8]| {
-            let page = FencePage::decode(bytes.try_into().expect("a page is a page"))?;
+            let page = FencePage::decode(bytes.try_into().expect("the buffer is one page long"))?;
             check_identity(page.device == it.device && page.page == number).map(|()| page)
         };
         let copies = reader.pair(it.geometry.fence_page_start(number), decode).await;
@@ -366,7 +366,7 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
 
 /// Rejects a structure that is misplaced or left over from an earlier format.
 fn check_identity(matches: bool) -> Result<(), DecodeError> {
-    if matches { Ok(()) } else { Err(DecodeError::Field("place or device")) }
+    if matches { Ok(()) } else { Err(DecodeError::Field("location or device UUID")) }
 }
 
 /// Builds the slot table. Also returns the highest sequence number seen.
@@ -422,7 +422,7 @@ fn register_chunk(table: &mut Table, report: &mut OpenReport, sequences: &[u64],
         _ => table.chunks.insert(id, entry),
     };
     if let Some(loser) = loser {
-        mark_lost(table, report, loser.slot, format!("a second slot with the chunk {id:?}"));
+        mark_lost(table, report, loser.slot, format!("duplicate of chunk {id:?}"));
     }
 }
 
@@ -437,8 +437,8 @@ mod tests {
 
     /// Checks, for each combination of copies, which one is authoritative and which is written first.
     #[test]
-    fn the_newest_copy_holds_and_never_is_written_first() {
-        let bad = || Err(String::from("rot"));
+    fn newest_copy_wins_and_is_never_overwritten_first() {
+        let bad = || Err(String::from("corrupt"));
         let rows = [
             (Ok(1), Ok(1), Some(1), Side::A, false),
             (Ok(2), Ok(1), Some(2), Side::B, false),
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn what_two_superblocks_come_to() {
+    fn choose_handles_every_combination_of_superblocks() {
         let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1).unwrap();
         let it = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
         let bad = SuperblockRead::Invalid;

@@ -161,22 +161,22 @@ pub enum RecordError {
         need: usize,
     },
     /// The magic number does not match.
-    #[error("no record begins here")]
+    #[error("no record starts here")]
     Magic,
     /// The format version is unknown.
-    #[error("the record has version {0}, this program knows version 1")]
+    #[error("unsupported record version {0} (expected 1)")]
     Version(u16),
     /// The header length is out of range.
-    #[error("the header cannot have {0} bytes")]
+    #[error("invalid header length of {0} bytes")]
     HeaderBytes(u32),
     /// The header CRC does not match.
-    #[error("the header does not have its checksum")]
+    #[error("header checksum mismatch")]
     HeaderCrc,
     /// A reserved field is not 0.
     #[error("a reserved field at byte {0} is not 0")]
     Reserved(usize),
     /// The alignment is out of range.
-    #[error("an alignment of 2^{0} bytes is not possible")]
+    #[error("invalid alignment of 2^{0} bytes")]
     Align(u8),
     /// The extents overrun the header or do not fill it.
     #[error("the extents do not fill the header")]
@@ -185,7 +185,7 @@ pub enum RecordError {
     #[error("an extent has the unknown kind {0}")]
     Kind(u8),
     /// An extent is empty, too long, or beyond the largest block number.
-    #[error("an extent has the impossible range of {count} blocks from {first}")]
+    #[error("invalid extent range: {count} blocks from block {first}")]
     Range {
         /// The first block.
         first: u64,
@@ -193,16 +193,16 @@ pub enum RecordError {
         count: u32,
     },
     /// A block's stored size is 0 or too large.
-    #[error("a block cannot take {0} granules")]
+    #[error("invalid block size of {0} granules")]
     Granules(u8),
     /// A next extent is not the record's only extent, or names no segment.
-    #[error("a next extent does not stand alone or names no segment")]
+    #[error("a next extent must be the only extent and name a segment")]
     Next,
     /// The payload length does not match the extents.
-    #[error("the payload has {0} bytes, its extents have others")]
+    #[error("the payload length of {0} bytes does not match the extents")]
     PayloadBytes(u32),
     /// A payload CRC does not match.
-    #[error("the payload is damaged at byte {0}")]
+    #[error("payload checksum mismatch at byte {0}")]
     Payload(usize),
     /// The padding is not zero.
     #[error("the padding before byte {0} is not zero")]
@@ -227,7 +227,7 @@ pub fn encode_header<'a>(
     }
     let bytes = &mut out[start..];
     let length = bytes.len();
-    assert!(length <= HEADER_BYTES_MAX, "a header of {length} bytes");
+    assert!(length <= HEADER_BYTES_MAX, "header too long: {length} bytes");
     bytes[..8].copy_from_slice(&MAGIC);
     bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
     bytes[10] = header.align_shift;

@@ -103,7 +103,7 @@ fn sample() -> Vec<u8> {
 }
 
 #[test]
-fn every_flip_of_a_bit_and_every_cut_is_noticed() {
+fn every_bit_flip_and_truncation_is_detected() {
     let good = sample();
     assert_eq!(check(&good), Ok(()));
     for at in 0..good.len() {
@@ -112,12 +112,12 @@ fn every_flip_of_a_bit_and_every_cut_is_noticed() {
             bad[at] ^= 1 << bit;
             assert!(check(&bad).is_err(), "bit {bit} of byte {at}");
         }
-        assert!(check(&good[..at]).is_err(), "cut at {at}");
+        assert!(check(&good[..at]).is_err(), "truncated at {at}");
     }
 }
 
 #[test]
-fn sound_checksums_do_not_excuse_impossible_fields() {
+fn invalid_fields_are_rejected_despite_a_valid_checksum() {
     let good = sample();
     let with = |at: usize, byte: u8| {
         let mut bad = good.clone();
@@ -146,7 +146,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..Default::default() })]
 
     #[test]
-    fn what_is_written_is_read(header in header(), parts in proptest::collection::vec(part(), 0..12)) {
+    fn encoding_round_trips(header in header(), parts in proptest::collection::vec(part(), 0..12)) {
         let bytes = build(header, &parts);
         let record = decode_header(&bytes).unwrap();
         prop_assert_eq!(Header { payload_bytes: 0, ..record.header }, header);
@@ -180,7 +180,7 @@ proptest! {
     }
 
     #[test]
-    fn hostile_bytes_give_an_answer(mut bytes in proptest::collection::vec(any::<u8>(), 0..1024), kind in 0u8..4) {
+    fn decoding_arbitrary_bytes_does_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..1024), kind in 0u8..4) {
         // Random bytes. The higher `kind` is, the more header fields are valid.
         if kind > 0 && bytes.len() >= FIXED_BYTES {
             bytes[..8].copy_from_slice(&MAGIC);

@@ -46,7 +46,7 @@ impl FencePage {
     /// # Panics
     /// If the page does not have exactly [`FENCE_PAGE_ENTRIES`] entries, or if an entry has epoch 0.
     pub fn encode(&self, bytes: &mut [u8; PAGE]) {
-        assert_eq!(self.entries.len(), FENCE_PAGE_ENTRIES, "a page is complete");
+        assert_eq!(self.entries.len(), FENCE_PAGE_ENTRIES, "wrong number of fence entries");
         bytes.fill(0);
         put(bytes, 0, MAGIC);
         put(bytes, 12, self.page.to_le_bytes());
@@ -54,7 +54,7 @@ impl FencePage {
         put(bytes, 32, self.sequence.to_le_bytes());
         for (index, entry) in self.entries.iter().enumerate() {
             let Some(FenceEntry { key, epoch }) = entry else { continue };
-            assert!(epoch.0 > 0, "epoch 0 fences nobody off");
+            assert!(epoch.0 > 0, "epoch 0 marks an unused entry");
             put(bytes, ENTRIES_AT + index * ENTRY_BYTES, key.0.to_le_bytes());
             put(bytes, ENTRIES_AT + index * ENTRY_BYTES + 8, epoch.0.to_le_bytes());
         }
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_seen() {
+    fn every_corrupt_byte_is_detected() {
         let mut entries = vec![None; FENCE_PAGE_ENTRIES];
         entries[3] = Some(FenceEntry { key: LaneKey(5), epoch: Epoch(6) });
         let bytes = encode(&FencePage { device: Uuid::from_u128(1), page: 2, sequence: 3, entries });
@@ -122,12 +122,12 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn what_is_written_is_read(page in pages()) {
+        fn encoding_round_trips(page in pages()) {
             prop_assert_eq!(FencePage::decode(&encode(&page)), Ok(page));
         }
 
         #[test]
-        fn one_page_has_one_form(page in pages(), at in 12..PAGE, value: u8) {
+        fn encoding_is_canonical(page in pages(), at in 12..PAGE, value: u8) {
             let mut bytes = encode(&page);
             bytes[at] = value;
             seal(&mut bytes);

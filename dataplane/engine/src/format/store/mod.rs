@@ -56,21 +56,21 @@ pub const COMPATIBLE_KNOWN: u64 = 0;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// All bytes are zero.
-    #[error("it is blank")]
+    #[error("all bytes are zero")]
     Blank,
     /// The magic number does not match.
-    #[error("it is not ours")]
+    #[error("wrong magic number")]
     Magic,
     /// The magic number matches, but the checksum does not.
-    #[error("its checksum does not match")]
+    #[error("checksum mismatch")]
     Checksum,
     /// The structure has a newer format version.
-    #[error("it has version {0}")]
+    #[error("unsupported version {0}")]
     Newer(u16),
     /// The structure uses unknown incompatible features.
-    #[error("it has unknown features {0:#x}")]
+    #[error("unsupported features {0:#x}")]
     Features(u64),
     /// The named field has an invalid value.
-    #[error("its {0} cannot be")]
+    #[error("invalid {0}")]
     Field(&'static str),
 }

@@ -174,12 +174,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(header in headers()) {
+        fn encoding_round_trips(header in headers()) {
             prop_assert_eq!(SlotHeader::decode(&header.encode()), Ok(header));
         }
 
         #[test]
-        fn every_changed_byte_is_seen(header in headers(), flip in 1_u8..) {
+        fn every_corrupt_byte_is_detected(header in headers(), flip in 1_u8..) {
             let bytes = header.encode();
             for at in 0..HEADER_BYTES {
                 let mut changed = bytes;
@@ -189,7 +189,7 @@ mod tests {
         }
 
         #[test]
-        fn one_header_has_one_form(header in headers(), at in 12_usize..80, value: u8) {
+        fn encoding_is_canonical(header in headers(), at in 12_usize..80, value: u8) {
             let mut bytes = header.encode();
             bytes[at] = value;
             seal(&mut bytes);

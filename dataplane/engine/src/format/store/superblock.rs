@@ -109,11 +109,11 @@ impl Geometry {
         let align = self.align_bytes;
         valid(align.is_power_of_two() && (512..=PAGE_BYTES).contains(&align), "alignment")?;
         valid(self.size_bytes.is_multiple_of(page), "size")?;
-        valid(self.fence_start >= page && self.fence_start.is_multiple_of(page), "place of the fences")?;
+        valid(self.fence_start >= page && self.fence_start.is_multiple_of(page), "fence offset")?;
         let fence_end = self.fence_start.checked_add(u64::from(self.fence_pages) * 2 * page);
         let after_fences = fence_end.is_some_and(|end| end <= self.slots_start);
         valid(self.fence_pages > 0 && after_fences, "number of fence pages")?;
-        valid(self.slots_start.is_multiple_of(page), "place of the slots")?;
+        valid(self.slots_start.is_multiple_of(page), "slot offset")?;
         let slots_end = self.slots_start.checked_add(u64::from(self.slots) * u64::from(slot));
         let fits = slots_end.and_then(|end| end.checked_add(page)).is_some_and(|end| end <= self.size_bytes);
         valid(self.slots > 0 && fits, "number of slots")
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_seen() {
+    fn every_corrupt_byte_is_detected() {
         let bytes = example().encode();
         for at in 0..SUPERBLOCK_BYTES {
             for flip in [1, 0x80, 0xFF] {
@@ -227,20 +227,20 @@ mod tests {
     }
 
     #[test]
-    fn what_is_newer_or_unknown_is_named() {
+    fn each_defect_has_its_own_error() {
         assert_eq!(with(|b| b[12] = 2), Err(DecodeError::Newer(2)));
         assert_eq!(with(|b| b[16] = 4), Err(DecodeError::Features(4)));
         assert_eq!(with(|b| b[200] = 1), Err(DecodeError::Field("reserved range")));
         assert_eq!(with(|b| b[14] = 1), Err(DecodeError::Field("reserved range")));
         assert_eq!(with(|b| b[75] = 1), Err(DecodeError::Field("slot size")));
         assert_eq!(with(|b| put(b, 76, [255; 4])), Err(DecodeError::Field("number of slots")));
-        assert_eq!(with(|b| put(b, 96, [255; 8])), Err(DecodeError::Field("place of the slots")));
+        assert_eq!(with(|b| put(b, 96, [255; 8])), Err(DecodeError::Field("slot offset")));
         assert_eq!(Superblock::decode(&[0; SUPERBLOCK_BYTES]), Err(DecodeError::Blank));
         assert_eq!(Superblock::decode(&[1; SUPERBLOCK_BYTES]), Err(DecodeError::Magic));
     }
 
     #[test]
-    fn a_compatible_feature_may_use_what_is_reserved() {
+    fn compatible_features_may_use_reserved_fields() {
         let newer = with(|b| {
             b[24] = 1;
             b[200] = 1;
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn too_small_devices_have_no_plan() {
+    fn plan_rejects_invalid_sizes() {
         let least = 64 << 10;
         assert!(Geometry::plan(2 * least, 64 << 10, 512, 1).is_none());
         assert_eq!(Geometry::plan(2 * least + 4096, 64 << 10, 512, 1).map(|g| g.slots), Some(1));
@@ -262,7 +262,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(
+        fn encoding_round_trips(
             (device, cluster) in any::<(u128, u128)>(),
             size in 1_u64 << 20..1 << 50,
             slot_shift in 14_u32..=24,
@@ -279,7 +279,7 @@ mod tests {
         }
 
         #[test]
-        fn noise_with_a_fitting_checksum_does_no_harm(mut bytes in proptest::collection::vec(any::<u8>(), 512)) {
+        fn random_fields_with_a_valid_checksum_are_rejected_or_round_trip(mut bytes in proptest::collection::vec(any::<u8>(), 512)) {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[12..32].fill(0);
             bytes[12] = 1;

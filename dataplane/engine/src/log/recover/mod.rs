@@ -91,7 +91,7 @@ pub enum RecoverError {
     },
     /// No reachable store has a valid replica of the segment.
     #[error(
-        "segment {segment:?} is on no store in reach; nothing was changed. Bring back a store that has it"
+        "no available device has segment {segment:?}; nothing was changed. Reconnect the missing devices"
     )]
     Missing {
         /// The segment.
@@ -99,7 +99,7 @@ pub enum RecoverError {
     },
     /// On every replica, the valid records stop before the end of the segment.
     #[error(
-        "segment {segment:?} is damaged at byte {at} of {length} on every replica in reach; nothing was changed"
+        "segment {segment:?} is corrupt at byte {at} of {length} on every available replica; nothing was changed"
     )]
     Corrupt {
         /// The segment.
@@ -122,13 +122,13 @@ pub enum RecoverError {
         segment: SegmentId,
     },
     /// There is no space for the new segment.
-    #[error("no space is left for a segment of the log; nothing was lost. Add a device")]
+    #[error("no space is left for a log segment; no data was lost. Add a device")]
     Full,
     /// A store failed during recovery.
-    #[error("the log was not recovered, nothing of it was lost: {0}")]
+    #[error("log recovery failed without losing data: {0}")]
     Store(ReplicaError),
     /// The coordinator refused a commit.
-    #[error("the log was not recovered, nothing of it was lost: {0}")]
+    #[error("log recovery failed without losing data: {0}")]
     Commit(String),
 }
 

@@ -162,7 +162,7 @@ impl<K: Chunk> Scan<K> {
     pub async fn run(&mut self, chain: &mut Chain, mut each: impl FnMut(&Record<'_>, &[u8])) {
         loop {
             let Some(bytes) = self.next(chain).await else { return };
-            let record = decode_header(bytes).expect("it was just decoded");
+            let record = decode_header(bytes).expect("the record was decoded before");
             each(&record, bytes);
             chain.advance(&record);
             if record.next().is_some() {

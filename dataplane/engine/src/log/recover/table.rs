@@ -115,7 +115,7 @@ pub const ROWS: [Row; 9] = [
         seal: ANY_SEAL,
         content: ANY_CONTENT,
         action: Action::Rebuild,
-        rationale: "a store was replaced, or an earlier recovery stopped while it made the replica again",
+        rationale: "a store was replaced, or an earlier recovery was interrupted while rebuilding the replica",
     },
     Row {
         excluded: Some(false),
@@ -124,7 +124,7 @@ pub const ROWS: [Row; 9] = [
         seal: ANY_SEAL,
         content: ANY_CONTENT,
         action: Action::Yield,
-        rationale: "only a newer owner makes chunks of a newer epoch",
+        rationale: "only a newer owner creates chunks with a newer epoch",
     },
     Row {
         excluded: Some(false),
@@ -133,7 +133,7 @@ pub const ROWS: [Row; 9] = [
         seal: ANY_SEAL,
         content: ANY_CONTENT,
         action: Action::Rebuild,
-        rationale: "it is a leftover of another segment of this number that was never used",
+        rationale: "it is left over from an unused segment with the same number",
     },
     Row {
         excluded: Some(false),
@@ -142,7 +142,7 @@ pub const ROWS: [Row; 9] = [
         seal: &[Differing],
         content: ANY_CONTENT,
         action: Action::Conflict,
-        rationale: "whoever seals at another length excludes this replica first; one of the two lost its memory",
+        rationale: "a writer excludes a replica before sealing at another length, so state was lost",
     },
     Row {
         excluded: Some(false),
@@ -151,7 +151,7 @@ pub const ROWS: [Row; 9] = [
         seal: &[Agreeing],
         content: &[Equal, Longer],
         action: Action::Keep,
-        rationale: "it is complete; what follows the seal is not part of it",
+        rationale: "it is complete; bytes after the sealed length are ignored",
     },
     Row {
         excluded: Some(false),
@@ -160,7 +160,7 @@ pub const ROWS: [Row; 9] = [
         seal: &[Agreeing],
         content: &[Shorter, Mismatch],
         action: Action::Rebuild,
-        rationale: "it was complete when it was sealed and has been damaged since",
+        rationale: "it was complete when it was sealed and has since been corrupted",
     },
     Row {
         excluded: Some(false),
@@ -178,7 +178,7 @@ pub const ROWS: [Row; 9] = [
         seal: &[Open],
         content: &[Shorter, Mismatch],
         action: Action::Rebuild,
-        rationale: "the crash kept its last records from it, or it has been damaged",
+        rationale: "its last records were lost in the crash, or it is corrupt",
     },
 ];
 
@@ -197,7 +197,7 @@ impl Row {
 /// Returns the action for a replica in `state`.
 #[must_use]
 pub fn action(state: &ReplicaState) -> Action {
-    ROWS.iter().find(|row| row.matches(state)).expect("every replica fits a row").action
+    ROWS.iter().find(|row| row.matches(state)).expect("every replica state matches a row").action
 }
 
 #[cfg(test)]
@@ -221,20 +221,24 @@ mod tests {
     }
 
     #[test]
-    fn every_replica_fits_exactly_one_row_and_every_row_is_used() {
+    fn every_state_matches_exactly_one_row_and_every_row_is_used() {
         assert_eq!(all().len(), 2 * 2 * 3 * 3 * 4);
         for state in all() {
             let rows: Vec<_> =
                 ROWS.iter().filter(|row| row.matches(&state)).map(|row| row.rationale).collect();
-            assert_eq!(rows.len(), 1, "{state:?} fits {rows:?}");
+            assert_eq!(rows.len(), 1, "{state:?} matches {rows:?}");
         }
         for row in &ROWS {
-            assert!(all().iter().any(|state| row.matches(state)), "no replica fits: {}", row.rationale);
+            assert!(
+                all().iter().any(|state| row.matches(state)),
+                "no replica state matches: {}",
+                row.rationale
+            );
         }
     }
 
     #[test]
-    fn nothing_incomplete_is_sealed_and_nothing_complete_is_thrown_away() {
+    fn only_complete_replicas_are_sealed_and_none_is_discarded() {
         for state in all() {
             let complete = matches!(state.content, Equal | Longer);
             match action(&state) {

@@ -61,7 +61,7 @@ impl<C: Chunks> Recovery<'_, C> {
             walked.push(visited);
             let Some((segment, replica_set)) = next else { return Ok((walked, end)) };
             if walked.iter().any(|visited| visited.segment == segment) {
-                let corrupt = walked.last().expect("one was just put in");
+                let corrupt = walked.last().expect("a segment was pushed above");
                 let (segment, length) = (corrupt.segment, corrupt.end);
                 return Err(RecoverError::Corrupt { segment, at: length, length });
             }

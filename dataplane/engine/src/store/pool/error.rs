@@ -8,7 +8,7 @@ use crate::chunks::StoreError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PoolError {
     /// The device is already in the pool.
-    #[error("the device {device} is in the pool already")]
+    #[error("the device {device} is already in the pool")]
     Present {
         /// The device's UUID.
         device: Uuid,
@@ -21,8 +21,8 @@ pub enum PoolError {
     },
     /// The device's chunk size differs from the pool's.
     #[error(
-        "the device {device} was formatted for chunks of {chunk_bytes} bytes, those of the pool have {pool}; format it \
-         for the same, if what it holds may be lost"
+        "the device {device} has a chunk size of {chunk_bytes} bytes, but the pool uses {pool}; reformat it \
+         with that size, which erases its data"
     )]
     ChunkSize {
         /// The device's UUID.
@@ -34,8 +34,8 @@ pub enum PoolError {
     },
     /// The device's alignment is larger than the pool's.
     #[error(
-        "the device {device} writes pieces of {align_bytes} bytes, the pool pieces of {pool}. Begin the pool with \
-         the device of the largest, or format the others for pieces of {align_bytes}, too"
+        "the device {device} needs an alignment of {align_bytes} bytes, but the pool uses {pool}. Create the \
+         pool with this device first, or format the others with an alignment of {align_bytes}"
     )]
     Alignment {
         /// The device's UUID.
@@ -46,7 +46,9 @@ pub enum PoolError {
         pool: u32,
     },
     /// The fences could not be raised on every store.
-    #[error("the device {device} was not added, because not all fences could be raised everywhere: {error}")]
+    #[error(
+        "the device {device} was not added, because the pool's fences could not be synchronized: {error}"
+    )]
     Fences {
         /// The device's UUID.
         device: Uuid,
@@ -55,8 +57,8 @@ pub enum PoolError {
     },
     /// The device still holds chunks.
     #[error(
-        "{chunks} chunks are on the device {device}; it stays in the pool. Drain it first, or say explicitly that \
-         they are given up"
+        "the device {device} still holds {chunks} chunks and stays in the pool. Drain it first, or force the \
+         removal to abandon them"
     )]
     NotEmpty {
         /// The device's UUID.
@@ -66,8 +68,8 @@ pub enum PoolError {
     },
     /// No other store accepts the device's chunks.
     #[error(
-        "{left} chunks of the device {device} have no place on the other devices ({error}). Those that were moved \
-         before stay there, nothing is lost; add a device or free some space, and drain again"
+        "{left} chunks of the device {device} do not fit on the other devices ({error}). No data was lost; \
+         add a device or free space, then drain again"
     )]
     NoTarget {
         /// The device's UUID.

@@ -127,15 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_waits_for_the_first_gain_or_for_all_refusals() {
+    fn request_waits_for_the_first_reclaim_or_all_responses() {
         let gc_requests = Rc::<GcRequests>::default();
-        assert_eq!(result(pin!(gc_requests.request(lane(1)))), Some(false), "there is nobody else");
+        assert_eq!(result(pin!(gc_requests.request(lane(1)))), Some(false), "there is no other lane");
         let mut first = Box::pin(gc_requests.next_request(lane(1), GcResponse::NoProgress));
         let mut second = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
         let mut third = Box::pin(gc_requests.next_request(lane(3), GcResponse::NoProgress));
         let mut request = pin!(gc_requests.request(lane(1)));
         assert_eq!(result(request.as_mut()), None);
-        assert!(!is_ready(first.as_mut()), "nobody is asked for what it asks itself");
+        assert!(!is_ready(first.as_mut()), "a lane must not receive its own request");
         assert!(is_ready(second.as_mut()) && is_ready(third.as_mut()));
         second = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
         assert_eq!(result(request.as_mut()), None);
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn lanes_that_ask_each_other_do_not_wait_for_ever() {
+    fn mutual_requests_do_not_deadlock() {
         let gc_requests = Rc::<GcRequests>::default();
         let mut listeners =
             [1, 2].map(|at| Box::pin(gc_requests.next_request(lane(at), GcResponse::NoProgress)));
@@ -161,14 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_lane_that_is_closed_or_opened_anew() {
+    fn request_does_not_wait_for_closed_or_superseded_listeners() {
         let gc_requests = Rc::<GcRequests>::default();
         let mut old = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
         let mut new = Box::pin(gc_requests.next_request(lane(2), GcResponse::NoProgress));
         let mut request = pin!(gc_requests.request(lane(1)));
-        assert!(is_ready(old.as_mut()), "it is over");
+        assert!(is_ready(old.as_mut()), "the old listener is superseded");
         assert_eq!(result(request.as_mut()), None);
-        assert!(is_ready(new.as_mut()), "what the old one was told does not count");
+        assert!(is_ready(new.as_mut()), "the request goes to the new listener");
         assert!(is_ready(pin!(gc_requests.next_request(lane(2), GcResponse::Closed))));
         assert_eq!(result(request.as_mut()), Some(false));
     }

@@ -211,7 +211,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_finds_devices_can_be_placed_and_nothing_else(
+        fn is_placeable_agrees_with_greedy_placement(
             demands in proptest::collection::btree_map(1u8..4, 0u64..12, 0..4),
             free in proptest::collection::vec(0u64..15, 0..5),
         ) {
@@ -219,7 +219,7 @@ mod tests {
         }
 
         #[test]
-        fn the_free_space_beside_reservations_can_be_placed_and_no_more(
+        fn max_additional_segments_is_exact(
             demands in proptest::collection::btree_map(1u8..4, 0u64..6, 0..3),
             replicas in 1u8..4,
             free in proptest::collection::vec(0u64..25, 0..5),
@@ -234,7 +234,7 @@ mod tests {
         }
 
         #[test]
-        fn so_many_segments_find_devices_and_no_more(
+        fn max_segments_is_exact(
             replicas in 1u8..4,
             free in proptest::collection::vec(0u64..15, 0..5),
         ) {
