@@ -31,8 +31,8 @@ fn save(target: &str, name: &str, bytes: &[u8]) {
 /// it leaves unchanged.
 fn structure(target: &str, name: &str, (which, count): (u8, u8), bytes: &[u8]) {
     save(target, name, &[&[which], bytes].concat());
-    let as_it_is = (0x80..=u8::MAX).find(|first| first % count == which).expect("one of them");
-    save(target, &format!("{name}-as-it-is"), &[&[as_it_is], bytes].concat());
+    let raw = (0x80..=u8::MAX).find(|first| first % count == which).expect("one of them");
+    save(target, &format!("{name}-raw"), &[&[raw], bytes].concat());
 }
 
 fn formats() {
@@ -67,7 +67,7 @@ fn formats() {
     structure("store_format", "fences", (2, 3), &bytes);
 }
 
-fn openings() {
+fn store_images() {
     save("store_open", "unchanged", &[]);
     let rows: [(&str, Changes); 7] = [
         ("superblock", &[(0, 70, 1)]),
@@ -76,7 +76,7 @@ fn openings() {
         ("fence", &[(2, 72, 9), (2, 73, 0), (3, 72, 8), (3, 73, 0)]),
         ("header", &[(4, 12, 2), (4, 76, 0)]),
         ("headers", &[(4, 12, 1), (5, 12, 1)]),
-        ("twins", &[(6, 56, 1), (6, 32, 99), (7, 56, 1), (7, 32, 99)]),
+        ("duplicates", &[(6, 56, 1), (6, 32, 99), (7, 56, 1), (7, 32, 99)]),
     ];
     for (name, patches) in rows {
         let bytes: Vec<u8> =
@@ -87,6 +87,6 @@ fn openings() {
 
 fn main() {
     formats();
-    openings();
+    store_images();
     segments::all();
 }

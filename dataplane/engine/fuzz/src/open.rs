@@ -93,9 +93,9 @@ async fn make(env: SimEnv, disk: SimDisk) {
     let options = FormatOptions::new(Uuid::from_u128(1), Uuid::from_u128(2));
     let options = FormatOptions { slot_bytes: SLOT_BYTES as u32, fence_entries: 1, ..options };
     let store = ChunkStore::format(env, disk, options).await.expect("a blank disk is formatted");
-    store.fence(LaneKey(1), Epoch(3)).await.expect("there is room");
+    store.fence(LaneKey(1), Epoch(3)).await.expect("a slot is free");
     for segment in 1..=3 {
-        let chunk = store.create(id(segment), Epoch(3)).await.expect("there is room");
+        let chunk = store.create(id(segment), Epoch(3)).await.expect("a slot is free");
         chunk.append(Epoch(3), 0, &[Buf::zeroes(512)]).await.expect("it is open");
         if segment != 2 {
             let seal = Seal { length: 512, next: Some(SegmentId(segment + 1)) };
@@ -130,7 +130,7 @@ pub fn store_open(data: &[u8]) {
 
 async fn apply(env: &SimEnv, disk: &SimDisk, page: u64, patches: &[&Patch]) {
     let buf = env.buffers().alloc(PAGE).await;
-    let mut bytes = disk.read(page_start(page), buf).await.expect("the disk is good");
+    let mut bytes = disk.read(page_start(page), buf).await.expect("the disk is healthy");
     for patch in patches {
         bytes[usize::from(patch.at) % PAGE] = patch.value;
     }
@@ -138,7 +138,7 @@ async fn apply(env: &SimEnv, disk: &SimDisk, page: u64, patches: &[&Patch]) {
         let is_fence = page == 2 || page == 3;
         reseal(&mut bytes[..if is_fence { PAGE } else { 512 }]);
     }
-    disk.write(page_start(page), bytes.freeze(), Durability::Fua).await.expect("the disk is good");
+    disk.write(page_start(page), bytes.freeze(), Durability::Fua).await.expect("the disk is healthy");
 }
 
 async fn use_all(env: &SimEnv, store: &ChunkStore<SimEnv, SimDisk>) {
@@ -150,7 +150,7 @@ async fn use_all(env: &SimEnv, store: &ChunkStore<SimEnv, SimDisk>) {
         let len = stat.sealed.map_or(info.chunk_bytes, |seal| seal.length.next_multiple_of(info.align_bytes));
         for at in (0..len).step_by(PAGE) {
             let buf = env.buffers().alloc((len - at).min(PAGE as u32) as usize).await;
-            chunk.read(at, buf).await.expect("the disk is good");
+            chunk.read(at, buf).await.expect("the disk is healthy");
         }
     }
     for segment in 0..=info.free {

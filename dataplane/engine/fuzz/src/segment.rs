@@ -46,7 +46,7 @@ pub fn segment_format(data: &[u8]) {
     for is_sealed in [false, true] {
         let found = scan(id, is_sealed, ALIGN, &bytes);
         let _ = contents(id, is_sealed, ALIGN, &bytes);
-        assert!(found.intact <= (bytes.len() / ALIGN) as u64, "nothing is found twice");
+        assert!(found.intact <= (bytes.len() / ALIGN) as u64, "no structure is counted twice");
     }
     let _ = structure_at(id, ALIGN, &bytes, 0);
     match kind {
@@ -114,7 +114,7 @@ fn log(bytes: &[u8]) {
         if let Extent::Control { bytes: len, .. } = extent
             && let Some(control) = bytes.get(place..place + len as usize).and_then(Control::decode)
         {
-            same_control(&control);
+            assert_control_round_trips(&control);
         }
     });
     let mut header = Vec::new();
@@ -123,7 +123,7 @@ fn log(bytes: &[u8]) {
     assert_eq!(extents, bytes[record::FIXED_BYTES..u32_at(bytes, 12)]);
 }
 
-fn same_control(control: &Control) {
+fn assert_control_round_trips(control: &Control) {
     assert_eq!(Control::decode(&control.encode()).as_ref(), Some(control));
 }
 
@@ -145,14 +145,14 @@ fn batches(bytes: &[u8]) {
         }
     }
     if let Some(tail) = bytes.get(..header.bytes().next_multiple_of(ALIGN)) {
-        moved(tail);
+        relocated(tail);
     }
 }
 
 /// Decodes a relocation index as recovery does, and checks its address translation.
-fn moved(tail: &[u8]) {
-    let Some(said) = relocation_index::decode(tail, SEGMENT) else { return };
-    let all: Vec<_> = said.into_iter().map(|(_, runs)| runs).collect();
+fn relocated(tail: &[u8]) {
+    let Some(decoded) = relocation_index::decode(tail, SEGMENT) else { return };
+    let all: Vec<_> = decoded.into_iter().map(|(_, runs)| runs).collect();
     for runs in all.iter().cloned().chain([Runs::merged(all.clone())]) {
         assert!(runs.targets().iter().all(|(host, _)| *host == SEGMENT));
         for run in runs.excluding_target(SegmentId(0)) {
@@ -167,10 +167,10 @@ fn moved(tail: &[u8]) {
 fn checkpoint(bytes: &[u8]) {
     let Some(state) = Checkpoint::decode(bytes) else { return };
     assert_eq!(Checkpoint::decode(&state.encode()).as_ref(), Some(&state));
-    let said = delta::decode(&state.delta);
-    for told in said.into_iter().flatten() {
-        match told {
-            DeltaEvent::Control(control) => same_control(&control),
+    let decoded = delta::decode(&state.delta);
+    for event in decoded.into_iter().flatten() {
+        match event {
+            DeltaEvent::Control(control) => assert_control_round_trips(&control),
             DeltaEvent::Data { first, checksums, .. } => {
                 assert!(record::is_range(first, checksums.len() as u64))
             }

@@ -10,7 +10,7 @@ pub fn check_epochs(bytes: &[u8]) -> Result<(), String> {
         let record = decode_header(&bytes[at..]).map_err(|error| format!("at byte {at}: {error}"))?;
         let epoch = record.header.epoch;
         if epoch != *first.get_or_insert(epoch) {
-            return Err(format!("the record at byte {at} is of another epoch"));
+            return Err(format!("the record at byte {at} has a different epoch"));
         }
         at += record.total_bytes();
     }

@@ -17,21 +17,24 @@ fn number(name: &str) -> Option<u64> {
 }
 
 /// Makes a failure of `sim` print the command that reruns the current test with only the failed seed.
-pub fn repeatable(sim: Sim) -> Sim {
+pub fn reproducible(sim: Sim) -> Sim {
     let thread = std::thread::current();
-    let test = thread.name().expect("each test has a thread of its name");
-    let program = module_path!().split("::").next().expect("the program is the first");
+    let test = thread.name().expect("each test runs on a thread named after it");
+    let program = module_path!().split("::").next().expect("the path starts with the test program");
     sim.reproduce_by(&format!(
         "ASHLAR_SEEDS=1 ASHLAR_FIRST_SEED={{seed}} cargo test -p ashlar-engine --test {program} -- --exact {test}"
     ))
 }
 
 #[test]
-fn a_failure_names_the_test_that_shows_it_again() {
-    let sim = repeatable(Sim::new(0x1f, ashlar_sim::Profile::fault_free()));
+fn failure_prints_the_command_that_reproduces_it() {
+    let sim = reproducible(Sim::new(0x1f, ashlar_sim::Profile::fault_free()));
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, |_| std::future::pending());
-    let command = sim.run().expect_err("nothing ends it").reproduce;
+    let command = sim.run().expect_err("the goal never completes").reproduce;
     assert!(command.contains("ASHLAR_FIRST_SEED=0x1f "), "{command}");
-    assert!(command.ends_with("-- --exact seeds::a_failure_names_the_test_that_shows_it_again"), "{command}");
+    assert!(
+        command.ends_with("-- --exact seeds::failure_prints_the_command_that_reproduces_it"),
+        "{command}"
+    );
 }

@@ -48,11 +48,11 @@ fn data(env: &NoAllocEnv, seed: u64, blocks: u64, compression: Compression) -> B
 }
 
 impl Bench {
-    fn new(late: bool, compression: Compression) -> Self {
+    fn new(is_async: bool, compression: Compression) -> Self {
         let env = NoAllocEnv::new();
-        let made = async {
+        let created = async {
             let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
-            let disk = NoAllocDisk::new(DEVICE_BYTES, late);
+            let disk = NoAllocDisk::new(DEVICE_BYTES, is_async);
             let store = ChunkStore::format(env.clone(), disk, options).await.unwrap();
             let id = LaneId { key: LaneKey(1), index: 0 };
             let lane = Lane::create(env.clone(), vec![store], id, LaneConfig::default()).await.unwrap();
@@ -66,7 +66,7 @@ impl Bench {
             }
             (lane, disk)
         };
-        let (lane, disk) = env.run(made);
+        let (lane, disk) = env.run(created);
         Self { env, disk, _lane: lane }
     }
 
@@ -120,42 +120,50 @@ impl Bench {
 }
 
 #[test]
-fn reads_of_what_lies_together() {
-    for late in [false, true] {
-        let bench = Bench::new(late, Compression::None);
-        assert_eq!(bench.reads(BLOCK, 5 * BLOCK), 0, "a block each, late: {late}");
-        assert_eq!(bench.reads(64 * BLOCK, 64 * BLOCK), 0, "64 blocks each, late: {late}");
+fn contiguous_reads_do_not_allocate() {
+    for is_async in [false, true] {
+        let bench = Bench::new(is_async, Compression::None);
+        assert_eq!(bench.reads(BLOCK, 5 * BLOCK), 0, "a block each, async: {is_async}");
+        assert_eq!(bench.reads(64 * BLOCK, 64 * BLOCK), 0, "64 blocks each, async: {is_async}");
     }
 }
 
 #[test]
-fn reads_of_what_is_scattered_compressed_or_only_part_of_a_block() {
+fn scattered_compressed_and_partial_reads_do_not_allocate() {
     let [none, lz4, zstd] = Compression::ALL;
-    for (late, packed) in [(false, none), (true, none), (true, lz4), (true, zstd)] {
-        let bench = Bench::new(late, packed);
-        bench.scatter(packed);
-        assert_eq!(bench.reads(BLOCK, 5 * BLOCK), 0, "a block each, late: {late}, packed: {packed:?}");
-        assert_eq!(bench.reads(16 * BLOCK, 7 * BLOCK), 0, "16 each, late: {late}, packed: {packed:?}");
-        assert_eq!(bench.reads(1024, 5 * 512), 0, "parts, late: {late}, packed: {packed:?}");
+    for (is_async, compression) in [(false, none), (true, none), (true, lz4), (true, zstd)] {
+        let bench = Bench::new(is_async, compression);
+        bench.scatter(compression);
+        assert_eq!(
+            bench.reads(BLOCK, 5 * BLOCK),
+            0,
+            "a block each, async: {is_async}, compression: {compression:?}"
+        );
+        assert_eq!(
+            bench.reads(16 * BLOCK, 7 * BLOCK),
+            0,
+            "16 each, async: {is_async}, compression: {compression:?}"
+        );
+        assert_eq!(bench.reads(1024, 5 * 512), 0, "parts, async: {is_async}, compression: {compression:?}");
     }
 }
 
 #[test]
-fn writes_allocate_by_record() {
-    for late in [false, true] {
-        let bench = Bench::new(late, Compression::None);
+fn writes_allocate_per_record() {
+    for is_async in [false, true] {
+        let bench = Bench::new(is_async, Compression::None);
         let block = data(&bench.env, 1, 1, Compression::None);
         let count = bench.allocations(|nth| {
             let write = bench.disk.write(nth * 5 % BLOCKS * BLOCK, block.clone(), Durability::Fua);
             async move { write.await.unwrap() }
         });
         // Writes that are queued together form one record.
-        assert!(count <= ROUNDS * PER_RECORD, "{count} for {} writes, late: {late}", ROUNDS * DEPTH);
+        assert!(count <= ROUNDS * PER_RECORD, "{count} for {} writes, async: {is_async}", ROUNDS * DEPTH);
     }
 }
 
 #[test]
-fn the_counter_counts() {
+fn allocation_counter_works() {
     assert_eq!(allocation_counter::measure(|| drop(std::hint::black_box(Box::new(1)))).count_total, 1);
     let env = NoAllocEnv::new();
     env.spawn(async {});

@@ -47,18 +47,18 @@ fn expected(at: u64) -> u8 {
 }
 
 #[test]
-fn what_is_read_is_what_was_written() {
-    for late in [false, true] {
+fn reads_return_the_written_data() {
+    for is_async in [false, true] {
         let env = NoAllocEnv::new();
         env.run(async {
-            let (_lane, disk) = scattered(&env, NoAllocDisk::new(128 << 20, late)).await;
+            let (_lane, disk) = scattered(&env, NoAllocDisk::new(128 << 20, is_async)).await;
             for (start, len) in
                 [(0, BLOCKS * BLOCK), (BLOCK, BLOCK), (7 * BLOCK, 9 * BLOCK), (512, 3 * BLOCK)]
             {
                 let buf = env.buffers().try_alloc(len as usize).unwrap();
                 let read = disk.read(start, buf).await.unwrap();
                 let wrong = read.iter().zip(start..).position(|(byte, at)| *byte != expected(at));
-                assert_eq!(wrong, None, "{len} bytes from {start}, late: {late}");
+                assert_eq!(wrong, None, "{len} bytes from {start}, async: {is_async}");
             }
             let buf = env.buffers().try_alloc(BLOCK as usize).unwrap();
             assert_eq!(disk.read(BLOCKS * BLOCK, buf).await.err(), Some(DiskError::OutOfRange));
@@ -67,7 +67,7 @@ fn what_is_read_is_what_was_written() {
 }
 
 #[test]
-fn damage_is_seen() {
+fn corruption_is_detected() {
     let env = NoAllocEnv::new();
     env.run(async {
         let device = NoAllocDisk::new(128 << 20, false);

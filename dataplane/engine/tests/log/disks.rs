@@ -12,18 +12,18 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use crate::seeds::{repeatable, seeds};
-use crate::support::{Books, LANE, Told, expect, operation};
+use crate::seeds::{reproducible, seeds};
+use crate::support::{LANE, Model, RecordingSink, expect, operation};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 
-const LIVES: u64 = 4;
+const WRITERS: u64 = 4;
 
 #[derive(Clone)]
 struct World {
     control: Control,
     disks: Vec<DiskId>,
-    books: Rc<Books>,
+    model: Rc<Model>,
     decisions: LocalCoordinator,
     config: LogConfig,
     formatted: Rc<Cell<bool>>,
@@ -47,18 +47,19 @@ impl World {
         stores
     }
 
-    async fn open(&self, env: &SimEnv, epoch: u64) -> Log<SimEnv, Store, Told> {
+    async fn open(&self, env: &SimEnv, epoch: u64) -> Log<SimEnv, Store, RecordingSink> {
         let stores = self.stores(env).await;
-        let (coordinator, epoch, told) = (Rc::new(self.decisions.clone()), Epoch(epoch), Told::default());
+        let (coordinator, epoch, sink) =
+            (Rc::new(self.decisions.clone()), Epoch(epoch), RecordingSink::default());
         self.decisions.advance_epoch(LANE, epoch);
         let segments = Segments::new(LANE, stores);
         if !self.formatted.get() {
-            let log = Log::create(env.clone(), segments, coordinator, epoch, self.config, told).await;
+            let log = Log::create(env.clone(), segments, coordinator, epoch, self.config, sink).await;
             self.formatted.set(true);
-            self.books.owner.set(epoch.0);
-            return log.expect("the stores are empty and well");
+            self.model.owner.set(epoch.0);
+            return log.expect("the stores are empty and healthy");
         }
-        let note = told.clone();
+        let note = sink.clone();
         let each = |event: Event<'_>| {
             if let Event::Applied(op) = event {
                 note.note(&op);
@@ -68,18 +69,18 @@ impl World {
         assert_eq!(from.segment, SegmentId(1));
         let found = recover(env, &segments, &*coordinator, epoch, from, &self.config, each).await;
         let recovered = found.unwrap_or_else(|error| panic!("{error}"));
-        let order = told.inner.borrow().order.clone();
-        expect(&self.control, self.books.recovered(epoch.0, &order));
-        Log::resume(env.clone(), segments, coordinator, epoch, self.config, told, recovered)
+        let order = sink.inner.borrow().order.clone();
+        expect(&self.control, self.model.recovered(epoch.0, &order));
+        Log::resume(env.clone(), segments, coordinator, epoch, self.config, sink, recovered)
     }
 
-    async fn live(self, env: SimEnv, life: u64, over: Rc<Cell<bool>>) {
-        let log = self.open(&env, life).await;
+    async fn live(self, env: SimEnv, generation: u64, done: Rc<Cell<bool>>) {
+        let log = self.open(&env, generation).await;
         for _ in 0..15 {
             let mut waiting = Vec::new();
             for _ in 0..1 + env.random_below(4) {
-                let id = self.books.number();
-                self.books.appended.borrow_mut().push(id);
+                let id = self.model.number();
+                self.model.appended.borrow_mut().push(id);
                 let op = operation(id, env.random_below(6), 3, &mut |n| env.random_below(n));
                 waiting.push((id, log.append(op)));
             }
@@ -88,23 +89,23 @@ impl World {
                     self.control.fail("log", format!("operation {id}: {error}"));
                     return;
                 }
-                self.books.acknowledged.borrow_mut().insert(id);
+                self.model.acknowledged.borrow_mut().insert(id);
             }
         }
-        log.sealed_position().await.expect("the log is well");
-        over.set(true);
+        log.sealed_position().await.expect("the log is healthy");
+        done.set(true);
     }
 
     async fn chaos(self, env: SimEnv, node: NodeId) {
-        for life in 1..=LIVES {
-            let over = Rc::new(Cell::new(false));
-            let (world, flag) = (self.clone(), Rc::clone(&over));
+        for generation in 1..=WRITERS {
+            let done = Rc::new(Cell::new(false));
+            let (world, flag) = (self.clone(), Rc::clone(&done));
             self.control.spawn_on(node, 0, |env| {
                 let spawn = env.clone();
-                async move { spawn.spawn(world.live(env, life, flag)) }
+                async move { spawn.spawn(world.live(env, generation, flag)) }
             });
-            if life == LIVES {
-                while !over.get() {
+            if generation == WRITERS {
+                while !done.get() {
                     env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
                 }
                 return;
@@ -121,13 +122,13 @@ impl World {
 }
 
 fn run(seed: u64, replicas: u64) {
-    let sim = repeatable(Sim::new(seed, Profile::swarm(seed)));
+    let sim = reproducible(Sim::new(seed, Profile::swarm(seed)));
     let control = sim.control();
     let geometry = DiskGeometry::of_bytes(8 << 20);
     let world = World {
         control: control.clone(),
         disks: (0..replicas).map(|n| control.disk(&format!("disk {n}"), geometry)).collect(),
-        books: Rc::default(),
+        model: Rc::default(),
         decisions: LocalCoordinator::default(),
         config: LogConfig {
             window: 1 + (seed % 4) as usize,

@@ -22,7 +22,7 @@ use ashlar_env::{Buf, BufMut, BufPool, Clock};
 use ashlar_sim::{Profile, Sim, SimEnv};
 use smallvec::SmallVec;
 
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::support::LANE;
 
 /// The applied operations and the opened segments, in order.
@@ -76,7 +76,7 @@ fn segments(env: &SimEnv, media: &[Medium]) -> Segments<MemoryStore<SimEnv>> {
 
 /// Runs `body` on one simulated node, without disk faults.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(SimEnv) -> F) {
-    let sim = repeatable(Sim::new(1, Profile::swarm(1)));
+    let sim = reproducible(Sim::new(1, Profile::swarm(1)));
     let node = sim.node("node", 1);
     sim.goal_on(node, 0, body);
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -111,7 +111,7 @@ async fn create_with(
 }
 
 /// Makes the log drop the second medium, then heals that medium.
-async fn leave_second(log: &TestLog, media: &[Medium]) {
+async fn drop_second_replica(log: &TestLog, media: &[Medium]) {
     media[1].set_faults(|faults| faults.failed = true);
     log.append(control("on one")).await.unwrap();
     assert_eq!(log.replica_set(), ReplicaSet::of(0));
@@ -174,7 +174,7 @@ fn appends_are_applied_in_order_over_many_segments_and_recovered() {
 }
 
 #[test]
-fn what_is_stored_can_be_read_where_the_sink_was_told() {
+fn data_is_at_the_location_reported_to_the_sink() {
     run(|env| async move {
         let media = media(1, 8);
         let seen = Seen::default();
@@ -182,17 +182,17 @@ fn what_is_stored_can_be_read_where_the_sink_was_told() {
         let log = create(&env, &segments, &seen).await;
         log.append(data(5, 2, 0x77)).await.unwrap();
         log.append(data(9, 100, 0x78)).await.unwrap();
-        let told = seen.0.borrow().clone();
-        assert!(told[1].contains("granule"), "{told:?}");
+        let sink = seen.0.borrow().clone();
+        assert!(sink[1].contains("granule"), "{sink:?}");
         let granule: u32 =
-            told[1].rsplit("granule: ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
+            sink[1].rsplit("granule: ").next().unwrap().split(' ').next().unwrap().parse().unwrap();
         let bytes = segments.read(SegmentId(1), granule * 64, buf(4096 * 100, 0)).await.unwrap();
         assert!(bytes.iter().all(|&byte| byte == 0x78));
     });
 }
 
 #[test]
-fn an_operation_that_cannot_be_logged_is_refused_alone() {
+fn invalid_operation_does_not_fail_the_log() {
     run(|env| async move {
         let media = media(1, 8);
         let segments = segments(&env, &media);
@@ -253,17 +253,21 @@ async fn misdirected(env: SimEnv, planted: Planted) -> Vec<String> {
 }
 
 #[test]
-fn a_record_of_another_place_is_not_taken_for_the_next_one() {
+fn misdirected_record_is_not_replayed() {
     run(|env| async move {
         let found = misdirected(env.clone(), Planted::default()).await;
         assert_eq!(found, ["record 0", "record 1", "record 2"]);
         let fooled = misdirected(env, Planted { skip_chain: true, ..Planted::default() }).await;
-        assert_eq!(fooled, ["record 0", "record 1", "record 2", "record 1"], "the chain is what tells");
+        assert_eq!(
+            fooled,
+            ["record 0", "record 1", "record 2", "record 1"],
+            "only the chain link detects this"
+        );
     });
 }
 
 #[test]
-fn damage_among_acknowledged_records_is_not_taken_for_the_end() {
+fn corrupt_acknowledged_record_is_not_mistaken_for_the_log_end() {
     run(|env| async move {
         let media = media(1, 8);
         let segments = segments(&env, &media);
@@ -280,13 +284,13 @@ fn damage_among_acknowledged_records_is_not_taken_for_the_end() {
         let segments = Segments::new(LANE, segments.stores().to_vec());
         let (coordinator, config) = (LocalCoordinator::default(), LogConfig::default());
         let found = recover(&env, &segments, &coordinator, Epoch(2), start, &config, |_| {}).await;
-        let damaged = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
-        assert_eq!(found.err(), Some(damaged));
+        let corrupt = RecoverError::Corrupt { segment: SegmentId(1), at, length: at };
+        assert_eq!(found.err(), Some(corrupt));
     });
 }
 
 #[test]
-fn a_full_store_refuses_data_alone_and_goes_on_when_there_is_space() {
+fn full_store_rejects_only_data_and_resumes_when_space_is_freed() {
     run(|env| async move {
         let media = media(2, 4);
         let segments = segments(&env, &media);
@@ -322,7 +326,7 @@ fn a_full_store_refuses_data_alone_and_goes_on_when_there_is_space() {
 }
 
 #[test]
-fn a_writer_that_was_fenced_fails_for_good() {
+fn fenced_writer_fails_permanently() {
     run(|env| async move {
         let media = media(3, 16);
         let segments = segments(&env, &media);
@@ -341,7 +345,7 @@ fn a_writer_that_was_fenced_fails_for_good() {
 }
 
 #[test]
-fn plain_segments_are_replicated_read_and_deleted() {
+fn raw_segments_are_replicated_read_and_deleted() {
     run(|env| async move {
         let media = media(2, 4);
         let segments = segments(&env, &media);
@@ -358,7 +362,10 @@ fn plain_segments_are_replicated_read_and_deleted() {
             let read = segments.read_from(segment, replica, 4096, buf(8192, 0)).await.unwrap();
             assert!(read.iter().all(|&byte| byte == 2));
         }
-        assert!(segments.read_from(segment, 2, 0, buf(4096, 0)).await.is_ok(), "it begins anew");
+        assert!(
+            segments.read_from(segment, 2, 0, buf(4096, 0)).await.is_ok(),
+            "the replica index wraps around"
+        );
         segments.delete(segment, Epoch(1)).await.unwrap();
         assert!(media.iter().all(|medium| medium.list().is_empty()));
         assert!(segments.read(segment, 0, buf(4096, 0)).await.is_err());
@@ -366,13 +373,13 @@ fn plain_segments_are_replicated_read_and_deleted() {
 }
 
 #[test]
-fn what_fails_on_the_last_medium_is_not_acknowledged_while_another_comes_back() {
+fn append_that_fails_on_the_last_store_is_not_acknowledged_while_another_rejoins() {
     run(|env| async move {
         let media = media(2, 16);
         let (segments, coordinator) = (segments(&env, &media), LocalCoordinator::default());
         let log = create_with(&env, &segments, coordinator.clone(), &Seen::default()).await;
         let start = log.position();
-        leave_second(&log, &media).await;
+        drop_second_replica(&log, &media).await;
 
         delay(&media[0], 100_000..100_000);
         let slow = log.append(control("lost"));
@@ -380,7 +387,7 @@ fn what_fails_on_the_last_medium_is_not_acknowledged_while_another_comes_back() 
         delay(&media[0], 10..100);
         assert!(log.add_replicas().await);
         media[0].set_faults(|faults| faults.failed = true);
-        assert!(slow.await.is_err(), "it is nowhere");
+        assert!(slow.await.is_err(), "no replica has the record");
         drop(log);
 
         // The medium is healthy again after a crash, and holds all acknowledged operations.
@@ -400,11 +407,11 @@ fn what_fails_on_the_last_medium_is_not_acknowledged_while_another_comes_back() 
 }
 
 #[test]
-fn numbers_of_segments_rise_though_one_on_more_media_took_long_to_make() {
+fn segment_numbers_increase_even_if_adding_a_store_is_slow() {
     run(|env| async move {
         let (media, seen) = (media(2, 64), Seen::default());
         let log = create(&env, &segments(&env, &media), &seen).await;
-        leave_second(&log, &media).await;
+        drop_second_replica(&log, &media).await;
 
         delay(&media[1], 100_000..100_000);
         let mut widened = pin!(log.add_replicas());

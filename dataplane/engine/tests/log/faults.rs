@@ -19,21 +19,22 @@ use ashlar_engine::testing::Medium;
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, Failure, Marks, NodeId, Profile, Sim, SimEnv, sometimes};
 
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 use crate::support::{
-    Books, LANE, SlowCoordinator, Store, Telling, Told, check_data, check_replicas, expect, operation,
+    LANE, Model, Recording, RecordingSink, SlowCoordinator, Store, check_data, check_replicas, expect,
+    operation,
 };
 
-const LIVES: u64 = 5;
+const WRITERS: u64 = 5;
 const SEGMENT_BYTES: u32 = 64 << 10;
 
-type TestLog = Log<SimEnv, Store, Told>;
+type TestLog = Log<SimEnv, Store, RecordingSink>;
 
 /// A position from which recovery can start, and the operations applied up to it.
 #[derive(Clone)]
 struct Checkpoint {
     position: Position,
-    told: Telling,
+    sink: Recording,
 }
 
 /// State that outlives the writers.
@@ -42,7 +43,7 @@ struct World {
     control: Control,
     media: Vec<Medium>,
     decisions: LocalCoordinator,
-    books: Rc<Books>,
+    model: Rc<Model>,
     /// The log's initial position.
     origin: Rc<Cell<Position>>,
     checkpoint: Rc<RefCell<Option<Checkpoint>>>,
@@ -52,9 +53,9 @@ struct World {
     victim: usize,
     blocks_max: u64,
     /// True if the victim was ever the only reachable replica.
-    sole: Rc<Cell<bool>>,
-    /// True if the victim was ever corrupted. Together with `sole`, that would exceed the redundancy.
-    rotten: Rc<Cell<bool>>,
+    was_only_replica: Rc<Cell<bool>>,
+    /// True if the victim was ever corrupted. Together with `was_only_replica`, that would exceed the redundancy.
+    was_corrupted: Rc<Cell<bool>>,
 }
 
 impl World {
@@ -72,19 +73,19 @@ impl World {
         for _ in 0..4 {
             match self.try_open(env).await {
                 // The only complete replica may be unreachable, in which case no writer can continue.
-                Err(_) if self.sole.get() && self.some_gone() => {
-                    sometimes!(self.control.marks(), "out of reach");
+                Err(_) if self.was_only_replica.get() && self.some_gone() => {
+                    sometimes!(self.control.marks(), "only replica unreachable");
                     return None;
                 }
                 Err(error) if self.media.len() == 1 || !error.starts_with("store") => {
                     self.control.fail("log", error);
                     return None;
                 }
-                Err(_) => sometimes!(self.control.marks(), "recovery tried again"),
+                Err(_) => sometimes!(self.control.marks(), "recovery retried"),
                 Ok(opened) => return opened,
             }
         }
-        if self.books.owner.get() > 0 {
+        if self.model.owner.get() > 0 {
             self.control.fail("log", "one store fails four times");
         }
         None
@@ -96,31 +97,31 @@ impl World {
         self.epoch.set(self.epoch.get() + 1);
         let epoch = Epoch(self.epoch.get());
         self.decisions.advance_epoch(LANE, epoch);
-        if self.books.owner.get() == 0 {
+        if self.model.owner.get() == 0 {
             self.media.iter().for_each(Medium::erase);
         }
         let (segments, coordinator) = (self.segments(env), self.coordinator(env));
-        if self.books.owner.get() == 0 {
-            let told = Told::default();
-            let made = Log::create(
+        if self.model.owner.get() == 0 {
+            let sink = RecordingSink::default();
+            let created = Log::create(
                 env.clone(),
                 segments.clone(),
                 Rc::new(coordinator),
                 epoch,
                 self.config,
-                told.clone(),
+                sink.clone(),
             );
-            let log = made.await.map_err(|error| format!("store: {error}"))?;
+            let log = created.await.map_err(|error| format!("store: {error}"))?;
             // The log may start without a store that has failed.
             self.origin.set(log.position());
-            self.books.owner.set(epoch.0);
+            self.model.owner.set(epoch.0);
             return Ok(Some((log, segments, epoch.0)));
         }
         let checkpoint = self.checkpoint.borrow().clone();
         let from = checkpoint.as_ref().map_or(self.origin.get(), |checkpoint| checkpoint.position);
-        let told = Told::default();
-        *told.inner.borrow_mut() = checkpoint.map_or_else(Telling::default, |checkpoint| checkpoint.told);
-        let note = told.clone();
+        let sink = RecordingSink::default();
+        *sink.inner.borrow_mut() = checkpoint.map_or_else(Recording::default, |checkpoint| checkpoint.sink);
+        let note = sink.clone();
         let each = |event: Event<'_>| match event {
             Event::Applied(op) => note.note(&op),
             Event::Opened(_) | Event::Sealed(..) => {}
@@ -135,24 +136,24 @@ impl World {
             other => other.to_string(),
         })?;
         open_sealed(&segments);
-        let order = told.inner.borrow().order.clone();
-        self.books.recovered(epoch.0, &order)?;
-        let telling = told.inner.borrow().clone();
-        check_data(&segments, &telling, from.segment, |replica_index| self.may_fail(replica_index)).await?;
+        let order = sink.inner.borrow().order.clone();
+        self.model.recovered(epoch.0, &order)?;
+        let recording = sink.inner.borrow().clone();
+        check_data(&segments, &recording, from.segment, |replica_index| self.may_fail(replica_index)).await?;
         if self.epoch.get() > epoch.0 {
             return Ok(None);
         }
         let compared = check_replicas(&self.media, &segments, from.segment)?;
         let marks = self.control.marks();
         sometimes!(marks, compared > 1, "replicas compared");
-        sometimes!(marks, !self.books.stable.borrow().is_empty(), "recovered something");
+        sometimes!(marks, !self.model.stable.borrow().is_empty(), "recovered something");
         let log = Log::resume(
             env.clone(),
             segments.clone(),
             Rc::new(coordinator),
             epoch,
             self.config,
-            told,
+            sink,
             recovered,
         );
         Ok(Some((log, segments, epoch.0)))
@@ -165,10 +166,10 @@ impl World {
         for _ in 0..operations {
             let mut waiting = Vec::new();
             for _ in 0..1 + env.random_below(4) {
-                let id = self.books.number();
+                let id = self.model.number();
                 let op = operation(id, env.random_below(6), self.blocks_max, &mut |n| env.random_below(n));
-                if self.books.owner.get() == epoch {
-                    self.books.appended.borrow_mut().push(id);
+                if self.model.owner.get() == epoch {
+                    self.model.appended.borrow_mut().push(id);
                 }
                 let append = log.append(op);
                 if env.random_below(8) > 0 {
@@ -179,15 +180,17 @@ impl World {
                 match append.await {
                     Ok(()) => {
                         if !log.sink().has(id) {
-                            self.control.fail("log", format!("{id} was acknowledged, the sink not told"));
+                            self.control
+                                .fail("log", format!("{id} was acknowledged before the sink was notified"));
                         }
-                        self.books.acknowledged.borrow_mut().insert(id);
+                        self.model.acknowledged.borrow_mut().insert(id);
                         acknowledged += 1;
                     }
                     Err(error @ (LogError::Fenced { .. } | LogError::Commit(_))) => {
                         sometimes!(self.control.marks(), "fenced");
                         if self.epoch.get() == epoch {
-                            self.control.fail("log", format!("{epoch} fenced by nobody: {error}"));
+                            self.control
+                                .fail("log", format!("{epoch} fenced without a newer writer: {error}"));
                         }
                         return acknowledged;
                     }
@@ -204,8 +207,8 @@ impl World {
     }
 
     /// Runs one writer: opens the log, appends from several tasks and takes occasional checkpoints. Sets
-    /// `over` when all appends have finished.
-    async fn live(self, env: SimEnv, operations: u64, over: Rc<Cell<bool>>) {
+    /// `done` when all appends have finished.
+    async fn live(self, env: SimEnv, operations: u64, done: Rc<Cell<bool>>) {
         let Some((log, segments, epoch)) = self.open(&env).await else { return };
         let running = Rc::new(Cell::new(3));
         for _ in 0..3 {
@@ -221,8 +224,8 @@ impl World {
             if env.random_below(3) == 0 {
                 let Ok(position) = log.sealed_position().await else { break };
                 if self.epoch.get() == epoch {
-                    let told = log.sink().inner.borrow().clone();
-                    *self.checkpoint.borrow_mut() = Some(Checkpoint { position, told });
+                    let sink = log.sink().inner.borrow().clone();
+                    *self.checkpoint.borrow_mut() = Some(Checkpoint { position, sink });
                     sometimes!(self.control.marks(), "checkpoint");
                 }
             }
@@ -231,12 +234,12 @@ impl World {
             }
         }
         if log.failure().is_none() {
-            let told = log.sink().inner.borrow().clone();
+            let sink = log.sink().inner.borrow().clone();
             if log.sealed_position().await.is_ok() {
                 let first = self.checkpoint.borrow().as_ref().map_or(SegmentId(1), |c| c.position.segment);
                 expect(
                     &self.control,
-                    check_data(&segments, &told, SegmentId(1), |replica_index| self.may_fail(replica_index))
+                    check_data(&segments, &sink, SegmentId(1), |replica_index| self.may_fail(replica_index))
                         .await,
                 );
                 if self.epoch.get() == epoch {
@@ -245,7 +248,7 @@ impl World {
                 }
             }
         }
-        over.set(true);
+        done.set(true);
     }
 
     fn may_fail(&self, replica_index: usize) -> bool {
@@ -257,8 +260,8 @@ impl World {
     }
 
     /// Injects a random fault into the victim.
-    fn harm(&self, env: &SimEnv) {
-        if self.media.len() == 1 || self.sole.get() {
+    fn inject_fault(&self, env: &SimEnv) {
+        if self.media.len() == 1 || self.was_only_replica.get() {
             return;
         }
         let victim = &self.media[self.victim];
@@ -275,7 +278,7 @@ impl World {
     }
 
     /// Between two writers, randomly heals, replaces or corrupts the victim.
-    fn mend(&self, env: &SimEnv) {
+    fn heal_or_corrupt(&self, env: &SimEnv) {
         for medium in &self.media {
             medium.set_faults(|faults| {
                 *faults = Default::default();
@@ -288,14 +291,14 @@ impl World {
         }
         let victim = &self.media[self.victim];
         match env.random_below(6) {
-            5 if !self.rotten.get() => {
+            5 if !self.was_corrupted.get() => {
                 // From now on the victim may be the only complete replica.
-                self.sole.set(true);
+                self.was_only_replica.set(true);
                 for other in self.media.iter().filter(|medium| !medium.is(victim)) {
                     other.set_faults(|faults| faults.gone = true);
                 }
             }
-            0 | 1 if self.sole.get() => {}
+            0 | 1 if self.was_only_replica.get() => {}
             0 => {
                 // With a checkpoint, recovery would skip segments that only a scrub restores.
                 *self.checkpoint.borrow_mut() = None;
@@ -304,12 +307,12 @@ impl World {
             }
             // During an unfinished recovery, the victim may hold the only replica of records that recovery
             // decided to keep.
-            1 if self.books.owner.get() == self.epoch.get() => {
+            1 if self.model.owner.get() == self.epoch.get() => {
                 let open: Vec<_> = victim.list().into_iter().filter(|stat| stat.sealed.is_none()).collect();
                 if let Some(stat) = open.first() {
                     victim.corrupt(stat.id, env.random_below(u64::from(SEGMENT_BYTES)) as u32, 4);
-                    self.rotten.set(true);
-                    sometimes!(self.control.marks(), "rotten");
+                    self.was_corrupted.set(true);
+                    sometimes!(self.control.marks(), "corrupted");
                 }
             }
             2 => victim.set_faults(|faults| faults.gone = true),
@@ -320,20 +323,20 @@ impl World {
     /// Runs the whole scenario: successive writers, with faults and crashes.
     async fn chaos(self, env: SimEnv, nodes: [NodeId; 2]) {
         let control = self.control.clone();
-        self.mend(&env);
-        for life in 0..LIVES {
-            let node = nodes[(life % 2) as usize];
-            let over = Rc::new(Cell::new(false));
-            let (world, flag) = (self.clone(), Rc::clone(&over));
+        self.heal_or_corrupt(&env);
+        for generation in 0..WRITERS {
+            let node = nodes[(generation % 2) as usize];
+            let done = Rc::new(Cell::new(false));
+            let (world, flag) = (self.clone(), Rc::clone(&done));
             control.spawn_on(node, 0, |env| world.live(env, 60, flag));
             let time = Duration::from_micros(env.random_below(6000));
             env.sleep_until(env.now().plus(time)).await;
-            self.harm(&env);
+            self.inject_fault(&env);
             let time = Duration::from_micros(env.random_below(6000));
             env.sleep_until(env.now().plus(time)).await;
-            if env.random_below(3) == 0 && life + 1 < LIVES && self.books.owner.get() > 0 {
+            if env.random_below(3) == 0 && generation + 1 < WRITERS && self.model.owner.get() > 0 {
                 // The next writer takes over while this one is still alive.
-                sometimes!(control.marks(), "taken over alive");
+                sometimes!(control.marks(), "takeover from a live writer");
                 self.media[self.victim].set_faults(|faults| faults.hangs = false);
                 continue;
             }
@@ -344,7 +347,7 @@ impl World {
                 let torn = medium.crash(|below| env.random_below(below));
                 sometimes!(control.marks(), torn > 0, "torn");
             }
-            self.mend(&env);
+            self.heal_or_corrupt(&env);
             nodes.iter().for_each(|&node| control.restart(node));
         }
         self.end(&env, nodes[0]).await;
@@ -358,21 +361,21 @@ impl World {
                 faults.hangs = false;
             });
         }
-        let over = Rc::new(Cell::new(false));
-        let (world, flag) = (self.clone(), Rc::clone(&over));
-        let before = self.books.acknowledged.borrow().len();
+        let done = Rc::new(Cell::new(false));
+        let (world, flag) = (self.clone(), Rc::clone(&done));
+        let before = self.model.acknowledged.borrow().len();
         self.control.spawn_on(node, 0, |env| world.live(env, 10, flag));
-        while !over.get() {
+        while !done.get() {
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
         env.sleep_until(env.now().plus(Duration::from_secs(5))).await;
-        if self.books.acknowledged.borrow().len() <= before {
-            self.control.fail("log", "nothing was acknowledged at last");
+        if self.model.acknowledged.borrow().len() <= before {
+            self.control.fail("log", "the final writer made no progress");
         }
-        sometimes!(self.control.marks(), !self.decisions.decisions().is_empty(), "left behind");
+        sometimes!(self.control.marks(), !self.decisions.decisions().is_empty(), "replica dropped");
         let left = self.control.task_count(node);
         if left > 0 {
-            self.control.fail("log", format!("{left} tasks are left over"));
+            self.control.fail("log", format!("{left} tasks were leaked"));
         }
     }
 }
@@ -395,7 +398,7 @@ fn open_sealed(segments: &Segments<Store>) {
 fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
     let mut profile = Profile::swarm(seed);
     profile.schedule.time_max = Duration::from_secs(600);
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let control = sim.control();
     let rng = control.rng("shape");
     let draw = |below: u64| rng.borrow_mut().below(below);
@@ -415,15 +418,15 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
         control: control.clone(),
         media,
         decisions: LocalCoordinator::default(),
-        books: Rc::default(),
+        model: Rc::default(),
         origin: Rc::default(),
         checkpoint: Rc::default(),
         config,
         epoch: Rc::default(),
         victim: draw(replicas as u64) as usize,
         blocks_max: 1 + draw(3),
-        sole: Rc::default(),
-        rotten: Rc::default(),
+        was_only_replica: Rc::default(),
+        was_corrupted: Rc::default(),
     };
     let (nodes, chaos) = ([control.node("a", 1), control.node("b", 1)], control.node("chaos", 1));
     control.goal_on(chaos, 0, |env| world.chaos(env, nodes));
@@ -431,7 +434,7 @@ fn run(seed: u64, replicas: usize, planted: Planted) -> Result<Marks, Failure> {
 }
 
 /// Runs the `usual` seeds, which must reach all `wanted` marks, or the seeds set in the environment.
-fn all_well(usual: std::ops::Range<u64>, replicas: usize, wanted: &[&str]) {
+fn run_seeds(usual: std::ops::Range<u64>, replicas: usize, wanted: &[&str]) {
     let marks = Marks::default();
     let seeds = seeds(usual.clone());
     for seed in seeds.clone() {
@@ -441,34 +444,48 @@ fn all_well(usual: std::ops::Range<u64>, replicas: usize, wanted: &[&str]) {
 }
 
 /// Asserts that one of `seeds` detects the planted bug.
-fn found(seeds: std::ops::Range<u64>, replicas: usize, planted: Planted) {
+fn assert_detected(seeds: std::ops::Range<u64>, replicas: usize, planted: Planted) {
     let is_found = seeds.clone().any(|seed| run(seed, replicas, planted).is_err());
     assert!(is_found, "{planted:?} was not found by {seeds:?}");
 }
 
 #[test]
-fn planted_bugs_are_found() {
+fn planted_bugs_are_detected() {
     let none = Planted::default();
-    found(0..20, 1, Planted { acknowledge_unordered: true, ..none });
-    found(0..20, 1, Planted { skip_payload: true, ..none });
-    found(0..20, 1, Planted { skip_fence: true, ..none });
-    found(2000..2030, 3, Planted { acknowledge_first: true, ..none });
-    found(1000..1060, 2, Planted { drop_uncommitted: true, ..none });
+    assert_detected(0..20, 1, Planted { acknowledge_unordered: true, ..none });
+    assert_detected(0..20, 1, Planted { skip_payload: true, ..none });
+    assert_detected(0..20, 1, Planted { skip_fence: true, ..none });
+    assert_detected(2000..2030, 3, Planted { acknowledge_first: true, ..none });
+    assert_detected(1000..1060, 2, Planted { drop_uncommitted: true, ..none });
 }
 
 #[test]
 fn one_replica() {
-    all_well(0..40, 1, &["recovered something", "checkpoint", "fenced", "taken over alive", "torn"]);
+    run_seeds(
+        0..40,
+        1,
+        &["recovered something", "checkpoint", "fenced", "takeover from a live writer", "torn"],
+    );
 }
 
 #[test]
 fn two_replicas() {
-    all_well(1000..1030, 2, &["replicas compared", "replaced", "left behind", "out of reach"]);
+    run_seeds(
+        1000..1030,
+        2,
+        &["replicas compared", "replaced", "replica dropped", "only replica unreachable"],
+    );
 }
 
 #[test]
 fn three_replicas() {
-    let wanted =
-        ["recovered something", "checkpoint", "fenced", "taken over alive", "replaced", "left behind"];
-    all_well(2000..2030, 3, &wanted);
+    let wanted = [
+        "recovered something",
+        "checkpoint",
+        "fenced",
+        "takeover from a live writer",
+        "replaced",
+        "replica dropped",
+    ];
+    run_seeds(2000..2030, 3, &wanted);
 }

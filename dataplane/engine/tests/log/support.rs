@@ -29,7 +29,7 @@ pub type Store = MemoryStore<SimEnv>;
 /// Allocates a buffer of `len` bytes.
 pub fn buffer(len: usize) -> BufMut {
     let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 1, 1, 1] });
-    pool.try_alloc(len).expect("a size there is")
+    pool.try_alloc(len).expect("the pool has this size class")
 }
 
 /// Builds an operation of the given `kind`, tagged with `id`, with at most `blocks_max` blocks of data.
@@ -71,19 +71,19 @@ pub fn number(op: &AppliedOp<'_>) -> u64 {
 
 /// A sink that records the applied operations in order, and the locations of their data.
 #[derive(Clone, Default)]
-pub struct Told {
-    pub inner: Rc<RefCell<Telling>>,
+pub struct RecordingSink {
+    pub inner: Rc<RefCell<Recording>>,
 }
 
 #[derive(Clone, Default)]
-pub struct Telling {
+pub struct Recording {
     pub order: Vec<u64>,
     pub sequences: Vec<u64>,
     pub places: BTreeMap<u64, (BlockLocation, Vec<BlockChecksum>)>,
     pub sealed: BTreeMap<SegmentId, u32>,
 }
 
-impl Told {
+impl RecordingSink {
     pub fn note(&self, op: &AppliedOp<'_>) {
         let mut inner = self.inner.borrow_mut();
         let id = number(op);
@@ -99,7 +99,7 @@ impl Told {
     }
 }
 
-impl Sink for Told {
+impl Sink for RecordingSink {
     fn applied(&self, op: &AppliedOp<'_>) {
         self.note(op);
     }
@@ -143,7 +143,7 @@ impl Coordinator for SlowCoordinator {
 
 /// A model of the log across all of its writers.
 #[derive(Default)]
-pub struct Books {
+pub struct Model {
     next_id: Cell<u64>,
     /// The epoch of the last writer that finished opening the log, or 0 if there was none.
     pub owner: Cell<u64>,
@@ -154,7 +154,7 @@ pub struct Books {
     pub acknowledged: RefCell<BTreeSet<u64>>,
 }
 
-impl Books {
+impl Model {
     pub fn number(&self) -> u64 {
         self.next_id.set(self.next_id.get() + 1);
         self.next_id.get()
@@ -167,7 +167,7 @@ impl Books {
         let appended = self.appended.borrow();
         let known = stable.len().min(found.len());
         if found[..known] != stable[..known] || found.len() < stable.len() {
-            return Err(format!("what was settled has changed: {stable:?} became {found:?}"));
+            return Err(format!("previously recovered operations changed: {stable:?} became {found:?}"));
         }
         let rest = &found[stable.len()..];
         if !appended.starts_with(rest) {
@@ -186,15 +186,15 @@ impl Books {
     }
 }
 
-/// Reads the data of every operation in `told` from every replica and verifies its checksums. Replicas for
+/// Reads the data of every operation in `sink` from every replica and verifies its checksums. Replicas for
 /// which `may_fail` is true may fail, provided that another replica has the data.
 pub async fn check_data(
     segments: &Segments<Store>,
-    told: &Telling,
+    sink: &Recording,
     since: SegmentId,
     may_fail: impl Fn(usize) -> bool,
 ) -> Result<(), String> {
-    for (id, (place, checksums)) in told.places.iter().filter(|(_, (place, _))| place.segment >= since) {
+    for (id, (place, checksums)) in sink.places.iter().filter(|(_, (place, _))| place.segment >= since) {
         let replica_set = segments.replica_set(place.segment);
         let mut found = 0;
         for (nth, replica_index) in replica_set.iter().enumerate() {
@@ -226,7 +226,7 @@ async fn check_one(
     for sum in checksums {
         let end = at + usize::from(sum.granules) * 64;
         if crc32c(&bytes[at..end]) != sum.crc {
-            return Err("other bytes".into());
+            return Err("checksum mismatch".into());
         }
         at = end;
     }

@@ -13,18 +13,18 @@ use ashlar_engine::ids::{ChunkId, Epoch};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
-use crate::faulty_disk::{Count, Tap};
+use crate::faulty_disk::{Counters, FaultyDisk};
 use crate::model::{Model, id};
-use crate::recorder::{Handle, Scribe, Store};
+use crate::recorder::{Handle, Recorder, Store};
 use crate::{SLOT_BYTES, geometry, options};
 
 const WRITERS: u64 = 3;
 const STEPS: usize = 40;
 const CAPACITY: u32 = SLOT_BYTES - 8192;
 
-/// A writer with its own group.
+/// A writer with its own lane.
 struct Writer {
-    scribe: Scribe,
+    recorder: Recorder,
     control: Control,
     key: u64,
     epoch: u64,
@@ -38,13 +38,13 @@ impl Writer {
         for _ in 0..STEPS {
             match self.step().await {
                 Ok(()) | Err(StoreError::Full) => {}
-                Err(error) => self.control.fail("store", format!("group {}: {error}", self.key)),
+                Err(error) => self.control.fail("store", format!("lane {}: {error}", self.key)),
             }
         }
     }
 
     async fn step(&mut self) -> Result<(), StoreError> {
-        let random = |below| self.scribe.env.random_below(below);
+        let random = |below| self.recorder.env.random_below(below);
         match (random(10), self.open.take()) {
             (0..7, None) => self.create().await,
             (0..6, Some(open)) => self.append(open).await,
@@ -67,53 +67,54 @@ impl Writer {
 
     async fn create(&mut self) -> Result<(), StoreError> {
         self.segment += 1;
-        let create = self.scribe.create(id(self.key, self.segment), self.epoch);
-        self.open = self.perhaps(create).await.transpose()?;
+        let create = self.recorder.create(id(self.key, self.segment), self.epoch);
+        self.open = self.maybe_cancel(create).await.transpose()?;
         Ok(())
     }
 
     async fn append(&mut self, open: (Handle, u64)) -> Result<(), StoreError> {
-        let end = open.0.end().expect("it was made in this life");
-        let pieces: Vec<u32> = (0..=self.scribe.env.random_below(3))
-            .map(|_| 1 + self.scribe.env.random_below(6) as u32)
+        let end = open.0.end().expect("the chunk was created since the store was opened");
+        let pieces: Vec<u32> = (0..=self.recorder.env.random_below(3))
+            .map(|_| 1 + self.recorder.env.random_below(6) as u32)
             .collect();
         if end + pieces.iter().sum::<u32>() * 512 > CAPACITY {
             return self.seal(open).await;
         }
-        self.perhaps(self.scribe.append(&open, end, &pieces)).await.transpose()?;
+        self.maybe_cancel(self.recorder.append(&open, end, &pieces)).await.transpose()?;
         self.open = Some(open);
         Ok(())
     }
 
     async fn seal(&mut self, open: (Handle, u64)) -> Result<(), StoreError> {
-        let end = open.0.end().expect("it was made in this life");
-        let next = (self.scribe.env.random_below(2) == 0).then_some(self.segment + 1);
+        let end = open.0.end().expect("the chunk was created since the store was opened");
+        let next = (self.recorder.env.random_below(2) == 0).then_some(self.segment + 1);
         self.sealed.push(open.0.stat().id);
-        self.perhaps(self.scribe.seal_as(Epoch(self.epoch), &open, end, next)).await.transpose()?;
+        self.maybe_cancel(self.recorder.seal_as(Epoch(self.epoch), &open, end, next)).await.transpose()?;
         Ok(())
     }
 
     async fn delete(&self, id: ChunkId) -> Result<(), StoreError> {
-        self.perhaps(self.scribe.delete(id, self.epoch)).await.transpose()?;
+        self.maybe_cancel(self.recorder.delete(id, self.epoch)).await.transpose()?;
         Ok(())
     }
 
     async fn fence(&mut self) -> Result<(), StoreError> {
         self.epoch += 1;
-        self.perhaps(self.scribe.fence(self.key, self.epoch)).await.transpose()?;
+        self.maybe_cancel(self.recorder.fence(self.key, self.epoch)).await.transpose()?;
         Ok(())
     }
 
     /// Runs `operation`, but sometimes drops it after a random delay and returns `None`.
-    async fn perhaps<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
-        let env = &self.scribe.env;
-        let is_patient = env.random_below(6) > 0;
-        let patience = Duration::from_micros(env.random_below(300) + if is_patient { 1 << 40 } else { 0 });
-        let mut over = pin!(env.sleep_until(env.now().plus(patience)));
+    async fn maybe_cancel<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
+        let env = &self.recorder.env;
+        let runs_to_completion = env.random_below(6) > 0;
+        let timeout =
+            Duration::from_micros(env.random_below(300) + if runs_to_completion { 1 << 40 } else { 0 });
+        let mut timer = pin!(env.sleep_until(env.now().plus(timeout)));
         let mut operation = pin!(operation);
         poll_fn(|cx| match operation.as_mut().poll(cx) {
             Poll::Ready(outcome) => Poll::Ready(Some(outcome)),
-            Poll::Pending => over.as_mut().poll(cx).map(|()| None),
+            Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
         })
         .await
     }
@@ -128,44 +129,44 @@ struct Bench {
 }
 
 impl Bench {
-    fn tap(&self, env: &SimEnv) -> Tap {
-        Tap {
+    fn faulty(&self, env: &SimEnv) -> FaultyDisk {
+        FaultyDisk {
             disk: env.open_disk(self.disk),
             control: self.control.clone(),
             node: self.node,
-            count: Rc::<Count>::default(),
-            blow: None,
+            count: Rc::<Counters>::default(),
+            injected: None,
             is_dead: Rc::default(),
         }
     }
 
-    /// Opens the store, compares it with the model and, if `goes_on`, starts the writers. Returns a counter
+    /// Opens the store, compares it with the model and, if `starts_writers`, starts the writers. Returns a counter
     /// of finished tasks.
-    fn live(&self, life: u64, goes_on: bool) -> Rc<Cell<u64>> {
+    fn live(&self, incarnation: u64, starts_writers: bool) -> Rc<Cell<u64>> {
         let ended = Rc::new(Cell::new(0));
         let (bench, count) = (self.clone(), Rc::clone(&ended));
         self.control.spawn_on(self.node, 0, |env| async move {
-            let store = Store::open(env.clone(), bench.tap(&env)).await.unwrap();
+            let store = Store::open(env.clone(), bench.faulty(&env)).await.unwrap();
             // Check a clone of the model, because the node may crash before everything has been read.
             let mut model = bench.model.borrow().clone();
             let checked = model.check(&env, &store).await;
             bench.model.replace(model);
-            if let Err(wrong) = checked {
-                bench.control.fail("store", format!("life {life}: {wrong}"));
+            if let Err(mismatch) = checked {
+                bench.control.fail("store", format!("incarnation {incarnation}: {mismatch}"));
             }
             count.set(count.get() + 1);
-            if !goes_on {
+            if !starts_writers {
                 return;
             }
-            let scribe = Scribe { env, store, model: Rc::clone(&bench.model) };
+            let recorder = Recorder { env, store, model: Rc::clone(&bench.model) };
             for key in 1..=WRITERS {
-                scribe.fence(key, life * 1000).await.unwrap();
+                recorder.fence(key, incarnation * 1000).await.unwrap();
             }
-            scribe.clear(life * 1000).await.unwrap();
+            recorder.clear(incarnation * 1000).await.unwrap();
             for key in 1..=WRITERS {
-                let (scribe, control, count) = (scribe.clone(), bench.control.clone(), Rc::clone(&count));
-                let (epoch, segment) = (life * 1000, life as u32 * 1000);
-                let writer = Writer { scribe, control, key, epoch, segment, open: None, sealed: vec![] };
+                let (recorder, control, count) = (recorder.clone(), bench.control.clone(), Rc::clone(&count));
+                let (epoch, segment) = (incarnation * 1000, incarnation as u32 * 1000);
+                let writer = Writer { recorder, control, key, epoch, segment, open: None, sealed: vec![] };
                 bench.control.spawn_on(bench.node, 0, |_| async move {
                     writer.work().await;
                     count.set(count.get() + 1);
@@ -183,8 +184,8 @@ impl Bench {
 
 async fn through_crashes(bench: Bench, env: SimEnv) {
     let sleep = async |ns| env.sleep_until(env.now().plus(Duration::from_nanos(ns))).await;
-    for life in 1..=3 {
-        let ended = bench.live(life, true);
+    for incarnation in 1..=3 {
+        let ended = bench.live(incarnation, true);
         match env.random_below(3) {
             0 => {
                 while ended.get() < 1 + WRITERS {
@@ -194,7 +195,7 @@ async fn through_crashes(bench: Bench, env: SimEnv) {
                 sleep(100_000_000_000).await;
                 let left = bench.control.task_count(bench.node);
                 if left > 0 {
-                    bench.control.fail("store", format!("{left} tasks are left over"));
+                    bench.control.fail("store", format!("{left} tasks were leaked"));
                 }
                 bench.crash(Crash::Power);
             }
@@ -229,7 +230,7 @@ fn run(seed: u64) -> u64 {
     };
     let (maker, chaos) = (sim.node("maker", 1), bench.clone());
     sim.goal_on(maker, 0, |env| async move {
-        drop(Store::format(env.clone(), chaos.tap(&env), options()).await.unwrap());
+        drop(Store::format(env.clone(), chaos.faulty(&env), options()).await.unwrap());
         through_crashes(chaos, env).await;
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -237,7 +238,7 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn writers_side_by_side_lose_nothing_in_crashes() {
+fn concurrent_writers_lose_nothing_in_crashes() {
     let checked: u64 = (0..80).map(run).sum();
     assert!(checked > 2000, "only {checked} acknowledgements were checked");
 }

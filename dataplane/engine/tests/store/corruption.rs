@@ -13,9 +13,9 @@ use ashlar_env::{DiskError, Env};
 use ashlar_sim::{DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use crate::faulty_disk::{Count, Tap};
+use crate::faulty_disk::{Counters, FaultyDisk};
 use crate::model::id;
-use crate::{SLOTS, calmly, geometry, options};
+use crate::{SLOTS, fault_free, geometry, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 
@@ -33,7 +33,7 @@ async fn change(env: &SimEnv, disk: DiskId, page: u64, change: impl FnOnce(&mut 
     disk.write(page, bytes.freeze(), Durability::Fua).await.unwrap();
 }
 
-async fn rot(env: &SimEnv, disk: DiskId, page: u64) {
+async fn corrupt(env: &SimEnv, disk: DiskId, page: u64) {
     change(env, disk, page, |bytes| bytes[100] ^= 4).await;
 }
 
@@ -45,18 +45,18 @@ async fn open(env: &SimEnv, disk: DiskId) -> Result<Store, OpenError> {
     Store::open(env.clone(), env.open_disk(disk)).await
 }
 
-/// Asserts that opening fails with `error` after `spoil`, and that the message says what to do.
-fn refused<F: Future<Output = ()> + 'static>(
-    spoil: impl FnOnce(SimEnv, DiskId) -> F + 'static,
+/// Asserts that opening fails with `error` after `corrupt_data`, and that the message says what to do.
+fn assert_open_fails<F: Future<Output = ()> + 'static>(
+    corrupt_data: impl FnOnce(SimEnv, DiskId) -> F + 'static,
     error: OpenError,
 ) {
-    calmly(|env, disk| async move {
+    fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
-        spoil(env.clone(), disk).await;
+        corrupt_data(env.clone(), disk).await;
         let found = open(&env, disk).await.err();
         assert_eq!(found, Some(error.clone()));
         let text = error.to_string();
-        assert!(text.contains(". ") || text.contains("; "), "it says nothing but what is wrong: {text}");
+        assert!(text.contains(". ") || text.contains("; "), "the message gives no advice: {text}");
     });
 }
 
@@ -75,45 +75,48 @@ async fn both(env: SimEnv, disk: DiskId, how: impl Fn(&mut [u8])) {
 }
 
 #[test]
-fn every_reason_not_to_open_has_its_error() {
-    refused(|env, disk| both(env, disk, |b| b.fill(0)), OpenError::NotFormatted);
-    refused(|env, disk| both(env, disk, |b| b[..512].fill(7)), OpenError::Foreign);
+fn each_open_failure_has_its_own_error() {
+    assert_open_fails(|env, disk| both(env, disk, |b| b.fill(0)), OpenError::NotFormatted);
+    assert_open_fails(|env, disk| both(env, disk, |b| b[..512].fill(7)), OpenError::Foreign);
     let beyond = |b: &mut [u8]| {
         b.fill(0);
         b[1080] = 0x53;
     };
-    refused(move |env, disk| both(env, disk, beyond), OpenError::Foreign);
-    refused(|env, disk| both(env, disk, |b| resealed(b, 12, 9)), OpenError::Newer { found: 9 });
-    refused(|env, disk| both(env, disk, |b| resealed(b, 17, 1)), OpenError::UnknownFeatures { bits: 0x100 });
-    let what = "its checksum does not match".to_owned();
-    let damaged = OpenError::Corrupt { first: what.clone(), second: what };
-    refused(|env, disk| both(env, disk, |b| b[70] ^= 1), damaged);
+    assert_open_fails(move |env, disk| both(env, disk, beyond), OpenError::Foreign);
+    assert_open_fails(|env, disk| both(env, disk, |b| resealed(b, 12, 9)), OpenError::Newer { found: 9 });
+    assert_open_fails(
+        |env, disk| both(env, disk, |b| resealed(b, 17, 1)),
+        OpenError::UnknownFeatures { bits: 0x100 },
+    );
+    let what = "checksum mismatch".to_owned();
+    let corruption = OpenError::Corrupt { first: what.clone(), second: what };
+    assert_open_fails(|env, disk| both(env, disk, |b| b[70] ^= 1), corruption);
     let formatted_bytes = plan().size_bytes;
     let size_bytes = formatted_bytes - 4096;
     let shrink =
         move |env: SimEnv, disk| async move { env.open_disk(disk).resize(size_bytes).await.unwrap() };
-    refused(shrink, OpenError::Truncated { size_bytes, formatted_bytes });
+    assert_open_fails(shrink, OpenError::Truncated { size_bytes, formatted_bytes });
 }
 
 #[test]
-fn a_device_of_others_is_named() {
-    calmly(|env, disk| async move {
+fn wrong_cluster_or_device_is_rejected() {
+    fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
         let other = Some(Uuid::from_u128(77));
         let open = async |options| Store::open_with(env.clone(), env.open_disk(disk), options).await.err();
         let (device, cluster) = (Uuid::from_u128(1), Uuid::from_u128(2));
-        let wrong = OpenOptions { cluster: other, ..OpenOptions::default() };
+        let mismatch = OpenOptions { cluster: other, ..OpenOptions::default() };
         let wanted = Uuid::from_u128(77);
-        assert_eq!(open(wrong).await, Some(OpenError::OtherCluster { device, found: cluster, wanted }));
-        let wrong = OpenOptions { device: other, ..OpenOptions::default() };
-        assert_eq!(open(wrong).await, Some(OpenError::OtherDevice { found: device, wanted }));
+        assert_eq!(open(mismatch).await, Some(OpenError::OtherCluster { device, found: cluster, wanted }));
+        let mismatch = OpenOptions { device: other, ..OpenOptions::default() };
+        assert_eq!(open(mismatch).await, Some(OpenError::OtherDevice { found: device, wanted }));
         let right = OpenOptions { cluster: Some(cluster), device: Some(device), ..OpenOptions::default() };
         assert_eq!(open(right).await, None);
     });
 }
 
 #[test]
-fn a_device_with_larger_blocks_than_it_was_formatted_for_is_refused() {
+fn device_with_a_larger_block_size_is_rejected() {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let fine = sim.disk("fine", geometry());
@@ -129,8 +132,8 @@ fn a_device_with_larger_blocks_than_it_was_formatted_for_is_refused() {
 }
 
 #[test]
-fn what_is_not_blank_is_not_formatted_unless_told() {
-    calmly(|env, disk| async move {
+fn non_blank_device_is_formatted_only_with_overwrite() {
+    fault_free(|env, disk| async move {
         let again = |options: FormatOptions| Store::format(env.clone(), env.open_disk(disk), options);
         // The signature offsets of ext4, Linux RAID and btrfs, and one near the end, where ZFS has its last
         // label.
@@ -153,21 +156,21 @@ fn what_is_not_blank_is_not_formatted_unless_told() {
         assert!(matches!(again(sizes(48 << 10)).await.err(), Some(FormatError::Sizes { .. })));
         assert!(matches!(again(sizes(32 << 20)).await.err(), Some(FormatError::Sizes { .. })));
         assert!(matches!(again(sizes(16 << 20)).await.err(), Some(FormatError::TooSmall { .. })));
-        assert!(open(&env, disk).await.is_ok(), "and nothing was changed");
+        assert!(open(&env, disk).await.is_ok(), "failed formats changed nothing");
     });
 }
 
 #[test]
-fn a_disk_that_hangs_is_not_waited_for_without_end() {
+fn formatting_a_hung_disk_times_out() {
     let sim = Sim::new(1, Profile::fault_free());
     let (node, disk) = (sim.node("node", 1), sim.disk("disk", geometry()));
     let control = sim.control();
     sim.goal_on(node, 0, move |env| async move {
-        let (count, is_dead) = (Rc::<Count>::default(), Rc::default());
+        let (count, is_dead) = (Rc::<Counters>::default(), Rc::default());
         let disk = env.open_disk(disk);
-        let tap = Tap { disk, control, node, count: Rc::clone(&count), blow: None, is_dead };
+        let faulty = FaultyDisk { disk, control, node, count: Rc::clone(&count), injected: None, is_dead };
         count.hangs.set(true);
-        let formatted = ChunkStore::format(env.clone(), tap, options()).await;
+        let formatted = ChunkStore::format(env.clone(), faulty, options()).await;
         assert_eq!(formatted.err(), Some(FormatError::Unresponsive));
         count.hangs.set(false);
     });
@@ -175,8 +178,8 @@ fn a_disk_that_hangs_is_not_waited_for_without_end() {
 }
 
 #[test]
-fn a_formatting_that_was_cut_short_is_no_hindrance() {
-    calmly(|env, disk| async move {
+fn interrupted_format_can_be_repeated() {
+    fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
         for page in [0, plan().size_bytes - PAGE] {
             change(&env, disk, page, |bytes| bytes.fill(0)).await;
@@ -194,11 +197,11 @@ fn a_formatting_that_was_cut_short_is_no_hindrance() {
 #[test]
 fn one_good_superblock_is_enough() {
     for page in [0, plan().size_bytes - PAGE] {
-        calmly(move |env, disk| async move {
+        fault_free(move |env, disk| async move {
             drop(format(&env, disk).await);
-            rot(&env, disk, page).await;
+            corrupt(&env, disk, page).await;
             let store = open(&env, disk).await.unwrap();
-            assert_eq!(store.report().superblock.as_deref(), Some("its checksum does not match"));
+            assert_eq!(store.report().superblock.as_deref(), Some("checksum mismatch"));
         });
     }
 }
@@ -214,12 +217,12 @@ async fn filled(env: &SimEnv, disk: DiskId) {
 }
 
 #[test]
-fn rot_of_either_copy_changes_nothing_and_is_made_good() {
+fn corruption_of_either_copy_is_tolerated_and_repaired() {
     for side in [0, PAGE] {
-        calmly(move |env, disk| async move {
+        fault_free(move |env, disk| async move {
             filled(&env, disk).await;
-            rot(&env, disk, plan().slot_start(0) + side).await;
-            rot(&env, disk, plan().fence_page_start(0) + side).await;
+            corrupt(&env, disk, plan().slot_start(0) + side).await;
+            corrupt(&env, disk, plan().fence_page_start(0) + side).await;
             let store = open(&env, disk).await.unwrap();
             assert_eq!(store.report().slots_degraded, [0]);
             assert_eq!(store.report().fences_degraded, [0]);
@@ -235,7 +238,7 @@ fn rot_of_either_copy_changes_nothing_and_is_made_good() {
 }
 
 #[test]
-fn a_copy_that_cannot_be_read_counts_as_damaged() {
+fn unreadable_copy_is_treated_as_corrupt() {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = sim.disk("disk", geometry());
@@ -255,10 +258,10 @@ fn a_copy_that_cannot_be_read_counts_as_damaged() {
 
 #[test]
 fn a_slot_without_a_header_is_lost_until_it_is_reclaimed() {
-    calmly(|env, disk| async move {
+    fault_free(|env, disk| async move {
         filled(&env, disk).await;
         for side in [0, PAGE] {
-            rot(&env, disk, plan().slot_start(0) + side).await;
+            corrupt(&env, disk, plan().slot_start(0) + side).await;
         }
         let store = open(&env, disk).await.unwrap();
         assert_eq!((store.lost(), store.report().slots_lost.len()), (vec![0], 1));
@@ -270,7 +273,7 @@ fn a_slot_without_a_header_is_lost_until_it_is_reclaimed() {
         assert_eq!(
             store.create(id(1, 9), Epoch(3)).await.err(),
             Some(StoreError::Full),
-            "it is not handed out"
+            "a lost slot is not allocated"
         );
         assert_eq!(store.reclaim(1).await, Err(StoreError::NotFound), "not lost");
         assert_eq!(store.reclaim(0).await, Ok(()));
@@ -281,17 +284,17 @@ fn a_slot_without_a_header_is_lost_until_it_is_reclaimed() {
 }
 
 #[test]
-fn without_fences_a_store_is_only_read() {
-    calmly(|env, disk| async move {
+fn store_with_lost_fences_is_read_only() {
+    fault_free(|env, disk| async move {
         filled(&env, disk).await;
         for side in [0, PAGE] {
-            rot(&env, disk, plan().fence_page_start(0) + side).await;
+            corrupt(&env, disk, plan().fence_page_start(0) + side).await;
         }
         let store = open(&env, disk).await.unwrap();
         assert!(store.info().failed && store.failure().unwrap().contains("fence page 0"));
         assert_eq!(store.report().fences_lost, [0]);
-        let refused = store.create(id(2, 1), Epoch(1)).await.err();
-        assert!(matches!(refused, Some(StoreError::Disk(DiskError::Latched(_)))));
+        let rejected = store.create(id(2, 1), Epoch(1)).await.err();
+        assert!(matches!(rejected, Some(StoreError::Disk(DiskError::Latched(_)))));
         let chunk = store.open(id(1, 1)).unwrap();
         assert!(chunk.read(0, env.buffers().alloc(512).await).await.is_ok());
     });
@@ -309,8 +312,8 @@ async fn plant(env: &SimEnv, disk: DiskId, slot: u32, header: SlotHeader) {
 }
 
 #[test]
-fn headers_in_the_wrong_place_or_of_another_formatting_or_twice_are_no_chunks() {
-    calmly(|env, disk| async move {
+fn misplaced_stale_and_duplicate_headers_are_rejected() {
+    fault_free(|env, disk| async move {
         filled(&env, disk).await;
         let device = Uuid::from_u128(1);
         let content = Content::Open(Label { id: id(1, 5), epoch: Epoch(9) });
@@ -318,8 +321,8 @@ fn headers_in_the_wrong_place_or_of_another_formatting_or_twice_are_no_chunks() 
         plant(&env, disk, 3, header).await;
         plant(&env, disk, 4, SlotHeader { slot: 4, device: Uuid::from_u128(99), ..header }).await;
         // An open chunk with the same id as a sealed one, and a newer header.
-        let twin = Content::Open(Label { id: id(1, 1), epoch: Epoch(3) });
-        plant(&env, disk, 5, SlotHeader { slot: 5, content: twin, ..header }).await;
+        let duplicate = Content::Open(Label { id: id(1, 1), epoch: Epoch(3) });
+        plant(&env, disk, 5, SlotHeader { slot: 5, content: duplicate, ..header }).await;
         // A sealed length that exceeds the slot.
         let length = plan().chunk_bytes() + 1;
         let long = Content::Sealed(Label { id: id(1, 6), epoch: Epoch(3) }, Seal { length, next: None });
@@ -332,8 +335,8 @@ fn headers_in_the_wrong_place_or_of_another_formatting_or_twice_are_no_chunks() 
 }
 
 #[test]
-fn a_copy_that_was_not_completed_leaves_a_free_slot() {
-    calmly(|env, disk| async move {
+fn incomplete_chunk_copy_leaves_a_free_slot() {
+    fault_free(|env, disk| async move {
         filled(&env, disk).await;
         let content = Content::Copying(Label { id: id(1, 5), epoch: Epoch(2) });
         plant(&env, disk, 2, SlotHeader { device: Uuid::from_u128(1), slot: 2, sequence: 50, content }).await;
@@ -352,7 +355,7 @@ fn the_layout_is_as_documented() {
     assert_eq!(it.slots, SLOTS as u32);
     assert_eq!(it.data_start(0) - it.slot_start(0), u64::from(SLOT_HEADERS_BYTES));
     assert_eq!(it.slot_start(1) - it.slot_start(0), u64::from(it.slot_bytes));
-    calmly(|env, disk| async move {
+    fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
         let disk = env.open_disk(disk);
         for at in [0, plan().size_bytes - PAGE] {
@@ -364,7 +367,7 @@ fn the_layout_is_as_documented() {
 }
 
 #[test]
-fn a_read_only_device_is_read() {
+fn read_only_device_is_readable() {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disk = sim.disk("disk", geometry());
@@ -377,7 +380,7 @@ fn a_read_only_device_is_read() {
         assert!(store.info().failed);
         assert_eq!(store.list(None).len(), 2);
         assert!(matches!(store.delete(id(1, 1), Epoch(3)).await, Err(StoreError::Disk(_))));
-        assert!(store.open(id(1, 1)).is_some(), "and is there still");
+        assert!(store.open(id(1, 1)).is_some(), "the chunk still exists");
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }

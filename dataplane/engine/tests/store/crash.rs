@@ -10,12 +10,12 @@ use ashlar_engine::store::ChunkStore;
 use ashlar_env::Clock;
 use ashlar_sim::{Crash, DiskGeometry, DiskId, NodeId, Profile, Sim, SimEnv};
 
-use crate::faulty_disk::{Blow, Count, Tap};
+use crate::faulty_disk::{Counters, FaultyDisk, InjectedFault};
 use crate::model::{Model, id};
-use crate::recorder::{Scribe, Store};
+use crate::recorder::{Recorder, Store};
 use crate::{geometry, options};
 
-impl Scribe {
+impl Recorder {
     /// Exercises each operation, with slot reuse and concurrent appends. `base` is the first segment number.
     async fn script(&self, base: u32) -> Result<(), StoreError> {
         let epoch = u64::from(base);
@@ -52,7 +52,7 @@ struct Run {
     sim: Sim,
     node: NodeId,
     disk: DiskId,
-    count: Rc<Count>,
+    count: Rc<Counters>,
     model: Rc<RefCell<Model>>,
 }
 
@@ -74,22 +74,27 @@ impl Run {
         self.sim.run().unwrap_or_else(|failure| panic!("{failure}"));
     }
 
-    fn tap(&self, env: &SimEnv, blow: Option<(u64, Blow)>) -> Tap {
+    fn faulty(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> FaultyDisk {
         let (control, node, count) = (self.sim.control(), self.node, Rc::clone(&self.count));
-        Tap { disk: env.open_disk(self.disk), control, node, count, blow, is_dead: Rc::default() }
+        FaultyDisk { disk: env.open_disk(self.disk), control, node, count, injected, is_dead: Rc::default() }
     }
 
     /// Starts the script on the node. The returned cell receives its result.
-    fn start(&self, base: u32, blow: Option<(u64, Blow)>) -> Rc<RefCell<Option<Result<(), StoreError>>>> {
+    fn start(
+        &self,
+        base: u32,
+        injected: Option<(u64, InjectedFault)>,
+    ) -> Rc<RefCell<Option<Result<(), StoreError>>>> {
         let ended = Rc::new(RefCell::new(None));
         let env = self.sim.env(self.node, 0);
-        let (tap, model, told) = (self.tap(&env, blow), Rc::clone(&self.model), Rc::clone(&ended));
+        let (faulty, model, result) =
+            (self.faulty(&env, injected), Rc::clone(&self.model), Rc::clone(&ended));
         self.sim.spawn_on(self.node, 0, |_| async move {
-            let store = Store::open(env.clone(), tap).await.unwrap();
-            let scribe = Scribe { env, store, model };
-            let outcome = scribe.script(base).await;
-            assert_eq!(scribe.store.info().failed, outcome.is_err());
-            *told.borrow_mut() = Some(outcome);
+            let store = Store::open(env.clone(), faulty).await.unwrap();
+            let recorder = Recorder { env, store, model };
+            let outcome = recorder.script(base).await;
+            assert_eq!(recorder.store.info().failed, outcome.is_err());
+            *result.borrow_mut() = Some(outcome);
         });
         ended
     }
@@ -110,19 +115,19 @@ impl Run {
         self.sim.restart(self.node);
         let model = Rc::clone(&self.model);
         let env = self.sim.env(self.node, 0);
-        let tap = self.tap(&env, None);
+        let faulty = self.faulty(&env, None);
         let (control, what) = (self.sim.control(), what.to_owned());
         self.sim.goal_on(self.node, 0, |_| async move {
-            let store = Store::open(env.clone(), tap).await.unwrap();
+            let store = Store::open(env.clone(), faulty).await.unwrap();
             let mut taken = model.take();
             let checked = taken.check(&env, &store).await;
             model.replace(taken);
-            if let Err(wrong) = checked {
-                control.fail("store", format!("{what}: {wrong}"));
+            if let Err(mismatch) = checked {
+                control.fail("store", format!("{what}: {mismatch}"));
             }
         });
         self.go();
-        self.count.told.set(false);
+        self.count.has_failed.set(false);
     }
 }
 
@@ -142,7 +147,7 @@ fn operations(geometry: DiskGeometry) -> u64 {
     run.settle();
     assert_eq!(*ended.borrow(), Some(Ok(())));
     let count = run.count.issued.get();
-    run.check("no blow");
+    run.check("no fault");
     count
 }
 
@@ -156,7 +161,7 @@ fn a_crash_at_any_operation_loses_nothing_that_was_acknowledged() {
             for how in [Crash::Power, Crash::Process] {
                 let what = format!("shape {shape}, {how:?} at operation {at}");
                 let run = Run::new(at, geometry);
-                let ended = run.start(10, Some((at, Blow::Crash(how))));
+                let ended = run.start(10, Some((at, InjectedFault::Crash(how))));
                 run.settle();
                 if !run.sim.is_up(run.node) {
                     assert_eq!(*ended.borrow(), None, "{what}");
@@ -164,7 +169,7 @@ fn a_crash_at_any_operation_loses_nothing_that_was_acknowledged() {
                 run.check(&what);
                 let again = run.start(20, None);
                 run.settle();
-                assert_eq!(*again.borrow(), Some(Ok(())), "{what}: the second life");
+                assert_eq!(*again.borrow(), Some(Ok(())), "{what}: after the restart");
                 run.check(&what);
                 checked += run.model.borrow().checked;
             }
@@ -174,13 +179,13 @@ fn a_crash_at_any_operation_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
-fn after_a_failure_at_any_operation_nothing_is_written_and_nothing_acknowledged_is_lost() {
+fn a_failure_at_any_operation_latches_the_store_and_loses_nothing() {
     let geometry = geometry();
     for at in 1..=operations(geometry) {
         for done in [false, true] {
             let what = format!("operation {at} fails, done: {done}");
             let run = Run::new(at, geometry);
-            let ended = run.start(10, Some((at, Blow::Fail { done })));
+            let ended = run.start(10, Some((at, InjectedFault::Fail { done })));
             run.settle();
             let outcome = ended.borrow().clone();
             assert!(matches!(outcome, Some(Err(StoreError::Disk(_)))), "{what}: {outcome:?}");

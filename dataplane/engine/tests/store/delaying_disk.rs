@@ -13,31 +13,31 @@ use ashlar_sim::{SimDisk, SimEnv};
 
 /// The gate's controls. Any write other than a 4096-byte page (a header or fences) counts as data.
 #[derive(Default)]
-pub struct Switch {
+pub struct Controls {
     /// Data writes wait while this is set.
     pub hold: Cell<bool>,
     /// Discards wait while this is set.
     pub hold_discards: Cell<bool>,
     /// Data writes corrupt one byte while this is set.
-    pub spoil: Cell<bool>,
+    pub corrupt_data: Cell<bool>,
     /// The byte offset of each write, in issue order.
     pub writes: RefCell<Vec<u64>>,
 }
 
 #[derive(Clone)]
-pub struct Gate {
+pub struct DelayingDisk {
     pub env: SimEnv,
     pub disk: SimDisk,
-    pub switch: Rc<Switch>,
+    pub controls: Rc<Controls>,
 }
 
-impl Gate {
+impl DelayingDisk {
     pub fn new(env: &SimEnv, disk: SimDisk) -> Self {
-        Self { env: env.clone(), disk, switch: Rc::default() }
+        Self { env: env.clone(), disk, controls: Rc::default() }
     }
 }
 
-impl Disk for Gate {
+impl Disk for DelayingDisk {
     fn info(&self) -> DiskInfo {
         self.disk.info()
     }
@@ -53,14 +53,14 @@ impl Disk for Gate {
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let it = self.clone();
-        it.switch.writes.borrow_mut().push(start);
+        it.controls.writes.borrow_mut().push(start);
         async move {
             let mut data = data;
             if data.len() != 4096 {
-                while it.switch.hold.get() {
+                while it.controls.hold.get() {
                     it.env.sleep_until(it.env.now().plus(Duration::from_millis(1))).await;
                 }
-                if it.switch.spoil.get() {
+                if it.controls.corrupt_data.get() {
                     let mut bytes = data.to_vec();
                     bytes[data.len() / 2] ^= 1;
                     data = Buf::from_heap(bytes.into());
@@ -77,7 +77,7 @@ impl Disk for Gate {
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let it = self.clone();
         async move {
-            while it.switch.hold_discards.get() {
+            while it.controls.hold_discards.get() {
                 it.env.sleep_until(it.env.now().plus(Duration::from_millis(1))).await;
             }
             it.disk.discard(range).await

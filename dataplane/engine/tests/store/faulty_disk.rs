@@ -15,7 +15,7 @@ use ashlar_sim::{Control, Crash, NodeId, SimDisk};
 
 /// A fault injected at one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blow {
+pub enum InjectedFault {
     /// The node crashes while the operation is in flight.
     Crash(Crash),
     /// The operation returns an error.
@@ -27,30 +27,30 @@ pub enum Blow {
 
 /// Counters of a disk's mutating operations. The first operation is number 1.
 #[derive(Default)]
-pub struct Count {
+pub struct Counters {
     pub issued: Cell<u64>,
     /// True once an operation has failed and its error has been returned.
-    pub told: Cell<bool>,
-    /// Number of writes and flushes issued after `told` was set.
+    pub has_failed: Cell<bool>,
+    /// Number of writes and flushes issued after `has_failed` was set.
     pub after: Cell<u64>,
     /// No operation completes until this is cleared.
     pub hangs: Cell<bool>,
 }
 
 /// Interval at which a hung operation polls whether the disk still hangs.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 #[derive(Clone)]
-pub struct Tap {
+pub struct FaultyDisk {
     pub disk: SimDisk,
     pub control: Control,
     pub node: NodeId,
-    pub count: Rc<Count>,
-    pub blow: Option<(u64, Blow)>,
+    pub count: Rc<Counters>,
+    pub injected: Option<(u64, InjectedFault)>,
     pub is_dead: Rc<Cell<bool>>,
 }
 
-impl Tap {
+impl FaultyDisk {
     /// Runs a mutating operation, subject to the injected fault.
     fn run<F: Future<Output = Result<(), DiskError>> + 'static>(
         &self,
@@ -63,12 +63,14 @@ impl Tap {
         }
         let env = self.control.env(self.node, 0);
         count.issued.set(count.issued.get() + 1);
-        if count.told.get() {
+        if count.has_failed.get() {
             count.after.set(count.after.get() + 1);
         }
-        let blow = self.blow.filter(|&(at, _)| at == count.issued.get()).map(|(_, blow)| blow);
-        let operation = if blow == Some(Blow::Fail { done: false }) { None } else { Some(operation()) };
-        if let Some(Blow::Crash(how)) = blow {
+        let injected =
+            self.injected.filter(|&(at, _)| at == count.issued.get()).map(|(_, injected)| injected);
+        let operation =
+            if injected == Some(InjectedFault::Fail { done: false }) { None } else { Some(operation()) };
+        if let Some(InjectedFault::Crash(how)) = injected {
             self.is_dead.set(true);
             self.control.crash(self.node, how);
         }
@@ -78,18 +80,18 @@ impl Tap {
                 None => Ok(()),
             };
             while count.hangs.get() {
-                env.sleep_until(env.now().plus(LOOK)).await;
+                env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
             }
-            if let Some(Blow::Fail { .. }) = blow {
-                count.told.set(true);
-                return Err(DiskError::Medium("made to fail".into()));
+            if let Some(InjectedFault::Fail { .. }) = injected {
+                count.has_failed.set(true);
+                return Err(DiskError::Medium("injected failure".into()));
             }
             outcome
         })
     }
 }
 
-impl Disk for Tap {
+impl Disk for FaultyDisk {
     fn info(&self) -> DiskInfo {
         self.disk.info()
     }

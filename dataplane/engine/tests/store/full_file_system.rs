@@ -62,7 +62,7 @@ fn a_chunk_with_a_gap_is_neither_continued_nor_sealed_beyond_it() {
 }
 
 #[test]
-fn a_header_that_finds_no_space_is_written_when_there_is_some() {
+fn header_write_is_retried_until_there_is_space() {
     on(Allocator::CopyOnWrite, |env, store, disk, set_full| async move {
         let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
         set_full(true);

@@ -13,9 +13,9 @@ use ashlar_env::disk::Durability;
 use ashlar_env::{Clock, Disk, Env};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
-use crate::faulty_disk::{Blow, Count, Tap};
+use crate::faulty_disk::{Counters, FaultyDisk, InjectedFault};
 use crate::model::id;
-use crate::{SLOT_BYTES, SLOTS, calmly, geometry, options};
+use crate::{SLOT_BYTES, SLOTS, fault_free, geometry, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 
@@ -58,16 +58,22 @@ async fn check(env: &SimEnv, store: &Store) -> u32 {
 /// issued before the crash, and the number of slots found after it.
 fn grow_and_crash(geometry: DiskGeometry, at: u64, how: Crash) -> (u64, u32) {
     let sim = Sim::new(at, Profile::fault_free());
-    let (node, disk, count) = (sim.node("node", 1), sim.disk("disk", geometry), Rc::<Count>::default());
+    let (node, disk, count) = (sim.node("node", 1), sim.disk("disk", geometry), Rc::<Counters>::default());
     let go = || drop(sim.run().unwrap_or_else(|failure| panic!("{how:?} at operation {at}: {failure}")));
     sim.goal_on(node, 0, |env| prepare(env.clone(), env.open_disk(disk)));
     go();
-    let (control, blow) = (sim.control(), Some((at, Blow::Crash(how))));
-    let tap_count = Rc::clone(&count);
+    let (control, injected) = (sim.control(), Some((at, InjectedFault::Crash(how))));
+    let disk_count = Rc::clone(&count);
     sim.spawn_on(node, 0, |env| async move {
-        let tap =
-            Tap { disk: env.open_disk(disk), control, node, count: tap_count, blow, is_dead: Rc::default() };
-        ChunkStore::open(env, tap).await.unwrap().refresh(0).await.unwrap();
+        let faulty = FaultyDisk {
+            disk: env.open_disk(disk),
+            control,
+            node,
+            count: disk_count,
+            injected,
+            is_dead: Rc::default(),
+        };
+        ChunkStore::open(env, faulty).await.unwrap().refresh(0).await.unwrap();
     });
     sim.goal_on(sim.node("time", 1), 0, |env| async move {
         env.sleep_until(env.now().plus(Duration::from_secs(5))).await;
@@ -117,7 +123,7 @@ fn a_crash_at_any_operation_leaves_the_old_or_the_new_size() {
 
 #[test]
 fn both_superblocks_describe_the_grown_store() {
-    calmly(|env, id| async move {
+    fault_free(|env, id| async move {
         let disk = env.open_disk(id);
         prepare(env.clone(), disk.clone()).await;
         Store::open(env.clone(), disk.clone()).await.unwrap().refresh(0).await.unwrap();
@@ -132,8 +138,8 @@ fn both_superblocks_describe_the_grown_store() {
 }
 
 #[test]
-fn a_device_that_has_shrunk_is_refused_and_not_extended() {
-    calmly(|env, id| async move {
+fn shrunk_device_is_rejected_and_not_extended() {
+    fault_free(|env, id| async move {
         let disk = env.open_disk(id);
         let store = Store::format(env.clone(), disk.clone(), options()).await.unwrap();
         store.refresh(GROWN_BYTES).await.unwrap();
@@ -141,7 +147,7 @@ fn a_device_that_has_shrunk_is_refused_and_not_extended() {
         disk.resize(size_bytes).await.unwrap();
         assert!(store.refresh(GROWN_BYTES).await.is_err());
         assert!(store.failure().unwrap().contains("shrunk"));
-        let refused = Store::open(env, disk).await.err();
-        assert_eq!(refused, Some(OpenError::Truncated { size_bytes, formatted_bytes: GROWN_BYTES }));
+        let rejected = Store::open(env, disk).await.err();
+        assert_eq!(rejected, Some(OpenError::Truncated { size_bytes, formatted_bytes: GROWN_BYTES }));
     });
 }

@@ -40,12 +40,12 @@ fn geometry_of(slots: u64) -> DiskGeometry {
 }
 
 /// Runs `test` in a simulation without faults.
-fn calmly<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F) {
-    calmly_on(geometry(), test);
+fn fault_free<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F) {
+    fault_free_on(geometry(), test);
 }
 
 /// Runs `test` in a simulation without faults, on a disk with the given `geometry`.
-fn calmly_on<F: Future<Output = ()> + 'static>(
+fn fault_free_on<F: Future<Output = ()> + 'static>(
     geometry: DiskGeometry,
     test: impl FnOnce(SimEnv, ashlar_sim::DiskId) -> F,
 ) {

@@ -8,76 +8,77 @@ use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Disk, Env};
 
-/// Returns the id of the log chunk for `segment` of `key`.
+/// Returns the id of the log chunk for `segment` of lane `key`.
 pub fn id(key: u64, segment: u32) -> ChunkId {
     let lane = LaneId { key: LaneKey(key), index: 0 };
     ChunkId { lane, segment: SegmentId(segment), kind: SegmentKind::Log, replica_index: 0 }
 }
 
 /// Returns the test pattern byte at offset `at` of a chunk. The pattern differs per chunk and granule.
-fn byte(id: ChunkId, life: u64, at: u32) -> u8 {
-    let seed = id.lane.key.0 * 31 + u64::from(id.segment.0) * 7 + life * 131 + u64::from(at / 512) * 17;
+fn byte(id: ChunkId, incarnation: u64, at: u32) -> u8 {
+    let seed =
+        id.lane.key.0 * 31 + u64::from(id.segment.0) * 7 + incarnation * 131 + u64::from(at / 512) * 17;
     (seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 56) as u8
 }
 
 /// Fills `bytes` with the chunk's test pattern, starting at offset `at`.
-pub fn fill(id: ChunkId, life: u64, at: u32, bytes: &mut [u8]) {
+pub fn fill(id: ChunkId, incarnation: u64, at: u32, bytes: &mut [u8]) {
     for (offset, to) in (at..).zip(bytes) {
-        *to = byte(id, life, offset);
+        *to = byte(id, incarnation, offset);
     }
 }
 
 /// The state of a request: not issued, issued, or acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish<T> {
+pub enum Request<T> {
     None,
-    Asked(T),
-    Granted(T),
+    Issued(T),
+    Acknowledged(T),
 }
 
 #[derive(Clone, Debug)]
-struct Known {
+struct ChunkModel {
     epoch: u64,
     /// Distinguishes successive chunks that have the same id.
-    life: u64,
-    created: Wish<()>,
+    incarnation: u64,
+    created: Request<()>,
     /// Acknowledged appends by offset.
     appended: BTreeMap<u32, u32>,
-    sealed: Wish<Seal>,
-    deleted: Wish<()>,
+    sealed: Request<Seal>,
+    deleted: Request<()>,
 }
 
 /// The expected state of all chunks and fences.
 #[derive(Clone, Default)]
 pub struct Model {
-    chunks: BTreeMap<ChunkId, Known>,
+    chunks: BTreeMap<ChunkId, ChunkModel>,
     fences: BTreeMap<u64, (u64, u64)>,
-    lives: u64,
+    incarnations: u64,
     /// Number of acknowledgements verified after crashes.
     pub checked: u64,
 }
 
 impl Model {
     pub fn create(&mut self, id: ChunkId, epoch: u64) -> u64 {
-        self.lives += 1;
-        let known = Known {
+        self.incarnations += 1;
+        let known = ChunkModel {
             epoch,
-            life: self.lives,
-            created: Wish::Asked(()),
+            incarnation: self.incarnations,
+            created: Request::Issued(()),
             appended: BTreeMap::new(),
-            sealed: Wish::None,
-            deleted: Wish::None,
+            sealed: Request::None,
+            deleted: Request::None,
         };
         self.chunks.insert(id, known);
-        self.lives
+        self.incarnations
     }
 
-    fn known(&mut self, id: ChunkId) -> &mut Known {
+    fn known(&mut self, id: ChunkId) -> &mut ChunkModel {
         self.chunks.get_mut(&id).expect("the model knows the chunk")
     }
 
     pub fn created(&mut self, id: ChunkId) {
-        self.known(id).created = Wish::Granted(());
+        self.known(id).created = Request::Acknowledged(());
     }
 
     pub fn appended(&mut self, id: ChunkId, at: u32, len: u32) {
@@ -85,19 +86,19 @@ impl Model {
     }
 
     pub fn seal(&mut self, id: ChunkId, seal: Seal) {
-        self.known(id).sealed = Wish::Asked(seal);
+        self.known(id).sealed = Request::Issued(seal);
     }
 
     pub fn sealed(&mut self, id: ChunkId, seal: Seal) {
-        self.known(id).sealed = Wish::Granted(seal);
+        self.known(id).sealed = Request::Acknowledged(seal);
     }
 
     pub fn delete(&mut self, id: ChunkId) {
-        self.known(id).deleted = Wish::Asked(());
+        self.known(id).deleted = Request::Issued(());
     }
 
     pub fn deleted(&mut self, id: ChunkId) {
-        self.known(id).deleted = Wish::Granted(());
+        self.known(id).deleted = Request::Acknowledged(());
     }
 
     pub fn fence(&mut self, key: u64, epoch: u64) {
@@ -121,16 +122,18 @@ impl Model {
         }
         for (&id, known) in &mut self.chunks {
             match (store.open(id), known.created, known.deleted) {
-                (None, Wish::Granted(()), Wish::None) => return Err(format!("{id:?} is gone")),
-                (Some(_), _, Wish::Granted(())) => return Err(format!("{id:?} is back")),
-                (None, ..) => known.deleted = Wish::Granted(()),
+                (None, Request::Acknowledged(()), Request::None) => return Err(format!("{id:?} is gone")),
+                (Some(_), _, Request::Acknowledged(())) => {
+                    return Err(format!("{id:?} reappeared after its deletion"));
+                }
+                (None, ..) => known.deleted = Request::Acknowledged(()),
                 (Some(chunk), ..) => {
-                    (known.created, known.deleted) = (Wish::Granted(()), Wish::None);
+                    (known.created, known.deleted) = (Request::Acknowledged(()), Request::None);
                     self.checked += check_chunk(env, id, known, &chunk, store).await?;
                 }
             }
         }
-        self.chunks.retain(|_, known| known.deleted == Wish::None);
+        self.chunks.retain(|_, known| known.deleted == Request::None);
         let free = store.info().slots - found.len() as u32;
         if store.info().free != free {
             return Err(format!("{} slots are free and should be {free}", store.info().free));
@@ -141,16 +144,18 @@ impl Model {
     async fn check_fences<E: Env, D: Disk>(&mut self, store: &ChunkStore<E, D>) -> Result<(), String> {
         let fences: BTreeMap<u64, u64> =
             store.fences().into_iter().map(|entry| (entry.key.0, entry.epoch.0)).collect();
-        for (key, (granted, asked)) in &mut self.fences {
+        for (key, (acknowledged, requested)) in &mut self.fences {
             let fence = fences.get(key).copied().unwrap_or(0);
-            if !(*granted..=*asked).contains(&fence) {
-                return Err(format!("the fence of {key} is {fence}, granted {granted}, asked {asked}"));
+            if !(*acknowledged..=*requested).contains(&fence) {
+                return Err(format!(
+                    "the fence of {key} is {fence}, acknowledged {acknowledged}, requested {requested}"
+                ));
             }
-            (*granted, *asked) = (fence, fence);
+            (*acknowledged, *requested) = (fence, fence);
             if fence > 0 {
-                let ghost = store.create(id(*key, 9999), Epoch(fence - 1)).await;
-                if ghost.err() != Some(StoreError::Fenced { fence }) {
-                    return Err(format!("a writer below the fence of {key} was let in"));
+                let stale = store.create(id(*key, 9999), Epoch(fence - 1)).await;
+                if stale.err() != Some(StoreError::Fenced { fence }) {
+                    return Err(format!("a writer below the fence of {key} was admitted"));
                 }
             }
             self.checked += 1;
@@ -162,7 +167,7 @@ impl Model {
 async fn check_chunk<E: Env, D: Disk>(
     env: &E,
     id: ChunkId,
-    known: &mut Known,
+    known: &mut ChunkModel,
     chunk: &<ChunkStore<E, D> as Chunks>::Chunk,
     store: &ChunkStore<E, D>,
 ) -> Result<u64, String> {
@@ -171,10 +176,12 @@ async fn check_chunk<E: Env, D: Disk>(
         return Err(format!("{id:?} has epoch {:?}", stat.epoch));
     }
     match (stat.sealed, known.sealed) {
-        (None, Wish::None | Wish::Asked(_)) => known.sealed = Wish::None,
-        (Some(seal), Wish::Asked(asked)) if seal == asked => known.sealed = Wish::Granted(seal),
-        (Some(seal), Wish::Granted(granted)) if seal == granted => {}
-        (found, wish) => return Err(format!("{id:?} is sealed {found:?}, and was: {wish:?}")),
+        (None, Request::None | Request::Issued(_)) => known.sealed = Request::None,
+        (Some(seal), Request::Issued(requested)) if seal == requested => {
+            known.sealed = Request::Acknowledged(seal)
+        }
+        (Some(seal), Request::Acknowledged(acknowledged)) if seal == acknowledged => {}
+        (found, request) => return Err(format!("{id:?} is sealed {found:?}, and was: {request:?}")),
     }
     let end = stat.sealed.map_or(u32::MAX, |seal| seal.length);
     for (&at, &len) in known.appended.range(..end) {
@@ -182,9 +189,9 @@ async fn check_chunk<E: Env, D: Disk>(
         let buf = env.buffers().alloc(len as usize).await;
         let data = chunk.read(at, buf).await.map_err(|error| format!("{id:?}: {error}"))?;
         let mut wanted = vec![0; len as usize];
-        fill(id, known.life, at, &mut wanted);
+        fill(id, known.incarnation, at, &mut wanted);
         if data[..] != wanted[..] {
-            return Err(format!("{id:?} has other data at {at}"));
+            return Err(format!("{id:?} has wrong data at {at}"));
         }
     }
     Ok(known.appended.len() as u64 + 2)

@@ -14,39 +14,42 @@ use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{DiskId, Profile, Sim, SimEnv};
 use uuid::Uuid;
 
-use crate::delaying_disk::Gate;
+use crate::delaying_disk::DelayingDisk;
 use crate::model::id;
-use crate::{SLOTS, calmly, geometry, options};
+use crate::{SLOTS, fault_free, geometry, options};
 
-type Store = ChunkStore<SimEnv, Gate>;
+type Store = ChunkStore<SimEnv, DelayingDisk>;
 
 async fn sleep(env: &SimEnv, ms: u64) {
     env.sleep_until(env.now().plus(Duration::from_millis(ms))).await;
 }
 
 /// Spawns `task`. The returned cell receives its output.
-fn aside<T: Copy + 'static>(env: &SimEnv, task: impl Future<Output = T> + 'static) -> Rc<Cell<Option<T>>> {
+fn spawn_task<T: Copy + 'static>(
+    env: &SimEnv,
+    task: impl Future<Output = T> + 'static,
+) -> Rc<Cell<Option<T>>> {
     let ended = Rc::new(Cell::new(None));
-    let told = Rc::clone(&ended);
-    env.spawn(async move { told.set(Some(task.await)) });
+    let result = Rc::clone(&ended);
+    env.spawn(async move { result.set(Some(task.await)) });
     ended
 }
 
 /// Runs `test` on a store with an open chunk whose append is delayed. It runs twice: once with a separate
 /// task awaiting the append, and once with the future kept but not polled.
 fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
-    test: impl Fn(SimEnv, Store, Gate) -> F + Copy + 'static,
+    test: impl Fn(SimEnv, Store, DelayingDisk) -> F + Copy + 'static,
 ) {
     for polled in [true, false] {
-        calmly(move |env, disk| async move {
-            let gate = Gate::new(&env, env.open_disk(disk));
+        fault_free(move |env, disk| async move {
+            let gate = DelayingDisk::new(&env, env.open_disk(disk));
             let store = Store::format(env.clone(), gate.clone(), options()).await.unwrap();
             let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
-            gate.switch.hold.set(true);
+            gate.controls.hold.set(true);
             let append = chunk.append(Epoch(1), 0, &[Buf::zeroes(512)]);
             let (mut kept, mut ended) = (None, None);
             if polled {
-                ended = Some(aside(&env, async move { append.await.is_ok() }));
+                ended = Some(spawn_task(&env, async move { append.await.is_ok() }));
             } else {
                 kept = Some(append);
             }
@@ -56,7 +59,7 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
                 (Some(append), _) => append.await.is_ok(),
                 (None, ended) => ended.and_then(|ended| ended.get()) == Some(true),
             };
-            assert!(done, "the append was done all the same");
+            assert!(done, "the append still completes");
         });
     }
 }
@@ -64,27 +67,27 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
 #[test]
 fn a_fence_waits_for_older_appends() {
     while_an_append_is_in_flight(|env, store, gate| async move {
-        let fence = aside(&env, store.fence(LaneKey(1), Epoch(2)).map_ok());
+        let fence = spawn_task(&env, store.fence(LaneKey(1), Epoch(2)).map_ok());
         sleep(&env, 100).await;
         assert_eq!(
             (store.fence_of(LaneKey(1)), fence.get()),
             (Epoch(2), None),
-            "it holds and is not promised"
+            "the fence is in effect but not acknowledged"
         );
-        gate.switch.hold.set(false);
+        gate.controls.hold.set(false);
         sleep(&env, 100).await;
         assert_eq!(fence.get(), Some(true));
     });
 }
 
 #[test]
-fn a_fence_of_the_same_writer_waits_for_nobody() {
+fn a_fence_does_not_wait_for_appends_it_does_not_reject() {
     while_an_append_is_in_flight(|env, store, gate| async move {
-        let fence = aside(&env, store.fence(LaneKey(1), Epoch(1)).map_ok());
-        let other = aside(&env, store.fence(LaneKey(2), Epoch(9)).map_ok());
+        let fence = spawn_task(&env, store.fence(LaneKey(1), Epoch(1)).map_ok());
+        let other = spawn_task(&env, store.fence(LaneKey(2), Epoch(9)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((fence.get(), other.get()), (Some(true), Some(true)));
-        gate.switch.hold.set(false);
+        gate.controls.hold.set(false);
     });
 }
 
@@ -92,12 +95,12 @@ fn a_fence_of_the_same_writer_waits_for_nobody() {
 fn a_seal_waits_for_the_appends_before_it() {
     while_an_append_is_in_flight(|env, store, gate| async move {
         let chunk = store.open(id(1, 1)).unwrap();
-        let before = gate.switch.writes.borrow().len();
-        let seal = aside(&env, chunk.seal(Epoch(1), Seal { length: 512, next: None }).map_ok());
+        let before = gate.controls.writes.borrow().len();
+        let seal = spawn_task(&env, chunk.seal(Epoch(1), Seal { length: 512, next: None }).map_ok());
         sleep(&env, 100).await;
         assert_eq!(seal.get(), None);
-        assert!(gate.switch.writes.borrow().len() <= before + 1, "no header, at most the append");
-        gate.switch.hold.set(false);
+        assert!(gate.controls.writes.borrow().len() <= before + 1, "no header, at most the append");
+        gate.controls.hold.set(false);
         sleep(&env, 100).await;
         assert_eq!(seal.get(), Some(true));
     });
@@ -106,10 +109,10 @@ fn a_seal_waits_for_the_appends_before_it() {
 #[test]
 fn a_deletion_waits_for_appends() {
     while_an_append_is_in_flight(|env, store, gate| async move {
-        let delete = aside(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
+        let delete = spawn_task(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((delete.get(), store.info().free), (None, store.info().slots - 1));
-        gate.switch.hold.set(false);
+        gate.controls.hold.set(false);
         sleep(&env, 100).await;
         assert_eq!((delete.get(), store.info().free), (Some(true), store.info().slots));
     });
@@ -117,13 +120,14 @@ fn a_deletion_waits_for_appends() {
 
 #[test]
 fn a_deletion_waits_for_reads() {
-    calmly(|env, disk| async move {
-        let store =
-            Store::format(env.clone(), Gate::new(&env, env.open_disk(disk)), options()).await.unwrap();
+    fault_free(|env, disk| async move {
+        let store = Store::format(env.clone(), DelayingDisk::new(&env, env.open_disk(disk)), options())
+            .await
+            .unwrap();
         let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
         for keep in [true, false] {
             let reading = chunk.read(0, env.buffers().alloc(512).await);
-            let delete = aside(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
+            let delete = spawn_task(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
             sleep(&env, 100).await;
             assert_eq!(
                 delete.get(),
@@ -148,7 +152,7 @@ impl<F: Future<Output = Result<(), StoreError>> + 'static> MapOk for F {
     }
 }
 
-async fn rot(env: &SimEnv, disk: DiskId, page: u64) {
+async fn corrupt(env: &SimEnv, disk: DiskId, page: u64) {
     let disk = env.open_disk(disk);
     let mut bytes = disk.read(page, env.buffers().alloc(4096).await).await.unwrap();
     bytes[100] ^= 4;
@@ -159,27 +163,27 @@ async fn rot(env: &SimEnv, disk: DiskId, page: u64) {
 fn the_only_good_copy_is_never_written_first() {
     let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
     for side in [0, 4096] {
-        calmly(move |env, disk| async move {
-            let gate = || Gate::new(&env, env.open_disk(disk));
+        fault_free(move |env, disk| async move {
+            let gate = || DelayingDisk::new(&env, env.open_disk(disk));
             drop(Store::format(env.clone(), gate(), options()).await.unwrap());
             let (header, fence) = (plan.slot_start(0), plan.fence_page_start(0));
-            rot(&env, disk, header + side).await;
-            rot(&env, disk, fence + side).await;
+            corrupt(&env, disk, header + side).await;
+            corrupt(&env, disk, fence + side).await;
             let gate = gate();
             let store = Store::open(env.clone(), gate.clone()).await.unwrap();
             store.create(id(1, 1), Epoch(1)).await.unwrap();
             store.fence(LaneKey(1), Epoch(1)).await.unwrap();
             let wanted = [header + side, header + 4096 - side, fence + side, fence + 4096 - side];
-            assert_eq!(*gate.switch.writes.borrow(), wanted);
+            assert_eq!(*gate.controls.writes.borrow(), wanted);
         });
     }
 }
 
 #[test]
-fn headers_are_numbered_upwards_in_all_lives() {
+fn header_sequence_numbers_increase_across_reopens() {
     let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
-    calmly(move |env, disk| async move {
-        let gate = || Gate::new(&env, env.open_disk(disk));
+    fault_free(move |env, disk| async move {
+        let gate = || DelayingDisk::new(&env, env.open_disk(disk));
         drop(Store::format(env.clone(), gate(), options()).await.unwrap());
         let mut last = 0;
         for slot in 0..plan.slots {
@@ -194,7 +198,7 @@ fn headers_are_numbered_upwards_in_all_lives() {
 }
 
 #[test]
-fn a_copy_that_does_not_read_back_as_written_is_not_trusted() {
+fn drain_rejects_a_copy_that_fails_read_back() {
     let sim = Sim::new(1, Profile::fault_free());
     let node = sim.node("node", 1);
     let disks = [sim.disk("good", geometry()), sim.disk("rotten", geometry())];
@@ -202,7 +206,7 @@ fn a_copy_that_does_not_read_back_as_written_is_not_trusted() {
         let pool = Pool::new(&env, Uuid::nil());
         let mut gates = Vec::new();
         for (number, disk) in disks.into_iter().enumerate() {
-            let gate = Gate::new(&env, env.open_disk(disk));
+            let gate = DelayingDisk::new(&env, env.open_disk(disk));
             let options = FormatOptions { device: Uuid::from_u128(10 + number as u128), ..options() };
             let store = ChunkStore::format(env.clone(), gate.clone(), options).await.unwrap();
             pool.add(store).await.unwrap();
@@ -212,15 +216,15 @@ fn a_copy_that_does_not_read_back_as_written_is_not_trusted() {
         assert_eq!(chunk.device(), Uuid::from_u128(10), "the first of two equal ones");
         chunk.append(Epoch(1), 0, &[Buf::zeroes(1024)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 1024, next: None }).await.unwrap();
-        gates[1].switch.spoil.set(true);
+        gates[1].controls.corrupt_data.set(true);
         let drained = pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap();
         assert_eq!((drained.unreadable, drained.progress.chunks_moved), (vec![id(1, 1)], 0));
         assert_eq!(chunk.device(), Uuid::from_u128(10));
         let data = chunk.read(0, env.buffers().alloc(1024).await).await.unwrap();
         assert!(data.iter().all(|&byte| byte == 0));
-        let rotten = &pool.stores()[1];
-        assert_eq!(rotten.info().free, rotten.info().slots, "the copy's slot is free again");
-        gates[1].switch.spoil.set(false);
+        let faulty_store = &pool.stores()[1];
+        assert_eq!(faulty_store.info().free, faulty_store.info().slots, "the copy's slot is free again");
+        gates[1].controls.corrupt_data.set(false);
         assert_eq!(pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap().progress.chunks_moved, 1);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -228,25 +232,25 @@ fn a_copy_that_does_not_read_back_as_written_is_not_trusted() {
 
 /// A discard can take minutes. Slots that are still queued for a discard are reused without one.
 #[test]
-fn a_discard_that_hangs_keeps_a_single_slot() {
-    calmly(|env, disk| async move {
-        let gate = Gate::new(&env, env.open_disk(disk));
+fn hung_discard_blocks_only_one_slot() {
+    fault_free(|env, disk| async move {
+        let gate = DelayingDisk::new(&env, env.open_disk(disk));
         let store = Store::format(env.clone(), gate.clone(), options()).await.unwrap();
         let create = |segment| {
             let created = store.create(id(1, segment), Epoch(1));
-            aside(&env, async move { created.await.is_ok() })
+            spawn_task(&env, async move { created.await.is_ok() })
         };
         let all: Vec<_> = (0..SLOTS as u32).map(create).collect();
         sleep(&env, 100).await;
         assert!(all.iter().all(|created| created.get() == Some(true)));
-        gate.switch.hold_discards.set(true);
+        gate.controls.hold_discards.set(true);
         for segment in 0..3 {
             store.delete(id(1, segment), Epoch(1)).await.unwrap();
         }
         let again: Vec<_> = (10..13).map(create).collect();
         sleep(&env, 100).await;
         assert_eq!(again.iter().filter(|created| created.get() == Some(true)).count(), 2);
-        gate.switch.hold_discards.set(false);
+        gate.controls.hold_discards.set(false);
         sleep(&env, 100).await;
         assert!(again.iter().all(|created| created.get() == Some(true)));
     });

@@ -13,18 +13,18 @@ use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Control, Crash, DiskFaults, DiskGeometry, DiskId, NodeId, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
-use crate::faulty_disk::{Blow, Count, Tap};
+use crate::faulty_disk::{Counters, FaultyDisk, InjectedFault};
 use crate::model::{fill, id};
 use crate::{SLOTS, geometry, options};
 
-type Store = ChunkStore<SimEnv, Tap>;
-type ThisPool = Pool<SimEnv, Tap>;
+type Store = ChunkStore<SimEnv, FaultyDisk>;
+type TestPool = Pool<SimEnv, FaultyDisk>;
 
 fn device(number: usize) -> Uuid {
     Uuid::from_u128(100 + number as u128)
 }
 
-fn replica_index(segment: u32, replica_index: u8) -> ChunkId {
+fn chunk_id(segment: u32, replica_index: u8) -> ChunkId {
     ChunkId { replica_index, ..id(1, segment) }
 }
 
@@ -34,7 +34,7 @@ struct Bench {
     control: Control,
     node: NodeId,
     disks: Vec<DiskId>,
-    count: Rc<Count>,
+    count: Rc<Counters>,
 }
 
 impl Bench {
@@ -44,45 +44,46 @@ impl Bench {
         Self { control: sim.control(), node: sim.node("node", 1), disks, count: Rc::default() }
     }
 
-    fn taps(&self, env: &SimEnv, blow: Option<(u64, Blow)>) -> Vec<Tap> {
+    fn faulty_disks(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> Vec<FaultyDisk> {
         let is_dead = Rc::new(Cell::new(false));
-        let tap = |&disk: &DiskId| Tap {
+        let faulty = |&disk: &DiskId| FaultyDisk {
             disk: env.open_disk(disk),
             control: self.control.clone(),
             node: self.node,
             count: Rc::clone(&self.count),
-            blow,
+            injected,
             is_dead: Rc::clone(&is_dead),
         };
-        self.disks.iter().map(tap).collect()
+        self.disks.iter().map(faulty).collect()
     }
 
     async fn format(&self, env: &SimEnv) -> Vec<Store> {
         let mut stores = Vec::new();
-        for (number, tap) in self.taps(env, None).into_iter().enumerate() {
+        for (number, faulty) in self.faulty_disks(env, None).into_iter().enumerate() {
             let options = FormatOptions { device: device(number), ..options() };
-            stores.push(Store::format(env.clone(), tap, options).await.unwrap());
+            stores.push(Store::format(env.clone(), faulty, options).await.unwrap());
         }
         stores
     }
 
     /// Opens the existing stores and adds them to a new pool.
-    async fn pool(&self, env: &SimEnv, blow: Option<(u64, Blow)>) -> ThisPool {
-        pool_of(env, self.taps(env, blow)).await
+    async fn pool(&self, env: &SimEnv, injected: Option<(u64, InjectedFault)>) -> TestPool {
+        pool_of(env, self.faulty_disks(env, injected)).await
     }
 
     /// Opens a pool whose first disk fails at its operation `at`. Also returns that disk's operation counter.
-    async fn pool_on_failing(&self, env: &SimEnv, at: u64, done: bool) -> (ThisPool, Rc<Count>) {
-        let (mut taps, count) = (self.taps(env, None), Rc::<Count>::default());
-        (taps[0].count, taps[0].blow) = (Rc::clone(&count), Some((at, Blow::Fail { done })));
-        (pool_of(env, taps).await, count)
+    async fn pool_on_failing(&self, env: &SimEnv, at: u64, done: bool) -> (TestPool, Rc<Counters>) {
+        let (mut faulty_disks, count) = (self.faulty_disks(env, None), Rc::<Counters>::default());
+        (faulty_disks[0].count, faulty_disks[0].injected) =
+            (Rc::clone(&count), Some((at, InjectedFault::Fail { done })));
+        (pool_of(env, faulty_disks).await, count)
     }
 }
 
-async fn pool_of(env: &SimEnv, taps: Vec<Tap>) -> ThisPool {
+async fn pool_of(env: &SimEnv, faulty_disks: Vec<FaultyDisk>) -> TestPool {
     let pool = Pool::new(env, Uuid::nil());
-    for tap in taps {
-        pool.add(Store::open(env.clone(), tap).await.unwrap()).await.unwrap();
+    for faulty in faulty_disks {
+        pool.add(Store::open(env.clone(), faulty).await.unwrap()).await.unwrap();
     }
     pool
 }
@@ -90,7 +91,7 @@ async fn pool_of(env: &SimEnv, taps: Vec<Tap>) -> ThisPool {
 /// Runs `test` with a pool of new stores, one on each disk.
 fn with<F: Future<Output = ()> + 'static>(
     geometries: &[DiskGeometry],
-    test: impl FnOnce(SimEnv, ThisPool, Vec<Store>) -> F + 'static,
+    test: impl FnOnce(SimEnv, TestPool, Vec<Store>) -> F + 'static,
 ) {
     let sim = Sim::new(1, Profile::fault_free());
     let bench = Bench::new(&sim, geometries);
@@ -111,7 +112,7 @@ fn larger() -> DiskGeometry {
 
 async fn write(
     env: &SimEnv,
-    pool: &ThisPool,
+    pool: &TestPool,
     id: ChunkId,
     len: u32,
     seal: Option<u32>,
@@ -126,7 +127,7 @@ async fn write(
     }
 }
 
-async fn is_whole(env: &SimEnv, pool: &ThisPool, id: ChunkId, len: u32) -> bool {
+async fn is_intact(env: &SimEnv, pool: &TestPool, id: ChunkId, len: u32) -> bool {
     let Some(chunk) = pool.open(id) else { return false };
     let padded = len.next_multiple_of(pool.info().align_bytes.min(512));
     let buf = env.buffers().alloc(padded as usize).await;
@@ -136,59 +137,54 @@ async fn is_whole(env: &SimEnv, pool: &ThisPool, id: ChunkId, len: u32) -> bool 
 }
 
 #[test]
-fn shards_of_a_segment_are_on_different_devices_and_space_is_used_evenly() {
+fn replicas_are_on_different_devices_and_space_is_used_evenly() {
     with(&[geometry(), larger(), geometry()], |_, pool, stores| async move {
         let slots: u32 = stores.iter().map(|store| store.info().slots).sum();
         assert_eq!((pool.info().slots, pool.info().free), (slots, slots));
-        let first = pool.create(replica_index(1, 0), Epoch(1)).await.unwrap();
+        let first = pool.create(chunk_id(1, 0), Epoch(1)).await.unwrap();
         assert_eq!(first.device(), device(1), "the largest");
         for segment in 2..6 {
             // Request both replicas concurrently, as a writer does.
-            let (a, b) = (
-                pool.create(replica_index(segment, 0), Epoch(1)),
-                pool.create(replica_index(segment, 1), Epoch(1)),
-            );
+            let (a, b) =
+                (pool.create(chunk_id(segment, 0), Epoch(1)), pool.create(chunk_id(segment, 1), Epoch(1)));
             let both = crate::join(vec![Box::pin(a) as crate::Boxed<_>, Box::pin(b)]).await;
             let devices: Vec<_> = both.into_iter().map(|chunk| chunk.unwrap().device()).collect();
             assert_ne!(devices[0], devices[1]);
         }
-        assert_eq!(pool.create(replica_index(2, 1), Epoch(1)).await.err(), Some(StoreError::Exists));
+        assert_eq!(pool.create(chunk_id(2, 1), Epoch(1)).await.err(), Some(StoreError::Exists));
         for number in 0..pool.info().free {
-            pool.create(replica_index(100 + number, 0), Epoch(1)).await.unwrap();
+            pool.create(chunk_id(100 + number, 0), Epoch(1)).await.unwrap();
         }
-        assert_eq!(pool.create(replica_index(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
+        assert_eq!(pool.create(chunk_id(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
         assert_eq!(pool.list(Some(LaneKey(1))).len(), slots as usize);
-        pool.delete(replica_index(2, 1), Epoch(1)).await.unwrap();
-        assert!(pool.open(replica_index(2, 1)).is_none() && pool.stat(replica_index(2, 1)).is_none());
+        pool.delete(chunk_id(2, 1), Epoch(1)).await.unwrap();
+        assert!(pool.open(chunk_id(2, 1)).is_none() && pool.stat(chunk_id(2, 1)).is_none());
         // Only one device has space. It is used even if it holds the other replica, which is better than
         // failing.
-        pool.create(replica_index(2, 1), Epoch(1)).await.unwrap();
+        pool.create(chunk_id(2, 1), Epoch(1)).await.unwrap();
     });
 }
 
 /// Recovery may find both replicas of the last log segment incomplete, and the next segment's replicas on the
 /// opposite devices.
 #[test]
-fn both_replicas_of_a_segment_are_made_again_where_they_were() {
+fn both_replicas_are_rebuilt_on_their_original_devices() {
     with(&[geometry(), geometry()], |_, pool, _| async move {
         let homes = |segment| {
-            let device = |at| pool.open(replica_index(segment, at)).unwrap().device();
+            let device = |at| pool.open(chunk_id(segment, at)).unwrap().device();
             [device(0), device(1)]
         };
         for (segment, first) in [(1, 0), (2, 1)] {
             let stores = ReplicaStore::all(&pool, 2);
             for at in [first, 1 - first] {
-                stores[usize::from(at)]
-                    .create(replica_index(segment, at), Epoch(segment.into()))
-                    .await
-                    .unwrap();
+                stores[usize::from(at)].create(chunk_id(segment, at), Epoch(segment.into())).await.unwrap();
             }
             if segment == 1 {
                 continue;
             }
             assert!(homes(1)[0] == homes(2)[1] && homes(1)[1] == homes(2)[0]);
             for at in 0..2 {
-                let other_name = replica_index(1, at + REPLICAS_MAX as u8);
+                let other_name = chunk_id(1, at + REPLICAS_MAX as u8);
                 let again = stores[usize::from(at)].create(other_name, Epoch(2)).await.unwrap();
                 assert_eq!(again.device(), homes(1)[usize::from(at)]);
             }
@@ -197,17 +193,17 @@ fn both_replicas_of_a_segment_are_made_again_where_they_were() {
 }
 
 #[test]
-fn a_fence_holds_on_all_devices_those_to_come_included() {
+fn fence_applies_to_current_and_future_devices() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
         pool.fence(LaneKey(1), Epoch(5)).await.unwrap();
         assert!(stores.iter().all(|store| store.fence_of(LaneKey(1)) == Epoch(5)));
-        let late = pool.create(replica_index(1, 0), Epoch(4)).await.err();
+        let late = pool.create(chunk_id(1, 0), Epoch(4)).await.err();
         assert_eq!(late, Some(StoreError::Fenced { fence: 5 }));
         // Two stores with different fences are merged into one pool.
         let one = Pool::new(&env, Uuid::nil());
         pool.remove(device(0), false).unwrap();
         pool.remove(device(1), false).unwrap();
-        assert_eq!(pool.fence(LaneKey(1), Epoch(9)).await, Err(StoreError::Full), "a pool of nothing");
+        assert_eq!(pool.fence(LaneKey(1), Epoch(9)).await, Err(StoreError::Full), "the pool is empty");
         stores[0].fence(LaneKey(7), Epoch(70)).await.unwrap();
         stores[1].fence(LaneKey(8), Epoch(80)).await.unwrap();
         stores[1].fence(LaneKey(1), Epoch(6)).await.unwrap();
@@ -224,13 +220,13 @@ fn a_fence_holds_on_all_devices_those_to_come_included() {
 fn a_device_is_drained_while_it_is_used_and_then_removed() {
     with(&[geometry(), geometry(), larger()], |env, pool, stores| async move {
         for segment in 0..6 {
-            write(&env, &pool, replica_index(segment, 0), 8192, Some(8192 - segment * 700)).await.unwrap();
+            write(&env, &pool, chunk_id(segment, 0), 8192, Some(8192 - segment * 700)).await.unwrap();
         }
         // Put an open chunk on the device that will be removed.
         let mut open = 10;
         loop {
-            write(&env, &pool, replica_index(open, 0), 512, None).await.unwrap();
-            if pool.open(replica_index(open, 0)).unwrap().device() == device(2) {
+            write(&env, &pool, chunk_id(open, 0), 512, None).await.unwrap();
+            if pool.open(chunk_id(open, 0)).unwrap().device() == device(2) {
                 break;
             }
             open += 1;
@@ -245,22 +241,19 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
         let drained = pool.drain(device(2), |progress| steps.push(progress.chunks_moved)).await.unwrap();
         assert!(reading.await.is_ok());
         assert_ne!(handle.device(), device(2));
-        assert_eq!(drained.open, [replica_index(open, 0)]);
+        assert_eq!(drained.open, [chunk_id(open, 0)]);
         assert_eq!((drained.unreadable.len(), steps.len()), (0, drained.progress.chunks_total));
         assert_eq!(stores[2].list(None).len(), 1);
         for segment in 0..6 {
-            assert!(
-                is_whole(&env, &pool, replica_index(segment, 0), 8192 - segment * 700).await,
-                "{segment}"
-            );
+            assert!(is_intact(&env, &pool, chunk_id(segment, 0), 8192 - segment * 700).await, "{segment}");
         }
         // The writer continues and seals its chunk. New chunks go to other devices.
-        let chunk = pool.open(replica_index(open, 0)).unwrap();
+        let chunk = pool.open(chunk_id(open, 0)).unwrap();
         chunk.append(Epoch(1), 512, &[ashlar_env::Buf::zeroes(512)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 512, next: None }).await.unwrap();
-        assert_ne!(pool.create(replica_index(99, 0), Epoch(1)).await.unwrap().device(), device(2));
+        assert_ne!(pool.create(chunk_id(99, 0), Epoch(1)).await.unwrap().device(), device(2));
         let drained = pool.drain(device(2), |_| ()).await.unwrap();
-        assert!(drained.open.is_empty() && is_whole(&env, &pool, replica_index(open, 0), 512).await);
+        assert!(drained.open.is_empty() && is_intact(&env, &pool, chunk_id(open, 0), 512).await);
         assert_eq!(pool.remove(device(2), false), Ok(vec![]));
         assert_eq!(stores[2].info().free, stores[2].info().slots);
         assert_eq!(pool.delete(moving.id, Epoch(1)).await, Ok(()));
@@ -269,38 +262,37 @@ fn a_device_is_drained_while_it_is_used_and_then_removed() {
 }
 
 #[test]
-fn a_drain_without_room_says_so_and_loses_nothing() {
+fn drain_without_space_fails_and_loses_nothing() {
     with(&[geometry(), larger()], |env, pool, _| async move {
         let count = SLOTS as u32 + 3;
         for segment in 0..count {
-            write(&env, &pool, replica_index(segment, 0), 512, Some(512)).await.unwrap();
+            write(&env, &pool, chunk_id(segment, 0), 512, Some(512)).await.unwrap();
         }
-        let on_it =
-            (0..count).filter(|&n| pool.open(replica_index(n, 0)).unwrap().device() == device(1)).count();
+        let on_it = (0..count).filter(|&n| pool.open(chunk_id(n, 0)).unwrap().device() == device(1)).count();
         let error = pool.drain(device(1), |_| ()).await.unwrap_err();
         let PoolError::NoTarget { left, .. } = error else { panic!("{error}") };
         assert!(left > 0 && left < on_it, "{left} of {on_it}");
         for segment in 0..count {
-            assert!(is_whole(&env, &pool, replica_index(segment, 0), 512).await);
+            assert!(is_intact(&env, &pool, chunk_id(segment, 0), 512).await);
         }
         pool.reopen(device(1)).unwrap();
-        assert!(pool.create(replica_index(99, 0), Epoch(1)).await.is_ok());
+        assert!(pool.create(chunk_id(99, 0), Epoch(1)).await.is_ok());
     });
 }
 
 /// A failed device may be removed and reopened while it is being drained.
 #[test]
-fn a_drain_of_a_device_that_is_taken_out_fails() {
+fn drain_fails_if_the_device_is_removed() {
     with(&[geometry(), geometry()], |env, pool, stores| async move {
         for segment in 0..6 {
-            write(&env, &pool, replica_index(segment, 0), 8192, Some(8192)).await.unwrap();
+            write(&env, &pool, chunk_id(segment, 0), 8192, Some(8192)).await.unwrap();
         }
         let (held, free) = (stores[0].list(None), stores[1].info().free);
         assert!(held.len() > 1);
         let drained = pool.clone();
         let drain = async move { drained.drain(device(0), |_| ()).await.map(drop) };
         let (clock, taken, first, second) = (env.clone(), pool.clone(), stores[0].clone(), stores[1].clone());
-        let take_out = async move {
+        let remove_device = async move {
             // Wait until the first chunk is being copied.
             while second.info().free == free {
                 clock.sleep_until(clock.now().plus(Duration::from_micros(1))).await;
@@ -308,34 +300,34 @@ fn a_drain_of_a_device_that_is_taken_out_fails() {
             taken.remove(device(0), true)?;
             taken.add(first).await.map(drop)
         };
-        let both = crate::join(vec![Box::pin(drain) as crate::Boxed<_>, Box::pin(take_out)]).await;
+        let both = crate::join(vec![Box::pin(drain) as crate::Boxed<_>, Box::pin(remove_device)]).await;
         assert_eq!(both, [Err(PoolError::Unknown { device: device(0) }), Ok(())]);
         assert_eq!(stores[0].list(None), held);
         // The aborted drain leaves nothing that blocks the next one.
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, held.len());
         assert_eq!(pool.remove(device(0), false), Ok(vec![]));
         for segment in 0..6 {
-            assert!(is_whole(&env, &pool, replica_index(segment, 0), 8192).await, "{segment}");
+            assert!(is_intact(&env, &pool, chunk_id(segment, 0), 8192).await, "{segment}");
         }
     });
 }
 
 #[test]
-fn devices_that_do_not_fit_are_refused() {
+fn incompatible_devices_are_rejected() {
     let sim = Sim::new(1, Profile::fault_free());
     let coarse = DiskGeometry { block_bytes: 4096, ..geometry() };
     let bench = Bench::new(&sim, &[geometry(), larger(), coarse, coarse]);
     sim.goal_on(bench.node, 0, |env| async move {
-        let taps = bench.taps(&env, None);
+        let faulty_disks = bench.faulty_disks(&env, None);
         let mut stores = Vec::new();
-        for (number, tap) in taps.into_iter().enumerate() {
+        for (number, faulty) in faulty_disks.into_iter().enumerate() {
             let mut options = FormatOptions { device: device(number), ..options() };
             match number {
                 1 => options.slot_bytes *= 2,
                 3 => options.align_bytes_min = 512,
                 _ => {}
             }
-            stores.push(Store::format(env.clone(), tap, options).await.unwrap());
+            stores.push(Store::format(env.clone(), faulty, options).await.unwrap());
         }
         let pool = Pool::new(&env, Uuid::nil());
         pool.add(stores[0].clone()).await.unwrap();
@@ -348,23 +340,23 @@ fn devices_that_do_not_fit_are_refused() {
         // to the larger.
         let pool = Pool::new(&env, Uuid::nil());
         pool.add(stores[2].clone()).await.unwrap();
-        write(&env, &pool, replica_index(9, 0), 4096, None).await.unwrap();
+        write(&env, &pool, chunk_id(9, 0), 4096, None).await.unwrap();
         pool.add(stores[0].clone()).await.unwrap();
         assert_eq!(pool.info().align_bytes, 4096);
-        write(&env, &pool, replica_index(1, 0), 8192, Some(4700)).await.unwrap();
-        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(0));
+        write(&env, &pool, chunk_id(1, 0), 8192, Some(4700)).await.unwrap();
+        assert_eq!(pool.open(chunk_id(1, 0)).unwrap().device(), device(0));
         pool.drain(device(0), |_| ()).await.unwrap();
-        let chunk = pool.open(replica_index(1, 0)).unwrap();
+        let chunk = pool.open(chunk_id(1, 0)).unwrap();
         let data = chunk.read(0, env.buffers().alloc(8192).await).await.unwrap();
         let mut wanted = vec![0; 4700];
-        fill(replica_index(1, 0), 0, 0, &mut wanted);
+        fill(chunk_id(1, 0), 0, 0, &mut wanted);
         assert!(data[..4700] == wanted[..] && chunk.device() == device(2));
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
-fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
+fn failed_device_is_skipped_and_can_be_drained_and_removed() {
     let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
@@ -372,13 +364,13 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
         let (pool, _) = bench.pool_on_failing(&env, 8, false).await;
         // A flush, two headers, data and two headers make six operations. The seventh and eighth write the
         // headers of the next chunk on that disk.
-        write(&env, &pool, replica_index(1, 0), 512, Some(512)).await.unwrap();
-        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(0));
-        write(&env, &pool, replica_index(2, 0), 512, Some(512)).await.unwrap();
-        let refused = write(&env, &pool, replica_index(3, 0), 512, Some(512)).await;
-        assert_eq!(refused, Err(StoreError::Exists), "the failed one may have it");
+        write(&env, &pool, chunk_id(1, 0), 512, Some(512)).await.unwrap();
+        assert_eq!(pool.open(chunk_id(1, 0)).unwrap().device(), device(0));
+        write(&env, &pool, chunk_id(2, 0), 512, Some(512)).await.unwrap();
+        let rejected = write(&env, &pool, chunk_id(3, 0), 512, Some(512)).await;
+        assert_eq!(rejected, Err(StoreError::Exists), "the failed one may have it");
         for segment in 4..7 {
-            write(&env, &pool, replica_index(segment, 0), 512, Some(512)).await.unwrap();
+            write(&env, &pool, chunk_id(segment, 0), 512, Some(512)).await.unwrap();
         }
         assert!(pool.stores()[0].info().failed && !pool.info().failed);
         assert_eq!(pool.fence(LaneKey(1), Epoch(1)).await, Ok(()), "the failed one cannot be written anyway");
@@ -386,7 +378,7 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
         assert_eq!((drained.progress.chunks_moved, drained.open.len()), (1, 0));
         assert_eq!(pool.remove(device(0), false), Ok(vec![]));
         for segment in [1, 2, 4, 5, 6] {
-            assert!(is_whole(&env, &pool, replica_index(segment, 0), 512).await);
+            assert!(is_intact(&env, &pool, chunk_id(segment, 0), 512).await);
         }
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -395,24 +387,24 @@ fn a_failed_device_is_passed_over_and_can_be_drained_and_removed() {
 /// The failed device may hold an open, empty chunk, which recovery could not distinguish from the written
 /// chunk with the same id.
 #[test]
-fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
+fn segment_gets_a_new_number_if_its_device_fails_during_creation() {
     let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
         // Operation 1 is the flush on open, 2 is the first header, and 3, the second header, fails.
         let (pool, _) = bench.pool_on_failing(&env, 3, false).await;
-        let segments = Segments::new(replica_index(0, 0).lane, vec![pool]);
-        let made = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
-        let (segment, replicas) = made.unwrap();
-        let (id, chunk) = (replica_index(segment.0, 0), &replicas[0].chunk);
+        let segments = Segments::new(chunk_id(0, 0).lane, vec![pool]);
+        let created = segments.create(SegmentKind::Log, Epoch(1), segments.all()).await;
+        let (segment, replicas) = created.unwrap();
+        let (id, chunk) = (chunk_id(segment.0, 0), &replicas[0].chunk);
         assert_eq!(chunk.device(), device(1));
         let mut buf = env.buffers().alloc(512).await;
         fill(id, 0, 0, &mut buf);
         chunk.append(Epoch(1), 0, &[buf.freeze()]).await.unwrap();
         // The failed device works again and is opened first.
         let pool = bench.pool(&env, None).await;
-        assert!(is_whole(&env, &pool, id, 512).await);
+        assert!(is_intact(&env, &pool, id, 512).await);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -420,28 +412,26 @@ fn a_segment_whose_device_fails_while_it_is_made_gets_another_number() {
 /// A failed device may accept writes again after a restart. The node still knows of the failure, and closes
 /// the device.
 #[test]
-fn what_was_moved_off_a_failed_device_stays_where_it_is_after_a_start() {
+fn chunk_drained_from_a_failed_device_stays_moved_after_a_restart() {
     let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
         // The flush on open and five operations for the chunk succeed. The fence write fails.
         let (pool, _) = bench.pool_on_failing(&env, 7, false).await;
-        write(&env, &pool, replica_index(1, 0), 512, Some(512)).await.unwrap();
+        write(&env, &pool, chunk_id(1, 0), 512, Some(512)).await.unwrap();
         pool.fence(LaneKey(1), Epoch(1)).await.unwrap();
         assert!(pool.stores()[0].info().failed);
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, 1);
-        let pool: ThisPool = Pool::new(&env, Uuid::nil());
+        let pool: TestPool = Pool::new(&env, Uuid::nil());
         let mut deleted = Vec::new();
-        for tap in bench.taps(&env, None) {
-            deleted.extend(pool.add(Store::open(env.clone(), tap).await.unwrap()).await.unwrap().deleted);
+        for faulty in bench.faulty_disks(&env, None) {
+            deleted.extend(pool.add(Store::open(env.clone(), faulty).await.unwrap()).await.unwrap().deleted);
             pool.close(device(0)).unwrap();
         }
-        assert_eq!(deleted, [(device(0), replica_index(1, 0))]);
-        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(1));
-        assert!(
-            pool.stores()[0].list(None).is_empty() && is_whole(&env, &pool, replica_index(1, 0), 512).await
-        );
+        assert_eq!(deleted, [(device(0), chunk_id(1, 0))]);
+        assert_eq!(pool.open(chunk_id(1, 0)).unwrap().device(), device(1));
+        assert!(pool.stores()[0].list(None).is_empty() && is_intact(&env, &pool, chunk_id(1, 0), 512).await);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
@@ -460,8 +450,8 @@ fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
     sim.goal_on(bench.node, 0, move |env| async move {
         drop(bench.format(&env).await);
         let pool = bench.pool(&env, None).await;
-        write(&env, &pool, replica_index(1, 0), 8192, Some(8192)).await.unwrap();
-        assert_eq!(pool.open(replica_index(1, 0)).unwrap().device(), device(0));
+        write(&env, &pool, chunk_id(1, 0), 8192, Some(8192)).await.unwrap();
+        assert_eq!(pool.open(chunk_id(1, 0)).unwrap().device(), device(0));
         let set = move |disks: &Bench, has: bool| {
             disks.control.set_disk_faults(disks.disks[0], has.then_some(faults));
         };
@@ -474,7 +464,7 @@ fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
             set(&disks, begins);
         });
         assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().progress.chunks_moved, 1);
-        assert!(is_whole(&env, &pool, replica_index(1, 0), 8192).await);
+        assert!(is_intact(&env, &pool, chunk_id(1, 0), 8192).await);
         let used: Vec<_> = pool.stores().iter().map(|store| store.info().slots - store.info().free).collect();
         assert_eq!(used, [0, 1]);
     });
@@ -483,12 +473,12 @@ fn drain_under(faults: DiskFaults, begins: bool, issued: u64) {
 
 #[test]
 fn a_drain_does_not_rely_on_a_single_read() {
-    let strays = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::fault_free().disk };
-    drain_under(strays, false, READ_ONCE);
+    let misdirecting = DiskFaults { misdirected_read: Rate::ALWAYS, ..Profile::fault_free().disk };
+    drain_under(misdirecting, false, READ_ONCE);
 }
 
 #[test]
-fn what_a_dying_device_gave_once_is_kept() {
+fn drain_keeps_data_that_a_failing_device_returned_once() {
     let broken = DiskFaults { latent_read_error: Rate::ALWAYS, ..Profile::fault_free().disk };
     drain_under(broken, true, READ_ONCE);
 }
@@ -500,29 +490,29 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
     let bench = Bench::new(&sim, &[larger(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
-        let mut taps = bench.taps(&env, None);
-        let count = Rc::<Count>::default();
-        let hanging = Tap { count: Rc::clone(&count), ..taps.remove(0) };
-        let pool: ThisPool = Pool::new(&env, Uuid::nil());
-        for tap in [hanging, taps.remove(0)] {
-            pool.add(Store::open(env.clone(), tap).await.unwrap()).await.unwrap();
+        let mut faulty_disks = bench.faulty_disks(&env, None);
+        let count = Rc::<Counters>::default();
+        let hanging = FaultyDisk { count: Rc::clone(&count), ..faulty_disks.remove(0) };
+        let pool: TestPool = Pool::new(&env, Uuid::nil());
+        for faulty in [hanging, faulty_disks.remove(0)] {
+            pool.add(Store::open(env.clone(), faulty).await.unwrap()).await.unwrap();
         }
         count.hangs.set(true);
-        let (clock, over) = (env.clone(), Rc::clone(&count));
+        let (clock, timer) = (env.clone(), Rc::clone(&count));
         env.spawn(async move {
             clock.sleep_until(clock.now().plus(Duration::from_secs(600))).await;
-            over.hangs.set(false);
+            timer.hangs.set(false);
         });
-        let begun = env.now();
+        let started = env.now();
         assert_eq!(pool.fence(LaneKey(1), Epoch(2)).await, Ok(()));
-        let took = env.now().since(begun);
+        let took = env.now().since(started);
         assert!(took < Duration::from_secs(10), "{took:?}");
-        let refused = pool.create(replica_index(1, 0), Epoch(1)).await.err();
-        assert_eq!(refused, Some(StoreError::Fenced { fence: 2 }));
+        let rejected = pool.create(chunk_id(1, 0), Epoch(1)).await.err();
+        assert_eq!(rejected, Some(StoreError::Fenced { fence: 2 }));
         count.hangs.set(false);
         env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
-        for tap in bench.taps(&env, None) {
-            assert_eq!(Store::open(env.clone(), tap).await.unwrap().fence_of(LaneKey(1)), Epoch(2));
+        for faulty in bench.faulty_disks(&env, None) {
+            assert_eq!(Store::open(env.clone(), faulty).await.unwrap().fence_of(LaneKey(1)), Epoch(2));
         }
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -531,25 +521,25 @@ fn a_fence_does_not_wait_for_a_device_that_hangs() {
 /// If a device is removed while a replica is being rebuilt on it, the replica is created on another device,
 /// and a drain of that device finds it.
 #[test]
-fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
+fn rebuild_moves_to_another_device_if_its_target_is_removed() {
     let sim = Sim::new(3, Profile::fault_free());
     let bench = Bench::new(&sim, &[larger(), geometry()]);
     sim.goal_on(bench.node, 0, |env| async move {
         drop(bench.format(&env).await);
-        let again = replica_index(1, REPLICAS_MAX as u8);
+        let again = chunk_id(1, REPLICAS_MAX as u8);
         // Operation 1 is the flush on open, and 2 is the first header.
         let (pool, count) = bench.pool_on_failing(&env, 2, true).await;
         let creating = pool.create(again, Epoch(1));
         let create = async move { creating.await.unwrap().device() };
         let taken = pool.clone();
-        let take_out = async move {
+        let remove_device = async move {
             while count.issued.get() < 2 {
                 env.sleep_until(env.now().plus(Duration::from_micros(1))).await;
             }
             assert_eq!(taken.remove(device(0), true), Ok(vec![]));
             device(0)
         };
-        let both = crate::join(vec![Box::pin(create) as crate::Boxed<_>, Box::pin(take_out)]).await;
+        let both = crate::join(vec![Box::pin(create) as crate::Boxed<_>, Box::pin(remove_device)]).await;
         assert_eq!(both, [device(1), device(0)]);
         assert_eq!(pool.drain(device(1), |_| ()).await.unwrap().open, [again]);
     });
@@ -558,24 +548,24 @@ fn what_was_to_come_to_a_device_that_is_taken_out_is_known_elsewhere() {
 
 /// The script of the crash test: writes chunks to two devices and drains the first. Returns the number of
 /// disk operations.
-fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
+fn drained_with(seed: u64, injected: Option<(u64, InjectedFault)>) -> u64 {
     let sim = Sim::new(seed, Profile::fault_free());
     let bench = Bench::new(&sim, &[geometry(), geometry()]);
     let (control, disks) = (sim.control(), bench.clone());
     let maker = sim.node("maker", 1);
     let failure = Rc::new(RefCell::new(String::new()));
-    let told = Rc::clone(&failure);
+    let result = Rc::clone(&failure);
     sim.goal_on(maker, 0, |env| async move {
         drop(disks.format(&env).await);
         let pool = disks.pool(&env, None).await;
         for segment in 0..4 {
-            write(&env, &pool, replica_index(segment, 0), 4096, Some(3000)).await.unwrap();
+            write(&env, &pool, chunk_id(segment, 0), 4096, Some(3000)).await.unwrap();
         }
         drop(pool);
         disks.count.issued.set(0);
         let first = disks.clone();
         control.spawn_on(disks.node, 0, |env| async move {
-            let pool = first.pool(&env, blow).await;
+            let pool = first.pool(&env, injected).await;
             let _ = pool.drain(device(0), |_| ()).await;
         });
         env.sleep_until(env.now().plus(Duration::from_secs(2))).await;
@@ -583,31 +573,31 @@ fn drained_with(seed: u64, blow: Option<(u64, Blow)>) -> u64 {
             control.crash(disks.node, Crash::Power);
         }
         control.restart(disks.node);
-        let (again, told) = (disks.clone(), Rc::clone(&told));
+        let (again, result) = (disks.clone(), Rc::clone(&result));
         let count = disks.count.issued.get();
         control.spawn_on(disks.node, 0, |env| async move {
             let pool = again.pool(&env, None).await;
             for segment in 0..4 {
-                if !is_whole(&env, &pool, replica_index(segment, 0), 3000).await {
-                    told.borrow_mut().push_str("a chunk is not whole; ");
+                if !is_intact(&env, &pool, chunk_id(segment, 0), 3000).await {
+                    result.borrow_mut().push_str("a chunk is corrupt; ");
                 }
             }
             let on_both: u32 = pool.stores().iter().map(|store| store.info().slots - store.info().free).sum();
             if on_both != 4 {
-                told.borrow_mut().push_str(&format!("{on_both} slots are used for 4 chunks; "));
+                result.borrow_mut().push_str(&format!("{on_both} slots are used for 4 chunks; "));
             }
             let drained = pool.drain(device(0), |_| ()).await.unwrap();
             let ended = drained.open.is_empty() && pool.remove(device(0), false).is_ok();
             if !ended {
-                told.borrow_mut().push_str("not drained; ");
+                result.borrow_mut().push_str("not drained; ");
             }
-            told.borrow_mut().push_str("end");
+            result.borrow_mut().push_str("end");
         });
         env.sleep_until(env.now().plus(Duration::from_secs(2))).await;
         disks.count.issued.set(count);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
-    assert_eq!(*failure.borrow(), "end", "seed {seed}, {blow:?}");
+    assert_eq!(*failure.borrow(), "end", "seed {seed}, {injected:?}");
     bench.count.issued.get()
 }
 
@@ -617,7 +607,7 @@ fn a_drain_survives_a_crash_and_a_failure_at_any_operation() {
     // Two flushes on open, then three pairs of headers and the data for each of two chunks.
     assert_eq!(operations, 2 + 2 * 7);
     for at in 1..=operations {
-        drained_with(at, Some((at, Blow::Crash(Crash::Power))));
-        drained_with(at, Some((at, Blow::Fail { done: at % 2 == 0 })));
+        drained_with(at, Some((at, InjectedFault::Crash(Crash::Power))));
+        drained_with(at, Some((at, InjectedFault::Fail { done: at % 2 == 0 })));
     }
 }

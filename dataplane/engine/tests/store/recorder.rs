@@ -10,62 +10,62 @@ use ashlar_env::Env;
 use ashlar_env::buf::Buf;
 use ashlar_sim::SimEnv;
 
-use crate::faulty_disk::Tap;
+use crate::faulty_disk::FaultyDisk;
 use crate::model::{Model, fill};
 use crate::{Boxed, join};
 
-pub type Store = ChunkStore<SimEnv, Tap>;
-pub type Handle = LocalChunk<SimEnv, Tap>;
+pub type Store = ChunkStore<SimEnv, FaultyDisk>;
+pub type Handle = LocalChunk<SimEnv, FaultyDisk>;
 
 /// A store wrapper that updates the model before and after each operation.
 #[derive(Clone)]
-pub struct Scribe {
+pub struct Recorder {
     pub env: SimEnv,
     pub store: Store,
     pub model: Rc<RefCell<Model>>,
 }
 
-impl Scribe {
+impl Recorder {
     pub fn model(&self) -> RefMut<'_, Model> {
         self.model.borrow_mut()
     }
 
     pub async fn create(&self, id: ChunkId, epoch: u64) -> Result<(Handle, u64), StoreError> {
-        let life = self.model().create(id, epoch);
+        let incarnation = self.model().create(id, epoch);
         let chunk = self.store.create(id, Epoch(epoch)).await?;
         self.model().created(id);
-        Ok((chunk, life))
+        Ok((chunk, incarnation))
     }
 
-    fn data(&self, id: ChunkId, life: u64, at: u32, len: u32) -> Buf {
+    fn data(&self, id: ChunkId, incarnation: u64, at: u32, len: u32) -> Buf {
         let mut buf = self.env.buffers().try_alloc(len as usize).expect("the pool suffices");
-        fill(id, life, at, &mut buf);
+        fill(id, incarnation, at, &mut buf);
         buf.freeze()
     }
 
     /// Issues one concurrent append per entry of `granules`, which gives its length in 512-byte units.
     pub async fn append(
         &self,
-        (chunk, life): &(Handle, u64),
+        (chunk, incarnation): &(Handle, u64),
         mut at: u32,
         granules: &[u32],
     ) -> Result<u32, StoreError> {
         let (id, epoch) = (chunk.stat().id, chunk.stat().epoch);
-        let mut flying: Vec<Boxed<Result<(), StoreError>>> = Vec::new();
+        let mut in_flight: Vec<Boxed<Result<(), StoreError>>> = Vec::new();
         for granules in granules {
             let len = granules * 512;
-            let data = self.data(id, *life, at, len);
+            let data = self.data(id, *incarnation, at, len);
             let cut = data.len() / 1024 * 512;
             let append = chunk.append(epoch, at, &[data.slice(0, cut), data.slice(cut, data.len() - cut)]);
-            let scribe = self.clone();
-            flying.push(Box::pin(async move {
+            let recorder = self.clone();
+            in_flight.push(Box::pin(async move {
                 append.await?;
-                scribe.model().appended(id, at, len);
+                recorder.model().appended(id, at, len);
                 Ok(())
             }));
             at += len;
         }
-        join(flying).await.into_iter().collect::<Result<Vec<()>, _>>()?;
+        join(in_flight).await.into_iter().collect::<Result<Vec<()>, _>>()?;
         Ok(at)
     }
 

@@ -10,7 +10,7 @@ use ashlar_env::{Clock, Env};
 use ashlar_sim::{SimDisk, SimEnv};
 
 use crate::model::id;
-use crate::{Boxed, SLOT_BYTES, SLOTS, calmly, calmly_on, geometry_of, join, options};
+use crate::{Boxed, SLOT_BYTES, SLOTS, fault_free, fault_free_on, geometry_of, join, options};
 
 type Store = ChunkStore<SimEnv, SimDisk>;
 
@@ -18,7 +18,7 @@ const CAPACITY: u32 = SLOT_BYTES - 8192;
 
 /// Runs `test` with a new store.
 fn with<F: Future<Output = ()> + 'static>(test: impl FnOnce(SimEnv, Store) -> F + 'static) {
-    calmly(|env, disk| async move {
+    fault_free(|env, disk| async move {
         let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
         test(env, store).await;
     });
@@ -45,7 +45,7 @@ const fn seal(length: u32) -> Seal {
 }
 
 #[test]
-fn appends_are_at_the_end_aligned_and_of_the_creator() {
+fn appends_must_be_aligned_at_the_end_and_from_the_creator() {
     with(|env, store| async move {
         let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
         let piece = data(&env, 1, 512);
@@ -65,8 +65,8 @@ fn appends_are_at_the_end_aligned_and_of_the_creator() {
         for (epoch, at, data, error) in rows {
             assert_eq!(append(epoch, at, vec![data]).await, Err(error), "epoch {epoch} at {at}");
         }
-        assert_eq!(append(5, 512, vec![]).await, Ok(()), "nothing is appended anywhere");
-        assert_eq!(append(5, 0, vec![piece.clone()]).await, Ok(()), "the last append once more");
+        assert_eq!(append(5, 512, vec![]).await, Ok(()), "an empty append succeeds");
+        assert_eq!(append(5, 0, vec![piece.clone()]).await, Ok(()), "a retry of the last append");
         assert_eq!(append(5, 512, vec![data(&env, 2, CAPACITY - 512)]).await, Ok(()), "up to the last byte");
         assert_eq!(append(5, CAPACITY, vec![piece]).await, Err(StoreError::OutOfRange));
         let all = read(&env, &chunk, 0, CAPACITY as usize).await.unwrap();
@@ -87,8 +87,8 @@ fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
         let again = chunk.append(Epoch(5), 0, &[data(&env, 9, 512)]);
         let more = chunk.append(Epoch(5), 512, &[data(&env, 2, 512)]);
         let late = chunk.append(Epoch(5), 0, &[piece]);
-        let flying: Vec<Boxed<_>> = vec![Box::pin(again), Box::pin(more), Box::pin(first), Box::pin(late)];
-        let ended = join(flying).await;
+        let in_flight: Vec<Boxed<_>> = vec![Box::pin(again), Box::pin(more), Box::pin(first), Box::pin(late)];
+        let ended = join(in_flight).await;
         let not_last = Err(StoreError::NotAtEnd { end: 1024, offset: 0 });
         assert_eq!(ended, [Ok(()), Ok(()), Ok(()), not_last]);
         let all = read(&env, &chunk, 0, 1024).await.unwrap();
@@ -97,7 +97,7 @@ fn a_repeated_append_waits_for_the_first_and_writes_nothing() {
 }
 
 #[test]
-fn a_dropped_future_ends_what_was_begun() {
+fn operations_complete_after_their_futures_are_dropped() {
     with(|env, store| async move {
         drop(store.create(id(1, 1), Epoch(5)));
         drop(store.fence(LaneKey(2), Epoch(3)));
@@ -118,47 +118,51 @@ fn a_dropped_future_ends_what_was_begun() {
 }
 
 #[test]
-fn a_seal_holds_what_was_appended_and_is_said_once() {
+fn seal_is_validated_and_idempotent() {
     with(|env, store| async move {
         let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
         let append = chunk.append(Epoch(5), 0, &[data(&env, 1, 1024)]);
         let end = |length, error| (seal(length), error);
-        for (asked, error) in [
+        for (requested, error) in [
             end(1536, StoreError::NotAtEnd { end: 1024, offset: 1536 }),
             end(CAPACITY + 1, StoreError::OutOfRange),
         ] {
-            assert_eq!(chunk.seal(Epoch(5), asked).await, Err(error));
+            assert_eq!(chunk.seal(Epoch(5), requested).await, Err(error));
         }
         assert_eq!(chunk.seal(Epoch(4), seal(512)).await, Err(StoreError::Fenced { fence: 5 }));
         let next = Seal { length: 700, next: Some(SegmentId(0)) };
         let sealing = chunk.seal(Epoch(9), next);
-        let twin = chunk.seal(Epoch(5), next);
+        let duplicate = chunk.seal(Epoch(5), next);
         let other = chunk.seal(Epoch(5), seal(700));
         let after = chunk.append(Epoch(5), 1024, &[data(&env, 1, 512)]);
-        let flying: Vec<Boxed<_>> =
-            vec![Box::pin(twin), Box::pin(other), Box::pin(after), Box::pin(sealing), Box::pin(append)];
+        let in_flight: Vec<Boxed<_>> =
+            vec![Box::pin(duplicate), Box::pin(other), Box::pin(after), Box::pin(sealing), Box::pin(append)];
         let sealed = Err(StoreError::Sealed);
-        assert_eq!(join(flying).await, [Ok(()), sealed.clone(), sealed, Ok(()), Ok(())]);
+        assert_eq!(join(in_flight).await, [Ok(()), sealed.clone(), sealed, Ok(()), Ok(())]);
         assert_eq!(chunk.stat(), ChunkStat { id: id(1, 1), epoch: Epoch(5), sealed: Some(next) });
         assert_eq!(chunk.seal(Epoch(5), next).await, Ok(()));
         assert!(read(&env, &chunk, 512, 512).await.is_ok(), "the granule with the last byte");
-        assert_eq!(read(&env, &chunk, 1024, 512).await, Err(StoreError::OutOfRange), "what lies beyond");
+        assert_eq!(
+            read(&env, &chunk, 1024, 512).await,
+            Err(StoreError::OutOfRange),
+            "beyond the sealed length"
+        );
     });
 }
 
 #[test]
-fn a_fence_keeps_older_writers_out_and_waits_for_those_inside() {
+fn fence_rejects_older_writers_and_waits_for_their_appends() {
     with(|env, store| async move {
         let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
         let other = store.create(id(2, 1), Epoch(5)).await.unwrap();
-        let begun = store.create(id(1, 2), Epoch(5));
+        let started = store.create(id(1, 2), Epoch(5));
         let mut append = Box::pin(chunk.append(Epoch(5), 0, &[data(&env, 1, 512)]));
         assert_eq!(store.fence(LaneKey(1), Epoch(6)).await, Ok(()));
         let now = std::future::poll_fn(|cx| std::task::Poll::Ready(append.as_mut().poll(cx)));
         assert!(now.await.is_ready(), "nothing of an older writer is in flight");
         let fenced = StoreError::Fenced { fence: 6 };
-        assert_eq!(store.list(Some(LaneKey(1))).len(), 2, "and what was begun is there");
-        assert!(begun.await.is_ok());
+        assert_eq!(store.list(Some(LaneKey(1))).len(), 2, "the creation in flight completed");
+        assert!(started.await.is_ok());
         assert_eq!(chunk.append(Epoch(5), 512, &[data(&env, 1, 512)]).await, Err(fenced.clone()));
         assert_eq!(chunk.seal(Epoch(5), seal(512)).await, Err(fenced.clone()));
         assert_eq!(store.delete(id(1, 1), Epoch(5)).await, Err(fenced.clone()));
@@ -167,8 +171,8 @@ fn a_fence_keeps_older_writers_out_and_waits_for_those_inside() {
         assert_eq!(store.fence(LaneKey(1), Epoch(6)).await, Ok(()), "the same again");
         assert_eq!(chunk.seal(Epoch(6), seal(512)).await, Ok(()));
         assert_eq!(store.delete(id(1, 1), Epoch(6)).await, Ok(()));
-        assert_eq!(other.append(Epoch(5), 0, &[data(&env, 1, 512)]).await, Ok(()), "another group");
-        assert_eq!(store.forget_fence(LaneKey(1)).await, Ok(false), "a chunk of the group is here");
+        assert_eq!(other.append(Epoch(5), 0, &[data(&env, 1, 512)]).await, Ok(()), "another lane");
+        assert_eq!(store.forget_fence(LaneKey(1)).await, Ok(false), "the lane still has a chunk");
         assert_eq!(store.delete(id(1, 2), Epoch(6)).await, Ok(()));
         assert_eq!(store.forget_fence(LaneKey(1)).await, Ok(true));
         assert!(store.fences().is_empty());
@@ -176,7 +180,7 @@ fn a_fence_keeps_older_writers_out_and_waits_for_those_inside() {
 }
 
 #[test]
-fn slots_run_out_are_kept_in_reserve_and_come_back() {
+fn slots_are_exhausted_reserved_and_reused() {
     with(|_, store| async move {
         store.set_reserve(2);
         assert_eq!((store.info().slots, store.info().free), (SLOTS as u32, SLOTS as u32 - 2));
@@ -226,16 +230,16 @@ fn a_lane_is_opened_and_compacted_on_a_store_with_less_than_its_reserve() {
 #[test]
 fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
     const RESERVE: u32 = 30;
-    calmly_on(geometry_of(RESERVE.into()), |env, disk| async move {
+    fault_free_on(geometry_of(RESERVE.into()), |env, disk| async move {
         let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
         assert_eq!(store.info().slots, RESERVE);
         store.set_reserve(RESERVE);
-        let mut made = Vec::new();
+        let mut created = Vec::new();
         let mut create = async |kind, most: u32| {
             for nth in 0..most {
-                let id = ChunkId { kind, ..id(1, made.len() as u32) };
+                let id = ChunkId { kind, ..id(1, created.len() as u32) };
                 match store.create_reserved(id, Epoch(1)).await {
-                    Ok(_) => made.push(id),
+                    Ok(_) => created.push(id),
                     Err(StoreError::Full) => return nth,
                     Err(error) => panic!("{error}"),
                 }
@@ -243,9 +247,9 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
             most
         };
         assert_eq!(create(SegmentKind::Map, 18).await, 18);
-        assert_eq!(create(SegmentKind::Relocated, RESERVE).await, 9, "what one round needs");
-        assert_eq!(create(SegmentKind::Checkpoint, RESERVE).await, 3, "which a checkpoint ends");
-        for id in made {
+        assert_eq!(create(SegmentKind::Relocated, RESERVE).await, 9, "enough for one compaction round");
+        assert_eq!(create(SegmentKind::Checkpoint, RESERVE).await, 3, "enough for the final checkpoint");
+        for id in created {
             store.delete(id, Epoch(1)).await.unwrap();
             assert_eq!(store.info().free, 0, "the reserve comes first");
         }
@@ -254,7 +258,7 @@ fn compaction_finds_slots_after_a_checkpoint_has_taken_most_of_the_reserve() {
 }
 
 #[test]
-fn to_delete_waits_for_readers_and_ends_the_handles() {
+fn delete_waits_for_readers_and_invalidates_handles() {
     with(|env, store| async move {
         let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
         chunk.append(Epoch(1), 0, &[data(&env, 7, 4096)]).await.unwrap();
@@ -279,7 +283,7 @@ fn to_delete_waits_for_readers_and_ends_the_handles() {
 
 #[test]
 fn a_chunk_found_open_is_read_and_sealed_but_not_appended_to() {
-    calmly(|env, disk| async move {
+    fault_free(|env, disk| async move {
         let store = Store::format(env.clone(), env.open_disk(disk), options()).await.unwrap();
         let chunk = store.create(id(1, 1), Epoch(5)).await.unwrap();
         chunk.append(Epoch(5), 0, &[data(&env, 3, 1024)]).await.unwrap();
@@ -298,7 +302,7 @@ fn a_chunk_found_open_is_read_and_sealed_but_not_appended_to() {
 }
 
 #[test]
-fn all_groups_are_listed_in_order_or_one() {
+fn list_is_sorted_and_filters_by_lane() {
     with(|_, store| async move {
         for (key, segment) in [(3, 1), (1, 2), (2, 5), (1, 1)] {
             store.create(id(key, segment), Epoch(1)).await.unwrap();

@@ -33,11 +33,11 @@ pub fn all() {
     save("log-data", SegmentKind::Log, &data());
     save("log-controls", SegmentKind::Log, &record(2, &controls()));
     save("pages", SegmentKind::Map, &pages());
-    let (blocks, arrivals) = moved();
-    save("moved", SegmentKind::Relocated, &[&blocks[..], &arrivals].concat());
-    save("moved-arrivals", SegmentKind::Relocated, &arrivals);
+    let (blocks, index) = relocated();
+    save("relocated", SegmentKind::Relocated, &[&blocks[..], &index].concat());
+    save("relocation-index", SegmentKind::Relocated, &index);
     save("checkpoint", SegmentKind::Checkpoint, &padded(checkpoint().encode()).repeat(2));
-    assert_eq!(delta::decode(&digest()).map(|said| said.len()), Some(5));
+    assert_eq!(delta::decode(&delta_bytes()).map(|decoded| decoded.len()), Some(5));
     let segments = checkpoint().segments;
     save("checkpoint-part", SegmentKind::Checkpoint, &checkpoint().part(segments).encode());
 }
@@ -152,15 +152,15 @@ fn pages() -> Vec<u8> {
 }
 
 /// Encodes a batch of relocated blocks, and the relocation index that ends the segment.
-fn moved() -> (Vec<u8>, Vec<u8>) {
+fn relocated() -> (Vec<u8>, Vec<u8>) {
     let (bytes, items) = items([1, 2, 3].map(|granules| (ItemKind::Block, stored(granules))).into());
-    let mut arrivals = RelocationIndex::default();
-    items.iter().for_each(|item| arrivals.push(SEGMENT, item));
-    (bytes, arrivals.encode(LANE, SEGMENT, ALIGN, ALIGN).expect("it is short"))
+    let mut index = RelocationIndex::default();
+    items.iter().for_each(|item| index.push(SEGMENT, item));
+    (bytes, index.encode(LANE, SEGMENT, ALIGN, ALIGN).expect("it is short"))
 }
 
 /// Encodes a metadata delta: a segment start, data, cleared blocks, a control operation and a seal.
-fn digest() -> Vec<u8> {
+fn delta_bytes() -> Vec<u8> {
     let place = BlockLocation { segment: SegmentId(2), granule: 8 };
     let control = Control::Snapshot { number: 2 }.encode();
     let mut out = vec![1, 2, 0, 0, 0, 3];
@@ -223,6 +223,6 @@ fn checkpoint() -> Checkpoint {
         earlier_deltas: vec![(SegmentId(5), 512)],
         parts: vec![(SegmentId(5), 0)],
         removed_segments: vec![SegmentId(4)],
-        delta: digest(),
+        delta: delta_bytes(),
     }
 }

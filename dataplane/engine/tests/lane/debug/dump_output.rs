@@ -10,7 +10,7 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
-use super::{GROUP, World, run, volume};
+use super::{KEY, World, run, volume};
 
 /// Parses the first segment number and byte offset in `line`.
 fn place(line: &str) -> (SegmentId, u32) {
@@ -21,16 +21,16 @@ fn place(line: &str) -> (SegmentId, u32) {
 
 /// Walks the volume's map from the newest checkpoint, and returns the dump line for `block`.
 async fn entry(world: &World, block: u64) -> Option<String> {
-    let text = world.dump(DumpTarget::Checkpoint(GROUP, 0)).await;
+    let text = world.dump(DumpTarget::Checkpoint(KEY, 0)).await;
     let volume = text.lines().skip_while(|line| !line.contains(&volume().0.to_string()));
     let mut found = volume.into_iter().find(|line| line.contains("root of level")).unwrap().to_owned();
     let mut level: u32 = found.split("level ").nth(1).unwrap().split(':').next().unwrap().parse().unwrap();
     loop {
         let (segment, byte) = place(&found);
-        let page = world.dump(DumpTarget::Page(GROUP, 0, segment, byte)).await;
+        let page = world.dump(DumpTarget::Page(KEY, 0, segment, byte)).await;
         let name = match level {
             0 => format!("    block {block}: "),
-            _ => format!("    page {} below: ", block >> (9 * level) & 511),
+            _ => format!("    child {}: ", block >> (9 * level) & 511),
         };
         found = page.lines().find(|line| line.starts_with(&name))?.to_owned();
         if level == 0 {
@@ -41,7 +41,7 @@ async fn entry(world: &World, block: u64) -> Option<String> {
 }
 
 #[test]
-fn a_block_is_found_by_what_is_printed() {
+fn dumps_lead_from_the_checkpoint_to_a_block() {
     run(|world| async move {
         world.fill(true).await;
         for (block, with) in [(30, 130), (5, 5), (59, 159)] {
@@ -49,20 +49,24 @@ fn a_block_is_found_by_what_is_printed() {
             let start = world.data_start(segment.0).await;
             assert_eq!(start + u64::from(byte), world.find(with), "block {block}");
         }
-        assert_eq!((entry(&world, 1).await, entry(&world, 600).await), (None, None), "there is nothing");
+        assert_eq!(
+            (entry(&world, 1).await, entry(&world, 600).await),
+            (None, None),
+            "unmapped blocks have no entry"
+        );
     });
 }
 
 #[test]
-fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
+fn multipart_checkpoint_is_dumped_completely() {
     run(|world| async move {
         // Limit each checkpoint part to a single item.
-        let groups = world.format(LaneConfig { table_bytes_max: 1, ..LaneConfig::default() }).await;
-        groups.create_volume(GROUP, volume(), 4 << 20, Compression::None).await.unwrap();
+        let lane_set = world.format(LaneConfig { table_bytes_max: 1, ..LaneConfig::default() }).await;
+        lane_set.create_volume(KEY, volume(), 4 << 20, Compression::None).await.unwrap();
         let other = VolumeId(Uuid::from_u128(6));
-        groups.create_volume(GROUP, other, 1 << 20, Compression::None).await.unwrap();
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
-        let lane = groups.lane(GROUP).unwrap();
+        lane_set.create_volume(KEY, other, 1 << 20, Compression::None).await.unwrap();
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
         let snapshot = lane.snapshot().await.unwrap();
         lane.persist_snapshot(snapshot).await.unwrap();
         // Keep writing, so that incremental checkpoints follow the last full checkpoint.
@@ -71,10 +75,10 @@ fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(500))).await;
         }
         assert!(lane.activity().incremental_checkpoints > 1, "{:?}", lane.activity());
-        let text = world.dump(DumpTarget::Checkpoint(GROUP, 0)).await;
+        let text = world.dump(DumpTarget::Checkpoint(KEY, 0)).await;
         for words in [
             "part in segment",
-            "earlier digest in segment",
+            "earlier delta in segment",
             "volume 1 (00000000-",
             "volume 2 (00000000-",
             "volume 2 in snapshot 1",
@@ -83,7 +87,7 @@ fn a_checkpoint_in_parts_is_printed_with_all_of_them() {
         ] {
             assert!(text.contains(words), "{words}:\n{text}");
         }
-        assert!(!text.contains("damage"), "{text}");
-        groups.close().await;
+        assert!(!text.contains("corrupt"), "{text}");
+        lane_set.close().await;
     });
 }

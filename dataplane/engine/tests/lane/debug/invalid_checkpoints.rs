@@ -10,7 +10,7 @@ use ashlar_env::Env;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_sim::{SimDisk, SimEnv};
 
-use super::{CLUSTER, GROUP, SIZE_BYTES, World, run, volume};
+use super::{CLUSTER, KEY, SIZE_BYTES, World, run, volume};
 
 const ALIGN: usize = 512;
 
@@ -20,7 +20,7 @@ impl World {
         let bytes = self.control.image(self.disk).read(0, SIZE_BYTES as usize);
         let all =
             (0..bytes.len()).step_by(ALIGN).filter_map(|at| Some((at, Checkpoint::decode(&bytes[at..])?)));
-        let all = all.filter(|(_, state)| state.lane.key == GROUP);
+        let all = all.filter(|(_, state)| state.lane.key == KEY);
         // Pick the first of the two duplicate records.
         all.rev().max_by_key(|(_, state)| state.sequence).expect("there is one")
     }
@@ -46,17 +46,17 @@ impl World {
     }
 
     async fn start(&self) -> Result<(), LaneError> {
-        let groups = self.opened().await?;
-        groups.lane(GROUP).unwrap().abandon().await;
+        let lane_set = self.opened().await?;
+        lane_set.lane(KEY).unwrap().abandon().await;
         Ok(())
     }
 
     pub async fn opened(&self) -> Result<LaneSet<SimEnv, SimDisk>, LaneError> {
         let store = ChunkStore::open(self.env.clone(), self.open()).await.unwrap();
-        let groups = LaneSet::new(self.env.clone(), CLUSTER, LaneConfig::default());
-        groups.add(store).await.unwrap();
-        groups.open(GROUP).await?;
-        Ok(groups)
+        let lane_set = LaneSet::new(self.env.clone(), CLUSTER, LaneConfig::default());
+        lane_set.add(store).await.unwrap();
+        lane_set.open(KEY).await?;
+        Ok(lane_set)
     }
 }
 
@@ -72,7 +72,7 @@ fn clear(volume: u32, first: u64, count: u32) -> Vec<u8> {
 }
 
 #[test]
-fn a_checkpoint_that_says_what_cannot_be_is_damaged() {
+fn inconsistent_checkpoint_is_reported_as_corrupt() {
     run(|world| async move {
         world.fill(true).await;
         let (at, state) = world.checkpoint();
@@ -96,26 +96,26 @@ fn a_checkpoint_that_says_what_cannot_be_is_damaged() {
             assert_eq!(world.hash(), before, "{what}");
         }
         world.put(at, &digest(clear(1, 3, 9))).await;
-        assert_eq!(world.start().await, Ok(()), "what can be");
+        assert_eq!(world.start().await, Ok(()), "a valid delta is accepted");
     });
 }
 
 /// Earlier versions could take concurrently requested snapshots out of order.
 #[test]
-fn a_group_is_served_whose_snapshots_were_cut_in_another_order() {
+fn lane_with_out_of_order_snapshots_opens() {
     run(|world| async move {
         world.fill(true).await;
         let (at, state) = world.checkpoint();
         let changes = [4, 3].map(|number| control(&Control::Snapshot { number }));
         let digest = [&changes[0][..], &clear(1, 3, 9), &changes[1]].concat();
         world.put(at, &Checkpoint { delta: digest, ..state }).await;
-        let groups = world.opened().await.unwrap();
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = world.opened().await.unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
         assert_eq!(lane.diff(1, 3, Some(4), 0, 9).await.unwrap(), (vec![], None));
         assert_eq!(lane.diff(1, 3, None, 0, 9).await.unwrap(), (vec![(3, 9)], None));
         assert!(lane.check().await.unwrap().is_valid());
-        world.thin_out(&groups).await;
-        world.wear(&groups).await;
+        world.fragment_and_compact(&lane_set).await;
+        world.churn(&lane_set).await;
         assert!(lane.check().await.unwrap().is_valid(), "once segments were compacted");
         assert_eq!(lane.snapshot().await, Ok(5));
         for number in [4, 1, 3, 5] {
@@ -126,20 +126,20 @@ fn a_group_is_served_whose_snapshots_were_cut_in_another_order() {
 }
 
 /// A block far from all others, so that its map page is not rewritten.
-const ALONE: u64 = 600;
+const ISOLATED_BLOCK: u64 = 600;
 
-/// Returns a group whose checkpoint has snapshot 2 taken before snapshot 1, so that the current birth does
+/// Returns a lane whose checkpoint has snapshot 2 taken before snapshot 1, so that the current birth does
 /// not exceed the highest snapshot number.
-async fn saved_in_another_order(world: &World) -> LaneSet<SimEnv, SimDisk> {
+async fn open_with_reordered_snapshots(world: &World) -> LaneSet<SimEnv, SimDisk> {
     world.fill(true).await;
-    let groups = world.opened().await.unwrap();
-    let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+    let lane_set = world.opened().await.unwrap();
+    let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
     // Rewrite all blocks exclusive to the volume, so that they are newer than both snapshots.
     for block in 20..60 {
         disk.write(block * 4096, world.block(100 + block as u8), Durability::Fua).await.unwrap();
     }
-    disk.write(ALONE * 4096, world.block(98), Durability::Fua).await.unwrap();
-    groups.close().await;
+    disk.write(ISOLATED_BLOCK * 4096, world.block(98), Durability::Fua).await.unwrap();
+    lane_set.close().await;
     let (at, mut state) = world.checkpoint();
     let later = SnapshotRecord { number: 2, ..state.snapshots[0].clone() };
     state.snapshots.push(later);
@@ -149,10 +149,10 @@ async fn saved_in_another_order(world: &World) -> LaneSet<SimEnv, SimDisk> {
 }
 
 #[test]
-fn what_a_later_snapshot_holds_stays_where_the_order_was_another() {
+fn deleting_out_of_order_snapshots_keeps_referenced_blocks() {
     run(|world| async move {
-        let groups = saved_in_another_order(&world).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = open_with_reordered_snapshots(&world).await;
+        let lane = lane_set.lane(KEY).unwrap();
         for number in [1, 2] {
             lane.delete_snapshot(number).await.unwrap();
             let report = lane.check().await.unwrap();
@@ -165,13 +165,13 @@ fn what_a_later_snapshot_holds_stays_where_the_order_was_another() {
 /// The highest-numbered snapshot holds neither the blocks written after the last snapshot nor those written
 /// now.
 #[test]
-fn compaction_keeps_what_was_written_after_snapshots_in_another_order() {
+fn compaction_keeps_blocks_written_after_out_of_order_snapshots() {
     run(|world| async move {
-        let groups = saved_in_another_order(&world).await;
-        let (lane, disk) = (groups.lane(GROUP).unwrap(), groups.disk(GROUP, volume(), 4096).unwrap());
+        let lane_set = open_with_reordered_snapshots(&world).await;
+        let (lane, disk) = (lane_set.lane(KEY).unwrap(), lane_set.disk(KEY, volume(), 4096).unwrap());
         for _ in 0..2 {
-            world.thin_out(&groups).await;
-            world.wear(&groups).await;
+            world.fragment_and_compact(&lane_set).await;
+            world.churn(&lane_set).await;
             for block in (21..60).step_by(2) {
                 assert!(
                     world.read(&disk, block).await == world.block(100 + block as u8)[..],
@@ -179,7 +179,7 @@ fn compaction_keeps_what_was_written_after_snapshots_in_another_order() {
                 );
             }
         }
-        assert!(world.read(&disk, ALONE).await == world.block(98)[..], "its page was compacted");
+        assert!(world.read(&disk, ISOLATED_BLOCK).await == world.block(98)[..], "its page was compacted");
         let report = lane.check().await.unwrap();
         assert_eq!(report.corruptions, Vec::<String>::new());
     });

@@ -23,9 +23,9 @@ use ashlar_env::{Clock, Env};
 use ashlar_sim::{Control, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
 use uuid::Uuid;
 
-use super::seeds::repeatable;
+use super::seeds::reproducible;
 
-const GROUP: LaneKey = LaneKey(0xABCD);
+const KEY: LaneKey = LaneKey(0xABCD);
 const CLUSTER: Uuid = Uuid::from_u128(2);
 const SLOT_BYTES: u32 = 128 << 10;
 const SIZE_BYTES: u64 = 8 << 20;
@@ -43,7 +43,7 @@ struct World {
 }
 
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F + 'static) {
-    let sim = repeatable(Sim::new(3, Profile::fault_free()));
+    let sim = reproducible(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let node = control.node("node", 1);
     let disk = control.disk("disk", DiskGeometry::of_bytes(SIZE_BYTES));
@@ -68,28 +68,28 @@ impl World {
             ..FormatOptions::new(Uuid::from_u128(1), CLUSTER)
         };
         let store = ChunkStore::format(self.env.clone(), self.open(), options).await.unwrap();
-        let groups = LaneSet::new(self.env.clone(), CLUSTER, config);
-        groups.add(store).await.unwrap();
-        groups
+        let lane_set = LaneSet::new(self.env.clone(), CLUSTER, config);
+        lane_set.add(store).await.unwrap();
+        lane_set
     }
 
     /// Creates a store with one volume and one snapshot. `closed` selects a clean shutdown.
     async fn fill(&self, closed: bool) {
-        let groups = self.format(LaneConfig::default()).await;
-        groups.create_volume(GROUP, volume(), 4 << 20, Compression::None).await.unwrap();
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+        let lane_set = self.format(LaneConfig::default()).await;
+        lane_set.create_volume(KEY, volume(), 4 << 20, Compression::None).await.unwrap();
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         for block in 0..40 {
             disk.write(block * 4096, self.block(block as u8), Durability::Fua).await.unwrap();
         }
-        groups.lane(GROUP).unwrap().snapshot().await.unwrap();
+        lane_set.lane(KEY).unwrap().snapshot().await.unwrap();
         for block in 20..60 {
             disk.write(block * 4096, self.block(100 + block as u8), Durability::Fua).await.unwrap();
         }
         disk.discard(ByteRange { start: 4096, len: 4096 }).await.unwrap();
         if closed {
-            groups.close().await;
+            lane_set.close().await;
         } else {
-            groups.lane(GROUP).unwrap().abandon().await;
+            lane_set.lane(KEY).unwrap().abandon().await;
         }
         // Slots that became free are trimmed in the background.
         self.env.sleep_until(self.env.now().plus(Duration::from_secs(1))).await;
@@ -105,17 +105,17 @@ impl World {
 
     /// Overwrites every other block of those that [`Self::fill`] wrote last, then compacts the remaining
     /// ones.
-    async fn thin_out(&self, groups: &LaneSet<SimEnv, SimDisk>) {
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+    async fn fragment_and_compact(&self, lane_set: &LaneSet<SimEnv, SimDisk>) {
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         for block in (20..60).step_by(2) {
             disk.write(block * 4096, self.block(99), Durability::Fua).await.unwrap();
         }
-        groups.lane(GROUP).unwrap().reclaim_space().await.unwrap();
+        lane_set.lane(KEY).unwrap().reclaim_space().await.unwrap();
     }
 
     /// Overwrites blocks 64 to 191 with several times the device capacity, then verifies them.
-    async fn wear(&self, groups: &LaneSet<SimEnv, SimDisk>) {
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+    async fn churn(&self, lane_set: &LaneSet<SimEnv, SimDisk>) {
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         let data = |round, block| self.block((round + block) as u8 & 0x7F);
         for round in 0..60 {
             for block in 64..192 {
@@ -152,7 +152,7 @@ impl World {
         self.flip(at).await;
         let report = self.check().await;
         self.flip(at).await;
-        report.damages
+        report.corruptions
     }
 
     /// Returns the device offset, in bytes, of the block filled with pattern `with`.
@@ -169,7 +169,7 @@ impl World {
     /// Returns the device offset, in bytes, of the data of `segment`.
     async fn data_start(&self, segment: u32) -> u64 {
         let slots = self.dump(DumpTarget::Slots).await;
-        let name = format!("{:016x}/0/{segment} ", GROUP.0);
+        let name = format!("{:016x}/0/{segment} ", KEY.0);
         let line = slots.lines().find(|line| line.contains(&name)).expect("the segment is there");
         let slot: u32 = line.split_whitespace().nth(1).unwrap().parse().unwrap();
         let header = self.dump(DumpTarget::Slot(slot)).await;
@@ -187,36 +187,36 @@ impl World {
 }
 
 fn texts(found: &[Finding]) -> Vec<&str> {
-    found.iter().map(|found| found.what.as_str()).collect()
+    found.iter().map(|found| found.description.as_str()).collect()
 }
 
 #[test]
-fn a_whole_store_is_sound_and_is_not_changed() {
+fn check_passes_a_healthy_store_without_modifying_it() {
     for closed in [true, false] {
         run(move |world| async move {
             world.fill(closed).await;
             let before = world.hash();
             let report = world.check().await;
-            assert!(report.is_sound() && report.notes.is_empty(), "{report:?}");
-            assert_eq!(world.hash(), before, "verifying writes nothing");
-            let [key] = &report.lanes[..] else { panic!("{report:?}") };
-            assert!(key.opened && (key.volumes, key.snapshots) == (1, 1), "{key:?}");
+            assert!(report.is_healthy() && report.notes.is_empty(), "{report:?}");
+            assert_eq!(world.hash(), before, "the check modified the device");
+            let [lane] = &report.lanes[..] else { panic!("{report:?}") };
+            assert!(lane.opened && (lane.volumes, lane.snapshots) == (1, 1), "{lane:?}");
             // 40 blocks in the snapshot, and 40 written after it.
-            assert_eq!(key.blocks, 80);
-            assert_eq!(key.replayed == 0, closed, "{key:?}");
-            assert!(report.devices[0].whole > 2, "{:?}", report.devices);
+            assert_eq!(lane.blocks, 80);
+            assert_eq!(lane.replayed == 0, closed, "{lane:?}");
+            assert!(report.devices[0].intact > 2, "{:?}", report.devices);
         });
     }
 }
 
 #[test]
-fn a_damaged_block_is_named_with_its_volume() {
+fn corrupt_block_is_reported_with_its_volume() {
     run(|world| async move {
         world.fill(true).await;
         let at = world.find(100 + 30);
         let found = world.with_flipped(at + 700).await;
         let [found] = &found[..] else { panic!("{found:?}") };
-        assert_eq!((found.key, found.volume), (Some(GROUP), Some(volume())), "{found:?}");
+        assert_eq!((found.key, found.volume), (Some(KEY), Some(volume())), "{found:?}");
         assert_eq!((found.block, found.snapshot), (Some(30), None), "{found:?}");
         let start = world.data_start(found.segment.unwrap()).await;
         assert_eq!(start + u64::from(found.byte.unwrap()), at, "{found:?}");
@@ -226,12 +226,12 @@ fn a_damaged_block_is_named_with_its_volume() {
         let found = world.with_flipped(world.find(25)).await;
         let [found] = &found[..] else { panic!("{found:?}") };
         assert_eq!((found.block, found.snapshot), (Some(25), Some(1)), "{found:?}");
-        assert!(world.check().await.is_sound(), "as it was");
+        assert!(world.check().await.is_healthy(), "the corruption was undone");
     });
 }
 
 #[test]
-fn a_damaged_block_in_the_replayed_tail_is_named() {
+fn corrupt_block_in_the_log_tail_is_reported() {
     run(|world| async move {
         world.fill(false).await;
         let found = world.with_flipped(world.find(100 + 30) + 9).await;
@@ -243,7 +243,7 @@ fn a_damaged_block_in_the_replayed_tail_is_named() {
 }
 
 #[test]
-fn whichever_structure_is_damaged_is_named() {
+fn corruption_of_each_structure_is_reported() {
     run(|world| async move {
         world.fill(true).await;
         let last_page = SIZE_BYTES - 4096;
@@ -255,7 +255,10 @@ fn whichever_structure_is_damaged_is_named() {
         ] {
             let found = world.with_flipped(at).await;
             assert_eq!(found.len(), 1, "{found:?}");
-            assert!(found[0].what.contains(what) && found[0].what.contains("whole"), "{found:?}");
+            assert!(
+                found[0].description.contains(what) && found[0].description.contains("intact"),
+                "{found:?}"
+            );
         }
         let log = world.data_start(1).await;
         let found = world.with_flipped(log - 4096 + 33).await;
@@ -269,16 +272,16 @@ fn whichever_structure_is_damaged_is_named() {
         // The map's first page.
         let map = world.segment("map").await;
         let found = world.with_flipped(world.data_start(map).await + 64 + 8).await;
-        let named = |found: &&Finding| found.key == Some(GROUP);
-        assert!(found.iter().any(|found| found.what.contains("map")), "{found:?}");
+        let named = |found: &&Finding| found.key == Some(KEY);
+        assert!(found.iter().any(|found| found.description.contains("map")), "{found:?}");
         assert_eq!(found.iter().filter(named).count(), found.len(), "{found:?}");
-        assert!(world.check().await.is_sound(), "as it was");
+        assert!(world.check().await.is_healthy(), "the corruption was undone");
     });
 }
 
 /// Every byte of a sealed log segment is either checksummed or padding that must be zero.
 #[test]
-fn any_byte_of_a_sealed_log_segment_is_found_and_segment_and_place_are_named() {
+fn any_corrupt_byte_of_a_sealed_log_segment_is_located() {
     run(|world| async move {
         world.fill(true).await;
         let slots = world.dump(DumpTarget::Slots).await;
@@ -300,12 +303,12 @@ fn any_byte_of_a_sealed_log_segment_is_found_and_segment_and_place_are_named() {
                 "byte {byte} of {length}: {found:?}"
             );
         }
-        assert!(world.check().await.is_sound(), "as it was");
+        assert!(world.check().await.is_healthy(), "the corruption was undone");
     });
 }
 
 #[test]
-fn a_group_whose_slots_are_lost_is_not_taken_for_deleted() {
+fn lane_with_lost_slots_is_not_treated_as_deleted() {
     run(|world| async move {
         world.fill(true).await;
         let segment = world.segment("checkpoints").await;
@@ -315,39 +318,36 @@ fn a_group_whose_slots_are_lost_is_not_taken_for_deleted() {
         let report = world.check().await;
         let text = format!("{report:?}");
         assert!(
-            !report.is_sound() && text.contains("is lost") && text.contains("no whole checkpoint"),
+            !report.is_healthy() && text.contains("is lost") && text.contains("no whole checkpoint"),
             "{text}"
         );
     });
 }
 
 #[test]
-fn what_is_no_store_is_said_to_be_none() {
+fn unformatted_device_is_reported() {
     run(|world| async move {
         let report = world.check().await;
-        assert_eq!(texts(&report.damages).len(), 1);
-        assert!(texts(&report.damages)[0].contains("not formatted"), "{report:?}");
+        assert_eq!(texts(&report.corruptions).len(), 1);
+        assert!(texts(&report.corruptions)[0].contains("not formatted"), "{report:?}");
         assert!(dump(&world.open(), DumpTarget::Slots).await.is_err());
-        assert!(world.dump(DumpTarget::Superblock).await.contains("blank"));
+        assert!(world.dump(DumpTarget::Superblock).await.contains("all bytes are zero"));
     });
 }
 
 #[test]
-fn every_structure_is_printed() {
+fn every_structure_can_be_dumped() {
     run(|world| async move {
         world.fill(true).await;
         let before = world.hash();
         for (what, words) in [
             (DumpTarget::Superblock, &["superblock A, at byte 0", "superblock B", "alignment in bytes"][..]),
-            (DumpTarget::Fences, &["fence page 0, copy A", "group 000000000000abcd"]),
+            (DumpTarget::Fences, &["fence page 0, copy A", "lane 000000000000abcd"]),
             (DumpTarget::Slots, &["000000000000abcd/0/1 (log)", "(checkpoints)", "slots are free"]),
             (DumpTarget::Slot(0), &["header A", "header B", "sequence"]),
-            (
-                DumpTarget::Segment(GROUP, 0, SegmentId(1)),
-                &["segment 1 (log)", "record 1, epoch 1", "extents"],
-            ),
-            (DumpTarget::Checkpoint(GROUP, 0), &["volume 1 (00000000-", "snapshot 1", "granules live"]),
-            (DumpTarget::Record(GROUP, 0, SegmentId(1), 0), &["header CRC", "payload", "whole", "Create"]),
+            (DumpTarget::Segment(KEY, 0, SegmentId(1)), &["segment 1 (log)", "record 1, epoch 1", "extents"]),
+            (DumpTarget::Checkpoint(KEY, 0), &["volume 1 (00000000-", "snapshot 1", "granules live"]),
+            (DumpTarget::Record(KEY, 0, SegmentId(1), 0), &["header CRC", "payload", "intact", "Create"]),
         ] {
             let text = world.dump(what).await;
             for word in words {
@@ -355,16 +355,16 @@ fn every_structure_is_printed() {
             }
         }
         let map = world.segment("map").await;
-        let text = world.dump(DumpTarget::Segment(GROUP, 0, SegmentId(map))).await;
+        let text = world.dump(DumpTarget::Segment(KEY, 0, SegmentId(map))).await;
         assert!(text.contains("batch of"), "{text}");
-        let text = world.dump(DumpTarget::Record(GROUP, 0, SegmentId(map), 0)).await;
+        let text = world.dump(DumpTarget::Record(KEY, 0, SegmentId(map), 0)).await;
         assert!(text.contains("page of level 0") && text.contains("    block 30: segment"), "{text}");
-        assert_eq!(world.hash(), before, "printing writes nothing");
+        assert_eq!(world.hash(), before, "a dump modified the device");
         for what in [
             DumpTarget::Slot(9999),
             DumpTarget::Checkpoint(LaneKey(1), 0),
-            DumpTarget::Record(GROUP, 0, SegmentId(1), 12),
-            DumpTarget::Page(GROUP, 0, SegmentId(1), 0),
+            DumpTarget::Record(KEY, 0, SegmentId(1), 12),
+            DumpTarget::Page(KEY, 0, SegmentId(1), 0),
         ] {
             assert!(dump(&world.open(), what).await.is_err(), "{what:?}");
         }

@@ -10,35 +10,35 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Env};
 use ashlar_sim::{SimDisk, SimEnv};
 
-use super::{CLUSTER, GROUP, SLOT_BYTES, World, run, volume};
+use super::{CLUSTER, KEY, SLOT_BYTES, World, run, volume};
 
-type SimGroups = LaneSet<SimEnv, SimDisk>;
+type SimLaneSet = LaneSet<SimEnv, SimDisk>;
 
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
 impl World {
-    /// Recovers the group. Everything it wrote earlier is then in sealed segments.
-    async fn groups(&self, scrub_bytes_per_second: u64) -> SimGroups {
+    /// Recovers the lane. Everything it wrote earlier is then in sealed segments.
+    async fn lane_set(&self, scrub_bytes_per_second: u64) -> SimLaneSet {
         let config = LaneConfig { scrub_bytes_per_second, ..LaneConfig::default() };
-        let groups = LaneSet::new(self.env.clone(), CLUSTER, config);
-        groups.add(ChunkStore::open(self.env.clone(), self.open()).await.unwrap()).await.unwrap();
-        groups.open(GROUP).await.unwrap();
-        groups
+        let lane_set = LaneSet::new(self.env.clone(), CLUSTER, config);
+        lane_set.add(ChunkStore::open(self.env.clone(), self.open()).await.unwrap()).await.unwrap();
+        lane_set.open(KEY).await.unwrap();
+        lane_set
     }
 
     async fn scrubbed(&self) -> ScrubReport {
-        let groups = self.groups(0).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = self.lane_set(0).await;
+        let lane = lane_set.lane(KEY).unwrap();
         lane.scrub(FAST).await;
         let report = lane.report().scrub;
-        groups.close().await;
+        lane_set.close().await;
         report
     }
 }
 
 #[test]
-fn a_whole_store_has_no_damage() {
+fn healthy_store_has_no_findings() {
     run(|world| async move {
         world.fill(true).await;
         let report = world.scrubbed().await;
@@ -50,18 +50,18 @@ fn a_whole_store_has_no_damage() {
 }
 
 #[test]
-fn it_tells_how_far_it_has_come() {
+fn progress_is_reported() {
     run(|world| async move {
         world.fill(true).await;
-        assert!(world.groups(0).await.scrubs().is_empty(), "it is turned off");
-        let groups = world.groups(1 << 20).await;
-        let lane = groups.lane(GROUP).unwrap();
-        assert_eq!(groups.scrubs()[&GROUP], ScrubProgress::default());
+        assert!(world.lane_set(0).await.scrubs().is_empty(), "scrub is disabled");
+        let lane_set = world.lane_set(1 << 20).await;
+        let lane = lane_set.lane(KEY).unwrap();
+        assert_eq!(lane_set.scrubs()[&KEY], ScrubProgress::default());
         // The scrub starts automatically and takes some time to finish.
         let (mut halfway, mut total) = (0, 0);
         let ended = loop {
             world.env.sleep_until(world.env.now().plus(Duration::from_millis(10))).await;
-            let progress = groups.scrubs()[&GROUP];
+            let progress = lane_set.scrubs()[&KEY];
             if progress.running {
                 assert!(
                     progress.done_bytes <= progress.total_bytes && progress.ended.is_none(),
@@ -86,13 +86,13 @@ fn it_tells_how_far_it_has_come() {
 }
 
 #[test]
-fn rot_is_found_in_one_pass_and_forgotten_when_it_is_gone() {
+fn corruption_is_found_in_one_pass_and_cleared_once_fixed() {
     run(|world| async move {
         world.fill(true).await;
         let at = world.find(100 + 30) + 77;
         world.flip(at).await;
-        let groups = world.groups(0).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = world.lane_set(0).await;
+        let lane = lane_set.lane(KEY).unwrap();
         lane.scrub(FAST).await;
         let report = lane.report().scrub;
         let [found] = &report.corruptions[..] else { panic!("{report:?}") };
@@ -105,8 +105,8 @@ fn rot_is_found_in_one_pass_and_forgotten_when_it_is_gone() {
         let (held, replaced) = (world.find(25), world.find(100 + 31));
         world.flip(held).await;
         world.flip(replaced).await;
-        groups
-            .disk(GROUP, volume(), 4096)
+        lane_set
+            .disk(KEY, volume(), 4096)
             .unwrap()
             .write(31 * 4096, world.block(3), Durability::Fua)
             .await
@@ -115,19 +115,19 @@ fn rot_is_found_in_one_pass_and_forgotten_when_it_is_gone() {
         let report = lane.report().scrub;
         let blocks: Vec<_> = report.corruptions.iter().map(|found| found.block).collect();
         assert_eq!((blocks, report.passes), (vec![Some(25)], 3), "{report:?}");
-        groups.close().await;
+        lane_set.close().await;
     });
 }
 
 #[test]
-fn damaged_headers_and_pages_are_found() {
+fn corrupt_headers_and_pages_are_found() {
     run(|world| async move {
         world.fill(true).await;
         let log = world.data_start(1).await;
         let map = world.segment("map").await;
         let map = world.data_start(map).await;
-        let groups = world.groups(0).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = world.lane_set(0).await;
+        let lane = lane_set.lane(KEY).unwrap();
         for (at, segment_byte) in [(log + 20, 0), (map + 64 + 8, 64), (map + 12, 0)] {
             world.flip(at).await;
             lane.scrub(FAST).await;
@@ -136,7 +136,7 @@ fn damaged_headers_and_pages_are_found() {
             assert_eq!(report.corruptions[0].byte, segment_byte, "{report:?}");
             world.flip(at).await;
         }
-        groups.close().await;
+        lane_set.close().await;
     });
 }
 
@@ -148,19 +148,19 @@ fn unreadable_sectors_are_found() {
         world.control.break_sectors(world.disk, at / 512 * 512, 512);
         let report = world.scrubbed().await;
         assert!(report.corruptions.iter().any(|found| found.block == Some(40)), "{report:?}");
-        assert!(report.corruptions.len() < 4, "only what lies there: {report:?}");
+        assert!(report.corruptions.len() < 4, "only blocks in the bad sector are affected: {report:?}");
     });
 }
 
 #[test]
-fn it_keeps_to_its_rate_beside_writers_and_compaction() {
+fn rate_limit_holds_during_writes_and_compaction() {
     run(|world| async move {
         world.fill(true).await;
         let rate = 64 << 10;
-        let groups = world.groups(rate).await;
+        let lane_set = world.lane_set(rate).await;
         let began = world.env.now();
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
-        let lane = groups.lane(GROUP).unwrap();
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
         // Write more than the device capacity, so that segments are compacted and deleted during the scrub.
         let mut round = 0_u64;
         while lane.report().scrub.passes < 1 {
@@ -182,49 +182,49 @@ fn it_keeps_to_its_rate_beside_writers_and_compaction() {
         let buf = world.env.buffers().alloc(4096).await;
         let read = disk.read(5 * 4096, buf).await.unwrap();
         assert_eq!(read[..], world.block((round - 1 + 5) as u8 & 0x7F)[..]);
-        groups.close().await;
+        lane_set.close().await;
     });
 }
 
 /// Compacts segments while block 35 is corrupt. The block must stay in place and still be reported.
-async fn compact_beside_damage(world: &World) {
-    let groups = world.groups(0).await;
-    let lane = groups.lane(GROUP).unwrap();
-    world.thin_out(&groups).await;
-    assert!(lane.activity().victims > 0, "what can be read has moved");
-    world.wear(&groups).await;
+async fn compact_with_corrupt_block(world: &World) {
+    let lane_set = world.lane_set(0).await;
+    let lane = lane_set.lane(KEY).unwrap();
+    world.fragment_and_compact(&lane_set).await;
+    assert!(lane.activity().victims > 0, "readable blocks were relocated");
+    world.churn(&lane_set).await;
     lane.scrub(FAST).await;
     let report = lane.report().scrub;
     let found: Vec<_> = report.corruptions.iter().map(|found| found.block).collect();
     assert_eq!(found, vec![Some(35)], "{report:?}");
-    let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+    let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
     for block in [33, 37, 59] {
         assert_eq!(world.read(&disk, block).await, world.block(100 + block as u8)[..]);
     }
-    groups.close().await;
+    lane_set.close().await;
 }
 
 #[test]
-fn compaction_leaves_what_is_damaged_and_writers_go_on() {
+fn compaction_skips_corrupt_blocks() {
     run(|world| async move {
         world.fill(true).await;
         world.flip(world.find(100 + 35) + 77).await;
-        compact_beside_damage(&world).await;
+        compact_with_corrupt_block(&world).await;
     });
 }
 
 #[test]
-fn compaction_leaves_what_cannot_be_read_and_writers_go_on() {
+fn compaction_skips_unreadable_blocks() {
     run(|world| async move {
         world.fill(true).await;
         let inside = (world.find(100 + 35) + 1024) / 512 * 512;
         world.control.break_sectors(world.disk, inside, 512);
-        compact_beside_damage(&world).await;
+        compact_with_corrupt_block(&world).await;
     });
 }
 
 #[test]
-fn compaction_passes_over_segments_that_are_lost() {
+fn compaction_skips_lost_segments() {
     run(|world| async move {
         world.fill(true).await;
         let first = world.data_start(1).await - 8192;
@@ -232,26 +232,26 @@ fn compaction_passes_over_segments_that_are_lost() {
         for header in [slot, slot + 4096] {
             world.flip(header + 40).await;
         }
-        let groups = world.groups(0).await;
-        world.thin_out(&groups).await;
-        world.wear(&groups).await;
-        groups.close().await;
+        let lane_set = world.lane_set(0).await;
+        world.fragment_and_compact(&lane_set).await;
+        world.churn(&lane_set).await;
+        lane_set.close().await;
     });
 }
 
-/// An idle group never fills its open segments, so its latest writes stay in unsealed segments.
+/// An idle lane never fills its open segments, so its latest writes stay in unsealed segments.
 #[test]
-fn what_is_still_written_is_verified_too() {
+fn open_segments_are_scrubbed() {
     run(|world| async move {
-        let groups = world.format(LaneConfig::default()).await;
-        groups.create_volume(GROUP, volume(), 4 << 20, Compression::None).await.unwrap();
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+        let lane_set = world.format(LaneConfig::default()).await;
+        lane_set.create_volume(KEY, volume(), 4 << 20, Compression::None).await.unwrap();
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         for block in 0..20 {
             disk.write(block * 4096, world.block(block as u8), Durability::Fua).await.unwrap();
         }
         // Stay idle until a checkpoint has been written.
         world.env.sleep_until(world.env.now().plus(Duration::from_secs(60))).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
         let slots = world.dump(DumpTarget::Slots).await;
         assert!(!slots.contains("sealed"), "{slots}");
         let map = world.data_start(world.segment("map").await).await;
@@ -266,18 +266,18 @@ fn what_is_still_written_is_verified_too() {
             assert_eq!(lane.report().scrub.corruptions, vec![]);
         }
         let slots = world.dump(DumpTarget::Slots).await;
-        assert!(!slots.contains("sealed"), "it takes no space: {slots}");
-        groups.close().await;
+        assert!(!slots.contains("sealed"), "scrub must not seal segments: {slots}");
+        lane_set.close().await;
     });
 }
 
 /// A checkpoint is not read until the next startup, which fails without a valid one.
 #[test]
-fn a_checkpoint_that_rots_is_written_anew() {
+fn corrupt_checkpoint_is_rewritten() {
     for scrubbed in [false, true] {
         run(move |world| async move {
             world.fill(true).await;
-            let groups = world.groups(0).await;
+            let lane_set = world.lane_set(0).await;
             let segment = world.segment("checkpoints").await;
             let start = world.data_start(segment).await;
             let mut bytes = world.control.image(world.disk).read(start, SLOT_BYTES as usize - 8192);
@@ -288,12 +288,12 @@ fn a_checkpoint_that_rots_is_written_anew() {
                 world.flip(at + 40).await;
             }
             if scrubbed {
-                groups.lane(GROUP).unwrap().scrub(FAST).await;
+                lane_set.lane(KEY).unwrap().scrub(FAST).await;
             }
-            groups.lane(GROUP).unwrap().abandon().await;
+            lane_set.lane(KEY).unwrap().abandon().await;
             let again = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
             again.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
-            assert_eq!(again.open(GROUP).await.is_ok(), scrubbed);
+            assert_eq!(again.open(KEY).await.is_ok(), scrubbed);
         });
     }
 }

@@ -1,4 +1,4 @@
-//! An unreadable page in a snapshot's map: the snapshot cannot be restored or cloned, but the group keeps
+//! An unreadable page in a snapshot's map: the snapshot cannot be restored or cloned, but the lane keeps
 //! working.
 
 use ashlar_engine::lane::{LaneError, SnapshotNumber};
@@ -6,19 +6,19 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
-use super::{GROUP, World, run, volume};
+use super::{KEY, World, run, volume};
 
 const SNAPSHOT: SnapshotNumber = 2;
 
 /// Creates a store with a snapshot whose root map page is unreadable and no longer shared with the volume.
 async fn break_map_of_snapshot(world: &World) {
     world.fill(true).await;
-    let groups = world.opened().await.unwrap();
-    let lane = groups.lane(GROUP).unwrap();
+    let lane_set = world.opened().await.unwrap();
+    let lane = lane_set.lane(KEY).unwrap();
     assert_eq!(lane.snapshot().await, Ok(SNAPSHOT));
-    let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+    let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
     disk.write(5 * 4096, world.block(99), Durability::Fua).await.unwrap();
-    groups.close().await;
+    lane_set.close().await;
     let (_, state) = world.checkpoint();
     let root = state.snapshots.last().unwrap().volumes[0].root;
     assert!(root.level > 0 && root.page != state.volumes[0].root.page);
@@ -32,9 +32,9 @@ fn a_snapshot_whose_map_cannot_be_read_is_neither_restored_nor_cloned() {
     run(|world| async move {
         break_map_of_snapshot(&world).await;
         for _ in 0..2 {
-            let groups = world.opened().await.unwrap();
-            let lane = groups.lane(GROUP).unwrap();
-            let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+            let lane_set = world.opened().await.unwrap();
+            let lane = lane_set.lane(KEY).unwrap();
+            let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
             let restored = lane.restore(SNAPSHOT).await;
             assert!(matches!(restored, Err(LaneError::Store(_))), "{restored:?}");
             let clone = VolumeId(Uuid::from_u128(6));
@@ -53,10 +53,10 @@ fn a_snapshot_whose_map_cannot_be_read_is_neither_restored_nor_cloned() {
 fn a_snapshot_whose_map_cannot_be_read_can_be_deleted() {
     run(|world| async move {
         break_map_of_snapshot(&world).await;
-        let groups = world.opened().await.unwrap();
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = world.opened().await.unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
         lane.delete_snapshot(SNAPSHOT).await.unwrap();
-        world.wear(&groups).await;
+        world.churn(&lane_set).await;
         assert_eq!(lane.snapshot_numbers().0, [1]);
         let report = lane.check().await.unwrap();
         assert_eq!(report.corruptions, Vec::<String>::new());

@@ -1,4 +1,4 @@
-//! Online verification of a group reports corruption, without false positives.
+//! Online verification of a lane reports corruption, without false positives.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -13,21 +13,21 @@ use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_sim::{SimDisk, SimEnv};
 
-use super::{CLUSTER, GROUP, World, run, volume};
+use super::{CLUSTER, KEY, World, run, volume};
 
 /// An effectively unlimited rate, in bytes per second.
 const FAST: u64 = 1 << 40;
 
 async fn open(world: &World) -> LaneSet<SimEnv, SimDisk> {
-    let groups = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
-    groups.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
-    groups.open(GROUP).await.unwrap();
-    groups
+    let lane_set = LaneSet::new(world.env.clone(), CLUSTER, LaneConfig::default());
+    lane_set.add(ChunkStore::open(world.env.clone(), world.open()).await.unwrap()).await.unwrap();
+    lane_set.open(KEY).await.unwrap();
+    lane_set
 }
 
-async fn verified(groups: &LaneSet<SimEnv, SimDisk>) -> VerifyReport {
+async fn verified(lane_set: &LaneSet<SimEnv, SimDisk>) -> VerifyReport {
     let report = RefCell::default();
-    groups.lane(GROUP).unwrap().verify(FAST, &report).await.unwrap();
+    lane_set.lane(KEY).unwrap().verify(FAST, &report).await.unwrap();
     report.into_inner()
 }
 
@@ -38,29 +38,29 @@ fn one(report: &VerifyReport) -> &Corruption {
 }
 
 #[test]
-fn a_whole_group_is_sound_and_its_counts_are_judged() {
+fn healthy_lane_passes_and_its_counts_are_verified() {
     run(|world| async move {
         world.fill(true).await;
-        let groups = open(&world).await;
-        let report = verified(&groups).await;
+        let lane_set = open(&world).await;
+        let report = verified(&lane_set).await;
         assert!(report.is_valid() && report.corruptions.is_empty(), "{report:?}");
         // 40 blocks in the snapshot, and 40 written after it.
         assert_eq!(report.blocks, 80);
         assert!(report.pages > 0 && report.counted > 2 && report.bytes > 80 * 4096, "{report:?}");
-        groups.close().await;
+        lane_set.close().await;
     });
 }
 
 #[test]
-fn a_wrong_count_is_named() {
+fn count_mismatch_is_reported() {
     run(|world| async move {
         world.fill(true).await;
-        let groups = open(&world).await;
-        let report = verified(&groups).await;
+        let lane_set = open(&world).await;
+        let report = verified(&lane_set).await;
         assert!(report.is_valid() && report.counted > 0, "{report:?}");
-        let lane = groups.lane(GROUP).unwrap();
+        let lane = lane_set.lane(KEY).unwrap();
         let segment = lane.miscount(3).expect("a segment is complete");
-        let report = verified(&groups).await;
+        let report = verified(&lane_set).await;
         let [(named, counted, met)] = report.miscounted[..] else { panic!("{report:?}") };
         assert_eq!((named, counted - met), (segment, 3), "{report:?}");
         lane.abandon().await;
@@ -68,22 +68,22 @@ fn a_wrong_count_is_named() {
 }
 
 #[test]
-fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
+fn corrupt_blocks_are_reported_with_owner_and_location() {
     run(|world| async move {
         world.fill(true).await;
-        let groups = open(&world).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = open(&world).await;
+        let lane = lane_set.lane(KEY).unwrap();
         // Blocks referenced by only the volume, by only the snapshot, and by both.
         for (with, block, snapshot, in_volume) in
             [(130, 30, None, true), (25, 25, Some(1), false), (5, 5, Some(1), true)]
         {
             let at = world.find(with);
             world.flip(at + 700).await;
-            let report = verified(&groups).await;
+            let report = verified(&lane_set).await;
             let found = one(&report);
             assert_eq!((found.volume, found.blocks.clone()), (Some(volume()), block..=block), "{found:?}");
             assert_eq!((found.snapshot, found.in_volume), (snapshot, in_volume), "{found:?}");
-            let place = found.location.expect("it lies somewhere");
+            let place = found.location.expect("the block has a location");
             assert_eq!(world.data_start(place.segment.0).await + u64::from(place.byte), at, "{found:?}");
             let (device, slot) = place.slot.expect("it is on a device");
             assert_eq!(device, uuid::Uuid::from_u128(1));
@@ -93,37 +93,37 @@ fn damaged_blocks_are_named_with_who_holds_them_and_where_they_lie() {
             // The lane records the corruption, and clears the record once the block is valid again.
             assert_eq!(lane.report().scrub.corruptions.len(), 1);
             world.flip(at + 700).await;
-            assert!(verified(&groups).await.is_valid());
+            assert!(verified(&lane_set).await.is_valid());
             assert_eq!(lane.report().scrub.corruptions, vec![]);
         }
-        groups.close().await;
+        lane_set.close().await;
     });
 }
 
 #[test]
-fn a_damaged_page_is_named_with_the_blocks_behind_it() {
+fn corrupt_page_is_reported_with_the_blocks_it_covers() {
     run(|world| async move {
         world.fill(true).await;
         let map = world.segment("map").await;
         let at = world.data_start(map).await + 64 + 8;
-        let groups = open(&world).await;
+        let lane_set = open(&world).await;
         world.flip(at).await;
-        let report = verified(&groups).await;
+        let report = verified(&lane_set).await;
         let found = one(&report);
         assert!(found.is_page && found.blocks.contains(&30), "{found:?}");
         assert_eq!(found.location.map(|place| (place.segment.0, place.byte)), Some((map, 64)), "{found:?}");
         world.flip(at).await;
-        assert!(verified(&groups).await.is_valid());
-        groups.close().await;
+        assert!(verified(&lane_set).await.is_valid());
+        lane_set.close().await;
     });
 }
 
 #[test]
-fn what_cannot_be_read_and_what_was_just_written_is_found_as_well() {
+fn unreadable_and_newly_written_blocks_are_verified() {
     run(|world| async move {
         world.fill(true).await;
-        let groups = open(&world).await;
-        let disk = groups.disk(GROUP, volume(), 4096).unwrap();
+        let lane_set = open(&world).await;
+        let disk = lane_set.disk(KEY, volume(), 4096).unwrap();
         disk.write(70 * 4096, world.block(7), Durability::Fua).await.unwrap();
         let at = world.find(7);
         // Block 7 of the snapshot has the same contents and may come first on the device, so corrupt both.
@@ -131,20 +131,20 @@ fn what_cannot_be_read_and_what_was_just_written_is_found_as_well() {
         let other = world.find(7);
         world.flip(other + 1).await;
         world.control.break_sectors(world.disk, world.find(140) / 512 * 512, 512);
-        let report = verified(&groups).await;
+        let report = verified(&lane_set).await;
         let mut blocks: Vec<_> = report.corruptions.iter().map(|found| *found.blocks.start()).collect();
         blocks.sort_unstable();
         assert_eq!(blocks, [7, 40, 70], "{report:?}");
-        groups.lane(GROUP).unwrap().abandon().await;
+        lane_set.lane(KEY).unwrap().abandon().await;
     });
 }
 
 #[test]
-fn it_keeps_to_its_rate_and_can_be_dropped_at_any_time() {
+fn verification_is_rate_limited_and_cancel_safe() {
     run(|world| async move {
         world.fill(true).await;
-        let groups = open(&world).await;
-        let lane = groups.lane(GROUP).unwrap();
+        let lane_set = open(&world).await;
+        let lane = lane_set.lane(KEY).unwrap();
         let (env, report) = (world.env.clone(), RefCell::<VerifyReport>::default());
         let began = env.now();
         lane.verify(1 << 20, &report).await.unwrap();
@@ -160,7 +160,7 @@ fn it_keeps_to_its_rate_and_can_be_dropped_at_any_time() {
             };
             std::future::poll_fn(either).await.unwrap();
         }
-        assert!(verified(&groups).await.is_valid());
-        groups.close().await;
+        assert!(verified(&lane_set).await.is_valid());
+        lane_set.close().await;
     });
 }

@@ -12,12 +12,12 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Failure, Prng, Profile, Sim, SimEnv};
 
-use crate::harness::admin::{Admin, Books, Pending};
-use crate::harness::faulty_disk::Trouble;
+use crate::harness::admin::{Admin, Model, Pending};
+use crate::harness::faulty_disk::DiskState;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
-use crate::workload::random::Story;
+use crate::seeds::reproducible;
+use crate::workload::random::Workload;
 
 const WRITERS: u32 = 2;
 const STEPS: u32 = 14;
@@ -34,71 +34,79 @@ pub enum Fault {
     /// Operations temporarily have high latency.
     Slow,
     /// Reads return corrupt data.
-    Rot,
+    Corrupting,
 }
 
 impl Fault {
-    pub fn begin(self, trouble: &Trouble, env: &SimEnv) {
+    pub fn begin(self, disk_state: &DiskState, env: &SimEnv) {
         match self {
-            Self::Failing => trouble.failing.set(true),
-            Self::Gone => trouble.gone.set(true),
-            Self::Hangs => trouble.hangs.set(true),
-            Self::Slow => trouble.slow.set(Duration::from_millis(1 + env.random_below(80))),
-            Self::Rot => trouble.rot.set(1 + env.random_below(12)),
+            Self::Failing => disk_state.failing.set(true),
+            Self::Gone => disk_state.gone.set(true),
+            Self::Hangs => disk_state.hangs.set(true),
+            Self::Slow => disk_state.slow.set(Duration::from_millis(1 + env.random_below(80))),
+            Self::Corrupting => disk_state.corrupt_one_in.set(1 + env.random_below(12)),
         }
     }
 
-    pub fn end(trouble: &Trouble) {
-        trouble.failing.set(false);
-        trouble.gone.set(false);
-        trouble.hangs.set(false);
-        trouble.slow.set(Duration::ZERO);
-        trouble.rot.set(0);
+    pub fn end(disk_state: &DiskState) {
+        disk_state.failing.set(false);
+        disk_state.gone.set(false);
+        disk_state.hangs.set(false);
+        disk_state.slow.set(Duration::ZERO);
+        disk_state.corrupt_one_in.set(0);
     }
 
     /// Returns true if the fault can cause host-visible errors.
-    pub fn shows(self) -> bool {
+    pub fn is_visible_to_hosts(self) -> bool {
         !matches!(self, Self::Hangs | Self::Slow)
     }
 }
 
 /// Spawns writers on every volume. Returns a counter of those still running.
-pub fn work(story: &Story, lane: &SimLane) -> Rc<Cell<u32>> {
+pub fn work(workload: &Workload, lane: &SimLane) -> Rc<Cell<u32>> {
     let busy = Rc::new(Cell::new(0));
-    for host in story.admin.hosts() {
+    for host in workload.admin.hosts() {
         for writer in 0..WRITERS {
             busy.set(busy.get() + 1);
             let (host, lane, busy) = (host.clone(), lane.clone(), Rc::clone(&busy));
-            story.world.control.spawn_on(story.world.node, story.world.reactor, move |_| async move {
-                for _ in 0..STEPS {
-                    host.step(&lane, writer).await;
-                }
-                busy.set(busy.get() - 1);
-            });
+            workload.world.control.spawn_on(
+                workload.world.node,
+                workload.world.reactor,
+                move |_| async move {
+                    for _ in 0..STEPS {
+                        host.step(&lane, writer).await;
+                    }
+                    busy.set(busy.get() - 1);
+                },
+            );
         }
     }
     busy
 }
 
-async fn live(story: Story, env: SimEnv, fault: Fault) {
-    let (world, hosts) = (story.world.clone(), story.admin.hosts());
+async fn live(workload: Workload, env: SimEnv, fault: Fault) {
+    let (world, hosts) = (workload.world.clone(), workload.admin.hosts());
     let mut lane = world.create(&world.format().await).await;
     for host in &hosts {
         let id = VolumeId(uuid::Uuid::from_u128(u128::from(host.number)));
         assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
     }
     for _ in 0..3 {
-        let busy = work(&story, &lane);
+        let busy = work(&workload, &lane);
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(30_000)))).await;
         for host in &hosts {
-            host.tolerance.set(Tolerance { full: true, faults: fault.shows(), ..Tolerance::default() });
+            host.tolerance.set(Tolerance {
+                full: true,
+                faults: fault.is_visible_to_hosts(),
+                ..Tolerance::default()
+            });
         }
-        fault.begin(&world.troubles[0], &env);
+        fault.begin(&world.disk_states[0], &env);
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(3_000_000)))).await;
-        if !fault.shows() {
-            Fault::end(&world.troubles[0]);
+        if !fault.is_visible_to_hosts() {
+            Fault::end(&world.disk_states[0]);
         }
-        story.rest(&env, &lane, &busy).await;
+        workload.wait_idle(&env, &lane, &busy).await;
         if fault == Fault::Gone {
             // The error must not report a failed device, because the device may return.
             let write = lane.disk(hosts[0].number, 512).write(0, Buf::zeroes(512), Durability::Cached).await;
@@ -107,18 +115,18 @@ async fn live(story: Story, env: SimEnv, fault: Fault) {
         if env.random_below(2) == 0 {
             let _ = lane.close().await;
         }
-        story.note(&lane);
+        workload.record_activity(&lane);
         drop(lane);
-        Fault::end(&world.troubles[0]);
+        Fault::end(&world.disk_states[0]);
         world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
         for host in &hosts {
             host.ledger.borrow_mut().power_failed();
             host.active.set(0);
             host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
         }
-        let Some(found) = story.open().await else { return };
+        let Some(found) = workload.open().await else { return };
         lane = found;
-        story.audit(&lane, &env).await;
+        workload.audit(&lane, &env).await;
     }
 }
 
@@ -127,7 +135,7 @@ fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64
     let mut rng = Prng::split(seed, "faults", 0);
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,
         ..DiskGeometry::of_bytes(((96 * 64) << 10) + (64 << 10))
@@ -144,10 +152,10 @@ fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64
     }
     world.next_writer.set(32);
     let errors: Vec<_> = hosts.iter().map(|host| Rc::clone(&host.errors)).collect();
-    let trouble = Rc::clone(&world.troubles[0]);
-    let books = Books {
+    let disk_state = Rc::clone(&world.disk_states[0]);
+    let model = Model {
         hosts,
-        kept: Vec::new(),
+        snapshots: Vec::new(),
         next_id: 1000,
         pending: Pending::None,
         may_fill: true,
@@ -156,12 +164,12 @@ fn run(seed: u64, fault: Fault, change: impl Fn(&mut LaneConfig)) -> Result<(u64
         resizes: false,
         mirror: None,
     };
-    let admin = Admin { world: world.clone(), books: Rc::new(RefCell::new(books)) };
-    let story = Story { world, admin, steps: 0 };
+    let admin = Admin { world: world.clone(), model: Rc::new(RefCell::new(model)) };
+    let workload = Workload { world, admin, steps: 0 };
     let chaos = control.node("chaos", 1);
-    control.goal_on(chaos, 0, |env| live(story, env, fault));
+    control.goal_on(chaos, 0, |env| live(workload, env, fault));
     sim.run()?;
-    Ok((errors.iter().map(|errors| errors.get()).sum(), trouble.rotten.get()))
+    Ok((errors.iter().map(|errors| errors.get()).sum(), disk_state.corrupt_reads.get()))
 }
 
 pub fn seeds() -> std::ops::Range<u64> {
@@ -171,20 +179,20 @@ pub fn seeds() -> std::ops::Range<u64> {
 fn all(fault: Fault) -> (u64, u64) {
     let mut sum = (0, 0);
     for seed in seeds() {
-        let (errors, rotten) = run(seed, fault, |_| {}).unwrap_or_else(|failure| panic!("{failure}"));
-        sum = (sum.0 + errors, sum.1 + rotten);
+        let (errors, corrupt_reads) = run(seed, fault, |_| {}).unwrap_or_else(|failure| panic!("{failure}"));
+        sum = (sum.0 + errors, sum.1 + corrupt_reads);
     }
     sum
 }
 
 #[test]
 fn a_device_that_fails_every_write() {
-    assert!(all(Fault::Failing).0 > 0, "nobody noticed");
+    assert!(all(Fault::Failing).0 > 0, "hosts saw no errors");
 }
 
 #[test]
 fn a_device_that_disappears() {
-    assert!(all(Fault::Gone).0 > 0, "nobody noticed");
+    assert!(all(Fault::Gone).0 > 0, "hosts saw no errors");
 }
 
 #[test]
@@ -198,17 +206,17 @@ fn a_slow_device() {
 }
 
 #[test]
-fn reads_that_return_rot() {
-    let (errors, rotten) = all(Fault::Rot);
-    assert!(errors > 0 && rotten > errors, "{errors} errors of {rotten} rotten reads");
+fn a_device_that_returns_corrupt_data() {
+    let (errors, corrupt_reads) = all(Fault::Corrupting);
+    assert!(errors > 0 && corrupt_reads > errors, "{errors} errors from {corrupt_reads} corrupt reads");
 }
 
 /// The planted bug that skips checksum verification must be detected within this many seeds.
 const SKIPPED_CHECKSUMS_SEEDS: u64 = 5;
 
 #[test]
-fn skipped_checksums_are_found() {
+fn skipped_checksum_verification_is_detected() {
     let skip = |config: &mut LaneConfig| config.planted.skip_checksums = true;
-    let found = (0..SKIPPED_CHECKSUMS_SEEDS).find(|seed| run(*seed, Fault::Rot, skip).is_err());
+    let found = (0..SKIPPED_CHECKSUMS_SEEDS).find(|seed| run(*seed, Fault::Corrupting, skip).is_err());
     assert!(found.is_some(), "not found in {SKIPPED_CHECKSUMS_SEEDS} seeds");
 }

@@ -12,8 +12,8 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{DiskFaults, Failure, Marks, Prng, Profile, Rate};
 
 use crate::devices::faults::{seeds, work};
-use crate::harness::scenario::{self, Kind, Life, ROUNDS};
-use crate::replication::replicas::{keep, make_whole};
+use crate::harness::scenario::{self, ROUNDS, Scenario, ScenarioConfig};
+use crate::replication::replicas::{rebuild_all, rebuild_in_background};
 
 /// The production threshold. With a lower one, a slow device would be dropped and then be lacking when
 /// another device fails.
@@ -23,35 +23,35 @@ const SLOW_DEVICE: Duration = Duration::from_secs(2);
 fn draw(seed: u64) -> DiskFaults {
     let mut rng = Prng::split(seed, "errors", 1);
     let disk = Profile::swarm_with_disk_errors(seed).disk;
-    let strays = rng.below(2) == 0;
-    let misdirected_read = if strays { Rate(rng.below(5_000) as u32) } else { Rate::NEVER };
+    let misdirects = rng.below(2) == 0;
+    let misdirected_read = if misdirects { Rate(rng.below(5_000) as u32) } else { Rate::NEVER };
     DiskFaults { misdirected_read, slow_max: Duration::from_secs(5), ..disk }
 }
 
-impl Life {
+impl Scenario {
     async fn pause(&self, most: Duration) {
         let time = Duration::from_nanos(self.env.random_below(most.as_nanos() as u64));
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
-    fn begin_to_err(&self, disk: usize) {
-        let world = &self.story.world;
+    fn start_errors(&self, disk: usize) {
+        let world = &self.workload.world;
         world.control.set_disk_faults(world.disks[disk], Some(self.faults));
     }
 
-    fn be_well(&self, disk: usize) {
-        let world = &self.story.world;
+    fn heal(&self, disk: usize) {
+        let world = &self.workload.world;
         world.control.set_disk_faults(world.disks[disk], None);
         world.control.heal_disk(world.disks[disk]);
     }
 
     /// Randomly pauses the node or advances its clock, possibly beyond all timeouts, or does neither.
     async fn disturb(&self) {
-        let world = &self.story.world;
+        let world = &self.workload.world;
         let time = Duration::from_millis(self.env.random_below(60_000));
         match self.env.random_below(6) {
             0 => {
-                self.mark("a node stood still");
+                self.mark("a node was paused");
                 world.control.pause(world.node, time);
             }
             1 => {
@@ -63,107 +63,107 @@ impl Life {
         self.pause(Duration::from_secs(2)).await;
     }
 
-    async fn on_a_disk_that_errs(self) {
+    async fn run_unreplicated(self) {
         let mut lane = self.create().await;
         for _ in 0..ROUNDS {
-            let busy = work(&self.story, &lane);
+            let busy = work(&self.workload, &lane);
             self.pause(Duration::from_millis(30)).await;
             self.tolerate(true);
-            self.begin_to_err(0);
+            self.start_errors(0);
             self.disturb().await;
-            self.story.rest(&self.env, &lane, &busy).await;
+            self.workload.wait_idle(&self.env, &lane, &busy).await;
             self.read_all(&lane).await;
-            self.story.note(&lane);
+            self.workload.record_activity(&lane);
             drop(lane);
             self.restart();
             if self.env.random_below(2) == 0 {
-                self.start_in_vain().await;
+                self.try_startup().await;
             }
-            self.be_well(0);
+            self.heal(0);
             self.restart();
             self.tolerate(false);
-            let Some(found) = self.story.open().await else { return };
+            let Some(found) = self.workload.open().await else { return };
             lane = found;
-            self.story.audit(&lane, &self.env).await;
+            self.workload.audit(&lane, &self.env).await;
         }
     }
 
     /// Attempts a startup while the disk returns errors. No data may be lost, whatever the outcome.
-    async fn start_in_vain(&self) {
-        let world = &self.story.world;
+    async fn try_startup(&self) {
+        let world = &self.workload.world;
         let pool = world.open_pool().await;
         if pool.stores().len() < world.disks.len() {
             // With one replica, the lane is not opened if a store is missing.
-            return self.mark("a start failed");
+            return self.mark("a startup failed");
         }
         match world.open_on(&pool).await {
             Ok((lane, _)) => {
-                self.mark("a lane was opened on a disk that errs");
+                self.mark("a lane was opened on a faulty disk");
                 self.read_all(&lane).await;
                 drop(lane);
             }
-            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => self.mark("a start failed"),
-            Err(error) => self.story.fail(format!("open: {error}")),
+            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => self.mark("a startup failed"),
+            Err(error) => self.workload.fail(format!("open: {error}")),
         }
     }
 
-    async fn beside_others(self) {
-        let (story, env) = (&self.story, &self.env);
+    async fn run_replicated(self) {
+        let (workload, env) = (&self.workload, &self.env);
         let mut lane = self.create().await;
         for _ in 0..ROUNDS {
-            let (busy, over) = (story.work(&lane), keep(story, &lane));
+            let (busy, stop) = (workload.work(&lane), rebuild_in_background(workload, &lane));
             self.pause(Duration::from_millis(30)).await;
-            let disk = env.random_below(story.world.disks.len() as u64) as usize;
-            self.begin_to_err(disk);
+            let disk = env.random_below(workload.world.disks.len() as u64) as usize;
+            self.start_errors(disk);
             self.disturb().await;
             if env.random_below(3) > 0 {
-                story.rest(env, &lane, &busy).await;
-                story.audit(&lane, env).await;
+                workload.wait_idle(env, &lane, &busy).await;
+                workload.audit(&lane, env).await;
             }
-            over.set(true);
-            story.note(&lane);
+            stop.set(true);
+            workload.record_activity(&lane);
             drop(lane);
             match env.random_below(4) {
                 0 => {
                     self.mark("a disk was replaced");
-                    self.be_well(disk);
-                    story.world.replace(disk);
+                    self.heal(disk);
+                    workload.world.replace(disk);
                 }
                 1 => {
-                    self.mark("a disk was away");
-                    story.world.absent.borrow_mut().insert(disk);
+                    self.mark("a disk was missing");
+                    workload.world.absent.borrow_mut().insert(disk);
                 }
                 _ => {}
             }
             self.restart();
-            let Some(found) = story.open().await else { return };
-            story.admin.reconcile(&found).await;
-            story.audit(&found, env).await;
-            let busy = story.work(&found);
-            story.rest(env, &found, &busy).await;
+            let Some(found) = workload.open().await else { return };
+            workload.admin.reconcile(&found).await;
+            workload.audit(&found, env).await;
+            let busy = workload.work(&found);
+            workload.wait_idle(env, &found, &busy).await;
             drop(found);
-            self.be_well(disk);
-            story.world.absent.borrow_mut().clear();
+            self.heal(disk);
+            workload.world.absent.borrow_mut().clear();
             self.restart();
-            let Some(found) = story.open().await else { return };
+            let Some(found) = workload.open().await else { return };
             lane = found;
-            story.admin.reconcile(&lane).await;
-            story.audit(&lane, env).await;
-            make_whole(story, env, &lane).await;
+            workload.admin.reconcile(&lane).await;
+            workload.audit(&lane, env).await;
+            rebuild_all(workload, env, &lane).await;
         }
     }
 }
 
-/// Runs one seed with `copies` replicas on `disks` disks.
-fn run(seed: u64, disks: usize, copies: usize, marks: &mut Marks) -> Result<u64, Failure> {
-    let kind = Kind { name: "errors", disks, copies, patience: SLOW_DEVICE };
+/// Runs one seed with `replicas` replicas on `disks` disks.
+fn run(seed: u64, disks: usize, replicas: usize, marks: &mut Marks) -> Result<u64, Failure> {
+    let kind = ScenarioConfig { name: "errors", disks, replicas, timeout: SLOW_DEVICE };
     scenario::run(
         seed,
         kind,
         marks,
         |_, _| draw(seed),
-        move |life| async move {
-            if copies == 1 { life.on_a_disk_that_errs().await } else { life.beside_others().await }
+        move |scenario| async move {
+            if replicas == 1 { scenario.run_unreplicated().await } else { scenario.run_replicated().await }
         },
     )
 }
@@ -175,7 +175,7 @@ fn run(seed: u64, disks: usize, copies: usize, marks: &mut Marks) -> Result<u64,
 /// * 148, 187: as above, combined with a clock jump.
 /// * 17, 33, 39: the faulty disk delayed a new segment, which ended up with its only replica on that disk and
 ///   was unreadable.
-const FAILED_ONCE: [u64; 10] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187];
+const REGRESSION_SEEDS: [u64; 10] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187];
 
 /// Regression seeds with one replica, in which recovery misidentified the end of the log and truncated
 /// acknowledged writes.
@@ -185,19 +185,19 @@ const FAILED_ONCE: [u64; 10] = [17, 18, 26, 33, 36, 39, 42, 44, 148, 187];
 /// * 138, 516: one read of the newest checkpoint returned wrong data.
 ///
 /// * 905: one read of the relocation index returned wrong data.
-const FAILED_ONCE_ALONE: [u64; 7] = [101, 138, 254, 437, 515, 516, 905];
+const UNREPLICATED_REGRESSION_SEEDS: [u64; 7] = [101, 138, 254, 437, 515, 516, 905];
 
 /// Runs all seeds. Returns the number of errors that hosts saw.
-fn all(disks: usize, copies: usize, wanted: &[&str]) -> u64 {
+fn all(disks: usize, replicas: usize, wanted: &[&str]) -> u64 {
     let seeds = seeds();
-    let again = match copies {
+    let regressions = match replicas {
         _ if seeds.end - seeds.start == 1 => &[][..],
-        1 => &FAILED_ONCE_ALONE,
-        2 => &FAILED_ONCE,
+        1 => &UNREPLICATED_REGRESSION_SEEDS,
+        2 => &REGRESSION_SEEDS,
         _ => &[],
     };
-    let all = again.iter().copied().chain(seeds.clone());
-    let (errors, marks) = scenario::all(all, |seed, marks| run(seed, disks, copies, marks));
+    let all = regressions.iter().copied().chain(seeds.clone());
+    let (errors, marks) = scenario::all(all, |seed, marks| run(seed, disks, replicas, marks));
     if seeds.end - seeds.start >= 12 {
         assert_eq!(marks.missing(wanted), [""; 0], "never reached");
     }
@@ -205,27 +205,30 @@ fn all(disks: usize, copies: usize, wanted: &[&str]) -> u64 {
 }
 
 #[test]
-fn one_copy_on_a_disk_that_errs() {
-    let wanted = ["disk: latent sector error", "disk: write error", "a node stood still", "a clock jumped"];
-    assert!(all(1, 1, &wanted) > 0, "nobody noticed");
+fn one_replica_on_a_faulty_disk() {
+    let wanted = ["disk: latent sector error", "disk: write error", "a node was paused", "a clock jumped"];
+    assert!(all(1, 1, &wanted) > 0, "hosts saw no errors");
 }
 
 #[test]
-fn one_copy_on_two_disks_of_which_one_errs() {
-    assert!(all(2, 1, &["disk: write error", "a lane was opened on a disk that errs"]) > 0, "nobody noticed");
+fn one_replica_on_two_disks_with_one_faulty() {
+    assert!(
+        all(2, 1, &["disk: write error", "a lane was opened on a faulty disk"]) > 0,
+        "hosts saw no errors"
+    );
 }
 
 #[test]
-fn two_copies_of_which_one_errs() {
-    assert_eq!(all(2, 2, &["a disk was replaced", "a disk was away", "disk: write error"]), 0);
+fn two_replicas_with_one_faulty() {
+    assert_eq!(all(2, 2, &["a disk was replaced", "a disk was missing", "disk: write error"]), 0);
 }
 
 #[test]
-fn two_copies_on_three_disks_of_which_one_errs() {
-    assert_eq!(all(3, 2, &["a disk was replaced", "a disk was away", "disk: write error"]), 0);
+fn two_replicas_on_three_disks_with_one_faulty() {
+    assert_eq!(all(3, 2, &["a disk was replaced", "a disk was missing", "disk: write error"]), 0);
 }
 
 #[test]
-fn three_copies_of_which_one_errs() {
-    assert_eq!(all(3, 3, &["a disk was replaced", "a disk was away", "disk: write error"]), 0);
+fn three_replicas_with_one_faulty() {
+    assert_eq!(all(3, 3, &["a disk was replaced", "a disk was missing", "disk: write error"]), 0);
 }

@@ -12,9 +12,9 @@ use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, Prng, Profile, Rate, Sim};
 
 use crate::devices::faults::{seeds, work};
-use crate::harness::scenario::{self, Kind, Life, ROUNDS};
+use crate::harness::scenario::{self, ROUNDS, Scenario, ScenarioConfig};
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, write};
 
 /// Chooses a random mix of silent device faults and latent sector errors.
@@ -29,17 +29,17 @@ fn draw(rng: &mut Prng, disk: DiskFaults) -> DiskFaults {
     }
 }
 
-impl Life {
+impl Scenario {
     /// Enables or disables the faults of the first disk.
-    fn misbehave(&self, does: bool) {
-        let world = &self.story.world;
-        world.control.set_disk_faults(world.disks[0], does.then_some(self.faults));
+    fn set_faulty(&self, is_faulty: bool) {
+        let world = &self.workload.world;
+        world.control.set_disk_faults(world.disks[0], is_faulty.then_some(self.faults));
     }
 
     /// Appends a few records that are not lost. Only a later record proves that a record was acknowledged, so
     /// a lost write at the log's tail is indistinguishable from a crash. Returns true if the lane accepts
     /// them.
-    async fn seal_by_others(&self, lane: &SimLane) -> bool {
+    async fn append_marker_records(&self, lane: &SimLane) -> bool {
         for _ in 0..3 {
             if lane.set_compression(Compression::None).await.is_err() {
                 return false;
@@ -48,37 +48,37 @@ impl Life {
         true
     }
 
-    async fn on_a_false_medium(self) {
-        let control = &self.story.world.control;
-        let disk = self.story.world.disks[0];
+    async fn run_on_faulty_medium(self) {
+        let control = &self.workload.world.control;
+        let disk = self.workload.world.disks[0];
         let mut lane = self.create().await;
         for _ in 0..ROUNDS {
-            let busy = work(&self.story, &lane);
+            let busy = work(&self.workload, &lane);
             self.env
                 .sleep_until(self.env.now().plus(Duration::from_micros(self.env.random_below(30_000))))
                 .await;
             self.tolerate(true);
-            self.misbehave(true);
-            self.story.rest(&self.env, &lane, &busy).await;
-            self.misbehave(false);
+            self.set_faulty(true);
+            self.workload.wait_idle(&self.env, &lane, &busy).await;
+            self.set_faulty(false);
             self.read_all(&lane).await;
-            if !self.seal_by_others(&lane).await {
-                self.mark("a lane took no more writes");
+            if !self.append_marker_records(&lane).await {
+                self.mark("a lane stopped accepting writes");
                 control.heal_disk(disk);
             }
             drop(lane);
             self.restart();
-            lane = match self.story.world.open().await {
+            lane = match self.workload.world.open().await {
                 Ok((lane, _)) => lane,
                 Err(error) => {
                     if !matches!(error, LaneError::Corrupt(_) | LaneError::Store(_)) {
-                        return self.story.fail(format!("open: {error}"));
+                        return self.workload.fail(format!("open: {error}"));
                     }
-                    self.mark("a lane was refused");
+                    self.mark("a lane failed to open");
                     control.heal_disk(disk);
                     self.restart();
                     // The failed startup must not have modified anything.
-                    let Some(lane) = self.story.open().await else { return };
+                    let Some(lane) = self.workload.open().await else { return };
                     lane
                 }
             };
@@ -87,43 +87,48 @@ impl Life {
         drop(lane);
         control.heal_disk(disk);
         self.restart();
-        let Some(lane) = self.story.open().await else { return };
+        let Some(lane) = self.workload.open().await else { return };
         // Blocks that an earlier startup could not locate stay unreadable, because their relocation is
         // recorded only with the blocks themselves.
         self.read_all(&lane).await;
     }
 
-    async fn beside_a_true_one(self) {
+    async fn run_with_healthy_replica(self) {
         let mut lane = self.create().await;
-        self.misbehave(true);
+        self.set_faulty(true);
         for _ in 0..ROUNDS {
-            let busy = self.story.work(&lane);
+            let busy = self.workload.work(&lane);
             if self.env.random_below(2) == 0 {
                 let time = Duration::from_micros(self.env.random_below(60_000));
                 self.env.sleep_until(self.env.now().plus(time)).await;
             } else {
-                self.story.rest(&self.env, &lane, &busy).await;
+                self.workload.wait_idle(&self.env, &lane, &busy).await;
                 self.read_all(&lane).await;
-                self.story.admin.compare(&lane, &self.env).await;
+                self.workload.admin.compare(&lane, &self.env).await;
             }
-            self.story.note(&lane);
+            self.workload.record_activity(&lane);
             drop(lane);
             self.restart();
-            let Some(found) = self.story.open().await else { return };
+            let Some(found) = self.workload.open().await else { return };
             lane = found;
-            self.story.admin.reconcile(&lane).await;
+            self.workload.admin.reconcile(&lane).await;
             self.read_all(&lane).await;
-            self.story.admin.compare(&lane, &self.env).await;
+            self.workload.admin.compare(&lane, &self.env).await;
         }
     }
 }
 
-/// Runs one seed with `copies` replicas on the same number of disks.
-fn run(seed: u64, copies: usize, marks: &mut Marks) -> Result<u64, Failure> {
+/// Runs one seed with `replicas` replicas on the same number of disks.
+fn run(seed: u64, replicas: usize, marks: &mut Marks) -> Result<u64, Failure> {
     // Use a long timeout: dropping the healthy device for being slow would leave only the faulty one.
-    let kind = Kind { name: "media", disks: copies, copies, patience: Duration::from_secs(1000) };
-    scenario::run(seed, kind, marks, draw, move |life| async move {
-        if copies == 1 { life.on_a_false_medium().await } else { life.beside_a_true_one().await }
+    let kind =
+        ScenarioConfig { name: "media", disks: replicas, replicas, timeout: Duration::from_secs(1000) };
+    scenario::run(seed, kind, marks, draw, move |scenario| async move {
+        if replicas == 1 {
+            scenario.run_on_faulty_medium().await
+        } else {
+            scenario.run_with_healthy_replica().await
+        }
     })
 }
 
@@ -140,31 +145,31 @@ fn run(seed: u64, copies: usize, marks: &mut Marks) -> Result<u64, Failure> {
 ///   Recovery failed although the other disk accepted the seal.
 /// * 813: recovery read an unacknowledged record that only the faulty disk had. A second read of it failed,
 ///   and recovery did not retry without the record.
-const FAILED_ONCE: [u64; 6] = [110, 243, 147, 1_000_006, 722, 813];
+const REGRESSION_SEEDS: [u64; 6] = [110, 243, 147, 1_000_006, 722, 813];
 
-fn all(copies: usize) -> u64 {
-    scenario::all(FAILED_ONCE.into_iter().chain(seeds()), |seed, marks| run(seed, copies, marks)).0
+fn all(replicas: usize) -> u64 {
+    scenario::all(REGRESSION_SEEDS.into_iter().chain(seeds()), |seed, marks| run(seed, replicas, marks)).0
 }
 
 #[test]
-fn what_a_false_medium_gives_is_right_or_an_error() {
-    assert!(all(1) > 0, "nobody noticed");
+fn reads_from_a_faulty_medium_are_correct_or_fail() {
+    assert!(all(1) > 0, "hosts saw no errors");
 }
 
 #[test]
-fn a_true_medium_makes_up_for_a_false_one() {
+fn healthy_replica_masks_a_faulty_medium() {
     assert_eq!(all(2), 0);
 }
 
 /// Overwrites blocks in pairs, so that each has an older version, then cuts the power and makes sector `bad`
 /// unreadable. Returns the outcome of recovery and the sectors that hold data.
 fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
-    let sim = repeatable(Sim::new(4, Profile::fault_free()));
+    let sim = reproducible(Sim::new(4, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { checkpoint_bytes: 1 << 20, checkpoint_bytes_max: 4 << 20, ..tiny(3) };
     let world = World::new(&control, config, DiskGeometry::of_bytes(2 << 20));
     let (result, used) = (Rc::new(RefCell::new(Ok(0))), Rc::new(RefCell::new(Vec::new())));
-    let (told, seen) = (Rc::clone(&result), Rc::clone(&used));
+    let (outcome, seen) = (Rc::clone(&result), Rc::clone(&used));
     let chaos = control.node("chaos", 1);
     control.goal_on(chaos, 0, move |_| async move {
         let lane = world.create(&world.format().await).await;
@@ -187,7 +192,7 @@ fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
             world.control.break_sectors(world.disks[0], bad * 512, 512);
         }
         let opened = world.open().await;
-        *told.borrow_mut() = match opened {
+        *outcome.borrow_mut() = match opened {
             Err(error) => Err(error),
             Ok((lane, _)) => {
                 let mut errors = 0;
@@ -197,7 +202,7 @@ fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
                         Ok(data) => {
                             let half = block as usize % 2 * 4096;
                             let last = &filled(8192, 4)[half..half + 4096];
-                            assert!(data[..] == *last, "block {block} is what it was before");
+                            assert!(data[..] == *last, "block {block} has stale data");
                         }
                         Err(_) => errors += 1,
                     }
@@ -211,18 +216,18 @@ fn with_bad_sector(bad: Option<u64>) -> (Result<u32, LaneError>, Vec<u64>) {
 }
 
 #[test]
-fn one_bad_sector_anywhere_brings_nothing_old_back() {
-    let (sound, used) = with_bad_sector(None);
-    assert_eq!(sound, Ok(0));
-    let (mut whole, mut partly, mut refused) = (0, 0, 0);
+fn no_single_bad_sector_causes_stale_reads() {
+    let (baseline, used) = with_bad_sector(None);
+    assert_eq!(baseline, Ok(0));
+    let (mut intact, mut degraded, mut rejected) = (0, 0, 0);
     for bad in used {
         match with_bad_sector(Some(bad)).0 {
-            Ok(0) => whole += 1,
-            Ok(_) => partly += 1,
-            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => refused += 1,
+            Ok(0) => intact += 1,
+            Ok(_) => degraded += 1,
+            Err(LaneError::Corrupt(_) | LaneError::Store(_)) => rejected += 1,
             Err(error) => panic!("sector {bad}: {error}"),
         }
     }
-    println!("opened {whole} times whole, {partly} times with errors, refused {refused} times");
-    assert!(whole > 0 && refused > 0, "{whole} {partly} {refused}");
+    println!("opened {intact} times intact, {degraded} times with errors, rejected {rejected} times");
+    assert!(intact > 0 && rejected > 0, "{intact} {degraded} {rejected}");
 }

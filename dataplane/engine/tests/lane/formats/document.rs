@@ -29,7 +29,7 @@ struct Field {
 enum Size {
     Bytes(usize),
     /// The element count and element type.
-    List(Count, Things),
+    List(Count, Element),
 }
 
 #[derive(Clone, Debug)]
@@ -41,7 +41,7 @@ enum Count {
 }
 
 #[derive(Clone, Debug)]
-enum Things {
+enum Element {
     Structure(String),
     Fields(Vec<Field>),
 }
@@ -158,7 +158,7 @@ impl Document {
         for field in &self.structures[name] {
             let before = bytes;
             let alone = Field { offset: None, since: 0, ..field.clone() };
-            self.fields(&[alone], &self.magics[name], &mut bytes).expect("they are one");
+            self.fields(&[alone], &self.magics[name], &mut bytes).expect("the bytes are a valid structure");
             if field.since <= version {
                 older.extend_from_slice(&before[..before.len() - bytes.len()]);
             }
@@ -180,13 +180,13 @@ impl Document {
     fn fields(&self, fields: &[Field], magic: &[u8], bytes: &mut &[u8]) -> Option<Values> {
         let (whole, mut values) = (bytes.len(), Values::default());
         for field in fields {
-            let is_there = match &field.only_if {
+            let is_present = match &field.only_if {
                 Some((other, Some(value))) => values.wide(other) == *value,
                 Some((other, None)) => values.wide(other) != 0,
                 None => true,
             };
             let has_version = field.since == 0 || values.wide("version") >= field.since;
-            if !is_there || !has_version {
+            if !is_present || !has_version {
                 continue;
             }
             let at = whole - bytes.len();
@@ -201,17 +201,17 @@ impl Document {
                         _ => Value::Number(number(taken)),
                     }
                 }
-                Size::List(count, things) => {
+                Size::List(count, element) => {
                     let count = match count {
                         Count::Before => number(bytes.split_off(..4)?) as usize,
                         Count::Of(count) => *count,
                         Count::In(name) => values.get(name) as usize,
                     };
-                    let thing = |_| match things {
-                        Things::Structure(name) => self.read(name, bytes),
-                        Things::Fields(fields) => self.fields(fields, &[], bytes),
+                    let decode_element = |_| match element {
+                        Element::Structure(name) => self.read(name, bytes),
+                        Element::Fields(fields) => self.fields(fields, &[], bytes),
                     };
-                    Value::List((0..count).map(thing).collect::<Option<_>>()?)
+                    Value::List((0..count).map(decode_element).collect::<Option<_>>()?)
                 }
             };
             values.0.push((field.name.clone(), value));
@@ -236,7 +236,7 @@ fn tables() -> Vec<Vec<Vec<&'static str>>> {
 
 impl Field {
     fn of_row(row: &[&str]) -> Self {
-        let [offset, size, name, meaning] = row else { panic!("{row:?} is no field") };
+        let [offset, size, name, meaning] = row else { panic!("{row:?} is not a field") };
         let (size, only_if) = match size.split_once(" if ") {
             Some((size, condition)) => (size, Some(condition)),
             None => (*size, None),
@@ -257,18 +257,18 @@ impl Field {
 }
 
 fn size_of(text: &str) -> Size {
-    let Some((count, things)) = text.split_once('[') else {
-        return Size::Bytes(text.parse().unwrap_or_else(|_| panic!("{text} is no size")));
+    let Some((count, element)) = text.split_once('[') else {
+        return Size::Bytes(text.parse().unwrap_or_else(|_| panic!("{text} is not a size")));
     };
     let count = match count.trim_end().strip_suffix(" x") {
         Some(count) => count.parse().map_or_else(|_| Count::In(count.into()), Count::Of),
         None => Count::Before,
     };
-    let things = things.strip_suffix(']').expect("a list ends");
-    let is_structure = !things.contains(|char: char| char.is_ascii_digit());
+    let element = element.strip_suffix(']').expect("a list ends");
+    let is_structure = !element.contains(|char: char| char.is_ascii_digit());
     Size::List(
         count,
-        if is_structure { Things::Structure(things.into()) } else { Things::Fields(fields(things)) },
+        if is_structure { Element::Structure(element.into()) } else { Element::Fields(fields(element)) },
     )
 }
 

@@ -17,7 +17,7 @@ use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 use self::document::Document;
 use self::reader::Reader;
 use crate::harness::world::{LANE, SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::id;
 
 const DISK_BYTES: u64 = 16 << 20;
@@ -115,16 +115,16 @@ impl Work {
 
 /// Runs a random workload and periodically decodes the device using the document. Returns how often each
 /// format feature was encountered.
-fn read_beside_work(seed: u64) -> BTreeMap<&'static str, u64> {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+fn decode_during_workload(seed: u64) -> BTreeMap<&'static str, u64> {
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     // With every other seed, checkpoints store volumes and snapshots in separate parts.
     let config = LaneConfig { table_bytes_max: [200, 4 << 20][(seed % 2) as usize], ..tiny(seed) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
     world.slot_bytes = 128 << 10;
     let node = world.node;
-    let met = std::rc::Rc::new(std::cell::RefCell::new(BTreeMap::new()));
-    let all = std::rc::Rc::clone(&met);
+    let coverage = std::rc::Rc::new(std::cell::RefCell::new(BTreeMap::new()));
+    let all = std::rc::Rc::clone(&coverage);
     control.goal_on(node, 0, |env| async move {
         let lane = world.create(&world.format().await).await;
         let (mut volumes, document) = (BTreeMap::new(), Document::load());
@@ -147,24 +147,27 @@ fn read_beside_work(seed: u64) -> BTreeMap<&'static str, u64> {
                     "seed {seed}, step {step}: snapshot {number} differs"
                 );
             }
-            for (what, times) in reader.met() {
+            for (what, times) in reader.coverage() {
                 *all.borrow_mut().entry(what).or_default() += times;
             }
         }
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
-    met.take()
+    coverage.take()
 }
 
 #[test]
-fn volumes_are_read_by_the_document_alone() {
-    let mut met = BTreeMap::<_, u64>::new();
+fn volumes_can_be_read_using_only_the_document() {
+    let mut coverage = BTreeMap::<_, u64>::new();
     for seed in 0..6 {
-        for (what, times) in read_beside_work(seed) {
-            *met.entry(what).or_default() += times;
+        for (what, times) in decode_during_workload(seed) {
+            *coverage.entry(what).or_default() += times;
         }
     }
     for what in ["LZ4", "change", "digest", "moved", "page", "part", "record", "version 7", "zstd"] {
-        assert!(met.get(what).is_some_and(|times| *times > 0), "no reader met this: {what}; {met:?}");
+        assert!(
+            coverage.get(what).is_some_and(|times| *times > 0),
+            "{what} was never encountered; {coverage:?}"
+        );
     }
 }

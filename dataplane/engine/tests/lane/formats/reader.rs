@@ -49,7 +49,7 @@ struct Chunk<'a> {
     data: &'a [u8],
 }
 
-/// A reader for one group on a device.
+/// A reader for one lane on a device.
 pub struct Reader<'a> {
     document: &'a Document,
     align: usize,
@@ -59,11 +59,11 @@ pub struct Reader<'a> {
     volumes: Volumes,
     snapshots: BTreeMap<u64, Volumes>,
     /// The relocation targets of each compacted segment.
-    hosts: BTreeMap<u64, Vec<u64>>,
+    targets: BTreeMap<u64, Vec<u64>>,
     /// The valid length, in bytes, of each segment that was open.
     open: BTreeMap<u64, usize>,
     /// How often each format feature was encountered.
-    met: RefCell<BTreeMap<&'static str, u64>>,
+    coverage: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 /// Returns the mapped entries of a page by index.
@@ -91,11 +91,11 @@ impl<'a> Reader<'a> {
         let (start, size) = (superblock.get("slots start") as usize, superblock.get("slot size") as usize);
         for slot in device[start..].chunks_exact(size).take(superblock.get("slots") as usize) {
             let copies = [&slot[..512], &slot[4096..4608]].into_iter();
-            let whole = copies.filter(|copy| {
+            let intact = copies.filter(|copy| {
                 let crc = crc32c(&[&copy[..8], &copy[12..]].concat());
                 crc.to_le_bytes() == copy[8..12]
             });
-            let headers = whole.filter_map(|mut copy| document.read("slot header", &mut copy));
+            let headers = intact.filter_map(|mut copy| document.read("slot header", &mut copy));
             let Some(header) = headers.max_by_key(|header| header.get("sequence")) else { continue };
             let length = match header.get("state") {
                 2 => size - 8192,
@@ -115,24 +115,24 @@ impl<'a> Reader<'a> {
             fanout_bits: 0,
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
-            hosts: BTreeMap::new(),
+            targets: BTreeMap::new(),
             open: BTreeMap::new(),
-            met: RefCell::default(),
+            coverage: RefCell::default(),
         };
         let newest = reader.newest();
         reader.begin(&newest);
-        reader.digests(&newest);
+        reader.apply_deltas(&newest);
         reader.log(&newest);
         reader
     }
 
-    fn meet(&self, what: &'static str) {
-        *self.met.borrow_mut().entry(what).or_default() += 1;
+    fn cover(&self, what: &'static str) {
+        *self.coverage.borrow_mut().entry(what).or_default() += 1;
     }
 
     /// Returns how often each format feature was encountered.
-    pub fn met(&self) -> BTreeMap<&'static str, u64> {
-        self.met.borrow().clone()
+    pub fn coverage(&self) -> BTreeMap<&'static str, u64> {
+        self.coverage.borrow().clone()
     }
 
     /// Returns the checkpoint at offset `byte` of `segment`, if it is complete and valid.
@@ -171,7 +171,7 @@ impl<'a> Reader<'a> {
         let parts = newest.list("parts").iter().map(|part| at(part).expect("a part"));
         let all: Vec<_> = parts.chain([newest.clone()]).collect();
         self.fanout_bits = newest.get("fan-out");
-        let apart = newest.get("version") == 7;
+        let lists_in_parts = newest.get("version") == 7;
         let mut segments = BTreeMap::new();
         for part in &all {
             segments.extend(part.list("segments").iter().map(|segment| (segment.get("number"), segment)));
@@ -185,7 +185,7 @@ impl<'a> Reader<'a> {
             };
             // An incremental checkpoint repeats the volumes and snapshots of its base, unless both store them
             // in parts.
-            if !apart && part.get("sequence") != newest.get("sequence") {
+            if !lists_in_parts && part.get("sequence") != newest.get("sequence") {
                 continue;
             }
             for volume in part.list("volumes") {
@@ -196,34 +196,34 @@ impl<'a> Reader<'a> {
                 held.extend(snapshot.list("volumes").iter().map(|of| (of.get("volume"), version(of, 0))));
             }
         }
-        for gone in newest.list("gone") {
-            segments.remove(&gone.get("segment"));
+        for removed in newest.list("gone") {
+            segments.remove(&removed.get("segment"));
         }
-        let moved = segments.iter().filter(|(_, segment)| segment.get("moved") == 1);
-        let hosts = |of: &Values| of.list("hosts").iter().map(|host| host.get("segment")).collect();
-        self.hosts = moved.map(|(number, segment)| (*number, hosts(segment))).collect();
+        let relocated = segments.iter().filter(|(_, segment)| segment.get("moved") == 1);
+        let targets = |of: &Values| of.list("hosts").iter().map(|target| target.get("segment")).collect();
+        self.targets = relocated.map(|(number, segment)| (*number, targets(segment))).collect();
         self.open =
             newest.list("open").iter().map(|of| (of.get("segment"), of.get("length") as usize)).collect();
-        (0..all.len() - 1).for_each(|_| self.meet("part"));
-        (0..usize::from(apart)).for_each(|_| self.meet("version 7"));
+        (0..all.len() - 1).for_each(|_| self.cover("part"));
+        (0..usize::from(lists_in_parts)).for_each(|_| self.cover("version 7"));
     }
 
-    fn digests(&mut self, newest: &Values) {
+    fn apply_deltas(&mut self, newest: &Values) {
         let at = |one: &Values| self.checkpoint(one.get("segment"), one.get("byte") as usize);
         let earlier = newest.list("earlier").iter().map(|one| at(one).expect("an earlier one"));
         let all: Vec<_> = earlier.chain([newest.clone()]).map(|one| one.bytes("digest")).collect();
-        for digest in all {
-            let mut rest = &digest[..];
+        for delta in all {
+            let mut rest = &delta[..];
             while !rest.is_empty() {
-                let (code, told) = self.document.read_code("Told", &mut rest).expect("a digest");
-                self.meet("digest");
+                let (code, event) = self.document.read_code("Told", &mut rest).expect("a digest");
+                self.cover("digest");
                 match code {
                     3 => {
-                        let (segment, position) = (told.get("segment"), told.get("position"));
-                        self.data(&told, segment, position, told.list("blocks"));
+                        let (segment, position) = (event.get("segment"), event.get("position"));
+                        self.data(&event, segment, position, event.list("blocks"));
                     }
-                    4 => self.clear(&told),
-                    5 => self.change(&told.bytes("change")),
+                    4 => self.clear(&event),
+                    5 => self.change(&event.bytes("change")),
                     _ => {}
                 }
             }
@@ -231,48 +231,50 @@ impl<'a> Reader<'a> {
     }
 
     /// Maps blocks to consecutive data that starts at granule `position` of `segment`.
-    fn data(&mut self, told: &Values, segment: u64, mut position: u64, blocks: &[Values]) {
-        let Some(volume) = self.volumes.get_mut(&told.get("volume")) else { return };
-        for (block, sum) in (told.get("first")..).zip(blocks) {
-            let granules = sum.get("granules") as usize;
-            volume.changes.insert(block, Some(Entry { segment, position, granules, crc: sum.get("crc") }));
+    fn data(&mut self, event: &Values, segment: u64, mut position: u64, blocks: &[Values]) {
+        let Some(volume) = self.volumes.get_mut(&event.get("volume")) else { return };
+        for (block, checksum) in (event.get("first")..).zip(blocks) {
+            let granules = checksum.get("granules") as usize;
+            volume
+                .changes
+                .insert(block, Some(Entry { segment, position, granules, crc: checksum.get("crc") }));
             position += granules as u64;
         }
     }
 
-    fn clear(&mut self, told: &Values) {
-        let Some(volume) = self.volumes.get_mut(&told.get("volume")) else { return };
-        let first = told.get("first");
-        volume.changes.extend((first..first + told.get("count")).map(|block| (block, None)));
+    fn clear(&mut self, event: &Values) {
+        let Some(volume) = self.volumes.get_mut(&event.get("volume")) else { return };
+        let first = event.get("first");
+        volume.changes.extend((first..first + event.get("count")).map(|block| (block, None)));
     }
 
     fn change(&mut self, mut bytes: &[u8]) {
-        let (code, told) = self.document.read_code("Change", &mut bytes).expect("a change");
-        self.meet("change");
-        let number = || told.get("volume");
+        let (code, event) = self.document.read_code("Change", &mut bytes).expect("a change");
+        self.cover("change");
+        let number = || event.get("volume");
         match code {
             1 | 11 => {
-                let (id, size) = (told.wide("id"), told.get("size") as usize);
+                let (id, size) = (event.wide("id"), event.get("size") as usize);
                 self.volumes
                     .insert(number(), Version { id, size, level: 0, root: None, changes: BTreeMap::new() });
             }
             2 => {
-                let held = &self.snapshots[&told.get("snapshot")][&told.get("of volume")];
-                self.volumes.insert(number(), Version { id: told.wide("id"), ..held.clone() });
+                let held = &self.snapshots[&event.get("snapshot")][&event.get("of volume")];
+                self.volumes.insert(number(), Version { id: event.wide("id"), ..held.clone() });
             }
-            3 => self.volumes.get_mut(&number()).expect("a volume").size = told.get("size") as usize,
+            3 => self.volumes.get_mut(&number()).expect("a volume").size = event.get("size") as usize,
             4 => drop(self.volumes.remove(&number())),
-            5 => drop(self.snapshots.insert(told.get("snapshot"), self.volumes.clone())),
-            6 => drop(self.snapshots.remove(&told.get("snapshot"))),
+            5 => drop(self.snapshots.insert(event.get("snapshot"), self.volumes.clone())),
+            6 => drop(self.snapshots.remove(&event.get("snapshot"))),
             7 => {
-                for (number, held) in &self.snapshots[&told.get("snapshot")] {
+                for (number, held) in &self.snapshots[&event.get("snapshot")] {
                     if let Some(volume) = self.volumes.get_mut(number) {
                         *volume = Version { id: volume.id, ..held.clone() };
                     }
                 }
             }
             9 => {
-                let blocks = (told.get("first")..).zip(told.list("blocks").iter().map(Entry::of));
+                let blocks = (event.get("first")..).zip(event.list("blocks").iter().map(Entry::of));
                 self.volumes.get_mut(&number()).expect("a volume").changes.extend(blocks);
             }
             _ => {}
@@ -291,7 +293,7 @@ impl<'a> Reader<'a> {
                 (segment, at) = (next, 0);
                 continue;
             };
-            self.meet("record");
+            self.cover("record");
             let mut place = at + (record.get("header length") as usize).next_multiple_of(self.align);
             let mut follows = None;
             for extent in record.list("extents") {
@@ -327,46 +329,46 @@ impl<'a> Reader<'a> {
         let payload = length.next_multiple_of(self.align);
         let end = payload + (record.get("payload length") as usize).next_multiple_of(self.align);
         let mut place = payload;
-        let is_whole = |extent: &Values| {
+        let is_intact = |extent: &Values| {
             let bytes = &bytes[place..place + stored(extent)];
             place += bytes.len();
             match extent.get("kind") {
                 1 => {
                     let mut rest = bytes;
-                    extent.list("sums").iter().all(|sum| {
-                        let block = rest.split_off(..sum.get("granules") as usize * GRANULE);
-                        block.is_some_and(|block| u64::from(crc32c(block)) == sum.get("crc"))
+                    extent.list("sums").iter().all(|checksum| {
+                        let block = rest.split_off(..checksum.get("granules") as usize * GRANULE);
+                        block.is_some_and(|block| u64::from(crc32c(block)) == checksum.get("crc"))
                     })
                 }
                 4 => u64::from(crc32c(&bytes[..extent.get("count") as usize])) == extent.get("crc"),
                 _ => true,
             }
         };
-        let is_whole = is_next
+        let is_intact = is_next
             && u64::from(crc) == record.get("crc")
             && end <= bytes.len()
-            && record.list("extents").iter().all(is_whole);
-        is_whole.then_some((record, end))
+            && record.list("extents").iter().all(is_intact);
+        is_intact.then_some((record, end))
     }
 
     /// Returns the current segment and position of the data of `entry`, following relocations.
     fn find(&self, entry: Entry) -> (u64, u64) {
-        let Some(hosts) = self.hosts.get(&entry.segment) else { return (entry.segment, entry.position) };
-        self.meet("moved");
+        let Some(targets) = self.targets.get(&entry.segment) else { return (entry.segment, entry.position) };
+        self.cover("moved");
         let mut found = None;
-        for host in hosts {
-            let data = self.chunks[host].data;
-            let end = self.open.get(host).copied().unwrap_or(data.len());
+        for target in targets {
+            let data = self.chunks[target].data;
+            let end = self.open.get(target).copied().unwrap_or(data.len());
             let mut at = 0;
-            while let Some((items, length)) = self.batch(*host, &data[at..end]) {
+            while let Some((items, length)) = self.batch(*target, &data[at..end]) {
                 let is_it = |item: &&Values| {
                     (item.get("known segment"), item.get("known position")) == (entry.segment, entry.position)
                 };
-                found = items.iter().rfind(is_it).map(|item| (*host, item.get("position"))).or(found);
+                found = items.iter().rfind(is_it).map(|item| (*target, item.get("position"))).or(found);
                 at += length;
             }
         }
-        found.expect("a host has it")
+        found.expect("a relocation target has the item")
     }
 
     /// Returns the items of the batch at the start of `bytes`, and its length in bytes.
@@ -395,7 +397,7 @@ impl<'a> Reader<'a> {
         let fanout = 1 << self.fanout_bits;
         let mut entry = version.root.filter(|_| block >> (self.fanout_bits * (version.level + 1)) == 0)?;
         for level in (0..=version.level).rev() {
-            self.meet("page");
+            self.cover("page");
             let number = (block >> (self.fanout_bits * level)) as usize % fanout;
             entry = Entry::of(entries(self.document, self.stored(entry), fanout).get(&number)?)?;
         }
@@ -405,23 +407,23 @@ impl<'a> Reader<'a> {
     /// Returns the contents of a volume, or of its version in a snapshot.
     fn contents(&self, version: &Version) -> Vec<u8> {
         let mut contents = vec![0; version.size.next_multiple_of(BLOCK)];
-        for (nth, room) in contents.chunks_mut(BLOCK).enumerate() {
+        for (nth, out) in contents.chunks_mut(BLOCK).enumerate() {
             let Some(entry) = self.block(version, nth as u64) else { continue };
             let stored = self.stored(entry);
             if entry.granules == BLOCK / GRANULE {
-                room.copy_from_slice(stored);
+                out.copy_from_slice(stored);
                 continue;
             }
             let length = u16::from_le_bytes([stored[0], stored[1]]);
             let packed = &stored[2..2 + usize::from(length & 0x7FFF)];
             if length >> 15 == 0 {
-                self.meet("LZ4");
-                assert_eq!(lz4_flex::block::decompress_into(packed, room).ok(), Some(BLOCK));
+                self.cover("LZ4");
+                assert_eq!(lz4_flex::block::decompress_into(packed, out).ok(), Some(BLOCK));
             } else {
-                self.meet("zstd");
+                self.cover("zstd");
                 let mut context = DCtx::create();
                 context.set_parameter(DParameter::Format(FrameFormat::Magicless)).unwrap();
-                assert_eq!(context.decompress(room, packed), Ok(BLOCK));
+                assert_eq!(context.decompress(out, packed), Ok(BLOCK));
             }
         }
         contents.truncate(version.size);
@@ -442,7 +444,9 @@ impl<'a> Reader<'a> {
 /// Returns the bytes that an extent occupies in its record's payload.
 fn stored(extent: &Values) -> usize {
     match extent.get("kind") {
-        1 => extent.list("sums").iter().map(|sum| sum.get("granules") as usize * GRANULE).sum(),
+        1 => {
+            extent.list("sums").iter().map(|checksum| checksum.get("granules") as usize * GRANULE).checksum()
+        }
         4 => (extent.get("count") as usize).next_multiple_of(GRANULE),
         _ => 0,
     }

@@ -26,8 +26,8 @@ use uuid::Uuid;
 
 use super::document::{Document, Values};
 
-const GROUP: u128 = 0x0102_0304_0506_0708;
-const LANE: LaneId = LaneId { key: LaneKey(GROUP as u64), index: 3 };
+const KEY: u128 = 0x0102_0304_0506_0708;
+const LANE: LaneId = LaneId { key: LaneKey(KEY as u64), index: 3 };
 const DEVICE: Uuid = Uuid::from_u128(0x1011_1213_1415_1617_1819_1A1B_1C1D_1E1F);
 
 fn uuid(id: Uuid) -> u128 {
@@ -46,13 +46,13 @@ fn read(name: &str, mut bytes: &[u8]) -> Values {
 }
 
 #[track_caller]
-fn same(found: &Values, expected: &[(&str, u128)]) {
+fn assert_fields(found: &Values, expected: &[(&str, u128)]) {
     let named = |(name, number): &(&str, u128)| ((*name).to_owned(), *number);
     assert_eq!(found.flat(), expected.iter().map(named).collect::<Vec<_>>());
 }
 
 #[test]
-fn what_lies_at_fixed_places_of_a_device() {
+fn superblock_and_fence_page() {
     let geometry = Geometry::plan(1 << 30, 64 << 10, 512, 3).unwrap();
     let it = Superblock { device: DEVICE, cluster: Uuid::from_u128(99), compatible: 5, geometry };
     let bytes = it.encode();
@@ -71,7 +71,7 @@ fn what_lies_at_fixed_places_of_a_device() {
         ("fences start", 4096),
         ("slots start", geometry.slots_start.into()),
     ];
-    same(&read("superblock", &bytes), &expected);
+    assert_fields(&read("superblock", &bytes), &expected);
 
     let mut entries = vec![None; FENCE_PAGE_ENTRIES];
     entries[FENCE_PAGE_ENTRIES - 1] = Some(FenceEntry { key: LaneKey(7), epoch: Epoch(8) });
@@ -90,7 +90,7 @@ fn what_lies_at_fixed_places_of_a_device() {
 }
 
 #[test]
-fn the_header_of_a_slot_in_each_state() {
+fn slot_header_in_each_state() {
     let id = ChunkId { lane: LANE, segment: SegmentId(11), kind: SegmentKind::Relocated, replica_index: 6 };
     let label = Label { id, epoch: Epoch(12) };
     let seal = Seal { length: 4096, next: Some(SegmentId(13)) };
@@ -109,13 +109,13 @@ fn the_header_of_a_slot_in_each_state() {
             ("sequence", 15),
             ("slot", 14),
             ("lane", of_chunk(3)),
-            ("group", of_chunk(GROUP)),
+            ("group", of_chunk(KEY)),
             ("segment", of_chunk(11)),
             ("next", of_seal(13)),
             ("epoch", of_chunk(12)),
             ("length", of_seal(4096)),
         ];
-        same(&read("slot header", &bytes), &expected);
+        assert_fields(&read("slot header", &bytes), &expected);
     }
 }
 
@@ -151,7 +151,7 @@ fn a_record_with_all_kinds_of_extents() {
         ("version", *Document::load().versions("record").end()),
         ("alignment", 9),
         ("header length", bytes.len() as u128),
-        ("group", GROUP),
+        ("group", KEY),
         ("lane", 3),
         ("in flight", 8),
         ("segment", 4),
@@ -180,7 +180,7 @@ fn entry() -> (Entry, [(&'static str, u128); 4]) {
 }
 
 #[test]
-fn changes_of_volumes_and_snapshots() {
+fn control_operations() {
     let (id, document) = (VolumeId(DEVICE), Document::load());
     let create = |thick| Control::Create { volume: 1, id, size_bytes: 2, thick };
     let created = vec![("volume", 1), ("id", uuid(DEVICE)), ("size", 2)];
@@ -216,7 +216,7 @@ fn changes_of_volumes_and_snapshots() {
         let mut rest = &bytes[..];
         let (found, values) = document.read_code("Change", &mut rest).expect("it has a row");
         assert_eq!((found, rest.len()), (code, 0), "{control:?}");
-        same(&values, &expected);
+        assert_fields(&values, &expected);
     }
     // No other codes are defined.
     assert!((14..=u8::MAX).all(|code| Control::decode(&[&[code][..], &[0; 99]].concat()).is_none()));
@@ -228,7 +228,7 @@ fn packed(numbers: &[(u64, usize)]) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_digest_tells() {
+fn metadata_delta_events() {
     let document = Document::load();
     let place = BlockLocation { segment: SegmentId(3), granule: 4 };
     let checksums = [BlockChecksum { granules: 5, crc: 6 }].into_iter().collect();
@@ -255,13 +255,13 @@ fn what_a_digest_tells() {
         (DeltaEvent::Control(Control::Noop), packed(&[(1, 4), (10, 1)]), vec![("change 0 byte", 10)]),
     ];
     assert_eq!(document.codes("Told"), (1..=all.len() as u8).collect::<Vec<_>>());
-    for ((told, fields, expected), code) in all.into_iter().zip(1..) {
+    for ((event, fields, expected), code) in all.into_iter().zip(1..) {
         let bytes = [&[code][..], &fields].concat();
-        assert_eq!(delta::decode(&bytes), Some(vec![told]));
+        assert_eq!(delta::decode(&bytes), Some(vec![event]));
         let mut rest = &bytes[..];
         let (_, values) = document.read_code("Told", &mut rest).expect("it has a row");
         assert!(rest.is_empty());
-        same(&values, &expected);
+        assert_fields(&values, &expected);
     }
 }
 
@@ -284,14 +284,14 @@ fn a_batch_and_its_items() {
     let expected = [
         ("version", *Document::load().versions("batch").end()),
         ("items", 1),
-        ("group", GROUP),
+        ("group", KEY),
         ("lane", 3),
         ("segment", 4),
         ("payload start", 512),
         ("payload length", 640),
         ("crc", sum),
     ];
-    same(&read("batch", &fixed), &expected);
+    assert_fields(&read("batch", &fixed), &expected);
     let mut expected = [
         ("kind", 2),
         ("level", 11),
@@ -304,26 +304,30 @@ fn a_batch_and_its_items() {
         ("known position", 18),
         ("position", 19),
     ];
-    same(&read("item", &items), &expected);
+    assert_fields(&read("item", &items), &expected);
     (expected[0], expected[1]) = (("kind", 1), ("level", 0));
-    same(&read("item", &batch::encode(&header, &[Item { kind: ItemKind::Block, ..item }]).1), &expected);
+    assert_fields(
+        &read("item", &batch::encode(&header, &[Item { kind: ItemKind::Block, ..item }]).1),
+        &expected,
+    );
 }
 
 /// Decodes a relocation index using only the document. Returns the source segment, source position and target
 /// position of each granule.
-fn arrived(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
+fn decode_relocation_index(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
     let mut rest = bytes;
-    let header = document.read("batch", &mut rest).expect("they look like a batch");
+    let header = document.read("batch", &mut rest).expect("the index has a batch header");
     assert_eq!((header.get("items"), header.get("payload start")), (0, 64));
-    assert_eq!(header.get("payload length"), rest.len() as u64, "it goes to the end");
-    let end = document.read("end of arrivals", &mut &rest[rest.len() - 16..]).expect("it ends them");
+    assert_eq!(header.get("payload length"), rest.len() as u64, "the payload extends to the end");
+    let end =
+        document.read("end of arrivals", &mut &rest[rest.len() - 16..]).expect("the index has a trailer");
     assert_eq!(end.get("length"), rest.len() as u64);
     assert_eq!(end.wide("crc"), crc(&[&rest[..rest.len() - 12]]));
-    let guests = rest.split_off(..4).expect("a count");
+    let source_count = rest.split_off(..4).expect("a count");
     let mut all = Vec::new();
-    for _ in 0..u32::from_le_bytes(guests.try_into().unwrap()) {
-        let guest = document.read("guest", &mut rest).expect("a guest");
-        let (stretches, steps) = (guest.list("stretches"), guest.list("steps"));
+    for _ in 0..u32::from_le_bytes(source_count.try_into().unwrap()) {
+        let source = document.read("guest", &mut rest).expect("a source");
+        let (stretches, steps) = (source.list("stretches"), source.list("steps"));
         for (nth, stretch) in stretches.iter().enumerate() {
             let ends = stretches.get(nth + 1).map_or(steps.len() as u64, |next| next.get("first step"));
             let (mut from, mut to) = (stretch.get("from"), stretch.get("to"));
@@ -333,7 +337,7 @@ fn arrived(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
                     length => (length - 192) * 64,
                 };
                 if (step - stretch.get("first step")).is_multiple_of(2) {
-                    all.extend((0..length).map(|nth| (guest.get("segment"), from + nth, to + nth)));
+                    all.extend((0..length).map(|nth| (source.get("segment"), from + nth, to + nth)));
                     to += length;
                 }
                 from += length;
@@ -344,7 +348,7 @@ fn arrived(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, u64)> {
 }
 
 #[test]
-fn where_moved_blocks_came_from() {
+fn relocation_index_maps_sources_to_targets() {
     let (mut arrivals, mut expected, mut position) = (RelocationIndex::default(), Vec::new(), 8);
     for nth in 0..200_u32 {
         // A mix of adjacent full blocks, gaps, compressed blocks and blocks from a second segment.
@@ -367,22 +371,22 @@ fn where_moved_blocks_came_from() {
         position += u32::from(granules);
     }
     let bytes = arrivals.encode(LANE, SegmentId(90), bytes_max(16 << 20, 4096), 512).expect("it fits");
-    let mut found = arrived(&Document::load(), &bytes);
+    let mut found = decode_relocation_index(&Document::load(), &bytes);
     found.sort_unstable();
     expected.sort_unstable();
     assert_eq!(found, expected);
 }
 
 #[test]
-fn a_page_of_a_map_in_both_forms() {
+fn dense_and_sparse_map_pages() {
     let (entry, named) = entry();
-    same(&read("entry", &entry.encode()), &named);
+    assert_fields(&read("entry", &entry.encode()), &named);
     for (used, form) in [(3, 1), (500, 0)] {
         let entries: Vec<_> = (0..512).map(|nth| if nth < used { entry } else { Entry::EMPTY }).collect();
         let mut bytes = Vec::new();
         map_page::encode(entries.iter().copied(), &mut bytes);
         let head = [("entries", if form == 0 { 512 } else { used as u128 }), ("form", form)];
-        same(&read("page", &bytes[..8]), &head);
+        assert_fields(&read("page", &bytes[..8]), &head);
         assert_eq!(super::reader::entries(&Document::load(), &bytes, 512).len(), used);
     }
 }
@@ -462,7 +466,7 @@ fn checkpoint() -> Checkpoint {
 }
 
 #[test]
-fn a_checkpoint_with_everything_in_it() {
+fn checkpoint_with_every_field() {
     let state = checkpoint();
     let bytes = state.encode();
     let expected = [
@@ -473,7 +477,7 @@ fn a_checkpoint_with_everything_in_it() {
         ("twin", 1),
         ("flags", 2 | 4),
         ("lost", 11),
-        ("group", GROUP),
+        ("group", KEY),
         ("lane", 3),
         ("segment", 10),
         ("epoch", 13),
@@ -542,7 +546,7 @@ fn a_checkpoint_with_everything_in_it() {
         ("digest 0 byte", 82),
         ("digest 1 byte", 83),
     ];
-    same(&read("checkpoint", &bytes), &expected);
+    assert_fields(&read("checkpoint", &bytes), &expected);
 }
 
 /// Sets the version, length and checksum fields of an encoded checkpoint.
@@ -557,7 +561,7 @@ fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
 }
 
 #[test]
-fn checkpoints_of_all_versions_are_read_and_no_others() {
+fn exactly_the_documented_checkpoint_versions_are_decoded() {
     let (document, whole) = (Document::load(), checkpoint());
     let versions = document.versions("checkpoint");
     for version in versions.clone() {
@@ -565,7 +569,8 @@ fn checkpoints_of_all_versions_are_read_and_no_others() {
         if version < 6 {
             // Older versions store one byte, the number of relocation targets plus 1, before the targets.
             let hosts = packed(&[(1, 1), (2, 4), (62, 4), (63, 4)]);
-            let at = bytes.windows(hosts.len()).position(|part| part == hosts).expect("it has hosts");
+            let at =
+                bytes.windows(hosts.len()).position(|part| part == hosts).expect("the segment has targets");
             bytes.splice(at..at + 5, [3]);
         }
         let mut expected = Checkpoint { lists_in_parts: version == 7, ..whole.clone() };

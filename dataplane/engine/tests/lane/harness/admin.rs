@@ -18,17 +18,17 @@ fn any_compression(env: &SimEnv) -> Compression {
 }
 
 /// The expected contents of each volume in a snapshot. They must never change.
-pub struct Kept {
+pub struct ExpectedSnapshot {
     pub number: u32,
     pub volumes: Vec<(u32, Vec<u8>)>,
     /// True if `volumes` covers every volume in the snapshot.
-    pub whole: bool,
+    pub is_complete: bool,
 }
 
 /// The administrative operation that was in flight when the node crashed.
 pub enum Pending {
     None,
-    Forget(u32),
+    DeleteSnapshot(u32),
     Restore(u32),
     /// The volume is temporarily shrunk.
     Shrink(u32),
@@ -43,9 +43,9 @@ pub struct Mirror {
 }
 
 /// The test's model of the lane.
-pub struct Books {
+pub struct Model {
     pub hosts: Vec<Host>,
-    pub kept: Vec<Kept>,
+    pub snapshots: Vec<ExpectedSnapshot>,
     pub next_id: u128,
     pub pending: Pending,
     pub may_fill: bool,
@@ -62,7 +62,7 @@ pub struct Books {
 #[derive(Clone)]
 pub struct Admin {
     pub world: World,
-    pub books: Rc<RefCell<Books>>,
+    pub model: Rc<RefCell<Model>>,
 }
 
 /// Volume contents by volume number.
@@ -78,25 +78,25 @@ impl Admin {
     }
 
     pub fn hosts(&self) -> Vec<Host> {
-        self.books.borrow().hosts.clone()
+        self.model.borrow().hosts.clone()
     }
 
     fn fresh_id(&self) -> VolumeId {
-        let mut books = self.books.borrow_mut();
-        books.next_id += 1;
-        VolumeId(uuid::Uuid::from_u128(books.next_id))
+        let mut model = self.model.borrow_mut();
+        model.next_id += 1;
+        VolumeId(uuid::Uuid::from_u128(model.next_id))
     }
 
     /// Unwraps `result`. An error yields `None` and fails the test, unless `may_fill` or `may_fail` allows
     /// it.
-    fn good<T>(&self, what: &str, result: Result<T, LaneError>) -> Option<T> {
+    fn expect_ok<T>(&self, what: &str, result: Result<T, LaneError>) -> Option<T> {
         match result {
-            Ok(good) => Some(good),
-            Err(LaneError::Full | LaneError::ReservationRefused { .. }) if self.books.borrow().may_fill => {
-                self.mark(&format!("{what} found no space"));
+            Ok(value) => Some(value),
+            Err(LaneError::Full | LaneError::ReservationRefused { .. }) if self.model.borrow().may_fill => {
+                self.mark(&format!("{what} ran out of space"));
                 None
             }
-            Err(_) if self.books.borrow().may_fail => None,
+            Err(_) if self.model.borrow().may_fail => None,
             Err(error) => {
                 self.fail(format!("{what}: {error}"));
                 None
@@ -106,62 +106,62 @@ impl Admin {
 
     /// Performs one random administrative operation.
     pub async fn act(&self, lane: &SimLane, env: &SimEnv) {
-        let acts = if self.books.borrow().mirror.is_some() { 20 } else { 16 };
-        match env.random_below(acts) {
+        let choices = if self.model.borrow().mirror.is_some() { 20 } else { 16 };
+        match env.random_below(choices) {
             0..4 => self.snapshot(lane).await,
             4..6 => self.compare(lane, env).await,
-            6..10 => self.forget(lane, env).await,
+            6..10 => self.delete_random_snapshot(lane, env).await,
             10 => self.clone_host(lane, env).await,
             11 => self.drop_host(lane, env).await,
             12 | 13 => self.restore(lane).await,
-            14 if self.books.borrow().resizes => self.resize(lane, env).await,
+            14 if self.model.borrow().resizes => self.resize(lane, env).await,
             16 | 17 => self.copy_within(lane, env).await,
             18 | 19 => self.copy_across(lane, env).await,
             _ => {
-                let _ = self.good("compression", lane.set_compression(any_compression(env)).await);
+                let _ = self.expect_ok("compression", lane.set_compression(any_compression(env)).await);
             }
         }
     }
 
     /// Takes a snapshot while hosts write. Its contents must match one instant during the call.
     pub async fn snapshot(&self, lane: &SimLane) {
-        if self.books.borrow().kept.len() >= self.books.borrow().snapshots_max {
+        if self.model.borrow().snapshots.len() >= self.model.borrow().snapshots_max {
             return;
         }
         let hosts = self.hosts();
         let begin = |host: &Host| host.ledger.borrow_mut().begin_read(0, host.blocks);
         let tickets: Vec<_> = hosts.iter().map(begin).collect();
         if hosts.iter().any(|host| host.active.get() > 0) {
-            self.mark("a snapshot was cut while hosts wrote");
+            self.mark("a snapshot was taken during writes");
         }
-        let made = lane.snapshot().await;
+        let created = lane.snapshot().await;
         // Pause new I/O until the snapshot has been read, because it is checked against the current ledgers.
-        hosts.iter().for_each(|host| host.held.set(true));
-        if let Some(number) = self.good("snapshot", made) {
+        hosts.iter().for_each(|host| host.is_paused.set(true));
+        if let Some(number) = self.expect_ok("snapshot", created) {
             let mut volumes = Vec::new();
             for (host, ticket) in hosts.iter().zip(tickets) {
-                let bytes = self.bytes_in(lane, number, host).await;
+                let bytes = self.read_snapshot(lane, number, host).await;
                 let Some(bytes) = bytes else { break };
-                if let Err(wrong) = host.ledger.borrow_mut().end_read(ticket, &bytes) {
-                    self.fail(format!("snapshot {number} of volume {}: {wrong}", host.number));
+                if let Err(violation) = host.ledger.borrow_mut().end_read(ticket, &bytes) {
+                    self.fail(format!("snapshot {number} of volume {}: {violation}", host.number));
                 }
                 volumes.push((host.number, bytes));
             }
-            let whole = volumes.len() == hosts.len();
-            if let Some(mirror) = &self.books.borrow().mirror {
+            let is_complete = volumes.len() == hosts.len();
+            if let Some(mirror) = &self.model.borrow().mirror {
                 volumes.push((mirror.number, mirror.bytes.clone()));
             }
-            self.books.borrow_mut().kept.push(Kept { number, volumes, whole });
+            self.model.borrow_mut().snapshots.push(ExpectedSnapshot { number, volumes, is_complete });
         }
         hosts.iter().for_each(Host::release);
     }
 
     /// Reads the host's volume in snapshot `number` through a clone. Returns `None` if space runs out.
-    async fn bytes_in(&self, lane: &SimLane, number: u32, host: &Host) -> Option<Vec<u8>> {
-        let made = lane.clone_volume(self.fresh_id(), number, host.number).await;
-        let clone = self.good("clone", made)?;
-        let bytes = host.bytes_of(lane, clone).await;
-        let _ = self.good("delete of a clone", lane.delete_volume(clone).await);
+    async fn read_snapshot(&self, lane: &SimLane, number: u32, host: &Host) -> Option<Vec<u8>> {
+        let created = lane.clone_volume(self.fresh_id(), number, host.number).await;
+        let clone = self.expect_ok("clone", created)?;
+        let bytes = host.read_volume(lane, clone).await;
+        let _ = self.expect_ok("clone deletion", lane.delete_volume(clone).await);
         bytes
     }
 
@@ -170,56 +170,57 @@ impl Admin {
         let Some((number, volumes)) = self.any_snapshot(env) else { return };
         let hosts = self.hosts();
         for (volume, bytes) in volumes {
-            let like = Host { blocks: bytes.len() as u64 / u64::from(hosts[0].block), ..hosts[0].clone() };
-            let Some(clone) = self.good("clone", lane.clone_volume(self.fresh_id(), number, volume).await)
+            let reader = Host { blocks: bytes.len() as u64 / u64::from(hosts[0].block), ..hosts[0].clone() };
+            let Some(clone) =
+                self.expect_ok("clone", lane.clone_volume(self.fresh_id(), number, volume).await)
             else {
                 return;
             };
-            let found = like.bytes_of(lane, clone).await;
+            let found = reader.read_volume(lane, clone).await;
             if found.is_some_and(|found| found != bytes) {
                 self.fail(format!("volume {volume} in snapshot {number} has changed"));
             }
-            let _ = self.good("delete of a clone", lane.delete_volume(clone).await);
+            let _ = self.expect_ok("clone deletion", lane.delete_volume(clone).await);
         }
     }
 
     fn any_snapshot(&self, env: &SimEnv) -> Option<(u32, Contents)> {
-        let books = self.books.borrow();
-        if books.kept.is_empty() {
+        let model = self.model.borrow();
+        if model.snapshots.is_empty() {
             return None;
         }
-        let kept = &books.kept[env.random_below(books.kept.len() as u64) as usize];
-        Some((kept.number, kept.volumes.clone()))
+        let snapshot = &model.snapshots[env.random_below(model.snapshots.len() as u64) as usize];
+        Some((snapshot.number, snapshot.volumes.clone()))
     }
 
     /// Deletes a random snapshot.
-    pub async fn forget(&self, lane: &SimLane, env: &SimEnv) {
+    pub async fn delete_random_snapshot(&self, lane: &SimLane, env: &SimEnv) {
         let Some((number, _)) = self.any_snapshot(env) else { return };
-        self.forget_one(lane, number).await;
+        self.delete_snapshot(lane, number).await;
     }
 
     /// Deletes the oldest snapshot.
-    pub async fn forget_first(&self, lane: &SimLane) {
-        let first = self.books.borrow().kept.first().map(|kept| kept.number);
+    pub async fn delete_oldest_snapshot(&self, lane: &SimLane) {
+        let first = self.model.borrow().snapshots.first().map(|snapshot| snapshot.number);
         if let Some(number) = first {
-            self.forget_one(lane, number).await;
+            self.delete_snapshot(lane, number).await;
         }
     }
 
-    async fn forget_one(&self, lane: &SimLane, number: u32) {
-        self.books.borrow_mut().pending = Pending::Forget(number);
+    async fn delete_snapshot(&self, lane: &SimLane, number: u32) {
+        self.model.borrow_mut().pending = Pending::DeleteSnapshot(number);
         match lane.delete_snapshot(number).await {
             Err(LaneError::InUse(_)) => self.mark("a snapshot with a clone was not deleted"),
             result => {
-                if self.good("delete of a snapshot", result).is_some() {
-                    self.books.borrow_mut().kept.retain(|kept| kept.number != number);
-                } else if self.books.borrow().may_fail {
+                if self.expect_ok("snapshot deletion", result).is_some() {
+                    self.model.borrow_mut().snapshots.retain(|snapshot| snapshot.number != number);
+                } else if self.model.borrow().may_fail {
                     // The deletion may have taken effect despite the error.
                     return;
                 }
             }
         }
-        self.books.borrow_mut().pending = Pending::None;
+        self.model.borrow_mut().pending = Pending::None;
     }
 
     /// Creates a clone and adds a host that writes to it.
@@ -229,20 +230,26 @@ impl Admin {
             return;
         }
         let (of, bytes) = &volumes[env.random_below(volumes.len() as u64) as usize];
-        let Some(clone) = self.good("clone", lane.clone_volume(self.fresh_id(), number, *of).await) else {
+        let Some(clone) = self.expect_ok("clone", lane.clone_volume(self.fresh_id(), number, *of).await)
+        else {
             return;
         };
-        let like = self.hosts().into_iter().find(|host| host.number == *of);
-        let Some(like) = like else {
-            let _ = self.good("delete of a clone", lane.delete_volume(clone).await);
+        let reader = self.hosts().into_iter().find(|host| host.number == *of);
+        let Some(reader) = reader else {
+            let _ = self.expect_ok("clone deletion", lane.delete_volume(clone).await);
             return;
         };
-        let origin = like.origin;
-        let host = Host { drops: like.drops, longest: like.longest, origin, ..like.another(clone) };
+        let origin = reader.origin;
+        let host = Host {
+            cancel_one_in: reader.cancel_one_in,
+            io_bytes_max: reader.io_bytes_max,
+            origin,
+            ..reader.another(clone)
+        };
         // Clones are thin.
         host.tolerance.set(Tolerance { full: true, ..host.tolerance.get() });
-        host.begin_with(origin, bytes);
-        self.books.borrow_mut().hosts.push(host);
+        host.reset_ledger(origin, bytes);
+        self.model.borrow_mut().hosts.push(host);
         self.mark("hosts wrote to a clone");
     }
 
@@ -254,9 +261,9 @@ impl Admin {
         }
         let host = &clones[env.random_below(clones.len() as u64) as usize];
         host.hold().await;
-        if self.good("delete of a volume", lane.delete_volume(host.number).await).is_some() {
-            self.books.borrow_mut().hosts.retain(|other| other.number != host.number);
-            host.gone.set(true);
+        if self.expect_ok("volume deletion", lane.delete_volume(host.number).await).is_some() {
+            self.model.borrow_mut().hosts.retain(|other| other.number != host.number);
+            host.is_deleted.set(true);
         }
         host.release();
     }
@@ -265,31 +272,35 @@ impl Admin {
     async fn restore(&self, lane: &SimLane) {
         let hosts = self.hosts();
         let latest = {
-            let books = self.books.borrow();
-            books.kept.last().filter(|kept| kept.whole).map(|kept| (kept.number, kept.volumes.clone()))
+            let model = self.model.borrow();
+            model
+                .snapshots
+                .last()
+                .filter(|snapshot| snapshot.is_complete)
+                .map(|snapshot| (snapshot.number, snapshot.volumes.clone()))
         };
         let Some((number, volumes)) = latest else { return };
         let of = |volume: u32| hosts.iter().find(|host| host.number == volume);
         for host in &hosts {
             host.hold().await;
         }
-        self.books.borrow_mut().pending = Pending::Restore(number);
+        self.model.borrow_mut().pending = Pending::Restore(number);
         match lane.restore(number).await {
             // A clone depends on it, or an unfinished snapshot blocks the restore.
             Err(LaneError::InUse(_)) => {}
             result => {
-                if self.good("restore", result).is_some() {
+                if self.expect_ok("restore", result).is_some() {
                     for (volume, bytes) in &volumes {
                         if let Some(host) = of(*volume) {
-                            host.begin_with(host.origin, bytes);
+                            host.reset_ledger(host.origin, bytes);
                         }
                     }
-                    self.mirror_is(&volumes);
+                    self.set_mirror(&volumes);
                     self.mark("volumes were restored");
                 }
             }
         }
-        self.books.borrow_mut().pending = Pending::None;
+        self.model.borrow_mut().pending = Pending::None;
         hosts.iter().for_each(Host::release);
     }
 
@@ -303,9 +314,9 @@ impl Admin {
         // Model this as two zeroing writes. Writes between the two resizes may or may not survive.
         let begin = || host.ledger.borrow_mut().begin_zeroes(left, host.blocks - left, true);
         let tickets = [begin(), begin()];
-        self.books.borrow_mut().pending = Pending::Shrink(host.number);
+        self.model.borrow_mut().pending = Pending::Shrink(host.number);
         let small = lane.resize_volume(host.number, left * u64::from(host.block)).await;
-        let small = self.good("resize", small).is_some();
+        let small = self.expect_ok("resize", small).is_some();
         let large = self.grow_back(lane, env, host).await;
         // Operations that saw the smaller size may still be in flight.
         host.hold().await;
@@ -318,21 +329,21 @@ impl Admin {
         if small && !large {
             self.fail("a volume could not grow again");
         }
-        self.books.borrow_mut().pending = Pending::None;
+        self.model.borrow_mut().pending = Pending::None;
         host.tolerance.set(before);
         host.release();
     }
 
     /// Quiesces a random volume, including cancelled operations, and returns its host and contents. The
     /// caller must release the host.
-    async fn still(&self, lane: &SimLane, env: &SimEnv) -> Option<(Host, Vec<u8>)> {
+    async fn quiesce(&self, lane: &SimLane, env: &SimEnv) -> Option<(Host, Vec<u8>)> {
         let hosts = self.hosts();
         let host = hosts[env.random_below(hosts.len() as u64) as usize].clone();
         host.hold().await;
         // Acts as a barrier: a logged change is ordered after everything logged before it.
-        let settled = lane.set_compression(any_compression(env)).await;
-        let bytes = match self.good("compression", settled) {
-            Some(()) => host.bytes_of(lane, host.number).await,
+        let barrier = lane.set_compression(any_compression(env)).await;
+        let bytes = match self.expect_ok("compression", barrier) {
+            Some(()) => host.read_volume(lane, host.number).await,
             None => None,
         };
         if bytes.is_none() {
@@ -343,7 +354,7 @@ impl Admin {
 
     /// Copies a range within one volume while the other volumes are written.
     async fn copy_within(&self, lane: &SimLane, env: &SimEnv) {
-        let Some((host, bytes)) = self.still(lane, env).await else { return };
+        let Some((host, bytes)) = self.quiesce(lane, env).await else { return };
         let count = 1 + env.random_below(host.blocks / 2);
         let from = env.random_below(host.blocks - count + 1);
         let to = env.random_below(host.blocks - count + 1);
@@ -359,11 +370,11 @@ impl Admin {
 
     /// Copies a range of a volume to the mirror, which has no other writers.
     async fn copy_across(&self, lane: &SimLane, env: &SimEnv) {
-        let Some((host, bytes)) = self.still(lane, env).await else { return };
+        let Some((host, bytes)) = self.quiesce(lane, env).await else { return };
         let sectors = (bytes.len() / 512) as u64;
         let (number, size) = {
-            let books = self.books.borrow();
-            let mirror = books.mirror.as_ref().expect("there are copies");
+            let model = self.model.borrow();
+            let mirror = model.mirror.as_ref().expect("copies are enabled");
             (mirror.number, mirror.bytes.len() as u64 / 512)
         };
         let count = 1 + env.random_below(sectors.min(size));
@@ -373,30 +384,30 @@ impl Admin {
         let new = bytes[from as usize * 512..(from + count) as usize * 512].to_vec();
         self.set_pending(Some((at as usize * 512, new)));
         let source = ashlar_env::units::ByteRange { start: from * 512, len: count * 512 };
-        let copied = self.good("copy", lane.copy(host.number, &[source], number, at * 512).await);
+        let copied = self.expect_ok("copy", lane.copy(host.number, &[source], number, at * 512).await);
         host.release();
-        self.mirror_settles(lane, copied.is_some()).await;
+        self.check_mirror(lane, copied.is_some()).await;
         self.mark("a volume was copied to another");
     }
 
     fn set_pending(&self, pending: Option<(usize, Vec<u8>)>) {
-        if let Some(mirror) = &mut self.books.borrow_mut().mirror {
+        if let Some(mirror) = &mut self.model.borrow_mut().mirror {
             mirror.pending = pending;
         }
     }
 
     /// Checks the mirror sector by sector. After a failed copy or a crash, each sector may hold either the
     /// old or the new data.
-    async fn mirror_settles(&self, lane: &SimLane, copied: bool) {
+    async fn check_mirror(&self, lane: &SimLane, copied: bool) {
         let (number, before, pending) = {
             // Leave the copy pending until the whole mirror has been read, because a crash may come first.
-            let books = self.books.borrow();
-            let Some(mirror) = &books.mirror else { return };
+            let model = self.model.borrow();
+            let Some(mirror) = &model.mirror else { return };
             (mirror.number, mirror.bytes.clone(), mirror.pending.clone())
         };
         let host = &self.hosts()[0];
-        let like = Host { blocks: before.len() as u64 / u64::from(host.block), ..host.clone() };
-        let Some(found) = like.bytes_of(lane, number).await else { return };
+        let reader = Host { blocks: before.len() as u64 / u64::from(host.block), ..host.clone() };
+        let Some(found) = reader.read_volume(lane, number).await else { return };
         let mut after = before.clone();
         if let Some((at, new)) = &pending {
             after[*at..at + new.len()].copy_from_slice(new);
@@ -405,18 +416,18 @@ impl Admin {
             let part = sector * 512..sector * 512 + 512;
             let old = !copied && found == &before[part.clone()];
             if !old && found != &after[part] {
-                return self.fail(format!("sector {sector} of the mirror is not what was copied there"));
+                return self.fail(format!("sector {sector} of the mirror does not match the copied data"));
             }
         }
-        if let Some(mirror) = &mut self.books.borrow_mut().mirror {
+        if let Some(mirror) = &mut self.model.borrow_mut().mirror {
             mirror.bytes = found;
             mirror.pending = None;
         }
     }
 
     /// Sets the mirror's expected contents to its contents in a snapshot.
-    fn mirror_is(&self, volumes: &Contents) {
-        if let Some(mirror) = &mut self.books.borrow_mut().mirror
+    fn set_mirror(&self, volumes: &Contents) {
+        if let Some(mirror) = &mut self.model.borrow_mut().mirror
             && let Some((_, bytes)) = volumes.iter().find(|(volume, _)| *volume == mirror.number)
         {
             mirror.bytes.clone_from(bytes);
@@ -427,7 +438,7 @@ impl Admin {
     async fn grow_back(&self, lane: &SimLane, env: &SimEnv, host: &Host) -> bool {
         for _ in 0..100 {
             let grown = lane.resize_volume(host.number, host.size_bytes()).await;
-            if self.good("resize", grown).is_some() {
+            if self.expect_ok("resize", grown).is_some() {
                 return true;
             }
             env.sleep_until(env.now().plus(std::time::Duration::from_millis(5))).await;
@@ -437,7 +448,7 @@ impl Admin {
 
     /// Updates the model after a crash, according to whether the in-flight operation took effect.
     pub async fn reconcile(&self, lane: &SimLane) {
-        let pending = std::mem::replace(&mut self.books.borrow_mut().pending, Pending::None);
+        let pending = std::mem::replace(&mut self.model.borrow_mut().pending, Pending::None);
         for host in self.hosts() {
             host.release();
             host.active.set(0);
@@ -446,70 +457,71 @@ impl Admin {
             host.tolerance.set(tolerance);
         }
         let report = lane.report();
-        let has = |number: u32| report.snapshots.iter().any(|there| there.number == number && !there.deleted);
-        if let Pending::Forget(number) = pending
+        let has =
+            |number: u32| report.snapshots.iter().any(|listed| listed.number == number && !listed.deleted);
+        if let Pending::DeleteSnapshot(number) = pending
             && !has(number)
         {
-            self.mark("a crash hit the delete of a snapshot after it had happened");
-            self.books.borrow_mut().kept.retain(|kept| kept.number != number);
+            self.mark("a snapshot deletion in flight survived a crash");
+            self.model.borrow_mut().snapshots.retain(|snapshot| snapshot.number != number);
         }
-        for kept in &self.books.borrow().kept {
-            if !has(kept.number) {
-                self.fail(format!("snapshot {} is gone", kept.number));
+        for snapshot in &self.model.borrow().snapshots {
+            if !has(snapshot.number) {
+                self.fail(format!("snapshot {} is gone", snapshot.number));
             }
         }
         let mut volumes = self.hosts().iter().map(|host| host.number).collect::<Vec<_>>();
-        volumes.extend(self.books.borrow().mirror.as_ref().map(|mirror| mirror.number));
+        volumes.extend(self.model.borrow().mirror.as_ref().map(|mirror| mirror.number));
         for volume in &report.volumes {
             if !volumes.contains(&volume.number) {
                 self.mark("a crash left a clone");
-                let _ = self.good("delete of a clone", lane.delete_volume(volume.number).await);
+                let _ = self.expect_ok("clone deletion", lane.delete_volume(volume.number).await);
             }
         }
         for host in self.hosts() {
             match report.volumes.iter().find(|volume| volume.number == host.number) {
                 None if host.number > 2 => {
-                    self.mark("a crash hit the delete of a volume after it had happened");
-                    self.books.borrow_mut().hosts.retain(|other| other.number != host.number);
+                    self.mark("a volume deletion in flight survived a crash");
+                    self.model.borrow_mut().hosts.retain(|other| other.number != host.number);
                 }
                 None => self.fail(format!("volume {} is gone", host.number)),
                 Some(volume) if volume.size_bytes != host.size_bytes() => {
-                    self.grow_again(lane, &host, volume.size_bytes, &pending).await;
+                    self.reconcile_shrink(lane, &host, volume.size_bytes, &pending).await;
                 }
                 Some(_) => {}
             }
         }
-        self.snapshots_unknown(lane).await;
+        self.delete_unknown_snapshots(lane).await;
         if let Pending::Restore(number) = pending {
-            self.restored(lane, number).await;
+            self.reconcile_restore(lane, number).await;
         }
-        self.mirror_settles(lane, false).await;
+        self.check_mirror(lane, false).await;
     }
 
-    async fn grow_again(&self, lane: &SimLane, host: &Host, size_bytes: u64, pending: &Pending) {
+    async fn reconcile_shrink(&self, lane: &SimLane, host: &Host, size_bytes: u64, pending: &Pending) {
         if !matches!(pending, Pending::Shrink(number) if *number == host.number) {
             return self.fail(format!("volume {} has {size_bytes} bytes", host.number));
         }
         self.mark("a crash left a volume smaller");
         let left = size_bytes / u64::from(host.block);
         let ticket = host.ledger.borrow_mut().begin_zeroes(left, host.blocks - left, true);
-        if self.good("resize", lane.resize_volume(host.number, host.size_bytes()).await).is_none() {
+        if self.expect_ok("resize", lane.resize_volume(host.number, host.size_bytes()).await).is_none() {
             return self.fail("a volume could not grow again");
         }
         let ended = host.ledger.borrow_mut().end_write(ticket, WriteEnd::Done);
-        ended.expect("it was not refused");
+        ended.expect("the write was not rejected");
     }
 
     /// Deletes snapshots that the model lacks because a crash interrupted the call that created them.
-    async fn snapshots_unknown(&self, lane: &SimLane) {
-        for there in lane.report().snapshots {
-            let known = self.books.borrow().kept.iter().any(|kept| kept.number == there.number);
-            if !known && !there.deleted {
-                self.mark("a crash hit a snapshot after it had been cut");
-                match lane.delete_snapshot(there.number).await {
+    async fn delete_unknown_snapshots(&self, lane: &SimLane) {
+        for listed in lane.report().snapshots {
+            let known = self.model.borrow().snapshots.iter().any(|snapshot| snapshot.number == listed.number);
+            if !known && !listed.deleted {
+                self.mark("a snapshot in flight survived a crash");
+                match lane.delete_snapshot(listed.number).await {
                     Err(LaneError::InUse(_)) => {}
                     result => {
-                        let _ = self.good("delete of a snapshot", result);
+                        let _ = self.expect_ok("snapshot deletion", result);
                     }
                 }
             }
@@ -518,41 +530,45 @@ impl Admin {
 
     /// Resolves a restore that was in flight at a crash: either all volumes match the snapshot, or none was
     /// restored.
-    async fn restored(&self, lane: &SimLane, number: u32) {
+    async fn reconcile_restore(&self, lane: &SimLane, number: u32) {
         let hosts = self.hosts();
         let volumes = {
-            let books = self.books.borrow();
-            books.kept.iter().find(|kept| kept.number == number).map(|kept| kept.volumes.clone())
+            let model = self.model.borrow();
+            model
+                .snapshots
+                .iter()
+                .find(|snapshot| snapshot.number == number)
+                .map(|snapshot| snapshot.volumes.clone())
         };
         let mut all = true;
         let volumes = volumes.unwrap_or_default();
-        self.mirror_was_restored(lane, &volumes).await;
+        self.reconcile_mirror(lane, &volumes).await;
         for (volume, bytes) in &volumes {
             if let Some(host) = hosts.iter().find(|host| host.number == *volume) {
-                all &= host.bytes_of(lane, *volume).await.as_ref() == Some(bytes);
+                all &= host.read_volume(lane, *volume).await.as_ref() == Some(bytes);
             }
         }
         if !all {
             // The restore did not happen, so the existing ledgers must still hold.
             return;
         }
-        self.mark("a crash hit a restore after it had happened");
+        self.mark("a restore in flight survived a crash");
         for (volume, bytes) in &volumes {
             if let Some(host) = hosts.iter().find(|host| host.number == *volume) {
-                host.begin_with(host.origin, bytes);
+                host.reset_ledger(host.origin, bytes);
             }
         }
     }
 
     /// Updates the mirror's expected contents if it was restored from the snapshot.
-    async fn mirror_was_restored(&self, lane: &SimLane, volumes: &Contents) {
-        let number = self.books.borrow().mirror.as_ref().map(|mirror| mirror.number);
+    async fn reconcile_mirror(&self, lane: &SimLane, volumes: &Contents) {
+        let number = self.model.borrow().mirror.as_ref().map(|mirror| mirror.number);
         let Some(number) = number else { return };
         let Some((_, bytes)) = volumes.iter().find(|(volume, _)| *volume == number) else { return };
         let host = &self.hosts()[0];
-        let like = Host { blocks: bytes.len() as u64 / u64::from(host.block), ..host.clone() };
-        if like.bytes_of(lane, number).await.as_ref() == Some(bytes) {
-            self.mirror_is(volumes);
+        let reader = Host { blocks: bytes.len() as u64 / u64::from(host.block), ..host.clone() };
+        if reader.read_volume(lane, number).await.as_ref() == Some(bytes) {
+            self.set_mirror(volumes);
         }
     }
 }

@@ -26,53 +26,53 @@ use crate::harness::world::{LANE, SimLane, World};
 const IDLE: Duration = Duration::from_secs(20);
 
 /// The name of each volume version, and a checksum of its map.
-pub type Sums = Vec<(String, u64)>;
+pub type MapHashes = Vec<(String, u64)>;
 
 /// Starts a node on copies of the disks, checks it, and returns the checksums of its maps.
 ///
 /// # Errors
 /// Returns a description of the first check that failed.
-pub fn start(world: &World) -> Result<Sums, String> {
-    let sim = Sim::new(1, Profile::fault_free()).reproduce_by("as the run around this one");
+pub fn start(world: &World) -> Result<MapHashes, String> {
+    let sim = Sim::new(1, Profile::fault_free()).reproduce_by("the command of the enclosing simulation");
     let control = sim.control();
     let copy = world.copy_to(&control);
     let found = Rc::new(RefCell::new(None));
-    let (told, beside) = (Rc::clone(&found), control.node("beside", 1));
-    control.goal_on(beside, 0, move |env| async move {
-        *told.borrow_mut() = Some(look(&copy, &env).await);
+    let (result, driver) = (Rc::clone(&found), control.node("beside", 1));
+    control.goal_on(driver, 0, move |env| async move {
+        *result.borrow_mut() = Some(recover_and_check(&copy, &env).await);
     });
     sim.run().map_err(|failure| failure.to_string())?;
     found.take().expect("the goal was reached")
 }
 
-async fn look(world: &World, env: &SimEnv) -> Result<Sums, String> {
+async fn recover_and_check(world: &World, env: &SimEnv) -> Result<MapHashes, String> {
     let pool = world.open_pool().await;
     let (lane, _) = world.open_on(&pool).await.map_err(|error| format!("open: {error}"))?;
     pool.delete_shadowed(LANE.key).await;
     let report = lane.check().await.map_err(|error| format!("check: {error}"))?;
     let maps = lane.maps().await.map_err(|error| format!("maps: {error}"))?;
     if !report.is_valid() || !maps.miscounted.is_empty() {
-        return Err(format!("it is not sound: {report:?}; miscounted: {:?}", maps.miscounted));
+        return Err(format!("the check failed: {report:?}; miscounted: {:?}", maps.miscounted));
     }
-    let is_whole = world.absent.borrow().is_empty();
-    if is_whole {
-        make_whole(env, &lane).await?;
+    let has_all_devices = world.absent.borrow().is_empty();
+    if has_all_devices {
+        rebuild_all(env, &lane).await?;
     }
     env.sleep_until(env.now().plus(IDLE)).await;
     // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
     pool.delete_shadowed(LANE.key).await;
-    replicas_are_alike(world)?;
-    space_adds_up(&lane, &pool, is_whole).await?;
+    check_replicas_match(world)?;
+    check_space_accounting(&lane, &pool, has_all_devices).await?;
     lane.close().await.map_err(|error| format!("close: {error}"))?;
     drop((lane, pool));
     env.sleep_until(env.now().plus(IDLE)).await;
     match world.control.task_count(world.node) {
         0 => Ok(maps.hashes),
-        left => Err(format!("{left} tasks are left over")),
+        left => Err(format!("{left} tasks were leaked")),
     }
 }
 
-async fn make_whole(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
+async fn rebuild_all(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
     for _ in 0..4 {
         lane.rebuild(|_, _| {}).await.map_err(|error| format!("rebuild: {error}"))?;
         if lane.replication_status().degraded_segments == 0 {
@@ -80,7 +80,7 @@ async fn make_whole(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
         }
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
     }
-    Err(format!("not all copies were made: {:?}", lane.replication_status()))
+    Err(format!("some replicas were not rebuilt: {:?}", lane.replication_status()))
 }
 
 /// A sealed chunk on a disk.
@@ -93,14 +93,14 @@ struct Sealed {
 
 impl Sealed {
     /// Returns true if all checksums in the chunk are valid.
-    fn is_sound(&self) -> bool {
+    fn is_valid(&self) -> bool {
         scan(self.id, true, self.align_bytes, &self.bytes).corrupt.is_empty()
     }
 
     /// Returns true if the lengths match and the chunks are either identical or both valid. Padding between
     /// records and batches has no checksum, so a rebuilt replica holds whatever was read there.
-    fn is_like(&self, other: &Self) -> bool {
-        let is_equal = self.bytes == other.bytes || (self.is_sound() && other.is_sound());
+    fn matches(&self, other: &Self) -> bool {
+        let is_equal = self.bytes == other.bytes || (self.is_valid() && other.is_valid());
         self.seal.length == other.seal.length && is_equal
     }
 }
@@ -127,7 +127,7 @@ fn sealed(image: &DiskImage) -> Vec<Sealed> {
 
 /// Checks that the replicas of each sealed segment match and do not exceed the replica count, and that each
 /// log segment has a single writer.
-fn replicas_are_alike(world: &World) -> Result<(), String> {
+fn check_replicas_match(world: &World) -> Result<(), String> {
     let mut segments: BTreeMap<SegmentId, Sealed> = BTreeMap::new();
     for at in (0..world.disks.len()).filter(|at| !world.absent.borrow().contains(at)) {
         let chunks = sealed(&world.control.image(world.disks[at])).into_iter();
@@ -135,18 +135,18 @@ fn replicas_are_alike(world: &World) -> Result<(), String> {
             let id = chunk.id;
             if id.kind == SegmentKind::Log
                 && let Err(what) = check_epochs(&chunk.bytes)
-                && chunk.is_sound()
+                && chunk.is_valid()
             {
                 return Err(format!("{id:?}: {what}"));
             }
-            if usize::from(id.replica_index) % REPLICAS_MAX >= world.copies {
-                return Err(format!("{id:?} is one replica too many"));
+            if usize::from(id.replica_index) % REPLICAS_MAX >= world.replicas {
+                return Err(format!("{id:?} exceeds the replica count"));
             }
             let Some(first) = segments.get(&id.segment) else {
                 segments.insert(id.segment, chunk);
                 continue;
             };
-            if !first.is_like(&chunk) {
+            if !first.matches(&chunk) {
                 let at = first.bytes.iter().zip(&chunk.bytes).position(|(one, other)| one != other);
                 let seals = (first.seal, chunk.seal);
                 return Err(format!("{:?} and {id:?} differ at byte {at:?}, sealed {seals:?}", first.id));
@@ -158,7 +158,11 @@ fn replicas_are_alike(world: &World) -> Result<(), String> {
 
 /// Checks the space accounting: every slot is accounted for, live data fits into its segments, and the data
 /// exclusive to each version does not exceed the live data.
-async fn space_adds_up(lane: &SimLane, pool: &Pool<SimEnv, TestDisk>, is_whole: bool) -> Result<(), String> {
+async fn check_space_accounting(
+    lane: &SimLane,
+    pool: &Pool<SimEnv, TestDisk>,
+    has_all_devices: bool,
+) -> Result<(), String> {
     let mut chunks = 0;
     for store in pool.stores() {
         let (slots, free) = (store.info().slots as usize, store.free_with_reserve() as usize);
@@ -174,25 +178,27 @@ async fn space_adds_up(lane: &SimLane, pool: &Pool<SimEnv, TestDisk>, is_whole: 
     let report = lane.report();
     let chunk_bytes = u64::from(pool.info().chunk_bytes);
     if report.physical_bytes != chunks * chunk_bytes {
-        return Err(format!("{chunks} chunks are told to take {} bytes", report.physical_bytes));
+        return Err(format!("{chunks} chunks are reported as {} bytes", report.physical_bytes));
     }
-    let mut alone = 0;
+    let mut exclusive = 0;
     for volume in &report.volumes {
         if volume.stored_bytes > volume.mapped_bytes {
             return Err(format!("more is stored than mapped: {volume:?}"));
         }
-        alone += lane.exclusive_bytes_of(volume.number).await.map_err(|error| error.to_string())?;
+        exclusive += lane.exclusive_bytes_of(volume.number).await.map_err(|error| error.to_string())?;
     }
     for snapshot in &report.snapshots {
-        alone += lane.exclusive_bytes(snapshot.number).await.map_err(|error| error.to_string())?;
+        exclusive += lane.exclusive_bytes(snapshot.number).await.map_err(|error| error.to_string())?;
     }
-    let copies = if is_whole { u64::from(report.replicas) } else { 1 };
-    if alone > report.live_bytes || report.live_bytes * copies > report.physical_bytes {
-        return Err(format!("{alone} bytes are held by one version alone, each {copies} times: {report:?}"));
+    let copies = if has_all_devices { u64::from(report.replicas) } else { 1 };
+    if exclusive > report.live_bytes || report.live_bytes * copies > report.physical_bytes {
+        return Err(format!(
+            "{exclusive} exclusive bytes with {copies} replicas exceed the totals: {report:?}"
+        ));
     }
     let free: u64 = pool.stores().iter().map(|store| u64::from(store.free_with_reserve())).sum();
     if pool.reserved_chunks() > free {
-        return Err(format!("{} chunks are promised, and {free} are free", pool.reserved_chunks()));
+        return Err(format!("{} chunks are reserved, but only {free} are free", pool.reserved_chunks()));
     }
     Ok(())
 }

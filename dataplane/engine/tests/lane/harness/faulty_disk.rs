@@ -16,18 +16,18 @@ use ashlar_sim::{Control, Crash, NodeId, SimDisk, SimEnv};
 /// Fault injection state shared by all disks of a node. Counts mutating operations, so that a fault can
 /// target one of them.
 #[derive(Default)]
-pub struct Fate {
+pub struct FaultSchedule {
     /// Number of writes and flushes issued. The first operation is number 1.
     pub issued: Cell<u64>,
     /// The number of the operation to inject a fault at, and the fault.
-    pub blow: Cell<Option<(u64, Blow)>>,
+    pub injected: Cell<Option<(u64, InjectedFault)>>,
     /// True for the remainder of the poll in which the node crashed.
     pub is_dead: Cell<bool>,
 }
 
 /// A fault injected at one operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Blow {
+pub enum InjectedFault {
     /// The node crashes while the operation is in flight.
     Crash(Crash),
     /// The operation returns an error. It still takes effect if `done` is true.
@@ -36,7 +36,7 @@ pub enum Blow {
 
 /// The active faults and read counters of one disk.
 #[derive(Default)]
-pub struct Trouble {
+pub struct DiskState {
     /// Every write and flush fails.
     pub failing: Cell<bool>,
     /// Every operation fails.
@@ -46,9 +46,9 @@ pub struct Trouble {
     /// Latency added to every operation.
     pub slow: Cell<Duration>,
     /// One in this many reads returns a corrupt byte; 0 disables corruption.
-    pub rot: Cell<u64>,
+    pub corrupt_one_in: Cell<u64>,
     /// Number of reads that returned corrupt data.
-    pub rotten: Cell<u64>,
+    pub corrupt_reads: Cell<u64>,
     /// Number of reads started.
     pub reads: Cell<u64>,
 }
@@ -59,26 +59,26 @@ pub struct TestDisk {
     pub control: Control,
     pub node: NodeId,
     pub env: SimEnv,
-    pub fate: Rc<Fate>,
-    pub trouble: Rc<Trouble>,
+    pub fault_schedule: Rc<FaultSchedule>,
+    pub disk_state: Rc<DiskState>,
 }
 
 /// Interval at which a hung operation polls whether the disk still hangs.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
 
-async fn delay(env: &SimEnv, trouble: &Trouble) {
-    if !trouble.slow.get().is_zero() {
-        env.sleep_until(env.now().plus(trouble.slow.get())).await;
+async fn delay(env: &SimEnv, disk_state: &DiskState) {
+    if !disk_state.slow.get().is_zero() {
+        env.sleep_until(env.now().plus(disk_state.slow.get())).await;
     }
-    while trouble.hangs.get() {
-        env.sleep_until(env.now().plus(LOOK)).await;
+    while disk_state.hangs.get() {
+        env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
     }
 }
 
-fn failure(trouble: &Trouble) -> DiskError {
-    if trouble.gone.get() { DiskError::Gone } else { DiskError::Medium("made to fail".into()) }
+fn failure(disk_state: &DiskState) -> DiskError {
+    if disk_state.gone.get() { DiskError::Gone } else { DiskError::Medium("injected failure".into()) }
 }
 
 impl TestDisk {
@@ -87,28 +87,32 @@ impl TestDisk {
         &self,
         operation: impl FnOnce() -> F,
     ) -> Boxed<Result<(), DiskError>> {
-        let fate = &self.fate;
-        if fate.is_dead.get() {
+        let fault_schedule = &self.fault_schedule;
+        if fault_schedule.is_dead.get() {
             return Box::pin(std::future::pending());
         }
-        fate.issued.set(fate.issued.get() + 1);
-        let blow = fate.blow.get().filter(|&(at, _)| at == fate.issued.get()).map(|(_, blow)| blow);
-        let fails = self.trouble.failing.get() || self.trouble.gone.get();
-        let done = !fails && blow != Some(Blow::Fail { done: false });
+        fault_schedule.issued.set(fault_schedule.issued.get() + 1);
+        let injected = fault_schedule
+            .injected
+            .get()
+            .filter(|&(at, _)| at == fault_schedule.issued.get())
+            .map(|(_, injected)| injected);
+        let fails = self.disk_state.failing.get() || self.disk_state.gone.get();
+        let done = !fails && injected != Some(InjectedFault::Fail { done: false });
         let operation = done.then(operation);
-        if let Some(Blow::Crash(how)) = blow {
-            fate.is_dead.set(true);
+        if let Some(InjectedFault::Crash(how)) = injected {
+            fault_schedule.is_dead.set(true);
             self.control.crash(self.node, how);
         }
-        let (env, trouble) = (self.env.clone(), Rc::clone(&self.trouble));
+        let (env, disk_state) = (self.env.clone(), Rc::clone(&self.disk_state));
         Box::pin(async move {
-            let failure = failure(&trouble);
+            let failure = failure(&disk_state);
             let outcome = match operation {
                 Some(operation) => operation.await,
                 None => Err(failure.clone()),
             };
-            delay(&env, &trouble).await;
-            if matches!(blow, Some(Blow::Fail { .. })) { Err(failure) } else { outcome }
+            delay(&env, &disk_state).await;
+            if matches!(injected, Some(InjectedFault::Fail { .. })) { Err(failure) } else { outcome }
         })
     }
 }
@@ -119,20 +123,20 @@ impl Disk for TestDisk {
     }
 
     fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        let gone = self.trouble.gone.get();
-        self.trouble.reads.set(self.trouble.reads.get() + 1);
+        let gone = self.disk_state.gone.get();
+        self.disk_state.reads.set(self.disk_state.reads.get() + 1);
         let read = (!gone).then(|| self.disk.read(start, buf));
-        let (env, trouble) = (self.env.clone(), Rc::clone(&self.trouble));
+        let (env, disk_state) = (self.env.clone(), Rc::clone(&self.disk_state));
         async move {
             let mut data = match read {
                 Some(read) => read.await?,
                 None => return Err(DiskError::Gone),
             };
-            delay(&env, &trouble).await;
-            if trouble.rot.get() > 0 && env.random_below(trouble.rot.get()) == 0 {
+            delay(&env, &disk_state).await;
+            if disk_state.corrupt_one_in.get() > 0 && env.random_below(disk_state.corrupt_one_in.get()) == 0 {
                 let at = env.random_below(data.len() as u64) as usize;
                 data[at] ^= 1 << env.random_below(8);
-                trouble.rotten.set(trouble.rotten.get() + 1);
+                disk_state.corrupt_reads.set(disk_state.corrupt_reads.get() + 1);
             }
             Ok(data)
         }

@@ -32,7 +32,7 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    fn forgives(self, error: &DiskError) -> bool {
+    fn allows(self, error: &DiskError) -> bool {
         match error {
             DiskError::NoSpace => self.full || self.faults,
             DiskError::OutOfRange => self.range,
@@ -51,20 +51,20 @@ pub struct Host {
     pub ledger: Rc<RefCell<VolumeChecker>>,
     pub tolerance: Rc<Cell<Tolerance>>,
     /// No new operation starts while this is set.
-    pub held: Rc<Cell<bool>>,
+    pub is_paused: Rc<Cell<bool>>,
     /// Number of operations in flight.
     pub active: Rc<Cell<u32>>,
     /// Maximum operation size in bytes.
-    pub longest: u64,
+    pub io_bytes_max: u64,
     /// One in this many operations is cancelled in flight; 0 disables cancellation.
-    pub drops: u64,
+    pub cancel_one_in: u64,
     /// Number of tolerated errors.
     pub errors: Rc<Cell<u64>>,
     pub first_writer: Rc<Cell<u32>>,
     /// The volume to which this volume's initial data was originally written.
     pub origin: u32,
     /// True once the volume has been deleted.
-    pub gone: Rc<Cell<bool>>,
+    pub is_deleted: Rc<Cell<bool>>,
 }
 
 /// Maximum number of writers per host.
@@ -81,14 +81,14 @@ impl Host {
             blocks,
             ledger,
             tolerance: Rc::default(),
-            held: Rc::default(),
+            is_paused: Rc::default(),
             active: Rc::default(),
-            longest: 32 << 10,
-            drops: 0,
+            io_bytes_max: 32 << 10,
+            cancel_one_in: 0,
             errors: Rc::default(),
             first_writer: Rc::default(),
             origin: number,
-            gone: Rc::default(),
+            is_deleted: Rc::default(),
         }
     }
 
@@ -113,14 +113,14 @@ impl Host {
     /// Performs one random operation as `writer`.
     pub async fn step(&self, lane: &Lane<SimEnv, impl Chunks>, writer: u32) {
         let env = self.world.env();
-        while self.held.get() {
+        while self.is_paused.get() {
             env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
         }
-        if self.gone.get() {
+        if self.is_deleted.get() {
             return;
         }
         self.active.set(self.active.get() + 1);
-        let longest = self.longest / u64::from(self.block);
+        let longest = self.io_bytes_max / u64::from(self.block);
         let first = env.random_below(self.blocks);
         let count = 1 + env.random_below((self.blocks - first).min(longest));
         match env.random_below(12) {
@@ -142,7 +142,7 @@ impl Host {
     /// Waits until no operation is in flight, and blocks new ones until [`Self::release`].
     pub async fn hold(&self) {
         let env = self.world.env();
-        self.held.set(true);
+        self.is_paused.set(true);
         while self.active.get() > 0 {
             env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
         }
@@ -150,7 +150,7 @@ impl Host {
 
     /// Resumes I/O after [`Self::hold`].
     pub fn release(&self) {
-        self.held.set(false);
+        self.is_paused.set(false);
     }
 
     pub async fn read(&self, lane: &Lane<SimEnv, impl Chunks>, first: u64, count: u64) {
@@ -165,21 +165,21 @@ impl Host {
             let ticket = self.ledger.borrow_mut().begin_read(first, count);
             match lane.disk(self.number, self.block).read(range.start + done, buf).await {
                 Ok(data) => {
-                    if let Err(wrong) = self.ledger.borrow_mut().end_read(ticket, &data) {
-                        self.fail(wrong);
+                    if let Err(violation) = self.ledger.borrow_mut().end_read(ticket, &data) {
+                        self.fail(violation);
                     }
                 }
                 Err(error) => {
                     self.ledger.borrow_mut().drop_read(ticket);
-                    self.erred(&format!("read of {count} blocks from {first}"), &error);
+                    self.record_error(&format!("read of {count} blocks from {first}"), &error);
                 }
             }
             done += len;
         }
     }
 
-    fn erred(&self, what: &str, error: &DiskError) {
-        if self.tolerance.get().forgives(error) {
+    fn record_error(&self, what: &str, error: &DiskError) {
+        if self.tolerance.get().allows(error) {
             self.errors.set(self.errors.get() + 1);
         } else {
             self.fail(format!("{what}: {error}"));
@@ -200,7 +200,7 @@ impl Host {
         let writer = self.first_writer.get() + writer;
         let ticket = self.ledger.borrow_mut().begin_sparse_write(writer, first, &mut data, holes, true);
         let disk = lane.disk(self.number, self.block);
-        let result = self.perhaps_dropped(disk.write(range.start, data.freeze(), Durability::Fua)).await;
+        let result = self.maybe_cancelled(disk.write(range.start, data.freeze(), Durability::Fua)).await;
         self.end(ticket, result);
     }
 
@@ -209,17 +209,17 @@ impl Host {
         let ticket = self.ledger.borrow_mut().begin_zeroes(first, count, true);
         let disk = lane.disk(self.number, self.block);
         let result = if unmap {
-            self.perhaps_dropped(disk.discard(range)).await
+            self.maybe_cancelled(disk.discard(range)).await
         } else {
-            self.perhaps_dropped(disk.write_zeroes(range, true, Durability::Fua)).await
+            self.maybe_cancelled(disk.write_zeroes(range, true, Durability::Fua)).await
         };
         self.end(ticket, result);
     }
 
     /// Runs `operation`, but sometimes drops it early and returns `None`. It may then still take effect.
-    async fn perhaps_dropped<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
+    async fn maybe_cancelled<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
         let env = self.world.env();
-        if self.drops == 0 || env.random_below(self.drops) > 0 {
+        if self.cancel_one_in == 0 || env.random_below(self.cancel_one_in) > 0 {
             return Some(operation.await);
         }
         let time = Duration::from_micros(env.random_below(3000));
@@ -235,16 +235,16 @@ impl Host {
     fn end(&self, ticket: ashlar_sim::check::volume::WriteTicket, result: Option<Result<(), DiskError>>) {
         let end = match result {
             None => {
-                self.world.control.marks().hit("a write was dropped on its way");
+                self.world.control.marks().hit("a write was cancelled in flight");
                 WriteEnd::Unknown
             }
             Some(Ok(())) => WriteEnd::Done,
             // A large write may be partly applied, and a device may persist a write that it reported as
             // failed.
             Some(Err(error)) => {
-                self.erred("write", &error);
+                self.record_error("write", &error);
                 if error == DiskError::NoSpace {
-                    self.world.control.marks().hit("a write found no space");
+                    self.world.control.marks().hit("a write ran out of space");
                     WriteEnd::Fenced
                 } else {
                     WriteEnd::Unknown
@@ -269,7 +269,7 @@ impl Host {
     }
 
     /// Returns the contents of volume `number`, which must have this volume's size and no writers.
-    pub async fn bytes_of(&self, lane: &Lane<SimEnv, impl Chunks>, number: u32) -> Option<Vec<u8>> {
+    pub async fn read_volume(&self, lane: &Lane<SimEnv, impl Chunks>, number: u32) -> Option<Vec<u8>> {
         let (pool, disk) = (self.world.env().buffers().clone(), lane.disk(number, 512));
         let size = self.size_bytes();
         let mut bytes = Vec::new();
@@ -279,7 +279,7 @@ impl Host {
             match disk.read(bytes.len() as u64, buf).await {
                 Ok(data) => bytes.extend_from_slice(&data),
                 Err(error) => {
-                    self.erred(&format!("read of volume {number} at byte {}", bytes.len()), &error);
+                    self.record_error(&format!("read of volume {number} at byte {}", bytes.len()), &error);
                     return None;
                 }
             }
@@ -301,18 +301,18 @@ impl Host {
             match value {
                 Ok(Value::ZERO) => {}
                 Ok(value) => stamps.push((unit, from, value)),
-                Err(damage) => self.fail(damage),
+                Err(corruption) => self.fail(corruption),
             }
         }
         stamps
     }
 
     /// Resets the ledger to the contents `bytes`, which were written by hosts of volume `origin`.
-    pub fn begin_with(&self, origin: u32, bytes: &[u8]) {
+    pub fn reset_ledger(&self, origin: u32, bytes: &[u8]) {
         let mut ledger = VolumeChecker::new(u64::from(origin), self.block, false).with_atomic_writes();
         for (unit, from, value) in self.stamps(origin, bytes) {
             let ticket = ledger.begin_copy(&[(from, value)], unit, true);
-            ledger.end_write(ticket, WriteEnd::Done).expect("it was not refused");
+            ledger.end_write(ticket, WriteEnd::Done).expect("the write was not rejected");
         }
         *self.ledger.borrow_mut() = ledger;
         // Write sequence numbers restart, so new writer ids are needed.

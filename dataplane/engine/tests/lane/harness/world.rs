@@ -23,7 +23,7 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, SimEnv};
 use uuid::Uuid;
 
-use crate::harness::faulty_disk::{Fate, TestDisk, Trouble};
+use crate::harness::faulty_disk::{DiskState, FaultSchedule, TestDisk};
 
 pub type Store = AnyStore<SimEnv, TestDisk>;
 pub type SimLane = Lane<SimEnv, Store>;
@@ -32,14 +32,14 @@ pub type SimLane = Lane<SimEnv, Store>;
 pub const REACTORS: u16 = 3;
 
 thread_local! {
-    static PLACE: Cell<u16> = const { Cell::new(0) };
+    static LANE_REACTOR: Cell<u16> = const { Cell::new(0) };
 }
 
 /// Runs `test` with the lanes of every `World` placed on `reactor`.
 pub fn on_reactor<T>(reactor: u16, test: impl FnOnce() -> T) -> T {
-    PLACE.set(reactor);
+    LANE_REACTOR.set(reactor);
     let result = test();
-    PLACE.set(0);
+    LANE_REACTOR.set(0);
     result
 }
 
@@ -51,7 +51,7 @@ fn device_of(disk: u16) -> Uuid {
 
 pub const LANE: LaneId = LaneId { key: LaneKey(0x11), index: 0 };
 
-/// Allocates all slots, including the reserve, to another group.
+/// Allocates all slots, including the reserve, to another lane.
 pub async fn take_all_slots(chunks: &impl Chunks) -> Vec<ChunkId> {
     let other = LaneId { key: LaneKey(0x99), index: 0 };
     let mut taken = Vec::new();
@@ -94,49 +94,49 @@ pub fn tiny(seed: u64) -> LaneConfig {
 }
 
 /// A coordinator with random latency, whose decisions survive crashes.
-struct Committee {
+struct SlowCoordinator {
     env: SimEnv,
-    kept: LocalCoordinator,
+    inner: LocalCoordinator,
 }
 
-async fn think(env: SimEnv) {
+async fn simulate_latency(env: SimEnv) {
     let time = Duration::from_micros(env.random_below(2000));
     env.sleep_until(env.now().plus(time)).await;
 }
 
 type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
-impl Coordinator for Committee {
+impl Coordinator for SlowCoordinator {
     fn commit_seal(&self, decision: Decision) -> Committed {
-        let (env, kept) = (self.env.clone(), self.kept.clone());
+        let (env, inner) = (self.env.clone(), self.inner.clone());
         Box::pin(async move {
-            think(env.clone()).await;
-            let done = kept.commit_seal(decision).await;
-            think(env).await;
+            simulate_latency(env.clone()).await;
+            let done = inner.commit_seal(decision).await;
+            simulate_latency(env).await;
             done
         })
     }
 
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
-        self.kept.decision(lane, segment)
+        self.inner.decision(lane, segment)
     }
 
     fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Committed {
-        let (env, kept) = (self.env.clone(), self.kept.clone());
+        let (env, inner) = (self.env.clone(), self.inner.clone());
         Box::pin(async move {
-            think(env.clone()).await;
-            let done = kept.commit_checkpoint(checkpoint).await;
-            think(env).await;
+            simulate_latency(env.clone()).await;
+            let done = inner.commit_checkpoint(checkpoint).await;
+            simulate_latency(env).await;
             done
         })
     }
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
-        self.kept.checkpoint(lane)
+        self.inner.checkpoint(lane)
     }
 
     fn inventory(&self) -> Inventory {
-        self.kept.inventory()
+        self.inner.inventory()
     }
 }
 
@@ -145,9 +145,9 @@ pub struct World {
     pub control: Control,
     pub node: NodeId,
     pub disks: Vec<DiskId>,
-    pub fate: Rc<Fate>,
+    pub fault_schedule: Rc<FaultSchedule>,
     /// The injected faults of each disk.
-    pub troubles: Vec<Rc<Trouble>>,
+    pub disk_states: Vec<Rc<DiskState>>,
     /// Disks that are missing when the stores are opened.
     pub absent: Rc<RefCell<BTreeSet<usize>>>,
     /// Replacement disks that have not been formatted yet.
@@ -155,7 +155,7 @@ pub struct World {
     /// The identity of the device on each disk.
     devices: Rc<RefCell<Vec<Uuid>>>,
     /// Number of replicas of each segment.
-    pub copies: usize,
+    pub replicas: usize,
     pub decisions: LocalCoordinator,
     pub config: LaneConfig,
     pub slot_bytes: u32,
@@ -182,12 +182,12 @@ impl World {
         Self {
             control: control.clone(),
             node,
-            fate: Rc::default(),
-            troubles: disks.iter().map(|_| Rc::default()).collect(),
+            fault_schedule: Rc::default(),
+            disk_states: disks.iter().map(|_| Rc::default()).collect(),
             absent: Rc::default(),
             blank: Rc::default(),
             devices: Rc::new(RefCell::new(disks.iter().map(|disk| device_of(disk.0)).collect())),
-            copies: 1,
+            replicas: 1,
             decisions: LocalCoordinator::default(),
             disks,
             config,
@@ -195,7 +195,7 @@ impl World {
             may_be_unreadable: false,
             verifies: false,
             next_writer: Rc::default(),
-            reactor: PLACE.get(),
+            reactor: LANE_REACTOR.get(),
             remotes: Rc::default(),
         }
     }
@@ -207,11 +207,11 @@ impl World {
         for (disk, device) in self.disks.iter().zip(&*self.devices.borrow()) {
             let image = self.control.image(*disk);
             copy.disks.push(control.disk_from("disk", DiskGeometry::of_bytes(image.size_bytes), &image));
-            copy.troubles.push(Rc::default());
+            copy.disk_states.push(Rc::default());
             copy.devices.borrow_mut().push(*device);
         }
         copy.absent.borrow_mut().clone_from(&self.absent.borrow());
-        copy.copies = self.copies;
+        copy.replicas = self.replicas;
         copy.may_be_unreadable = self.may_be_unreadable;
         let known = self.decisions.checkpoint(LANE).into_iter().collect();
         copy.decisions = LocalCoordinator::with_commits(self.decisions.decisions(), known);
@@ -239,9 +239,16 @@ impl World {
     }
 
     fn disk_on(&self, at: usize, env: SimEnv) -> TestDisk {
-        let (control, fate, trouble) =
-            (self.control.clone(), Rc::clone(&self.fate), Rc::clone(&self.troubles[at]));
-        TestDisk { disk: env.open_disk(self.disks[at]), control, node: self.node, env, fate, trouble }
+        let (control, fault_schedule, trouble) =
+            (self.control.clone(), Rc::clone(&self.fault_schedule), Rc::clone(&self.disk_states[at]));
+        TestDisk {
+            disk: env.open_disk(self.disks[at]),
+            control,
+            node: self.node,
+            env,
+            fault_schedule,
+            trouble,
+        }
     }
 
     /// Crashes the node if it is still up, and restarts it.
@@ -250,22 +257,22 @@ impl World {
             self.control.crash(self.node, how);
         }
         self.control.restart(self.node);
-        self.fate.blow.set(None);
-        self.fate.is_dead.set(false);
+        self.fault_schedule.injected.set(None);
+        self.fault_schedule.is_dead.set(false);
     }
 
     pub fn coordinator(&self) -> Rc<dyn Coordinator> {
-        Rc::new(Committee { env: self.env(), kept: self.decisions.clone() })
+        Rc::new(SlowCoordinator { env: self.env(), inner: self.decisions.clone() })
     }
 
     /// Returns the stores of [`LANE`] in `pool`, local or remote depending on the lane's reactor.
-    async fn reach(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
+    async fn lane_stores(&self, pool: Pool<SimEnv, TestDisk>) -> Vec<Store> {
         self.remotes.borrow_mut().clear();
         if self.reactor == 0 {
-            return AnyPool::Local(pool).register_lane(LANE, Some(self.copies)).await;
+            return AnyPool::Local(pool).register_lane(LANE, Some(self.replicas)).await;
         }
         self.share(pool);
-        self.enter(LANE).await
+        self.register_remote(LANE).await
     }
 
     /// Makes the pool accessible from the node's other reactors.
@@ -295,26 +302,26 @@ impl World {
 
     /// Returns the pool handle for lanes on a different reactor than the disks.
     pub fn remote(&self) -> AnyPool<SimEnv, TestDisk> {
-        let near = ReadHandles::default();
+        let read_handles = ReadHandles::default();
         for at in (0..self.disks.len()).filter(|at| !self.absent.borrow().contains(at)) {
-            near.insert(self.devices.borrow()[at], self.disk_on(at, self.env()));
+            read_handles.insert(self.devices.borrow()[at], self.disk_on(at, self.env()));
         }
-        AnyPool::Remote(self.remotes.borrow()[usize::from(self.reactor) - 1].clone(), near)
+        AnyPool::Remote(self.remotes.borrow()[usize::from(self.reactor) - 1].clone(), read_handles)
     }
 
-    async fn enter(&self, lane: LaneId) -> Vec<Store> {
-        self.remote().register_lane(lane, Some(self.copies)).await
+    async fn register_remote(&self, lane: LaneId) -> Vec<Store> {
+        self.remote().register_lane(lane, Some(self.replicas)).await
     }
 
     /// Returns the stores for `lane`, which shares its disks with [`LANE`]. `stores` are the stores of the
     /// latter.
-    async fn beside(&self, stores: &[Store], lane: LaneId) -> Vec<Store> {
-        if self.reactor == 0 || lane == LANE { stores.to_vec() } else { self.enter(lane).await }
+    async fn stores_for(&self, stores: &[Store], lane: LaneId) -> Vec<Store> {
+        if self.reactor == 0 || lane == LANE { stores.to_vec() } else { self.register_remote(lane).await }
     }
 
     /// Formats all disks and returns the stores of [`LANE`].
     pub async fn format(&self) -> Vec<Store> {
-        self.reach(self.format_pool().await).await
+        self.lane_stores(self.format_pool().await).await
     }
 
     pub async fn format_pool(&self) -> Pool<SimEnv, TestDisk> {
@@ -346,7 +353,7 @@ impl World {
 
     async fn add(&self, pool: &Pool<SimEnv, TestDisk>, store: ChunkStore<SimEnv, TestDisk>) {
         store.set_reserve(reserve_slots(store.info().slots));
-        pool.add(store).await.expect("disks are alike");
+        pool.add(store).await.expect("the disks have the same geometry");
     }
 
     pub async fn create(&self, stores: &[Store]) -> SimLane {
@@ -354,19 +361,19 @@ impl World {
     }
 
     pub async fn create_lane(&self, stores: &[Store], lane: LaneId) -> SimLane {
-        let stores = self.beside(stores, lane).await;
-        let made = Lane::create_with(self.env(), stores, lane, self.coordinator(), self.config).await;
-        made.expect("there is space")
+        let stores = self.stores_for(stores, lane).await;
+        let created = Lane::create_with(self.env(), stores, lane, self.coordinator(), self.config).await;
+        created.expect("there is space")
     }
 
     pub async fn open_lane(&self, stores: &[Store], lane: LaneId) -> Result<SimLane, LaneError> {
-        let stores = self.beside(stores, lane).await;
+        let stores = self.stores_for(stores, lane).await;
         Lane::open(self.env(), stores, lane, self.config).await.map(|(lane, _)| lane)
     }
 
     /// Opens the disks as at startup and returns the stores of [`LANE`].
     pub async fn stores(&self) -> Vec<Store> {
-        self.reach(self.open_pool().await).await
+        self.lane_stores(self.open_pool().await).await
     }
 
     pub async fn open_pool(&self) -> Pool<SimEnv, TestDisk> {
@@ -404,16 +411,19 @@ impl World {
     pub async fn open_on(&self, pool: &Pool<SimEnv, TestDisk>) -> Result<(SimLane, Recovery), LaneError> {
         let mut tries = 0;
         loop {
-            let stores = self.reach(pool.clone()).await;
+            let stores = self.lane_stores(pool.clone()).await;
             match Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await {
-                // A device failed during recovery. Retry without it, as [`ashlar_engine::groups`] does.
+                // A device failed during recovery. Retry without it, as [`ashlar_engine::lane_set`] does.
                 Err(LaneError::Store(error))
-                    if self.may_be_unreadable && self.copies > 1 && error.is_device_error() && tries < 3 =>
+                    if self.may_be_unreadable
+                        && self.replicas > 1
+                        && error.is_device_error()
+                        && tries < 3 =>
                 {
                     tries += 1;
                 }
                 opened => {
-                    if opened.is_ok() && self.copies > 1 {
+                    if opened.is_ok() && self.replicas > 1 {
                         // `LaneSet` also deletes these chunks, because they would block rebuilds.
                         pool.delete_shadowed(LANE.key).await;
                     }

@@ -9,7 +9,7 @@ use ashlar_env::{BufPool, buf::PoolPlan};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
 use crate::harness::world::{LANE, SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, read};
 
 const DISK_BYTES: u64 = 8 << 20;
@@ -41,103 +41,107 @@ async fn newest(world: &World) -> Vec<u64> {
     checkpoints(world).await.pop_last().expect("there is a checkpoint").1
 }
 
-/// Flips a bit at offset `byte` from each of `places`. A second call undoes the corruption.
-async fn damage(world: &World, places: &[u64], byte: usize) {
+/// Flips a bit at offset `byte` from each of `offsets`. A second call undoes the corruption.
+async fn flip_bits(world: &World, offsets: &[u64], byte: usize) {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
-    for place in places {
-        let mut sector = raw(world).read(*place, pool.alloc(512).await).await.unwrap();
+    for offset in offsets {
+        let mut sector = raw(world).read(*offset, pool.alloc(512).await).await.unwrap();
         sector[byte] ^= 1;
-        raw(world).write(*place, sector.freeze(), Durability::Fua).await.unwrap();
+        raw(world).write(*offset, sector.freeze(), Durability::Fua).await.unwrap();
     }
 }
 
-/// Rewrites the checkpoints at `places` with a future format version.
-async fn make_newer(world: &World, places: &[u64]) {
+/// Rewrites the checkpoints at `offsets` with a future format version.
+async fn make_newer(world: &World, offsets: &[u64]) {
     let pool = BufPool::on_heap(PoolPlan::for_bytes(4 << 20));
-    for place in places {
-        let mut bytes = raw(world).read(*place, pool.alloc(64 << 10).await).await.unwrap();
+    for offset in offsets {
+        let mut bytes = raw(world).read(*offset, pool.alloc(64 << 10).await).await.unwrap();
         let len = u32::from_le_bytes(bytes[12..16].try_into().unwrap()) as usize;
         assert!(len <= bytes.len(), "{len}");
         bytes[8..12].copy_from_slice(&999_u32.to_le_bytes());
         bytes[24..28].fill(0);
         let crc = ashlar_codec::crc32c(&bytes[..len]);
         bytes[24..28].copy_from_slice(&crc.to_le_bytes());
-        raw(world).write(*place, bytes.freeze(), Durability::Fua).await.unwrap();
+        raw(world).write(*offset, bytes.freeze(), Durability::Fua).await.unwrap();
     }
 }
 
 /// Issues random writes, which trigger checkpoints and compaction.
-async fn work(lane: &SimLane, env: &SimEnv, round: u8, holds: &mut [u8]) {
+async fn work(lane: &SimLane, env: &SimEnv, round: u8, patterns: &mut [u8]) {
     use ashlar_env::Rng;
     for _ in 0..30 + env.random_below(60) {
         let block = env.random_below(BLOCKS);
         let write = lane.disk(1, 512).write(block * 4096, filled(4096, round + 1), Durability::Fua);
         write.await.unwrap();
-        holds[block as usize] = round + 1;
+        patterns[block as usize] = round + 1;
     }
 }
 
-async fn has_all(lane: &SimLane, holds: &[u8]) {
-    for (block, with) in (0..).zip(holds).filter(|(_, with)| **with > 0) {
+async fn assert_contents(lane: &SimLane, patterns: &[u8]) {
+    for (block, with) in (0..).zip(patterns).filter(|(_, with)| **with > 0) {
         assert!(
             read(lane, 1, block * 4096, 4096).await == filled(4096, *with)[..],
-            "block {block} is another"
+            "block {block} has wrong data"
         );
     }
 }
 
-/// Corrupts the checkpoint records that `places` selects, in each round at a different offset of at least
+/// Corrupts the checkpoint records that `offsets` selects, in each round at a different offset of at least
 /// `from` bytes. Returns how often the lane failed to open.
-fn rot(seed: u64, from: usize, places: impl Fn(BTreeMap<u64, Vec<u64>>) -> Vec<u64> + 'static) -> u32 {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+fn corrupt_and_reopen(
+    seed: u64,
+    from: usize,
+    offsets: impl Fn(BTreeMap<u64, Vec<u64>>) -> Vec<u64> + 'static,
+) -> u32 {
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { free_share_min: 256, table_bytes_max: 1000, ..tiny(3) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));
     world.slot_bytes = 128 << 10;
-    let refused = std::rc::Rc::new(std::cell::Cell::new(0));
-    let (chaos, count) = (control.node("chaos", 1), std::rc::Rc::clone(&refused));
+    let rejected = std::rc::Rc::new(std::cell::Cell::new(0));
+    let (chaos, count) = (control.node("chaos", 1), std::rc::Rc::clone(&rejected));
     control.goal_on(chaos, 0, |env| async move {
         let mut lane = world.create(&world.format().await).await;
         lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
-        let mut holds = vec![0; BLOCKS as usize];
+        let mut patterns = vec![0; BLOCKS as usize];
         for round in 0..ROUNDS {
-            work(&lane, &env, round, &mut holds).await;
+            work(&lane, &env, round, &mut patterns).await;
             drop(lane);
             world.restart(Crash::Power);
-            let (places, byte) = (places(checkpoints(&world).await), from + usize::from(round) * 5 % 128);
-            damage(&world, &places, byte).await;
+            let (offsets, byte) = (offsets(checkpoints(&world).await), from + usize::from(round) * 5 % 128);
+            flip_bits(&world, &offsets, byte).await;
             lane = match world.open().await {
                 Ok((lane, _)) => lane,
                 Err(error) => {
                     assert!(matches!(error, LaneError::Corrupt(_)), "{error}");
                     count.set(count.get() + 1);
                     world.restart(Crash::Process);
-                    damage(&world, &places, byte).await;
+                    flip_bits(&world, &offsets, byte).await;
                     world.open().await.expect("nothing was changed").0
                 }
             };
-            has_all(&lane, &holds).await;
+            assert_contents(&lane, &patterns).await;
         }
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
-    refused.get()
+    rejected.get()
 }
 
 #[test]
-fn either_of_two_checkpoints_is_enough() {
+fn either_duplicate_of_a_checkpoint_suffices() {
     let newest = |mut all: BTreeMap<u64, Vec<u64>>| all.pop_last().expect("there is a checkpoint").1;
-    assert_eq!(rot(5, 0, move |all| newest(all)[..1].to_vec()), 0);
-    assert_eq!(rot(5, 0, move |all| newest(all)[1..].to_vec()), 0);
+    assert_eq!(corrupt_and_reopen(5, 0, move |all| newest(all)[..1].to_vec()), 0);
+    assert_eq!(corrupt_and_reopen(5, 0, move |all| newest(all)[1..].to_vec()), 0);
     // Corrupt a later byte, so that the header still has the right length.
-    assert_eq!(rot(5, 100, move |all| newest(all)[..1].to_vec()), 0);
+    assert_eq!(corrupt_and_reopen(5, 100, move |all| newest(all)[..1].to_vec()), 0);
     // Also corrupt the checkpoints that the newest one depends on.
-    assert_eq!(rot(5, 100, |all| all.values().map(|places| places[0]).collect()), 0);
+    assert_eq!(corrupt_and_reopen(5, 100, |all| all.values().map(|offsets| offsets[0]).collect()), 0);
 }
 
 #[test]
-fn no_older_checkpoint_is_taken_where_what_it_needs_is_gone() {
+fn older_checkpoint_is_not_used_once_its_segments_are_deleted() {
     let newest = |mut all: BTreeMap<u64, Vec<u64>>| all.pop_last().expect("there is a checkpoint").1;
-    assert!((5..8).any(|seed| rot(seed, 100, newest) > 0));
+    assert!((5..8).any(|seed| corrupt_and_reopen(seed, 100, newest) > 0));
 }
 
 /// Lists the lane's chunks on the disk.
@@ -149,8 +153,8 @@ async fn chunks(world: &World) -> String {
 }
 
 #[test]
-fn a_newer_release_has_the_last_word() {
-    let sim = repeatable(Sim::new(6, Profile::fault_free()));
+fn checkpoint_from_a_newer_release_prevents_opening() {
+    let sim = reproducible(Sim::new(6, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { free_share_min: 256, ..tiny(3) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(DISK_BYTES));

@@ -9,12 +9,12 @@ use ashlar_env::Clock;
 use ashlar_env::units::VolumeId;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
-use crate::harness::admin::{Admin, Books, Pending};
-use crate::harness::faulty_disk::Blow;
+use crate::harness::admin::{Admin, Model, Pending};
+use crate::harness::faulty_disk::InjectedFault;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
-use crate::workload::random::Story;
+use crate::seeds::reproducible;
+use crate::workload::random::Workload;
 
 /// A lower bound on the number of disk operations in the script.
 const OPERATIONS_MIN: u64 = 60;
@@ -49,7 +49,7 @@ async fn script(admin: Admin, lane: SimLane, done: Rc<Cell<bool>>) {
     admin.snapshot(&lane).await;
     hosts[0].clear(&lane, 0, 3, false).await;
     write(&hosts[1], &lane, 2, 5, 7).await;
-    admin.forget_first(&lane).await;
+    admin.delete_oldest_snapshot(&lane).await;
     let _ = lane.roll().await;
     write(&hosts[0], &lane, 3, 9, 5).await;
     // Data around a hole.
@@ -61,18 +61,18 @@ async fn script(admin: Admin, lane: SimLane, done: Rc<Cell<bool>>) {
 struct Outcome {
     issued: u64,
     compacted: bool,
-    let_go: bool,
+    reclaimed: bool,
 }
 
 /// Runs the script on one disk until the injected fault, if any, and checks the recovered state.
-fn run(blow: Option<(u64, Blow)>) -> Outcome {
-    run_on(1, blow, None)
+fn run(injected: Option<(u64, InjectedFault)>) -> Outcome {
+    run_on(1, injected, None)
 }
 
 /// Runs the script with one replica on each of `disks` disks. After a crash, the chunk data on disk
 /// `unreadable` cannot be read.
-fn run_on(disks: usize, blow: Option<(u64, Blow)>, unreadable: Option<usize>) -> Outcome {
-    let sim = repeatable(Sim::new(11, Profile::fault_free()));
+fn run_on(disks: usize, injected: Option<(u64, InjectedFault)>, unreadable: Option<usize>) -> Outcome {
+    let sim = reproducible(Sim::new(11, Profile::fault_free()));
     let control = sim.control();
     let geometry =
         DiskGeometry { volatile_cache: true, ..DiskGeometry::of_bytes(SLOTS * SLOT_BYTES + SLOTS_START) };
@@ -80,123 +80,128 @@ fn run_on(disks: usize, blow: Option<(u64, Blow)>, unreadable: Option<usize>) ->
     config.free_share_min = 256;
     let mut world = World::with_disks(&control, config, &vec![geometry; disks]);
     world.slot_bytes = SLOT_BYTES as u32;
-    world.copies = disks;
+    world.replicas = disks;
     let hosts = vec![Host::new(&world, 1, 4096, 40), Host::new(&world, 2, 4096, 20)];
     for host in &hosts {
         host.first_writer.set(u32::from(host.number == 2) * 16);
-        host.tolerance.set(Tolerance { faults: blow.is_some(), ..Tolerance::default() });
+        host.tolerance.set(Tolerance { faults: injected.is_some(), ..Tolerance::default() });
     }
     world.next_writer.set(32);
-    let books = Books {
+    let model = Model {
         hosts,
-        kept: Vec::new(),
+        snapshots: Vec::new(),
         next_id: 1000,
         pending: Pending::None,
         may_fill: false,
-        may_fail: matches!(blow, Some((_, Blow::Fail { .. }))),
+        may_fail: matches!(injected, Some((_, InjectedFault::Fail { .. }))),
         snapshots_max: 4,
         resizes: false,
         mirror: None,
     };
-    let admin = Admin { world: world.clone(), books: Rc::new(RefCell::new(books)) };
-    let story = Story { world, admin, steps: 0 };
+    let admin = Admin { world: world.clone(), model: Rc::new(RefCell::new(model)) };
+    let workload = Workload { world, admin, steps: 0 };
     let outcome = Rc::new(RefCell::new(None));
-    let (chaos, told) = (control.node("chaos", 1), Rc::clone(&outcome));
+    let (chaos, result) = (control.node("chaos", 1), Rc::clone(&outcome));
     control.goal_on(chaos, 0, |env| async move {
-        *told.borrow_mut() = Some(live(story, env, blow, unreadable).await);
+        *result.borrow_mut() = Some(live(workload, env, injected, unreadable).await);
     });
-    sim.run().unwrap_or_else(|failure| panic!("{blow:?}: {failure}"));
+    sim.run().unwrap_or_else(|failure| panic!("{injected:?}: {failure}"));
     let outcome = outcome.take();
     outcome.expect("the goal was reached")
 }
 
 /// Makes every slot of a disk unreadable, except for the slot headers.
-fn spoil(world: &World, disk: usize) {
+fn make_unreadable(world: &World, disk: usize) {
     for slot in 0..SLOTS {
         let start = SLOTS_START + slot * SLOT_BYTES + HEADERS_BYTES;
         world.control.break_sectors(world.disks[disk], start, SLOT_BYTES - HEADERS_BYTES);
     }
 }
 
-async fn live(story: Story, env: SimEnv, blow: Option<(u64, Blow)>, unreadable: Option<usize>) -> Outcome {
-    let (world, admin) = (story.world.clone(), story.admin.clone());
+async fn live(
+    workload: Workload,
+    env: SimEnv,
+    injected: Option<(u64, InjectedFault)>,
+    unreadable: Option<usize>,
+) -> Outcome {
+    let (world, admin) = (workload.world.clone(), workload.admin.clone());
     let lane = world.create(&world.format().await).await;
     for host in admin.hosts() {
         let id = VolumeId(uuid::Uuid::from_u128(u128::from(host.number)));
-        let made = lane.create_volume(id, host.size_bytes()).await;
-        assert_eq!(made, Ok(host.number));
+        let created = lane.create_volume(id, host.size_bytes()).await;
+        assert_eq!(created, Ok(host.number));
     }
-    world.fate.issued.set(0);
-    world.fate.blow.set(blow);
+    world.fault_schedule.issued.set(0);
+    world.fault_schedule.injected.set(injected);
     let done = Rc::new(Cell::new(false));
-    let (acts, on, end) = (admin.clone(), lane.clone(), Rc::clone(&done));
-    world.control.spawn_on(world.node, world.reactor, |_| script(acts, on, end));
-    let late = env.now().plus(Duration::from_secs(600));
+    let (script_admin, on, end) = (admin.clone(), lane.clone(), Rc::clone(&done));
+    world.control.spawn_on(world.node, world.reactor, |_| script(script_admin, on, end));
+    let deadline = env.now().plus(Duration::from_secs(600));
     while !done.get() && world.control.is_up(world.node) {
-        if env.now() > late {
-            story.fail(format!("the script does not end: {:?}", lane.report()));
+        if env.now() > deadline {
+            workload.fail(format!("the script did not finish: {:?}", lane.report()));
             break;
         }
         env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
     }
-    let issued = world.fate.issued.get();
+    let issued = world.fault_schedule.issued.get();
     let activity = lane.activity();
     drop(lane);
-    for trouble in [Crash::Power, Crash::Process] {
-        world.restart(trouble);
-        unreadable.into_iter().for_each(|disk| spoil(&world, disk));
+    for crash in [Crash::Power, Crash::Process] {
+        world.restart(crash);
+        unreadable.into_iter().for_each(|disk| make_unreadable(&world, disk));
         for host in admin.hosts() {
             host.ledger.borrow_mut().power_failed();
             host.tolerance.set(Tolerance::default());
         }
-        admin.books.borrow_mut().may_fail = false;
-        let Some(lane) = story.open().await else { break };
+        admin.model.borrow_mut().may_fail = false;
+        let Some(lane) = workload.open().await else { break };
         admin.reconcile(&lane).await;
-        story.audit(&lane, &env).await;
+        workload.audit(&lane, &env).await;
         // The recovered lane accepts new writes.
         for host in admin.hosts() {
             write(&host, &lane, 5, 1, 9).await;
         }
-        story.audit(&lane, &env).await;
+        workload.audit(&lane, &env).await;
     }
-    Outcome { issued, compacted: activity.relocated > 0, let_go: activity.snapshots_reclaimed > 0 }
+    Outcome { issued, compacted: activity.relocated > 0, reclaimed: activity.snapshots_reclaimed > 0 }
 }
 
 /// Returns the operations at which to inject a fault: every ninth, offset by `phase` so that tests differ, or
 /// all of them with `ASHLAR_EVERY=1`.
-fn tried(whole: u64, phase: u64) -> impl Iterator<Item = u64> {
+fn injection_points(baseline: u64, phase: u64) -> impl Iterator<Item = u64> {
     let every = std::env::var("ASHLAR_EVERY").ok().and_then(|value| value.parse().ok());
     let stride: u64 = every.unwrap_or(9);
-    (1 + phase % stride..=whole).step_by(stride as usize)
+    (1 + phase % stride..=baseline).step_by(stride as usize)
 }
 
 #[test]
 fn a_crash_at_every_operation_loses_nothing() {
-    let whole = run(None);
-    assert!(whole.issued > OPERATIONS_MIN, "the script is {} operations", whole.issued);
-    assert!(whole.compacted && whole.let_go, "the script does not do what it should");
-    for k in tried(whole.issued, 0) {
+    let baseline = run(None);
+    assert!(baseline.issued > OPERATIONS_MIN, "the script has only {} operations", baseline.issued);
+    assert!(baseline.compacted && baseline.reclaimed, "the script did not compact and reclaim");
+    for k in injection_points(baseline.issued, 0) {
         let how = if k % 3 == 0 { Crash::Process } else { Crash::Power };
-        run(Some((k, Blow::Crash(how))));
+        run(Some((k, InjectedFault::Crash(how))));
     }
 }
 
 #[test]
 fn a_failure_at_every_operation_loses_nothing() {
-    let whole = run(None);
-    for k in tried(whole.issued, 4) {
-        run(Some((k, Blow::Fail { done: k % 2 == 0 })));
+    let baseline = run(None);
+    for k in injection_points(baseline.issued, 4) {
+        run(Some((k, InjectedFault::Fail { done: k % 2 == 0 })));
     }
 }
 
 #[test]
-fn a_crash_at_every_operation_leaves_all_on_each_disk() {
-    let whole = run_on(2, None, None);
-    assert!(whole.compacted && whole.let_go, "the script does not do what it should");
-    for k in tried(whole.issued, 2) {
+fn a_crash_at_every_operation_leaves_each_replica_complete() {
+    let baseline = run_on(2, None, None);
+    assert!(baseline.compacted && baseline.reclaimed, "the script did not compact and reclaim");
+    for k in injection_points(baseline.issued, 2) {
         for disk in 0..2 {
             let how = if k % 3 == 0 { Crash::Process } else { Crash::Power };
-            run_on(2, Some((k, Blow::Crash(how))), Some(disk));
+            run_on(2, Some((k, InjectedFault::Crash(how))), Some(disk));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Devices fail permanently one after another, with time to rebuild replicas in between. The group must stay
+//! Devices fail permanently one after another, with time to rebuild replicas in between. The lane must stay
 //! complete on the remaining devices. It must not open from a stale device alone.
 
 use std::collections::BTreeSet;
@@ -17,17 +17,17 @@ use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::world::{LANE, SimLane, World, take_all_slots, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, read, write};
 
 const BLOCKS: u64 = 100;
 
 /// Runs `body` on a separate node, against a `World` with two replicas on `devices` devices.
 pub fn run<F: Future<Output = ()> + 'static>(devices: usize, body: impl FnOnce(World, SimEnv) -> F) {
-    let sim = repeatable(Sim::new(3, Profile::fault_free()));
+    let sim = reproducible(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::with_disks(&control, tiny(1), &vec![DiskGeometry::of_bytes(8 << 20); devices]);
-    world.copies = 2;
+    world.replicas = 2;
     let chaos = control.node("chaos", 1);
     control.goal_on(chaos, 0, |env| body(world, env));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -42,12 +42,12 @@ async fn restart(world: &World, without: &[usize]) -> Result<SimLane, LaneError>
 
 /// Makes all writes to the device fail. On return its store has detected the failure, but the lane has not.
 pub async fn fail(world: &World, pool: &Pool<SimEnv, TestDisk>, device: usize) {
-    world.troubles[device].failing.set(true);
+    world.disk_states[device].failing.set(true);
     assert!(pool.stores()[device].fence(LaneKey(0x99), Epoch(1)).await.is_err());
 }
 
 /// Rebuilds replicas until none is missing, as a node does.
-pub async fn make_whole(env: &SimEnv, lane: &SimLane) {
+pub async fn rebuild_all(env: &SimEnv, lane: &SimLane) {
     for _ in 0..4 {
         lane.rebuild(|_, _| {}).await.unwrap();
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
@@ -74,7 +74,7 @@ async fn check(lane: &SimLane, volume: u32) {
 }
 
 #[test]
-fn a_start_without_a_device_leaves_nothing_on_a_single_one() {
+fn replicas_are_rebuilt_after_a_startup_without_a_device() {
     run(3, |world, env| async move {
         drop(world.format().await);
         world.absent.borrow_mut().insert(2);
@@ -82,7 +82,7 @@ fn a_start_without_a_device_leaves_nothing_on_a_single_one() {
         let volume = fill(&lane).await;
         drop(lane);
         let lane = restart(&world, &[1]).await.unwrap();
-        make_whole(&env, &lane).await;
+        rebuild_all(&env, &lane).await;
         drop(lane);
         let lane = restart(&world, &[0, 1]).await.unwrap();
         check(&lane, volume).await;
@@ -90,7 +90,7 @@ fn a_start_without_a_device_leaves_nothing_on_a_single_one() {
 }
 
 #[test]
-fn a_group_at_rest_is_made_whole_when_a_device_fails() {
+fn idle_lane_is_rebuilt_when_a_device_fails() {
     for (first, second) in [(0, 1), (0, 2), (1, 0), (1, 2), (2, 0), (2, 1)] {
         run(3, move |world, env| async move {
             let pool = world.format_pool().await;
@@ -98,7 +98,7 @@ fn a_group_at_rest_is_made_whole_when_a_device_fails() {
             let volume = fill(&lane).await;
             env.sleep_until(env.now().plus(Duration::from_secs(60))).await;
             fail(&world, &pool, first).await;
-            make_whole(&env, &lane).await;
+            rebuild_all(&env, &lane).await;
             drop((lane, pool));
             let lane = restart(&world, &[first, second]).await.unwrap();
             check(&lane, volume).await;
@@ -107,7 +107,7 @@ fn a_group_at_rest_is_made_whole_when_a_device_fails() {
 }
 
 #[test]
-fn the_last_checkpoint_is_made_again_for_a_device_that_missed_it() {
+fn last_checkpoint_is_rebuilt_on_a_device_that_missed_it() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
         let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
@@ -116,9 +116,9 @@ fn the_last_checkpoint_is_made_again_for_a_device_that_missed_it() {
         // Closing writes nothing to the log.
         lane.close().await.unwrap();
         drop((lane, pool));
-        world.troubles[1].failing.set(false);
+        world.disk_states[1].failing.set(false);
         let lane = restart(&world, &[]).await.unwrap();
-        make_whole(&env, &lane).await;
+        rebuild_all(&env, &lane).await;
         drop(lane);
         let lane = restart(&world, &[0]).await.unwrap();
         check(&lane, volume).await;
@@ -126,7 +126,7 @@ fn the_last_checkpoint_is_made_again_for_a_device_that_missed_it() {
 }
 
 #[test]
-fn copies_are_made_again_though_devices_that_failed_are_still_there() {
+fn replicas_are_rebuilt_while_failed_devices_remain_in_the_pool() {
     for first in 0..4 {
         for second in (0..4).filter(|second| *second != first) {
             run(4, move |world, env| async move {
@@ -136,7 +136,7 @@ fn copies_are_made_again_though_devices_that_failed_are_still_there() {
                 let volume = fill(&lane).await;
                 for device in [first, second] {
                     fail(&world, &pool, device).await;
-                    make_whole(&env, &lane).await;
+                    rebuild_all(&env, &lane).await;
                 }
                 check(&lane, volume).await;
                 drop((lane, pool));
@@ -149,7 +149,7 @@ fn copies_are_made_again_though_devices_that_failed_are_still_there() {
 }
 
 #[test]
-fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
+fn lane_does_not_open_from_a_stale_device_only() {
     run(3, |world, _| async move {
         drop(world.format().await);
         world.absent.borrow_mut().insert(2);
@@ -160,8 +160,8 @@ fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
         let lane = restart(&world, &[1]).await.unwrap();
         write(&lane, volume, 0, 4096, 2).await;
         drop(lane);
-        let refused = restart(&world, &[0, 2]).await.err();
-        assert!(matches!(refused, Some(LaneError::Unavailable(_))), "{refused:?}");
+        let rejected = restart(&world, &[0, 2]).await.err();
+        assert!(matches!(rejected, Some(LaneError::Unavailable(_))), "{rejected:?}");
         for without in [0, 1, 2] {
             let lane = restart(&world, &[without]).await.unwrap();
             assert_eq!(read(&lane, volume, 0, 4096).await, &filled(4096, 2)[..]);
@@ -172,7 +172,7 @@ fn a_device_that_missed_what_was_written_without_it_is_refused_alone() {
 /// After the power failure one replica of the open log segment may be shorter, and only the reserve has a
 /// slot for its replacement.
 #[test]
-fn a_full_group_is_opened_after_power_failed_while_it_gave_space_back() {
+fn full_lane_opens_after_a_power_failure_during_unmaps() {
     const PIECE: u64 = 16 << 10;
     const WRITERS: u64 = 4;
     run(2, |world, env| async move {
@@ -210,19 +210,19 @@ fn a_full_group_is_opened_after_power_failed_while_it_gave_space_back() {
 }
 
 #[test]
-fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
+fn lane_opens_degraded_if_no_slot_is_free_for_a_rebuild() {
     run(2, |world, env| async move {
         let pool = world.format_pool().await;
         let lane = world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(2)).await).await;
         let volume = fill(&lane).await;
         let mut taken = take_all_slots(&pool).await;
         // This write reaches only the first device before the power fails.
-        world.troubles[1].slow.set(Duration::from_secs(1));
+        world.disk_states[1].slow.set(Duration::from_secs(1));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
             write(&lane, volume, 0, 4096, 0).await;
         });
         env.sleep_until(env.now().plus(Duration::from_millis(100))).await;
-        world.troubles[1].slow.set(Duration::ZERO);
+        world.disk_states[1].slow.set(Duration::ZERO);
         world.restart(Crash::Power);
         let pool = world.open_pool().await;
         // Free one slot on each device, so that the log can continue.
@@ -235,7 +235,7 @@ fn a_group_is_opened_without_the_copy_that_no_slot_is_left_for() {
         for id in taken {
             pool.delete(id, Epoch(1)).await.unwrap();
         }
-        make_whole(&env, &lane).await;
+        rebuild_all(&env, &lane).await;
         drop((lane, pool));
         let lane = restart(&world, &[0]).await.unwrap();
         check(&lane, volume).await;

@@ -12,11 +12,11 @@ use ashlar_engine::remote::AnyPool;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
-use crate::harness::faulty_disk::Blow;
-use crate::harness::scenario::{self, Kind, Life};
+use crate::harness::faulty_disk::InjectedFault;
+use crate::harness::scenario::{self, Scenario, ScenarioConfig};
 use crate::harness::world::{LANE, SimLane, World};
 use crate::replication::device_loss;
-use crate::replication::replicas::{keep, make_whole};
+use crate::replication::replicas::{rebuild_all, rebuild_in_background};
 use crate::seeds::seeds;
 use crate::volumes::semantics::{filled, id, read, write};
 
@@ -35,19 +35,19 @@ async fn sleep_below(env: &SimEnv, micros: u64) {
     env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(micros)))).await;
 }
 
-impl Life {
+impl Scenario {
     /// Runs random work, optionally with a concurrent rebuild, and crashes during or after it.
     async fn work_and_crash(&self, lane: SimLane) {
-        let (story, env) = (&self.story, &self.env);
-        let busy = story.work(&lane);
+        let (workload, env) = (&self.workload, &self.env);
+        let busy = workload.work(&lane);
         if env.random_below(2) == 0 {
-            keep(story, &lane);
+            rebuild_in_background(workload, &lane);
         }
         match env.random_below(2) {
             0 => sleep_below(env, 60_000).await,
-            _ => story.rest(env, &lane, &busy).await,
+            _ => workload.wait_idle(env, &lane, &busy).await,
         }
-        story.note(&lane);
+        workload.record_activity(&lane);
         drop(lane);
         self.restart();
     }
@@ -55,23 +55,23 @@ impl Life {
     /// Starts once without a random, non-empty subset of the devices. `has_all_replicas` is true if no
     /// segment lacked a replica when the node stopped. Returns true if the lane opened.
     async fn start_with_missing_devices(&self, has_all_replicas: bool) -> bool {
-        let (story, env) = (&self.story, &self.env);
-        let world = &story.world;
+        let (workload, env) = (&self.workload, &self.env);
+        let world = &workload.world;
         let devices = world.disks.len() as u64;
         // Small subsets are as likely as all others together, because the lane opens with those.
         let missing = match env.random_below(2) {
             0 => subset(1 << env.random_below(devices) | 1 << env.random_below(devices)),
             _ => subset(1 + env.random_below((1 << devices) - 1)),
         };
-        let must_open = has_all_replicas && missing.len() < world.copies;
-        let exceeds_redundancy = missing.len() >= world.copies;
+        let must_open = has_all_replicas && missing.len() < world.replicas;
+        let exceeds_redundancy = missing.len() >= world.replicas;
         *world.absent.borrow_mut() = missing;
         let pool = world.open_pool().await;
         let lane = match world.open_on(&pool).await {
             Ok((lane, _)) => lane,
             Err(error) => {
                 if must_open {
-                    story.fail(format!("refused although every segment has a replica: {error}"));
+                    workload.fail(format!("refused although every segment has a replica: {error}"));
                 }
                 self.mark("refused to open");
                 self.restart();
@@ -85,18 +85,18 @@ impl Life {
             self.restart();
             return true;
         }
-        story.admin.reconcile(&lane).await;
+        workload.admin.reconcile(&lane).await;
         self.read_all(&lane).await;
         if env.random_below(3) == 0 {
-            let busy = story.work(&lane);
-            keep(story, &lane);
+            let busy = workload.work(&lane);
+            rebuild_in_background(workload, &lane);
             sleep_below(env, 60_000).await;
             assert!(!lane.has_unreachable_data().await);
             let missing = world.absent.borrow().clone();
             for device in missing {
                 world.rejoin(&pool, device).await;
             }
-            story.rest(env, &lane, &busy).await;
+            workload.wait_idle(env, &lane, &busy).await;
             self.mark("devices rejoined an open lane");
         }
         drop(pool);
@@ -105,7 +105,7 @@ impl Life {
     }
 
     async fn through_outages(self) {
-        let (story, env) = (&self.story, &self.env);
+        let (workload, env) = (&self.workload, &self.env);
         let mut lane = self.create().await;
         let mut has_all_replicas = true;
         for _ in 0..OUTAGES {
@@ -113,14 +113,14 @@ impl Life {
             for _ in 0..=env.random_below(4) {
                 has_all_replicas &= !self.start_with_missing_devices(has_all_replicas).await;
             }
-            story.world.absent.borrow_mut().clear();
-            let Some(opened) = story.open().await else { return };
+            workload.world.absent.borrow_mut().clear();
+            let Some(opened) = workload.open().await else { return };
             lane = opened;
-            story.admin.reconcile(&lane).await;
-            story.audit(&lane, env).await;
+            workload.admin.reconcile(&lane).await;
+            workload.audit(&lane, env).await;
             has_all_replicas = env.random_below(4) > 0;
             if has_all_replicas {
-                make_whole(story, env, &lane).await;
+                rebuild_all(workload, env, &lane).await;
             }
         }
     }
@@ -129,10 +129,10 @@ impl Life {
 /// Runs `regressions`, which are seeds that once failed, and the usual seeds.
 fn campaign(devices: usize, replicas: usize, regressions: &[u64], wanted: &[&str]) {
     let seeds = seeds(0..6);
-    let kind = Kind { name: "missing", disks: devices, copies: replicas, patience: NO_TIMEOUT };
+    let kind = ScenarioConfig { name: "missing", disks: devices, replicas, timeout: NO_TIMEOUT };
     let all = regressions.iter().copied().filter(|_| seeds.end - seeds.start > 1).chain(seeds.clone());
     let (errors, marks) = scenario::all(all, |seed, marks| {
-        scenario::run(seed, kind, marks, |_, faults| faults, Life::through_outages)
+        scenario::run(seed, kind, marks, |_, faults| faults, Scenario::through_outages)
     });
     assert_eq!(errors, 0, "hosts saw I/O errors");
     if seeds.end - seeds.start >= 6 {
@@ -243,15 +243,15 @@ fn leftovers_on_a_missing_device_are_ignored_when_it_returns() {
                 let lane = world.create(&world.format().await).await;
                 let (volume, mut patterns) = fill(&lane, 10).await;
                 // The other device falls behind, and loses what it has not written when the power fails.
-                world.troubles[1 - device].slow.set(Duration::from_micros(400));
+                world.disk_states[1 - device].slow.set(Duration::from_micros(400));
                 world.control.spawn_on(world.node, world.reactor, move |_| async move {
                     let _ = lane.roll().await;
                 });
                 env.sleep_until(env.now().plus(Duration::from_micros(delay_us))).await;
-                let next = world.fate.issued.get() + 1 + delay_us / 100 % 2;
-                world.fate.blow.set(Some((next, Blow::Crash(Crash::Power))));
+                let next = world.fault_schedule.issued.get() + 1 + delay_us / 100 % 2;
+                world.fault_schedule.injected.set(Some((next, InjectedFault::Crash(Crash::Power))));
                 env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
-                world.troubles[1 - device].slow.set(Duration::ZERO);
+                world.disk_states[1 - device].slow.set(Duration::ZERO);
 
                 let lane = restart(&world, &BTreeSet::from([device])).await.unwrap();
                 overwrite(&env, &lane, volume, &mut patterns, 2).await;
@@ -309,7 +309,7 @@ fn a_lane_continues_when_one_of_its_devices_is_removed_and_rejoins() {
             pool.remove(pool.stores()[device].device(), true).unwrap();
             overwrite(&env, &lane, volume, &mut patterns, writes_while_removed).await;
             world.rejoin(&pool, device).await;
-            device_loss::make_whole(&env, &lane).await;
+            device_loss::rebuild_all(&env, &lane).await;
             overwrite(&env, &lane, volume, &mut patterns, 100).await;
             assert_eq!(lane.failure(), None);
             drop((lane, pool));

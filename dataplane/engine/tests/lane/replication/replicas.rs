@@ -1,4 +1,4 @@
-//! Replicated groups on two and three devices, one of which fails, hangs, slows down, returns corrupt data or
+//! Replicated lanes on two and three devices, one of which fails, hangs, slows down, returns corrupt data or
 //! disappears. Hosts see no errors, even across crashes. When a device returns, the replicas that it missed
 //! are rebuilt and its stale data is ignored.
 
@@ -12,64 +12,64 @@ use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Failure, Marks, Prng, Profile, Sim, SimEnv};
 
 use crate::devices::faults::Fault;
-use crate::harness::admin::{Admin, Books, Pending};
+use crate::harness::admin::{Admin, Model, Pending};
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 use crate::volumes::semantics::{filled, id, read, write};
-use crate::workload::random::Story;
+use crate::workload::random::Workload;
 
 const ROUNDS: u32 = 4;
-const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Gone, Fault::Rot];
+const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Gone, Fault::Corrupting];
 
 /// Periodically rebuilds missing replicas, as a node does, until the returned flag is set.
-pub fn keep(story: &Story, lane: &SimLane) -> Rc<Cell<bool>> {
-    let over = Rc::new(Cell::new(false));
-    let (lane, end, control) = (lane.clone(), Rc::clone(&over), story.world.control.clone());
-    story.world.control.spawn_on(story.world.node, story.world.reactor, move |env| async move {
+pub fn rebuild_in_background(workload: &Workload, lane: &SimLane) -> Rc<Cell<bool>> {
+    let stop = Rc::new(Cell::new(false));
+    let (lane, end, control) = (lane.clone(), Rc::clone(&stop), workload.world.control.clone());
+    workload.world.control.spawn_on(workload.world.node, workload.world.reactor, move |env| async move {
         while !end.get() {
             if lane.replication_status().rebuildable_segments > 0
-                && lane.rebuild(|_, _| {}).await.is_ok_and(|made| made > 0)
+                && lane.rebuild(|_, _| {}).await.is_ok_and(|created| created > 0)
             {
-                control.marks().hit("copies were made again");
+                control.marks().hit("replicas were rebuilt");
             }
             env.sleep_until(env.now().plus(Duration::from_millis(20))).await;
         }
     });
-    over
+    stop
 }
 
 /// Rebuilds replicas, and fails the test if any segment still lacks one.
-pub async fn make_whole(story: &Story, env: &SimEnv, lane: &SimLane) {
+pub async fn rebuild_all(workload: &Workload, env: &SimEnv, lane: &SimLane) {
     for _ in 0..4 {
         if let Err(error) = lane.rebuild(|_, _| {}).await {
-            return story.fail(format!("rebuild: {error}"));
+            return workload.fail(format!("rebuild: {error}"));
         }
         if lane.replication_status().degraded_segments == 0 {
             return;
         }
         env.sleep_until(env.now().plus(Duration::from_millis(50))).await;
     }
-    story.fail(format!("not all copies were made: {:?}", lane.replication_status()));
+    workload.fail(format!("some replicas were not rebuilt: {:?}", lane.replication_status()));
 }
 
 struct Run {
     /// True if the lane waits for slow devices instead of dropping them.
-    patient: bool,
-    story: Story,
+    waits_for_slow_devices: bool,
+    workload: Workload,
     env: SimEnv,
 }
 
 impl Run {
     /// Crashes the node in the manner `how`, restarts it and reopens the lane.
     async fn reopen(&self, how: Crash) -> Option<SimLane> {
-        let admin = &self.story.admin;
-        self.story.world.troubles.iter().for_each(|trouble| Fault::end(trouble));
-        self.story.world.restart(how);
+        let admin = &self.workload.admin;
+        self.workload.world.disk_states.iter().for_each(|disk_state| Fault::end(disk_state));
+        self.workload.world.restart(how);
         for host in admin.hosts() {
             host.ledger.borrow_mut().power_failed();
         }
-        let lane = self.story.open().await?;
+        let lane = self.workload.open().await?;
         admin.reconcile(&lane).await;
         Some(lane)
     }
@@ -80,57 +80,57 @@ impl Run {
 
     /// Runs a workload with a device fault or a crash in the middle. Returns the reopened lane.
     async fn round(&self, lane: SimLane) -> Option<SimLane> {
-        let (env, story) = (&self.env, &self.story);
-        let busy = story.work(&lane);
-        let over = keep(story, &lane);
+        let (env, workload) = (&self.env, &self.workload);
+        let busy = workload.work(&lane);
+        let stop = rebuild_in_background(workload, &lane);
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(40_000)))).await;
-        let device = env.random_below(story.world.disks.len() as u64) as usize;
+        let device = env.random_below(workload.world.disks.len() as u64) as usize;
         // If slow devices are dropped, new data may have a single replica, so inject only hangs and delays.
-        let faults = if self.patient { &FAULTS[..] } else { &FAULTS[..2] };
+        let faults = if self.waits_for_slow_devices { &FAULTS[..] } else { &FAULTS[..2] };
         let fault = faults[env.random_below(faults.len() as u64) as usize];
         let faulty = env.random_below(4) > 0;
         if faulty {
-            fault.begin(&story.world.troubles[device], env);
-            story.world.control.marks().hit(&format!("{fault:?}"));
+            fault.begin(&workload.world.disk_states[device], env);
+            workload.world.control.marks().hit(&format!("{fault:?}"));
         }
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(2_000_000)))).await;
-        if !fault.shows() {
-            Fault::end(&story.world.troubles[device]);
+        if !fault.is_visible_to_hosts() {
+            Fault::end(&workload.world.disk_states[device]);
         }
         if env.random_below(2) == 0 {
-            story.rest(env, &lane, &busy).await;
+            workload.wait_idle(env, &lane, &busy).await;
             // All data must be readable while the fault persists.
-            if fault != Fault::Rot {
-                story.audit(&lane, env).await;
+            if fault != Fault::Corrupting {
+                workload.audit(&lane, env).await;
             }
         }
-        over.set(true);
-        story.note(&lane);
+        stop.set(true);
+        workload.record_activity(&lane);
         drop(lane);
-        let goes = self.patient && env.random_below(2) == 0;
-        if goes {
-            story.world.control.marks().hit("a device was away");
-            story.world.absent.borrow_mut().insert(device);
+        let is_removed = self.waits_for_slow_devices && env.random_below(2) == 0;
+        if is_removed {
+            workload.world.control.marks().hit("a device was missing");
+            workload.world.absent.borrow_mut().insert(device);
         }
         let mut lane = self.reopen(self.power()).await?;
-        story.audit(&lane, env).await;
-        if goes {
-            let busy = story.work(&lane);
-            story.rest(env, &lane, &busy).await;
-            story.note(&lane);
+        workload.audit(&lane, env).await;
+        if is_removed {
+            let busy = workload.work(&lane);
+            workload.wait_idle(env, &lane, &busy).await;
+            workload.record_activity(&lane);
             drop(lane);
-            story.world.absent.borrow_mut().clear();
+            workload.world.absent.borrow_mut().clear();
             lane = self.reopen(self.power()).await?;
-            story.audit(&lane, env).await;
+            workload.audit(&lane, env).await;
         }
-        make_whole(story, env, &lane).await;
+        rebuild_all(workload, env, &lane).await;
         Some(lane)
     }
 
     async fn live(self) {
-        let world = &self.story.world;
+        let world = &self.workload.world;
         let mut lane = world.create(&world.format().await).await;
-        for host in self.story.admin.hosts() {
+        for host in self.workload.admin.hosts() {
             let id = VolumeId(uuid::Uuid::from_u128(u128::from(host.number)));
             assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
         }
@@ -143,39 +143,39 @@ impl Run {
         let device = self.env.random_below(world.disks.len() as u64) as usize;
         world.absent.borrow_mut().insert(device);
         let Some(lane) = self.reopen(Crash::Power).await else { return };
-        self.story.audit(&lane, &self.env).await;
+        self.workload.audit(&lane, &self.env).await;
     }
 }
 
 /// Runs one seed.
-pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Result<(), Failure> {
+pub fn run(seed: u64, devices: usize, replicas: usize, marks: &mut Marks) -> Result<(), Failure> {
     let mut rng = Prng::split(seed, "replicas", 0);
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,
         ..DiskGeometry::of_bytes(((120 * 64) << 10) + (64 << 10))
     };
     let mut config = tiny(seed);
     config.free_share_min = [64, 256][rng.below(2) as usize];
-    let patient = rng.below(2) == 0;
-    if patient {
+    let waits_for_slow_devices = rng.below(2) == 0;
+    if waits_for_slow_devices {
         config.log.latency_floor = Duration::from_secs(1000);
         config.log.response_timeout = Duration::from_secs(1000);
     }
     let control = sim.control();
     let mut world = World::with_disks(&control, config, &vec![geometry; devices]);
-    world.copies = copies;
+    world.replicas = replicas;
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {
         host.first_writer.set(u32::from(host.number == 2) * 16);
         host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
     world.next_writer.set(32);
-    let books = Books {
+    let model = Model {
         hosts,
-        kept: Vec::new(),
+        snapshots: Vec::new(),
         mirror: None,
         next_id: 1000,
         pending: Pending::None,
@@ -184,10 +184,10 @@ pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Resul
         snapshots_max: 3,
         resizes: false,
     };
-    let admin = Admin { world: world.clone(), books: Rc::new(RefCell::new(books)) };
-    let story = Story { world, admin, steps: 10 };
+    let admin = Admin { world: world.clone(), model: Rc::new(RefCell::new(model)) };
+    let workload = Workload { world, admin, steps: 10 };
     let chaos = control.node("chaos", 1);
-    control.goal_on(chaos, 0, |env| Run { patient, story, env }.live());
+    control.goal_on(chaos, 0, |env| Run { waits_for_slow_devices, workload, env }.live());
     sim.run()?;
     marks.merge(control.marks());
     Ok(())
@@ -199,44 +199,44 @@ pub fn run(seed: u64, devices: usize, copies: usize, marks: &mut Marks) -> Resul
 ///   segments that compaction had emptied.
 /// * 5031: a replica whose device had failed was placed on the device of the other replica.
 /// * 31: the log continued with one replica missing each time it should have returned to full replication.
-const FAILED_ONCE: [u64; 4] = [31, 5001, 5031, 5117];
+const REGRESSION_SEEDS: [u64; 4] = [31, 5001, 5031, 5117];
 
-fn all(devices: usize, copies: usize) {
+fn all(devices: usize, replicas: usize) {
     let seeds = seeds(0..8);
     let mut marks = Marks::default();
-    for seed in FAILED_ONCE.iter().copied().chain(seeds.clone()) {
-        run(seed, devices, copies, &mut marks).unwrap_or_else(|failure| panic!("{failure}"));
+    for seed in REGRESSION_SEEDS.iter().copied().chain(seeds.clone()) {
+        run(seed, devices, replicas, &mut marks).unwrap_or_else(|failure| panic!("{failure}"));
     }
     if seeds.end - seeds.start >= 8 {
-        assert_eq!(marks.missing(&["a device was away", "copies were made again"]), [""; 0]);
+        assert_eq!(marks.missing(&["a device was missing", "replicas were rebuilt"]), [""; 0]);
     }
 }
 
 #[test]
-fn two_copies_on_two_devices() {
+fn two_replicas_on_two_devices() {
     all(2, 2);
 }
 
 #[test]
-fn two_copies_on_three_devices() {
+fn two_replicas_on_three_devices() {
     all(3, 2);
 }
 
 #[test]
-fn three_copies_on_three_devices() {
+fn three_replicas_on_three_devices() {
     all(3, 3);
 }
 
 /// The device's operations neither complete nor fail. Reads wait for it once and then avoid it.
 #[test]
-fn a_device_that_hangs_for_good_is_left_out_of_reads() {
+fn reads_avoid_a_hung_device() {
     const BLOCKS: u64 = 400;
     for reactor in [0, 1] {
-        let sim = repeatable(Sim::new(3, Profile::fault_free()));
+        let sim = reproducible(Sim::new(3, Profile::fault_free()));
         let control = sim.control();
         let world = World::with_disks(&control, tiny(1), &[DiskGeometry::of_bytes(8 << 20); 2]);
         let mut world = world.on(reactor);
-        world.copies = 2;
+        world.replicas = 2;
         let (node, world) = (world.node, world);
         control.goal_on(node, reactor, move |env| async move {
             let lane = world.create(&world.format().await).await;
@@ -244,16 +244,16 @@ fn a_device_that_hangs_for_good_is_left_out_of_reads() {
             for block in 0..BLOCKS {
                 write(&lane, volume, block * 4096, 4096, block as u8).await;
             }
-            for trouble in &world.troubles {
-                let begun = env.now();
-                trouble.hangs.set(true);
+            for disk_state in &world.disk_states {
+                let started = env.now();
+                disk_state.hangs.set(true);
                 for block in 0..BLOCKS {
                     let read = read(&lane, volume, block * 4096, 4096).await;
                     assert_eq!(read, &filled(4096, block as u8)[..], "block {block}");
                 }
-                let took = env.now().since(begun);
+                let took = env.now().since(started);
                 assert!(took < Duration::from_secs(10), "{took:?}");
-                trouble.hangs.set(false);
+                disk_state.hangs.set(false);
                 // Segments that were open when the hang began have a replica only on the other device.
                 while lane.replication_status().degraded_segments > 0 {
                     lane.rebuild(|_, _| {}).await.unwrap();
@@ -267,11 +267,11 @@ fn a_device_that_hangs_for_good_is_left_out_of_reads() {
 
 /// The open segment is sealed, and the corrupt replica is rebuilt from the other one.
 #[test]
-fn what_rots_while_it_is_still_written_is_mended() {
-    let sim = repeatable(Sim::new(3, Profile::fault_free()));
+fn corruption_in_an_open_segment_is_repaired() {
+    let sim = reproducible(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::with_disks(&control, tiny(1), &[DiskGeometry::of_bytes(8 << 20); 2]);
-    world.copies = 2;
+    world.replicas = 2;
     control.goal_on(world.node, 0, move |env| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();

@@ -35,7 +35,7 @@ async fn lane_with_snapshot(world: &World) -> (SimLane, SnapshotNumber) {
 }
 
 #[test]
-fn a_snapshot_is_deleted_once() {
+fn concurrent_deletes_remove_a_snapshot_once() {
     run(|world| async move {
         let (lane, first) = lane_with_snapshot(&world).await;
         let second = lane.snapshot().await.unwrap();
@@ -56,9 +56,9 @@ fn a_snapshot_is_deleted_once() {
 
 /// Clones a snapshot, and deletes the snapshot after the delay `later`. Returns true if the clone was
 /// created.
-fn clone_beside_delete(later: Duration) -> bool {
-    let made = Rc::new(Cell::new(false));
-    let shown = Rc::clone(&made);
+fn race_clone_and_delete(later: Duration) -> bool {
+    let created = Rc::new(Cell::new(false));
+    let result = Rc::clone(&created);
     run(move |world| async move {
         let (lane, number) = lane_with_snapshot(&world).await;
         write(&lane, 1, 0, 64 << 10, 2).await;
@@ -69,28 +69,28 @@ fn clone_beside_delete(later: Duration) -> bool {
         });
         let done = join([clone(&lane, number), delete]).await;
         match &done[..] {
-            [Ok(()), Err(LaneError::InUse(_))] => shown.set(true),
+            [Ok(()), Err(LaneError::InUse(_))] => result.set(true),
             [Err(LaneError::NoSnapshot), Ok(())] => {}
             _ => panic!("{done:?}"),
         }
         assert!(lane.check().await.unwrap().is_valid());
-        assert_eq!(lane.report().volumes.len(), 1 + usize::from(shown.get()));
-        if shown.get() {
+        assert_eq!(lane.report().volumes.len(), 1 + usize::from(result.get()));
+        if result.get() {
             assert_eq!(read(&lane, 2, 0, 64 << 10).await, filled(64 << 10, 1)[..]);
         }
     });
-    made.get()
+    created.get()
 }
 
 #[test]
-fn a_clone_keeps_its_snapshot_or_is_not_made() {
+fn clone_racing_a_delete_pins_the_snapshot_or_fails() {
     // The delays span the clone operation from request to completion.
-    let made: Vec<_> = (0..50).map(|nth| clone_beside_delete(Duration::from_micros(40 * nth))).collect();
-    assert!(made.contains(&true) && made.contains(&false), "{made:?}");
+    let created: Vec<_> = (0..50).map(|nth| race_clone_and_delete(Duration::from_micros(40 * nth))).collect();
+    assert!(created.contains(&true) && created.contains(&false), "{created:?}");
 }
 
 #[test]
-fn a_volume_is_made_once() {
+fn concurrent_creates_of_one_volume_succeed_once() {
     run(|world| async move {
         let (lane, number) = lane_with_snapshot(&world).await;
         let create: Change<'_> = Box::pin(async { lane.create_volume(id(2), 4096).await.map(drop) });

@@ -10,12 +10,12 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 use crate::volumes::semantics::{filled, id, read, write};
 
 /// Runs `body` on a separate node, against a `World` with one 4 MiB device.
 fn run<F: Future<Output = ()> + 'static>(seed: u64, body: impl FnOnce(World, SimEnv) -> F) {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let world = World::new(&control, tiny(seed), DiskGeometry::of_bytes(4 << 20));
     control.goal_on(control.node("chaos", 1), 0, |env| body(world, env));
@@ -102,7 +102,7 @@ fn a_restore_waits_for_the_deletion_of_later_snapshots() {
 /// A backup schedule without pauses: a deletion is pending at every checkpoint, while a host overwrites
 /// several times the capacity of the device.
 #[test]
-fn space_is_reclaimed_while_snapshots_are_deleted_all_the_time() {
+fn space_is_reclaimed_under_continuous_snapshot_deletion() {
     const BLOCKS: u64 = 200;
     const WRITES: u64 = 3000;
     for seed in seeds(0..2) {

@@ -11,9 +11,9 @@ use ashlar_engine::lane::{LaneError, VolumeNumber};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
-use crate::harness::faulty_disk::Blow;
+use crate::harness::faulty_disk::InjectedFault;
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{id, read, write};
 
 const LANES: usize = 3;
@@ -38,7 +38,7 @@ async fn open(world: &World) -> Vec<SimLane> {
     let stores = world.stores().await;
     let mut lanes = Vec::new();
     for at in 0..LANES {
-        lanes.push(world.open_lane(&stores, lane_id(at)).await.expect("the disk is well"));
+        lanes.push(world.open_lane(&stores, lane_id(at)).await.expect("the disk is healthy"));
     }
     lanes
 }
@@ -53,7 +53,7 @@ async fn first_bytes(lanes: &[SimLane], volume: impl Fn(&SimLane) -> VolumeNumbe
 }
 
 fn simulate(seed: u64, body: impl AsyncFnOnce(World, SimEnv) + 'static) {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let world = World::new(&control, tiny(seed), DiskGeometry::of_bytes(((200 * 64) << 10) + (64 << 10)));
     let chaos = control.node("chaos", 1);
@@ -63,9 +63,9 @@ fn simulate(seed: u64, body: impl AsyncFnOnce(World, SimEnv) + 'static) {
 
 /// Writes increasing numbers to the lanes in turn, each after the previous one is durable. A consistent
 /// snapshot of all lanes therefore has no gaps.
-async fn count(lanes: Vec<SimLane>, ends: Rc<Cell<bool>>) {
+async fn count(lanes: Vec<SimLane>, stop: Rc<Cell<bool>>) {
     for number in 1..=200_u8 {
-        if ends.get() {
+        if stop.get() {
             return;
         }
         write(&lanes[usize::from(number) % LANES], 1, 0, 512, number).await;
@@ -73,13 +73,13 @@ async fn count(lanes: Vec<SimLane>, ends: Rc<Cell<bool>>) {
 }
 
 #[test]
-fn a_snapshot_of_all_lanes_is_of_one_moment() {
+fn multi_lane_snapshot_is_consistent() {
     for seed in 0..10 {
         simulate(seed, async |world: World, env: SimEnv| {
             let lanes = create(&world).await;
-            let ends = Rc::new(Cell::new(false));
-            let (writes, over) = (lanes.clone(), Rc::clone(&ends));
-            world.control.spawn_on(world.node, world.reactor, |_| count(writes, over));
+            let stop = Rc::new(Cell::new(false));
+            let (writes, done) = (lanes.clone(), Rc::clone(&stop));
+            world.control.spawn_on(world.node, world.reactor, |_| count(writes, done));
             let mut latest = 0;
             for _ in 0..5 {
                 env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(20_000)))).await;
@@ -99,7 +99,7 @@ fn a_snapshot_of_all_lanes_is_of_one_moment() {
                 assert!(last >= latest);
                 latest = last;
             }
-            ends.set(true);
+            stop.set(true);
             if latest == 0 {
                 world.control.fail("group", "nothing was written");
             }
@@ -112,12 +112,12 @@ fn a_snapshot_of_all_lanes_is_of_one_moment() {
 struct Outcome {
     issued: u64,
     /// The result returned to the caller, if the call completed.
-    told: Option<Result<(), RestoreError>>,
+    result: Option<Result<(), RestoreError>>,
 }
 
-fn restore(blow: Option<(u64, Blow)>) -> Outcome {
+fn restore(injected: Option<(u64, InjectedFault)>) -> Outcome {
     let outcome = Rc::new(RefCell::new(Outcome::default()));
-    let shown = Rc::clone(&outcome);
+    let shared = Rc::clone(&outcome);
     simulate(5, async move |world: World, env: SimEnv| {
         let lanes = create(&world).await;
         for lane in &lanes {
@@ -127,56 +127,56 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
         for lane in &lanes {
             write(lane, 1, 0, 512, 2).await;
         }
-        world.fate.issued.set(0);
-        world.fate.blow.set(blow);
-        let told = Rc::new(RefCell::new(None));
-        let (all, tell) = (lanes.clone(), Rc::clone(&told));
+        world.fault_schedule.issued.set(0);
+        world.fault_schedule.injected.set(injected);
+        let result = Rc::new(RefCell::new(None));
+        let (all, result_slot) = (lanes.clone(), Rc::clone(&result));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
             let restored = multi_lane::restore(&all, number).await;
-            *tell.borrow_mut() = Some(restored);
+            *result_slot.borrow_mut() = Some(restored);
         });
-        while told.borrow().is_none() && world.control.is_up(world.node) {
+        while result.borrow().is_none() && world.control.is_up(world.node) {
             env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
         }
-        let told = told.take();
-        *shown.borrow_mut() = Outcome { issued: world.fate.issued.get(), told: told.clone() };
+        let result = result.take();
+        *shared.borrow_mut() = Outcome { issued: world.fault_schedule.issued.get(), result: result.clone() };
         drop(lanes);
         // Also crash the first startup, while it completes the restore.
         for again in [true, false] {
             world.restart(if again { Crash::Power } else { Crash::Process });
             let lanes = open(&world).await;
-            if again && let Some((k, _)) = blow {
-                world.fate.issued.set(0);
-                world.fate.blow.set(Some((1 + k % 7, Blow::Crash(Crash::Power))));
+            if again && let Some((k, _)) = injected {
+                world.fault_schedule.issued.set(0);
+                world.fault_schedule.injected.set(Some((1 + k % 7, InjectedFault::Crash(Crash::Power))));
             }
-            let (all, over) = (lanes.clone(), Rc::new(Cell::new(false)));
-            let (ended, fate) = (Rc::clone(&over), Rc::clone(&world.fate));
+            let (all, done) = (lanes.clone(), Rc::new(Cell::new(false)));
+            let (ended, fault_schedule) = (Rc::clone(&done), Rc::clone(&world.fault_schedule));
             world.control.spawn_on(world.node, world.reactor, move |_| async move {
-                multi_lane::finish(&all).await.expect("the disk is well");
-                fate.blow.set(None);
+                multi_lane::finish(&all).await.expect("the disk is healthy");
+                fault_schedule.injected.set(None);
                 ended.set(true);
             });
-            while !over.get() && world.control.is_up(world.node) {
+            while !done.get() && world.control.is_up(world.node) {
                 env.sleep_until(env.now().plus(Duration::from_micros(200))).await;
             }
-            if !over.get() {
+            if !done.get() {
                 world.control.marks().hit("crashed again while it was finished");
                 continue;
             }
             let seen = first_bytes(&lanes, |_| 1).await;
-            let allowed = match &told {
+            let allowed = match &result {
                 Some(Ok(())) => seen == [1; LANES],
                 Some(Err(RestoreError::NotStarted(_))) => seen == [2; LANES],
                 _ => seen == [1; LANES] || seen == [2; LANES],
             };
             if !allowed {
-                world.control.fail("group", format!("{blow:?}, {told:?}: {seen:?}"));
+                world.control.fail("group", format!("{injected:?}, {result:?}: {seen:?}"));
             }
             // The lanes accept writes, and the restore is not repeated.
             for lane in &lanes {
                 write(lane, 1, 0, 512, 3).await;
             }
-            multi_lane::finish(&lanes).await.expect("the disk is well");
+            multi_lane::finish(&lanes).await.expect("the disk is healthy");
             assert_eq!(first_bytes(&lanes, |_| 1).await, [3; LANES]);
             return;
         }
@@ -185,34 +185,34 @@ fn restore(blow: Option<(u64, Blow)>) -> Outcome {
 }
 
 #[test]
-fn all_lanes_are_restored_or_none_through_a_crash_at_every_operation() {
-    let whole = restore(None);
-    assert_eq!(whole.told, Some(Ok(())));
-    assert!(whole.issued > 10, "{whole:?}");
-    for k in 1..=whole.issued {
-        restore(Some((k, Blow::Crash(if k % 2 == 0 { Crash::Power } else { Crash::Process }))));
+fn restore_is_atomic_with_a_crash_at_every_operation() {
+    let baseline = restore(None);
+    assert_eq!(baseline.result, Some(Ok(())));
+    assert!(baseline.issued > 10, "{baseline:?}");
+    for k in 1..=baseline.issued {
+        restore(Some((k, InjectedFault::Crash(if k % 2 == 0 { Crash::Power } else { Crash::Process }))));
     }
 }
 
 #[test]
-fn a_lane_that_fails_leaves_the_others_to_be_finished() {
+fn restore_interrupted_by_an_io_error_completes_at_startup() {
     let mut halfway = 0;
     for k in 1..=restore(None).issued {
-        let told = restore(Some((k, Blow::Fail { done: k % 2 == 0 }))).told;
-        halfway += u64::from(matches!(told, Some(Err(RestoreError::Incomplete(_)))));
+        let result = restore(Some((k, InjectedFault::Fail { done: k % 2 == 0 }))).result;
+        halfway += u64::from(matches!(result, Some(Err(RestoreError::Incomplete(_)))));
     }
     assert!(halfway > 0);
 }
 
 #[test]
-fn what_cannot_be_restored_changes_nothing_and_writers_go_on() {
+fn rejected_restore_changes_nothing_and_writes_continue() {
     simulate(3, async |world: World, _| {
         let lanes = create(&world).await;
         let number = multi_lane::snapshot(&lanes).await.expect("there is space");
         // One lane has a later snapshot.
         let later = lanes[1].snapshot().await.expect("there is space");
-        let refused = multi_lane::restore(&lanes, number).await;
-        assert!(matches!(refused, Err(RestoreError::NotStarted(LaneError::InUse(_)))), "{refused:?}");
+        let rejected = multi_lane::restore(&lanes, number).await;
+        assert!(matches!(rejected, Err(RestoreError::NotStarted(LaneError::InUse(_)))), "{rejected:?}");
         for lane in &lanes {
             write(lane, 1, 0, 512, 7).await;
         }

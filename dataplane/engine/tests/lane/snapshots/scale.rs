@@ -8,8 +8,8 @@ use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
-use crate::volumes::semantics::{filled, id, read, run_beside, write};
+use crate::seeds::reproducible;
+use crate::volumes::semantics::{filled, id, read, run_on_driver_node, write};
 
 const BLOCKS: u64 = 256;
 const SNAPSHOTS: u64 = 1000;
@@ -17,7 +17,7 @@ const SNAPSHOTS: u64 = 1000;
 /// Returns the number of device reads needed to read each block once, right after startup with a minimal map
 /// cache. The preceding writes are always the same, with a snapshot after every `nth`.
 fn device_reads(nth: u64) -> u64 {
-    let sim = repeatable(Sim::new(3, Profile::fault_free()));
+    let sim = reproducible(Sim::new(3, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { checkpoint_bytes: 1 << 20, checkpoint_bytes_max: 4 << 20, ..tiny(7) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(96 << 20));
@@ -27,11 +27,11 @@ fn device_reads(nth: u64) -> u64 {
     control.goal_on(chaos, 0, move |_| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), BLOCKS * 4096).await.unwrap();
-        let mut holds = [0; BLOCKS as usize];
+        let mut patterns = [0; BLOCKS as usize];
         for at in 0..BLOCKS + SNAPSHOTS {
             let block = at * 7 % BLOCKS;
             write(&lane, volume, block * 4096, 4096, at as u8 | 1).await;
-            holds[block as usize] = at as u8 | 1;
+            patterns[block as usize] = at as u8 | 1;
             if at >= BLOCKS && at % nth == 0 {
                 lane.snapshot().await.unwrap();
             }
@@ -41,68 +41,68 @@ fn device_reads(nth: u64) -> u64 {
         world.restart(Crash::Process);
         let (lane, _) = world.open().await.unwrap();
         assert_eq!(lane.report().snapshots.len() as u64, SNAPSHOTS / nth);
-        let before = world.troubles[0].reads.get();
-        for (block, with) in (0..).zip(holds) {
+        let before = world.disk_states[0].reads.get();
+        for (block, with) in (0..).zip(patterns) {
             assert_eq!(read(&lane, volume, block * 4096, 4096).await, &filled(4096, with)[..]);
         }
-        reads.set(world.troubles[0].reads.get() - before);
+        reads.set(world.disk_states[0].reads.get() - before);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
     count.get()
 }
 
 #[test]
-fn a_thousand_snapshots_cost_reads_nothing() {
+fn a_thousand_snapshots_add_no_device_reads() {
     let (many, one) = (device_reads(1), device_reads(SNAPSHOTS));
     println!("{many} reads of the device with {SNAPSHOTS} snapshots, {one} with one");
     assert!(one >= BLOCKS && many <= one, "{many} and {one}");
 }
 
 const VOLUMES: u32 = 16;
-const CUTS: u32 = 100;
+const SNAPSHOT_COUNT: u32 = 100;
 
 /// Asserts that the lane is healthy and has the expected volumes and snapshots. Snapshot N was taken after
 /// block N of one volume was written.
-async fn has_cuts(lane: &SimLane, cuts: std::ops::Range<u32>) {
+async fn assert_snapshots(lane: &SimLane, expected: std::ops::Range<u32>) {
     assert!(lane.check().await.unwrap().is_valid());
     let report = lane.report();
     let numbers: Vec<_> = report.snapshots.iter().map(|snapshot| snapshot.number).collect();
-    assert_eq!((report.volumes.len(), numbers), (VOLUMES as usize, cuts.clone().collect()));
-    for cut in cuts.step_by(7) {
-        let changed = lane.diff(1 + cut % VOLUMES, cut, None, 0, 1000).await.unwrap().0;
-        let later = (cut + 1..=CUTS).filter(|later| later % VOLUMES == cut % VOLUMES);
+    assert_eq!((report.volumes.len(), numbers), (VOLUMES as usize, expected.clone().collect()));
+    for number in expected.step_by(7) {
+        let changed = lane.diff(1 + number % VOLUMES, number, None, 0, 1000).await.unwrap().0;
+        let later = (number + 1..=SNAPSHOT_COUNT).filter(|later| later % VOLUMES == number % VOLUMES);
         assert_eq!(
             changed.iter().map(|(_, count)| count).sum::<u64>(),
             later.count() as u64,
-            "snapshot {cut}"
+            "snapshot {number}"
         );
     }
 }
 
 #[test]
-fn volumes_and_snapshots_may_take_more_than_a_segment() {
-    run_beside(|mut world| async move {
+fn volume_and_snapshot_metadata_may_exceed_a_segment() {
+    run_on_driver_node(|mut world| async move {
         world.slot_bytes = 64 << 10;
-        assert!(VOLUMES * CUTS * 53 > world.slot_bytes);
+        assert!(VOLUMES * SNAPSHOT_COUNT * 53 > world.slot_bytes);
         let lane = world.create(&world.format().await).await;
         for volume in 1..=VOLUMES {
             lane.create_volume(id(volume.into()), 1 << 20).await.unwrap();
         }
-        for cut in 1..=CUTS {
-            write(&lane, 1 + cut % VOLUMES, u64::from(cut) * 4096, 4096, cut as u8).await;
-            assert_eq!(lane.snapshot().await, Ok(cut));
+        for number in 1..=SNAPSHOT_COUNT {
+            write(&lane, 1 + number % VOLUMES, u64::from(number) * 4096, 4096, number as u8).await;
+            assert_eq!(lane.snapshot().await, Ok(number));
         }
-        lane.persist_snapshot(CUTS).await.unwrap();
-        has_cuts(&lane, 1..CUTS + 1).await;
+        lane.persist_snapshot(SNAPSHOT_COUNT).await.unwrap();
+        assert_snapshots(&lane, 1..SNAPSHOT_COUNT + 1).await;
         // Recovery uses an incremental checkpoint, if one followed the last full checkpoint.
         world.restart(Crash::Power);
         let (lane, _) = world.open().await.unwrap();
-        has_cuts(&lane, 1..CUTS + 1).await;
-        for cut in 1..CUTS {
-            lane.delete_snapshot(cut).await.unwrap();
+        assert_snapshots(&lane, 1..SNAPSHOT_COUNT + 1).await;
+        for number in 1..SNAPSHOT_COUNT {
+            lane.delete_snapshot(number).await.unwrap();
         }
         lane.close().await.unwrap();
         world.restart(Crash::Process);
-        has_cuts(&world.open().await.unwrap().0, CUTS..CUTS + 1).await;
+        assert_snapshots(&world.open().await.unwrap().0, SNAPSHOT_COUNT..SNAPSHOT_COUNT + 1).await;
     });
 }

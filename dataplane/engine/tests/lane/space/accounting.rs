@@ -16,7 +16,7 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
 use crate::harness::world::{SimLane, World, take_all_slots, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, read, run, write};
 
 const KIB: u64 = 1 << 10;
@@ -29,12 +29,12 @@ async fn live(lane: &SimLane) -> u64 {
 }
 
 /// Asserts that the freed bytes match the expectation within 6 KiB, which allows for changes in map pages.
-fn about(got: u64, expected: u64) {
+fn assert_close(got: u64, expected: u64) {
     assert!(got.abs_diff(expected) <= 6 * KIB, "{got} is not about {expected}");
 }
 
 #[test]
-fn what_a_volume_or_snapshot_alone_holds_comes_back() {
+fn deletion_frees_the_exclusive_bytes() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
@@ -62,20 +62,20 @@ fn what_a_volume_or_snapshot_alone_holds_comes_back() {
         let held = (16 + 16 + 8 + 16 + 16 + 48) * KIB;
         assert!((held..held + 16 * KIB).contains(&all), "{all}");
 
-        for (gone, alone) in [(clone, 8 * KIB), (other, 16 * KIB)] {
+        for (deleted, exclusive) in [(clone, 8 * KIB), (other, 16 * KIB)] {
             let before = live(&lane).await;
-            lane.delete_volume(gone).await.unwrap();
-            about(before - live(&lane).await, alone);
+            lane.delete_volume(deleted).await.unwrap();
+            assert_close(before - live(&lane).await, exclusive);
         }
         // With the other volume deleted, only the copies reference its first blocks.
         assert_eq!(lane.exclusive_bytes_of(volume).await.unwrap(), 32 * KIB);
         let before = live(&lane).await;
         lane.delete_snapshot(snapshot).await.unwrap();
-        about(before - live(&lane).await, 16 * KIB);
+        assert_close(before - live(&lane).await, 16 * KIB);
         assert_eq!(lane.exclusive_bytes_of(volume).await.unwrap(), 80 * KIB);
         let before = live(&lane).await;
         lane.delete_volume(volume).await.unwrap();
-        about(before - live(&lane).await, 80 * KIB);
+        assert_close(before - live(&lane).await, 80 * KIB);
         assert!(live(&lane).await < 4 * KIB);
     });
 }
@@ -83,13 +83,13 @@ fn what_a_volume_or_snapshot_alone_holds_comes_back() {
 /// At this utilization a compaction round gains less than one segment, and its new streams initially take
 /// more than that.
 #[test]
-fn a_volume_of_four_fifths_of_the_device_is_overwritten_without_a_refusal() {
+fn overwrites_succeed_at_80_percent_utilization() {
     overwrite(256 << 10, 125);
 }
 
 /// With this many slots, compaction does not examine every segment in each round.
 #[test]
-fn so_it_is_on_a_device_of_many_slots() {
+fn overwrites_succeed_on_a_device_with_many_slots() {
     overwrite(64 << 10, 150);
 }
 
@@ -98,7 +98,7 @@ fn overwrite(slot_bytes: u32, percent: u64) {
     const BLOCKS: u64 = 25_600;
     const WRITERS: u64 = 16;
     const WRITES: u64 = BLOCKS / 2 / WRITERS;
-    let sim = repeatable(Sim::new(0, Profile::fault_free()));
+    let sim = reproducible(Sim::new(0, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig {
         checkpoint_bytes: 2 << 20,
@@ -137,7 +137,7 @@ fn overwrite(slot_bytes: u32, percent: u64) {
 
 /// Each log segment gets one block that is never overwritten, so every segment has data to relocate.
 #[test]
-fn the_segment_table_does_not_grow_with_what_is_overwritten() {
+fn segment_table_stays_bounded_under_overwrites() {
     const HOT: u64 = 64;
     const COLD: u64 = 600;
     let config = LaneConfig {
@@ -148,7 +148,7 @@ fn the_segment_table_does_not_grow_with_what_is_overwritten() {
         relocated_ratio_max: LaneConfig::default().relocated_ratio_max,
         ..tiny(7)
     };
-    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;
@@ -164,7 +164,7 @@ fn the_segment_table_does_not_grow_with_what_is_overwritten() {
             }
             most = most.max(lane.report().known_segments);
         }
-        assert!(most <= 64 * 3, "{most} segments are known where 64 have room");
+        assert!(most <= 64 * 3, "{most} segments in the table for a device of 64 slots");
         assert!(lane.activity().readdressed > 0);
         for cold in 0..COLD {
             assert_eq!(read(&lane, volume, (HOT + cold) * 4096, 4096).await, &filled(4096, cold as u8)[..]);
@@ -181,7 +181,7 @@ fn a_segment_table_may_be_longer_than_a_segment() {
     const WRITES: u64 = 1500;
     const BYTES: usize = 20 << 10;
     let config = LaneConfig { checkpoint_bytes: 4 << 20, checkpoint_bytes_max: 16 << 20, ..tiny(7) };
-    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(64 << 20));
     world.slot_bytes = 32 << 10;
@@ -250,11 +250,11 @@ fn run_with<F: Future<Output = ()> + 'static>(
     config: LaneConfig,
     body: impl FnOnce(World) -> F,
 ) {
-    let sim = repeatable(Sim::new(7, profile));
+    let sim = reproducible(Sim::new(7, profile));
     let control = sim.control();
     let disks: Vec<_> = disks_bytes.iter().map(|bytes| DiskGeometry::of_bytes(*bytes)).collect();
     let mut world = World::with_disks(&control, config, &disks);
-    world.copies = disks.len();
+    world.replicas = disks.len();
     world.slot_bytes = slot_bytes;
     let node = world.node;
     control.goal_on(node, 0, |_| body(world));
@@ -262,7 +262,7 @@ fn run_with<F: Future<Output = ()> + 'static>(
 }
 
 #[test]
-fn the_map_of_ten_tebibytes_keeps_to_its_memory() {
+fn map_of_a_10_tib_volume_stays_within_its_memory_limit() {
     let config = large(64);
     run_large(config, move |world| async move {
         let lane = world.create(&world.format().await).await;
@@ -300,7 +300,7 @@ fn the_map_of_ten_tebibytes_keeps_to_its_memory() {
 
 /// Each snapshot keeps the old inner nodes in memory until they are checkpointed.
 #[test]
-fn snapshots_do_not_fill_the_memory_with_maps() {
+fn snapshots_keep_map_memory_bounded() {
     let config = LaneConfig { delta_bytes_max: 1 << 20, ..large(80) };
     run_on(4 << 30, 2 << 20, config, move |world| async move {
         let lane = world.create(&world.format().await).await;
@@ -332,7 +332,7 @@ async fn spread(world: &World) -> (SimLane, u32) {
 /// Each write changes a different leaf, and far more leaves change than fit into memory. The changes must
 /// stay buffered, even when neighbouring blocks are read, instead of being saved leaf by leaf.
 #[test]
-fn changes_all_over_a_large_volume_wait_together() {
+fn scattered_map_changes_stay_buffered() {
     let config = LaneConfig { delta_bytes_max: 1 << 20, ..large(32) };
     run_large(config, move |world| async move {
         let (lane, volume) = spread(&world).await;
@@ -354,7 +354,7 @@ fn changes_all_over_a_large_volume_wait_together() {
         assert!(after.incremental_checkpoints > before.incremental_checkpoints, "{after:?}");
         assert!(
             after.checkpoints <= before.checkpoints + 1,
-            "{} whole ones",
+            "{} full checkpoints",
             after.checkpoints - before.checkpoints
         );
         lane.roll().await.unwrap();
@@ -398,13 +398,13 @@ fn clearing_a_large_volume_takes_little_memory() {
 /// With highly compressible data, maps take a large share of the device. Saving all their changes at once
 /// needs more space than is reserved for checkpoints.
 #[test]
-fn a_full_device_whose_maps_have_changed_all_over_takes_writes_again() {
+fn full_device_with_many_dirty_map_pages_accepts_writes_again() {
     change_maps_of_full_devices(&[13 << 20]);
 }
 
 /// The free space on the larger device cannot be used.
 #[test]
-fn so_do_two_devices_of_different_sizes() {
+fn full_devices_of_different_sizes_accept_writes_again() {
     change_maps_of_full_devices(&[13 << 20, 52 << 20]);
 }
 
@@ -437,21 +437,21 @@ fn change_maps_of_full_devices(disks_bytes: &[u64]) {
             lane.disk(volume, 4096).discard(block).await.unwrap();
         }
         lane.delete_volume(other).await.unwrap();
-        let (env, mut refused) = (world.env(), 0);
+        let (env, mut rejected) = (world.env(), 0);
         for piece in pieces..pieces + OTHER_PIECES / 2 {
             while let Err(error) = write(volume, piece).await {
-                refused += 1;
-                assert!(refused < 100, "{error}, {} pieces later: {:?}", piece - pieces, lane.activity());
+                rejected += 1;
+                assert!(rejected < 100, "{error}, {} pieces later: {:?}", piece - pieces, lane.activity());
                 env.sleep_until(env.now().plus(Duration::from_millis(100))).await;
             }
         }
-        println!("{leaves} leaves, refused {refused} times, {:?}", lane.activity());
+        println!("{leaves} leaves, refused {rejected} times, {:?}", lane.activity());
     });
 }
 
-/// Another group has taken all slots, including the reserve.
+/// Another lane has taken all slots, including the reserve.
 #[test]
-fn whoever_waits_for_a_snapshot_to_be_saved_is_told_that_there_is_no_space() {
+fn waiting_for_a_snapshot_checkpoint_fails_on_a_full_pool() {
     let config = LaneConfig {
         leaves_max: 64 << 10,
         checkpoint_bytes: 8 << 20,

@@ -13,7 +13,7 @@ use ashlar_sim::{DiskGeometry, Profile, Sim};
 
 use crate::devices::faults::Fault;
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, read, write};
 
 const SLOT_BYTES: u64 = 256 << 10;
@@ -24,11 +24,11 @@ fn run<F>(seed: u64, config: LaneConfig, slots: &[u64], replicas: usize, body: i
 where
     F: Future<Output = ()> + 'static,
 {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let disks: Vec<_> = slots.iter().map(|slots| DiskGeometry::of_bytes((slots + 1) * SLOT_BYTES)).collect();
     let mut world = World::with_disks(&control, config, &disks);
-    (world.slot_bytes, world.copies) = (SLOT_BYTES as u32, replicas);
+    (world.slot_bytes, world.replicas) = (SLOT_BYTES as u32, replicas);
     control.goal_on(world.node, 0, |_| body(world));
     sim.run().unwrap_or_else(|failure| panic!("{slots:?}, {replicas} replicas: {failure}"));
 }
@@ -51,7 +51,7 @@ fn config() -> LaneConfig {
 }
 
 #[test]
-fn thin_volumes_fill_what_the_replica_count_allows() {
+fn thin_volumes_fill_the_usable_capacity() {
     let pools: [(&[u64], usize, u64); 5] = [
         (&[60, 60, 60], 2, 1),
         (&[40, 40, 40, 40, 40], 2, 2),
@@ -84,13 +84,13 @@ fn thin_volumes_fill_what_the_replica_count_allows() {
 }
 
 #[test]
-fn the_largest_thick_volume_can_be_written_and_leaves_the_reserve_alone() {
+fn largest_thick_volume_is_writable_without_using_the_gc_reserve() {
     run(1, config(), &[70, 50, 40], 2, |world| async move {
         let pool = world.format_pool().await;
         let stores = AnyPool::Local(pool.clone()).register_lane(crate::harness::world::LANE, Some(2)).await;
         let lane = world.create(&stores).await;
-        let refused = lane.create_thick_volume(id(1), 1 << 30).await;
-        let Err(LaneError::ReservationRefused { bytes_max, .. }) = refused else { panic!("{refused:?}") };
+        let rejected = lane.create_thick_volume(id(1), 1 << 30).await;
+        let Err(LaneError::ReservationRefused { bytes_max, .. }) = rejected else { panic!("{rejected:?}") };
         let volume = lane.create_thick_volume(id(1), bytes_max).await.unwrap();
         assert_eq!(pool.capacity(2, &BTreeMap::new()).free_bytes, 0);
         for at in 0..bytes_max / WRITE_BYTES {
@@ -102,7 +102,7 @@ fn the_largest_thick_volume_can_be_written_and_leaves_the_reserve_alone() {
 }
 
 #[test]
-fn capacity_leaves_out_space_that_has_no_partner_device() {
+fn capacity_excludes_space_that_cannot_be_replicated() {
     run(1, config(), &[200, 40], 2, |world| async move {
         let pool = world.format_pool().await;
         let [large, small] = [0, 1].map(|at| pool.stores()[at].info());
@@ -119,7 +119,7 @@ fn capacity_leaves_out_space_that_has_no_partner_device() {
 
 /// Most of the time three segments are open, spread over all three devices.
 #[test]
-fn any_device_can_fail_while_the_log_moves() {
+fn any_device_can_fail_while_the_log_changes_devices() {
     const BYTES: usize = 20 << 10;
     for seed in 0..24 {
         run(seed, tiny(3), &[60, 60, 60], 2, |mut world| async move {
@@ -130,7 +130,7 @@ fn any_device_can_fail_while_the_log_moves() {
             let writer = |first: u64| async move {
                 for at in (first..48).step_by(6) {
                     if at == 12 + seed {
-                        Fault::Gone.begin(&world.troubles[seed as usize % 3], &world.env());
+                        Fault::Gone.begin(&world.disk_states[seed as usize % 3], &world.env());
                     }
                     write(lane, volume, at * BYTES as u64, BYTES, at as u8).await;
                 }

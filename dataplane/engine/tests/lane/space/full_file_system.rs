@@ -14,7 +14,7 @@ use ashlar_sim::{Allocator, Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::world::{LANE, SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, read};
 
 const PIECE_BYTES: usize = 8 << 10;
@@ -37,16 +37,16 @@ fn run<F: Future<Output = ()> + 'static>(
     replicas: usize,
     body: impl FnOnce(Bench, SimEnv) -> F + 'static,
 ) {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let mut world =
         World::with_disks(&control, tiny(seed), &vec![DiskGeometry::of_bytes(DEVICE_BYTES); replicas]);
-    world.copies = replicas;
+    world.replicas = replicas;
     world.disks.iter().for_each(|disk| control.put_on_file_system(*disk, allocator, FILE_SYSTEM_BYTES));
     control.goal_on(control.node("host", 1), 0, |env| async move {
         let pool = world.format_pool().await;
         let lane =
-            world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(world.copies)).await).await;
+            world.create(&AnyPool::Local(pool.clone()).register_lane(LANE, Some(world.replicas)).await).await;
         let volume = lane.create_volume(id(1), 1 << 30).await.unwrap();
         body(Bench { world, pool, lane, volume, written: 0..0 }, env).await;
     });
@@ -95,7 +95,7 @@ impl Bench {
 }
 
 #[test]
-fn with_preallocation_a_full_file_system_is_a_full_device() {
+fn with_preallocation_a_full_file_system_acts_as_a_full_device() {
     for allocator in [Allocator::Preallocating, Allocator::Quota] {
         for (seed, (replicas, affected)) in (0..).zip([(1, 1), (2, 1), (2, 2)]) {
             run(seed, allocator, replicas, move |mut bench, env| async move {
@@ -130,14 +130,14 @@ fn a_lane_opens_on_full_file_systems_although_one_replica_is_shorter() {
             bench.write(20).await.unwrap();
             // This write reaches only the first device before the power fails.
             let (world, disk) = (bench.world.clone(), bench.lane.disk(bench.volume, 4096));
-            world.troubles[1].gone.set(true);
-            world.troubles[1].slow.set(Duration::from_secs(1));
+            world.disk_states[1].gone.set(true);
+            world.disk_states[1].slow.set(Duration::from_secs(1));
             world.control.spawn_on(world.node, world.reactor, move |_| async move {
                 let _ = disk.write(1 << 29, filled(4096, 1), Durability::Fua).await;
             });
             env.sleep_until(env.now().plus(Duration::from_millis(10))).await;
-            world.troubles[1].gone.set(false);
-            world.troubles[1].slow.set(Duration::ZERO);
+            world.disk_states[1].gone.set(false);
+            world.disk_states[1].slow.set(Duration::ZERO);
             bench.set_full(2, true);
             bench.restart().await.unwrap();
             bench.verify().await;

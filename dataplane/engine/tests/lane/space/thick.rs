@@ -12,22 +12,22 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Marks, Prng, Profile, Sim, SimEnv};
 
-use crate::harness::admin::{Admin, Books, Pending};
+use crate::harness::admin::{Admin, Model, Pending};
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{LANE, SimLane, World, tiny};
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 use crate::volumes::semantics::{filled, id, read, write};
-use crate::workload::random::Story;
+use crate::workload::random::Workload;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
 
-/// The lane of another group in the same pool.
+/// Another lane in the same pool.
 const NEIGHBOUR: LaneId = LaneId { key: LaneKey(0x77), index: 0 };
 
 /// Runs `body` on a disk sized for 128 slots of 128 KiB, two of which do not fit.
 fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(16 << 20));
     world.slot_bytes = 128 << 10;
@@ -68,14 +68,14 @@ async fn overwrite(env: &SimEnv, lane: &SimLane, volume: u32, size_bytes: u64, w
 }
 
 /// Asserts that the reservation of each thick volume covers everything except its exclusive data.
-async fn books_are_right(lane: &SimLane) {
+async fn assert_reservations_valid(lane: &SimLane) {
     let report = lane.check().await.unwrap();
     assert!(report.is_valid(), "{report:?}");
     for volume in lane.report().volumes {
-        let alone = lane.exclusive_bytes_of(volume.number).await.unwrap();
+        let exclusive = lane.exclusive_bytes_of(volume.number).await.unwrap();
         if volume.thick {
             let all = volume.size_bytes.next_multiple_of(4096);
-            assert!(volume.reserved_bytes + alone >= all, "{volume:?} alone holds {alone} bytes");
+            assert!(volume.reserved_bytes + exclusive >= all, "{volume:?} has {exclusive} exclusive bytes");
         } else {
             assert_eq!(volume.reserved_bytes, 0);
         }
@@ -83,7 +83,7 @@ async fn books_are_right(lane: &SimLane) {
 }
 
 #[test]
-fn snapshots_that_are_asked_for_at_once_have_numbers_of_their_own() {
+fn concurrent_snapshots_get_distinct_numbers() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         lane.create_thick_volume(id(1), MIB).await.unwrap();
@@ -93,7 +93,7 @@ fn snapshots_that_are_asked_for_at_once_have_numbers_of_their_own() {
             world.control.spawn_on(world.node, world.reactor, move |_| async move {
                 for _ in 0..4 {
                     let number = lane.snapshot().await.unwrap();
-                    numbers.borrow_mut().push(number);
+                    numbers.borrow_mut().write_until_stopped(number);
                 }
             });
         }
@@ -114,30 +114,30 @@ fn snapshots_that_are_asked_for_at_once_have_numbers_of_their_own() {
 }
 
 #[test]
-fn a_thick_volume_is_written_and_overwritten_beside_neighbours_that_take_all_they_get() {
+fn thick_volume_stays_writable_when_neighbours_fill_the_pool() {
     run(|world| async move {
         let stores = world.format().await;
         let lane = world.create(&stores).await;
         let env = world.env();
         let size = 4 * MIB;
         let thick = lane.create_thick_volume(id(1), size).await.unwrap();
-        let beside = lane.create_volume(id(2), 16 * MIB).await.unwrap();
+        let sibling = lane.create_volume(id(2), 16 * MIB).await.unwrap();
         let other = world.create_lane(&stores, NEIGHBOUR).await;
         let thin = other.create_volume(id(3), 64 * MIB).await.unwrap();
         assert!(fill(&other, thin, 64 * MIB).await > MIB);
-        assert!(fill(&lane, beside, 16 * MIB).await < 2 * MIB);
+        assert!(fill(&lane, sibling, 16 * MIB).await < 2 * MIB);
         for round in 0..3 {
             overwrite(&env, &lane, thick, size, round).await;
             // Space that was freed meanwhile must not go to the other volumes.
             fill(&other, thin, 64 * MIB).await;
-            fill(&lane, beside, 16 * MIB).await;
+            fill(&lane, sibling, 16 * MIB).await;
         }
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         let volumes = lane.report().volumes;
         assert!(volumes[0].thick && volumes[0].reserved_bytes == 0, "{volumes:?}");
         // The volume keeps its reservation when it is discarded.
         lane.disk(thick, 4096).discard(ByteRange { start: 0, len: size }).await.unwrap();
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         assert_eq!(lane.report().volumes[0].reserved_bytes, size);
         fill(&other, thin, 64 * MIB).await;
         overwrite(&env, &lane, thick, size, 9).await;
@@ -150,30 +150,30 @@ fn a_thick_volume_is_written_and_overwritten_beside_neighbours_that_take_all_the
         let other = world.open_lane(&stores, NEIGHBOUR).await.unwrap();
         fill(&other, thin, 64 * MIB).await;
         overwrite(&world.env(), &lane, thick, size, 10).await;
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         other.delete_volume(thin).await.unwrap();
         lane.delete_volume(thick).await.unwrap();
-        books_are_right(&lane).await;
-        assert!(fill(&lane, beside, 16 * MIB).await > 4 * MIB);
+        assert_reservations_valid(&lane).await;
+        assert!(fill(&lane, sibling, 16 * MIB).await > 4 * MIB);
     });
 }
 
 #[test]
-fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
+fn failed_reservation_changes_nothing() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
-        let refused = |result: Result<_, LaneError>| match result {
+        let rejected = |result: Result<_, LaneError>| match result {
             Err(LaneError::ReservationRefused { bytes, bytes_max, .. }) => (bytes, bytes_max),
             other => panic!("{other:?}"),
         };
-        let (bytes, largest) = refused(lane.create_thick_volume(id(1), 15 * MIB).await.map(|_| ()));
+        let (bytes, largest) = rejected(lane.create_thick_volume(id(1), 15 * MIB).await.map(|_| ()));
         assert!(bytes == 15 * MIB && (8 * MIB..15 * MIB).contains(&largest), "{largest} of {bytes} bytes");
         // The reported maximum fits, and a larger size does not.
         let most = lane.create_thick_volume(id(1), largest).await.unwrap();
-        assert_eq!(refused(lane.resize_volume(most, largest + MIB).await).0, MIB);
+        assert_eq!(rejected(lane.resize_volume(most, largest + MIB).await).0, MIB);
         lane.delete_volume(most).await.unwrap();
         let thick = lane.create_thick_volume(id(1), 4 * MIB).await.unwrap();
-        let (bytes, more) = refused(lane.resize_volume(thick, 16 * MIB).await);
+        let (bytes, more) = rejected(lane.resize_volume(thick, 16 * MIB).await);
         assert!(
             bytes == 12 * MIB && (4 * MIB + more).abs_diff(largest) < MIB,
             "{more} more, {largest} in all"
@@ -187,26 +187,26 @@ fn what_cannot_be_reserved_is_refused_and_changes_nothing() {
         overwrite(&world.env(), &lane, thick, 4 * MIB, 2).await;
         // A snapshot would need the whole volume's space twice. Blocks not yet known to be overwritten are
         // already reserved.
-        let (bytes, _) = refused(lane.snapshot().await.map(|_| ()));
+        let (bytes, _) = rejected(lane.snapshot().await.map(|_| ()));
         assert!((3 * MIB..=4 * MIB).contains(&bytes), "{bytes}");
         overwrite(&world.env(), &lane, thick, 4 * MIB, 3).await;
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         lane.delete_snapshot(first).await.unwrap();
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         assert_eq!(lane.report().volumes[0].reserved_bytes, MIB);
         lane.delete_volume(thin).await.unwrap();
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         let second = lane.snapshot().await.unwrap();
         // After the restore, the volume shares all its blocks with the snapshot.
         overwrite(&world.env(), &lane, thick, 4 * MIB, 4).await;
         lane.restore(second).await.unwrap();
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         assert_eq!(lane.report().volumes[0].reserved_bytes, 5 * MIB);
         lane.delete_snapshot(second).await.unwrap();
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         assert_eq!(lane.report().volumes[0].reserved_bytes, MIB);
         lane.resize_volume(thick, MIB).await.unwrap();
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
         assert_eq!(lane.report().volumes[0].reserved_bytes, 0);
     });
 }
@@ -220,7 +220,7 @@ fn rotate(overwritten: bool) {
         let Err(LaneError::ReservationRefused { bytes_max, .. }) =
             lane.create_thick_volume(id(1), 15 * MIB).await
         else {
-            panic!("there is no space for that");
+            panic!("an oversized thick volume was created");
         };
         // The volume fits into the pool three times, but not four.
         let size = bytes_max * 2 / 7 / (8 * KIB) * (8 * KIB);
@@ -235,41 +235,37 @@ fn rotate(overwritten: bool) {
         lane.roll().await.unwrap();
 
         lane.delete_snapshot(first).await.unwrap();
-        let made = Rc::new(Cell::new(false));
-        let (rotated, over) = (lane.clone(), Rc::clone(&made));
+        let created = Rc::new(Cell::new(false));
+        let (rotated, done) = (lane.clone(), Rc::clone(&created));
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
             rotated.snapshot().await.unwrap();
-            over.set(true);
+            done.set(true);
         });
         let env = world.env();
         env.sleep_until(env.now().plus(Duration::from_micros(1))).await;
         write(&lane, thick, 0, 4096, 9).await;
-        assert_eq!(
-            lane.activity().snapshots_reclaimed,
-            0,
-            "the write has waited until the first was let go of"
-        );
-        while !made.get() {
+        assert_eq!(lane.activity().snapshots_reclaimed, 0, "the write waited for reclamation");
+        while !created.get() {
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
         assert_eq!(lane.activity().snapshots_reclaimed, u64::from(overwritten));
         overwrite(&env, &lane, thick, MIB, 4).await;
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
     });
 }
 
 #[test]
-fn hosts_write_while_a_snapshot_waits_for_another_to_be_let_go_of() {
+fn writes_proceed_while_a_snapshot_waits_for_reclamation() {
     rotate(true);
 }
 
 #[test]
-fn a_snapshot_waits_for_no_other_to_be_let_go_of_where_there_is_space() {
+fn snapshot_does_not_wait_for_reclamation_if_there_is_space() {
     rotate(false);
 }
 
 #[test]
-fn compression_is_not_counted_on() {
+fn reservations_do_not_rely_on_compression() {
     run(|world| async move {
         let stores = world.format().await;
         let lane = world.create(&stores).await;
@@ -282,12 +278,12 @@ fn compression_is_not_counted_on() {
         fill(&other, thin, 64 * MIB).await;
         lane.set_compression(Compression::None).await.unwrap();
         overwrite(&world.env(), &lane, thick, 4 * MIB, 2).await;
-        books_are_right(&lane).await;
+        assert_reservations_valid(&lane).await;
     });
 }
 
-/// Issues I/O to a neighbouring group until `stop` is set.
-async fn push(world: World, lane: SimLane, host: Host, stop: Rc<Cell<bool>>) {
+/// Issues I/O to a neighbouring lane until `stop` is set.
+async fn write_until_stopped(world: World, lane: SimLane, host: Host, stop: Rc<Cell<bool>>) {
     let env = world.env();
     for writer in (0..3).cycle() {
         if stop.get() {
@@ -298,13 +294,13 @@ async fn push(world: World, lane: SimLane, host: Host, stop: Rc<Cell<bool>>) {
     }
 }
 
-/// Runs random I/O, snapshots, clones, restores and crashes on a thick and a thin volume of one group, while
-/// another group fills the pool.
-async fn live(story: Story, neighbour: Host, env: SimEnv) {
-    let world = story.world.clone();
+/// Runs random I/O, snapshots, clones, restores and crashes on a thick and a thin volume of one lane, while
+/// another lane fills the pool.
+async fn live(workload: Workload, neighbour: Host, env: SimEnv) {
+    let world = workload.world.clone();
     let stores = world.format().await;
     let mut lane = world.create(&stores).await;
-    let hosts = story.admin.hosts();
+    let hosts = workload.admin.hosts();
     let id = |number: u32| VolumeId(uuid::Uuid::from_u128(u128::from(number)));
     assert_eq!(lane.create_thick_volume(id(1), hosts[0].size_bytes()).await, Ok(1));
     assert_eq!(lane.create_volume(id(2), hosts[1].size_bytes()).await, Ok(2));
@@ -313,39 +309,39 @@ async fn live(story: Story, neighbour: Host, env: SimEnv) {
     drop(stores);
     for _ in 0..4 {
         let stop = Rc::new(Cell::new(false));
-        let (pusher, ended) = (
-            push(world.clone(), other.clone(), neighbour.clone(), Rc::clone(&stop)),
+        let (writer, ended) = (
+            write_until_stopped(world.clone(), other.clone(), neighbour.clone(), Rc::clone(&stop)),
             Rc::new(Cell::new(false)),
         );
-        let over = Rc::clone(&ended);
+        let done = Rc::clone(&ended);
         world.control.spawn_on(world.node, world.reactor, move |_| async move {
-            pusher.await;
-            over.set(true);
+            writer.await;
+            done.set(true);
         });
-        let busy = story.work(&lane);
+        let busy = workload.work(&lane);
         if env.random_below(2) == 0 {
             env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(60_000)))).await;
-            story.note(&lane);
+            workload.record_activity(&lane);
             drop((lane, other));
             world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
-            for host in story.admin.hosts().iter().chain([&neighbour]) {
+            for host in workload.admin.hosts().iter().chain([&neighbour]) {
                 host.ledger.borrow_mut().power_failed();
             }
             let stores = world.stores().await;
-            lane = world.open_lane(&stores, LANE).await.expect("the disk is well");
-            other = world.open_lane(&stores, NEIGHBOUR).await.expect("the disk is well");
+            lane = world.open_lane(&stores, LANE).await.expect("the disk is healthy");
+            other = world.open_lane(&stores, NEIGHBOUR).await.expect("the disk is healthy");
             neighbour.active.set(0);
-            story.admin.reconcile(&lane).await;
+            workload.admin.reconcile(&lane).await;
         } else {
-            story.rest(&env, &lane, &busy).await;
+            workload.wait_idle(&env, &lane, &busy).await;
             stop.set(true);
             while !ended.get() {
                 env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
             }
-            story.note(&lane);
+            workload.record_activity(&lane);
         }
-        story.audit(&lane, &env).await;
-        books_are_right(&lane).await;
+        workload.audit(&lane, &env).await;
+        assert_reservations_valid(&lane).await;
         neighbour.read_all(&other).await;
     }
 }
@@ -354,7 +350,7 @@ pub fn random(seed: u64, marks: &mut Marks) {
     let mut rng = Prng::split(seed, "thick", 0);
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let control = sim.control();
     let slots = 72 + rng.below(40);
     let mut world = World::new(
@@ -372,9 +368,9 @@ pub fn random(seed: u64, marks: &mut Marks) {
         host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
     world.next_writer.set(32);
-    let books = Books {
+    let model = Model {
         hosts: vec![thick, thin],
-        kept: Vec::new(),
+        snapshots: Vec::new(),
         next_id: 1000,
         pending: Pending::None,
         may_fill: true,
@@ -383,19 +379,19 @@ pub fn random(seed: u64, marks: &mut Marks) {
         resizes: false,
         mirror: None,
     };
-    let admin = Admin { world: world.clone(), books: Rc::new(RefCell::new(books)) };
-    let story = Story { world, admin, steps: 30 };
-    control.goal_on(chaos, 0, |env| live(story, neighbour, env));
+    let admin = Admin { world: world.clone(), model: Rc::new(RefCell::new(model)) };
+    let workload = Workload { world, admin, steps: 30 };
+    control.goal_on(chaos, 0, |env| live(workload, neighbour, env));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
     marks.merge(control.marks());
 }
 
 #[test]
-fn thick_volumes_never_fail_at_random() {
+fn thick_volumes_never_run_out_of_space_under_random_load() {
     let (seeds, mut marks) = (seeds(0..4), Marks::default());
     // Regression seed: a snapshot was taken while the exclusive bytes of thick volumes were being counted.
-    let failed_once = [45];
-    for seed in failed_once.into_iter().chain(seeds.clone().take(200)) {
+    let regression_seeds = [45];
+    for seed in regression_seeds.into_iter().chain(seeds.clone().take(200)) {
         println!("seed {seed}");
         random(seed, &mut marks);
     }
@@ -403,7 +399,7 @@ fn thick_volumes_never_fail_at_random() {
         println!("{count:6} {name}");
     }
     if seeds.end - seeds.start >= 15 {
-        let wanted = ["a write found no space", "snapshot found no space", "volumes were restored"];
+        let wanted = ["a write ran out of space", "snapshot ran out of space", "volumes were restored"];
         assert_eq!(marks.missing(&wanted), [""; 0], "never reached");
     }
 }

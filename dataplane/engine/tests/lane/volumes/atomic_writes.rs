@@ -13,7 +13,7 @@ use ashlar_sim::{Crash, DiskGeometry, Failure, Profile, Sim, SimEnv};
 
 use crate::harness::host::Host;
 use crate::harness::world::{SimLane, World};
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 
 const MIB: u64 = 1 << 20;
 const WRITERS: u32 = 2;
@@ -60,7 +60,7 @@ async fn live(world: World, env: SimEnv, hosts: Vec<Host>) {
 fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let control = sim.control();
     let geometry =
         DiskGeometry { volatile_cache: seed.is_multiple_of(2), ..DiskGeometry::of_bytes(1024 * MIB) };
@@ -77,14 +77,14 @@ fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
 }
 
 #[test]
-fn the_longest_atomic_writes_are_whole_or_not_there() {
+fn maximum_size_atomic_writes_are_never_torn() {
     let compared = seeds(0..4).map(|seed| run(seed, Planted::default()));
     let compared: u64 = compared.map(|ran| ran.unwrap_or_else(|failure| panic!("{failure}"))).sum();
-    assert!(compared > 0, "no write was under way at a crash");
+    assert!(compared > 0, "no write was in flight at a crash");
 }
 
 #[test]
-fn writes_that_are_taken_without_a_look_at_their_data_are_found() {
+fn skipped_payload_verification_is_detected() {
     let planted = Planted { skip_payload: true, ..Planted::default() };
-    assert!((0..6).any(|seed| run(seed, planted).is_err()), "nobody noticed");
+    assert!((0..6).any(|seed| run(seed, planted).is_err()), "the planted bug was not detected");
 }

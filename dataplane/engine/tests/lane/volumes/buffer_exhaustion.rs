@@ -12,12 +12,12 @@ use ashlar_env::{Clock, Spawn};
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id, read, write};
 
 /// Runs `body` on a lane with the minimum number of buffers, of production size.
 fn run(config: LaneConfig, body: impl AsyncFnOnce(SimEnv, SimLane) + 'static) {
-    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { log: LogConfig::default(), scratch_bytes: 1, batch_bytes: 256 << 10, ..config };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(256 << 20));
@@ -31,12 +31,16 @@ fn run(config: LaneConfig, body: impl AsyncFnOnce(SimEnv, SimLane) + 'static) {
 }
 
 /// Runs `count` concurrent instances of `act`, passing each its index, and waits for all of them.
-async fn together<F: Future<Output = ()> + 'static>(env: &SimEnv, count: u64, act: impl Fn(u64) -> F) {
+async fn run_concurrently<F: Future<Output = ()> + 'static>(
+    env: &SimEnv,
+    count: u64,
+    act: impl Fn(u64) -> F,
+) {
     let left = Rc::new(Cell::new(count));
     for at in 0..count {
-        let (acts, left) = (act(at), Rc::clone(&left));
+        let (task, left) = (act(at), Rc::clone(&left));
         env.spawn(async move {
-            acts.await;
+            task.await;
             left.set(left.get() - 1);
         });
     }
@@ -46,12 +50,12 @@ async fn together<F: Future<Output = ()> + 'static>(env: &SimEnv, count: u64, ac
 }
 
 #[test]
-fn large_parts_of_blocks_are_written_and_read_at_once() {
+fn concurrent_large_unaligned_io_completes() {
     let config = LaneConfig { checkpoint_bytes: 8 << 20, checkpoint_bytes_max: 64 << 20, ..tiny(7) };
     run(config, async |env, lane| {
         let volume = lane.create_volume(id(1), 64 << 20).await.unwrap();
         lane.set_compression(Compression::Zstd).await.unwrap();
-        together(&env, 60, |at| {
+        run_concurrently(&env, 60, |at| {
             let (lane, start, len) = (lane.clone(), (at << 20) + 512, 500 << 10);
             async move {
                 write(&lane, volume, start, len, at as u8).await;
@@ -63,7 +67,7 @@ fn large_parts_of_blocks_are_written_and_read_at_once() {
 }
 
 #[test]
-fn a_checkpoint_may_be_larger_than_all_buffers_together() {
+fn checkpoint_may_exceed_the_buffer_pool() {
     let (checkpoint_bytes, checkpoint_bytes_max) = (1 << 30, 2 << 30);
     let (delta_bytes_max, leaves_max) = (32 << 20, 1 << 20);
     let config =
@@ -71,7 +75,7 @@ fn a_checkpoint_may_be_larger_than_all_buffers_together() {
     run(config, async |env, lane| {
         let volume = lane.create_volume(id(1), 2 << 30).await.unwrap();
         lane.set_compression(Compression::Zstd).await.unwrap();
-        together(&env, 64, |worker| {
+        run_concurrently(&env, 64, |worker| {
             let lane = lane.clone();
             async move {
                 for at in 0..2000 {
@@ -88,7 +92,7 @@ fn a_checkpoint_may_be_larger_than_all_buffers_together() {
 /// Partial-block copies hold buffers while they wait for a snapshot, which in turn waits for full-block
 /// copies.
 #[test]
-fn a_snapshot_beside_copies_of_all_kinds_ends() {
+fn snapshot_concurrent_with_copies_does_not_deadlock() {
     run(tiny(7), async |env, lane| {
         let volume = lane.create_thick_volume(id(1), 32 << 20).await.unwrap();
         write(&lane, volume, 0, 1 << 20, 1).await;
@@ -99,7 +103,7 @@ fn a_snapshot_beside_copies_of_all_kinds_ends() {
                 snapshots.delete_snapshot(number).await.unwrap();
             }
         });
-        together(&env, 80, |at| {
+        run_concurrently(&env, 80, |at| {
             let lane = lane.clone();
             async move {
                 let from = ByteRange { start: (at % 2) * 512, len: 128 << 10 };

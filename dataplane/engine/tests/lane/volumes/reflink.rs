@@ -6,7 +6,7 @@ use ashlar_env::units::ByteRange;
 use ashlar_sim::Crash;
 
 use crate::harness::world::{SimLane, World};
-use crate::volumes::semantics::{filled, id, read, run, run_beside, write};
+use crate::volumes::semantics::{filled, id, read, run, run_on_driver_node, write};
 
 const KIB: u64 = 1 << 10;
 
@@ -14,7 +14,7 @@ fn range(start: u64, len: u64) -> ByteRange {
     ByteRange { start, len }
 }
 
-async fn sound(lane: &SimLane) {
+async fn assert_valid(lane: &SimLane) {
     let report = lane.check().await.unwrap();
     assert!(report.is_valid(), "{report:?}");
 }
@@ -27,17 +27,17 @@ async fn restarted(world: &World, lane: SimLane) -> SimLane {
 }
 
 #[test]
-fn a_copy_takes_no_space_and_outlives_its_source() {
-    run_beside(|world| async move {
+fn reflink_takes_no_space_and_outlives_its_source() {
+    run_on_driver_node(|world| async move {
         let lane = world.create(&world.format().await).await;
         let from = lane.create_volume(id(1), 1 << 20).await.unwrap();
         let to = lane.create_volume(id(2), 1 << 20).await.unwrap();
         write(&lane, from, 0, 64 << 10, 1).await;
-        sound(&lane).await;
+        assert_valid(&lane).await;
         let before = lane.report().live_bytes;
         lane.copy(from, &[range(0, 64 * KIB)], to, 128 * KIB).await.unwrap();
         lane.copy(to, &[range(128 * KIB, 32 * KIB)], to, 512 * KIB).await.unwrap();
-        sound(&lane).await;
+        assert_valid(&lane).await;
         // The copy added map pages for the destination, but no data.
         assert!(lane.report().live_bytes < before + 16 * KIB, "{} {before}", lane.report().live_bytes);
         assert_eq!(lane.activity().reflinks, 2);
@@ -45,22 +45,22 @@ fn a_copy_takes_no_space_and_outlives_its_source() {
         // Remove the source: overwrite its blocks, then delete the volume.
         write(&lane, from, 0, 32 << 10, 9).await;
         lane.delete_volume(from).await.unwrap();
-        sound(&lane).await;
+        assert_valid(&lane).await;
         assert_eq!(read(&lane, to, 128 * KIB, 64 << 10).await, &filled(64 << 10, 1)[..]);
         let lane = restarted(&world, lane).await;
-        sound(&lane).await;
+        assert_valid(&lane).await;
         assert_eq!(read(&lane, to, 512 * KIB, 32 << 10).await, &filled(32 << 10, 1)[..]);
 
         // Discarding the last copy frees the space.
         lane.disk(to, 512).discard(range(0, 1 << 20)).await.unwrap();
-        sound(&lane).await;
+        assert_valid(&lane).await;
         assert!(lane.report().live_bytes < 8 * KIB, "{}", lane.report().live_bytes);
     });
 }
 
 #[test]
-fn copies_are_found_after_a_crash_before_any_checkpoint() {
-    run_beside(|world| async move {
+fn reflinks_are_replayed_after_a_crash() {
+    run_on_driver_node(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
         write(&lane, volume, 0, 16 << 10, 1).await;
@@ -70,12 +70,12 @@ fn copies_are_found_after_a_crash_before_any_checkpoint() {
         assert_eq!(lane.activity().replayed[4], 1);
         assert_eq!(read(&lane, volume, 64 * KIB, 16 << 10).await, &filled(16 << 10, 1)[..]);
         assert_eq!(read(&lane, volume, 0, 16 << 10).await, &filled(16 << 10, 2)[..]);
-        sound(&lane).await;
+        assert_valid(&lane).await;
     });
 }
 
 #[test]
-fn snapshots_and_clones_hold_copies_like_anything_else() {
+fn snapshots_and_clones_preserve_reflinks() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
@@ -88,7 +88,7 @@ fn snapshots_and_clones_hold_copies_like_anything_else() {
         lane.copy(clone, &[range(64 * KIB, 16 * KIB)], volume, 0).await.unwrap();
         lane.copy(volume, &[range(16 * KIB, 16 * KIB)], clone, 64 * KIB).await.unwrap();
         let second = lane.snapshot().await.unwrap();
-        sound(&lane).await;
+        assert_valid(&lane).await;
         let mut expected = filled(32 << 10, 2).to_vec();
         expected[..16 << 10].copy_from_slice(&filled(16 << 10, 1));
         assert_eq!(read(&lane, volume, 0, 32 << 10).await, expected);
@@ -99,21 +99,21 @@ fn snapshots_and_clones_hold_copies_like_anything_else() {
             .await
             .unwrap_or_else(|error| assert!(matches!(error, LaneError::InUse(_))));
         write(&lane, volume, 64 * KIB, 32 << 10, 3).await;
-        sound(&lane).await;
+        assert_valid(&lane).await;
         lane.restore(second).await.unwrap();
-        sound(&lane).await;
+        assert_valid(&lane).await;
         assert_eq!(read(&lane, volume, 0, 32 << 10).await, expected);
         assert_eq!(read(&lane, volume, 64 * KIB, 32 << 10).await, &filled(32 << 10, 1)[..]);
         lane.delete_snapshot(second).await.unwrap();
         let _ = lane.delete_snapshot(first).await;
         lane.disk(volume, 512).discard(range(0, 1 << 20)).await.unwrap();
-        sound(&lane).await;
+        assert_valid(&lane).await;
         assert!(lane.report().live_bytes < 8 * KIB, "{}", lane.report().live_bytes);
     });
 }
 
 #[test]
-fn edges_and_shifted_ranges_are_copied_as_data() {
+fn unaligned_ranges_are_copied_as_data() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
@@ -137,15 +137,15 @@ fn edges_and_shifted_ranges_are_copied_as_data() {
         assert_eq!(read(&lane, volume, 600 * KIB, expected.len()).await, expected);
         // Out-of-range and overlapping copies are rejected.
         for (start, at) in [(1016 * KIB, 0), (0, 1016 * KIB), (0, 8 * KIB), (8 * KIB, 0)] {
-            let refused = lane.copy(volume, &[range(start, 16 * KIB)], volume, at).await;
-            assert!(matches!(refused, Err(LaneError::OutOfRange)), "{refused:?}");
+            let rejected = lane.copy(volume, &[range(start, 16 * KIB)], volume, at).await;
+            assert!(matches!(rejected, Err(LaneError::OutOfRange)), "{rejected:?}");
         }
-        sound(&lane).await;
+        assert_valid(&lane).await;
     });
 }
 
 #[test]
-fn beyond_the_bound_data_are_copied() {
+fn data_is_copied_once_the_reflink_limit_is_reached() {
     run(|mut world| async move {
         world.config.shared_blocks_max = 20;
         let lane = world.create(&world.format().await).await;
@@ -163,6 +163,6 @@ fn beyond_the_bound_data_are_copied() {
             assert_eq!(read(&lane, volume, at * 64 * KIB, 64 << 10).await, &filled(64 << 10, 1)[..]);
         }
         assert_eq!(read(&lane, volume, 640 * KIB, 64 << 10).await, &filled(64 << 10, 2)[..]);
-        sound(&lane).await;
+        assert_valid(&lane).await;
     });
 }

@@ -18,30 +18,30 @@ use crate::harness::faulty_disk::TestDisk;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{SimLane, World, on_reactor, tiny};
 use crate::replication::replicas;
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 use crate::space::thick;
 use crate::workload::random;
-use crate::workload::random::{Acts, Tally};
+use crate::workload::random::{Operations, Stats};
 
 /// The reactor of each lane: one is local to the disks, and three are on two other reactors.
-const PLACES: [u16; 4] = [0, 1, 2, 1];
+const LANE_REACTORS: [u16; 4] = [0, 1, 2, 1];
 const WRITERS: u32 = 2;
 const ROUNDS: u32 = 4;
-const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Gone, Fault::Rot];
+const FAULTS: [Fault; 5] = [Fault::Hangs, Fault::Slow, Fault::Failing, Fault::Gone, Fault::Corrupting];
 
 type SimPool = Pool<SimEnv, TestDisk>;
 
 /// A lane, its host, and their view of the node.
-struct Seat {
+struct TestLane {
     world: World,
     id: LaneId,
     lane: Option<SimLane>,
     host: Host,
 }
 
-impl Seat {
+impl TestLane {
     fn new(world: &World, at: usize) -> Self {
-        let world = world.on(PLACES[at]);
+        let world = world.on(LANE_REACTORS[at]);
         let host = Host::new(&world, 1, if at.is_multiple_of(2) { 512 } else { 4096 }, 40);
         host.first_writer.set(16 * at as u32);
         Self { world, id: LaneId { key: LaneKey(0x70 + at as u64), index: 0 }, lane: None, host }
@@ -56,7 +56,7 @@ impl Seat {
     }
 
     async fn create(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).register_lane(self.id, Some(self.world.copies)).await;
+        let stores = self.pool(pool).register_lane(self.id, Some(self.world.replicas)).await;
         let lane = self.world.create_lane(&stores, self.id).await;
         let id = VolumeId(uuid::Uuid::from_u128(u128::from(self.id.key.0)));
         assert_eq!(lane.create_volume(id, self.host.size_bytes()).await, Ok(1));
@@ -64,7 +64,7 @@ impl Seat {
     }
 
     async fn open(&mut self, pool: &SimPool) {
-        let stores = self.pool(pool).register_lane(self.id, Some(self.world.copies)).await;
+        let stores = self.pool(pool).register_lane(self.id, Some(self.world.replicas)).await;
         self.host.ledger.borrow_mut().power_failed();
         self.host.active.set(0);
         match self.world.open_lane(&stores, self.id).await {
@@ -91,7 +91,7 @@ impl Seat {
         self.host.read_all(self.lane()).await;
         match self.lane().check().await {
             Ok(report) if report.is_valid() => {}
-            other => self.host.fail(format!("the lane is not sound: {other:?}")),
+            other => self.host.fail(format!("the lane check failed: {other:?}")),
         }
     }
 }
@@ -99,79 +99,80 @@ impl Seat {
 async fn live(world: World, env: SimEnv) {
     let pool = world.format_pool().await;
     world.share(pool.clone());
-    let mut seats: Vec<_> = (0..PLACES.len()).map(|at| Seat::new(&world, at)).collect();
-    for seat in &mut seats {
-        seat.create(&pool).await;
+    let mut test_lanes: Vec<_> = (0..LANE_REACTORS.len()).map(|at| TestLane::new(&world, at)).collect();
+    for test_lane in &mut test_lanes {
+        test_lane.create(&pool).await;
     }
     drop(pool);
     for _ in 0..ROUNDS {
         let fault = FAULTS[env.random_below(FAULTS.len() as u64) as usize];
         let faulty = env.random_below(2) == 0;
-        let tolerance = Tolerance { full: true, faults: faulty && fault.shows(), ..Tolerance::default() };
+        let tolerance =
+            Tolerance { full: true, faults: faulty && fault.is_visible_to_hosts(), ..Tolerance::default() };
         let busy = Rc::new(Cell::new(0));
-        for seat in &seats {
-            seat.host.tolerance.set(tolerance);
-            seat.work(&busy);
+        for test_lane in &test_lanes {
+            test_lane.host.tolerance.set(tolerance);
+            test_lane.work(&busy);
         }
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(60_000)))).await;
         if faulty {
-            fault.begin(&world.troubles[0], &env);
+            fault.begin(&world.disk_states[0], &env);
             world.control.marks().hit(&format!("{fault:?}"));
             env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(3_000_000)))).await;
         }
         if env.random_below(2) == 0 {
-            if !fault.shows() {
-                Fault::end(&world.troubles[0]);
+            if !fault.is_visible_to_hosts() {
+                Fault::end(&world.disk_states[0]);
             }
-            rest(&env, &seats, &busy).await;
+            wait_idle(&env, &test_lanes, &busy).await;
         }
-        Fault::end(&world.troubles[0]);
-        for seat in &mut seats {
-            seat.lane = None;
+        Fault::end(&world.disk_states[0]);
+        for test_lane in &mut test_lanes {
+            test_lane.lane = None;
         }
         world.restart(if env.random_below(2) == 0 { Crash::Power } else { Crash::Process });
         let pool = world.open_pool().await;
         world.share(pool.clone());
-        for seat in &mut seats {
-            seat.host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
-            seat.open(&pool).await;
-            if seat.lane.is_none() {
+        for test_lane in &mut test_lanes {
+            test_lane.host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
+            test_lane.open(&pool).await;
+            if test_lane.lane.is_none() {
                 return;
             }
-            seat.audit().await;
+            test_lane.audit().await;
         }
-        if seats.len() == PLACES.len() && env.random_below(3) == 0 {
-            remove(&env, &pool, seats.remove(1 + env.random_below(3) as usize)).await;
-            world.control.marks().hit("a group was deleted");
+        if test_lanes.len() == LANE_REACTORS.len() && env.random_below(3) == 0 {
+            remove(&env, &pool, test_lanes.remove(1 + env.random_below(3) as usize)).await;
+            world.control.marks().hit("a lane was deleted");
         }
     }
 }
 
 /// Waits for all writers to finish, and fails the test if any hangs.
-async fn rest(env: &SimEnv, seats: &[Seat], busy: &Cell<u32>) {
+async fn wait_idle(env: &SimEnv, test_lanes: &[TestLane], busy: &Cell<u32>) {
     let end = env.now().plus(Duration::from_secs(600));
     while busy.get() > 0 {
         if env.now() > end {
-            return seats[0].host.fail(format!("{} tasks wait for ever", busy.get()));
+            return test_lanes[0].host.fail(format!("{} tasks are stuck", busy.get()));
         }
         env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
     }
 }
 
-/// Deletes a group from its own reactor and checks that none of its chunks remain.
-async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
-    seat.lane().abandon().await;
-    let reach = seat.pool(pool);
-    let (world, id) = (seat.world.clone(), seat.id);
-    drop(seat);
-    if let Err(error) = reach.discard(id).await {
-        world.control.fail("away", format!("discard: {error}"));
+/// Deletes a lane from its own reactor and checks that none of its chunks remain.
+async fn remove(env: &SimEnv, pool: &SimPool, test_lane: TestLane) {
+    test_lane.lane().abandon().await;
+    let lane_pool = test_lane.pool(pool);
+    let (world, id) = (test_lane.world.clone(), test_lane.id);
+    drop(test_lane);
+    if let Err(error) = lane_pool.discard(id).await {
+        world.control.fail("remote", format!("discard: {error}"));
     }
     // A segment that was being created is deleted once its creation completes.
     let end = env.now().plus(Duration::from_secs(2));
     while !pool.list(Some(id.key)).is_empty() {
         if env.now() > end {
-            return world.control.fail("away", "chunks of a deleted group stay");
+            return world.control.fail("remote", "chunks of a deleted lane remain");
         }
         env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
     }
@@ -180,7 +181,7 @@ async fn remove(env: &SimEnv, pool: &SimPool, seat: Seat) {
 fn run(seed: u64, marks: &mut Marks) -> Result<(), Failure> {
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let control = sim.control();
     let geometry = DiskGeometry {
         volatile_cache: !seed.is_multiple_of(3),
@@ -195,46 +196,46 @@ fn run(seed: u64, marks: &mut Marks) -> Result<(), Failure> {
 }
 
 #[test]
-fn lanes_of_several_reactors_share_a_pool() {
+fn lanes_on_several_reactors_share_a_pool() {
     let (seeds, mut marks) = (seeds(0..20), Marks::default());
     for seed in seeds.clone() {
         run(seed, &mut marks).unwrap_or_else(|failure| panic!("{failure}"));
     }
     if seeds.end - seeds.start >= 20 {
-        let wanted = ["a group was deleted", "Failing", "Gone", "Hangs", "Slow", "Rot"];
+        let wanted = ["a lane was deleted", "Failing", "Gone", "Hangs", "Slow", "Corrupting"];
         assert_eq!(marks.missing(&wanted), [""; 0], "never reached");
     }
 }
 
 #[test]
-fn a_lane_away_from_its_disks_does_all_that_others_do() {
-    let mut tally = Tally::default();
+fn remote_lane_passes_the_model_workload() {
+    let mut stats = Stats::default();
     for seed in seeds(0..20) {
-        let ran = on_reactor(1, || random::run(seed, Acts::All, |_| {}, &mut tally));
+        let ran = on_reactor(1, || random::run(seed, Operations::All, |_| {}, &mut stats));
         ran.unwrap_or_else(|failure| panic!("{failure}"));
     }
-    assert!(tally.checked > 1000, "only {} reads were checked", tally.checked);
+    assert!(stats.checked > 1000, "only {} reads were checked", stats.checked);
 }
 
 #[test]
-fn copies_away_from_their_devices() {
+fn remote_lane_with_replicas() {
     let mut marks = Marks::default();
     for seed in seeds(0..6) {
-        for (devices, copies) in [(2, 2), (3, 2), (3, 3)] {
-            let ran = on_reactor(1, || replicas::run(seed, devices, copies, &mut marks));
+        for (devices, replicas) in [(2, 2), (3, 2), (3, 3)] {
+            let ran = on_reactor(1, || replicas::run(seed, devices, replicas, &mut marks));
             ran.unwrap_or_else(|failure| panic!("{failure}"));
         }
     }
-    assert_eq!(marks.missing(&["a device was away", "copies were made again"]), [""; 0]);
+    assert_eq!(marks.missing(&["a device was missing", "replicas were rebuilt"]), [""; 0]);
 }
 
 /// Regression seed: a write failed for lack of space while the log repeatedly requested space.
-const ASKED_IN_VAIN: u64 = 0x7536;
+const REGRESSION_SEED: u64 = 0x7536;
 
 #[test]
-fn thick_volumes_away_from_their_devices() {
+fn remote_lane_with_thick_volumes() {
     let mut marks = Marks::default();
-    for seed in seeds(0..4).chain([ASKED_IN_VAIN]) {
+    for seed in seeds(0..4).chain([REGRESSION_SEED]) {
         on_reactor(1, || thick::random(seed, &mut marks));
     }
 }

@@ -9,14 +9,14 @@ use ashlar_env::{Buf, BufPool, buf::PoolPlan};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 
 pub fn id(number: u128) -> VolumeId {
     VolumeId(uuid::Uuid::from_u128(number))
 }
 
 pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;
@@ -26,8 +26,8 @@ pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
 }
 
 /// Runs `body` on a separate node, so that it survives crashes of the lane's node.
-pub fn run_beside<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = repeatable(Sim::new(7, Profile::fault_free()));
+pub fn run_on_driver_node<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
     let control = sim.control();
     let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
     world.slot_bytes = 128 << 10;
@@ -58,7 +58,7 @@ pub async fn read(lane: &SimLane, volume: u32, start: u64, len: usize) -> Vec<u8
 }
 
 #[test]
-fn what_is_written_is_read_across_blocks_and_leaves() {
+fn io_spans_blocks_and_map_leaves() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
@@ -84,7 +84,7 @@ fn sparse(with_data: &[usize]) -> Buf {
 
 #[test]
 fn zeros_among_data_take_no_space() {
-    run_beside(|world| async move {
+    run_on_driver_node(|world| async move {
         let mut lane = world.create(&world.format().await).await;
         let cases: [(Compression, &[usize], usize); 7] = [
             (Compression::None, &[5], 1),
@@ -160,7 +160,7 @@ fn snapshots_clones_and_restore() {
 }
 
 #[test]
-fn what_was_written_has_space_and_the_rest_has_none() {
+fn allocation_reports_only_written_ranges() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 40).await.unwrap();
@@ -191,7 +191,7 @@ fn what_was_written_has_space_and_the_rest_has_none() {
 }
 
 #[test]
-fn space_comes_back() {
+fn overwritten_and_discarded_space_is_reclaimed() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 4 << 20).await.unwrap();
@@ -230,7 +230,7 @@ fn volumes_grow_and_shrink() {
 }
 
 #[test]
-fn what_was_never_written_costs_nothing_to_let_go_of() {
+fn discarding_huge_unwritten_ranges_is_cheap() {
     run(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 60).await.unwrap();
@@ -248,7 +248,7 @@ fn what_was_never_written_costs_nothing_to_let_go_of() {
 }
 
 #[test]
-fn compressed_blocks_are_read_like_others_and_take_less() {
+fn compression_is_transparent_and_saves_space() {
     for compression in [Compression::Lz4, Compression::Zstd] {
         run(move |world| async move {
             let lane = world.create(&world.format().await).await;
@@ -269,7 +269,7 @@ fn compressed_blocks_are_read_like_others_and_take_less() {
 }
 
 #[test]
-fn blocks_of_all_methods_are_read_after_moves_and_restarts() {
+fn all_compression_methods_survive_compaction_and_restarts() {
     run(|world| async move {
         let mut lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
@@ -294,8 +294,8 @@ fn blocks_of_all_methods_are_read_after_moves_and_restarts() {
 }
 
 #[test]
-fn a_rotten_description_of_pages_keeps_nothing_from_being_read() {
-    run_beside(|world| async move {
+fn corrupt_page_batch_header_does_not_affect_reads() {
+    run_on_driver_node(|world| async move {
         let lane = world.create(&world.format().await).await;
         let volume = lane.create_volume(id(1), 1 << 20).await.unwrap();
         write(&lane, volume, 0, 32 << 10, 5).await;

@@ -14,11 +14,11 @@ use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 
 const LANES: u16 = 3;
 
-/// Returns the id of lane `at`. Two lanes belong to one group, and the third to another.
+/// Returns the id of lane `at`. Two lanes share a key, and the third has its own.
 fn lane_id(at: u16) -> LaneId {
     LaneId { key: LaneKey(0x70 + u64::from(at / 2)), index: at % 2 }
 }
@@ -86,12 +86,12 @@ async fn live(world: World, env: SimEnv) {
         audit(&world, &pairs).await;
         last = stores;
     }
-    // Delete the second lane of the first group. Its first lane and the other group must remain.
+    // Delete one of the two lanes that share a key. The other lanes must remain.
     let (gone, _) = pairs.remove(1);
     gone.abandon().await;
     drop(gone);
     let store = last.first().expect("it was opened").clone();
-    Lane::<SimEnv, _>::discard(vec![store.clone()], lane_id(1)).await.expect("the disk is well");
+    Lane::<SimEnv, _>::discard(vec![store.clone()], lane_id(1)).await.expect("the disk is healthy");
     let left = |lane: LaneId| store.list(None).iter().filter(|stat| stat.id.lane == lane).count();
     assert!(left(lane_id(1)) == 0 && left(lane_id(0)) > 0 && left(lane_id(2)) > 0);
     work(&world, &env, &pairs, Duration::from_secs(600)).await;
@@ -99,11 +99,11 @@ async fn live(world: World, env: SimEnv) {
 }
 
 #[test]
-fn lanes_share_a_store_and_nothing_else() {
+fn lanes_on_one_store_are_isolated() {
     for seed in seeds(0..12) {
         let mut profile = Profile::swarm(seed);
         profile.pool = Profile::fault_free().pool;
-        let sim = repeatable(Sim::new(seed, profile));
+        let sim = reproducible(Sim::new(seed, profile));
         let control = sim.control();
         let geometry = DiskGeometry::of_bytes(((160 * 64) << 10) + (64 << 10));
         let world = World::new(&control, tiny(seed), geometry);

@@ -1,5 +1,5 @@
-//! Groups that were never written take no slot, and their first write is safe against crashes. Restarts add
-//! nothing to idle groups, and reclaimable space can be reclaimed.
+//! Lanes that were never written take no slot, and their first write is safe against crashes. Restarts add
+//! nothing to idle lanes, and reclaimable space can be reclaimed.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -22,21 +22,21 @@ use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
 use crate::harness::world::World;
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::{filled, id};
 
-type SimGroups = LaneSet<SimEnv, TestDisk>;
+type SimLaneSet = LaneSet<SimEnv, TestDisk>;
 type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
 
-const GROUP: LaneKey = LaneKey(0x21);
+const KEY: LaneKey = LaneKey(0x21);
 const SIZE_BYTES: u64 = 64 << 20;
 
-/// A control state that survives crashes and records the first write of [`GROUP`].
+/// A control state that survives crashes and records the first write of [`KEY`].
 #[derive(Default)]
 struct ControlState {
     logs: LocalCoordinator,
     is_written: Cell<bool>,
-    refuses: Cell<bool>,
+    rejects_commits: Cell<bool>,
 }
 
 impl Coordinator for ControlState {
@@ -65,10 +65,10 @@ impl Coordinator for ControlState {
     }
 
     fn commit_written(&self, lane: LaneId) -> Committed {
-        if self.refuses.get() {
+        if self.rejects_commits.get() {
             return Box::pin(ready(Err(CommitError("its disk is full".into()))));
         }
-        self.is_written.set(self.is_written.get() || lane.key == GROUP);
+        self.is_written.set(self.is_written.get() || lane.key == KEY);
         Box::pin(ready(Ok(())))
     }
 }
@@ -81,84 +81,84 @@ struct Node {
 }
 
 impl Node {
-    async fn groups_over(&self, pool: Pool<SimEnv, TestDisk>) -> SimGroups {
-        let groups = LaneSet::new(self.world.env(), uuid::Uuid::nil(), self.world.config);
-        groups.set_coordinator(Rc::<ControlState>::clone(&self.state));
+    async fn lane_set_over(&self, pool: Pool<SimEnv, TestDisk>) -> SimLaneSet {
+        let lane_set = LaneSet::new(self.world.env(), uuid::Uuid::nil(), self.world.config);
+        lane_set.set_coordinator(Rc::<ControlState>::clone(&self.state));
         for store in pool.stores() {
-            groups.add(store).await.unwrap();
+            lane_set.add(store).await.unwrap();
         }
-        groups
+        lane_set
     }
 
     fn unwritten(&self) -> UnwrittenLane {
         let volumes = BTreeMap::from([(id(1), SIZE_BYTES), (id(2), SIZE_BYTES)]);
-        UnwrittenLane { replicas: self.world.copies, compression: Compression::None, volumes }
+        UnwrittenLane { replicas: self.world.replicas, compression: Compression::None, volumes }
     }
 
-    /// Formats the devices and declares [`GROUP`].
-    async fn format(&self) -> SimGroups {
-        let groups = self.groups_over(self.world.format_pool().await).await;
-        groups.declare_unwritten(GROUP, self.unwritten());
-        groups
+    /// Formats the devices and declares [`KEY`].
+    async fn format(&self) -> SimLaneSet {
+        let lane_set = self.lane_set_over(self.world.format_pool().await).await;
+        lane_set.declare_unwritten(KEY, self.unwritten());
+        lane_set
     }
 
-    /// Cuts the power, and opens [`GROUP`] as written or unwritten according to the control state.
-    async fn restart(&self) -> SimGroups {
+    /// Cuts the power, and opens [`KEY`] as written or unwritten according to the control state.
+    async fn restart(&self) -> SimLaneSet {
         self.world.restart(Crash::Power);
         let is_complete = self.world.absent.borrow().is_empty();
         self.state.logs.set_inventory(if is_complete { Inventory::Complete } else { Inventory::Partial });
-        let groups = self.groups_over(self.world.open_pool().await).await;
+        let lane_set = self.lane_set_over(self.world.open_pool().await).await;
         if self.state.is_written.get() {
-            groups.open_replicated(GROUP, self.world.copies).await.unwrap();
+            lane_set.open_replicated(KEY, self.world.replicas).await.unwrap();
         } else {
-            groups.open_unwritten(GROUP, self.unwritten()).await.unwrap();
+            lane_set.open_unwritten(KEY, self.unwritten()).await.unwrap();
         }
-        groups
+        lane_set
     }
 
     async fn wait(&self, time: Duration) {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
-    /// Reads the first block of a volume of [`GROUP`].
-    async fn read(&self, groups: &SimGroups, volume: u128) -> Vec<u8> {
+    /// Reads the first block of a volume of [`KEY`].
+    async fn read(&self, lane_set: &SimLaneSet, volume: u128) -> Vec<u8> {
         let buf = self.env.buffers().alloc(4096).await;
-        let read = match groups.unwritten_disk(GROUP, id(volume), 4096) {
+        let read = match lane_set.unwritten_disk(KEY, id(volume), 4096) {
             Some(disk) => disk.read(0, buf).await,
-            None => groups.disk(GROUP, id(volume), 4096).unwrap().read(0, buf).await,
+            None => lane_set.disk(KEY, id(volume), 4096).unwrap().read(0, buf).await,
         };
         read.unwrap().to_vec()
     }
 }
 
 /// Writes the first block of volume 1.
-async fn write(groups: &SimGroups, key: LaneKey) -> Result<(), DiskError> {
-    match groups.unwritten_disk(key, id(1), 4096) {
+async fn write(lane_set: &SimLaneSet, key: LaneKey) -> Result<(), DiskError> {
+    match lane_set.unwritten_disk(key, id(1), 4096) {
         Some(disk) => disk.write(0, filled(4096, 7), Durability::Fua).await,
-        None => groups.disk(key, id(1), 4096).unwrap().write(0, filled(4096, 7), Durability::Fua).await,
+        None => lane_set.disk(key, id(1), 4096).unwrap().write(0, filled(4096, 7), Durability::Fua).await,
     }
 }
 
-fn chunks(groups: &SimGroups) -> usize {
-    groups.pool().list(None).len()
+fn chunks(lane_set: &SimLaneSet) -> usize {
+    lane_set.pool().list(None).len()
 }
 
 /// Runs `body` on a node with one device of 64 slots for each replica.
 fn run<F: Future<Output = ()> + 'static>(seed: u64, replicas: usize, body: impl FnOnce(Node) -> F) {
-    let sim = repeatable(Sim::new(seed, Profile::fault_free()));
+    let sim = reproducible(Sim::new(seed, Profile::fault_free()));
     let control = sim.control();
     let config = LaneConfig { batch_bytes: 64 << 10, ..LaneConfig::default() };
     let mut world = World::with_disks(&control, config, &vec![DiskGeometry::of_bytes(16 << 20); replicas]);
-    (world.slot_bytes, world.copies) = (256 << 10, replicas);
+    (world.slot_bytes, world.replicas) = (256 << 10, replicas);
     control.goal_on(control.node("chaos", 1), 0, |env| body(Node { world, state: Rc::default(), env }));
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 #[test]
-fn only_a_write_takes_slots_and_it_fails_until_the_control_state_records_it() {
+fn only_a_write_allocates_slots_and_it_fails_until_it_is_committed() {
     run(1, 1, |node| async move {
-        let groups = node.format().await;
-        let disk = groups.unwritten_disk(GROUP, id(1), 4096).unwrap();
+        let lane_set = node.format().await;
+        let disk = lane_set.unwritten_disk(KEY, id(1), 4096).unwrap();
         let all = ByteRange { start: 0, len: SIZE_BYTES };
         disk.discard(all).await.unwrap();
         disk.write_zeroes(all, false, Durability::Fua).await.unwrap();
@@ -169,19 +169,19 @@ fn only_a_write_takes_slots_and_it_fails_until_the_control_state_records_it() {
             Err(DiskError::OutOfRange)
         );
         disk.resize(2 * SIZE_BYTES).await.unwrap();
-        groups.compress_unwritten(GROUP, Compression::Lz4).await;
-        groups.create_volume(GROUP, id(3), 4096, Compression::Lz4).await.unwrap();
-        groups.delete_volume(GROUP, id(2)).await.unwrap();
-        assert_eq!((node.read(&groups, 1).await, chunks(&groups)), (vec![0; 4096], 0));
+        lane_set.compress_unwritten(KEY, Compression::Lz4).await;
+        lane_set.create_volume(KEY, id(3), 4096, Compression::Lz4).await.unwrap();
+        lane_set.delete_volume(KEY, id(2)).await.unwrap();
+        assert_eq!((node.read(&lane_set, 1).await, chunks(&lane_set)), (vec![0; 4096], 0));
 
-        node.state.refuses.set(true);
-        assert!(matches!(write(&groups, GROUP).await, Err(DiskError::Medium(_))));
-        assert_eq!(node.read(&groups, 1).await, [0; 4096]);
-        node.state.refuses.set(false);
-        write(&groups, GROUP).await.unwrap();
+        node.state.rejects_commits.set(true);
+        assert!(matches!(write(&lane_set, KEY).await, Err(DiskError::Medium(_))));
+        assert_eq!(node.read(&lane_set, 1).await, [0; 4096]);
+        node.state.rejects_commits.set(false);
+        write(&lane_set, KEY).await.unwrap();
         assert!(node.state.is_written.get());
 
-        let report = node.restart().await.reports().remove(&GROUP).unwrap();
+        let report = node.restart().await.reports().remove(&KEY).unwrap();
         let volumes: Vec<_> = report.volumes.iter().map(|volume| (volume.id, volume.size_bytes)).collect();
         assert_eq!(volumes, [(id(1), 2 * SIZE_BYTES), (id(3), 4096)]);
         assert_eq!(report.compression, Compression::Lz4);
@@ -189,26 +189,26 @@ fn only_a_write_takes_slots_and_it_fails_until_the_control_state_records_it() {
 }
 
 #[test]
-fn a_crash_at_any_operation_of_the_first_write_leaves_a_usable_group() {
+fn a_crash_at_any_operation_of_the_first_write_leaves_a_usable_lane() {
     for replicas in [1, 2] {
         let is_acknowledged = Rc::new(Cell::new(false));
         // Each run crashes slightly later, until the write is acknowledged before the crash.
         for step in (0..).take_while(|_| !is_acknowledged.get()) {
             let is_acknowledged = Rc::clone(&is_acknowledged);
             run(1, replicas, |node| async move {
-                let (groups, done) = (node.format().await, Rc::clone(&is_acknowledged));
-                node.world.env().spawn(async move { done.set(write(&groups, GROUP).await.is_ok()) });
+                let (lane_set, done) = (node.format().await, Rc::clone(&is_acknowledged));
+                node.world.env().spawn(async move { done.set(write(&lane_set, KEY).await.is_ok()) });
                 node.wait(Duration::from_micros(40) * step).await;
                 assert!(node.state.is_written.get() || !is_acknowledged.get());
-                let groups = node.restart().await;
-                assert!(node.state.is_written.get() || chunks(&groups) == 0, "step {step}");
-                let block = node.read(&groups, 1).await;
+                let lane_set = node.restart().await;
+                assert!(node.state.is_written.get() || chunks(&lane_set) == 0, "step {step}");
+                let block = node.read(&lane_set, 1).await;
                 assert!(block == filled(4096, 7)[..] || (!is_acknowledged.get() && block == [0; 4096]));
-                write(&groups, GROUP).await.unwrap();
-                drop(groups);
-                let groups = node.restart().await;
-                assert_eq!(node.read(&groups, 1).await, &filled(4096, 7)[..]);
-                assert_eq!(node.read(&groups, 2).await, [0; 4096]);
+                write(&lane_set, KEY).await.unwrap();
+                drop(lane_set);
+                let lane_set = node.restart().await;
+                assert_eq!(node.read(&lane_set, 1).await, &filled(4096, 7)[..]);
+                assert_eq!(node.read(&lane_set, 2).await, [0; 4096]);
             });
         }
     }
@@ -217,26 +217,26 @@ fn a_crash_at_any_operation_of_the_first_write_leaves_a_usable_group() {
 #[test]
 fn a_control_state_from_before_the_first_write_does_not_hide_the_data() {
     run(1, 1, |node| async move {
-        write(&node.format().await, GROUP).await.unwrap();
+        write(&node.format().await, KEY).await.unwrap();
         node.state.is_written.set(false);
-        let groups = node.restart().await;
-        assert_eq!(node.read(&groups, 1).await, &filled(4096, 7)[..]);
+        let lane_set = node.restart().await;
+        assert_eq!(node.read(&lane_set, 1).await, &filled(4096, 7)[..]);
         assert!(node.state.is_written.get());
     });
 }
 
 #[test]
-fn a_corrupt_lane_with_data_is_not_taken_for_an_interrupted_first_write() {
+fn a_corrupt_lane_with_data_is_not_mistaken_for_an_interrupted_first_write() {
     run(1, 1, |node| async move {
-        let groups = node.format().await;
-        write(&groups, GROUP).await.unwrap();
-        let listed = groups.pool().list(Some(GROUP));
+        let lane_set = node.format().await;
+        write(&lane_set, KEY).await.unwrap();
+        let listed = lane_set.pool().list(Some(KEY));
         let checkpoint = listed.iter().find(|stat| stat.id.kind == SegmentKind::Checkpoint).unwrap();
-        groups.pool().delete(checkpoint.id, checkpoint.epoch).await.unwrap();
+        lane_set.pool().delete(checkpoint.id, checkpoint.epoch).await.unwrap();
         node.world.restart(Crash::Power);
-        let groups = node.groups_over(node.world.open_pool().await).await;
-        assert!(groups.open_unwritten(GROUP, node.unwritten()).await.is_err());
-        assert!(groups.pool().list(Some(GROUP)).iter().any(|stat| stat.id.kind == SegmentKind::Log));
+        let lane_set = node.lane_set_over(node.world.open_pool().await).await;
+        assert!(lane_set.open_unwritten(KEY, node.unwritten()).await.is_err());
+        assert!(lane_set.pool().list(Some(KEY)).iter().any(|stat| stat.id.kind == SegmentKind::Log));
     });
 }
 
@@ -245,83 +245,83 @@ fn the_first_write_succeeds_while_a_device_is_missing() {
     run(1, 2, |node| async move {
         drop(node.format().await);
         node.world.absent.borrow_mut().insert(0);
-        write(&node.restart().await, GROUP).await.unwrap();
+        write(&node.restart().await, KEY).await.unwrap();
         node.world.absent.borrow_mut().clear();
-        let groups = node.restart().await;
-        groups.rebuild(|_, _| {}).await.unwrap();
-        assert_eq!(groups.replication()[&GROUP].degraded_segments, 0);
-        drop(groups);
+        let lane_set = node.restart().await;
+        lane_set.rebuild(|_, _| {}).await.unwrap();
+        assert_eq!(lane_set.replication()[&KEY].degraded_segments, 0);
+        drop(lane_set);
         node.world.absent.borrow_mut().insert(1);
         assert_eq!(node.read(&node.restart().await, 1).await, &filled(4096, 7)[..]);
     });
 }
 
 #[test]
-fn restarts_add_nothing_to_an_idle_group() {
+fn restarts_do_not_grow_an_idle_lane() {
     for (replicas, is_clean) in [(1, false), (1, true), (2, false)] {
         run(1, replicas, |node| async move {
-            let mut groups = node.format().await;
-            write(&groups, GROUP).await.unwrap();
+            let mut lane_set = node.format().await;
+            write(&lane_set, KEY).await.unwrap();
             for restart in 0..8 {
                 if is_clean {
-                    groups.close().await;
+                    lane_set.close().await;
                 }
-                drop(groups);
-                groups = node.restart().await;
+                drop(lane_set);
+                lane_set = node.restart().await;
                 node.wait(Duration::from_secs(1)).await;
                 // The four segments of a new lane, and the sealed one with the data.
                 let most = if is_clean { 5 } else { 6 };
-                assert!(chunks(&groups) <= most * replicas, "{restart}: {:?}", groups.pool().list(None));
+                assert!(chunks(&lane_set) <= most * replicas, "{restart}: {:?}", lane_set.pool().list(None));
             }
         });
     }
 }
 
 #[test]
-fn first_writes_to_a_full_pool_get_no_space_and_leave_the_reserve_alone() {
+fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
     run(1, 1, |node| async move {
-        let groups = node.format().await;
-        let free = groups.pool().info().free as usize;
+        let lane_set = node.format().await;
+        let free = lane_set.pool().info().free as usize;
         let all: Vec<_> = (0..20).map(|at| LaneKey(0x100 + at)).collect();
-        all.iter().for_each(|key| groups.declare_unwritten(*key, node.unwritten()));
-        let written = join(all.iter().map(|key| write(&groups, *key))).await;
+        all.iter().for_each(|key| lane_set.declare_unwritten(*key, node.unwritten()));
+        let written = join(all.iter().map(|key| write(&lane_set, *key))).await;
         assert!(
             written.iter().all(|result| matches!(result, Ok(()) | Err(DiskError::NoSpace))),
             "{written:?}"
         );
         assert_eq!(written.iter().flatten().count(), free / 4);
-        assert_eq!((chunks(&groups), groups.pool().reserved_chunks()), (free / 4 * 4, 0));
-        assert!(groups.reports().values().all(|report| report.reclaimable_bytes == 0));
+        assert_eq!((chunks(&lane_set), lane_set.pool().reserved_chunks()), (free / 4 * 4, 0));
+        assert!(lane_set.reports().values().all(|report| report.reclaimable_bytes == 0));
 
-        assert_eq!(write(&groups, GROUP).await, Err(DiskError::NoSpace));
+        assert_eq!(write(&lane_set, KEY).await, Err(DiskError::NoSpace));
         for volume in [1, 2] {
-            groups.delete_volume(all[0], id(volume)).await.unwrap();
+            lane_set.delete_volume(all[0], id(volume)).await.unwrap();
         }
-        write(&groups, GROUP).await.unwrap();
+        write(&lane_set, KEY).await.unwrap();
     });
 }
 
 #[test]
 fn reclaimable_space_is_reclaimed_for_a_first_write() {
     run(1, 1, |node| async move {
-        let (groups, busy) = (node.format().await, LaneKey(0x100));
-        groups.create_volume(busy, id(1), SIZE_BYTES, Compression::None).await.unwrap();
-        let disk = groups.disk(busy, id(1), 4096).unwrap();
+        let (lane_set, busy) = (node.format().await, LaneKey(0x100));
+        lane_set.create_volume(busy, id(1), SIZE_BYTES, Compression::None).await.unwrap();
+        let disk = lane_set.disk(busy, id(1), 4096).unwrap();
         let mut end = 0;
         while disk.write(end, filled(32 << 10, 1), Durability::Fua).await.is_ok() {
             end += 32 << 10;
         }
-        assert_eq!(write(&groups, GROUP).await, Err(DiskError::NoSpace));
+        assert_eq!(write(&lane_set, KEY).await, Err(DiskError::NoSpace));
         for start in (0..end).step_by(64 << 10) {
             disk.discard(ByteRange { start, len: 32 << 10 }).await.unwrap();
         }
-        let before = groups.reports().remove(&busy).unwrap();
+        let before = lane_set.reports().remove(&busy).unwrap();
         assert!(before.reclaimable_bytes > before.physical_bytes / 4, "{before:?}");
-        write(&groups, GROUP).await.unwrap();
+        write(&lane_set, KEY).await.unwrap();
         for _ in 0..20 {
-            groups.make_space(None).await;
+            lane_set.make_space(None).await;
         }
-        let after = groups.reports().remove(&busy).unwrap();
+        let after = lane_set.reports().remove(&busy).unwrap();
         assert!(
             after.physical_bytes <= before.physical_bytes - before.reclaimable_bytes,
             "{before:?} {after:?}"

@@ -2,15 +2,15 @@
 
 use crate::harness::world::on_reactor;
 use crate::seeds::seeds;
-use crate::workload::random::{Acts, Tally, run};
+use crate::workload::random::{Operations, Stats, run};
 
 /// Compares the complete reports of two runs: steps, events and final disk contents.
 #[test]
-fn a_seed_does_the_same_each_time() {
+fn runs_with_the_same_seed_are_identical() {
     for seed in seeds(0..4) {
         for reactor in [0, 1] {
             let once = || {
-                let ran = on_reactor(reactor, || run(seed, Acts::All, |_| {}, &mut Tally::default()));
+                let ran = on_reactor(reactor, || run(seed, Operations::All, |_| {}, &mut Stats::default()));
                 ran.unwrap_or_else(|failure| panic!("{failure}"))
             };
             assert_eq!(once(), once(), "seed {seed}");

@@ -2,22 +2,22 @@
 //! corruption.
 
 use crate::seeds::seeds;
-use crate::workload::random::{Acts, Course, Tally, run};
+use crate::workload::random::{Operations, RunOptions, Stats, run};
 
 /// Regression seed: compaction chose victims that would have taken more space after relocation, and no
 /// further change was possible.
-const NOTHING_GAINED: u64 = 0x4e67;
+const REGRESSION_SEED: u64 = 0x4e67;
 
 #[test]
-fn what_changes_is_not_taken_for_damage() {
+fn concurrent_changes_are_not_reported_as_corruption() {
     let seeds = seeds(0..20);
-    let mut tally = Tally::default();
-    let course = Course { verifies: true, ..Acts::All.into() };
-    for seed in seeds.clone().chain([NOTHING_GAINED]) {
-        run(seed, course, |_| {}, &mut tally).unwrap_or_else(|failure| panic!("{failure}"));
+    let mut stats = Stats::default();
+    let options = RunOptions { verifies: true, ..Operations::All.into() };
+    for seed in seeds.clone().chain([REGRESSION_SEED]) {
+        run(seed, options, |_| {}, &mut stats).unwrap_or_else(|failure| panic!("{failure}"));
     }
     if seeds.end - seeds.start >= 20 {
-        let wanted = ["verified beside writers", "counts were judged beside writers"];
-        assert_eq!(tally.marks.missing(&wanted), [""; 0], "never reached");
+        let wanted = ["verified during writes", "counts were verified during writes"];
+        assert_eq!(stats.marks.missing(&wanted), [""; 0], "never reached");
     }
 }

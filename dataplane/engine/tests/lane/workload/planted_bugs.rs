@@ -3,17 +3,17 @@
 use std::ops::Range;
 
 use ashlar_engine::lane::Planted;
-use ashlar_sim::Planted as Below;
+use ashlar_sim::Planted as SimBugs;
 
-use crate::workload::random::{Acts, Course, Tally, run};
+use crate::workload::random::{Operations, RunOptions, Stats, run};
 
 /// The planted bugs, each with the seed range that must detect it.
 const BUGS: [(&str, Planted, Range<u64>); 5] = [
     ("chunks deleted before the checkpoint", Planted { delete_early: true, ..NONE }, 0..20),
-    ("snapshots forgotten by compaction", Planted { ignore_snapshots: true, ..NONE }, 0..20),
-    ("copies forgotten by compaction", Planted { ignore_reflinks: true, ..NONE }, 0..40),
-    ("places given up too early", Planted { unlock_early: true, ..NONE }, 0..400),
-    ("a checkpoint that has not seen all it says", Planted { position_ahead: true, ..NONE }, 0..20),
+    ("snapshots ignored by compaction", Planted { ignore_snapshots: true, ..NONE }, 0..20),
+    ("reflinks ignored by compaction", Planted { ignore_reflinks: true, ..NONE }, 0..40),
+    ("range locks released too early", Planted { unlock_early: true, ..NONE }, 0..400),
+    ("a checkpoint position ahead of its state", Planted { position_ahead: true, ..NONE }, 0..20),
 ];
 
 const NONE: Planted = Planted {
@@ -26,28 +26,28 @@ const NONE: Planted = Planted {
 };
 
 /// Returns true if one of `seeds` detects the bug, and prints that seed.
-fn is_found(what: &str, seeds: &Range<u64>, planted: Planted, below: Below) -> bool {
-    let course = Course { planted: below, ..Acts::All.into() };
-    let fails = |seed| run(seed, course, |config| config.planted = planted, &mut Tally::default()).is_err();
+fn is_detected(what: &str, seeds: &Range<u64>, planted: Planted, sim_bugs: SimBugs) -> bool {
+    let options = RunOptions { planted: sim_bugs, ..Operations::All.into() };
+    let fails = |seed| run(seed, options, |config| config.planted = planted, &mut Stats::default()).is_err();
     let found = seeds.clone().find(|seed| fails(*seed));
     println!("{what}: {found:?}");
     found.is_some()
 }
 
 #[test]
-fn planted_bugs_are_found() {
+fn planted_bugs_are_detected() {
     for (what, planted, seeds) in BUGS {
-        assert!(is_found(what, &seeds, planted, SOUND), "{what}: not found with seeds {seeds:?}");
+        assert!(is_detected(what, &seeds, planted, NO_SIM_BUGS), "{what}: not found with seeds {seeds:?}");
     }
 }
 
 /// Device bugs that falsely acknowledge durability, each with the seed range that must detect it.
-const UNDONE: [(&str, Below, Range<u64>); 2] = [
-    ("a write that is said to be durable and is not", Below { fua_stays_cached: true, ..SOUND }, 0..20),
-    ("a flush that does nothing", Below { flush_does_nothing: true, ..SOUND }, 0..100),
+const DURABILITY_BUGS: [(&str, SimBugs, Range<u64>); 2] = [
+    ("a FUA write that stays in the cache", SimBugs { fua_stays_cached: true, ..NO_SIM_BUGS }, 0..20),
+    ("a flush that does nothing", SimBugs { flush_does_nothing: true, ..NO_SIM_BUGS }, 0..100),
 ];
 
-const SOUND: Below = Below {
+const NO_SIM_BUGS: SimBugs = SimBugs {
     fua_stays_cached: false,
     flush_does_nothing: false,
     net_swaps_bytes: false,
@@ -56,8 +56,8 @@ const SOUND: Below = Below {
 };
 
 #[test]
-fn flushes_that_are_dropped_are_found() {
-    for (what, below, seeds) in UNDONE {
-        assert!(is_found(what, &seeds, NONE, below), "{what}: not found with seeds {seeds:?}");
+fn dropped_flushes_are_detected() {
+    for (what, sim_bugs, seeds) in DURABILITY_BUGS {
+        assert!(is_detected(what, &seeds, NONE, sim_bugs), "{what}: not found with seeds {seeds:?}");
     }
 }

@@ -9,23 +9,23 @@ use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Failure, Marks, Planted, Prng, Profile, Report, Sim, SimEnv};
 
-use crate::harness::admin::{Admin, Books, Mirror, Pending};
-use crate::harness::cold_start::{self, Sums};
+use crate::harness::admin::{Admin, Mirror, Model, Pending};
+use crate::harness::cold_start::{self, MapHashes};
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::{repeatable, seeds};
+use crate::seeds::{reproducible, seeds};
 
 const WRITERS: u32 = 3;
 const ROUNDS: u32 = 5;
 
 /// A workload: the environment, the hosts and administrator, and the number of steps per writer.
-pub struct Story {
+pub struct Workload {
     pub world: World,
     pub admin: Admin,
     pub steps: u64,
 }
 
-impl Story {
+impl Workload {
     /// Spawns writers on every volume, and the administrator. Returns a counter of the tasks still running.
     pub fn work(&self, lane: &SimLane) -> Rc<Cell<u32>> {
         let busy = Rc::new(Cell::new(1));
@@ -71,23 +71,23 @@ impl Story {
                 }
                 let report = report.into_inner();
                 if !report.is_valid() || !report.corruptions.is_empty() {
-                    return admin.fail(format!("found damage where there is none: {report:?}"));
+                    return admin.fail(format!("false corruption report: {report:?}"));
                 }
                 if report.blocks > 0 && busy.get() > 0 {
-                    marks.marks().hit("verified beside writers");
+                    marks.marks().hit("verified during writes");
                 }
                 if report.counted > 0 && busy.get() > 0 {
-                    marks.marks().hit("counts were judged beside writers");
+                    marks.marks().hit("counts were verified during writes");
                 }
             }
         });
     }
 
-    pub async fn rest(&self, env: &SimEnv, lane: &SimLane, busy: &Cell<u32>) {
+    pub async fn wait_idle(&self, env: &SimEnv, lane: &SimLane, busy: &Cell<u32>) {
         let end = env.now().plus(Duration::from_secs(600));
         while busy.get() > 0 {
             if env.now() > end {
-                return self.fail(format!("{} tasks wait for ever: {:?}", busy.get(), lane.report()));
+                return self.fail(format!("{} tasks are stuck: {:?}", busy.get(), lane.report()));
             }
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
@@ -103,52 +103,53 @@ impl Story {
             host.read_all(lane).await;
         }
         // Do this before `check` writes a checkpoint, so that recovery has log records to replay.
-        let anew = self.start_anew();
+        let recovered = self.cold_start_hashes();
         match lane.check().await {
             Ok(report) if report.is_valid() => {}
-            Ok(report) => self.fail(format!("the lane is not sound: {report:?}")),
+            Ok(report) => self.fail(format!("the lane check failed: {report:?}")),
             Err(error) => self.fail(format!("check: {error}")),
         }
         match lane.maps().await {
             Ok(maps) if !maps.miscounted.is_empty() => {
-                self.fail(format!("what volumes take is miscounted: {:?}", maps.miscounted));
+                self.fail(format!("volume usage is miscounted: {:?}", maps.miscounted));
             }
-            Ok(maps) if anew.as_ref().is_some_and(|anew| *anew != maps.hashes) => {
-                self.fail(format!("a start would find other maps: {anew:?}, not {:?}", maps.hashes));
+            Ok(maps) if recovered.as_ref().is_some_and(|recovered| *recovered != maps.hashes) => {
+                self.fail(format!(
+                    "recovery would produce different maps: {recovered:?}, not {:?}",
+                    maps.hashes
+                ));
             }
             Ok(_) => {}
             Err(error) => self.fail(format!("count: {error}")),
         }
-        self.nothing_is_held(lane, env).await;
+        self.assert_no_resources_held(lane, env).await;
         self.admin.compare(lane, env).await;
     }
 
     /// Returns the map checksums that recovery would produce now, or `None` if cancelled writes may still
     /// take effect.
-    fn start_anew(&self) -> Option<Sums> {
-        if self.admin.hosts().iter().any(|host| host.drops > 0) {
+    fn cold_start_hashes(&self) -> Option<MapHashes> {
+        if self.admin.hosts().iter().any(|host| host.cancel_one_in > 0) {
             return None;
         }
-        cold_start::start(&self.world)
-            .map_err(|wrong| self.fail(format!("a start at this moment: {wrong}")))
-            .ok()
+        cold_start::start(&self.world).map_err(|error| self.fail(format!("cold start: {error}"))).ok()
     }
 
     /// Checks that a closed lane and its stores leave no tasks running.
-    async fn nothing_runs(&self, env: &SimEnv) {
+    async fn assert_no_tasks(&self, env: &SimEnv) {
         let World { control, node, reactor, .. } = &self.world;
         let end = env.now().plus(Duration::from_secs(10));
         // If the lane is on a different reactor than the disks, the node's messaging tasks never exit.
         while *reactor == 0 && control.task_count(*node) > 0 {
             if env.now() > end {
-                return self.fail(format!("{} tasks are left over", control.task_count(*node)));
+                return self.fail(format!("{} tasks were leaked", control.task_count(*node)));
             }
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
     }
 
     /// Checks that operations hold no buffers or other resources once all hosts are idle.
-    async fn nothing_is_held(&self, lane: &SimLane, env: &SimEnv) {
+    async fn assert_no_resources_held(&self, lane: &SimLane, env: &SimEnv) {
         let end = env.now().plus(Duration::from_secs(10));
         let buffers: usize = Profile::fault_free().pool.limits.iter().sum();
         loop {
@@ -157,7 +158,7 @@ impl Story {
                 return;
             }
             if env.now() > end {
-                return self.fail(format!("{:?} and {taken} buffers are left over", lane.held_resources()));
+                return self.fail(format!("{:?} and {taken} buffers were leaked", lane.held_resources()));
             }
             env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
         }
@@ -186,7 +187,7 @@ impl Story {
         }
     }
 
-    pub fn note(&self, lane: &SimLane) {
+    pub fn record_activity(&self, lane: &SimLane) {
         for (name, count) in lane.activity().named() {
             if count > 0 {
                 self.world.control.marks().hit(name);
@@ -205,10 +206,10 @@ impl Story {
                 other => self.fail(format!("create: {other:?}")),
             }
         }
-        let mirror = self.admin.books.borrow().mirror.as_ref().map(|it| (it.number, it.bytes.len() as u64));
+        let mirror = self.admin.model.borrow().mirror.as_ref().map(|it| (it.number, it.bytes.len() as u64));
         if let Some((number, size_bytes)) = mirror {
             match lane.create_volume(VolumeId(uuid::Uuid::from_u128(3)), size_bytes).await {
-                Ok(made) if made == number => {}
+                Ok(created) if created == number => {}
                 other => self.fail(format!("create: {other:?}")),
             }
         }
@@ -217,22 +218,22 @@ impl Story {
             if env.random_below(2) == 0 {
                 let time = Duration::from_micros(env.random_below(60_000));
                 env.sleep_until(env.now().plus(time)).await;
-                self.note(&lane);
+                self.record_activity(&lane);
                 drop(lane);
                 let Some(found) = self.crash(&env).await else { return };
                 lane = found;
             } else {
-                self.rest(&env, &lane, &busy).await;
-                self.note(&lane);
+                self.wait_idle(&env, &lane, &busy).await;
+                self.record_activity(&lane);
             }
             self.audit(&lane, &env).await;
         }
         if lane.close().await.is_err() {
             self.fail("close");
         }
-        self.note(&lane);
+        self.record_activity(&lane);
         drop(lane);
-        self.nothing_runs(&env).await;
+        self.assert_no_tasks(&env).await;
         // Restart the process, so that the old store does not trim slots concurrently with the new one.
         self.world.restart(Crash::Process);
         let Some(lane) = self.open().await else { return };
@@ -242,52 +243,52 @@ impl Story {
 
 /// Statistics and coverage marks accumulated over runs.
 #[derive(Default)]
-pub struct Tally {
+pub struct Stats {
     /// Number of reads checked against a ledger.
     pub checked: u64,
     /// Number of blocks checked for atomicity in writes that were in flight at a crash.
-    pub wholes: u64,
+    pub atomicity_checks: u64,
     pub marks: Marks,
 }
 
 /// Selects the operations that a run adds to the original workload.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Acts {
+pub enum Operations {
     /// No additions, so that older regression seeds still reproduce the same runs.
-    Few,
+    Basic,
     /// Adds copies, resizes concurrent with writes, and partial-block writes that are cancelled in flight.
     All,
 }
 
 /// Options for a run.
 #[derive(Clone, Copy)]
-pub struct Course {
-    pub acts: Acts,
+pub struct RunOptions {
+    pub operations: Operations,
     /// True if the lane is verified concurrently with its writers.
     pub verifies: bool,
     /// Bugs planted in the disks.
     pub planted: Planted,
 }
 
-impl From<Acts> for Course {
-    fn from(acts: Acts) -> Self {
-        Self { acts, verifies: false, planted: Planted::default() }
+impl From<Operations> for RunOptions {
+    fn from(operations: Operations) -> Self {
+        Self { operations, verifies: false, planted: Planted::default() }
     }
 }
 
 /// Runs one seed and returns the simulator's report.
 pub fn run(
     seed: u64,
-    course: impl Into<Course>,
+    options: impl Into<RunOptions>,
     change: impl Fn(&mut LaneConfig),
-    tally: &mut Tally,
+    stats: &mut Stats,
 ) -> Result<Report, Failure> {
-    let Course { acts, verifies, planted } = course.into();
+    let RunOptions { operations, verifies, planted } = options.into();
     let mut rng = Prng::split(seed, "lane", 0);
     let mut profile = Profile::swarm(seed);
     // Several hosts hold buffers at once in this test.
     profile.pool = Profile::fault_free().pool;
-    let sim = repeatable(Sim::with_bugs(seed, profile, planted));
+    let sim = reproducible(Sim::with_bugs(seed, profile, planted));
     let slots = [40, 56, 96, 128, 200][rng.below(5) as usize];
     let small_slots = rng.below(2) == 0;
     let slot_bytes = if small_slots { 32 << 10 } else { 64 << 10 };
@@ -312,44 +313,48 @@ pub fn run(
     let drops = if rng.below(3) == 0 { 6 } else { 0 };
     for host in &mut hosts {
         host.first_writer.set(u32::from(host.number == 2) * 16);
-        host.longest = if small_slots { 8 << 10 } else { 32 << 10 };
-        host.drops = if host.block == 4096 || acts == Acts::All { drops } else { 0 };
+        host.io_bytes_max = if small_slots { 8 << 10 } else { 32 << 10 };
+        host.cancel_one_in = if host.block == 4096 || operations == Operations::All { drops } else { 0 };
         host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
     world.next_writer.set(32);
     let ledgers: Vec<_> = hosts.iter().map(|host| Rc::clone(&host.ledger)).collect();
     let snapshots_max = (slots / 24) as usize;
-    let books = Books {
+    let model = Model {
         hosts,
-        kept: Vec::new(),
+        snapshots: Vec::new(),
         next_id: 1000,
         pending: Pending::None,
         may_fill: true,
         may_fail: false,
         snapshots_max,
-        resizes: acts == Acts::All,
-        mirror: (acts == Acts::All).then(|| Mirror { number: 3, bytes: vec![0; 100 << 10], pending: None }),
+        resizes: operations == Operations::All,
+        mirror: (operations == Operations::All).then(|| Mirror {
+            number: 3,
+            bytes: vec![0; 100 << 10],
+            pending: None,
+        }),
     };
-    let admin = Admin { world: world.clone(), books: Rc::new(RefCell::new(books)) };
-    let story = Story { world, admin, steps: 12 };
-    control.goal_on(chaos, 0, |env| story.run(env));
+    let admin = Admin { world: world.clone(), model: Rc::new(RefCell::new(model)) };
+    let workload = Workload { world, admin, steps: 12 };
+    control.goal_on(chaos, 0, |env| workload.run(env));
     let report = sim.run()?;
-    tally.checked += ledgers.iter().map(|ledger| ledger.borrow().checker().checked()).sum::<u64>();
-    tally.wholes += ledgers.iter().map(|ledger| ledger.borrow().atomicity_checks()).sum::<u64>();
-    tally.marks.merge(control.marks());
+    stats.checked += ledgers.iter().map(|ledger| ledger.borrow().checker().checked()).sum::<u64>();
+    stats.atomicity_checks += ledgers.iter().map(|ledger| ledger.borrow().atomicity_checks()).sum::<u64>();
+    stats.marks.merge(control.marks());
     Ok(report)
 }
 
 /// Regression seeds.
-const FAILED_ONCE: &[u64] = &[7, 47, 58, 67, 73, 94, 182, 220, 229, 1947];
+const REGRESSION_SEEDS: &[u64] = &[7, 47, 58, 67, 73, 94, 182, 220, 229, 1947];
 
 /// Coverage marks that the seeds must reach.
-const WANTED: &[&str] = &[
-    "a crash hit a snapshot after it had been cut",
-    "a snapshot was cut while hosts wrote",
+const REQUIRED_MARKS: &[&str] = &[
+    "a snapshot in flight survived a crash",
+    "a snapshot was taken during writes",
     "a volume was copied to another",
     "a volume was copied to itself",
-    "a write was dropped on its way",
+    "a write was cancelled in flight",
     "blocks were copied as references",
     "checkpoint amended",
     "checkpoint amended while another was made",
@@ -367,24 +372,24 @@ const WANTED: &[&str] = &[
 ];
 
 /// Additional coverage marks that a larger number of seeds must reach.
-const WANTED_OF_MANY: &[&str] = &[
+const RARE_MARKS: &[&str] = &[
     "blocks were copied as data: too many had copies",
     "compaction moved what copies alone held",
     "recovery replayed a copy",
 ];
 
 #[test]
-fn volumes_are_registers_and_snapshots_stay() {
+fn volumes_are_linearizable_and_snapshots_are_immutable() {
     let seeds = seeds(0..40);
     let count = seeds.end - seeds.start;
     // A single seed that is being reproduced may be a regression seed.
-    let again = FAILED_ONCE.iter().filter(|seed| count > 1 || seeds.contains(seed));
-    let mut tally = Tally::default();
+    let regressions = REGRESSION_SEEDS.iter().filter(|seed| count > 1 || seeds.contains(seed));
+    let mut stats = Stats::default();
     let keep_going = std::env::var("ASHLAR_KEEP_GOING").is_ok();
-    let again = again.map(|seed| (*seed, Acts::Few));
-    let fresh = seeds.clone().map(|seed| (seed, Acts::All));
-    for (seed, acts) in again.chain(fresh) {
-        match run(seed, acts, |_| {}, &mut tally) {
+    let regressions = regressions.map(|seed| (*seed, Operations::Basic));
+    let fresh = seeds.clone().map(|seed| (seed, Operations::All));
+    for (seed, operations) in regressions.chain(fresh) {
+        match run(seed, operations, |_| {}, &mut stats) {
             Ok(_) => {}
             Err(failure) if keep_going => {
                 let text = failure.to_string();
@@ -393,16 +398,16 @@ fn volumes_are_registers_and_snapshots_stay() {
             Err(failure) => panic!("{failure}"),
         }
     }
-    for (name, count) in tally.marks.all() {
+    for (name, count) in stats.marks.all() {
         println!("{count:6} {name}");
     }
-    println!("{:6} blocks of writes under way at a crash were held against others", tally.wholes);
+    println!("{:6} blocks of writes in flight at a crash were checked for atomicity", stats.atomicity_checks);
     if count >= 40 {
-        assert!(tally.wholes > 0, "no write of several blocks was under way at a crash");
-        assert_eq!(tally.marks.missing(WANTED), [""; 0], "never reached");
+        assert!(stats.atomicity_checks > 0, "no multi-block write was in flight at a crash");
+        assert_eq!(stats.marks.missing(REQUIRED_MARKS), [""; 0], "never reached");
     }
     if count >= 400 {
-        assert_eq!(tally.marks.missing(WANTED_OF_MANY), [""; 0], "never reached");
+        assert_eq!(stats.marks.missing(RARE_MARKS), [""; 0], "never reached");
     }
-    assert!(tally.checked > count * 100, "only {} reads were checked", tally.checked);
+    assert!(stats.checked > count * 100, "only {} reads were checked", stats.checked);
 }

@@ -1,30 +1,31 @@
 //! Regression seeds, each with the bug that it exposed.
 
-use crate::workload::random::{Acts, Tally, run};
+use crate::workload::random::{Operations, Stats, run};
 
-const KEPT: [(u64, Acts, &str); 9] = [
+const REGRESSION_SEEDS: [(u64, Operations, &str); 9] = [
     (
         0x1b0_984a_bffd,
-        Acts::Few,
-        "a checkpoint from an earlier life of the slot, behind the last one of its present life, was taken for the newest",
+        Operations::Basic,
+        "a stale checkpoint from an earlier use of the slot was mistaken for the newest",
     ),
-    (77053, Acts::All, "what nobody held any more was not in a checkpoint whose cut it was held at"),
-    (771_482, Acts::All, "what a restore did away with was counted in the volume that it brought back"),
+    (77053, Operations::All, "a checkpoint omitted data that was still referenced at its barrier"),
+    (771_482, Operations::All, "blocks discarded by a restore were counted in the restored volume"),
     (
         121,
-        Acts::All,
-        "on a small full store compaction took the slots that a checkpoint needs to give any back",
+        Operations::All,
+        "on a small full store, compaction took the slots that a checkpoint needs to free space",
     ),
-    (510_243, Acts::All, "the same: a volume that was made smaller could not grow again"),
-    (835, Acts::All, "a checkpoint that found no space was tried again at once, for ever"),
-    (1385, Acts::All, "what a compaction had only begun to move before a crash was taken for moved"),
-    (3_000_524, Acts::All, "a write whose future was dropped came in the middle of the verification"),
-    (1428, Acts::All, "the same, with a page of a map"),
+    (510_243, Operations::All, "compaction took the checkpoint's slots, so a shrunk volume could not grow"),
+    (835, Operations::All, "a checkpoint that ran out of space was retried in a busy loop"),
+    (1385, Operations::All, "a relocation interrupted by a crash was treated as complete"),
+    (3_000_524, Operations::All, "a cancelled write took effect during verification"),
+    (1428, Operations::All, "a cancelled write changed a map page during verification"),
 ];
 
 #[test]
-fn seeds_that_failed_do_not_fail_again() {
-    for (seed, acts, what) in KEPT {
-        run(seed, acts, |_| {}, &mut Tally::default()).unwrap_or_else(|failure| panic!("{what}: {failure}"));
+fn regression_seeds_pass() {
+    for (seed, operations, what) in REGRESSION_SEEDS {
+        run(seed, operations, |_| {}, &mut Stats::default())
+            .unwrap_or_else(|failure| panic!("{what}: {failure}"));
     }
 }

@@ -22,22 +22,22 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, NodeId, Prng, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
-use self::remote_store::{Far, Wire, serve};
+use self::remote_store::{RemoteStore, Wire, serve};
 use crate::devices::faults::seeds;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::scenario;
 use crate::harness::world::{LANE, World, tiny};
-use crate::seeds::repeatable;
+use crate::seeds::reproducible;
 use crate::volumes::semantics::filled;
 
-type FarLane = Lane<SimEnv, Far>;
+type RemoteLane = Lane<SimEnv, RemoteStore>;
 
 const ROUNDS: u32 = 5;
 const WRITERS: u32 = 3;
 const STEPS: u64 = 12;
 
 /// Maximum duration of a fault. Exceeds the timeout for a node.
-const TROUBLE: Duration = Duration::from_secs(5);
+const FAULT_DURATION_MAX: Duration = Duration::from_secs(5);
 
 /// A duration below that timeout, so that no replica is dropped.
 const SHORT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ struct Cluster {
     world: World,
     nodes: [NodeId; 3],
     /// Index in `nodes` of the lane's owner.
-    home: usize,
+    owner: usize,
     hosts: Vec<Host>,
     wire: Rc<Wire>,
     info: Cell<Option<StoreInfo>>,
@@ -98,18 +98,18 @@ impl Cluster {
         self.start(at);
     }
 
-    /// Connects the lane's node to all stores, and waits until all except `away` are up.
-    async fn stores(&self, away: Option<usize>) -> Vec<Far> {
+    /// Connects the lane's node to all stores, and waits until all except `offline` are up.
+    async fn stores(&self, offline: Option<usize>) -> Vec<RemoteStore> {
         let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
-        let stores = self.nodes.map(|node| Far::new(&env, &self.wire, node, info));
-        while (0..3).any(|at| Some(at) != away && !stores[at].is_up()) {
+        let stores = self.nodes.map(|node| RemoteStore::new(&env, &self.wire, node, info));
+        while (0..3).any(|at| Some(at) != offline && !stores[at].is_up()) {
             self.pause(Duration::from_millis(10)).await;
         }
         stores.into()
     }
 
-    async fn open(&self, away: Option<usize>) -> Result<FarLane, LaneError> {
-        let stores = self.stores(away).await;
+    async fn open(&self, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
+        let stores = self.stores(offline).await;
         // The previous owner may still be alive. End its epoch at the coordinator and at all reachable stores
         // first, so that the lane cannot change while it is read. Opening a lane fences the stores only
         // later, because it must not write to a corrupt lane.
@@ -124,7 +124,7 @@ impl Cluster {
     }
 
     /// Spawns writers on every volume. Returns a counter of those still running.
-    fn work(&self, lane: &FarLane) -> Rc<Cell<u32>> {
+    fn work(&self, lane: &RemoteLane) -> Rc<Cell<u32>> {
         let busy = Rc::new(Cell::new(0));
         for host in &self.hosts {
             for writer in 0..WRITERS {
@@ -141,41 +141,41 @@ impl Cluster {
         busy
     }
 
-    async fn rest(&self, busy: &Cell<u32>) {
+    async fn wait_idle(&self, busy: &Cell<u32>) {
         let end = self.env.now().plus(Duration::from_secs(600));
         while busy.get() > 0 {
             if self.env.now() > end {
-                return self.fail(format!("{} writers wait for ever", busy.get()));
+                return self.fail(format!("{} writers are stuck", busy.get()));
             }
             self.pause(Duration::from_millis(2)).await;
         }
     }
 
     /// Injects a random fault on node `at`, which does not own the lane.
-    async fn trouble(&self, at: usize) {
+    async fn inject_fault(&self, at: usize) {
         let control = &self.world.control;
         match self.env.random_below(5) {
             0 => {
                 self.mark("a node crashed");
                 self.crash(at);
-                self.pause(TROUBLE).await;
+                self.pause(FAULT_DURATION_MAX).await;
                 self.restart(at);
             }
             1 => {
-                self.mark("a node was cut off");
+                self.mark("a node was partitioned");
                 control.set_partition(self.world.node, self.nodes[at], true);
-                self.pause(TROUBLE).await;
+                self.pause(FAULT_DURATION_MAX).await;
                 control.set_partition(self.world.node, self.nodes[at], false);
             }
             2 => {
-                self.mark("a node stood still");
-                control.pause(self.nodes[at], TROUBLE / 2);
-                self.pause(TROUBLE).await;
+                self.mark("a node was paused");
+                control.pause(self.nodes[at], FAULT_DURATION_MAX / 2);
+                self.pause(FAULT_DURATION_MAX).await;
             }
             3 => {
-                self.mark("a disk erred");
+                self.mark("a disk returned errors");
                 control.set_disk_faults(self.world.disks[at], Some(errors()));
-                self.pause(TROUBLE).await;
+                self.pause(FAULT_DURATION_MAX).await;
                 control.set_disk_faults(self.world.disks[at], None);
                 control.heal_disk(self.world.disks[at]);
                 // A failed store is usable only after it is reopened. It gets no requests until then, so the
@@ -187,122 +187,122 @@ impl Cluster {
         }
     }
 
-    async fn audit(&self, lane: &FarLane) {
+    async fn audit(&self, lane: &RemoteLane) {
         for host in &self.hosts {
             host.read_all(lane).await;
         }
         match lane.check().await {
             Ok(report) if report.is_valid() => {}
-            other => self.fail(format!("the lane is not sound: {other:?}")),
+            other => self.fail(format!("the lane check failed: {other:?}")),
         }
     }
 
     /// Rebuilds all missing replicas. All nodes must be up.
-    async fn make_whole(&self, lane: &FarLane) {
+    async fn rebuild_all(&self, lane: &RemoteLane) {
         for _ in 0..50 {
             if lane.replication_status().degraded_segments == 0 {
                 return;
             }
-            if lane.rebuild(|_, _| {}).await.is_ok_and(|made| made > 0) {
-                self.mark("copies were made again");
+            if lane.rebuild(|_, _| {}).await.is_ok_and(|created| created > 0) {
+                self.mark("replicas were rebuilt");
             }
             self.pause(Duration::from_millis(200)).await;
         }
-        self.fail(format!("not all copies were made: {:?}", lane.replication_status()));
+        self.fail(format!("some replicas were not rebuilt: {:?}", lane.replication_status()));
     }
 
     /// Returns a random node other than `but`.
-    fn any_but(&self, but: Option<usize>) -> usize {
+    fn random_node_except(&self, but: Option<usize>) -> usize {
         let nodes: Vec<_> = (0..3).filter(|at| Some(*at) != but).collect();
         nodes[self.env.random_below(nodes.len() as u64) as usize]
     }
 
     /// Partitions a node from the other two, or heals the partition.
-    fn cut_off(&self, at: usize, is_cut: bool) {
+    fn set_partitioned(&self, at: usize, is_partitioned: bool) {
         for by in [1, 2] {
-            self.world.control.set_partition(self.nodes[at], self.nodes[(at + by) % 3], is_cut);
+            self.world.control.set_partition(self.nodes[at], self.nodes[(at + by) % 3], is_partitioned);
         }
     }
 
-    /// Makes node `home` the owner of the lane.
-    fn settle(&mut self, home: usize) {
-        self.home = home;
-        self.world.node = self.nodes[home];
+    /// Makes node `owner` the owner of the lane.
+    fn set_owner(&mut self, owner: usize) {
+        self.owner = owner;
+        self.world.node = self.nodes[owner];
         for host in &mut self.hosts {
             host.world.node = self.world.node;
         }
     }
 
     /// Tells the ledgers that each operation in flight has either taken effect by now or never will.
-    fn begin_anew(&self) {
+    fn reset_ledgers(&self) {
         for host in &self.hosts {
             host.ledger.borrow_mut().power_failed();
             host.active.set(0);
         }
     }
 
-    /// Crashes the lane's node and reopens the lane on a random node. Node `away` is offline meanwhile, and
+    /// Crashes the lane's node and reopens the lane on a random node. Node `offline` is offline meanwhile, and
     /// must not hold the only replica of any needed data.
-    async fn move_on(&mut self, away: Option<usize>) -> Option<FarLane> {
+    async fn fail_over(&mut self, offline: Option<usize>) -> Option<RemoteLane> {
         if self.env.random_below(2) == 0 {
-            self.mark("a node was cut off before it crashed");
-            self.cut_off(self.home, true);
+            self.mark("a node was partitioned before it crashed");
+            self.set_partitioned(self.owner, true);
             self.pause(SHORT).await;
         }
-        self.crash(self.home);
-        self.cut_off(self.home, false);
-        if let Some(away) = away.filter(|away| *away != self.home) {
-            self.crash(away);
+        self.crash(self.owner);
+        self.set_partitioned(self.owner, false);
+        if let Some(offline) = offline.filter(|offline| *offline != self.owner) {
+            self.crash(offline);
         }
-        if away != Some(self.home) {
-            self.restart(self.home);
+        if offline != Some(self.owner) {
+            self.restart(self.owner);
         }
-        self.settle(self.any_but(away));
-        self.begin_anew();
-        let opened = self.open(away).await;
-        let lane = opened.map_err(|error| self.fail(format!("open without {away:?}: {error}"))).ok()?;
+        self.set_owner(self.random_node_except(offline));
+        self.reset_ledgers();
+        let opened = self.open(offline).await;
+        let lane = opened.map_err(|error| self.fail(format!("open without {offline:?}: {error}"))).ok()?;
         self.audit(&lane).await;
-        if let Some(away) = away {
+        if let Some(offline) = offline {
             self.mark("a lane was opened without a node");
-            self.restart(away);
+            self.restart(offline);
         }
         Some(lane)
     }
 
     /// Opens the lane on another node while the old owner is alive and serving writes. All writes that the
     /// old owner acknowledged must be present, and its later writes must be rejected.
-    async fn take_over(&mut self, old: FarLane) -> Option<FarLane> {
-        let before = self.home;
+    async fn take_over(&mut self, old: RemoteLane) -> Option<RemoteLane> {
+        let before = self.owner;
         self.tolerate(true);
         let busy = self.work(&old);
         self.pause(Duration::from_millis(20)).await;
-        let away = match self.env.random_below(3) {
+        let offline = match self.env.random_below(3) {
             0 => {
-                self.mark("an owner was cut off and lived on");
-                self.cut_off(before, true);
+                self.mark("takeover from a partitioned owner");
+                self.set_partitioned(before, true);
                 Some(before)
             }
             1 => {
-                self.mark("an owner stood still and lived on");
-                self.world.control.pause(self.nodes[before], TROUBLE);
+                self.mark("takeover from a paused owner");
+                self.world.control.pause(self.nodes[before], FAULT_DURATION_MAX);
                 Some(before)
             }
             _ => {
-                self.mark("an owner was as well as ever");
+                self.mark("takeover from a healthy owner");
                 None
             }
         };
-        self.settle(self.any_but(Some(before)));
-        let opened = self.open(away).await;
+        self.set_owner(self.random_node_except(Some(before)));
+        let opened = self.open(offline).await;
         let lane = opened.map_err(|error| self.fail(format!("taken over from {before}: {error}"))).ok()?;
-        self.rest(&busy).await;
-        self.cut_off(before, false);
+        self.wait_idle(&busy).await;
+        self.set_partitioned(before, false);
         self.tolerate(false);
-        self.begin_anew();
+        self.reset_ledgers();
         self.audit(&lane).await;
-        let (busy, refused) = (self.work(&lane), self.write_as_before(&old, before));
-        self.rest(&busy).await;
-        self.rest(&refused).await;
+        let (busy, rejected) = (self.work(&lane), self.write_through_old_owner(&old, before));
+        self.wait_idle(&busy).await;
+        self.wait_idle(&rejected).await;
         self.audit(&lane).await;
         drop(old);
         self.crash(before);
@@ -319,13 +319,13 @@ impl Cluster {
 
     /// Keeps writing through the former owner, node `at`. Every write must be rejected, or hosts would read
     /// it.
-    fn write_as_before(&self, old: &FarLane, at: usize) -> Rc<Cell<u32>> {
+    fn write_through_old_owner(&self, old: &RemoteLane, at: usize) -> Rc<Cell<u32>> {
         let (busy, left) = (Rc::new(Cell::new(1)), old.clone());
         let (ends, control) = (Rc::clone(&busy), self.world.control.clone());
         self.world.control.spawn_on(self.nodes[at], 0, move |env| async move {
             for _ in 0..STEPS {
                 if left.disk(1, 512).write(0, filled(4096, 0xEE), Durability::Fua).await.is_ok() {
-                    control.fail("nodes", "an owner of before still writes");
+                    control.fail("nodes", "a former owner can still write");
                 }
                 env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
             }
@@ -339,8 +339,8 @@ impl Cluster {
         (0..3).for_each(|at| self.start(at));
         let (env, coordinator) = (self.world.env(), self.world.coordinator());
         let stores = self.stores(None).await;
-        let made = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
-        let mut lane = made.expect("there is space");
+        let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
+        let mut lane = created.expect("there is space");
         for host in &self.hosts {
             let id = VolumeId(Uuid::from_u128(host.number.into()));
             assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
@@ -349,23 +349,23 @@ impl Cluster {
             let busy = self.work(&lane);
             self.pause(Duration::from_millis(40)).await;
             if self.env.random_below(2) == 0 {
-                self.trouble(self.any_but(Some(self.home))).await;
-                self.rest(&busy).await;
+                self.inject_fault(self.random_node_except(Some(self.owner))).await;
+                self.wait_idle(&busy).await;
                 self.audit(&lane).await;
-                self.make_whole(&lane).await;
+                self.rebuild_all(&lane).await;
             }
             let found = if self.env.random_below(3) == 0 {
-                self.rest(&busy).await;
+                self.wait_idle(&busy).await;
                 self.take_over(lane).await
             } else {
                 drop(lane);
                 // Acknowledged writes are on all three nodes, so any one may be offline.
-                let away = (self.env.random_below(2) == 0).then(|| self.any_but(None));
-                self.move_on(away).await
+                let offline = (self.env.random_below(2) == 0).then(|| self.random_node_except(None));
+                self.fail_over(offline).await
             };
             let Some(found) = found else { return };
             lane = found;
-            self.make_whole(&lane).await;
+            self.rebuild_all(&lane).await;
         }
     }
 }
@@ -389,7 +389,7 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     // Network faults are also injected one at a time.
     profile.net = Profile::fault_free().net;
     profile.net.delay_mean = Duration::from_micros(rng.below(1000));
-    let sim = repeatable(Sim::new(seed, profile));
+    let sim = reproducible(Sim::new(seed, profile));
     let control = sim.control();
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,
@@ -398,7 +398,7 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     let mut config = tiny(seed);
     config.log.planted = planted;
     config.log.latency_floor = Duration::from_secs(1000);
-    config.log.response_timeout = TROUBLE;
+    config.log.response_timeout = FAULT_DURATION_MAX;
     let world = World::with_disks(&control, config, &[geometry; 3]);
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {
@@ -408,24 +408,24 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     let nodes = [world.node, control.node("second", 1), control.node("third", 1)];
     let chaos = control.node("chaos", 1);
     let (wire, info) = (Rc::default(), Cell::new(None));
-    control.goal_on(chaos, 0, |env| Cluster { env, world, nodes, home: 0, hosts, wire, info }.live());
+    control.goal_on(chaos, 0, |env| Cluster { env, world, nodes, owner: 0, hosts, wire, info }.live());
     sim.run()?;
     marks.merge(control.marks());
     Ok(0)
 }
 
 /// Coverage marks that the seeds must reach.
-const WANTED: [&str; 11] = [
-    "a disk erred",
+const REQUIRED_MARKS: [&str; 11] = [
+    "a disk returned errors",
     "a lane was opened without a node",
     "a node crashed",
-    "a node stood still",
-    "a node was cut off",
-    "a node was cut off before it crashed",
-    "an owner stood still and lived on",
-    "an owner was as well as ever",
-    "an owner was cut off and lived on",
-    "copies were made again",
+    "a node was paused",
+    "a node was partitioned",
+    "a node was partitioned before it crashed",
+    "takeover from a paused owner",
+    "takeover from a healthy owner",
+    "takeover from a partitioned owner",
+    "replicas were rebuilt",
     "disk: write error",
 ];
 
@@ -434,13 +434,13 @@ fn three_nodes_lose_nothing() {
     let seeds = seeds();
     let (_, marks) = scenario::all(seeds.clone(), |seed, marks| run(seed, Planted::default(), marks));
     if seeds.end - seeds.start >= 12 {
-        assert_eq!(marks.missing(&WANTED), [""; 0], "never reached");
+        assert_eq!(marks.missing(&REQUIRED_MARKS), [""; 0], "never reached");
     }
 }
 
 #[test]
-fn a_lane_that_trusts_one_node_is_found_out() {
+fn acknowledging_after_one_node_is_detected() {
     let planted = Planted { acknowledge_first: true, ..Planted::default() };
     let found = (25..50).find(|seed| run(*seed, planted, &mut Marks::default()).is_err());
-    assert!(found.is_some(), "what one node alone had was lost, and nobody noticed");
+    assert!(found.is_some(), "the planted bug was not detected");
 }

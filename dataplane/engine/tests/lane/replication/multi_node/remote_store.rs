@@ -38,18 +38,18 @@ type Begin = Box<dyn FnOnce(&Store) -> Boxed<()>>;
 const PORT: u16 = 4421;
 
 /// Request timeout.
-const PATIENCE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before reconnecting.
-const PAUSE: Duration = Duration::from_millis(5);
+const RECONNECT_DELAY: Duration = Duration::from_millis(5);
 
 /// The messages in flight, by id.
 #[derive(Default)]
 pub struct Wire {
     next: Cell<u64>,
-    asked: RefCell<BTreeMap<u64, Begin>>,
+    requests: RefCell<BTreeMap<u64, Begin>>,
     /// The store information and chunk list that a node sends on each new connection.
-    greetings: RefCell<BTreeMap<u64, (StoreInfo, Vec<ChunkStat>)>>,
+    handshakes: RefCell<BTreeMap<u64, (StoreInfo, Vec<ChunkStat>)>>,
 }
 
 impl Wire {
@@ -64,7 +64,7 @@ impl Wire {
 struct Outbox {
     numbers: RefCell<VecDeque<u64>>,
     waker: RefCell<Option<Waker>>,
-    is_over: Cell<bool>,
+    is_closed: Cell<bool>,
 }
 
 impl Outbox {
@@ -74,7 +74,7 @@ impl Outbox {
     }
 
     fn end(&self) {
-        self.is_over.set(true);
+        self.is_closed.set(true);
         self.wake();
     }
 
@@ -86,11 +86,11 @@ impl Outbox {
 }
 
 /// Sends and receives message ids until the connection breaks.
-async fn talk(stream: &SimStream, outbox: &Outbox, mut hear: impl FnMut(u64)) {
-    let (mut unsent, mut heard) = (Vec::new(), Vec::new());
+async fn run_connection(stream: &SimStream, outbox: &Outbox, mut on_message: impl FnMut(u64)) {
+    let (mut unsent, mut received) = (Vec::new(), Vec::new());
     poll_fn(|cx| {
         *outbox.waker.borrow_mut() = Some(cx.waker().clone());
-        if outbox.is_over.get() {
+        if outbox.is_closed.get() {
             return Poll::Ready(());
         }
         loop {
@@ -104,29 +104,29 @@ async fn talk(stream: &SimStream, outbox: &Outbox, mut hear: impl FnMut(u64)) {
                 Poll::Pending => break,
             }
         }
-        receive(stream, cx, &mut heard, &mut hear)
+        receive(stream, cx, &mut received, &mut on_message)
     })
     .await;
     stream.shutdown();
 }
 
-/// Passes received message ids to `hear`. Returns `Ready` when the connection breaks.
+/// Passes received message ids to `on_message`. Returns `Ready` when the connection breaks.
 fn receive(
     stream: &SimStream,
     cx: &mut Context<'_>,
-    heard: &mut Vec<u8>,
-    hear: &mut impl FnMut(u64),
+    received: &mut Vec<u8>,
+    on_message: &mut impl FnMut(u64),
 ) -> Poll<()> {
     loop {
         let mut bytes = [0; 64];
         match stream.poll_recv(cx, &mut [IoSliceMut::new(&mut bytes)]) {
             Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(()),
-            Poll::Ready(Ok(len)) => heard.extend_from_slice(&bytes[..len]),
+            Poll::Ready(Ok(len)) => received.extend_from_slice(&bytes[..len]),
             Poll::Pending => return Poll::Pending,
         }
-        let whole = heard.len() / 8 * 8;
-        for number in heard.drain(..whole).as_slice().as_chunks().0 {
-            hear(u64::from_le_bytes(*number));
+        let whole = received.len() / 8 * 8;
+        for number in received.drain(..whole).as_slice().as_chunks().0 {
+            on_message(u64::from_le_bytes(*number));
         }
     }
 }
@@ -142,31 +142,31 @@ pub async fn serve(env: SimEnv, wire: Rc<Wire>, disk: DiskId) {
         let accepted = listener.accept().await;
         let adopted = accepted.ok().and_then(|(accepted, from)| Some((env.adopt(accepted).ok()?, from.ip())));
         let Some((stream, from)) = adopted else {
-            env.sleep_until(env.now().plus(PAUSE)).await;
+            env.sleep_until(env.now().plus(RECONNECT_DELAY)).await;
             continue;
         };
-        let (last, under_way) = last.entry(from).or_default();
+        let (last, in_flight) = last.entry(from).or_default();
         std::mem::take(last).end();
-        while under_way.get() > 0 {
+        while in_flight.get() > 0 {
             env.sleep_until(env.now().plus(Duration::from_micros(100))).await;
         }
         let (own, store, wire) = (env.clone(), store.clone(), Rc::clone(&wire));
-        let (outbox, under_way) = (Rc::clone(last), Rc::clone(under_way));
+        let (outbox, in_flight) = (Rc::clone(last), Rc::clone(in_flight));
         env.spawn(async move {
-            let greeting = wire.number();
-            wire.greetings.borrow_mut().insert(greeting, (store.info(), store.list(None)));
-            outbox.send(greeting);
-            let hear = |number| {
-                let Some(begin) = wire.asked.borrow_mut().remove(&number) else { return };
-                let (begun, outbox, under_way) = (begin(&store), Rc::clone(&outbox), Rc::clone(&under_way));
-                under_way.set(under_way.get() + 1);
+            let handshake = wire.number();
+            wire.handshakes.borrow_mut().insert(handshake, (store.info(), store.list(None)));
+            outbox.send(handshake);
+            let on_message = |number| {
+                let Some(begin) = wire.requests.borrow_mut().remove(&number) else { return };
+                let (started, outbox, in_flight) = (begin(&store), Rc::clone(&outbox), Rc::clone(&in_flight));
+                in_flight.set(in_flight.get() + 1);
                 own.spawn(async move {
-                    begun.await;
-                    under_way.set(under_way.get() - 1);
+                    started.await;
+                    in_flight.set(in_flight.get() - 1);
                     outbox.send(number);
                 });
             };
-            talk(&stream, &outbox, hear).await;
+            run_connection(&stream, &outbox, on_message).await;
         });
     }
 }
@@ -179,7 +179,7 @@ enum Call {
 
 /// A client for a remote store. Clones share the same state.
 #[derive(Clone)]
-pub struct Far(Rc<Inner>);
+pub struct RemoteStore(Rc<Inner>);
 
 struct Inner {
     env: SimEnv,
@@ -195,17 +195,17 @@ struct Inner {
 
 /// A handle to a remote chunk, tied to the connection on which it was opened.
 #[derive(Clone)]
-pub struct FarChunk {
-    far: Far,
+pub struct RemoteChunk {
+    client: RemoteStore,
     id: ChunkId,
     session: u64,
 }
 
-fn no_answer() -> StoreError {
-    StoreError::Disk(DiskError::Medium("another node does not answer".into()))
+fn timeout_error() -> StoreError {
+    StoreError::Disk(DiskError::Medium("the remote node timed out".into()))
 }
 
-impl Far {
+impl RemoteStore {
     /// Creates a client for the store on node `to`. `info` is assumed until the node reports its own.
     pub fn new(env: &SimEnv, wire: &Rc<Wire>, to: NodeId, info: StoreInfo) -> Self {
         let inner = Inner {
@@ -217,35 +217,35 @@ impl Far {
             session: Cell::default(),
             calls: RefCell::default(),
         };
-        let far = Self(Rc::new(inner));
-        env.spawn(far.clone().keep_connected(SocketAddr::new(to.ip(0), PORT)));
-        far
+        let client = Self(Rc::new(inner));
+        env.spawn(client.clone().keep_connected(SocketAddr::new(to.ip(0), PORT)));
+        client
     }
 
     async fn keep_connected(self, to: SocketAddr) {
         let env = &self.0.env;
         loop {
-            if let Some(Ok(stream)) = within(env, env.connect(to)).await {
+            if let Some(Ok(stream)) = with_timeout(env, env.connect(to)).await {
                 let outbox = Rc::new(Outbox::default());
-                talk(&stream, &outbox, |number| self.hear(number, &outbox)).await;
+                run_connection(&stream, &outbox, |number| self.on_message(number, &outbox)).await;
                 self.0.outbox.take();
                 let calls = std::mem::take(&mut *self.0.calls.borrow_mut());
                 for (number, call) in calls {
                     // An undelivered request will never arrive. Drop it, because it may hold buffers.
-                    drop(self.0.wire.asked.borrow_mut().remove(&number));
+                    drop(self.0.wire.requests.borrow_mut().remove(&number));
                     if let Call::Open(Some(waker)) = call {
                         waker.wake();
                     }
                 }
             }
-            env.sleep_until(env.now().plus(PAUSE)).await;
+            env.sleep_until(env.now().plus(RECONNECT_DELAY)).await;
         }
     }
 
-    fn hear(&self, number: u64, outbox: &Rc<Outbox>) {
-        let greeting = self.0.wire.greetings.borrow_mut().remove(&number);
-        if let Some((info, chunks)) = greeting {
-            self.know(info, chunks);
+    fn on_message(&self, number: u64, outbox: &Rc<Outbox>) {
+        let handshake = self.0.wire.handshakes.borrow_mut().remove(&number);
+        if let Some((info, chunks)) = handshake {
+            self.update_cache(info, chunks);
             self.0.session.set(number);
             *self.0.outbox.borrow_mut() = Some(Rc::clone(outbox));
             return;
@@ -257,7 +257,7 @@ impl Far {
         }
     }
 
-    fn know(&self, info: StoreInfo, chunks: Vec<ChunkStat>) {
+    fn update_cache(&self, info: StoreInfo, chunks: Vec<ChunkStat>) {
         self.0.info.set(info);
         *self.0.chunks.borrow_mut() = chunks.into_iter().map(|stat| (stat.id, stat)).collect();
     }
@@ -267,7 +267,7 @@ impl Far {
     }
 
     /// Runs a request on the remote node. Resolves to `None` if no response arrives.
-    fn ask<T: 'static>(
+    fn send_request<T: 'static>(
         &self,
         begin: impl FnOnce(&Store) -> Boxed<T> + 'static,
     ) -> impl Future<Output = Option<T>> + 'static {
@@ -275,12 +275,12 @@ impl Far {
         let answer = Rc::new(RefCell::new(None));
         let outbox = inner.outbox.borrow().clone();
         let call = outbox.map(|outbox| {
-            let (number, told) = (inner.wire.number(), Rc::clone(&answer));
+            let (number, response) = (inner.wire.number(), Rc::clone(&answer));
             let begin = |store: &Store| -> Boxed<()> {
-                let begun = begin(store);
-                Box::pin(async move { *told.borrow_mut() = Some(begun.await) })
+                let started = begin(store);
+                Box::pin(async move { *response.borrow_mut() = Some(started.await) })
             };
-            inner.wire.asked.borrow_mut().insert(number, Box::new(begin));
+            inner.wire.requests.borrow_mut().insert(number, Box::new(begin));
             inner.calls.borrow_mut().insert(number, Call::Open(None));
             outbox.send(number);
             (number, outbox)
@@ -301,7 +301,7 @@ impl Far {
                     }
                 }
             });
-            match within(&inner.env, answered).await {
+            match with_timeout(&inner.env, answered).await {
                 Some(true) => answer.take(),
                 Some(false) => None,
                 None => {
@@ -318,17 +318,17 @@ impl Far {
         id: ChunkId,
         begin: impl FnOnce(&Store) -> Boxed<Result<(), StoreError>> + 'static,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let far = self.clone();
-        let asked = self.ask(move |store| {
-            let (begun, store) = (begin(store), store.clone());
-            Box::pin(async move { (begun.await, store.stat(id), store.info()) })
+        let client = self.clone();
+        let request = self.send_request(move |store| {
+            let (started, store) = (begin(store), store.clone());
+            Box::pin(async move { (started.await, store.stat(id), store.info()) })
         });
         async move {
-            let (done, stat, info) = asked.await.ok_or_else(no_answer)?;
-            far.0.info.set(info);
+            let (done, stat, info) = request.await.ok_or_else(timeout_error)?;
+            client.0.info.set(info);
             match stat {
-                Some(stat) => drop(far.0.chunks.borrow_mut().insert(id, stat)),
-                None => drop(far.0.chunks.borrow_mut().remove(&id)),
+                Some(stat) => drop(client.0.chunks.borrow_mut().insert(id, stat)),
+                None => drop(client.0.chunks.borrow_mut().remove(&id)),
             }
             done
         }
@@ -339,36 +339,36 @@ impl Far {
         id: ChunkId,
         epoch: Epoch,
         reserved: bool,
-    ) -> impl Future<Output = Result<FarChunk, StoreError>> + 'static {
-        let far = self.clone();
-        let made = self.change(id, move |store| match reserved {
-            true => Box::pin(made(store.create_reserved(id, epoch))),
-            false => Box::pin(made(store.create(id, epoch))),
+    ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
+        let client = self.clone();
+        let created = self.change(id, move |store| match reserved {
+            true => Box::pin(created(store.create_reserved(id, epoch))),
+            false => Box::pin(created(store.create(id, epoch))),
         });
         async move {
-            made.await?;
-            far.open(id).ok_or(StoreError::NotFound)
+            created.await?;
+            client.open(id).ok_or(StoreError::NotFound)
         }
     }
 }
 
-async fn made<K>(made: impl Future<Output = Result<K, StoreError>>) -> Result<(), StoreError> {
-    made.await.map(drop)
+async fn created<K>(created: impl Future<Output = Result<K, StoreError>>) -> Result<(), StoreError> {
+    created.await.map(drop)
 }
 
-/// Returns the output of `future`, or `None` after `PATIENCE`.
-async fn within<T>(env: &SimEnv, future: impl Future<Output = T>) -> Option<T> {
-    let mut late = env.sleep_until(env.now().plus(PATIENCE));
+/// Returns the output of `future`, or `None` after `REQUEST_TIMEOUT`.
+async fn with_timeout<T>(env: &SimEnv, future: impl Future<Output = T>) -> Option<T> {
+    let mut deadline = env.sleep_until(env.now().plus(REQUEST_TIMEOUT));
     let mut future = std::pin::pin!(future);
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(done) => Poll::Ready(Some(done)),
-        Poll::Pending => Pin::new(&mut late).poll(cx).map(|()| None),
+        Poll::Pending => Pin::new(&mut deadline).poll(cx).map(|()| None),
     })
     .await
 }
 
-impl Chunks for Far {
-    type Chunk = FarChunk;
+impl Chunks for RemoteStore {
+    type Chunk = RemoteChunk;
 
     fn info(&self) -> StoreInfo {
         let info = self.0.info.get();
@@ -379,7 +379,7 @@ impl Chunks for Far {
         &self,
         id: ChunkId,
         epoch: Epoch,
-    ) -> impl Future<Output = Result<FarChunk, StoreError>> + 'static {
+    ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
         self.make(id, epoch, false)
     }
 
@@ -387,12 +387,12 @@ impl Chunks for Far {
         &self,
         id: ChunkId,
         epoch: Epoch,
-    ) -> impl Future<Output = Result<FarChunk, StoreError>> + 'static {
+    ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
         self.make(id, epoch, true)
     }
 
-    fn open(&self, id: ChunkId) -> Option<FarChunk> {
-        self.stat(id).map(|_| FarChunk { far: self.clone(), id, session: self.0.session.get() })
+    fn open(&self, id: ChunkId) -> Option<RemoteChunk> {
+        self.stat(id).map(|_| RemoteChunk { client: self.clone(), id, session: self.0.session.get() })
     }
 
     fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
@@ -401,8 +401,8 @@ impl Chunks for Far {
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let chunks = self.0.chunks.borrow();
-        let is_asked = |stat: &&ChunkStat| key.is_none_or(|key| stat.id.lane.key == key);
-        chunks.values().filter(is_asked).copied().collect()
+        let is_selected = |stat: &&ChunkStat| key.is_none_or(|key| stat.id.lane.key == key);
+        chunks.values().filter(is_selected).copied().collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -410,20 +410,20 @@ impl Chunks for Far {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let far = self.clone();
-        let asked = self.ask(move |store| {
+        let client = self.clone();
+        let request = self.send_request(move |store| {
             let (fenced, store) = (store.fence(key, epoch), store.clone());
             Box::pin(async move { (fenced.await, store.info(), store.list(None)) })
         });
         async move {
-            let (fenced, info, chunks) = asked.await.ok_or_else(no_answer)?;
-            far.know(info, chunks);
+            let (fenced, info, chunks) = request.await.ok_or_else(timeout_error)?;
+            client.update_cache(info, chunks);
             fenced
         }
     }
 }
 
-impl Chunk for FarChunk {
+impl Chunk for RemoteChunk {
     fn append(
         &self,
         epoch: Epoch,
@@ -432,41 +432,41 @@ impl Chunk for FarChunk {
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let (id, data) = (self.id, data.to_vec());
         // After a reconnect it is unknown which earlier appends were applied.
-        let is_known = self.session == self.far.0.session.get();
-        let asked = is_known.then(|| {
-            self.far.ask(move |store| match store.open(id) {
+        let is_known = self.session == self.client.0.session.get();
+        let request = is_known.then(|| {
+            self.client.send_request(move |store| match store.open(id) {
                 Some(chunk) => Box::pin(chunk.append(epoch, offset, &data)) as Boxed<_>,
                 None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
             })
         });
         async move {
-            match asked {
-                Some(asked) => asked.await.unwrap_or_else(|| Err(no_answer())),
-                None => Err(no_answer()),
+            match request {
+                Some(request) => request.await.unwrap_or_else(|| Err(timeout_error())),
+                None => Err(timeout_error()),
             }
         }
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
         let id = self.id;
-        let asked = self.far.ask(move |store| match store.open(id) {
+        let request = self.client.send_request(move |store| match store.open(id) {
             Some(chunk) => Box::pin(chunk.read(offset, buf)) as Boxed<_>,
             None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
         });
-        async move { asked.await.unwrap_or_else(|| Err(no_answer())) }
+        async move { request.await.unwrap_or_else(|| Err(timeout_error())) }
     }
 
     fn is_failing(&self) -> bool {
-        !self.far.is_up()
+        !self.client.is_up()
     }
 
     fn device(&self) -> Option<uuid::Uuid> {
-        Some(self.far.0.info.get().device)
+        Some(self.client.0.info.get().device)
     }
 
     fn seal(&self, epoch: Epoch, seal: Seal) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let id = self.id;
-        self.far.change(id, move |store| match store.open(id) {
+        self.client.change(id, move |store| match store.open(id) {
             Some(chunk) => Box::pin(chunk.seal(epoch, seal)) as Boxed<_>,
             None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
         })
