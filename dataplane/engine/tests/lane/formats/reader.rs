@@ -23,7 +23,7 @@ struct Entry {
 impl Entry {
     /// Converts decoded fields to an entry. Returns `None` for an unmapped entry.
     fn of(values: &Values) -> Option<Self> {
-        let (segment, place, crc) = (values.get("segment"), values.get("place"), values.get("crc"));
+        let (segment, place, crc) = (values.get("segment"), values.get("location"), values.get("crc"));
         let (position, granules) = (place & 0x3FFFF, (place >> 18 & 0xFF) as usize);
         (segment != 0).then_some(Self { segment, position, granules, crc })
     }
@@ -102,7 +102,7 @@ impl<'a> Reader<'a> {
                 3 => header.get("length") as usize,
                 _ => continue,
             };
-            if header.get("group") == key {
+            if header.get("lane key") == key {
                 let (kind, next) = (header.get("kind"), header.get("next"));
                 chunks.insert(header.get("segment"), Chunk { kind, next, data: &slot[8192..8192 + length] });
             }
@@ -141,7 +141,7 @@ impl<'a> Reader<'a> {
         let found = self.document.read("checkpoint", &mut &*bytes)?;
         let length = found.get("length") as usize;
         let crc = crc32c(&[&bytes[..24], &[0; 4], &bytes[28..length]].concat());
-        let own = (found.get("group"), found.get("segment")) == (self.key, segment);
+        let own = (found.get("lane key"), found.get("segment")) == (self.key, segment);
         (own && u64::from(crc) == found.get("crc")).then_some(found)
     }
 
@@ -151,7 +151,7 @@ impl<'a> Reader<'a> {
             let mut byte = 0;
             while let Some(found) = self.checkpoint(*segment, byte) {
                 byte += (found.get("length") as usize).next_multiple_of(self.align);
-                byte += if found.get("twin") == 1 {
+                byte += if found.get("duplicate") == 1 {
                     (found.get("length") as usize).next_multiple_of(self.align)
                 } else {
                     0
@@ -196,11 +196,11 @@ impl<'a> Reader<'a> {
                 held.extend(snapshot.list("volumes").iter().map(|of| (of.get("volume"), version(of, 0))));
             }
         }
-        for removed in newest.list("gone") {
+        for removed in newest.list("removed segments") {
             segments.remove(&removed.get("segment"));
         }
-        let relocated = segments.iter().filter(|(_, segment)| segment.get("moved") == 1);
-        let targets = |of: &Values| of.list("hosts").iter().map(|target| target.get("segment")).collect();
+        let relocated = segments.iter().filter(|(_, segment)| segment.get("relocated") == 1);
+        let targets = |of: &Values| of.list("targets").iter().map(|target| target.get("segment")).collect();
         self.targets = relocated.map(|(number, segment)| (*number, targets(segment))).collect();
         self.open =
             newest.list("open").iter().map(|of| (of.get("segment"), of.get("length") as usize)).collect();
@@ -210,20 +210,20 @@ impl<'a> Reader<'a> {
 
     fn apply_deltas(&mut self, newest: &Values) {
         let at = |one: &Values| self.checkpoint(one.get("segment"), one.get("byte") as usize);
-        let earlier = newest.list("earlier").iter().map(|one| at(one).expect("an earlier one"));
-        let all: Vec<_> = earlier.chain([newest.clone()]).map(|one| one.bytes("digest")).collect();
+        let earlier = newest.list("earlier deltas").iter().map(|one| at(one).expect("an earlier delta"));
+        let all: Vec<_> = earlier.chain([newest.clone()]).map(|one| one.bytes("delta")).collect();
         for delta in all {
             let mut rest = &delta[..];
             while !rest.is_empty() {
-                let (code, event) = self.document.read_code("Told", &mut rest).expect("a digest");
-                self.cover("digest");
+                let (code, event) = self.document.read_code("Delta event", &mut rest).expect("a delta event");
+                self.cover("delta");
                 match code {
                     3 => {
                         let (segment, position) = (event.get("segment"), event.get("position"));
                         self.data(&event, segment, position, event.list("blocks"));
                     }
                     4 => self.clear(&event),
-                    5 => self.change(&event.bytes("change")),
+                    5 => self.change(&event.bytes("control")),
                     _ => {}
                 }
             }
@@ -249,8 +249,9 @@ impl<'a> Reader<'a> {
     }
 
     fn change(&mut self, mut bytes: &[u8]) {
-        let (code, event) = self.document.read_code("Change", &mut bytes).expect("a change");
-        self.cover("change");
+        let (code, event) =
+            self.document.read_code("Control operation", &mut bytes).expect("a control operation");
+        self.cover("control");
         let number = || event.get("volume");
         match code {
             1 | 11 => {
@@ -259,7 +260,7 @@ impl<'a> Reader<'a> {
                     .insert(number(), Version { id, size, level: 0, root: None, changes: BTreeMap::new() });
             }
             2 => {
-                let held = &self.snapshots[&event.get("snapshot")][&event.get("of volume")];
+                let held = &self.snapshots[&event.get("snapshot")][&event.get("source volume")];
                 self.volumes.insert(number(), Version { id: event.wide("id"), ..held.clone() });
             }
             3 => self.volumes.get_mut(&number()).expect("a volume").size = event.get("size") as usize,
@@ -299,7 +300,7 @@ impl<'a> Reader<'a> {
             for extent in record.list("extents") {
                 match extent.get("kind") {
                     1 => {
-                        self.data(extent, segment, (place / GRANULE) as u64, extent.list("sums"));
+                        self.data(extent, segment, (place / GRANULE) as u64, extent.list("checksums"));
                         place += stored(extent);
                     }
                     2 | 3 => self.clear(extent),
@@ -322,7 +323,7 @@ impl<'a> Reader<'a> {
     /// sequence.
     fn record(&self, segment: u64, bytes: &[u8], sequence: u64, previous: u64) -> Option<(Values, usize)> {
         let record = self.document.read("record", &mut &*bytes)?;
-        let is_next = (record.get("group"), record.get("segment")) == (self.key, segment)
+        let is_next = (record.get("lane key"), record.get("segment")) == (self.key, segment)
             && (record.get("sequence"), record.get("previous")) == (sequence, previous);
         let length = record.get("header length") as usize;
         let crc = crc32c(&[&bytes[..60], &bytes[64..length]].concat());
@@ -335,7 +336,7 @@ impl<'a> Reader<'a> {
             match extent.get("kind") {
                 1 => {
                     let mut rest = bytes;
-                    extent.list("sums").iter().all(|checksum| {
+                    extent.list("checksums").iter().all(|checksum| {
                         let block = rest.split_off(..checksum.get("granules") as usize * GRANULE);
                         block.is_some_and(|block| u64::from(crc32c(block)) == checksum.get("crc"))
                     })
@@ -354,7 +355,7 @@ impl<'a> Reader<'a> {
     /// Returns the current segment and position of the data of `entry`, following relocations.
     fn find(&self, entry: Entry) -> (u64, u64) {
         let Some(targets) = self.targets.get(&entry.segment) else { return (entry.segment, entry.position) };
-        self.cover("moved");
+        self.cover("relocated");
         let mut found = None;
         for target in targets {
             let data = self.chunks[target].data;
@@ -362,7 +363,8 @@ impl<'a> Reader<'a> {
             let mut at = 0;
             while let Some((items, length)) = self.batch(*target, &data[at..end]) {
                 let is_it = |item: &&Values| {
-                    (item.get("known segment"), item.get("known position")) == (entry.segment, entry.position)
+                    (item.get("virtual segment"), item.get("virtual position"))
+                        == (entry.segment, entry.position)
                 };
                 found = items.iter().rfind(is_it).map(|item| (*target, item.get("position"))).or(found);
                 at += length;
@@ -376,7 +378,7 @@ impl<'a> Reader<'a> {
         let batch = self.document.read("batch", &mut &*bytes)?;
         let start = (batch.get("payload start") + batch.get("payload length")) as usize;
         let mut rest = bytes.get(start..)?;
-        let own = (batch.get("group"), batch.get("segment")) == (self.key, segment);
+        let own = (batch.get("lane key"), batch.get("segment")) == (self.key, segment);
         let items = (0..batch.get("items")).map(|_| self.document.read("item", &mut rest));
         let items = items.collect::<Option<_>>().filter(|_| own)?;
         Some((items, (bytes.len() - rest.len()).next_multiple_of(self.align)))
@@ -444,9 +446,11 @@ impl<'a> Reader<'a> {
 /// Returns the bytes that an extent occupies in its record's payload.
 fn stored(extent: &Values) -> usize {
     match extent.get("kind") {
-        1 => {
-            extent.list("sums").iter().map(|checksum| checksum.get("granules") as usize * GRANULE).checksum()
-        }
+        1 => extent
+            .list("checksums")
+            .iter()
+            .map(|checksum| checksum.get("granules") as usize * GRANULE)
+            .checksum(),
         4 => (extent.get("count") as usize).next_multiple_of(GRANULE),
         _ => 0,
     }

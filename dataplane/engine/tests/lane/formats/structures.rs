@@ -83,7 +83,7 @@ fn superblock_and_fence_page() {
     let mut expected: Vec<_> = head.map(|(name, number)| (name.to_owned(), number)).into();
     for nth in 0..FENCE_PAGE_ENTRIES {
         let last = nth + 1 == FENCE_PAGE_ENTRIES;
-        expected.push((format!("fences {nth} group"), if last { 7 } else { 0 }));
+        expected.push((format!("fences {nth} lane key"), if last { 7 } else { 0 }));
         expected.push((format!("fences {nth} epoch"), if last { 8 } else { 0 }));
     }
     assert_eq!(page.flat(), expected);
@@ -103,13 +103,13 @@ fn slot_header_in_each_state() {
             ("crc", crc(&[&bytes[..8], &bytes[12..]])),
             ("state", state),
             ("kind", of_chunk(3)),
-            ("shard", of_chunk(6)),
+            ("replica", of_chunk(6)),
             ("flags", of_seal(1)),
             ("device", uuid(DEVICE)),
             ("sequence", 15),
             ("slot", 14),
-            ("lane", of_chunk(3)),
-            ("group", of_chunk(KEY)),
+            ("lane index", of_chunk(3)),
+            ("lane key", of_chunk(KEY)),
             ("segment", of_chunk(11)),
             ("next", of_seal(13)),
             ("epoch", of_chunk(12)),
@@ -151,8 +151,8 @@ fn a_record_with_all_kinds_of_extents() {
         ("version", *Document::load().versions("record").end()),
         ("alignment", 9),
         ("header length", bytes.len() as u128),
-        ("group", KEY),
-        ("lane", 3),
+        ("lane key", KEY),
+        ("lane index", 3),
         ("in flight", 8),
         ("segment", 4),
         ("epoch", 5),
@@ -165,7 +165,7 @@ fn a_record_with_all_kinds_of_extents() {
     let mut expected: Vec<_> = head.map(|(name, number)| (name.to_owned(), number)).into();
     expected.extend(extent(0, [1, 31, 32, 2, 0]));
     let checksums = [("0 crc", 21), ("0 granules", 64), ("1 crc", 22), ("1 granules", 1)];
-    expected.extend(checksums.map(|(name, number)| (format!("extents 0 sums {name}"), number)));
+    expected.extend(checksums.map(|(name, number)| (format!("extents 0 checksums {name}"), number)));
     expected.extend(extent(1, [2, 33, 34, 35, 0]));
     expected.extend(extent(2, [3, 36, 37, 38, 0]));
     expected.extend(extent(3, [4, 0, 0, 39, 40]));
@@ -176,7 +176,7 @@ fn a_record_with_all_kinds_of_extents() {
 /// Returns the map entry of a copied block, and its expected fields.
 fn entry() -> (Entry, [(&'static str, u128); 4]) {
     let entry = Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, 0).reflinked(3);
-    (entry, [("segment", 5), ("place", 9 | 64 << 18 | 1 << 26), ("crc", 0x5EED), ("birth", 3)])
+    (entry, [("segment", 5), ("location", 9 | 64 << 18 | 1 << 26), ("crc", 0x5EED), ("birth", 3)])
 }
 
 #[test]
@@ -190,11 +190,11 @@ fn control_operations() {
         ("volume", 1),
         ("first", 2),
         ("blocks 0 segment", segment),
-        ("blocks 0 place", place),
+        ("blocks 0 location", place),
         ("blocks 0 crc", crc),
         ("blocks 0 birth", birth),
     ];
-    let cloned = vec![("volume", 1), ("id", uuid(DEVICE)), ("snapshot", 3), ("of volume", 4)];
+    let cloned = vec![("volume", 1), ("id", uuid(DEVICE)), ("snapshot", 3), ("source volume", 4)];
     let all = [
         (create(false), created.clone()),
         (Control::Clone { volume: 1, id, snapshot: 3, of: 4 }, cloned),
@@ -210,11 +210,11 @@ fn control_operations() {
         (Control::Compress { method: Compression::Zstd }, vec![("method", 2)]),
         (Control::RestoreIntent, Vec::new()),
     ];
-    assert_eq!(document.codes("Change"), (1..=all.len() as u8).collect::<Vec<_>>());
+    assert_eq!(document.codes("Control operation"), (1..=all.len() as u8).collect::<Vec<_>>());
     for ((control, expected), code) in all.into_iter().zip(1..) {
         let bytes = control.encode();
         let mut rest = &bytes[..];
-        let (found, values) = document.read_code("Change", &mut rest).expect("it has a row");
+        let (found, values) = document.read_code("Control operation", &mut rest).expect("it has a row");
         assert_eq!((found, rest.len()), (code, 0), "{control:?}");
         assert_fields(&values, &expected);
     }
@@ -252,14 +252,14 @@ fn metadata_delta_events() {
             packed(&[(1, 4), (2, 8), (3, 4)]),
             vec![("volume", 1), ("first", 2), ("count", 3)],
         ),
-        (DeltaEvent::Control(Control::Noop), packed(&[(1, 4), (10, 1)]), vec![("change 0 byte", 10)]),
+        (DeltaEvent::Control(Control::Noop), packed(&[(1, 4), (10, 1)]), vec![("control 0 byte", 10)]),
     ];
-    assert_eq!(document.codes("Told"), (1..=all.len() as u8).collect::<Vec<_>>());
+    assert_eq!(document.codes("Delta event"), (1..=all.len() as u8).collect::<Vec<_>>());
     for ((event, fields, expected), code) in all.into_iter().zip(1..) {
         let bytes = [&[code][..], &fields].concat();
         assert_eq!(delta::decode(&bytes), Some(vec![event]));
         let mut rest = &bytes[..];
-        let (_, values) = document.read_code("Told", &mut rest).expect("it has a row");
+        let (_, values) = document.read_code("Delta event", &mut rest).expect("it has a row");
         assert!(rest.is_empty());
         assert_fields(&values, &expected);
     }
@@ -284,8 +284,8 @@ fn a_batch_and_its_items() {
     let expected = [
         ("version", *Document::load().versions("batch").end()),
         ("items", 1),
-        ("group", KEY),
-        ("lane", 3),
+        ("lane key", KEY),
+        ("lane index", 3),
         ("segment", 4),
         ("payload start", 512),
         ("payload length", 640),
@@ -300,8 +300,8 @@ fn a_batch_and_its_items() {
         ("block", 13),
         ("crc", 15),
         ("birth", 16),
-        ("known segment", 17),
-        ("known position", 18),
+        ("virtual segment", 17),
+        ("virtual position", 18),
         ("position", 19),
     ];
     assert_fields(&read("item", &items), &expected);
@@ -319,14 +319,15 @@ fn decode_relocation_index(document: &Document, bytes: &[u8]) -> Vec<(u64, u64, 
     let header = document.read("batch", &mut rest).expect("the index has a batch header");
     assert_eq!((header.get("items"), header.get("payload start")), (0, 64));
     assert_eq!(header.get("payload length"), rest.len() as u64, "the payload extends to the end");
-    let end =
-        document.read("end of arrivals", &mut &rest[rest.len() - 16..]).expect("the index has a trailer");
+    let end = document
+        .read("relocation index trailer", &mut &rest[rest.len() - 16..])
+        .expect("the index has a trailer");
     assert_eq!(end.get("length"), rest.len() as u64);
     assert_eq!(end.wide("crc"), crc(&[&rest[..rest.len() - 12]]));
     let source_count = rest.split_off(..4).expect("a count");
     let mut all = Vec::new();
     for _ in 0..u32::from_le_bytes(source_count.try_into().unwrap()) {
-        let source = document.read("guest", &mut rest).expect("a source");
+        let source = document.read("source", &mut rest).expect("a source");
         let (stretches, steps) = (source.list("stretches"), source.list("steps"));
         for (nth, stretch) in stretches.iter().enumerate() {
             let ends = stretches.get(nth + 1).map_or(steps.len() as u64, |next| next.get("first step"));
@@ -474,18 +475,18 @@ fn checkpoint_with_every_field() {
         ("length", bytes.len() as u128),
         ("sequence", 12),
         ("crc", crc(&[&bytes[..24], &[0; 4], &bytes[28..]])),
-        ("twin", 1),
+        ("duplicate", 1),
         ("flags", 2 | 4),
         ("lost", 11),
-        ("group", KEY),
-        ("lane", 3),
+        ("lane key", KEY),
+        ("lane index", 3),
         ("segment", 10),
         ("epoch", 13),
         ("log segment", 14),
         ("log byte", 15),
         ("log sequence", 16),
         ("log previous", 17),
-        ("log shards", 5),
+        ("log replicas", 5),
         ("birth", 18),
         ("next segment", 19),
         ("pages length", 20),
@@ -502,7 +503,7 @@ fn checkpoint_with_every_field() {
         ("volumes 0 level", 3),
         ("volumes 0 root", root(3, 37).1),
         ("snapshots 0 number", 40),
-        ("snapshots 0 leaving", 1),
+        ("snapshots 0 deleted", 1),
         ("snapshots 0 volumes 0 volume", 41),
         ("snapshots 0 volumes 0 size", 42),
         ("snapshots 0 volumes 0 origin snapshot", 43),
@@ -511,40 +512,40 @@ fn checkpoint_with_every_field() {
         ("snapshots 0 volumes 0 stored", 46),
         ("snapshots 0 volumes 0 level", 4),
         ("snapshots 0 volumes 0 root", root(4, 47).1),
-        ("leaving 0 volume", 51),
-        ("leaving 0 floor", 52),
-        ("leaving 0 birth", 53),
-        ("leaving 0 level", 5),
-        ("leaving 0 root", root(5, 54).1),
+        ("discarded 0 volume", 51),
+        ("discarded 0 floor", 52),
+        ("discarded 0 birth", 53),
+        ("discarded 0 level", 5),
+        ("discarded 0 root", root(5, 54).1),
         ("segments 0 number", 61),
         ("segments 0 kind", 1),
-        ("segments 0 moved", 1),
-        ("segments 0 hosts 0 segment", 62),
-        ("segments 0 hosts 1 segment", 63),
+        ("segments 0 relocated", 1),
+        ("segments 0 targets 0 segment", 62),
+        ("segments 0 targets 1 segment", 63),
         ("segments 0 length", 64),
         ("segments 0 birth", 65),
         ("segments 0 live", 66),
         ("segments 1 number", 67),
         ("segments 1 kind", 1),
-        ("segments 1 moved", 0),
+        ("segments 1 relocated", 0),
         ("segments 1 length", 0xFFFF_FFFF),
         ("segments 1 birth", 68),
         ("segments 1 live", 69),
-        ("shared 0 segment", 71),
-        ("shared 0 position", 72),
-        ("shared 0 granules", 6),
-        ("shared 0 original", 1),
-        ("shared 0 copies", 73),
+        ("reflinks 0 segment", 71),
+        ("reflinks 0 position", 72),
+        ("reflinks 0 granules", 6),
+        ("reflinks 0 original", 1),
+        ("reflinks 0 count", 73),
         ("thick 0 volume", 74),
         ("open 0 segment", 75),
         ("open 0 length", 76),
-        ("earlier 0 segment", 77),
-        ("earlier 0 byte", 78),
+        ("earlier deltas 0 segment", 77),
+        ("earlier deltas 0 byte", 78),
         ("parts 0 segment", 79),
         ("parts 0 byte", 80),
-        ("gone 0 segment", 81),
-        ("digest 0 byte", 82),
-        ("digest 1 byte", 83),
+        ("removed segments 0 segment", 81),
+        ("delta 0 byte", 82),
+        ("delta 1 byte", 83),
     ];
     assert_fields(&read("checkpoint", &bytes), &expected);
 }
