@@ -5,10 +5,10 @@
 //! pause that coincides with one device failure would also cost a lane its other replica.
 
 use std::cell::Cell;
-use std::time::Duration;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
+use std::time::Duration;
 
 use ashlar_env::Clock;
 

@@ -446,11 +446,9 @@ impl<'a> Reader<'a> {
 /// Returns the bytes that an extent occupies in its record's payload.
 fn stored(extent: &Values) -> usize {
     match extent.get("kind") {
-        1 => extent
-            .list("checksums")
-            .iter()
-            .map(|checksum| checksum.get("granules") as usize * GRANULE)
-            .checksum(),
+        1 => {
+            extent.list("checksums").iter().map(|checksum| checksum.get("granules") as usize * GRANULE).sum()
+        }
         4 => (extent.get("count") as usize).next_multiple_of(GRANULE),
         _ => 0,
     }

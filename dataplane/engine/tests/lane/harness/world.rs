@@ -239,7 +239,7 @@ impl World {
     }
 
     fn disk_on(&self, at: usize, env: SimEnv) -> TestDisk {
-        let (control, fault_schedule, trouble) =
+        let (control, fault_schedule, disk_state) =
             (self.control.clone(), Rc::clone(&self.fault_schedule), Rc::clone(&self.disk_states[at]));
         TestDisk {
             disk: env.open_disk(self.disks[at]),
@@ -247,7 +247,7 @@ impl World {
             node: self.node,
             env,
             fault_schedule,
-            trouble,
+            disk_state,
         }
     }
 

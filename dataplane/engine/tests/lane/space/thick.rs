@@ -93,7 +93,7 @@ fn concurrent_snapshots_get_distinct_numbers() {
             world.control.spawn_on(world.node, world.reactor, move |_| async move {
                 for _ in 0..4 {
                     let number = lane.snapshot().await.unwrap();
-                    numbers.borrow_mut().write_until_stopped(number);
+                    numbers.borrow_mut().push(number);
                 }
             });
         }
