@@ -216,7 +216,8 @@ pub trait Chunks: Clone + 'static {
     }
 
     /// Reports the result of the last GC request to `lane` and waits for the next. After its first call, a
-    /// lane must keep calling until it reports [`GcResponse::Closed`], because other lanes wait for its responses.
+    /// lane must keep calling until it reports [`GcResponse::Closed`], because other lanes wait for its
+    /// responses.
     fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
         let _ = lane;
         async move {

@@ -22,8 +22,8 @@ pub(crate) async fn pause_tolerant_sleep(clock: impl Clock, duration: Duration) 
     }
 }
 
-/// Awaits `future`. Returns `None` if the counter `completions` does not change for `duration`. This bounds the time
-/// without progress, because a large disk may legitimately take long in total.
+/// Awaits `future`. Returns `None` if the counter `completions` does not change for `duration`. This bounds
+/// the time without progress, because a large disk may legitimately take long in total.
 pub(crate) async fn with_progress_timeout<F: Future>(
     clock: impl Clock + Clone,
     duration: Duration,

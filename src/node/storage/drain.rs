@@ -93,7 +93,7 @@ impl Home {
         self.groups.pool().close(device).map_err(|error| error.to_string())?;
         let (mut lacks, mut fruitless) = (self.lacks(device), 0);
         while lacks > 0 && fruitless < FRUITLESS_MAX {
-            let make_space = |home: Rc<Self>| async move { home.groups.make_space(None).await };
+            let make_space = |home: Rc<Self>| async move { home.groups.reclaim_space(None).await };
             self.seats.run_on_all(make_space).await.map_err(|reason| reason.cause)?;
             let now = self.lacks(device);
             fruitless = if now < lacks { 0 } else { fruitless + 1 };

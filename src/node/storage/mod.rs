@@ -306,7 +306,7 @@ impl NodeStorage {
         }
         if !without_space.is_empty() {
             // On full devices those that are open have to give some back first.
-            let _ = self.seats.run_on_all(|home| async move { home.groups.make_space(None).await }).await;
+            let _ = self.seats.run_on_all(|home| async move { home.groups.reclaim_space(None).await }).await;
         }
         for (group, copies) in without_space {
             let _ = self.recover(group, copies).await;

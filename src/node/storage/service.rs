@@ -231,7 +231,7 @@ impl Storage for NodeStorage {
             let mut made = self.create_in_lanes(new).await;
             if new.thick && made.as_ref().is_err_and(|reason| reason.kind == ApiErrorKind::NoSpace) {
                 // Those of its own reactor were asked before.
-                self.seats.run_on_all(|home| async move { home.groups.make_space(None).await }).await?;
+                self.seats.run_on_all(|home| async move { home.groups.reclaim_space(None).await }).await?;
                 made = self.create_in_lanes(new).await;
             }
             self.settle_place(group).await;

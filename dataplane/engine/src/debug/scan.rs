@@ -268,7 +268,8 @@ mod tests {
                 bytes[..8].copy_from_slice(&MAGIC);
             }
             let kind = SegmentKind::of(kind).unwrap();
-            let id = ChunkId { lane: LaneId { key: LaneKey(1), index: 0 }, segment: SegmentId(1), kind, replica_index: 0 };
+            let lane = LaneId { key: LaneKey(1), index: 0 };
+            let id = ChunkId { lane, segment: SegmentId(1), kind, replica_index: 0 };
             let found = scan(id, sealed, 512, &bytes);
             prop_assert_eq!(found.intact, 0);
             // A sealed chunk must be valid throughout, whereas the end of an open one is unknown.

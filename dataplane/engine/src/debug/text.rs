@@ -324,8 +324,8 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
         put_version(out, volume.origin, (volume.mapped, volume.stored), volume.root);
     }
     for snapshot in &state.snapshots {
-        let leaving = if snapshot.deleted { ", being deleted" } else { "" };
-        line(out, 1, format!("snapshot {}{leaving}", snapshot.number));
+        let deleting = if snapshot.deleted { ", being deleted" } else { "" };
+        line(out, 1, format!("snapshot {}{deleting}", snapshot.number));
         for held in &snapshot.volumes {
             line(
                 out,
@@ -341,8 +341,8 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
         line(out, 1, format!("discarded: volume {volume}, floor {floor}, birth {birth}, {root}"));
     }
     state.segments.iter().for_each(|segment| line(out, 1, segment_text(segment)));
-    for gone in &state.removed_segments {
-        line(out, 1, format!("segment {} was removed", gone.0));
+    for removed in &state.removed_segments {
+        line(out, 1, format!("segment {} was removed", removed.0));
     }
     for (segment, bytes) in &state.open {
         line(out, 1, format!("segment {} is open, with {bytes} valid bytes", segment.0));
@@ -357,12 +357,12 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
 
 fn segment_text(segment: &SegmentRecord) -> String {
     let length = segment.sealed.map_or("open".to_owned(), |length| format!("sealed at {length} bytes"));
-    let host = segment.targets.as_ref().map_or(String::new(), |hosts| {
-        let hosts: Vec<_> = hosts.iter().map(|host| host.0.to_string()).collect();
-        format!(", relocated to {}", if hosts.is_empty() { "none".into() } else { hosts.join(", ") })
+    let target = segment.targets.as_ref().map_or(String::new(), |targets| {
+        let targets: Vec<_> = targets.iter().map(|target| target.0.to_string()).collect();
+        format!(", relocated to {}", if targets.is_empty() { "none".into() } else { targets.join(", ") })
     });
     let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);
-    format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{host}", segment.birth)
+    format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{target}", segment.birth)
 }
 
 /// Prints the metadata delta of a checkpoint.

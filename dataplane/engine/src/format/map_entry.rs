@@ -148,7 +148,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn encoding_round_trips(segment in 1u32.., position in 0..CHUNK_GRANULES_MAX, granules in 1u8..=128, crc: u32, birth: u32) {
+        fn encoding_round_trips(
+            segment in 1u32..,
+            position in 0..CHUNK_GRANULES_MAX,
+            granules in 1u8..=128,
+            crc: u32,
+            birth: u32,
+        ) {
             let entry = Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, birth);
             prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
             prop_assert_eq!(entry.address(), Address { segment: SegmentId(segment), position });

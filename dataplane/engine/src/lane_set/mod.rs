@@ -1,8 +1,8 @@
-//! The lanes of one reactor: a lane per lane ID, over a pool of devices.
+//! The lanes of one reactor, indexed by [`LaneKey`], over a pool of devices.
 //!
 //! One reactor of a node owns the pool. Lanes may run on that reactor or on others ([`LaneSet::remote`]), and
-//! other reactors access their volumes by message. A volume group that spans several reactors appears here as
-//! one lane per lane.
+//! other reactors access their volumes by message. A volume group that spans several reactors has one lane on
+//! each.
 
 mod unwritten;
 
@@ -38,7 +38,7 @@ const SCRUB_PERIOD: Duration = Duration::from_secs(24 * 3600);
 /// Interval at which the scrub task checks for a lane that is due.
 const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The lane of a lane in a pool, with one store per replica.
+/// A lane in a pool, with one store per replica.
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
 
 /// Maximum replica count of a lane.
@@ -65,8 +65,8 @@ struct Inner<E: Env, D: Disk> {
     config: LaneConfig,
     coordinator: RefCell<Rc<dyn Coordinator>>,
     lanes: RefCell<BTreeMap<LaneKey, PoolLane<E, D>>>,
-    /// Lanes that the control state records as never written. One that is being materialized also has a
-    /// lane.
+    /// Lanes that the control state records as never written. One that is being materialized is also in
+    /// `lanes`.
     unwritten: RefCell<BTreeMap<LaneKey, Rc<Unwritten>>>,
     /// Number of lanes on the node's other reactors.
     remote_lane_count: Cell<usize>,
@@ -160,7 +160,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.pool().list(None).into_iter().map(|stat| stat.id.lane.key).collect()
     }
 
-    /// Returns the open lanes, including those that were never written and have no lane.
+    /// Returns the open lanes, including those that were never written.
     #[must_use]
     pub fn open_lanes(&self) -> Vec<LaneKey> {
         let (lanes, unwritten) = (self.inner.lanes.borrow(), self.inner.unwritten.borrow());
@@ -173,7 +173,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.lane(key).is_some() || self.unwritten(key).is_some()
     }
 
-    /// Returns the lane of an open lane.
+    /// Returns an open lane, unless it has not been materialized.
     #[must_use]
     pub fn lane(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
         self.inner.lanes.borrow().get(&key).cloned()
@@ -288,7 +288,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let lane = self.lane_for_volume(key, replicas, compression).await?;
         let mut created = lane.create_thick_volume(id, size_bytes).await;
         if matches!(created, Err(LaneError::ReservationRefused { .. })) {
-            self.make_space(Some(key)).await;
+            self.reclaim_space(Some(key)).await;
             created = lane.create_thick_volume(id, size_bytes).await;
         }
         if created.is_err() && lane.report().volumes.is_empty() {
@@ -297,8 +297,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         created.map(|_| ())
     }
 
-    /// Has all lanes except `except` reclaim as much space as they can.
-    pub async fn make_space(&self, except: Option<LaneKey>) {
+    /// Has all lanes other than `except` reclaim as much space as they can.
+    pub async fn reclaim_space(&self, except: Option<LaneKey>) {
         let lanes: Vec<_> =
             self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.clone())).collect();
         for (_, lane) in lanes.into_iter().filter(|(key, _)| Some(*key) != except) {
@@ -307,7 +307,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
     }
 
-    /// Returns the lane in which a volume is to be created, and creates it if the lane has none.
+    /// Returns the lane in which a volume is to be created, and creates it if necessary.
     async fn lane_for_volume(
         &self,
         key: LaneKey,

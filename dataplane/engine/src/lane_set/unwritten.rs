@@ -1,8 +1,8 @@
-//! Lanes that were never written. Such a lane has no lane and takes no slot: its volumes exist only in the
+//! Lanes that were never written. Such a lane takes no slot: its volumes exist only in the
 //! control state and in memory, and read as zeros.
 //!
-//! The first write *materializes* the lane: it creates the lane and its volumes, then has the coordinator
-//! commit that the lane has data. No write reaches the lane before that commit.
+//! The first write *materializes* the lane: it creates the lane and its volumes on the devices, then has the
+//! coordinator commit that the lane has data. No write reaches the lane before that commit.
 //!
 //! | Crash | What startup finds ([`LaneSet::open_unwritten`]) |
 //! |---|---|
@@ -38,9 +38,9 @@ const NEW_LANE_SEGMENTS: u32 = 4;
 /// A lane that was never written.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnwrittenLane {
-    /// The replica count of its future lane.
+    /// The replica count.
     pub replicas: usize,
-    /// The compression of its future lane.
+    /// The compression method.
     pub compression: Compression,
     /// The sizes of its volumes in bytes.
     pub volumes: BTreeMap<VolumeId, u64>,
@@ -124,12 +124,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.unwritten.borrow_mut().entry(key).or_insert_with(|| Rc::new(unwritten));
     }
 
-    /// Opens a lane that the control state records as never written. The devices may still hold a lane,
-    /// after a crash during the first write or if the control state was restored from a backup. That lane is
-    /// used. The caller must ensure that no missing device can hold part of it.
+    /// Opens a lane that the control state records as never written. The devices may hold it nevertheless,
+    /// after a crash during the first write or if the control state was restored from a backup. Its data is
+    /// then used. The caller must ensure that no missing device can hold part of it.
     ///
     /// # Errors
-    /// As [`Self::open_replicated`], if there is a lane that may hold data and cannot be opened.
+    /// As [`Self::open_replicated`], if the devices have chunks that may hold data and the lane cannot be
+    /// opened.
     pub async fn open_unwritten(&self, key: LaneKey, spec: UnwrittenLane) -> Result<(), LaneError> {
         if self.lane(key).is_none() {
             let stores = self.inner.pool.register_lane(lane_of(key), Some(spec.replicas)).await;
@@ -178,7 +179,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Some(std::mem::replace(size_bytes, resize(*size_bytes)))
     }
 
-    /// Sets the compression of a lane's future lane. Does nothing to a lane that has data.
+    /// Sets the compression of an unwritten lane. Does nothing to a lane that has data.
     pub async fn compress_unwritten(&self, key: LaneKey, compression: Compression) {
         if let Some(unwritten) = self.unwritten_when_idle(key).await {
             unwritten.spec.borrow_mut().compression = compression;
@@ -200,7 +201,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Some(UnwrittenDisk(Rc::new(volume)))
     }
 
-    /// Creates the lane of a lane that was never written, and commits that the lane has data. Does nothing
+    /// Creates an unwritten lane on the devices, and commits that it has data. Does nothing
     /// to any other lane. Concurrent callers share one attempt, which continues if they are dropped.
     ///
     /// # Errors
@@ -328,7 +329,7 @@ struct UnwrittenVolume<E: Env, D: Disk> {
 type LaneDisk<E, D> = VolumeDisk<E, AnyStore<E, D>>;
 
 impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
-    /// Returns the volume in the lane's lane, or `None` while the volume exists in memory only.
+    /// Returns the volume in the materialized lane, or `None` while the volume exists in memory only.
     fn contents(&self) -> Result<Option<LaneDisk<E, D>>, DiskError> {
         let unwritten = self.lane_set.unwritten(self.key);
         if let Some(size_bytes) = unwritten.and_then(|it| it.spec.borrow().volumes.get(&self.id).copied()) {

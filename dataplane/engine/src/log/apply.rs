@@ -157,8 +157,8 @@ fn take_seal_waiters<K>(state: &mut State<K>) -> WaitList {
     if state.unsealed == 0 { std::mem::take(&mut state.seal_waiters) } else { WaitList::default() }
 }
 
-/// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call per
-/// run of blocks. Returns the stored payload length in bytes.
+/// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call
+/// per run of blocks. Returns the stored payload length in bytes.
 fn each_applied(op: &Op, segment: SegmentId, at: u32, mut report: impl FnMut(Applied<'_>)) -> usize {
     match op {
         Op::Data { volume, first, checksums, .. } => {

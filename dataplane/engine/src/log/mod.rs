@@ -4,11 +4,11 @@
 //! # Writing
 //!
 //! [`Log::append`] queues an operation immediately, so call order is log order. The log's driver task
-//! (`writer.rs`) batches queued operations into a record ([`crate::format::record`]) and sends it to every replica as soon
-//! as fewer than [`LogConfig::window`] records are in flight. At queue depth 1 there is no batching delay; at
-//! depth 128 one record carries dozens of operations. A record is *applied* once it and all earlier records
-//! are durable on every replica: the [`Sink`] is notified of each operation and its location, and then the
-//! waiting callers are woken, both in log order.
+//! (`writer.rs`) batches queued operations into a record ([`crate::format::record`]) and sends it to every
+//! replica as soon as fewer than [`LogConfig::window`] records are in flight. At queue depth 1 there is no
+//! batching delay; at depth 128 one record carries dozens of operations. A record is *applied* once it and
+//! all earlier records are durable on every replica: the [`Sink`] is notified of each operation and its
+//! location, and then the waiting callers are woken, both in log order.
 //!
 //! # Rolling
 //!
@@ -17,8 +17,8 @@
 //! applied in order, so nothing in the new segment is acknowledged before the *next* record is durable on
 //! every replica. Following the chain therefore finds every acknowledged record, whether or not the old
 //! segment was sealed. A segment is sealed in the background once its last record is applied.
-//! [`Log::sealed_position`] waits until all segments before the current one are sealed; a checkpoint may then use
-//! that position as the start of recovery.
+//! [`Log::sealed_position`] waits until all segments before the current one are sealed; a checkpoint may then
+//! use that position as the start of recovery.
 //!
 //! # When a replica fails
 //!
@@ -29,8 +29,8 @@
 //! resent, because they are durable on all valid replicas. If the only replica fails, or all do, the log
 //! fails permanently ([`LogError::Failed`]).
 //!
-//! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores, and
-//! nothing in it is acknowledged until the coordinator has committed that the log continues there.
+//! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores,
+//! and nothing in it is acknowledged until the coordinator has committed that the log continues there.
 //!
 //! # When the pool is full
 //!

@@ -69,8 +69,8 @@ impl Op {
     }
 }
 
-/// Splits `checksums`, which start at block `first`, into runs of data blocks and runs of holes. Yields the first
-/// block and the checksums of each run.
+/// Splits `checksums`, which start at block `first`, into runs of data blocks and runs of holes. Yields the
+/// first block and the checksums of each run.
 pub(super) fn runs(first: u64, checksums: &[BlockChecksum]) -> impl Iterator<Item = (u64, &[BlockChecksum])> {
     let mut next = first;
     checksums.chunk_by(|one, other| one.is_hole() == other.is_hole()).map(move |run| {

@@ -129,8 +129,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.preallocate();
     }
 
-    /// Creates a segment on `replica_set`, using the stores' reserve if `reserved`. A store that times out counts
-    /// as failed if another one has responded.
+    /// Creates a segment on `replica_set`, using the stores' reserve if `reserved`. A store that times out
+    /// counts as failed if another one has responded.
     pub async fn create_segment(
         &self,
         replica_set: ReplicaSet,

@@ -37,7 +37,8 @@ pub(super) struct InFlight {
     pub ops: Vec<Queued>,
     /// The next segment, if this is a *next* record.
     pub next: Option<SegmentId>,
-    /// The replicas that the record was sent to (`replica_set`), and those that have not completed it (`pending`).
+    /// The replicas that the record was sent to (`replica_set`), and those that have not completed it
+    /// (`pending`).
     pub replica_set: ReplicaSet,
     pub pending: ReplicaSet,
     /// The time at which the record was sent.

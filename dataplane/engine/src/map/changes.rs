@@ -51,8 +51,8 @@ impl Changes {
         Entry::EMPTY
     }
 
-    /// Sets `count` blocks starting at `first` to `hole`. Calls `on_replaced` with each non-hole entry that this
-    /// replaces.
+    /// Sets `count` blocks starting at `first` to `hole`. Calls `on_replaced` with each non-hole entry that
+    /// this replaces.
     pub fn clear(&mut self, first: usize, count: usize, hole: Entry, on_replaced: impl FnMut(Entry)) {
         self.remove_range(first, first + count, on_replaced);
         self.0.push(Change { first: first as u16, count: count as u16, entry: hole });

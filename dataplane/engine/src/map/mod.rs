@@ -1,8 +1,8 @@
 //! The map from a volume's block numbers to the addresses of their data.
 //!
-//! [`Tree`] is one volume's copy-on-write radix tree of [`Entry`]s, in memory and on disk; [`crate::format::map_page`] defines
-//! the on-disk format of its nodes. This module does no I/O: it reports a page that is not in memory as
-//! [`Missing`], and the caller loads and installs it.
+//! [`Tree`] is one volume's copy-on-write radix tree of [`Entry`]s, in memory and on disk;
+//! [`crate::format::map_page`] defines the on-disk format of its nodes. This module does no I/O: it reports a
+//! page that is not in memory as [`Missing`], and the caller loads and installs it.
 
 mod changes;
 pub mod node;

@@ -291,8 +291,8 @@ impl Leaf {
     }
 
     /// Evicts the base from memory, keeping the changes and the base's page address. An earlier version is
-    /// replaced by its page only if `is_readable` allows reading that back. Returns true if no full entry array
-    /// remains.
+    /// replaced by its page only if `is_readable` allows reading that back. Returns true if no full entry
+    /// array remains.
     pub fn evict_base(&mut self, is_readable: &impl Fn(Entry) -> bool) -> bool {
         if let Base::Earlier(node) = &self.base {
             match node.saved().filter(|page| !page.is_empty() && is_readable(*page)) {

@@ -145,7 +145,10 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn tree_matches_the_model_and_snapshots_are_immutable(bits in 1u32..5, steps in proptest::collection::vec(step(), 1..250)) {
+    fn tree_matches_the_model_and_snapshots_are_immutable(
+        bits in 1u32..5,
+        steps in proptest::collection::vec(step(), 1..250),
+    ) {
         let shape = Shape::new(bits).unwrap();
         let mut world = Model::default();
         let mut tree = Tree::new(shape, BLOCKS, Entry::EMPTY);
@@ -180,7 +183,7 @@ proptest! {
                         version.unload();
                     }
                     let (saved, unsaved) = (world.saved_bytes, world.unsaved_bytes);
-                    prop_assert!(saved <= unsaved, "{} bytes were saved, but only {} estimated", saved, unsaved);
+                    prop_assert!(saved <= unsaved, "saved {} bytes, estimated {}", saved, unsaved);
                     (world.saved_bytes, world.unsaved_bytes) = (0, 0);
                     prop_assert_eq!(&world.released, &released);
                     prop_assert_eq!(world.mapped, model.len() as i64);

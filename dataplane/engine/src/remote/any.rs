@@ -96,8 +96,8 @@ macro_rules! make {
 }
 
 impl<E: Env, D: Disk> AnyPool<E, D> {
-    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is `None`,
-    /// the replica count is inferred from the lane's chunks.
+    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is
+    /// `None`, the replica count is inferred from the lane's chunks.
     pub async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<AnyStore<E, D>> {
         match self {
             Self::Local(pool) => {
@@ -111,8 +111,8 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Deletes the chunks of lane `key` that are shadowed by sealed chunks on other stores. The lane must have
-    /// been opened with those sealed chunks.
+    /// Deletes the chunks of lane `key` that are shadowed by sealed chunks on other stores. The lane must
+    /// have been opened with those sealed chunks.
     pub async fn delete_shadowed(&self, key: LaneKey) {
         match self {
             Self::Local(pool) => pool.delete_shadowed(key).await,
@@ -120,7 +120,7 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
         }
     }
 
-    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its lane. Also removes
+    /// Deletes all remaining chunks of a closed lane, which must be the only lane with its key. Also removes
     /// the lane's fences, because lane keys are never reused.
     ///
     /// # Errors

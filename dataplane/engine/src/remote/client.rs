@@ -187,8 +187,8 @@ impl RemotePool {
         }
     }
 
-    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is `None`,
-    /// the replica count is inferred from the lane's chunks.
+    /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is
+    /// `None`, the replica count is inferred from the lane's chunks.
     pub(super) async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<RemoteStore> {
         let cache = Rc::<ChunkCache>::default();
         // This supersedes any earlier instance of the lane, whose cache gets no more updates.

@@ -12,8 +12,9 @@
 //!   sends cache updates before any response that may have changed the state. Only a lane itself creates,
 //!   seals and deletes its chunks, so the cache is current for those. Other changes to the pool arrive with
 //!   the lane's next change, or after [`UPDATE_INTERVAL`].
-//! * **Reads.** A reactor with a shared read handle to a device ([`ReadHandles`]) reads checksummed data directly
-//!   from the chunk's last known location. If the data there has changed, it sends a request instead.
+//! * **Reads.** A reactor with a shared read handle to a device ([`ReadHandles`]) reads checksummed data
+//!   directly from the chunk's last known location. If the data there has changed, it sends a request
+//!   instead.
 //! * **Bounds.** A pending request either holds a buffer from a bounded pool or is one of the few that a lane
 //!   issues at a time. Reactors never stop receiving, and requests that wait for other lanes do not occupy
 //!   the slots that those lanes need, so there is no deadlock.

@@ -141,15 +141,15 @@ impl<C: Chunks> Segments<C> {
             // An unresponsive device is read only as a last resort, so wait without a timeout.
             return Some(read.await);
         };
-        let ended = watchdog.watch(read, || self.inner.has_other_replica(segment, device)).await;
-        if ended.is_none() {
+        let output = watchdog.watch(read, || self.inner.has_other_replica(segment, device)).await;
+        if output.is_none() {
             self.inner.mark_unresponsive(chunk);
         }
-        ended
+        output
     }
 
-    /// Awaits `read` from replica `replica_index` of `segment`. Returns `None` on timeout, even if no other device
-    /// has the segment. Further calls return `None` immediately until the device responds.
+    /// Awaits `read` from replica `replica_index` of `segment`. Returns `None` on timeout, even if no other
+    /// device has the segment. Further calls return `None` immediately until the device responds.
     pub(crate) async fn read_unless_unresponsive<F: Future>(
         &self,
         segment: SegmentId,
@@ -160,11 +160,11 @@ impl<C: Chunks> Segments<C> {
         if self.inner.watchdog.is_unresponsive(chunk.device()) {
             return None;
         }
-        let ended = with_deadline(self.timer(), read).await;
-        if ended.is_none() {
+        let output = with_deadline(self.timer(), read).await;
+        if output.is_none() {
             self.inner.mark_unresponsive(&chunk);
         }
-        ended
+        output
     }
 
     /// Runs one watchdog tick for the pending reads, after the store timeout. Returns a chunk of each device

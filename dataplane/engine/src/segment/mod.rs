@@ -5,9 +5,9 @@
 //! appends records.
 //!
 //! A store's index in the list is the replica index of its chunks. Chunks are append-only, so
-//! nothing is repaired in place. A rebuilt replica is written under an alternate ID ([`Segments::alternate_id`])
-//! and replaces the original once it is sealed, so redundancy never decreases. Log recovery rebuilds replicas
-//! this way, as does the lane's repair of missing or corrupt replicas.
+//! nothing is repaired in place. A rebuilt replica is written under an alternate ID
+//! ([`Segments::alternate_id`]) and replaces the original once it is sealed, so redundancy never decreases.
+//! Log recovery rebuilds replicas this way, as does the lane's repair of missing or corrupt replicas.
 
 mod failover;
 mod replica_set;
@@ -142,8 +142,8 @@ impl<C: Chunks> Segments<C> {
         Self { inner: Rc::new(inner) }
     }
 
-    /// Sets the store timeout. A store that has not responded when a future from `make_timer` completes is treated
-    /// as failed, provided that another store has responded.
+    /// Sets the store timeout. A store that has not responded when a future from `make_timer` completes is
+    /// treated as failed, provided that another store has responded.
     pub fn set_timeout<F: Future<Output = ()> + 'static>(&self, make_timer: impl Fn() -> F + 'static) {
         let timer_factory: TimerFactory = Rc::new(move || Box::pin(make_timer()));
         *self.inner.timer_factory.borrow_mut() = Some(timer_factory);
@@ -248,8 +248,8 @@ impl<C: Chunks> Segments<C> {
         self.chunk_id(segment, kind, replica_index + REPLICAS_MAX as u8)
     }
 
-    /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs are
-    /// sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
+    /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs
+    /// are sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
     #[must_use]
     pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
         let (first, alternate) =
@@ -289,8 +289,8 @@ impl<C: Chunks> Segments<C> {
         self.create_until(std::future::pending(), true, kind, epoch, replica_set).await
     }
 
-    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least one. Skips a failed
-    /// device, but fails if a device is full.
+    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least one. Skips a
+    /// failed device, but fails if a device is full.
     ///
     /// # Errors
     /// As [`Self::create`].

@@ -98,8 +98,8 @@ pub enum OpenError {
     },
     /// The device uses unknown incompatible features.
     #[error(
-        "the device uses unsupported features {bits:#x}. Nothing was changed; open it with the Ashlar release \
-         that wrote it, or a newer one"
+        "the device uses unsupported features {bits:#x}. Nothing was changed; open it with the Ashlar \
+         release that wrote it, or a newer one"
     )]
     UnknownFeatures {
         /// The unknown feature flags.

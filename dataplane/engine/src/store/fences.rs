@@ -90,8 +90,8 @@ impl Fences {
         table.index.values().filter_map(|&at| table.entries[at as usize].now).collect()
     }
 
-    /// Sets or removes the fence of lane `key` in memory. Returns the entry's index, or `None` if the table is
-    /// full.
+    /// Sets or removes the fence of lane `key` in memory. Returns the entry's index, or `None` if the table
+    /// is full.
     pub fn set(&self, key: LaneKey, epoch: Option<Epoch>) -> Option<u32> {
         let mut table = self.table.borrow_mut();
         let known = table.index.get(&key).copied();

@@ -1,9 +1,9 @@
 //! The GC reserve: slots set aside for checkpoints, compaction and changes that free space.
 //!
-//! Checkpoints may use the whole reserve, the others only part of it. Slots taken by compaction are *borrowed*:
-//! they count towards the reserve until as many slots have been freed, so that host writes keep the free
-//! space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so that
-//! compaction gets its share of the remainder even after a checkpoint has used most of it.
+//! Checkpoints may use the whole reserve, the others only part of it. Slots taken by compaction are
+//! *borrowed*: they count towards the reserve until as many slots have been freed, so that host writes keep
+//! the free space they had. Slots taken by checkpoints shrink the reserve until other slots are freed, so
+//! that compaction gets its share of the remainder even after a checkpoint has used most of it.
 
 use super::Inner;
 use crate::ids::SegmentKind;

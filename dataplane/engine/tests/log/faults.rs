@@ -54,7 +54,8 @@ struct World {
     blocks_max: u64,
     /// True if the victim was ever the only reachable replica.
     was_only_replica: Rc<Cell<bool>>,
-    /// True if the victim was ever corrupted. Together with `was_only_replica`, that would exceed the redundancy.
+    /// True if the victim was ever corrupted. Together with `was_only_replica`, that would exceed the
+    /// redundancy.
     was_corrupted: Rc<Cell<bool>>,
 }
 

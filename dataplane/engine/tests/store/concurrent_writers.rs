@@ -140,8 +140,8 @@ impl Bench {
         }
     }
 
-    /// Opens the store, compares it with the model and, if `starts_writers`, starts the writers. Returns a counter
-    /// of finished tasks.
+    /// Opens the store, compares it with the model and, if `starts_writers`, starts the writers. Returns a
+    /// counter of finished tasks.
     fn live(&self, incarnation: u64, starts_writers: bool) -> Rc<Cell<u64>> {
         let ended = Rc::new(Cell::new(0));
         let (bench, count) = (self.clone(), Rc::clone(&ended));

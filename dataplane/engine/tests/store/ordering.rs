@@ -42,10 +42,10 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
 ) {
     for polled in [true, false] {
         fault_free(move |env, disk| async move {
-            let gate = DelayingDisk::new(&env, env.open_disk(disk));
-            let store = Store::format(env.clone(), gate.clone(), options()).await.unwrap();
+            let delaying = DelayingDisk::new(&env, env.open_disk(disk));
+            let store = Store::format(env.clone(), delaying.clone(), options()).await.unwrap();
             let chunk = store.create(id(1, 1), Epoch(1)).await.unwrap();
-            gate.controls.hold.set(true);
+            delaying.controls.hold.set(true);
             let append = chunk.append(Epoch(1), 0, &[Buf::zeroes(512)]);
             let (mut kept, mut ended) = (None, None);
             if polled {
@@ -53,7 +53,7 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
             } else {
                 kept = Some(append);
             }
-            test(env.clone(), store, gate).await;
+            test(env.clone(), store, delaying).await;
             sleep(&env, 10).await;
             let done = match (kept, ended) {
                 (Some(append), _) => append.await.is_ok(),
@@ -66,7 +66,7 @@ fn while_an_append_is_in_flight<F: Future<Output = ()> + 'static>(
 
 #[test]
 fn a_fence_waits_for_older_appends() {
-    while_an_append_is_in_flight(|env, store, gate| async move {
+    while_an_append_is_in_flight(|env, store, delaying| async move {
         let fence = spawn_task(&env, store.fence(LaneKey(1), Epoch(2)).map_ok());
         sleep(&env, 100).await;
         assert_eq!(
@@ -74,7 +74,7 @@ fn a_fence_waits_for_older_appends() {
             (Epoch(2), None),
             "the fence is in effect but not acknowledged"
         );
-        gate.controls.hold.set(false);
+        delaying.controls.hold.set(false);
         sleep(&env, 100).await;
         assert_eq!(fence.get(), Some(true));
     });
@@ -82,25 +82,25 @@ fn a_fence_waits_for_older_appends() {
 
 #[test]
 fn a_fence_does_not_wait_for_appends_it_does_not_reject() {
-    while_an_append_is_in_flight(|env, store, gate| async move {
+    while_an_append_is_in_flight(|env, store, delaying| async move {
         let fence = spawn_task(&env, store.fence(LaneKey(1), Epoch(1)).map_ok());
         let other = spawn_task(&env, store.fence(LaneKey(2), Epoch(9)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((fence.get(), other.get()), (Some(true), Some(true)));
-        gate.controls.hold.set(false);
+        delaying.controls.hold.set(false);
     });
 }
 
 #[test]
 fn a_seal_waits_for_the_appends_before_it() {
-    while_an_append_is_in_flight(|env, store, gate| async move {
+    while_an_append_is_in_flight(|env, store, delaying| async move {
         let chunk = store.open(id(1, 1)).unwrap();
-        let before = gate.controls.writes.borrow().len();
+        let before = delaying.controls.writes.borrow().len();
         let seal = spawn_task(&env, chunk.seal(Epoch(1), Seal { length: 512, next: None }).map_ok());
         sleep(&env, 100).await;
         assert_eq!(seal.get(), None);
-        assert!(gate.controls.writes.borrow().len() <= before + 1, "no header, at most the append");
-        gate.controls.hold.set(false);
+        assert!(delaying.controls.writes.borrow().len() <= before + 1, "no header, at most the append");
+        delaying.controls.hold.set(false);
         sleep(&env, 100).await;
         assert_eq!(seal.get(), Some(true));
     });
@@ -108,11 +108,11 @@ fn a_seal_waits_for_the_appends_before_it() {
 
 #[test]
 fn a_deletion_waits_for_appends() {
-    while_an_append_is_in_flight(|env, store, gate| async move {
+    while_an_append_is_in_flight(|env, store, delaying| async move {
         let delete = spawn_task(&env, store.delete(id(1, 1), Epoch(1)).map_ok());
         sleep(&env, 100).await;
         assert_eq!((delete.get(), store.info().free), (None, store.info().slots - 1));
-        gate.controls.hold.set(false);
+        delaying.controls.hold.set(false);
         sleep(&env, 100).await;
         assert_eq!((delete.get(), store.info().free), (Some(true), store.info().slots));
     });
@@ -164,17 +164,17 @@ fn the_only_good_copy_is_never_written_first() {
     let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
     for side in [0, 4096] {
         fault_free(move |env, disk| async move {
-            let gate = || DelayingDisk::new(&env, env.open_disk(disk));
-            drop(Store::format(env.clone(), gate(), options()).await.unwrap());
+            let delaying = || DelayingDisk::new(&env, env.open_disk(disk));
+            drop(Store::format(env.clone(), delaying(), options()).await.unwrap());
             let (header, fence) = (plan.slot_start(0), plan.fence_page_start(0));
             corrupt(&env, disk, header + side).await;
             corrupt(&env, disk, fence + side).await;
-            let gate = gate();
-            let store = Store::open(env.clone(), gate.clone()).await.unwrap();
+            let delaying = delaying();
+            let store = Store::open(env.clone(), delaying.clone()).await.unwrap();
             store.create(id(1, 1), Epoch(1)).await.unwrap();
             store.fence(LaneKey(1), Epoch(1)).await.unwrap();
             let wanted = [header + side, header + 4096 - side, fence + side, fence + 4096 - side];
-            assert_eq!(*gate.controls.writes.borrow(), wanted);
+            assert_eq!(*delaying.controls.writes.borrow(), wanted);
         });
     }
 }
@@ -183,13 +183,13 @@ fn the_only_good_copy_is_never_written_first() {
 fn header_sequence_numbers_increase_across_reopens() {
     let plan = Geometry::plan(geometry().size_bytes, options().slot_bytes, 512, 1).unwrap();
     fault_free(move |env, disk| async move {
-        let gate = || DelayingDisk::new(&env, env.open_disk(disk));
-        drop(Store::format(env.clone(), gate(), options()).await.unwrap());
+        let delaying = || DelayingDisk::new(&env, env.open_disk(disk));
+        drop(Store::format(env.clone(), delaying(), options()).await.unwrap());
         let mut last = 0;
         for slot in 0..plan.slots {
-            let store = Store::open(env.clone(), gate()).await.unwrap();
+            let store = Store::open(env.clone(), delaying()).await.unwrap();
             store.create(id(1, slot), Epoch(1)).await.unwrap();
-            let page = gate().read(plan.slot_start(slot), env.buffers().alloc(4096).await).await.unwrap();
+            let page = delaying().read(plan.slot_start(slot), env.buffers().alloc(4096).await).await.unwrap();
             let header = SlotHeader::decode(page[..HEADER_BYTES].try_into().unwrap()).unwrap();
             assert!(header.sequence > last);
             last = header.sequence;
@@ -204,19 +204,19 @@ fn drain_rejects_a_copy_that_fails_read_back() {
     let disks = [sim.disk("good", geometry()), sim.disk("rotten", geometry())];
     sim.goal_on(node, 0, |env| async move {
         let pool = Pool::new(&env, Uuid::nil());
-        let mut gates = Vec::new();
+        let mut delaying_disks = Vec::new();
         for (number, disk) in disks.into_iter().enumerate() {
-            let gate = DelayingDisk::new(&env, env.open_disk(disk));
+            let delaying = DelayingDisk::new(&env, env.open_disk(disk));
             let options = FormatOptions { device: Uuid::from_u128(10 + number as u128), ..options() };
-            let store = ChunkStore::format(env.clone(), gate.clone(), options).await.unwrap();
+            let store = ChunkStore::format(env.clone(), delaying.clone(), options).await.unwrap();
             pool.add(store).await.unwrap();
-            gates.push(gate);
+            delaying_disks.push(delaying);
         }
         let chunk = pool.create(id(1, 1), Epoch(1)).await.unwrap();
         assert_eq!(chunk.device(), Uuid::from_u128(10), "the first of two equal ones");
         chunk.append(Epoch(1), 0, &[Buf::zeroes(1024)]).await.unwrap();
         chunk.seal(Epoch(1), Seal { length: 1024, next: None }).await.unwrap();
-        gates[1].controls.corrupt_data.set(true);
+        delaying_disks[1].controls.corrupt_data.set(true);
         let drained = pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap();
         assert_eq!((drained.unreadable, drained.progress.chunks_moved), (vec![id(1, 1)], 0));
         assert_eq!(chunk.device(), Uuid::from_u128(10));
@@ -224,7 +224,7 @@ fn drain_rejects_a_copy_that_fails_read_back() {
         assert!(data.iter().all(|&byte| byte == 0));
         let faulty_store = &pool.stores()[1];
         assert_eq!(faulty_store.info().free, faulty_store.info().slots, "the copy's slot is free again");
-        gates[1].controls.corrupt_data.set(false);
+        delaying_disks[1].controls.corrupt_data.set(false);
         assert_eq!(pool.drain(Uuid::from_u128(10), |_| ()).await.unwrap().progress.chunks_moved, 1);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
@@ -234,8 +234,8 @@ fn drain_rejects_a_copy_that_fails_read_back() {
 #[test]
 fn hung_discard_blocks_only_one_slot() {
     fault_free(|env, disk| async move {
-        let gate = DelayingDisk::new(&env, env.open_disk(disk));
-        let store = Store::format(env.clone(), gate.clone(), options()).await.unwrap();
+        let delaying = DelayingDisk::new(&env, env.open_disk(disk));
+        let store = Store::format(env.clone(), delaying.clone(), options()).await.unwrap();
         let create = |segment| {
             let created = store.create(id(1, segment), Epoch(1));
             spawn_task(&env, async move { created.await.is_ok() })
@@ -243,14 +243,14 @@ fn hung_discard_blocks_only_one_slot() {
         let all: Vec<_> = (0..SLOTS as u32).map(create).collect();
         sleep(&env, 100).await;
         assert!(all.iter().all(|created| created.get() == Some(true)));
-        gate.controls.hold_discards.set(true);
+        delaying.controls.hold_discards.set(true);
         for segment in 0..3 {
             store.delete(id(1, segment), Epoch(1)).await.unwrap();
         }
         let again: Vec<_> = (10..13).map(create).collect();
         sleep(&env, 100).await;
         assert_eq!(again.iter().filter(|created| created.get() == Some(true)).count(), 2);
-        gate.controls.hold_discards.set(false);
+        delaying.controls.hold_discards.set(false);
         sleep(&env, 100).await;
         assert!(again.iter().all(|created| created.get() == Some(true)));
     });

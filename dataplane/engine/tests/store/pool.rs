@@ -170,7 +170,7 @@ fn replicas_are_on_different_devices_and_space_is_used_evenly() {
 #[test]
 fn both_replicas_are_rebuilt_on_their_original_devices() {
     with(&[geometry(), geometry()], |_, pool, _| async move {
-        let homes = |segment| {
+        let devices_of = |segment| {
             let device = |at| pool.open(chunk_id(segment, at)).unwrap().device();
             [device(0), device(1)]
         };
@@ -182,11 +182,11 @@ fn both_replicas_are_rebuilt_on_their_original_devices() {
             if segment == 1 {
                 continue;
             }
-            assert!(homes(1)[0] == homes(2)[1] && homes(1)[1] == homes(2)[0]);
+            assert!(devices_of(1)[0] == devices_of(2)[1] && devices_of(1)[1] == devices_of(2)[0]);
             for at in 0..2 {
                 let other_name = chunk_id(1, at + REPLICAS_MAX as u8);
                 let again = stores[usize::from(at)].create(other_name, Epoch(2)).await.unwrap();
-                assert_eq!(again.device(), homes(1)[usize::from(at)]);
+                assert_eq!(again.device(), devices_of(1)[usize::from(at)]);
             }
         }
     });

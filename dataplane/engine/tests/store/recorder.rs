@@ -55,8 +55,9 @@ impl Recorder {
         for granules in granules {
             let len = granules * 512;
             let data = self.data(id, *incarnation, at, len);
-            let cut = data.len() / 1024 * 512;
-            let append = chunk.append(epoch, at, &[data.slice(0, cut), data.slice(cut, data.len() - cut)]);
+            let split = data.len() / 1024 * 512;
+            let append =
+                chunk.append(epoch, at, &[data.slice(0, split), data.slice(split, data.len() - split)]);
             let recorder = self.clone();
             in_flight.push(Box::pin(async move {
                 append.await?;

@@ -180,7 +180,10 @@ proptest! {
     }
 
     #[test]
-    fn decoding_arbitrary_bytes_does_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..1024), kind in 0u8..4) {
+    fn decoding_arbitrary_bytes_does_not_panic(
+        mut bytes in proptest::collection::vec(any::<u8>(), 0..1024),
+        kind in 0u8..4,
+    ) {
         // Random bytes. The higher `kind` is, the more header fields are valid.
         if kind > 0 && bytes.len() >= FIXED_BYTES {
             bytes[..8].copy_from_slice(&MAGIC);

@@ -279,7 +279,9 @@ mod tests {
         }
 
         #[test]
-        fn random_fields_with_a_valid_checksum_are_rejected_or_round_trip(mut bytes in proptest::collection::vec(any::<u8>(), 512)) {
+        fn random_fields_with_a_valid_checksum_are_rejected_or_round_trip(
+            mut bytes in proptest::collection::vec(any::<u8>(), 512),
+        ) {
             bytes[..8].copy_from_slice(&MAGIC);
             bytes[12..32].fill(0);
             bytes[12] = 1;

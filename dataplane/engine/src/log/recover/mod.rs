@@ -99,7 +99,8 @@ pub enum RecoverError {
     },
     /// On every replica, the valid records stop before the end of the segment.
     #[error(
-        "segment {segment:?} is corrupt at byte {at} of {length} on every available replica; nothing was changed"
+        "segment {segment:?} is corrupt at byte {at} of {length} on every available replica; nothing was \
+         changed"
     )]
     Corrupt {
         /// The segment.
@@ -144,9 +145,9 @@ impl From<ReplicaError> for RecoverError {
 
 /// Recovers the log of the lane of `segments`, calling `each` with every operation from position `from` on.
 ///
-/// `from` must come from a writer: [`super::Log::sealed_position`], or [`super::Log::position`] right after the log
-/// was created. `epoch` must be higher than all earlier epochs. Unsealed log segments of the lane that the
-/// chain does not reach were preallocated and never used, and are deleted.
+/// `from` must come from a writer: [`super::Log::sealed_position`], or [`super::Log::position`] right after
+/// the log was created. `epoch` must be higher than all earlier epochs. Unsealed log segments of the lane
+/// that the chain does not reach were preallocated and never used, and are deleted.
 ///
 /// # Errors
 /// [`RecoverError`]. The call may be retried with a higher epoch.
@@ -249,8 +250,8 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
-    /// Returns the replicas of `visited` to exclude: those on unreachable stores, those on devices that cannot
-    /// seal, and missing ones for which no device is available. Never returns all replicas.
+    /// Returns the replicas of `visited` to exclude: those on unreachable stores, those on devices that
+    /// cannot seal, and missing ones for which no device is available. Never returns all replicas.
     fn lost(&self, visited: &WalkedSegment) -> ReplicaSet {
         let unreachable = visited.members.without(self.reachable);
         if !self.segments.is_replicated() {

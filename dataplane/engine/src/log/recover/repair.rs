@@ -134,8 +134,9 @@ impl<C: Chunks> Recovery<'_, C> {
         Err(RecoverError::Interrupted { segment: visited.segment })
     }
 
-    /// Rebuilds replica `replica_index` from `bytes` under its alternate chunk ID. The old chunk is deleted only
-    /// after the new one is sealed: until then it is valid and may hold records that no other replica has.
+    /// Rebuilds replica `replica_index` from `bytes` under its alternate chunk ID. The old chunk is deleted
+    /// only after the new one is sealed: until then it is valid and may hold records that no other replica
+    /// has.
     async fn rebuild(
         &self,
         visited: &WalkedSegment,

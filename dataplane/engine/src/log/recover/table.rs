@@ -115,7 +115,7 @@ pub const ROWS: [Row; 9] = [
         seal: ANY_SEAL,
         content: ANY_CONTENT,
         action: Action::Rebuild,
-        rationale: "a store was replaced, or an earlier recovery was interrupted while rebuilding the replica",
+        rationale: "a store was replaced, or an earlier recovery stopped while rebuilding it",
     },
     Row {
         excluded: Some(false),

@@ -12,7 +12,8 @@ use super::{Event, RecoverError, Recovery};
 #[derive(Clone, Debug)]
 pub(super) struct WalkedSegment {
     pub segment: SegmentId,
-    /// The replicas that the segment was created with (`replica_set`), and those that are still valid (`members`).
+    /// The replicas that the segment was created with (`replica_set`), and those that are still valid
+    /// (`members`).
     pub replica_set: ReplicaSet,
     pub members: ReplicaSet,
     /// The members that this recovery excludes: unreachable, or missing with no device to rebuild them on.

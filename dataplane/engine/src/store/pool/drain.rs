@@ -47,7 +47,7 @@ pub struct Drained {
 }
 
 /// The result of moving one chunk.
-enum Moved {
+enum MoveResult {
     /// The chunk was moved; holds its length in bytes.
     Bytes(u32),
     /// The chunk is not sealed, or is no longer on this store.
@@ -89,13 +89,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
             // A move runs to completion even if this future is dropped.
             let moved = self.inner.detacher.run(async move { inner.relocate(&at, device).await });
             match moved.await {
-                Moved::Bytes(bytes) => {
+                MoveResult::Bytes(bytes) => {
                     drained.progress.chunks_moved += 1;
                     drained.progress.bytes_moved += u64::from(bytes);
                 }
-                Moved::Skipped => {}
-                Moved::Unreadable => drained.unreadable.push(location.id),
-                Moved::NoTarget(error) => {
+                MoveResult::Skipped => {}
+                MoveResult::Unreadable => drained.unreadable.push(location.id),
+                MoveResult::NoTarget(error) => {
                     return Err(PoolError::NoTarget { device, left: sealed.len() - index, error });
                 }
             }
@@ -124,20 +124,22 @@ pub(super) fn is_sealed<E: Env, D: Disk>(location: &ChunkLocation<E, D>) -> bool
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> Moved {
-        self.detacher.wait_until(&self.relocated_or_deleted, || !location.busy.replace(true)).await;
+    async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> MoveResult {
+        self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
         let moved = self.relocate_locked(location, from).await;
         location.pending_device.set(None);
         location.busy.set(false);
-        self.relocated_or_deleted.notify();
+        self.chunk_idle.notify();
         moved
     }
 
-    async fn relocate_locked(&self, location: &ChunkLocation<E, D>, from: Uuid) -> Moved {
+    async fn relocate_locked(&self, location: &ChunkLocation<E, D>, from: Uuid) -> MoveResult {
         let (Some(chunk), Some(stat)) = (location.chunk(), Self::stat(location)) else {
-            return Moved::Skipped;
+            return MoveResult::Skipped;
         };
-        let Some(seal) = stat.sealed.filter(|_| location.device.get() == from) else { return Moved::Skipped };
+        let Some(seal) = stat.sealed.filter(|_| location.device.get() == from) else {
+            return MoveResult::Skipped;
+        };
         let begin = |store: ChunkStore<E, D>| store.begin_copy(stat);
         let mut tries = 0;
         loop {
@@ -145,32 +147,32 @@ impl<E: Env, D: Disk> Inner<E, D> {
             let copy =
                 match self.try_stores(location, Some(from), false, &PlacementHint::default(), begin).await {
                     Ok(copy) => copy,
-                    Err(error) => return Moved::NoTarget(error),
+                    Err(error) => return MoveResult::NoTarget(error),
                 };
             match self.copy(&chunk, &copy, stat, seal).await {
                 // The source store was removed during the copy. When it returns, the chunk would exist twice.
                 Ok(()) if location.chunk.borrow().is_none() => {
                     let _ = copy.store().evict(stat.id).await;
-                    return Moved::Skipped;
+                    return MoveResult::Skipped;
                 }
                 Ok(()) => {
                     location.device.set(copy.store().device());
                     *location.chunk.borrow_mut() = Some(copy);
                     // An error means that the store has failed. The leftover is found when it is added again.
                     let _ = chunk.store().evict(stat.id).await;
-                    return Moved::Bytes(seal.length);
+                    return MoveResult::Bytes(seal.length);
                 }
                 Err(error @ (CopyError::Source | CopyError::Mismatch)) => {
                     let _ = copy.store().evict(stat.id).await;
                     if matches!(error, CopyError::Source) || tries == COPY_ATTEMPTS_MAX {
-                        return Moved::Unreadable;
+                        return MoveResult::Unreadable;
                     }
                 }
                 // The target store has failed and will not be chosen again.
                 Err(CopyError::Target(_)) if copy.store().info().failed => {}
                 Err(CopyError::Target(error)) => {
                     let _ = copy.store().evict(stat.id).await;
-                    return Moved::NoTarget(error);
+                    return MoveResult::NoTarget(error);
                 }
             }
         }

@@ -17,7 +17,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         chunks.map(|stat| usize::from(stat.id.replica_index) % REPLICAS_MAX).max().unwrap_or(0) + 1
     }
 
-    /// Deletes all remaining chunks of a closed lane, which must be the only lane of its lane. Also removes
+    /// Deletes all remaining chunks of a closed lane, which must be the only lane with its key. Also removes
     /// the lane's fences, which are unnecessary because lane keys are never reused.
     ///
     /// An unresponsive device completes its deletions when it responds.

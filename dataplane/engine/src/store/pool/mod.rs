@@ -9,8 +9,8 @@
 //! sealed chunks move to other stores while remaining readable. Open chunks stay until their writer seals or
 //! deletes them.
 //!
-//! Lanes can reserve slots with [`Chunks::reserve_space`]. When no slot is free, a lane sends a GC request to the
-//! other lanes with [`Chunks::request_gc`].
+//! Lanes can reserve slots with [`Chunks::reserve_space`]. When no slot is free, a lane sends a GC request to
+//! the other lanes with [`Chunks::request_gc`].
 
 mod capacity;
 mod drain;
@@ -79,7 +79,7 @@ struct Inner<E, D> {
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
     detacher: Rc<Detacher>,
     /// Notified when a move or delete of a chunk completes.
-    relocated_or_deleted: WaitList,
+    chunk_idle: WaitList,
     /// Buffers for copying chunks, one I/O at a time.
     scratch: BufPool,
 }
@@ -227,7 +227,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             gc_requests: Rc::default(),
             shadowed: RefCell::default(),
             detacher: Detacher::start(env),
-            relocated_or_deleted: WaitList::default(),
+            chunk_idle: WaitList::default(),
             scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
         };
         Self { inner: Rc::new(inner) }
@@ -325,8 +325,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         Ok(())
     }
 
-    /// Deletes the shadowed chunks of lane `key` whose counterparts on other stores are sealed or deleted. The
-    /// lane must have been opened with those counterparts.
+    /// Deletes the shadowed chunks of lane `key` whose counterparts on other stores are sealed or deleted.
+    /// The lane must have been opened with those counterparts.
     pub async fn delete_shadowed(&self, key: LaneKey) {
         let all = std::mem::take(&mut *self.inner.shadowed.borrow_mut());
         for (device, id) in all {
@@ -622,7 +622,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     async fn delete(&self, location: &Rc<ChunkLocation<E, D>>, epoch: Epoch) -> Result<(), StoreError> {
-        self.detacher.wait_until(&self.relocated_or_deleted, || !location.busy.replace(true)).await;
+        self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
         let outcome = match location.chunk() {
             Some(chunk) => chunk.store().begin_delete(location.id, epoch).await,
             None => Err(StoreError::NotFound),
@@ -638,13 +638,13 @@ impl<E: Env, D: Disk> Inner<E, D> {
             location.is_abandoned.set(location.chunk().is_some_and(|chunk| chunk.is_failing()));
         }
         location.busy.set(false);
-        self.relocated_or_deleted.notify();
+        self.chunk_idle.notify();
         outcome
     }
 
     /// Raises a fence on every writable store. All stores reject older writers immediately, so it suffices
-    /// that one persists the fence. The others then get `FENCE_GRACE_PERIOD`; a slower store persists it when it
-    /// responds.
+    /// that one persists the fence. The others then get `FENCE_GRACE_PERIOD`; a slower store persists it when
+    /// it responds.
     async fn fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
         let stores: Vec<_> = self.members.borrow().iter().map(|member| member.store.clone()).collect();
         // Start the fence on every store before waiting for any.

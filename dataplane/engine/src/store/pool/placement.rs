@@ -1,8 +1,8 @@
 //! The placement rule: which device gets a new chunk. It is a pure function, [`choose`].
 //!
 //! **Capacity.** Placing each segment of N replicas on the N devices with the most free slots fills a pool as
-//! far as the replica count allows, for any mix of device sizes (see `reservation.rs`). The rule stays close to
-//! that.
+//! far as the replica count allows, for any mix of device sizes (see `reservation.rs`). The rule stays close
+//! to that.
 //!
 //! **Safety.** The log tracks failures by replica index, and it has several segments open at a time: the
 //! current one, the preallocated one, and earlier ones with records in flight. If one device held replica 0

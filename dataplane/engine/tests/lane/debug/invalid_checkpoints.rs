@@ -76,16 +76,16 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
     run(|world| async move {
         world.fill(true).await;
         let (at, state) = world.checkpoint();
-        let digest = |digest: Vec<u8>| Checkpoint { delta: digest, ..state.clone() };
+        let delta = |delta: Vec<u8>| Checkpoint { delta, ..state.clone() };
         let mut short = state.clone();
         short.volumes[0].size_bytes = u64::MAX;
         let mut high = state.clone();
         high.volumes[0].root.level = 63;
         for (what, state) in [
-            ("blocks beyond all volumes", digest(clear(1, u64::MAX, 9))),
-            ("no such volume", digest(clear(7, 0, 9))),
-            ("no such snapshot", digest(control(&Control::Restore { number: 77 }))),
-            ("a number after the last", digest(control(&Control::Snapshot { number: u32::MAX }))),
+            ("blocks beyond all volumes", delta(clear(1, u64::MAX, 9))),
+            ("no such volume", delta(clear(7, 0, 9))),
+            ("no such snapshot", delta(control(&Control::Restore { number: 77 }))),
+            ("a number after the last", delta(control(&Control::Snapshot { number: u32::MAX }))),
             ("a map that is too small", short),
             ("a map that is too large", high),
         ] {
@@ -95,7 +95,7 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
             assert!(matches!(started, Err(LaneError::Corrupt(_))), "{what}: {started:?}");
             assert_eq!(world.hash(), before, "{what}");
         }
-        world.put(at, &digest(clear(1, 3, 9))).await;
+        world.put(at, &delta(clear(1, 3, 9))).await;
         assert_eq!(world.start().await, Ok(()), "a valid delta is accepted");
     });
 }
@@ -107,8 +107,8 @@ fn lane_with_out_of_order_snapshots_opens() {
         world.fill(true).await;
         let (at, state) = world.checkpoint();
         let changes = [4, 3].map(|number| control(&Control::Snapshot { number }));
-        let digest = [&changes[0][..], &clear(1, 3, 9), &changes[1]].concat();
-        world.put(at, &Checkpoint { delta: digest, ..state }).await;
+        let delta = [&changes[0][..], &clear(1, 3, 9), &changes[1]].concat();
+        world.put(at, &Checkpoint { delta, ..state }).await;
         let lane_set = world.opened().await.unwrap();
         let lane = lane_set.lane(KEY).unwrap();
         assert_eq!(lane.diff(1, 3, Some(4), 0, 9).await.unwrap(), (vec![], None));

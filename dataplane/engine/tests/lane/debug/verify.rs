@@ -31,10 +31,10 @@ async fn verified(lane_set: &LaneSet<SimEnv, SimDisk>) -> VerifyReport {
     report.into_inner()
 }
 
-fn one(report: &VerifyReport) -> &Corruption {
-    let [damage] = &report.corruptions[..] else { panic!("{report:?}") };
+fn only_corruption(report: &VerifyReport) -> &Corruption {
+    let [corruption] = &report.corruptions[..] else { panic!("{report:?}") };
     assert!(!report.is_valid());
-    damage
+    corruption
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn corrupt_blocks_are_reported_with_owner_and_location() {
             let at = world.find(with);
             world.flip(at + 700).await;
             let report = verified(&lane_set).await;
-            let found = one(&report);
+            let found = only_corruption(&report);
             assert_eq!((found.volume, found.blocks.clone()), (Some(volume()), block..=block), "{found:?}");
             assert_eq!((found.snapshot, found.in_volume), (snapshot, in_volume), "{found:?}");
             let place = found.location.expect("the block has a location");
@@ -109,7 +109,7 @@ fn corrupt_page_is_reported_with_the_blocks_it_covers() {
         let lane_set = open(&world).await;
         world.flip(at).await;
         let report = verified(&lane_set).await;
-        let found = one(&report);
+        let found = only_corruption(&report);
         assert!(found.is_page && found.blocks.contains(&30), "{found:?}");
         assert_eq!(found.location.map(|place| (place.segment.0, place.byte)), Some((map, 64)), "{found:?}");
         world.flip(at).await;

@@ -157,8 +157,8 @@ impl Document {
         let mut older = Vec::new();
         for field in &self.structures[name] {
             let before = bytes;
-            let alone = Field { offset: None, since: 0, ..field.clone() };
-            self.fields(&[alone], &self.magics[name], &mut bytes).expect("the bytes are a valid structure");
+            let single = Field { offset: None, since: 0, ..field.clone() };
+            self.fields(&[single], &self.magics[name], &mut bytes).expect("the bytes are a valid structure");
             if field.since <= version {
                 older.extend_from_slice(&before[..before.len() - bytes.len()]);
             }
@@ -178,7 +178,7 @@ impl Document {
     }
 
     fn fields(&self, fields: &[Field], magic: &[u8], bytes: &mut &[u8]) -> Option<Values> {
-        let (whole, mut values) = (bytes.len(), Values::default());
+        let (total_bytes, mut values) = (bytes.len(), Values::default());
         for field in fields {
             let is_present = match &field.only_if {
                 Some((other, Some(value))) => values.wide(other) == *value,
@@ -189,7 +189,7 @@ impl Document {
             if !is_present || !has_version {
                 continue;
             }
-            let at = whole - bytes.len();
+            let at = total_bytes - bytes.len();
             assert!(field.offset.is_none_or(|offset| offset == at), "{} is at {at}", field.name);
             let value = match &field.size {
                 Size::Bytes(len) => {

@@ -417,9 +417,9 @@ fn checkpoint() -> Checkpoint {
         stored: 36,
         root: root(3, 37).0,
     };
-    let segment = |id, hosts, sealed, birth, live| {
+    let segment = |id, targets, sealed, birth, live| {
         let (id, kind) = (SegmentId(id), SegmentKind::Log);
-        SegmentRecord { id, kind, targets: hosts, sealed, birth, live }
+        SegmentRecord { id, kind, targets, sealed, birth, live }
     };
     Checkpoint {
         lane: LANE,
@@ -563,18 +563,20 @@ fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
 
 #[test]
 fn exactly_the_documented_checkpoint_versions_are_decoded() {
-    let (document, whole) = (Document::load(), checkpoint());
+    let (document, full) = (Document::load(), checkpoint());
     let versions = document.versions("checkpoint");
     for version in versions.clone() {
-        let mut bytes = document.as_of("checkpoint", version, &whole.encode());
+        let mut bytes = document.as_of("checkpoint", version, &full.encode());
         if version < 6 {
             // Older versions store one byte, the number of relocation targets plus 1, before the targets.
-            let hosts = packed(&[(1, 1), (2, 4), (62, 4), (63, 4)]);
-            let at =
-                bytes.windows(hosts.len()).position(|part| part == hosts).expect("the segment has targets");
+            let targets = packed(&[(1, 1), (2, 4), (62, 4), (63, 4)]);
+            let at = bytes
+                .windows(targets.len())
+                .position(|part| part == targets)
+                .expect("the segment has targets");
             bytes.splice(at..at + 5, [3]);
         }
-        let mut expected = Checkpoint { lists_in_parts: version == 7, ..whole.clone() };
+        let mut expected = Checkpoint { lists_in_parts: version == 7, ..full.clone() };
         if version < 6 {
             (expected.parts, expected.removed_segments) = (Vec::new(), Vec::new());
         }
@@ -589,8 +591,8 @@ fn exactly_the_documented_checkpoint_versions_are_decoded() {
         }
         assert_eq!(Checkpoint::decode(&finished(bytes, version)), Some(expected), "version {version}");
     }
-    let is_newer = |version| Checkpoint::is_newer(&finished(whole.encode(), version));
+    let is_newer = |version| Checkpoint::is_newer(&finished(full.encode(), version));
     assert!(!is_newer(*versions.end()) && is_newer(versions.end() + 1));
-    let apart = Checkpoint { lists_in_parts: true, ..whole };
-    assert_eq!(read("checkpoint", &apart.encode()).wide("version"), *versions.end());
+    let multipart = Checkpoint { lists_in_parts: true, ..full };
+    assert_eq!(read("checkpoint", &multipart.encode()).wide("version"), *versions.end());
 }

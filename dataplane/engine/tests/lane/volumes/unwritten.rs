@@ -319,7 +319,7 @@ fn reclaimable_space_is_reclaimed_for_a_first_write() {
         assert!(before.reclaimable_bytes > before.physical_bytes / 4, "{before:?}");
         write(&lane_set, KEY).await.unwrap();
         for _ in 0..20 {
-            lane_set.make_space(None).await;
+            lane_set.reclaim_space(None).await;
         }
         let after = lane_set.reports().remove(&busy).unwrap();
         assert!(

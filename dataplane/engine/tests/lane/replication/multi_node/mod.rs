@@ -241,8 +241,8 @@ impl Cluster {
         }
     }
 
-    /// Crashes the lane's node and reopens the lane on a random node. Node `offline` is offline meanwhile, and
-    /// must not hold the only replica of any needed data.
+    /// Crashes the lane's node and reopens the lane on a random node. Node `offline` is offline meanwhile,
+    /// and must not hold the only replica of any needed data.
     async fn fail_over(&mut self, offline: Option<usize>) -> Option<RemoteLane> {
         if self.env.random_below(2) == 0 {
             self.mark("a node was partitioned before it crashed");
