@@ -373,9 +373,9 @@ fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut St
             ..blank()
         });
     }
-    let texts = found.corruptions.iter().filter(|text| !text.contains(", block "));
-    report.corruptions.extend(texts.map(|text| Finding { description: text.clone(), ..blank() }));
-    if found.is_partial || !found.corruptions.is_empty() {
+    let finding = |text: &String| Finding { description: text.clone(), ..blank() };
+    report.corruptions.extend(found.corruptions.iter().map(finding));
+    if found.is_partial || !found.corruptions.is_empty() || !found.corrupt_blocks.is_empty() {
         return;
     }
     for (segment, counted, found) in &found.miscounted {

@@ -45,9 +45,9 @@ pub struct CheckReport {
     pub blocks: u64,
     /// Map pages read.
     pub pages: u64,
-    /// A human-readable description of each corruption.
+    /// A human-readable description of each corruption in the maps or the segment table.
     pub corruptions: Vec<String>,
-    /// The corruptions that affect data blocks.
+    /// The data blocks that are corrupt or unreadable.
     pub corrupt_blocks: Vec<CorruptBlock>,
     /// True if a map was partly unreadable. The blocks under the unreadable pages are unverified, and the
     /// count comparisons are meaningless.
@@ -62,7 +62,10 @@ impl CheckReport {
     /// Returns true if the check found no corruption and no wrong count.
     #[must_use]
     pub fn is_valid(&self) -> bool {
-        self.corruptions.is_empty() && self.miscounted.is_empty() && self.miscounted_reflinks.is_empty()
+        self.corruptions.is_empty()
+            && self.corrupt_blocks.is_empty()
+            && self.miscounted.is_empty()
+            && self.miscounted_reflinks.is_empty()
     }
 }
 
@@ -269,21 +272,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (block, entry) in blocks {
             report.blocks += 1;
             // `page` reads and verifies any stored bytes, including data blocks.
-            if let Err(error) = self.page(entry).await {
+            if self.page(entry).await.is_err() {
                 let place = self.state().table.resolve(entry.address());
                 let place = place.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
                 let (volume, snapshot) = (*volume, *snapshot);
                 report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, place });
-                report.corruptions.push(format!("{name}, block {block}: {}", describe_read_error(&error)));
             }
         }
-    }
-}
-
-/// Describes why a block is unreadable. It was read as a page, so the original error would name a map page.
-fn describe_read_error(error: &LaneError) -> String {
-    match error {
-        LaneError::Corrupt(_) => "wrong checksum".into(),
-        error => error.to_string(),
     }
 }

@@ -181,6 +181,6 @@ fn compaction_keeps_blocks_written_after_out_of_order_snapshots() {
         }
         assert!(world.read(&disk, ISOLATED_BLOCK).await == world.block(98)[..], "its page was compacted");
         let report = lane.check().await.unwrap();
-        assert_eq!(report.corruptions, Vec::<String>::new());
+        assert!(report.corruptions.is_empty() && report.corrupt_blocks.is_empty(), "{report:?}");
     });
 }

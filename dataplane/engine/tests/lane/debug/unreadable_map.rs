@@ -59,6 +59,6 @@ fn a_snapshot_whose_map_cannot_be_read_can_be_deleted() {
         world.churn(&lane_set).await;
         assert_eq!(lane.snapshot_numbers().0, [1]);
         let report = lane.check().await.unwrap();
-        assert_eq!(report.corruptions, Vec::<String>::new());
+        assert!(report.corruptions.is_empty() && report.corrupt_blocks.is_empty(), "{report:?}");
     });
 }

@@ -49,7 +49,7 @@ async fn audit(world: &World, pairs: &[(SimLane, Host)]) {
         host.read_all(lane).await;
         match lane.check().await {
             Ok(report) if report.is_valid() => {}
-            other => world.control.fail("lane", format!("{:?}", other.map(|report| report.corruptions))),
+            other => world.control.fail("lane", format!("{other:?}")),
         }
     }
 }
