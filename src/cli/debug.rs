@@ -71,7 +71,7 @@ pub(crate) struct Dump {
 enum Structure {
     /// Both superblocks
     Superblock,
-    /// The fencing epoch of each group; writers with lower epochs are rejected
+    /// The fencing epoch of each lane; writers with lower epochs are rejected
     Fences,
     /// The contents of each slot
     Slots,
@@ -83,19 +83,19 @@ enum Structure {
     /// The contents of a segment
     Segment {
         /// The segment, as listed by `dump slots`
-        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = parse_segment)]
+        #[arg(value_name = "KEY/INDEX/SEGMENT", value_parser = parse_segment)]
         segment: (LaneKey, u16, SegmentId),
     },
-    /// The newest checkpoint of a group's lane, with all its parts
+    /// The newest checkpoint of a lane, with all its parts
     Checkpoint {
-        /// The group and lane
-        #[arg(value_name = "GROUP/LANE", value_parser = parse_lane)]
+        /// The lane: a segment name from `dump slots` without its last part
+        #[arg(value_name = "KEY/INDEX", value_parser = parse_lane)]
         lane: (LaneKey, u16),
     },
     /// A page of a volume's map, with its entries
     Page {
         /// The segment that a root or an entry points to
-        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = parse_segment)]
+        #[arg(value_name = "KEY/INDEX/SEGMENT", value_parser = parse_segment)]
         segment: (LaneKey, u16, SegmentId),
         /// The byte offset of the page in the segment
         byte: u32,
@@ -103,27 +103,27 @@ enum Structure {
     /// A record, batch or checkpoint with all its fields
     Record {
         /// The segment, as listed by `dump slots`
-        #[arg(value_name = "GROUP/LANE/SEGMENT", value_parser = parse_segment)]
+        #[arg(value_name = "KEY/INDEX/SEGMENT", value_parser = parse_segment)]
         segment: (LaneKey, u16, SegmentId),
         /// The byte offset in the segment, as shown by `dump segment`
         byte: u32,
     },
 }
 
-/// Parses `GROUP/LANE`, with the group in hexadecimal.
+/// Parses `KEY/INDEX`, with the lane key in hexadecimal.
 fn parse_lane(text: &str) -> Result<(LaneKey, u16), String> {
-    let invalid = || format!("`{text}` is not GROUP/LANE, such as 00c0ffee00c0ffee/0");
-    let (group, lane) = text.split_once('/').ok_or_else(invalid)?;
-    let group = u64::from_str_radix(group, 16).map_err(|_| invalid())?;
-    Ok((LaneKey(group), lane.parse().map_err(|_| invalid())?))
+    let invalid = || format!("`{text}` is not KEY/INDEX, such as 00c0ffee00c0ffee/0");
+    let (key, index) = text.split_once('/').ok_or_else(invalid)?;
+    let key = u64::from_str_radix(key, 16).map_err(|_| invalid())?;
+    Ok((LaneKey(key), index.parse().map_err(|_| invalid())?))
 }
 
-/// Parses `GROUP/LANE/SEGMENT`, with the group in hexadecimal.
+/// Parses `KEY/INDEX/SEGMENT`, with the lane key in hexadecimal.
 fn parse_segment(text: &str) -> Result<(LaneKey, u16, SegmentId), String> {
-    let invalid = || format!("`{text}` is not GROUP/LANE/SEGMENT, such as 00c0ffee00c0ffee/0/7");
+    let invalid = || format!("`{text}` is not KEY/INDEX/SEGMENT, such as 00c0ffee00c0ffee/0/7");
     let (prefix, number) = text.rsplit_once('/').ok_or_else(invalid)?;
-    let (group, lane) = parse_lane(prefix).map_err(|_| invalid())?;
-    Ok((group, lane, SegmentId(number.parse().map_err(|_| invalid())?)))
+    let (key, index) = parse_lane(prefix).map_err(|_| invalid())?;
+    Ok((key, index, SegmentId(number.parse().map_err(|_| invalid())?)))
 }
 
 impl From<Structure> for DumpTarget {
@@ -133,13 +133,11 @@ impl From<Structure> for DumpTarget {
             Structure::Fences => Self::Fences,
             Structure::Slots => Self::Slots,
             Structure::Slot { slot } => Self::Slot(slot),
-            Structure::Segment { segment: (group, lane, segment) } => Self::Segment(group, lane, segment),
-            Structure::Checkpoint { lane: (group, lane) } => Self::Checkpoint(group, lane),
-            Structure::Page { segment: (group, lane, segment), byte } => {
-                Self::Page(group, lane, segment, byte)
-            }
-            Structure::Record { segment: (group, lane, segment), byte } => {
-                Self::Record(group, lane, segment, byte)
+            Structure::Segment { segment: (key, index, segment) } => Self::Segment(key, index, segment),
+            Structure::Checkpoint { lane: (key, index) } => Self::Checkpoint(key, index),
+            Structure::Page { segment: (key, index, segment), byte } => Self::Page(key, index, segment, byte),
+            Structure::Record { segment: (key, index, segment), byte } => {
+                Self::Record(key, index, segment, byte)
             }
         }
     }
@@ -328,16 +326,16 @@ fn offline_report_json(report: &StoreCheck) -> Value {
             "bytes": device.bytes, "records": device.intact,
         })
     });
-    let groups = report.lanes.iter().map(|group| {
+    let lanes = report.lanes.iter().map(|lane| {
         json!({
-            "group": group_name(group.key), "opened": group.opened, "volumes": group.volumes,
-            "snapshots": group.snapshots, "blocks": group.blocks, "pages": group.pages,
-            "replayed": group.replayed,
+            "lane": key_name(lane.key), "opened": lane.opened, "volumes": lane.volumes,
+            "snapshots": lane.snapshots, "blocks": lane.blocks, "pages": lane.pages,
+            "replayed": lane.replayed,
         })
     });
     let found = |found: &Finding| {
         json!({
-            "device": found.device, "group": found.key.map(group_name), "volume": found.volume.map(|id| id.0),
+            "device": found.device, "lane": found.key.map(key_name), "volume": found.volume.map(|id| id.0),
             "snapshot": found.snapshot, "block": found.block, "segment": found.segment, "byte": found.byte,
             "description": found.description,
         })
@@ -345,14 +343,14 @@ fn offline_report_json(report: &StoreCheck) -> Value {
     json!({
         "healthy": report.is_healthy(),
         "devices": devices.collect::<Vec<_>>(),
-        "groups": groups.collect::<Vec<_>>(),
+        "lanes": lanes.collect::<Vec<_>>(),
         "corruptions": report.corruptions.iter().map(found).collect::<Vec<_>>(),
         "notes": report.notes.iter().map(found).collect::<Vec<_>>(),
     })
 }
 
-fn group_name(group: LaneKey) -> String {
-    format!("{:016x}", group.0)
+fn key_name(key: LaneKey) -> String {
+    format!("{:016x}", key.0)
 }
 
 fn offline_report_text(report: &StoreCheck) -> String {
@@ -367,16 +365,16 @@ fn offline_report_text(report: &StoreCheck) -> String {
             Bytes::new(device.bytes).rounded()
         ));
     }
-    for group in &report.lanes {
-        let state = if group.opened { "" } else { ", recovery failed" };
+    for lane in &report.lanes {
+        let state = if lane.opened { "" } else { ", recovery failed" };
         lines.push(format!(
-            "group {}: {}, {}, {}, {}, {} replayed{state}",
-            group_name(group.key),
-            count(group.volumes, "volume"),
-            count(group.snapshots, "snapshot"),
-            count(group.blocks, "block"),
-            count(group.pages, "page"),
-            count(group.replayed, "operation"),
+            "lane {}: {}, {}, {}, {}, {} replayed{state}",
+            key_name(lane.key),
+            count(lane.volumes, "volume"),
+            count(lane.snapshots, "snapshot"),
+            count(lane.blocks, "block"),
+            count(lane.pages, "page"),
+            count(lane.replayed, "operation"),
         ));
     }
     lines.extend(report.notes.iter().map(|found| format!("note: {}", finding_line(found))));
@@ -392,7 +390,7 @@ fn offline_report_text(report: &StoreCheck) -> String {
 fn finding_line(found: &Finding) -> String {
     let mut location = Vec::new();
     location.extend(found.device.clone());
-    location.extend(found.key.map(|group| format!("group {}", group_name(group))));
+    location.extend(found.key.map(|key| format!("lane {}", key_name(key))));
     location.extend(found.volume.map(|volume| format!("volume {}", volume.0)));
     location.extend(found.snapshot.map(|snapshot| format!("snapshot {snapshot}")));
     location.extend(found.block.map(|block| format!("block {block}")));

@@ -75,7 +75,7 @@ fn usage_error_exits_2_and_names_the_argument() {
         (&["group", "set", "vm"], "--compress"),
         (&["device", "add"], "<PATH>"),
         (&["debug", "check", "db", "--data", "x"], "--data"),
-        (&["debug", "dump", "--device", "x", "segment", "7"], "GROUP/LANE/SEGMENT"),
+        (&["debug", "dump", "--device", "x", "segment", "7"], "KEY/INDEX/SEGMENT"),
         (&["device", "add", "x", "--size", "big"], "not a size"),
         (&["operation", "show", "x"], "invalid digit"),
         (&["volume", "create", "db", "--memory"], "--size"),
