@@ -8,9 +8,9 @@ use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Crash, SimEnv};
 
 use crate::harness::faulty_disk::DiskState;
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::SimLane;
 use crate::replication::device_loss::run;
-use crate::volumes::semantics::{filled, id, read, write};
 
 /// Time until the kernel aborts the hung commands.
 const HANG_DURATION: Duration = Duration::from_secs(600);

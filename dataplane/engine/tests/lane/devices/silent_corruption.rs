@@ -12,10 +12,10 @@ use ashlar_env::{Clock, Env, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, Prng, Profile, Rate, Sim};
 
 use crate::devices::faults::{seeds, work};
+use crate::harness::helpers::{filled, id, write};
 use crate::harness::scenario::{self, ROUNDS, Scenario, ScenarioConfig};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, write};
 
 /// Chooses a random mix of silent device faults and latent sector errors.
 fn draw(rng: &mut Prng, disk: DiskFaults) -> DiskFaults {

@@ -16,9 +16,9 @@ use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
 use self::document::Document;
 use self::reader::Reader;
+use crate::harness::helpers::id;
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::id;
 
 const DISK_BYTES: u64 = 16 << 20;
 const VOLUME_BYTES: usize = 1 << 20;

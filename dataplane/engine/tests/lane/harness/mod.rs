@@ -3,6 +3,7 @@
 pub mod admin;
 pub mod cold_start;
 pub mod faulty_disk;
+pub mod helpers;
 pub mod host;
 pub mod scenario;
 pub mod world;

@@ -8,9 +8,9 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{BufPool, buf::PoolPlan};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimDisk, SimEnv};
 
+use crate::harness::helpers::{filled, id, read};
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read};
 
 const DISK_BYTES: u64 = 8 << 20;
 const BLOCKS: u64 = 160;

@@ -16,9 +16,9 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{LANE, SimLane, World, take_all_slots, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read, write};
 
 const BLOCKS: u64 = 100;
 

@@ -13,12 +13,12 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, SimEnv};
 
 use crate::harness::faulty_disk::InjectedFault;
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::scenario::{self, Scenario, ScenarioConfig};
 use crate::harness::world::{LANE, SimLane, World};
 use crate::replication::device_loss;
 use crate::replication::replicas::{rebuild_all, rebuild_in_background};
 use crate::seeds::seeds;
-use crate::volumes::semantics::{filled, id, read, write};
 
 /// Outages per seed.
 const OUTAGES: u32 = 4;

@@ -11,8 +11,8 @@ use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::join::join;
 
+use crate::harness::helpers::{filled, id, read, run, write};
 use crate::harness::world::{SimLane, World};
-use crate::volumes::semantics::{filled, id, read, run, write};
 
 type Change<'a> = Pin<Box<dyn Future<Output = Result<(), LaneError>> + 'a>>;
 

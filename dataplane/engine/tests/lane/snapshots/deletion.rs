@@ -9,9 +9,9 @@ use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::{reproducible, seeds};
-use crate::volumes::semantics::{filled, id, read, write};
 
 /// Runs `body` on a separate node, against a `World` with one 4 MiB device.
 fn run<F: Future<Output = ()> + 'static>(seed: u64, body: impl FnOnce(World, SimEnv) -> F) {

@@ -12,9 +12,9 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::InjectedFault;
+use crate::harness::helpers::{id, read, write};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{id, read, write};
 
 const LANES: usize = 3;
 

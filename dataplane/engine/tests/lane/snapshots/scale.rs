@@ -7,9 +7,9 @@ use std::rc::Rc;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
+use crate::harness::helpers::{filled, id, read, run_on_driver_node, write};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read, run_on_driver_node, write};
 
 const BLOCKS: u64 = 256;
 const SNAPSHOTS: u64 = 1000;

@@ -15,9 +15,9 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
+use crate::harness::helpers::{filled, id, read, run, write};
 use crate::harness::world::{SimLane, World, take_all_slots, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read, run, write};
 
 const KIB: u64 = 1 << 10;
 

@@ -12,9 +12,9 @@ use ashlar_env::join::join;
 use ashlar_sim::{DiskGeometry, Profile, Sim};
 
 use crate::devices::faults::Fault;
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read, write};
 
 const SLOT_BYTES: u64 = 256 << 10;
 const WRITE_BYTES: u64 = 60 << 10;

@@ -11,9 +11,9 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::harness::helpers::{id, write};
 use crate::harness::world::{SimLane, World, on_reactor};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{id, write};
 
 const SLOT_BYTES: u64 = 256 << 10;
 

@@ -13,9 +13,9 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Allocator, Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::{filled, id, read};
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read};
 
 const PIECE_BYTES: usize = 8 << 10;
 const DEVICE_BYTES: u64 = 16 << 20;

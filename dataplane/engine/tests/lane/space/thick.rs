@@ -13,10 +13,10 @@ use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskGeometry, Marks, Prng, Profile, Sim, SimEnv};
 
 use crate::harness::admin::{Admin, Model, Pending};
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::{reproducible, seeds};
-use crate::volumes::semantics::{filled, id, read, write};
 use crate::workload::random::Workload;
 
 const KIB: u64 = 1 << 10;

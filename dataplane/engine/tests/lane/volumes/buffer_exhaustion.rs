@@ -11,9 +11,9 @@ use ashlar_env::units::ByteRange;
 use ashlar_env::{Clock, Spawn};
 use ashlar_sim::{DiskGeometry, Profile, Sim, SimEnv};
 
+use crate::harness::helpers::{filled, id, read, write};
 use crate::harness::world::{SimLane, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id, read, write};
 
 /// Runs `body` on a lane with the minimum number of buffers, of production size.
 fn run(config: LaneConfig, body: impl AsyncFnOnce(SimEnv, SimLane) + 'static) {

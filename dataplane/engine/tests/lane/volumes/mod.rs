@@ -4,6 +4,6 @@ mod atomic_writes;
 mod buffer_exhaustion;
 mod reflink;
 mod remote_lanes;
-pub mod semantics;
+mod semantics;
 mod shared_store;
 mod unwritten;

@@ -5,8 +5,8 @@ use ashlar_env::disk::Disk;
 use ashlar_env::units::ByteRange;
 use ashlar_sim::Crash;
 
+use crate::harness::helpers::{filled, id, read, run, run_on_driver_node, write};
 use crate::harness::world::{SimLane, World};
-use crate::volumes::semantics::{filled, id, read, run, run_on_driver_node, write};
 
 const KIB: u64 = 1 << 10;
 

@@ -1,61 +1,13 @@
 //! Volume and snapshot semantics, without faults.
 
-use std::future::Future;
-
 use ashlar_engine::lane::{Compression, LaneError};
+use ashlar_env::Buf;
 use ashlar_env::disk::{Disk, Durability};
-use ashlar_env::units::{ByteRange, VolumeId};
-use ashlar_env::{Buf, BufPool, buf::PoolPlan};
-use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
+use ashlar_env::units::ByteRange;
+use ashlar_sim::Crash;
 
-use crate::harness::world::{SimLane, World, tiny};
-use crate::seeds::reproducible;
-
-pub fn id(number: u128) -> VolumeId {
-    VolumeId(uuid::Uuid::from_u128(number))
-}
-
-pub fn run<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = reproducible(Sim::new(7, Profile::fault_free()));
-    let control = sim.control();
-    let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
-    world.slot_bytes = 128 << 10;
-    let node = world.node;
-    control.goal_on(node, 0, |_| body(world));
-    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
-}
-
-/// Runs `body` on a separate node, so that it survives crashes of the lane's node.
-pub fn run_on_driver_node<F: Future<Output = ()> + 'static>(body: impl FnOnce(World) -> F) {
-    let sim = reproducible(Sim::new(7, Profile::fault_free()));
-    let control = sim.control();
-    let mut world = World::new(&control, tiny(7), DiskGeometry::of_bytes(8 << 20));
-    world.slot_bytes = 128 << 10;
-    let chaos = control.node("chaos", 1);
-    control.goal_on(chaos, 0, |_| body(world));
-    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
-}
-
-fn pool() -> BufPool {
-    BufPool::on_heap(PoolPlan::for_bytes(4 << 20))
-}
-
-pub fn filled(len: usize, with: u8) -> Buf {
-    let mut buf = pool().try_alloc(len).unwrap();
-    for (at, byte) in buf.iter_mut().enumerate() {
-        *byte = with ^ (at / 512) as u8;
-    }
-    buf.freeze()
-}
-
-pub async fn write(lane: &SimLane, volume: u32, start: u64, len: usize, with: u8) {
-    lane.disk(volume, 512).write(start, filled(len, with), Durability::Fua).await.unwrap();
-}
-
-pub async fn read(lane: &SimLane, volume: u32, start: u64, len: usize) -> Vec<u8> {
-    let buf = pool().try_alloc(len).unwrap();
-    lane.disk(volume, 512).read(start, buf).await.unwrap().to_vec()
-}
+use crate::harness::helpers::{filled, id, pool, read, run, run_on_driver_node, write};
+use crate::harness::world::SimLane;
 
 #[test]
 fn io_spans_blocks_and_map_leaves() {

@@ -21,9 +21,9 @@ use ashlar_env::{Clock, Env, Spawn};
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::{filled, id};
 use crate::harness::world::World;
 use crate::seeds::reproducible;
-use crate::volumes::semantics::{filled, id};
 
 type SimLaneSet = LaneSet<SimEnv, TestDisk>;
 type Committed = Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;

@@ -24,11 +24,11 @@ use uuid::Uuid;
 
 use self::remote_store::{RemoteStore, Wire, serve};
 use crate::devices::faults::seeds;
+use crate::harness::helpers::filled;
 use crate::harness::host::{Host, Tolerance};
 use crate::harness::scenario;
 use crate::harness::world::{LANE, World, tiny};
 use crate::seeds::reproducible;
-use crate::volumes::semantics::filled;
 
 type RemoteLane = Lane<SimEnv, RemoteStore>;
 
