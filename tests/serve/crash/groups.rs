@@ -7,10 +7,10 @@ use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
-use super::bench::{Bench, TARGET, wait_for_devices};
-use super::ledger::{BLOCK_BYTES, Ledger};
+use super::fixture::{Bench, TARGET, wait_for_devices};
 use super::load::{Load, Shared, verify};
-use crate::node::{Node, TRANSFER_BYTES, volume};
+use super::model::{BLOCK_BYTES, Ledger};
+use crate::harness::node::{Node, TRANSFER_BYTES, volume};
 
 /// Volume names. Each volume has its own group.
 const NAMES: [&str; 4] = ["a", "b", "c", "d"];

@@ -10,9 +10,9 @@ use ashlar_perf::client::{Data, HostOptions, Queue, RX_BYTES, fabrics, io};
 use ashlar_perf::load::Fault;
 use zerocopy::little_endian::U32;
 
-use super::ledger::{BLOCK_BYTES, BLOCKS_MAX, Cut, Kind, Ledger, Op, SECTOR_BYTES};
+use super::model::{BLOCK_BYTES, BLOCKS_MAX, Cut, Kind, Ledger, Op, SECTOR_BYTES};
 use super::random::Random;
-use crate::node::{Host, Node, PATIENCE};
+use crate::harness::node::{Host, Node, PATIENCE};
 
 /// Number of commands in flight, equal to the queue depth of [`Host`].
 const DEPTH: usize = 16;

@@ -5,13 +5,13 @@
 //! kills the node, `changes` changes devices and policies under load, `full` runs out of space, `groups` runs
 //! several groups on several reactors, and `backing` fills the file system under devices and grows them.
 
-mod backing;
-mod bench;
-mod changes;
-mod copies;
-mod cycles;
-mod full;
+mod backing_store;
+mod fixture;
+mod full_device;
 mod groups;
-mod ledger;
+mod kill_cycles;
 mod load;
+mod model;
 mod random;
+mod reconfiguration;
+mod replicas;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use ashlar_perf::load::{self, Options};
 use clap::Parser;
 
-use super::super::node::{Node, Place, done};
 use super::{ashlar, docs, start_node};
+use crate::harness::node::{Node, Place, done};
 
 /// Returns the commands in the `sh` code blocks of a page, each split into words. Comments are dropped, and
 /// quotes are not interpreted.

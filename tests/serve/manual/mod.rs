@@ -6,7 +6,7 @@ mod reference;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use super::node::{Node, Place};
+use crate::harness::node::{Node, Place};
 
 /// Returns the absolute path of a file of the manual.
 fn docs(path: &str) -> PathBuf {

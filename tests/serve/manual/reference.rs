@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use super::super::node::{Place, done};
 use super::{ashlar, docs, start_node};
+use crate::harness::node::{Place, done};
 
 const UPDATE: &str = "ASHLAR_UPDATE_SNAPSHOTS";
 

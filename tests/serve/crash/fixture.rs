@@ -1,0 +1,143 @@
+//! A test fixture: a node with one device file, a group `db` with one volume of that name, and the volume's
+//! ledger.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ashlar_cluster::api::{AttachVolumeRequest, CreateVolumeRequest};
+use ashlar_cluster::state::Backing;
+
+use super::load::{Load, Shared, verify, verify_cut};
+use super::model::{BLOCK_BYTES, Cut, Ledger};
+use super::random::Random;
+use crate::harness::node::{Node, Place, volume};
+
+/// The minimum device size.
+pub const DEVICE_BYTES: u64 = 1 << 30;
+/// The target of all volumes.
+pub const TARGET: &str = "vm";
+
+/// A node's directory and the expected contents of its volume.
+pub struct Bench {
+    pub place: Place,
+    pub ledger: Shared,
+    pub random: Random,
+    /// Environment variables for the node process.
+    environment: Vec<(&'static str, String)>,
+    /// Number of lanes over which the volume is striped.
+    lanes: Option<u8>,
+}
+
+impl Bench {
+    /// Creates a directory whose node creates its own device file, `disk0`.
+    pub fn new(seed: u64, blocks: u64) -> Self {
+        let place = Place::new();
+        let disk = place.path("disk0");
+        Self::with_disk(seed, blocks, place, &disk)
+    }
+
+    /// Creates a fixture in `place` with its device file at `disk`.
+    pub fn with_disk(seed: u64, blocks: u64, place: Place, disk: &Path) -> Self {
+        let text = std::fs::read_to_string(place.config()).unwrap();
+        let device = format!("[[device]]\nfile = {disk:?}\nsize = \"{DEVICE_BYTES}\"\n");
+        std::fs::write(place.config(), format!("{text}[memory]\nbuffers = \"128MiB\"\n{device}")).unwrap();
+        let ledger = Arc::new(Mutex::new(Ledger::new(blocks, seed)));
+        Self { place, ledger, random: Random::new(seed), environment: Vec::new(), lanes: None }
+    }
+
+    /// Makes the node write a checkpoint every `bytes` bytes.
+    pub fn with_checkpoints_of(mut self, bytes: u64) -> Self {
+        self.environment.push(("ASHLAR_TEST_CHECKPOINT_BYTES", bytes.to_string()));
+        self
+    }
+
+    /// Stripes the volume over `lanes` lanes. With several reactors, most lanes are remote from the devices.
+    pub fn spread(mut self, lanes: u8) -> Self {
+        self.lanes = Some(lanes);
+        self.ledger.lock().unwrap().spread();
+        self
+    }
+
+    /// Returns the command that starts the node.
+    pub fn command(&self) -> Command {
+        let mut command = self.place.command();
+        command.envs(self.environment.iter().map(|(name, value)| (name, value)));
+        command
+    }
+
+    /// Starts the node.
+    pub fn start(&self) -> Node {
+        self.place.start_as(self.command())
+    }
+
+    /// Starts the node for the first time, and creates the volume and a target for it.
+    pub fn create(&self) -> Node {
+        let node = self.start();
+        wait_for_devices(&node, 1);
+        let blocks = self.ledger.lock().unwrap().blocks();
+        let size_bytes = blocks * BLOCK_BYTES as u64;
+        let log = Backing::Log { thick: false };
+        let request = CreateVolumeRequest { lanes: self.lanes, ..volume("db", log, Some(size_bytes)) };
+        node.client.create_volume(&request).unwrap();
+        node.target(TARGET, &["db"]);
+        node
+    }
+
+    /// Starts a load on the volume.
+    pub fn load(&mut self, node: &Node) -> Load {
+        Load::start(node.host(TARGET), 1, &self.ledger, self.random.next())
+    }
+
+    /// Checks the whole volume against the ledger.
+    pub fn verify(&self, node: &Node) {
+        verify(node, TARGET, 1, &self.ledger);
+    }
+
+    /// Takes a snapshot, possibly under load. Returns its permitted contents and whether the request
+    /// succeeded.
+    pub fn snapshot(&self, node: &Node, name: &str) -> (Cut, bool) {
+        self.ledger.lock().unwrap().begin_cut();
+        let made = node.client.create_snapshot(name);
+        (self.ledger.lock().unwrap().end_cut(), made.is_ok())
+    }
+
+    /// Checks a whole snapshot through a temporary clone.
+    pub fn verify_snapshot(&self, node: &Node, name: &str, cut: &Cut) {
+        node.client.clone_volume(name, "look").unwrap();
+        let request = AttachVolumeRequest { volume: "db/look".into(), nsid: Some(2) };
+        node.client.attach_volume(TARGET, &request).unwrap();
+        verify_cut(node, TARGET, 2, &self.ledger, cut);
+        node.client.detach_volume(TARGET, "db/look").unwrap();
+        node.client.delete_volume("db/look").unwrap();
+    }
+}
+
+/// Waits until `count` configured devices have been added, which continues after the node is ready.
+pub fn wait_for_devices(node: &Node, count: usize) {
+    let deadline = std::time::Instant::now() + crate::harness::node::PATIENCE;
+    while node.client.devices().unwrap().devices.len() < count {
+        assert!(std::time::Instant::now() < deadline, "{}", node.log());
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+/// A delayed `kill -9`.
+pub struct Killer(std::thread::JoinHandle<()>);
+
+impl Killer {
+    /// Kills `node` after `wait`.
+    pub fn after(node: &Node, wait: Duration) -> Self {
+        let id = node.id().to_string();
+        Self(std::thread::spawn(move || {
+            std::thread::sleep(wait);
+            assert!(Command::new("kill").args(["-9", &id]).status().unwrap().success());
+        }))
+    }
+
+    /// Waits until the signal has been sent.
+    pub fn join(self) {
+        self.0.join().expect("it was killed");
+    }
+}

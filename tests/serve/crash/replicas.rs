@@ -1,0 +1,381 @@
+//! A group with two replicas on two devices, one of which goes missing, returns with stale data, or fails
+//! under load.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use ashlar_cluster::api::{
+    CheckRequest, CreateHostRequest, CreateVolumeRequest, DeviceState, Health, OperationState,
+};
+use ashlar_cluster::state::Backing;
+use ashlar_nvmeof::wire::Status;
+use ashlar_perf::client::{Data, io};
+
+use super::fixture::{Bench, DEVICE_BYTES, TARGET, wait_for_devices};
+use super::model::BLOCK_BYTES;
+use crate::harness::node::{Host, Node, TRANSFER_BYTES, volume};
+use crate::harness::scratch_fs::{Small, set_failing};
+
+/// Volume size in blocks: 8 MiB.
+const BLOCKS: u64 = 2048;
+
+/// Timeout for a rebuild to start and to finish.
+const REBUILD_MAX: Duration = Duration::from_secs(60);
+
+/// Creates a fixture with an additional device at `second`.
+fn bench(seed: u64, second: &Path) -> Bench {
+    let bench = Bench::new(seed, BLOCKS).with_checkpoints_of(1 << 20);
+    let text = fs::read_to_string(bench.place.config()).unwrap();
+    let device = format!("[[device]]\nfile = {second:?}\nsize = \"{DEVICE_BYTES}\"\n");
+    fs::write(bench.place.config(), text + &device).unwrap();
+    bench
+}
+
+fn create(bench: &Bench) -> Node {
+    let node = bench.start();
+    wait_for_devices(&node, 2);
+    let size_bytes = BLOCKS * BLOCK_BYTES as u64;
+    let log = volume("db", Backing::Log { thick: false }, Some(size_bytes));
+    let request = CreateVolumeRequest { replicas: Some(2), ..log };
+    node.client.create_volume(&request).unwrap();
+    node.target(TARGET, &["db"]);
+    // The first write puts the group on the devices.
+    assert_eq!(node.connect(TARGET).write(1, 0, &[0; 512]), Status::SUCCESS);
+    node
+}
+
+fn is_degraded(node: &Node) -> bool {
+    let warnings = node.client.status().unwrap().warnings;
+    let said = warnings.iter().any(|line| line.contains("group db is degraded"));
+    said || node.client.group("db").unwrap().health != Health::Ok
+}
+
+fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
+    let end = Instant::now() + REBUILD_MAX;
+    while !is_so() {
+        let warnings = node.client.status().map(|status| status.warnings);
+        assert!(Instant::now() < end, "{what}: {warnings:?}\n{}", node.log());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Waits until all data has two replicas again.
+fn wait_until_rebuilt(node: &Node) {
+    until(node, "the copies are not made", || !is_degraded(node));
+    until(node, "the operation does not end", || {
+        let operations = node.client.operations().unwrap().operations;
+        let rebuilds: Vec<_> =
+            operations.iter().filter(|operation| operation.description == "make missing copies").collect();
+        !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::Done)
+    });
+}
+
+/// Checks `devices` of the stopped node, using its control state. Returns the exit code and stdout.
+fn checked(bench: &Bench, devices: &[&Path]) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
+    command.args(["debug", "check", "--data"]).arg(bench.place.data()).arg("--device").args(devices);
+    let output = command.output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs a load for a while, then kills the node.
+fn load_and_kill(bench: &mut Bench, node: Node) {
+    let load = bench.load(&node);
+    load.wait_for(200);
+    node.crash();
+    load.join();
+}
+
+#[test]
+fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_back() {
+    let place = tempfile::tempdir().unwrap();
+    let (second, away) = (place.path().join("disk1"), place.path().join("away"));
+    let mut bench = bench(41, &second);
+    let (first, first_away) = (bench.place.path("disk0"), bench.place.path("away"));
+    let node = create(&bench);
+    let (code, said) = node.cli(&["group", "show", "db"]);
+    assert!(code == 0 && said.contains("Replicas     2\n"), "{said}");
+    load_and_kill(&mut bench, node);
+
+    // Without the second device, all data is readable and writes continue.
+    fs::rename(&second, &away).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    assert!(is_degraded(&node));
+    assert_eq!(node.client.group("db").unwrap().health, Health::Degraded);
+    assert_eq!(node.client.status().unwrap().health, Health::Degraded);
+    let (_, said) = node.cli(&["group", "list"]);
+    assert!(said.contains("degraded"), "{said}");
+    load_and_kill(&mut bench, node);
+    let node = bench.start();
+    bench.verify(&node);
+
+    // The second device is now stale. It is rebuilt while hosts write.
+    node.crash();
+    fs::rename(&away, &second).unwrap();
+    let (code, said) = checked(&bench, &[&first, &second]);
+    assert!(code == 0 && said.contains("no corruption found"), "{code} {said}");
+    let node = bench.start();
+    let load = bench.load(&node);
+    load.wait_for(200);
+    wait_until_rebuilt(&node);
+    load.end();
+    bench.verify(&node);
+    node.crash();
+
+    // The first device is no longer needed.
+    fs::rename(&first, &first_away).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    assert!(is_degraded(&node));
+    load_and_kill(&mut bench, node);
+
+    // With the second device missing and the first one back, stale data must not be served.
+    fs::rename(&first_away, &first).unwrap();
+    fs::rename(&second, &away).unwrap();
+    let node = bench.start();
+    let fault = node.client.volume("db").unwrap().fault;
+    assert!(fault.is_some(), "{}", node.log());
+    assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
+    let status = node.client.status().unwrap();
+    assert_eq!(status.health, Health::Unavailable);
+    assert!(status.warnings.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
+    node.stop();
+    let (code, said) = checked(&bench, &[&first]);
+    assert!(code == 1 && said.contains("is the newest"), "{code} {said}");
+    fs::rename(&away, &second).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    wait_until_rebuilt(&node);
+    bench.verify(&node);
+    node.stop();
+}
+
+#[test]
+fn a_missing_device_rejoins_under_load_without_a_restart() {
+    let place = tempfile::tempdir().unwrap();
+    let (second, away) = (place.path().join("disk1"), place.path().join("away"));
+    let mut bench = bench(48, &second);
+    let node = create(&bench);
+    load_and_kill(&mut bench, node);
+
+    fs::rename(&second, &away).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    let load = bench.load(&node);
+    load.wait_for(200);
+    assert!(is_degraded(&node));
+    fs::rename(&away, &second).unwrap();
+    wait_until_rebuilt(&node);
+    load.end();
+    assert_eq!(node.client.status().unwrap().health, Health::Ok);
+    node.crash();
+
+    fs::rename(bench.place.path("disk0"), bench.place.path("away")).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    node.stop();
+}
+
+#[test]
+fn a_device_that_fails_under_load_is_left_behind() {
+    let place = tempfile::tempdir().unwrap();
+    let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };
+    let second = small.0.join("disk1");
+    let mut bench = bench(43, &second);
+    let node = create(&bench);
+    let load = bench.load(&node);
+    load.wait_for(100);
+    set_failing(&second, true);
+    let failed = || {
+        let devices = node.client.devices().unwrap().devices;
+        devices.iter().any(|device| device.state == DeviceState::Failed && device.fault.is_some())
+    };
+    let end = Instant::now() + REBUILD_MAX;
+    while !failed() {
+        assert!(Instant::now() < end, "the device does not fail: {}", node.log());
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    // Replace the failed device with a third one.
+    assert!(is_degraded(&node));
+    load.wait_for(100);
+    let third = place.path().join("disk2");
+    let (code, said) = node.cli(&["device", "add", third.to_str().unwrap(), "--size", "1GiB"]);
+    assert_eq!(code, 0, "{said}");
+    wait_until_rebuilt(&node);
+    load.end();
+    bench.verify(&node);
+    node.crash();
+    let first = bench.place.path("disk0");
+    fs::rename(&first, bench.place.path("away")).unwrap();
+    let node = bench.start();
+    bench.verify(&node);
+    node.stop();
+}
+
+/// Changes the control state until its database file has no free space left either.
+fn change_until_refused(node: &Node) {
+    // The state must grow. Otherwise its file can reuse the blocks that it has, and changes never fail for good.
+    let hosts = node.client.status().unwrap().counts.hosts;
+    repeat_until_refused(|accepted| {
+        let name = format!("{:0128}", hosts + accepted);
+        let iqn = Some(format!("iqn.2020-01.test:{name}"));
+        node.client.create_host(&CreateHostRequest { name, iqn, ..CreateHostRequest::default() }).is_ok()
+    });
+    repeat_until_refused(|accepted| node.client.set_any_host(TARGET, accepted % 2 == 0).is_ok());
+}
+
+/// Calls `change` with the number of accepted changes, until it returns false 8 times in a row.
+fn repeat_until_refused(change: impl Fn(u64) -> bool) {
+    let (mut accepted, mut refusals) = (0, 0);
+    while refusals < 8 {
+        (accepted, refusals) = if change(accepted) { (accepted + 1, 0) } else { (accepted, refusals + 1) };
+        assert!(accepted < 5000, "the control state does not run out of space");
+    }
+}
+
+/// The control state must record that a log drops a device before the log continues. If the control state
+/// stays unwritable, host writes fail, but only until it is writable again.
+#[test]
+fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
+    const PIECES: u64 = BLOCKS * BLOCK_BYTES as u64 / TRANSFER_BYTES as u64;
+    const SECTORS: u32 = TRANSFER_BYTES as u32 / 512;
+    let place = tempfile::tempdir().unwrap();
+    let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };
+    let bench = bench(45, &small.0.join("disk1"));
+    let control = Small::mount(bench.place.data(), "16m").expect("the other one was mounted");
+    let node = create(&bench);
+    // A group's first write changes the control state, too.
+    let block = vec![0; node.client.volume("db").unwrap().block_size_bytes as usize];
+    assert_eq!(node.connect(TARGET).write(1, 0, &block), Status::SUCCESS);
+    let filler = control.fill();
+    change_until_refused(&node);
+    set_failing(&small.0.join("disk1"), true);
+    let write = |host: &mut Host, piece: u64, byte: u8| {
+        let write = io::write(1, piece * u64::from(SECTORS), SECTORS, false);
+        host.call(write, Data::ToController(TRANSFER_BYTES as u32), &[byte; TRANSFER_BYTES]).0
+    };
+    let is_there = |host: &mut Host, piece: u64, byte: u8| {
+        let read = io::read(1, piece * u64::from(SECTORS), SECTORS);
+        host.call(read, Data::FromController(TRANSFER_BYTES as u32), &[])
+            == (Status::SUCCESS, vec![byte; TRANSFER_BYTES])
+    };
+    let (mut host, mut held) = (node.connect(TARGET), vec![0; PIECES as usize]);
+    let failed = (0..100 * PIECES).find(|number| {
+        let (piece, byte) = (number % PIECES, (number / PIECES) as u8 + 1);
+        let is_written = write(&mut host, piece, byte) == Status::SUCCESS;
+        if is_written {
+            held[piece as usize] = byte;
+        }
+        !is_written
+    });
+    let failed = failed.expect("the device does not fail") % PIECES;
+    let says_so =
+        || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db rejects writes"));
+    assert!(says_so(), "{}", node.log());
+    // Existing data stays readable, because the group is not closed until it can be reopened.
+    node.wait_until("it is tried again", || node.log().contains("cannot bring groups back online"));
+    let other = (failed + 1) % PIECES;
+    assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
+    assert!(!node.log().contains("cannot open group"), "{}", node.log());
+
+    fs::remove_file(filler).unwrap();
+    node.wait_until("writes go on", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);
+    held[failed as usize] = 255;
+    assert!(!says_so());
+    let mut host = node.connect(TARGET);
+    for (piece, byte) in (0..).zip(held) {
+        assert!(is_there(&mut host, piece, byte), "piece {piece}: {}", node.log());
+    }
+    drop(host);
+    node.stop();
+}
+
+/// Neither shutdown nor startup waits for the control state to become writable. Each group is served as soon
+/// as it is.
+#[test]
+fn groups_that_a_start_could_not_open_are_served_later() {
+    let place = tempfile::tempdir().unwrap();
+    let bench = bench(46, &place.path().join("disk1"));
+    let Some(control) = Small::mount(bench.place.data(), "16m") else { return };
+    let node = create(&bench);
+    let names = ["db", "b", "c", "d", "e", "f"];
+    for name in &names[1..] {
+        let log = volume(name, Backing::Log { thick: false }, Some(1 << 20));
+        node.client.create_volume(&CreateVolumeRequest { replicas: Some(2), ..log }).unwrap();
+        // This puts the group on the devices.
+        assert_eq!(node.cli(&["snapshot", "create", &format!("{name}@a")]).0, 0);
+    }
+    let block = [46; BLOCK_BYTES];
+    let block_bytes = node.client.volume("db").unwrap().block_size_bytes as usize;
+    assert_eq!(node.connect(TARGET).write(1, 0, &block[..block_bytes]), Status::SUCCESS);
+    let filler = control.fill();
+    change_until_refused(&node);
+    node.stop();
+
+    let node = bench.start();
+    let is_served = |name: &&str| node.client.volume(name).unwrap().fault.is_none();
+    assert!(!names.iter().any(&is_served), "{}", node.log());
+    fs::remove_file(filler).unwrap();
+    node.wait_until("all are served", || names.iter().all(&is_served));
+    assert_eq!(node.connect(TARGET).read(1, 0, block_bytes as u32), block[..block_bytes]);
+    node.stop();
+}
+
+/// While the control state lists an operation as running, no other operation of that kind can start.
+#[test]
+fn an_operation_ends_as_soon_as_that_can_be_kept() {
+    let place = tempfile::tempdir().unwrap();
+    let bench = bench(47, &place.path().join("disk1"));
+    let Some(control) = Small::mount(bench.place.data(), "16m") else { return };
+    let node = create(&bench);
+    let size_bytes = 256 << 20;
+    let log = volume("large", Backing::Log { thick: false }, Some(size_bytes));
+    node.client.create_volume(&CreateVolumeRequest { replicas: Some(2), ..log }).unwrap();
+    node.target("other", &["large"]);
+    let mut host = node.connect("other");
+    for at in (0..size_bytes).step_by(TRANSFER_BYTES) {
+        let write = io::write(1, at / 512, TRANSFER_BYTES as u32 / 512, false);
+        let data = [(at >> 16) as u8 | 1; TRANSFER_BYTES];
+        assert_eq!(host.call(write, Data::ToController(TRANSFER_BYTES as u32), &data).0, Status::SUCCESS);
+    }
+    drop(host);
+    let state = |id: u64| node.client.operation(id).unwrap().state;
+    // The rate-limited check takes a while. Retry if it finishes before the control state becomes unwritable.
+    let (filler, check) = std::iter::repeat_with(|| {
+        let filler = control.fill();
+        let check = node.client.start_check(&CheckRequest::default()).unwrap().id;
+        change_until_refused(&node);
+        if state(check) != OperationState::Running {
+            fs::remove_file(&filler).unwrap();
+        }
+        (filler, check)
+    })
+    .take(20)
+    .find(|(_, check)| state(*check) == OperationState::Running)
+    .expect("a check takes longer than to fill the control state");
+    node.client.stop_operation(check).unwrap();
+    node.wait_until("its end is refused", || node.log().contains("cannot record the end of an operation"));
+    assert_eq!(state(check), OperationState::Running);
+    fs::remove_file(filler).unwrap();
+    node.wait_until("it ends", || state(check) != OperationState::Running);
+    node.stop();
+}
+
+#[test]
+fn copies_need_as_many_devices() {
+    let bench = Bench::new(44, BLOCKS);
+    let node = bench.start();
+    wait_for_devices(&node, 1);
+    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "2"]);
+    assert!(code == 4 && said.contains("2 replicas need as many devices, and 1 can be used"), "{said}");
+    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "4"]);
+    assert_eq!(code, 2, "{said}");
+    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
+    assert_eq!(code, 0, "{said}");
+    let (code, said) = node.cli(&["volume", "create", "db/more", "--size", "1GiB", "--replicas", "2"]);
+    assert!(code == 4 && said.contains("group db is there with 1 replicas"), "{said}");
+    node.stop();
+}

@@ -1,0 +1,289 @@
+//! Disks that change or fill up under a running node. The affected volume reports the fault, and the node
+//! keeps running.
+
+use std::fs::File;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use ashlar_cluster::api::UpdateVolumeRequest;
+use ashlar_cluster::state::Backing;
+use ashlar_nvmeof::wire::Status;
+
+use crate::harness::node::{Node, Place, done, volume};
+use crate::harness::scratch_fs::Small;
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
+    let place = Place::new();
+    let node = place.start();
+    let images = ["shrunk", "gone", "fine"].map(|name| place.image(name, MIB));
+    for (name, image) in ["shrunk", "gone", "fine"].iter().zip(&images) {
+        node.image(name, image);
+    }
+    node.target("vm", &["shrunk", "gone", "fine"]);
+    node.stop();
+    File::options().write(true).open(&images[0]).unwrap().set_len(MIB / 2).unwrap();
+    std::fs::remove_file(&images[1]).unwrap();
+
+    let node = place.start();
+    let (code, said) = node.cli(&["volume", "show", "shrunk"]);
+    let bytes = |n: u64| n.to_string();
+    assert!(code == 0 && said.contains(&bytes(MIB / 2)) && said.contains(&bytes(MIB)), "{said}");
+    let (code, said) = node.cli(&["volume", "show", "gone"]);
+    assert!(code == 0 && said.contains("no such file"), "{said}");
+    let warnings = node.client.status().unwrap().warnings;
+    assert!(warnings.iter().any(|line| line.contains("shrunk")), "{warnings:?}");
+    let mut host = node.connect("vm");
+    let block = host.controller.namespace(3).unwrap().block_bytes;
+    assert_eq!(host.write(3, 0, &vec![3; block as usize]), Status::SUCCESS);
+    assert_eq!(host.read(3, 0, block), vec![3; block as usize]);
+    for nsid in [1, 2] {
+        assert!(host.controller.namespace(nsid).is_err());
+    }
+    // Once the image has its size again, a restart serves it.
+    File::options().write(true).open(&images[0]).unwrap().set_len(MIB).unwrap();
+    drop(host);
+    node.stop();
+    let node = place.start();
+    assert_eq!(node.client.volume("shrunk").unwrap().fault, None);
+    assert_eq!(node.connect("vm").controller.namespace(1).unwrap().blocks * u64::from(block), MIB);
+    node.stop();
+}
+
+/// The node polls for a missing image, as it does for devices.
+#[test]
+fn an_image_that_comes_after_the_start_is_served_from_then_on() {
+    let place = Place::new();
+    let node = place.start();
+    let image = place.image("late", MIB);
+    node.image("late", &image);
+    node.target("vm", &["late"]);
+    node.stop();
+    let away = place.path("away");
+    std::fs::rename(&image, &away).unwrap();
+    let node = place.start();
+    assert!(node.client.volume("late").unwrap().fault.is_some());
+    std::fs::rename(&away, &image).unwrap();
+    // Targets are updated shortly after the volume becomes available.
+    node.wait_until("it is served", || node.connect("vm").controller.namespace(1).is_ok());
+    assert_eq!(node.client.volume("late").unwrap().fault, None);
+    let mut host = node.connect("vm");
+    let block = host.controller.namespace(1).unwrap().block_bytes;
+    assert_eq!(host.read(1, 0, block), vec![0; block as usize]);
+    drop(host);
+    // Reopening a healthy volume changes nothing. Reopening one that has no disk of its own is an error.
+    let (code, said) = node.cli(&["volume", "reopen", "late"]);
+    assert!(code == 0 && said.contains("reopened late"), "{said}");
+    node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
+    let (code, said) = node.cli(&["volume", "reopen", "ram"]);
+    assert!(code == 4 && said.contains("serves no disk or file as it is"), "{said}");
+    node.stop();
+}
+
+/// A file system that blocks opening an image while frozen, like an unresponsive disk. It is thawed and
+/// unmounted when dropped.
+struct Freezing(PathBuf);
+
+impl Freezing {
+    /// Mounts the file system. Returns `None` if this process may not mount, as for [`Small`].
+    fn mount(place: &Place) -> Option<Self> {
+        // Probe for the permission to mount.
+        drop(Small::mount(place.path("small"), "1m")?);
+        let (disk, at) = (place.image("ext4", 16 * MIB), place.path("freezing"));
+        std::fs::create_dir(&at).unwrap();
+        assert!(Command::new("mkfs.ext4").arg("-q").arg(&disk).status().unwrap().success());
+        assert!(Command::new("mount").args(["-o", "loop"]).args([&disk, &at]).status().unwrap().success());
+        Some(Self(at))
+    }
+
+    fn freeze(&self) {
+        assert!(Command::new("fsfreeze").arg("--freeze").arg(&self.0).status().unwrap().success());
+    }
+
+    fn thaw(&self) {
+        let _ = Command::new("fsfreeze").arg("--unfreeze").arg(&self.0).output();
+    }
+}
+
+impl Drop for Freezing {
+    fn drop(&mut self) {
+        self.thaw();
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+    }
+}
+
+/// Returns true if a thread of the node is in uninterruptible sleep.
+fn waits_for_a_disk(node: &Node) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{}/task", node.id())).unwrap();
+    let mut stats =
+        threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
+    stats.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('D')))
+}
+
+#[test]
+fn an_image_that_does_not_answer_keeps_nobody_else_waiting() {
+    let place = Place::new();
+    let Some(disk) = Freezing::mount(&place) else { return };
+    let (image, link) = (place.image("freezing/image", MIB), place.path("link"));
+    symlink(&image, &link).unwrap();
+    let node = place.start();
+    node.image("late", &link);
+    node.stop();
+    std::fs::remove_file(&link).unwrap();
+    let node = place.start();
+    assert!(node.client.volume("late").unwrap().fault.is_some());
+    // Drop the disk before the node, which cannot exit while it is blocked.
+    let disk = disk;
+    disk.freeze();
+    symlink(&image, &link).unwrap();
+    node.wait_until("it is being opened", || waits_for_a_disk(&node));
+    assert!(node.client.status().is_ok());
+    assert!(waits_for_a_disk(&node));
+    disk.thaw();
+    node.wait_until("it is served", || node.client.volume("late").unwrap().fault.is_none());
+    node.stop();
+}
+
+/// A loop device over a file. It is detached when dropped.
+pub struct Loop(pub PathBuf);
+
+impl Loop {
+    /// Attaches a loop device. Returns `None` if this process lacks the permission, as for [`Small`].
+    pub fn over(place: &Place, file: &Path) -> Option<Self> {
+        drop(Small::mount(place.path("small"), "1m")?);
+        let made = Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
+        assert!(made.status.success(), "{made:?}");
+        Some(Self(String::from_utf8(made.stdout).unwrap().trim().into()))
+    }
+}
+
+impl Drop for Loop {
+    fn drop(&mut self) {
+        let _ = Command::new("losetup").arg("--detach").arg(&self.0).status();
+    }
+}
+
+/// The underlying disk never changes its size.
+#[test]
+fn a_volume_smaller_than_its_disk_stays_so() {
+    let place = Place::new();
+    let Some(disk) = Loop::over(&place, &place.image("backing", 4 * MIB)) else { return };
+    let node = place.start();
+    node.image("disk", &disk.0);
+    node.target("vm", &["disk"]);
+    let smaller =
+        UpdateVolumeRequest { size_bytes: Some(MIB), allow_shrink: true, ..UpdateVolumeRequest::default() };
+    node.client.update_volume("disk", &smaller).unwrap();
+    let bytes = |node: &Node| {
+        let seen = node.connect("vm").controller.namespace(1).unwrap();
+        seen.blocks * u64::from(seen.block_bytes)
+    };
+    assert_eq!(bytes(&node), MIB);
+    node.stop();
+    let node = place.start();
+    assert_eq!(bytes(&node), MIB);
+    // The volume can grow back to the size of the disk.
+    let larger = UpdateVolumeRequest { size_bytes: Some(4 * MIB), ..UpdateVolumeRequest::default() };
+    node.client.update_volume("disk", &larger).unwrap();
+    assert_eq!(bytes(&node), 4 * MIB);
+    node.stop();
+}
+
+/// As with `/dev/disk/by-id`, the link's target may have a different name at the next startup.
+#[test]
+fn a_disk_is_known_by_the_link_that_was_given() {
+    let place = Place::new();
+    let node = place.start();
+    let [image, device] = [("image", MIB), ("device", 2 << 30)].map(|(name, size)| place.image(name, size));
+    let [image_link, device_link] = [("by-id-1", &image), ("by-id-2", &device)].map(|(name, disk)| {
+        symlink(disk, place.path(name)).unwrap();
+        place.path(name).to_str().unwrap().to_owned()
+    });
+    done(&node, &["volume", "create", "lab", "--image", &image_link]);
+    done(&node, &["device", "add", &device_link]);
+    done(&node, &["volume", "create", "db", "--size", "1MiB", "--block-size", "512"]);
+    // The same disk is recognized under a second name.
+    for disk in [&image, &device] {
+        let (code, said) = node.cli(&["volume", "create", "twin", "--image", disk.to_str().unwrap()]);
+        assert!(code == 4 && said.contains("by-id"), "{said}");
+    }
+    node.target("t", &["lab", "db"]);
+    let mut host = node.connect("t");
+    let block = host.controller.namespace(1).unwrap().block_bytes;
+    for nsid in [1, 2] {
+        assert_eq!(host.write(nsid, 0, &vec![nsid as u8; block as usize]), Status::SUCCESS);
+    }
+    drop(host);
+    node.stop();
+
+    for (disk, link) in [(&image, &image_link), (&device, &device_link)] {
+        let other = disk.with_extension("moved");
+        std::fs::rename(disk, &other).unwrap();
+        // A different disk now has the old name.
+        File::create(disk).unwrap().set_len(2 << 30).unwrap();
+        std::fs::remove_file(link).unwrap();
+        symlink(other, link).unwrap();
+    }
+    let node = place.start();
+    let mut host = node.connect("t");
+    for nsid in [1, 2] {
+        assert_eq!(host.read(nsid, 0, block), vec![nsid as u8; block as usize]);
+    }
+    drop(host);
+    node.stop();
+}
+
+/// Writes to a volume whose disk is full from byte `full_at`, and expects Capacity Exceeded (generic 81h)
+/// there. Earlier data stays intact, and other volumes and the control plane keep working.
+fn assert_full_is_survived(mut node: Node, image: &Path, full_at: u64) {
+    let block = node.image("disk", image).block_size_bytes;
+    node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
+    node.target("vm", &["disk", "ram"]);
+    let mut host = node.connect("vm");
+    let data = vec![0x5A; block as usize];
+    let full_at = full_at / u64::from(block);
+    let before = full_at.saturating_sub(300);
+    let fits = (before..full_at).take_while(|&lba| host.write(1, lba, &data) == Status::SUCCESS).count();
+    assert!(fits > 0);
+    for lba in [full_at, full_at + 100] {
+        let status = host.write(1, lba, &data);
+        assert_eq!((status.sct(), status.sc()), (0, 0x81), "{status:?}");
+    }
+    let other = vec![0xA5; block as usize];
+    assert_eq!(host.write(1, before, &other), Status::SUCCESS);
+    assert_eq!(host.flush(1), Status::SUCCESS);
+    assert_eq!(host.read(1, before, block), other);
+    let other_block = host.controller.namespace(2).unwrap().block_bytes as usize;
+    assert_eq!(host.write(2, 0, &data[..other_block]), Status::SUCCESS);
+    node.assert_well();
+    node.client.create_volume(&volume("another", Backing::Null, Some(MIB))).unwrap();
+    assert_eq!(
+        node.client.volume("disk").unwrap().io.unwrap().errors,
+        2 + u64::from((fits as u64) < full_at - before)
+    );
+    drop(host);
+    node.stop();
+}
+
+/// The kernel also sends SIGXFSZ here, which by default kills the process.
+#[test]
+fn a_file_at_the_limit_of_file_sizes_is_capacity_exceeded() {
+    let place = Place::new();
+    let image = place.image("disk.raw", 24 * MIB);
+    let plain = place.command();
+    let mut limited = Command::new("prlimit");
+    limited.arg(format!("--fsize={}", 16 * MIB)).arg(plain.get_program()).args(plain.get_args());
+    assert_full_is_survived(place.start_as(limited), &image, 16 * MIB);
+}
+
+#[test]
+fn a_full_file_system_is_capacity_exceeded() {
+    let place = Place::new();
+    let Some(mounted) = Small::mount(place.path("small"), "1m") else { return };
+    let image = place.image("small/disk.raw", 4 * MIB);
+    assert_full_is_survived(place.start(), &image, MIB);
+    drop(mounted);
+}

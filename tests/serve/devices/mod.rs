@@ -1,0 +1,5 @@
+//! The disks below a node: prerequisites, identification and faults.
+
+mod faults;
+mod identity;
+mod prerequisites;

@@ -1,0 +1,51 @@
+//! `ashlar top` while a host reads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use ashlar_cluster::state::Backing;
+
+use crate::harness::node::{Place, volume};
+
+#[test]
+fn top_tells_what_a_volume_and_the_reactors_do() {
+    let node = Place::new().start();
+    for name in ["busy", "quiet"] {
+        node.client.create_volume(&volume(name, Backing::Memory, Some(1 << 20))).unwrap();
+    }
+    node.target("vm", &["busy", "quiet"]);
+    let mut host = node.connect("vm");
+    let over = Arc::new(AtomicBool::new(false));
+    let reader = std::thread::spawn({
+        let over = Arc::clone(&over);
+        move || {
+            while !over.load(Ordering::Relaxed) {
+                host.read(1, 0, 512);
+            }
+        }
+    });
+    let (code, said) = node.cli(&["top", "--once", "--output", "json"]);
+    let (table_code, table) = node.cli(&["top", "--once", "-n", "1"]);
+    over.store(true, Ordering::Relaxed);
+    reader.join().unwrap();
+    assert_eq!((code, table_code), (0, 0), "{said}{table}");
+    let rates: serde_json::Value = serde_json::from_str(&said).unwrap();
+    let volumes = rates["volumes"].as_array().unwrap();
+    assert_eq!((&volumes[0]["name"], &volumes[1]["reads"]), (&"busy".into(), &0.into()), "{said}");
+    assert!(volumes[0]["reads"].as_u64().unwrap() > 0, "{said}");
+    assert!(volumes[0]["read_latency"]["p99_us"].as_u64().unwrap() > 0, "{said}");
+    assert!(volumes[1]["read_latency"].is_null(), "{said}");
+    let metrics = node.metrics();
+    let count = |volume: &str| {
+        let begin = format!("ashlar_volume_read_latency_seconds_count{{volume=\"{volume}\"}} ");
+        let line = metrics.lines().find_map(|line| line.strip_prefix(&begin)).unwrap();
+        line.parse::<u64>().unwrap()
+    };
+    assert!(count("busy") > 0 && count("quiet") == 0, "{metrics}");
+    for reactor in rates["reactors"].as_array().unwrap() {
+        let share = |name: &str| reactor[name].as_f64().unwrap();
+        let all = share("busy_percent") + share("polling_percent") + share("sleep_percent");
+        assert!((99.0..101.0).contains(&all), "{said}");
+    }
+    assert!(table.contains("REACTOR") && table.contains("busy") && !table.contains("quiet"), "{table}");
+}

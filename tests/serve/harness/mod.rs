@@ -1,0 +1,5 @@
+//! Fixtures shared by the tests: a node process, test hosts and small file systems.
+
+pub mod initiator;
+pub mod node;
+pub mod scratch_fs;

@@ -1,0 +1,92 @@
+//! An idle node uses almost no CPU time and little memory.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs::{self, DirEntry};
+use std::time::Duration;
+
+use ashlar_cluster::state::Backing;
+use ashlar_perf::client::{Controller, HostOptions};
+
+use crate::harness::node::{Place, volume};
+
+/// Duration of the measurement.
+const WATCHED: Duration = Duration::from_secs(10);
+/// Maximum thread wake-ups during the measurement. Observed: 17 without hosts, 27 with a host that sends
+/// keep-alives.
+const WAKES_MAX: u64 = 100;
+/// Maximum CPU time, to show that threads sleep between wake-ups. Allows 1 % because CPUs differ; 0.05 % was
+/// observed.
+const CPU_MAX: Duration = Duration::from_millis(100);
+/// Maximum resident memory, in KiB.
+const RESIDENT_KIB_MAX: u64 = 60 << 10;
+
+/// Cumulative activity of one thread.
+#[derive(Clone, Copy, Default)]
+struct Activity {
+    /// CPU time from the scheduler's statistics, which count nanoseconds rather than ticks.
+    processor: Duration,
+    wakes: u64,
+}
+
+fn activity(process: u32) -> BTreeMap<OsString, Activity> {
+    let tasks = fs::read_dir(format!("/proc/{process}/task")).unwrap();
+    let of = |task: DirEntry| {
+        // A thread may have ended since it was listed.
+        let text = |file| fs::read_to_string(task.path().join(file)).unwrap_or_default();
+        let ran_ns = text("schedstat").split_whitespace().next().map_or(0, |ns| ns.parse().unwrap());
+        let status = text("status");
+        let wakes = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        let wakes = wakes.map_or(0, |wakes| wakes.trim().parse().unwrap());
+        (task.file_name(), Activity { processor: Duration::from_nanos(ran_ns), wakes })
+    };
+    tasks.map(|task| of(task.unwrap())).collect()
+}
+
+fn resident_kib(process: u32) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).unwrap();
+    let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
+    line.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+fn assert_idle(process: u32) {
+    // Exclude work left over from startup.
+    std::thread::sleep(Duration::from_millis(500));
+    let before = activity(process);
+    std::thread::sleep(WATCHED);
+    let (mut processor, mut wakes) = (Duration::ZERO, 0);
+    for (thread, now) in activity(process) {
+        let before = before.get(&thread).copied().unwrap_or_default();
+        processor += now.processor.saturating_sub(before.processor);
+        wakes += now.wakes.saturating_sub(before.wakes);
+    }
+    let said = format!("{wakes} wake-ups and {processor:?} of processor time in {WATCHED:?}");
+    println!("{said}, {} KiB resident", resident_kib(process));
+    assert!(wakes <= WAKES_MAX && processor <= CPU_MAX, "{said}");
+    let resident = resident_kib(process);
+    assert!(resident < RESIDENT_KIB_MAX, "{resident} KiB resident");
+}
+
+/// Measures both cases concurrently to save time.
+#[test]
+fn an_idle_node_costs_nothing_alone_or_with_a_connected_host() {
+    let (alone, visited) = (Place::new(), Place::new());
+    let (alone, visited) = (alone.start(), visited.start());
+    visited.client.create_volume(&volume("ram", Backing::Memory, Some(256 << 20))).unwrap();
+    visited.target("vm", &["ram"]);
+    let host = HostOptions { kato_ms: 5000, ..visited.host("vm") };
+    let mut controller = Controller::connect(&host).unwrap();
+    let granted = controller.request_io_queues(4).unwrap();
+    let queues: Vec<_> =
+        (1..=granted).map(|qid| controller.io_queue(qid, 32, 4096, false).unwrap()).collect();
+    let kept = controller.keep_alive_in_background();
+    std::thread::scope(|scope| {
+        scope.spawn(|| assert_idle(alone.id()));
+        scope.spawn(|| assert_idle(visited.id()));
+    });
+    assert_eq!(visited.client.status().unwrap().counts.controllers, 1, "the host is still there");
+    drop(queues);
+    drop(kept);
+    alone.stop();
+    visited.stop();
+}

@@ -1,0 +1,9 @@
+//! The node as a process: startup, shutdown, signals and resource use.
+
+mod full_data_directory;
+mod graceful_shutdown;
+mod idle;
+mod lifecycle;
+mod resource_limits;
+mod signals;
+mod startup_errors;

@@ -1,0 +1,156 @@
+//! A node under resource limits either adapts to them or refuses to start and gives the reason.
+
+use std::io::{BufRead, BufReader, Read};
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use ashlar_cluster::client::Client;
+use ashlar_cluster::state::Backing;
+use ashlar_nvmeof::wire::Status;
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+
+use crate::harness::initiator::Initiator;
+use crate::harness::node::{Host, Node, PATIENCE, Place, done, refuses, volume};
+
+const MIB: u64 = 1 << 20;
+
+/// Returns `ashlar serve` under a limit in the syntax of `prlimit`.
+fn limited(place: &Place, limit: &str) -> Command {
+    let (plain, mut command) = (place.command(), Command::new("prlimit"));
+    command.arg(limit).arg(plain.get_program()).args(plain.get_args()).env_remove("ASHLAR_LOG");
+    command
+}
+
+fn serve_memory_volume(node: &Node) {
+    node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
+    node.target("vm", &["ram"]);
+}
+
+fn flood(address: &str, count: usize) -> Vec<TcpStream> {
+    let address = address.trim_start_matches("http://").trim_end_matches('/');
+    (0..count).map(|_| TcpStream::connect(address).unwrap()).collect()
+}
+
+fn pid(id: u32) -> Pid {
+    Pid::from_raw(id.cast_signed()).unwrap()
+}
+
+#[test]
+fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
+    let place = Place::new();
+    let node = place.start_as(limited(&place, "--nofile=32:200"));
+    let (code, status) = node.cli(&["status"]);
+    assert!(code == 0 && status.contains("open files is 200"), "the soft limit was not raised: {status}");
+    serve_memory_volume(&node);
+
+    let idle = (flood(node.client.base(), 200), flood(&node.iscsi, 200));
+    let mut hosts = vec![node.connect("vm")];
+    assert_eq!(hosts[0].write(1, 0, &[7; 512]), Status::SUCCESS);
+    done(&node, &["status"]);
+    drop(idle);
+
+    while let Ok(host) = Host::connect(&node.host("vm")) {
+        hosts.push(host);
+    }
+    node.wait_until("status warns", || {
+        node.client.status().unwrap().warnings.iter().any(|line| line.contains("NVMe/TCP uses"))
+    });
+    assert_eq!(hosts[0].read(1, 0, 512), [7; 512]);
+    node.image("disk", &place.image("disk.raw", MIB));
+    let log = node.log();
+    assert!(log.contains("too many connections") && !log.contains("cannot accept"), "{log}");
+}
+
+#[test]
+fn listeners_survive_running_out_of_descriptors() {
+    let place = Place::new();
+    let node = place.start();
+    serve_memory_volume(&node);
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let set_limit =
+        |current| prlimit(Some(pid(node.id())), Resource::Nofile, Rlimit { current, maximum }).unwrap();
+    set_limit(Some(0));
+    let waiting = [node.client.base(), &node.nvme, &node.iscsi].map(|address| flood(address, 1));
+    node.wait_until("all 3 listeners warn", || node.log().matches("cannot accept").count() >= 3);
+    set_limit(maximum);
+    drop(waiting);
+    assert_eq!(node.connect("vm").write(1, 0, &[7; 512]), Status::SUCCESS);
+    Initiator::login(&node.iscsi, "iqn.2020-01.test:a", None).unwrap();
+    node.client.status().unwrap();
+    node.stop();
+}
+
+#[test]
+fn limits_that_are_too_low_are_named_at_startup() {
+    let place = Place::new();
+    let said = refuses(limited(&place, "--nofile=48"), 4);
+    assert!(said.contains("open files is 48") && said.contains("LimitNOFILE"), "{said}");
+    let config = std::fs::read_to_string(place.config()).unwrap();
+    std::fs::write(place.config(), config + "[memory]\nbuffers = \"512MiB\"\n").unwrap();
+    let said = refuses(limited(&place, &format!("--as={}", 512 * MIB)), 4);
+    assert!(said.contains("address space limit") && said.contains("memory.buffers = 512 MiB"), "{said}");
+}
+
+#[test]
+fn buffers_and_memory_volumes_fit_a_memory_limit() {
+    let place = Place::new();
+    let node = place.start();
+    node.client.create_volume(&volume("old", Backing::Memory, Some(256 * MIB))).unwrap();
+    node.stop();
+
+    let node = place.start_as(limited(&place, &format!("--as={}", 512 * MIB)));
+    let status = node.client.status().unwrap();
+    assert!(status.node.reduced_limits.iter().any(|line| line.contains("memory.buffers is")), "{status:?}");
+    assert!(
+        status.warnings.iter().any(|line| line.contains("old") && line.contains("does not fit")),
+        "{status:?}"
+    );
+    serve_memory_volume(&node);
+    assert_eq!(node.connect("vm").write(1, 0, &[7; 512]), Status::SUCCESS);
+    for arguments in
+        [&["create", "large", "--memory", "--size", "400MiB"][..], &["resize", "ram", "--size", "400MiB"]]
+    {
+        let (code, said) = node.cli(&[&["volume"], arguments].concat());
+        assert!(code == 4 && said.contains("400 MiB does not fit"), "{said}");
+    }
+    node.stop();
+}
+
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+#[test]
+fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
+    let place = Place::new();
+    let (reader, writer) = std::io::pipe().unwrap();
+    let child = place.command().stdout(Stdio::null()).stderr(writer).spawn();
+    let mut child = KillOnDrop(child.unwrap());
+    let mut reader = BufReader::new(reader);
+    let ready = reader.by_ref().lines().map(Result::unwrap).find(|line| line.contains(" ready ")).unwrap();
+    let client = Client::new(ready.split_once("api=").unwrap().1.split_whitespace().next().unwrap());
+
+    // The control thread logs about 150 bytes per error, in total more than a pipe holds.
+    for _ in 0..600 {
+        assert_eq!(client.delete_volume("nothing").unwrap_err().exit_code, 3);
+    }
+    // A reactor logs the rejected login.
+    let iscsi = client.status().unwrap().node.iscsi_listen[0].to_string();
+    assert!(Initiator::login(&iscsi, "iqn.2020-01.test:a", Some("iqn.2020-01.test:none")).is_err());
+    client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
+    assert_eq!(client.status().unwrap().warnings, [""; 0]);
+
+    kill_process(pid(child.0.id()), Signal::TERM).unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    while child.0.try_wait().unwrap().is_none() {
+        assert!(Instant::now() < deadline, "the node does not stop");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    assert!(child.0.wait().unwrap().success());
+}

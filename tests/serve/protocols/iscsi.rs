@@ -1,0 +1,437 @@
+//! iSCSI from the initiator's side: served volumes, access control, and the handling of secrets.
+
+use ashlar_cluster::api::{
+    ApiErrorKind, ChapMode, ChapRequest, CreateHostRequest, UpdateTargetRequest, UpdateVolumeRequest,
+};
+use ashlar_cluster::state::ChapSecret;
+use ashlar_nvmeof::wire::Status;
+use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
+use ashlar_perf::client::{Data, HostOptions, io};
+
+use crate::harness::initiator::*;
+use crate::harness::node::{Host, Node, Place, done};
+
+const WIN1: &str = "iqn.1991-05.com.microsoft:win1";
+/// LID of the Asymmetric Namespace Access log page.
+const ANA_LOG: u8 = 0x0C;
+const STRANGER: &str = "iqn.2014-08.org.example:stranger";
+
+pub fn iqn(target: &str) -> String {
+    format!("iqn.2026-11.io.ashlar:{target}")
+}
+
+fn secret(text: &str) -> Option<ChapSecret> {
+    Some(ChapSecret::parse(text).unwrap())
+}
+
+/// Starts a node with target "vm", whose LUN 1 is a 1 MiB image. The test NVMe host and `WIN1` have access.
+fn serve(place: &Place, chap: Option<ChapSecret>) -> Node {
+    let node = place.start();
+    node.image("db", &place.image("db.raw", 1 << 20));
+    node.target("vm", &["db"]);
+    let request = CreateHostRequest {
+        name: "win1".into(),
+        iqn: Some(WIN1.into()),
+        chap_secret: chap,
+        ..CreateHostRequest::default()
+    };
+    node.client.create_host(&request).unwrap();
+    node.client.allow_host("vm", "win1").unwrap();
+    node
+}
+
+fn login(node: &Node, initiator: &str, target: &str) -> Result<Initiator, LoginStatus> {
+    Initiator::login(&node.iscsi, initiator, Some(&iqn(target)))
+}
+
+#[test]
+fn both_protocols_serve_the_same_blocks() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    let mut initiator = login(&node, WIN1, "vm").unwrap();
+    initiator.clear_attention(1);
+    let mut host = node.connect("vm");
+    assert_eq!(initiator.write(1, 5, &[0xA5; 512]).status, GOOD);
+    assert_eq!(host.read(1, 5, 512), [0xA5; 512]);
+    assert_eq!(host.write(1, 6, &[0x3C; 512]), Status::SUCCESS);
+    assert_eq!(initiator.read(1, 6), [0x3C; 512]);
+    // The volume's counters sum the I/O of both protocols.
+    let io = node.client.volume("db").unwrap().io.unwrap();
+    assert_eq!((io.reads, io.writes, io.read_bytes, io.written_bytes), (2, 2, 1024, 1024));
+    let metrics = node.metrics();
+    for line in
+        ["ashlar_iscsi_reads_total 1", "ashlar_iscsi_written_bytes_total 512", "ashlar_nvme_reads_total 1"]
+    {
+        assert!(metrics.contains(line), "{line} in {metrics}");
+    }
+}
+
+#[test]
+fn sessions_are_shown_while_they_last() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    let initiator = login(&node, WIN1, "vm").unwrap();
+    let target = node.client.target("vm").unwrap();
+    assert_eq!(target.iscsi_addresses[0].to_string(), node.iscsi);
+    let [session] = &target.sessions[..] else { panic!("{:?}", target.sessions) };
+    assert_eq!((session.initiator.as_str(), session.host.as_deref()), (WIN1, Some("win1")));
+    assert_eq!((session.isid.as_str(), session.portal), ("800000010001", 1));
+    let host = node.client.host("win1").unwrap();
+    assert_eq!((host.sessions, host.chap), (1, ChapMode::None));
+    let counts = node.client.status().unwrap().counts;
+    assert_eq!((counts.sessions, counts.connections), (1, 1));
+    drop(initiator);
+    node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
+}
+
+#[test]
+fn only_hosts_that_are_allowed_log_in() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
+    assert_eq!(login(&node, WIN1, "none").err(), Some(TARGET_NOT_FOUND));
+    // Names are case-insensitive.
+    login(&node, &WIN1.to_uppercase().replace("IQN.", "iqn."), "vm").unwrap();
+    let seen = |who: &str| Initiator::login(&node.iscsi, who, None).unwrap().send_targets();
+    let records = [format!("TargetName={}", iqn("vm")), format!("TargetAddress={},1", node.iscsi)];
+    assert_eq!(seen(WIN1), records);
+    assert_eq!(seen(STRANGER), Vec::<String>::new());
+
+    node.client.set_any_host("vm", true).unwrap();
+    login(&node, STRANGER, "vm").unwrap();
+    node.client.set_any_host("vm", false).unwrap();
+    assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
+}
+
+#[test]
+fn chap_is_asked_for_in_either_direction() {
+    let place = Place::new();
+    let node = serve(&place, secret("first-secret-1"));
+    let chap =
+        |secret, mutual| Initiator::login_chap(&node.iscsi, (WIN1, secret), &iqn("vm"), mutual).map(drop);
+    assert_eq!(login(&node, WIN1, "vm").err(), Some(AUTHENTICATION_FAILED));
+    assert_eq!(chap("first-secret-1", None), Ok(()));
+    assert_eq!(chap("wrong-secret-1", None), Err(AUTHENTICATION_FAILED));
+    // Only one-way CHAP is configured, so the target has no secret to authenticate with.
+    assert_eq!(chap("first-secret-1", Some("second-secret-2")), Err(AUTHENTICATION_FAILED));
+
+    let mutual = ChapRequest { mutual_chap_secret: secret("second-secret-2"), ..ChapRequest::default() };
+    node.client.set_chap("win1", &mutual).unwrap();
+    assert_eq!(chap("first-secret-1", Some("second-secret-2")), Ok(()));
+    let rotated = ChapRequest { chap_secret: secret("third-secret-3"), ..ChapRequest::default() };
+    node.client.set_chap("win1", &rotated).unwrap();
+    assert_eq!(chap("first-secret-1", None), Err(AUTHENTICATION_FAILED));
+    assert_eq!(chap("third-secret-3", Some("second-secret-2")), Ok(()));
+    node.client.clear_chap("win1").unwrap();
+    login(&node, WIN1, "vm").unwrap();
+}
+
+#[test]
+fn hosts_share_a_chap_user_name_and_each_proves_its_own_secret() {
+    const WIN2: &str = "iqn.1991-05.com.microsoft:win2";
+    const SECRETS: [&str; 2] = ["first-secret-1", "second-secret-2"];
+    let place = Place::new();
+    let node = serve(&place, secret(SECRETS[0]));
+    let file = place.path("secret");
+    std::fs::write(&file, SECRETS[1]).unwrap();
+    let file = file.to_str().unwrap();
+    assert!(done(&node, &["host", "set", "win1", "--chap-user", "k8s"]).contains("k8s"));
+    done(&node, &["host", "add", "win2", "--iqn", WIN2, "--chap-user", "k8s", "--chap-secret-file", file]);
+    done(&node, &["target", "allow", "vm", "win2"]);
+    assert!(done(&node, &["target", "connect-help", "vm"]).contains("auth.username -v k8s\n"));
+    // An invalid name, and a name for a host without a secret.
+    assert_eq!(node.cli(&["host", "set", "win1", "--chap-user", "a b"]).0, 2);
+    assert_eq!(node.cli(&["host", "set", "host", "--chap-user", "k8s"]).0, 2);
+    node.stop();
+
+    let node = place.start();
+    let login = |initiator, user, secret| {
+        Initiator::login_chap_as(&node.iscsi, initiator, (user, secret), &iqn("vm"), None).map(drop)
+    };
+    assert_eq!(login(WIN1, "k8s", SECRETS[0]), Ok(()));
+    assert_eq!(login(WIN2, "k8s", SECRETS[1]), Ok(()));
+    assert_eq!(login(WIN1, "k8s", SECRETS[1]), Err(AUTHENTICATION_FAILED));
+    assert_eq!(login(WIN1, WIN1, SECRETS[0]), Err(AUTHENTICATION_FAILED));
+    assert_eq!(login(STRANGER, "k8s", SECRETS[0]), Err(NOT_AUTHORIZED));
+    assert!(done(&node, &["host", "rotate", "win2"]).contains("CHAP user           k8s\n"));
+}
+
+/// Secrets survive a restart in a file that only its owner can read, and appear in no output.
+#[test]
+fn secrets_are_kept_and_shown_nowhere() {
+    use std::os::unix::fs::PermissionsExt;
+    let place = Place::new();
+    let text = std::fs::read_to_string(place.config()).unwrap();
+    std::fs::write(place.config(), text + "[log]\nlevel = \"trace\"\n").unwrap();
+    let node = serve(&place, None);
+    let both = ChapRequest {
+        chap_secret: secret("first-secret-1"),
+        mutual_chap_secret: secret("second-secret-2"),
+        chap_user: None,
+    };
+    node.client.set_chap("win1", &both).unwrap();
+    let (code, said) = node.cli(&["host", "rotate", "win1", "--mutual-secret-file", "/dev/null"]);
+    assert_eq!(code, 2, "{said}");
+    node.stop();
+    let mode = std::fs::metadata(place.data().join("control.redb")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o777, 0o600);
+
+    let node = place.start();
+    let login = |secret| {
+        Initiator::login_chap(&node.iscsi, (WIN1, secret), &iqn("vm"), Some("second-secret-2")).map(drop)
+    };
+    assert_eq!(login("first-secret-1"), Ok(()));
+    assert_eq!(login("wrong-secret-1"), Err(AUTHENTICATION_FAILED));
+    let mut seen = node.metrics();
+    for command in [
+        &["host", "show", "win1"][..],
+        &["host", "list", "--output", "json"],
+        &["target", "show", "vm"],
+        &["target", "connect-help", "vm"],
+        &["status", "--output", "json"],
+    ] {
+        let (code, said) = node.cli(command);
+        assert_eq!(code, 0, "{said}");
+        seen.push_str(&said);
+    }
+    seen.push_str(&std::fs::read_to_string(place.path("log")).unwrap());
+    assert!(seen.contains("give host win1 CHAP secrets") && seen.contains("HOST-SECRET"), "{seen}");
+    for word in ["first-secret-1", "second-secret-2", "wrong-secret-1"] {
+        assert!(!seen.contains(word), "{word} in {seen}");
+    }
+}
+
+/// For both protocols, the log names each rejected host and the reason, whatever name the host sends.
+#[test]
+fn the_log_says_who_was_turned_away_and_why() {
+    let place = Place::new();
+    let node = serve(&place, secret("first-secret-1"));
+    login(&node, STRANGER, "vm").err().unwrap();
+    login(&node, WIN1, "none").err().unwrap();
+    Initiator::login_chap(&node.iscsi, (WIN1, "wrong-secret-1"), &iqn("vm"), None).err().unwrap();
+    login(&node, "iqn.a\nforged \"line\"", "vm").err().unwrap();
+    let options = HostOptions { hostnqn: "nqn.2014-08.org.example:stranger".into(), ..node.host("vm") };
+    Host::connect(&options).err().unwrap();
+    // A recent message is not logged again.
+    login(&node, STRANGER, "vm").err().unwrap();
+
+    let log = node.log();
+    let lines: Vec<&str> = log.lines().filter(|line| line.contains("host connection rejected: ")).collect();
+    let expected: [&[&str]; 5] = [
+        &["not allowed to access", STRANGER, &iqn("vm"), "protocol=iSCSI peer=127.0.0.1:", &node.iscsi],
+        &["no such target", WIN1, &iqn("none")],
+        &["wrong secret", WIN1, &iqn("vm")],
+        &["violated the login protocol", r#"host="iqn.a\nforged \"line\"""#],
+        &[
+            "is not allowed to access this target",
+            &options.hostnqn,
+            &options.subnqn,
+            "protocol=NVMe/TCP",
+            &node.nvme,
+        ],
+    ];
+    assert_eq!(lines.len(), expected.len(), "{log}");
+    for (line, parts) in lines.iter().zip(expected) {
+        for part in parts {
+            assert!(line.contains(part), "no {part} in {line}");
+        }
+    }
+}
+
+#[test]
+fn a_node_stops_with_initiators_logged_in() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    let mut initiator = login(&node, WIN1, "vm").unwrap();
+    initiator.clear_attention(1);
+    assert_eq!(initiator.write(1, 0, &[7; 512]).status, GOOD);
+    node.stop();
+    let node = place.start();
+    let mut initiator = login(&node, WIN1, "vm").unwrap();
+    initiator.clear_attention(1);
+    assert_eq!(initiator.read(1, 0), [7; 512]);
+}
+
+#[test]
+fn a_denied_host_is_cut_off() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    let _initiator = login(&node, WIN1, "vm").unwrap();
+    let error = node.client.delete_host("win1").unwrap_err();
+    assert_eq!(error.detail.kind, ApiErrorKind::InUse);
+    node.client.deny_host("vm", "win1").unwrap();
+    node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
+    assert_eq!(login(&node, WIN1, "vm").err(), Some(NOT_AUTHORIZED));
+}
+
+#[test]
+fn a_target_that_moves_takes_its_hosts_along() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    let _initiator = login(&node, WIN1, "vm").unwrap();
+    let here: std::net::SocketAddr = node.iscsi.parse().unwrap();
+    let listen = |listen: Vec<std::net::SocketAddr>| {
+        let request = UpdateTargetRequest { any_host: None, listen: Some(listen) };
+        node.client.update_target("vm", &request).unwrap()
+    };
+    // The node has only one portal. If no other portal serves the target, the host cannot be redirected.
+    listen(vec!["127.0.0.3:1".parse().unwrap()]);
+    node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
+    assert_eq!(login(&node, WIN1, "vm").err(), Some(TARGET_NOT_FOUND));
+    listen(vec![here]);
+    login(&node, WIN1, "vm").unwrap();
+}
+
+/// Sends PERSISTENT RESERVE OUT with the given service action and type.
+fn reserve_out(initiator: &mut Initiator, action: u8, kind: u8, key: u64, action_key: u64) {
+    let cdb = [0x5F, action, kind, 0, 0, 0, 0, 0, 24, 0];
+    let list = [key.to_be_bytes(), action_key.to_be_bytes(), [0; 8]].concat();
+    let ended = initiator.command(1, &cdb, &list, 0);
+    assert_eq!(ended.status, GOOD, "action {action}: {ended:?}");
+}
+
+/// Reservations identify a host by the target port that it connects to. A port's identity must not depend on
+/// the node's other listen addresses.
+#[test]
+fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addresses() {
+    const WRITE_EXCLUSIVE: u8 = 1;
+    let place = Place::new();
+    let listen = |addresses: &[&str]| {
+        let text = std::fs::read_to_string(place.config()).unwrap();
+        let (before, rest) = text.split_once("[iscsi]\nlisten = ").unwrap();
+        let (_, after) = rest.split_once('\n').unwrap();
+        std::fs::write(place.config(), format!("{before}[iscsi]\nlisten = {addresses:?}\n{after}")).unwrap();
+    };
+    let login_at = |node: &Node, ip: &str| {
+        let listen = node.client.status().unwrap().node.iscsi_listen;
+        let portal = listen.iter().find(|address| address.ip().to_string() == ip).unwrap();
+        let mut initiator = Initiator::login(&portal.to_string(), WIN1, Some(&iqn("vm"))).unwrap();
+        initiator.clear_attention(1);
+        initiator
+    };
+    listen(&["127.0.0.1:0", "127.0.0.2:0"]);
+    let node = serve(&place, None);
+    let mut holder = login_at(&node, "127.0.0.2");
+    // REGISTER with APTPL, so that the registration persists.
+    let list = [&[0; 8][..], &0x11_u64.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
+    assert_eq!(holder.command(1, &[0x5F, 0, 0, 0, 0, 0, 0, 0, 24, 0], &list, 0).status, GOOD);
+    reserve_out(&mut holder, 1, WRITE_EXCLUSIVE, 0x11, 0);
+    node.stop();
+
+    listen(&["127.0.0.5:0", "127.0.0.4:0", "127.0.0.3:0", "127.0.0.2:0", "127.0.0.1:0"]);
+    let node = place.start();
+    assert_eq!(login_at(&node, "127.0.0.2").write(1, 0, &[1; 512]).status, GOOD);
+    assert_eq!(login_at(&node, "127.0.0.1").write(1, 0, &[2; 512]).status, RESERVATION_CONFLICT);
+}
+
+/// Sends an NVMe reservation command with two keys.
+fn reserve(host: &mut Host, opcode: u8, cdw10: u32, keys: [u64; 2]) {
+    let mut sqe = io::flush(1);
+    (sqe.opcode, sqe.cdw10) = (opcode, cdw10.into());
+    let keys = keys.map(u64::to_le_bytes).concat();
+    assert_eq!(host.call(sqe, Data::ToController(16), &keys).0, Status::SUCCESS);
+}
+
+/// A reservation applies to both protocols, and a holder preempted through the other protocol is notified.
+#[test]
+fn reservations_hold_across_protocols() {
+    const WRITE_EXCLUSIVE: u8 = 1;
+    let place = Place::new();
+    let node = serve(&place, None);
+    let mut initiator = login(&node, WIN1, "vm").unwrap();
+    initiator.clear_attention(1);
+    let mut host = node.connect("vm");
+    reserve_out(&mut initiator, 0, 0, 0, 0x11);
+    reserve_out(&mut initiator, 1, WRITE_EXCLUSIVE, 0x11, 0);
+    assert_eq!(initiator.write(1, 0, &[1; 512]).status, GOOD);
+    assert_eq!(host.write(1, 0, &[2; 512]), Status::RESERVATION_CONFLICT);
+    assert_eq!(host.read(1, 0, 512), [1; 512]);
+
+    reserve(&mut host, opcode::RESERVATION_REGISTER, 0, [0, 0x22]);
+    let preempt = 1 | u32::from(WRITE_EXCLUSIVE) << 8;
+    reserve(&mut host, opcode::RESERVATION_ACQUIRE, preempt, [0x22, 0x11]);
+    assert_eq!(host.write(1, 0, &[2; 512]), Status::SUCCESS);
+    let told = initiator.command(1, &[0; 6], &[], 0);
+    assert_eq!((told.status, told.sense.map(|(key, _)| key)), (CHECK_CONDITION, Some(6)), "{told:?}");
+    assert!(matches!(told.sense, Some((6, 0x2A03 | 0x2A05))), "{told:?}");
+    initiator.clear_attention(1);
+    assert_eq!(initiator.write(1, 0, &[3; 512]).status, RESERVATION_CONFLICT);
+    assert_eq!(initiator.read(1, 0), [2; 512]);
+}
+
+/// Waits for an asynchronous event. Returns its type and the associated log page.
+fn event(host: &mut Host) -> (u32, u32) {
+    let mut request = io::flush(0);
+    request.opcode = admin::ASYNC_EVENT;
+    let told = host.controller.admin(request, Data::None, &[]).unwrap().completion;
+    assert_eq!(told.status, Status::SUCCESS);
+    (told.dw0 & 7, told.dw0 >> 16 & 0xFF)
+}
+
+/// NVMe hosts are notified of iSCSI initiators' actions, and both are notified of changes to the volume.
+#[test]
+fn events_reach_hosts_of_both_protocols() {
+    const WRITE_EXCLUSIVE: u8 = 1;
+    let place = Place::new();
+    let node = serve(&place, None);
+    let mut initiator = login(&node, WIN1, "vm").unwrap();
+    initiator.clear_attention(1);
+    let mut host = node.connect("vm");
+    reserve(&mut host, opcode::RESERVATION_REGISTER, 0, [0, 0x22]);
+    reserve(&mut host, opcode::RESERVATION_ACQUIRE, u32::from(WRITE_EXCLUSIVE) << 8, [0x22, 0]);
+    reserve_out(&mut initiator, 0, 0, 0, 0x11);
+    reserve_out(&mut initiator, 4, WRITE_EXCLUSIVE, 0x11, 0x22);
+    assert_eq!(event(&mut host), (6, 0x80), "its reservation was preempted");
+
+    let mut notices = io::flush(0);
+    (notices.opcode, notices.cdw10, notices.cdw11) = (admin::SET_FEATURES, 0x0B.into(), 0x100.into());
+    host.controller.admin(notices, Data::None, &[]).unwrap();
+    let larger = UpdateVolumeRequest { size_bytes: Some(2 << 20), ..UpdateVolumeRequest::default() };
+    node.client.update_volume("db", &larger).unwrap();
+    assert_eq!(event(&mut host), (2, 0x04), "a namespace has changed");
+    let told = initiator.command(1, &[0; 6], &[], 0);
+    assert_eq!(told.sense, Some((6, 0x2A09)), "{told:?}");
+}
+
+/// A path state set by an iSCSI initiator also applies to NVMe hosts, which are notified.
+#[test]
+fn hosts_of_nvme_hear_of_set_target_port_groups() {
+    const NON_OPTIMIZED: u8 = 1;
+    let place = Place::new();
+    let node = serve(&place, None);
+    let mut initiator = login(&node, WIN1, "vm").unwrap();
+    initiator.clear_attention(1);
+    let mut host = node.connect("vm");
+    // Enable ANA change notices.
+    let mut notices = io::flush(0);
+    (notices.opcode, notices.cdw10, notices.cdw11) = (admin::SET_FEATURES, 0x0B.into(), 0x800.into());
+    host.controller.admin(notices, Data::None, &[]).unwrap();
+    // The state of the first ANA group, whose descriptor follows a 16-byte header.
+    let state = |host: &mut Host| host.controller.log_page(ANA_LOG, 0, 64).unwrap()[16 + 16] & 15;
+    assert_eq!(state(&mut host), 1, "optimized");
+
+    let groups = initiator.command(1, &[0xA3, 0x0A, 0, 0, 0, 0, 0, 0, 0, 255, 0, 0], &[], 255).data;
+    let list = [0, 0, 0, 0, NON_OPTIMIZED, 0, groups[6], groups[7]];
+    let ended = initiator.command(1, &[0xA4, 0x0A, 0, 0, 0, 0, 0, 0, 0, 8, 0, 0], &list, 0);
+    assert_eq!(ended.status, GOOD, "{ended:?}");
+    assert_eq!(event(&mut host), (2, ANA_LOG.into()), "a path has changed");
+    assert_eq!(state(&mut host), 2, "non-optimized");
+    assert_eq!(host.write(1, 0, &[5; 512]), Status::SUCCESS);
+}
+
+#[test]
+fn a_host_of_nvme_logs_in_once_its_other_name_is_known() {
+    let place = Place::new();
+    let node = serve(&place, None);
+    let request = CreateHostRequest {
+        name: "both".into(),
+        nqn: Some("nqn.2014-08.org.example:both".into()),
+        ..CreateHostRequest::default()
+    };
+    node.client.create_host(&request).unwrap();
+    node.client.allow_host("vm", "both").unwrap();
+    assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
+    let (code, said) = node.cli(&["host", "set", "both", "--iqn", STRANGER]);
+    assert!(code == 0 && said.contains(STRANGER), "{said}");
+    login(&node, STRANGER, "vm").unwrap();
+}

@@ -1,0 +1,7 @@
+//! The node as hosts see it over NVMe/TCP and iSCSI.
+
+mod discovery;
+pub mod iscsi;
+mod namespace_utilization;
+mod sequences;
+mod zero_copy;

@@ -1,0 +1,127 @@
+//! Memory copies of host data between real sockets and files, as counted by `/metrics`, under loads that
+//! verify their reads.
+
+use ashlar_cluster::state::Backing;
+use ashlar_perf::load::{Options, run};
+use clap::Parser;
+
+use crate::harness::node::{Node, Place, nqn, volume};
+
+const MIB: u64 = 1 << 20;
+
+/// Data carried by the Connect commands of the admin queue and one I/O queue, in bytes.
+const CONNECT_BYTES: u64 = 2 * 1024;
+
+/// Maximum bytes that a session stages.
+const STAGED_BYTES_MAX: u64 = 128 << 10;
+
+#[derive(Parser)]
+struct Load {
+    #[command(flatten)]
+    options: Options,
+}
+
+/// The node's counter increments during a load.
+#[derive(Debug)]
+struct Done {
+    /// Bytes copied per copy path. Paths without copies are omitted.
+    copied: Vec<(String, u64)>,
+    written: u64,
+}
+
+/// Returns the counters whose names start with `begin`, as the rest of the name and the value.
+fn counters(metrics: &str, begin: &str) -> Vec<(String, u64)> {
+    let lines = metrics.lines().filter_map(|line| line.strip_prefix(begin)?.split_once(' '));
+    lines.map(|(name, value)| (name.to_owned(), value.parse().unwrap())).collect()
+}
+
+/// Runs a load and returns the node's counter increments.
+fn load(node: &Node, protocol: &str, arguments: &str) -> Done {
+    let target = match protocol {
+        "nvme" => format!("--addr {} --nqn {}", node.nvme, nqn("vm")),
+        _ => format!("--addr {} --iqn iqn.2026-11.io.ashlar:vm --lun 1", node.iscsi),
+    };
+    let arguments = format!("load {target} --seconds 0.3 --warm-up 0 --verify {arguments}");
+    let Load { options } = Load::parse_from(arguments.split(' '));
+    let before = node.metrics();
+    run(&options).unwrap();
+    let after = node.metrics();
+    let since = |begin: &str| {
+        let pairs = counters(&after, begin).into_iter().zip(counters(&before, begin));
+        pairs.map(|((name, after), (_, before))| (name, after - before)).collect::<Vec<_>>()
+    };
+    let mut copied = since("ashlar_copied_bytes_total");
+    for (path, bytes) in &mut copied {
+        *path = path.trim_start_matches("{path=\"").trim_end_matches("\"}").to_owned();
+        *bytes -= if path == "nvme_receive" && protocol == "nvme" { CONNECT_BYTES } else { 0 };
+    }
+    copied.retain(|(_, bytes)| *bytes > 0);
+    let written = since(&format!("ashlar_{protocol}_written_bytes_total"))[0].1;
+    let done = Done { copied, written };
+    println!("{arguments}: {done:?}");
+    assert!(done.written > 0 || arguments.contains("--mix 100"), "{done:?}");
+    done
+}
+
+/// Starts a node with the target "vm", open to any host. Its volume is log-structured if `log` is true, and a
+/// pass-through file otherwise.
+fn serve(place: &Place, log: bool) -> Node {
+    let node = place.start();
+    if log {
+        let disk = place.path("disk0");
+        let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
+        assert_eq!(code, 0, "{said}");
+        node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(32 * MIB))).unwrap();
+    } else {
+        node.image("db", &place.image("db.raw", 32 * MIB));
+    }
+    node.target("vm", &["db"]);
+    node.client.set_any_host("vm", true).unwrap();
+    node
+}
+
+fn of(path: &str, bytes: u64) -> (String, u64) {
+    (path.to_owned(), bytes)
+}
+
+#[test]
+fn large_transfers_are_not_copied() {
+    let place = Place::new();
+    let node = serve(&place, false);
+    for kind in ["--depth 1 --mix 0", "--depth 16 --mix 0", "--depth 16 --mix 50", "--depth 16 --mix 100"] {
+        let kind = format!("--block-size 64KiB {kind}");
+        assert_eq!(load(&node, "nvme", &kind).copied, []);
+        let asked = format!("{kind} --initial-r2t --no-immediate-data");
+        assert_eq!(load(&node, "iscsi", &asked).copied, []);
+    }
+}
+
+/// An iSCSI session cannot know that large unsolicited data is coming until the first of it has arrived.
+#[test]
+fn of_large_data_that_come_unasked_the_first_are_copied() {
+    let place = Place::new();
+    let node = serve(&place, false);
+    let done = load(&node, "iscsi", "--block-size 64KiB --depth 16 --mix 0");
+    let copied: u64 = done.copied.iter().map(|(_, bytes)| bytes).sum();
+    assert!(copied <= STAGED_BYTES_MAX && done.written > 4 * STAGED_BYTES_MAX, "{done:?}");
+}
+
+#[test]
+fn small_writes_are_copied_once() {
+    let place = Place::new();
+    let node = serve(&place, false);
+    for (protocol, path) in [("nvme", "nvme_receive"), ("iscsi", "iscsi_receive")] {
+        let done = load(&node, protocol, "--depth 1 --mix 0");
+        assert_eq!(done.copied, [of(path, done.written)]);
+    }
+}
+
+/// The log copies small writes into one buffer with the record header, and writes large ones in place.
+#[test]
+fn small_writes_to_a_log_are_copied_twice_and_large_ones_are_not() {
+    let place = Place::new();
+    let node = serve(&place, true);
+    assert_eq!(load(&node, "nvme", "--block-size 64KiB --depth 16 --mix 50").copied, []);
+    let done = load(&node, "nvme", "--depth 1 --mix 0");
+    assert_eq!(done.copied, [of("nvme_receive", done.written), of("log_write", done.written)]);
+}

@@ -1,0 +1,7 @@
+//! Volume features: snapshots, thin provisioning, striping and QoS.
+
+mod log_structured;
+mod orchestrators;
+mod qos;
+mod striping;
+mod thin;

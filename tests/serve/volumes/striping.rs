@@ -1,0 +1,108 @@
+//! A volume striped over several reactors behaves like any other volume for hosts and operators.
+
+use ashlar_cluster::api::{AttachVolumeRequest, Backing, CreateVolumeRequest, UpdateVolumeRequest};
+use ashlar_nvmeof::wire::Status;
+use ashlar_perf::client::{Data, io};
+
+use crate::harness::node::{Host, Place, TRANSFER_BYTES, done, volume};
+
+const MIB: u64 = 1 << 20;
+const BLOCK: u32 = 4096;
+const LANES: u8 = 3;
+/// Stripe size, in blocks.
+const STRIPE: u64 = 2 * MIB / BLOCK as u64;
+
+/// Fills one transfer's worth of blocks starting at `lba`. The transfer may span two lanes.
+#[track_caller]
+fn fill(host: &mut Host, nsid: u32, lba: u64, with: u8) {
+    let (blocks, data) = (TRANSFER_BYTES as u32 / BLOCK, vec![with; TRANSFER_BYTES]);
+    let write = io::write(nsid, lba, blocks, false);
+    assert_eq!(host.call(write, Data::ToController(data.len() as u32), &data).0, Status::SUCCESS);
+}
+
+#[track_caller]
+fn assert_filled(host: &mut Host, nsid: u32, lba: u64, with: u8) {
+    let read = io::read(nsid, lba, TRANSFER_BYTES as u32 / BLOCK);
+    let (status, data) = host.call(read, Data::FromController(TRANSFER_BYTES as u32), &[]);
+    assert_eq!(status, Status::SUCCESS);
+    assert!(data == [with; TRANSFER_BYTES], "from block {lba} on it is not all {with:#x}");
+}
+
+/// Returns the start LBAs of the transfers: one inside each stripe and one across each stripe boundary.
+fn places() -> impl Iterator<Item = u64> {
+    (0..7).flat_map(|stripe| [stripe * STRIPE + 100, (stripe + 1) * STRIPE - 5])
+}
+
+#[test]
+fn a_volume_in_several_lanes_is_like_any_other() {
+    let place = Place::new();
+    let node = place.start();
+    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
+    let request = CreateVolumeRequest {
+        block_size_bytes: Some(BLOCK),
+        lanes: Some(LANES),
+        ..volume("vm/data", Backing::Log { thick: false }, Some(64 * MIB))
+    };
+    node.client.create_volume(&request).unwrap();
+    assert_eq!(node.client.group("vm").unwrap().lanes, LANES);
+    node.target("t", &["vm/data"]);
+    let mut host = node.connect("t");
+    places().for_each(|lba| fill(&mut host, 1, lba, 0xA1));
+    done(&node, &["snapshot", "create", "vm@a"]);
+    places().step_by(2).for_each(|lba| fill(&mut host, 1, lba, 0xB2));
+    let said = done(&node, &["snapshot", "diff", "vm@a/data"]);
+    assert!(said.ends_with("vm/data: 448 KiB in 7 extents\n"), "{said}");
+    done(&node, &["volume", "clone", "vm@a/data", "copy"]);
+    let attach = AttachVolumeRequest { volume: "vm/copy".into(), nsid: Some(2) };
+    node.client.attach_volume("t", &attach).unwrap();
+    places().for_each(|lba| assert_filled(&mut host, 2, lba, 0xA1));
+    let stored = || node.client.group("vm").unwrap().space.logical_bytes;
+    node.wait_until("what is written is not counted", || {
+        // Each of the two volumes has 14 non-overlapping transfers.
+        stored() == Some(2 * 14 * TRANSFER_BYTES as u64)
+    });
+    let metrics = node.metrics();
+    let mut rows: Vec<_> =
+        metrics.lines().filter_map(|line| line.rsplit_once(' ')).map(|(row, _)| row).collect();
+    let all = rows.len();
+    rows.sort_unstable();
+    rows.dedup();
+    assert_eq!(rows.len(), all, "a row is there twice");
+    drop(host);
+    node.crash();
+
+    let node = place.start();
+    let larger = UpdateVolumeRequest { size_bytes: Some(65 * MIB), ..UpdateVolumeRequest::default() };
+    node.client.update_volume("vm/data", &larger).unwrap();
+    let mut host = node.connect("t");
+    let seen = host.controller.namespace(1).unwrap();
+    assert_eq!(seen.blocks * u64::from(seen.block_bytes), 65 * MIB);
+    let end = 65 * MIB / u64::from(BLOCK);
+    fill(&mut host, 1, end - 16, 0xC3);
+    let beyond = io::read(1, end - 15, 16);
+    assert_ne!(host.call(beyond, Data::FromController(TRANSFER_BYTES as u32), &[]).0, Status::SUCCESS);
+    places().step_by(2).for_each(|lba| assert_filled(&mut host, 1, lba, 0xB2));
+    let checked = done(&node, &["debug", "check", "vm"]);
+    assert!(checked.contains("group vm: ") && checked.contains("no corruption found"), "{checked}");
+    done(&node, &["snapshot", "restore", "vm@a", "--force", "--yes"]);
+    places().for_each(|lba| assert_filled(&mut host, 1, lba, 0xA1));
+    let zeros = io::write_zeroes(1, STRIPE - 8, 16);
+    assert_eq!(host.call(zeros, Data::None, &[]).0, Status::SUCCESS);
+    assert_filled(&mut host, 1, STRIPE - 8, 0);
+    drop(host);
+    node.stop();
+
+    let node = place.start();
+    let shown = done(&node, &["volume", "show", "vm/data"]);
+    assert!(shown.contains("64 MiB"), "{shown}");
+    done(&node, &["target", "delete", "t", "--force", "--yes"]);
+    for arguments in
+        [["volume", "delete", "vm/copy"], ["snapshot", "delete", "vm@a"], ["volume", "delete", "vm/data"]]
+    {
+        done(&node, &[&arguments[..], &["--yes"]].concat());
+    }
+    node.wait_until("the space does not come back", || {
+        node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)
+    });
+    node.stop();
+}
