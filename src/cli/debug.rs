@@ -336,7 +336,7 @@ fn offline_report_json(report: &StoreCheck) -> Value {
     let found = |found: &Finding| {
         json!({
             "device": found.device, "lane": found.key.map(key_name), "volume": found.volume.map(|id| id.0),
-            "snapshot": found.snapshot, "block": found.block, "segment": found.segment, "byte": found.byte,
+            "snapshot": found.snapshot.map(u64::from), "block": found.block, "segment": found.segment, "byte": found.byte,
             "description": found.description,
         })
     };

@@ -48,6 +48,85 @@ pub struct SegmentId(pub u32);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u64);
 
+/// A snapshot's number in its lane, from 1. Numbers ascend in creation order and are never reused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SnapshotNumber(pub u32);
+
+impl SnapshotNumber {
+    /// A number below that of every snapshot.
+    pub const NONE: Self = Self(0);
+    /// A number above that of every snapshot.
+    pub const MAX: Self = Self(u32::MAX);
+
+    /// Returns the next higher number.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+
+    /// Returns the birth of the last writes that the snapshot contains.
+    #[must_use]
+    pub const fn birth(self) -> Birth {
+        Birth(self.0)
+    }
+}
+
+impl From<SnapshotNumber> for u64 {
+    fn from(number: SnapshotNumber) -> Self {
+        number.0.into()
+    }
+}
+
+impl fmt::Display for SnapshotNumber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The logical time at which a block or map page was written. It advances with each snapshot, so births tell
+/// which snapshots can share a block. 32 bits last 136 years at 1 snapshot/s.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Birth(pub u32);
+
+impl Birth {
+    /// A birth before that of all data.
+    pub const NONE: Self = Self(0);
+    /// The birth of the data written before a lane's first snapshot.
+    pub const FIRST: Self = Self(1);
+    /// A birth after that of all data.
+    pub const MAX: Self = Self(u32::MAX);
+
+    /// Returns the lowest number of a snapshot that can contain data of this birth.
+    #[must_use]
+    pub const fn first_snapshot(self) -> SnapshotNumber {
+        SnapshotNumber(self.0)
+    }
+}
+
+impl fmt::Display for Birth {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// The interval between two barriers of a lane: checkpoints, snapshots, restores or deletions. It assigns a
+/// map change to the right side of a barrier even if the change is merged later. Not persisted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Generation(u64);
+
+impl Generation {
+    /// The generation of everything that was loaded from a checkpoint.
+    pub const LOADED: Self = Self(0);
+    /// The generation in which a lane starts after creation or recovery.
+    pub const FIRST: Self = Self(1);
+
+    /// Returns the following generation.
+    #[must_use]
+    pub const fn next(self) -> Self {
+        Self(self.0 + 1)
+    }
+}
+
 /// The type of data that a segment holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]

@@ -10,8 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::SnapshotNumber;
+use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn};
 use futures_lite::future::or;
@@ -195,7 +194,7 @@ mod tests {
         let control = sim.control();
         let node = control.node("node", 1);
         control.goal_on(node, 0, move |env| {
-            let snapshots = Rc::new(RefCell::new((1..=10).collect()));
+            let snapshots = Rc::new(RefCell::new((1..=10).map(SnapshotNumber).collect()));
             let slow =
                 Slow { env: env.clone(), snapshots, has_copies: Rc::default(), each, walked: Rc::default() };
             body(env, slow, Alone::default())
@@ -231,18 +230,18 @@ mod tests {
                 slow.walked.borrow_mut().clear();
                 let known = alone.find(&env, GROUP, slow.clone(), &all).await;
                 assert_eq!(known.len(), slow.snapshots.borrow().len());
-                slow.walked.borrow().clone()
+                slow.walked.borrow().iter().map(|number| number.0).collect::<Vec<_>>()
             };
             assert_eq!(walks().await, Vec::from_iter(1..=10));
             assert!(walks().await.is_empty());
             env.sleep_until(env.now().plus(FRESH)).await;
             assert_eq!(walks().await, [10], "volumes change");
-            slow.snapshots.borrow_mut().retain(|number| *number != 4);
+            slow.snapshots.borrow_mut().retain(|number| *number != SnapshotNumber(4));
             assert_eq!(walks().await, [3, 5], "they are neighbours now");
-            slow.snapshots.borrow_mut().push(11);
+            slow.snapshots.borrow_mut().push(SnapshotNumber(11));
             assert_eq!(walks().await, [10, 11]);
             slow.has_copies.set(true);
-            slow.snapshots.borrow_mut().retain(|number| *number != 1);
+            slow.snapshots.borrow_mut().retain(|number| *number != SnapshotNumber(1));
             assert_eq!(walks().await, [2]);
             env.sleep_until(env.now().plus(FRESH)).await;
             assert_eq!(walks().await, [2, 11], "copies change");

@@ -13,8 +13,8 @@ use ashlar_cluster::service::{Diff, DiffQuery, LogVolume, Progress};
 use ashlar_cluster::state::{self, ApiErrorKind, Compression, Reason};
 use ashlar_config::{Bytes, Space};
 use ashlar_engine::chunks::{Chunks, StoreError};
-use ashlar_engine::ids::{BLOCK_BYTES, LaneKey};
-use ashlar_engine::lane::{self, LaneConfig, LaneError, ReplicationStatus, SnapshotNumber, SnapshotReport};
+use ashlar_engine::ids::{BLOCK_BYTES, LaneKey, SnapshotNumber};
+use ashlar_engine::lane::{self, LaneConfig, LaneError, ReplicationStatus, SnapshotReport};
 use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
 use ashlar_engine::log::Inventory;
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
@@ -637,5 +637,5 @@ impl Home {
 
 /// Numbers of snapshots are the engine's own, which have 32 bits.
 fn number(snapshot: u64) -> SnapshotNumber {
-    SnapshotNumber::try_from(snapshot).unwrap_or(SnapshotNumber::MAX)
+    u32::try_from(snapshot).map_or(SnapshotNumber::MAX, SnapshotNumber)
 }

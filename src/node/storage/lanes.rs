@@ -9,9 +9,9 @@ use std::time::Duration;
 use ashlar_cluster::api::ExtentView;
 use ashlar_cluster::service::{Diff, DiffQuery};
 use ashlar_cluster::state::{self, ApiErrorKind, LANES_MAX, Reason};
-use ashlar_engine::ids::LaneKey;
+use ashlar_engine::ids::{LaneKey, SnapshotNumber};
+use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::{self, GroupMember, RestoreError};
-use ashlar_engine::lane::{LaneError, SnapshotNumber};
 use ashlar_engine::lane_set::PoolLane;
 use ashlar_env::Clock;
 use ashlar_env::stripes::{PARTS_MAX, Stripes, part_id};
@@ -150,7 +150,7 @@ impl Home {
 
     /// Restores all lanes, or none. Where it is neither they are to be closed and opened again.
     pub async fn restore_all(self: Rc<Self>, lanes: Vec<Lane>, snapshot: u64) -> Result<(), RestoreError> {
-        let number = SnapshotNumber::try_from(snapshot).unwrap_or(SnapshotNumber::MAX);
+        let number = u32::try_from(snapshot).map_or(SnapshotNumber::MAX, SnapshotNumber);
         multi_lane::restore(&self.far(&lanes), number).await
     }
 

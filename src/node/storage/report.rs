@@ -8,10 +8,8 @@ use ashlar_cluster::api::{DeviceSpaceView, ExtentView, SpaceView};
 use ashlar_cluster::service::{Diff, DiffQuery, LiveStorage, SnapshotSpace};
 use ashlar_cluster::state::{GroupId, State, VolumeId};
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::{
-    LaneError, LaneReport, ScrubCorruption, SnapshotNumber, VolumeNumber, VolumeReport,
-};
+use ashlar_engine::ids::{LaneKey, SnapshotNumber};
+use ashlar_engine::lane::{LaneError, LaneReport, ScrubCorruption, VolumeNumber, VolumeReport};
 use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Clock, Instant, Spawn};

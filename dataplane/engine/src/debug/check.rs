@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::scan::{ScanResult, scan};
 use crate::chunks::{Chunk, ChunkStat, Chunks};
-use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, GRANULE_BYTES, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::{CheckReport, CorruptBlock, LaneConfig, LaneError};
 use crate::lane_set::LaneSet;
 use crate::log::{CheckpointMin, Decision, LocalCoordinator};
@@ -27,7 +27,7 @@ pub struct Finding {
     /// The volume.
     pub volume: Option<VolumeId>,
     /// The earliest snapshot that holds the block; `None` for the live volume.
-    pub snapshot: Option<u32>,
+    pub snapshot: Option<SnapshotNumber>,
     /// The block number in the volume, in units of 4 KiB.
     pub block: Option<u64>,
     /// The segment.

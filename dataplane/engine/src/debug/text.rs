@@ -14,7 +14,7 @@ use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
 use crate::format::store::{Content, DecodeError, Superblock};
-use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind};
+use crate::ids::{ChunkId, GRANULE_BYTES, SegmentKind, SnapshotNumber};
 use crate::map::Entry;
 
 pub(super) fn line(out: &mut String, depth: usize, text: impl std::fmt::Display) {
@@ -303,7 +303,12 @@ pub(super) fn put_state(out: &mut String, state: &Checkpoint) {
 }
 
 /// Prints the origin, usage and map root of a volume version.
-fn put_version(out: &mut String, origin: Option<(u32, u32)>, (mapped, stored): (i64, i64), root: Root) {
+fn put_version(
+    out: &mut String,
+    origin: Option<(SnapshotNumber, u32)>,
+    (mapped, stored): (i64, i64),
+    root: Root,
+) {
     if let Some((snapshot, of)) = origin {
         line(out, 2, format!("clone of volume {of} in snapshot {snapshot}"));
     }

@@ -7,7 +7,7 @@
 use ashlar_codec::{crc32c, crc32c_append};
 
 use crate::format::wire::{Reader, Writer};
-use crate::ids::{LaneId, LaneKey, SegmentId};
+use crate::ids::{Birth, LaneId, LaneKey, SegmentId};
 use crate::map::Address;
 
 /// Size of the batch header, in bytes.
@@ -43,8 +43,8 @@ pub struct Item {
     pub granules: u8,
     /// The CRC32C of the stored bytes.
     pub crc: u32,
-    /// The number of the first snapshot that would contain the item.
-    pub birth: u32,
+    /// The birth of the block or page.
+    pub birth: Birth,
     /// The logical address by which the map refers to the item.
     pub address: Address,
     /// The physical position in this segment, in granules.
@@ -95,7 +95,11 @@ pub fn encode(header: &Header, items: &[Item]) -> ([u8; HEADER_BYTES], Vec<u8>) 
             ItemKind::Page(level) => (2, level),
         };
         out.u8(kind).u8(level).u8(item.granules).u8(0).u32(item.volume).u64(item.block).u32(item.crc);
-        out.u32(item.birth).u32(item.address.segment.0).u32(item.address.position).u32(item.position).u32(0);
+        out.u32(item.birth.0)
+            .u32(item.address.segment.0)
+            .u32(item.address.position)
+            .u32(item.position)
+            .u32(0);
     }
     let crc = crc32c_append(crc32c(&fixed), &out.0);
     fixed[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
@@ -144,7 +148,7 @@ fn item(fields: &mut Reader<'_>) -> Option<Item> {
         2 => ItemKind::Page(level),
         _ => return None,
     };
-    let (volume, block, crc, birth) = (fields.u32()?, fields.u64()?, fields.u32()?, fields.u32()?);
+    let (volume, block, crc, birth) = (fields.u32()?, fields.u64()?, fields.u32()?, Birth(fields.u32()?));
     let address = Address { segment: SegmentId(fields.u32()?), position: fields.u32()? };
     let (position, _) = (fields.u32()?, fields.u32()?);
     Some(Item { kind, volume, block, granules, crc, birth, address, position })
@@ -163,7 +167,7 @@ mod tests {
             block: u64::from(at) << 33,
             granules: 64,
             crc: 0x1234_5678,
-            birth: at,
+            birth: Birth(at),
             address: Address { segment: SegmentId(9), position: 8 * at },
             position: 64 * at,
         };

@@ -13,7 +13,7 @@ use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
 use crate::format::wire::{Reader, Writer};
-use crate::ids::{Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use crate::ids::{Birth, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::log::Position;
 use crate::map::{Address, Entry};
 use crate::segment::ReplicaSet;
@@ -78,7 +78,7 @@ pub struct Checkpoint {
     /// The log position at which replay starts.
     pub position: Position,
     /// The birth assigned to new writes.
-    pub birth: u32,
+    pub birth: Birth,
     /// The number of the next segment.
     pub next_segment: u32,
     /// Durable bytes of the open map segment. Used by older format versions only; superseded by `open`.
@@ -134,7 +134,7 @@ pub struct VolumeRecord {
     /// Size in bytes.
     pub size_bytes: u64,
     /// For a clone, the source snapshot and the source volume in it.
-    pub origin: Option<(u32, u32)>,
+    pub origin: Option<(SnapshotNumber, u32)>,
     /// Mapped blocks.
     pub mapped: i64,
     /// Granules that the mapped blocks occupy.
@@ -147,7 +147,7 @@ pub struct VolumeRecord {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotRecord {
     /// The snapshot's number.
-    pub number: u32,
+    pub number: SnapshotNumber,
     /// True if the snapshot is deleted but not yet reclaimed.
     pub deleted: bool,
     /// The volumes that the snapshot contains.
@@ -162,7 +162,7 @@ pub struct SnapshotVolumeRecord {
     /// Size in bytes when the snapshot was taken.
     pub size_bytes: u64,
     /// For a clone, the source snapshot and the source volume in it.
-    pub origin: Option<(u32, u32)>,
+    pub origin: Option<(SnapshotNumber, u32)>,
     /// Mapped blocks.
     pub mapped: i64,
     /// Granules that the mapped blocks occupy.
@@ -177,9 +177,9 @@ pub struct DiscardedVersionRecord {
     /// The volume's number.
     pub volume: u32,
     /// Blocks and pages with a birth up to this value belong to other versions.
-    pub floor: u32,
+    pub floor: Birth,
     /// The lane's birth when the version was discarded.
-    pub birth: u32,
+    pub birth: Birth,
     /// The root of the block map.
     pub root: Root,
 }
@@ -196,7 +196,7 @@ pub struct SegmentRecord {
     /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
     /// The birth of the first data written to the segment.
-    pub birth: u32,
+    pub birth: Birth,
     /// Granules that map entries reference.
     pub live: i64,
 }
@@ -247,7 +247,7 @@ impl Checkpoint {
             .u64(position.sequence)
             .u32(position.previous)
             .u8(position.replica_set.0);
-        out.u32(self.birth)
+        out.u32(self.birth.0)
             .u32(self.next_segment)
             .u32(self.pages_bytes)
             .u32(self.next_volume)
@@ -255,24 +255,24 @@ impl Checkpoint {
             .u8(self.fanout_bits);
         out.u32(self.volumes.len() as u32);
         for volume in &self.volumes {
-            let (snapshot, of) = volume.origin.unwrap_or((0, 0));
+            let (snapshot, of) = volume.origin.unwrap_or((SnapshotNumber::NONE, 0));
             out.u32(volume.number).bytes(volume.id.0.as_bytes()).u64(volume.size_bytes);
-            out.u32(snapshot).u32(of).u64(volume.mapped as u64).u64(volume.stored as u64);
+            out.u32(snapshot.0).u32(of).u64(volume.mapped as u64).u64(volume.stored as u64);
             put_root(&mut out, volume.root);
         }
         out.u32(self.snapshots.len() as u32);
         for snapshot in &self.snapshots {
-            out.u32(snapshot.number).u8(u8::from(snapshot.deleted)).u32(snapshot.volumes.len() as u32);
+            out.u32(snapshot.number.0).u8(u8::from(snapshot.deleted)).u32(snapshot.volumes.len() as u32);
             for member in &snapshot.volumes {
-                let (snapshot, of) = member.origin.unwrap_or((0, 0));
-                out.u32(member.volume).u64(member.size_bytes).u32(snapshot).u32(of);
+                let (snapshot, of) = member.origin.unwrap_or((SnapshotNumber::NONE, 0));
+                out.u32(member.volume).u64(member.size_bytes).u32(snapshot.0).u32(of);
                 out.u64(member.mapped as u64).u64(member.stored as u64);
                 put_root(&mut out, member.root);
             }
         }
         out.u32(self.discarded.len() as u32);
         for version in &self.discarded {
-            out.u32(version.volume).u32(version.floor).u32(version.birth);
+            out.u32(version.volume).u32(version.floor.0).u32(version.birth.0);
             put_root(&mut out, version.root);
         }
         out.u32(self.segments.len() as u32);
@@ -282,7 +282,7 @@ impl Checkpoint {
                 targets.iter().fold(out.u32(targets.len() as u32), |out, target| out.u32(target.0));
             }
             out.u32(segment.sealed.unwrap_or(OPEN));
-            out.u32(segment.birth).u64(segment.live as u64);
+            out.u32(segment.birth.0).u64(segment.live as u64);
         }
         out.u32(self.reflinks.len() as u32);
         for block in &self.reflinks {
@@ -394,7 +394,7 @@ impl Checkpoint {
                 previous: fields.u32()?,
                 replica_set: ReplicaSet(fields.u8()?),
             },
-            birth: fields.u32()?,
+            birth: Birth(fields.u32()?),
             next_segment: fields.u32()?,
             pages_bytes: fields.u32()?,
             next_volume: fields.u32()?,
@@ -447,26 +447,26 @@ fn volume(fields: &mut Reader<'_>) -> Option<VolumeRecord> {
     let number = fields.u32()?;
     let id = VolumeId(uuid::Uuid::from_bytes(fields.array()?));
     let size_bytes = fields.u64()?;
-    let origin = Some((fields.u32()?, fields.u32()?)).filter(|(_, of)| *of != 0);
+    let origin = Some((SnapshotNumber(fields.u32()?), fields.u32()?)).filter(|(_, of)| *of != 0);
     let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
     Some(VolumeRecord { number, id, size_bytes, origin, mapped, stored, root: root(fields)? })
 }
 
 fn snapshot(fields: &mut Reader<'_>) -> Option<SnapshotRecord> {
-    let (number, deleted) = (fields.u32()?, fields.u8()? != 0);
+    let (number, deleted) = (SnapshotNumber(fields.u32()?), fields.u8()? != 0);
     let volumes = list(fields, SNAPSHOT_VOLUME_BYTES, member)?;
     Some(SnapshotRecord { number, deleted, volumes })
 }
 
 fn member(fields: &mut Reader<'_>) -> Option<SnapshotVolumeRecord> {
     let (volume, size_bytes) = (fields.u32()?, fields.u64()?);
-    let origin = Some((fields.u32()?, fields.u32()?)).filter(|(_, of)| *of != 0);
+    let origin = Some((SnapshotNumber(fields.u32()?), fields.u32()?)).filter(|(_, of)| *of != 0);
     let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
     Some(SnapshotVolumeRecord { volume, size_bytes, origin, mapped, stored, root: root(fields)? })
 }
 
 fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
-    let (volume, floor, birth) = (fields.u32()?, fields.u32()?, fields.u32()?);
+    let (volume, floor, birth) = (fields.u32()?, Birth(fields.u32()?), Birth(fields.u32()?));
     Some(DiscardedVersionRecord { volume, floor, birth, root: root(fields)? })
 }
 
@@ -482,7 +482,7 @@ fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentRecord> {
         _ => Some(list(fields, 4, target)?),
     };
     let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
-    Some(SegmentRecord { id, kind, targets, sealed, birth: fields.u32()?, live: fields.u64()? as i64 })
+    Some(SegmentRecord { id, kind, targets, sealed, birth: Birth(fields.u32()?), live: fields.u64()? as i64 })
 }
 
 fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
@@ -497,13 +497,13 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     pub fn sample() -> Checkpoint {
-        let page = Entry::new(Address { segment: SegmentId(3), position: 8 }, 64, 77, 2);
+        let page = Entry::new(Address { segment: SegmentId(3), position: 8 }, 64, 77, Birth(2));
         let root = Root { level: 1, page };
         let id = VolumeId(uuid::Uuid::from_u128(5));
         let member = SnapshotVolumeRecord {
             volume: 1,
             size_bytes: 1 << 30,
-            origin: Some((1, 2)),
+            origin: Some((SnapshotNumber(1), 2)),
             mapped: 4,
             stored: 256,
             root,
@@ -524,7 +524,7 @@ pub(crate) mod tests {
                 previous: 1,
                 replica_set: ReplicaSet(1),
             },
-            birth: 3,
+            birth: Birth(3),
             next_segment: 8,
             pages_bytes: 8192,
             next_volume: 3,
@@ -545,21 +545,25 @@ pub(crate) mod tests {
                     number: 2,
                     id,
                     size_bytes: 1 << 20,
-                    origin: Some((1, 1)),
+                    origin: Some((SnapshotNumber(1), 1)),
                     mapped: 0,
                     stored: 0,
                     root: Root { level: 0, page: Entry::EMPTY },
                 },
             ],
-            snapshots: vec![SnapshotRecord { number: 1, deleted: true, volumes: vec![member] }],
-            discarded: vec![DiscardedVersionRecord { volume: 4, floor: 1, birth: 2, root }],
+            snapshots: vec![SnapshotRecord {
+                number: SnapshotNumber(1),
+                deleted: true,
+                volumes: vec![member],
+            }],
+            discarded: vec![DiscardedVersionRecord { volume: 4, floor: Birth(1), birth: Birth(2), root }],
             segments: vec![
                 SegmentRecord {
                     id: SegmentId(1),
                     kind: SegmentKind::Log,
                     targets: Some(vec![SegmentId(5), SegmentId(6)]),
                     sealed: Some(65536),
-                    birth: 1,
+                    birth: Birth(1),
                     live: 40,
                 },
                 SegmentRecord {
@@ -567,7 +571,7 @@ pub(crate) mod tests {
                     kind: SegmentKind::Log,
                     targets: None,
                     sealed: None,
-                    birth: 1,
+                    birth: Birth(1),
                     live: 0,
                 },
             ],

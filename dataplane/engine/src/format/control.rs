@@ -9,7 +9,7 @@ use crate::format::compression::Compression;
 use crate::format::map_entry::ENTRY_BYTES;
 use crate::format::record::is_range;
 use crate::format::wire::{Reader, Writer};
-use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX};
+use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SnapshotNumber};
 use crate::map::Entry;
 
 /// A control operation on a lane's volumes and snapshots.
@@ -33,7 +33,7 @@ pub enum Control {
         /// The new volume's UUID.
         id: VolumeId,
         /// The source snapshot.
-        snapshot: u32,
+        snapshot: SnapshotNumber,
         /// The source volume in that snapshot.
         of: u32,
     },
@@ -52,17 +52,17 @@ pub enum Control {
     /// Code 5: takes a snapshot of all volumes.
     Snapshot {
         /// The snapshot's number, which equals the birth of the last writes before it.
-        number: u32,
+        number: SnapshotNumber,
     },
     /// Code 6: deletes a snapshot.
     DeleteSnapshot {
         /// The snapshot's number.
-        number: u32,
+        number: SnapshotNumber,
     },
     /// Code 7: rolls the volumes back to the latest snapshot.
     Restore {
         /// The snapshot's number.
-        number: u32,
+        number: SnapshotNumber,
     },
     /// Code 8: sets the compression method for future writes.
     Compress {
@@ -100,13 +100,13 @@ impl Control {
                 out.u8(if thick { 11 } else { 1 }).u32(volume).bytes(id.0.as_bytes()).u64(size_bytes)
             }
             Self::Clone { volume, id, snapshot, of } => {
-                out.u8(2).u32(volume).bytes(id.0.as_bytes()).u32(snapshot).u32(of)
+                out.u8(2).u32(volume).bytes(id.0.as_bytes()).u32(snapshot.0).u32(of)
             }
             Self::Resize { volume, size_bytes } => out.u8(3).u32(volume).u64(size_bytes),
             Self::Delete { volume } => out.u8(4).u32(volume),
-            Self::Snapshot { number } => out.u8(5).u32(number),
-            Self::DeleteSnapshot { number } => out.u8(6).u32(number),
-            Self::Restore { number } => out.u8(7).u32(number),
+            Self::Snapshot { number } => out.u8(5).u32(number.0),
+            Self::DeleteSnapshot { number } => out.u8(6).u32(number.0),
+            Self::Restore { number } => out.u8(7).u32(number.0),
             Self::Compress { method } => {
                 out.u8(if method.is_newer_than_lz4() { 12 } else { 8 }).u8(method.code())
             }
@@ -132,14 +132,14 @@ impl Control {
             2 => Self::Clone {
                 volume: fields.u32()?,
                 id: id(&mut fields)?,
-                snapshot: fields.u32()?,
+                snapshot: SnapshotNumber(fields.u32()?),
                 of: fields.u32()?,
             },
             3 => Self::Resize { volume: fields.u32()?, size_bytes: fields.u64()? },
             4 => Self::Delete { volume: fields.u32()? },
-            5 => Self::Snapshot { number: fields.u32()? },
-            6 => Self::DeleteSnapshot { number: fields.u32()? },
-            7 => Self::Restore { number: fields.u32()? },
+            5 => Self::Snapshot { number: SnapshotNumber(fields.u32()?) },
+            6 => Self::DeleteSnapshot { number: SnapshotNumber(fields.u32()?) },
+            7 => Self::Restore { number: SnapshotNumber(fields.u32()?) },
             8 | 12 => Self::Compress { method: Compression::of(fields.u8()?)? },
             9 => {
                 let (volume, first) = (fields.u32()?, fields.u64()?);
@@ -163,22 +163,23 @@ fn is_block(entry: &Entry) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::Birth;
     use proptest::prelude::*;
 
     #[test]
     fn encoding_round_trips() {
         let id = VolumeId(uuid::Uuid::from_u128(0x1234_5678_9ABC));
         let address = crate::map::Address { segment: crate::ids::SegmentId(5), position: 9 };
-        let entry = Entry::new(address, 64, 0x5EED, 3).reflinked(0);
+        let entry = Entry::new(address, 64, 0x5EED, Birth(3)).reflinked(Birth::NONE);
         for control in [
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: false },
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: true },
-            Control::Clone { volume: 2, id, snapshot: 3, of: 1 },
+            Control::Clone { volume: 2, id, snapshot: SnapshotNumber(3), of: 1 },
             Control::Resize { volume: 1, size_bytes: 4096 },
             Control::Delete { volume: 9 },
-            Control::Snapshot { number: 4 },
-            Control::DeleteSnapshot { number: 4 },
-            Control::Restore { number: 5 },
+            Control::Snapshot { number: SnapshotNumber(4) },
+            Control::DeleteSnapshot { number: SnapshotNumber(4) },
+            Control::Restore { number: SnapshotNumber(5) },
             Control::Compress { method: Compression::Lz4 },
             Control::Compress { method: Compression::Zstd },
             Control::Noop,
@@ -199,11 +200,11 @@ mod tests {
             Control::decode(&Control::Reflink { volume: 3, first, entries: entries.into() }.encode())
                 .is_some()
         };
-        let last = Entry::new(address(CHUNK_GRANULES_MAX - 64), 64, 1, 0);
+        let last = Entry::new(address(CHUNK_GRANULES_MAX - 64), 64, 1, Birth(0));
         assert!(copy(7, &[last, Entry::EMPTY]));
         assert!(!copy(u64::MAX, &[last, last]) && !copy(7, &[]));
-        assert!(!copy(7, &[Entry::new(address(CHUNK_GRANULES_MAX - 63), 64, 1, 0)]));
-        assert!(!copy(7, &[Entry::new(address(0), 65, 1, 0)]));
+        assert!(!copy(7, &[Entry::new(address(CHUNK_GRANULES_MAX - 63), 64, 1, Birth(0))]));
+        assert!(!copy(7, &[Entry::new(address(0), 65, 1, Birth(0))]));
     }
 
     proptest! {

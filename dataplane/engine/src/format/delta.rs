@@ -178,6 +178,7 @@ fn is_place(place: BlockLocation, checksums: &[BlockChecksum]) -> bool {
 mod tests {
     use super::*;
     use crate::format::record::BLOCK_END_MAX;
+    use crate::ids::SnapshotNumber;
     use proptest::prelude::*;
 
     fn applied(op: Applied<'_>) -> Event<'_> {
@@ -189,7 +190,7 @@ mod tests {
         let place = BlockLocation { segment: SegmentId(9), granule: 128 };
         let checksums =
             [BlockChecksum { granules: 64, crc: 5 }, BlockChecksum { granules: 3, crc: u32::MAX }];
-        let control = Control::Snapshot { number: 4 }.encode();
+        let control = Control::Snapshot { number: SnapshotNumber(4) }.encode();
         let events = [
             Event::Opened(SegmentId(9)),
             applied(Applied::Data { volume: 1, first: 1 << 40, checksums: &checksums, place }),

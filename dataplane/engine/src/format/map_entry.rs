@@ -1,9 +1,8 @@
 //! The 16-byte map entry: the address and checksum of a block or map page. `FORMATS.md` specifies the fields.
 //!
-//! The segment and position are *virtual*: compaction relocates the data without changing them. The 32-bit
-//! birth lasts 136 years at 1 snapshot/s.
+//! The segment and position are *virtual*: compaction relocates the data without changing them.
 
-use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SegmentId};
+use crate::ids::{BLOCK_GRANULES, Birth, CHUNK_GRANULES_MAX, SegmentId};
 
 /// Size of an entry, in bytes.
 pub const ENTRY_BYTES: usize = 16;
@@ -33,20 +32,20 @@ pub struct Entry {
     segment: u32,
     location: u32,
     crc: u32,
-    birth: u32,
+    birth: Birth,
 }
 
 impl Entry {
     /// A block that was never written or is unmapped. Reads as zeros.
-    pub const EMPTY: Self = Self { segment: 0, location: 0, crc: 0, birth: 0 };
+    pub const EMPTY: Self = Self { segment: 0, location: 0, crc: 0, birth: Birth::NONE };
 
     /// Marks a node that needs no page. Never stored.
-    pub(crate) const VACANT: Self = Self { segment: u32::MAX, location: 0, crc: 0, birth: 0 };
+    pub(crate) const VACANT: Self = Self { segment: u32::MAX, location: 0, crc: 0, birth: Birth::NONE };
 
     /// Returns a hole created at `birth`, which an unmap leaves until the leaf is merged. Stored as
     /// [`Self::EMPTY`].
     #[must_use]
-    pub const fn hole(birth: u32) -> Self {
+    pub const fn hole(birth: Birth) -> Self {
         Self { segment: 0, location: 0, crc: 0, birth }
     }
 
@@ -55,7 +54,7 @@ impl Entry {
     /// # Panics
     /// If the segment or `granules` is 0, or the position is out of range.
     #[must_use]
-    pub fn new(address: Address, granules: u8, crc: u32, birth: u32) -> Self {
+    pub fn new(address: Address, granules: u8, crc: u32, birth: Birth) -> Self {
         assert!(address.segment.0 != 0 && granules != 0, "an entry must refer to data");
         assert!(address.position < CHUNK_GRANULES_MAX, "the position is outside the chunk");
         let location = address.position | u32::from(granules) << POSITION_BITS;
@@ -89,7 +88,7 @@ impl Entry {
     /// Returns the entry for a reflink copy of this block made at `birth`, which shares the stored bytes. The
     /// copy of a hole is a hole.
     #[must_use]
-    pub const fn reflinked(self, birth: u32) -> Self {
+    pub const fn reflinked(self, birth: Birth) -> Self {
         if self.is_empty() {
             Self::hole(birth)
         } else {
@@ -109,9 +108,9 @@ impl Entry {
         self.crc
     }
 
-    /// Returns the number of the first snapshot that would contain this entry.
+    /// Returns the birth of the entry.
     #[must_use]
-    pub const fn birth(self) -> u32 {
+    pub const fn birth(self) -> Birth {
         self.birth
     }
 
@@ -122,8 +121,10 @@ impl Entry {
         if self.is_empty() {
             return [0; ENTRY_BYTES];
         }
-        let (low, high) =
-            (self.segment as u64 | (self.location as u64) << 32, self.crc as u64 | (self.birth as u64) << 32);
+        let (low, high) = (
+            self.segment as u64 | (self.location as u64) << 32,
+            self.crc as u64 | (self.birth.0 as u64) << 32,
+        );
         (low as u128 | (high as u128) << 64).to_le_bytes()
     }
 
@@ -132,7 +133,7 @@ impl Entry {
     #[inline]
     pub fn decode(bytes: &[u8; ENTRY_BYTES]) -> Option<Self> {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
-        let entry = Self { segment: word(0), location: word(4), crc: word(8), birth: word(12) };
+        let entry = Self { segment: word(0), location: word(4), crc: word(8), birth: Birth(word(12)) };
         if entry.segment == 0 {
             return (entry == Self::EMPTY).then_some(entry);
         }
@@ -155,14 +156,15 @@ mod tests {
             crc: u32,
             birth: u32,
         ) {
+            let (birth, other) = (Birth(birth), Birth(birth ^ 1));
             let entry = Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, birth);
             prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
             prop_assert_eq!(entry.address(), Address { segment: SegmentId(segment), position });
             prop_assert_eq!((entry.granules(), entry.crc(), entry.birth()), (granules, crc, birth));
-            let copy = entry.reflinked(birth ^ 1);
+            let copy = entry.reflinked(other);
             prop_assert_eq!(Entry::decode(&copy.encode()), Some(copy));
             prop_assert_eq!((copy.address(), copy.granules(), copy.crc()), (entry.address(), granules, crc));
-            prop_assert_eq!((copy.is_reflink(), entry.is_reflink(), copy.birth()), (true, false, birth ^ 1));
+            prop_assert_eq!((copy.is_reflink(), entry.is_reflink(), copy.birth()), (true, false, other));
         }
 
         #[test]

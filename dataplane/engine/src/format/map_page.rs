@@ -105,6 +105,7 @@ pub fn decode_any(bytes: &[u8]) -> Option<Box<[Entry]>> {
 mod tests {
     use super::*;
     use crate::format::map_entry::Address;
+    use crate::ids::Birth;
     use crate::ids::SegmentId;
     use proptest::prelude::*;
 
@@ -112,7 +113,7 @@ mod tests {
         let some = (1u32.., 0u32..1 << 18, 1u8..=64, any::<u32>(), any::<u32>());
         let entry = proptest::option::of(some).prop_map(|some| match some {
             Some((segment, position, granules, crc, birth)) => {
-                Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, birth)
+                Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, Birth(birth))
             }
             None => Entry::EMPTY,
         });
@@ -141,7 +142,7 @@ mod tests {
     #[test]
     fn sparse_pages_are_small() {
         let mut entries = vec![Entry::EMPTY; 512];
-        entries[17] = Entry::new(Address { segment: SegmentId(1), position: 5 }, 64, 9, 1);
+        entries[17] = Entry::new(Address { segment: SegmentId(1), position: 5 }, 64, 9, Birth(1));
         let mut out = Vec::new();
         assert_eq!(encode(entries.iter().copied(), &mut out), 64);
     }

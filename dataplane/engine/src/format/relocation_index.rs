@@ -121,6 +121,7 @@ pub fn sources(tail: &[u8], target: SegmentId) -> Option<Vec<(SegmentId, u32)>> 
 mod tests {
     use super::*;
     use crate::format::batch::ItemKind;
+    use crate::ids::Birth;
     use crate::ids::LaneKey;
     use crate::map::Address;
     use proptest::prelude::*;
@@ -139,7 +140,7 @@ mod tests {
                 block: 0,
                 granules,
                 crc: 0,
-                birth: 1,
+                birth: Birth(1),
                 address,
                 position,
             };

@@ -52,7 +52,7 @@ pub use self::recovery::Recovery;
 pub(crate) use self::recovery::delete_chunk;
 pub use self::snapshot::multi_lane;
 pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
-pub use self::state::{SnapshotNumber, VolumeNumber};
+pub use self::state::VolumeNumber;
 pub use crate::format::compression::Compression;
 
 /// Replay cost charged per log operation in addition to its data, in bytes.

@@ -16,10 +16,10 @@ use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::{LaneId, LaneKey, SegmentKind};
+use crate::ids::{LaneId, LaneKey, SegmentKind, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, Recovery, ReplicationStatus, ScrubProgress,
-    SnapshotNumber, VolumeDisk,
+    VolumeDisk,
 };
 use crate::log::{Coordinator, LocalCoordinator};
 use crate::remote::{AnyPool, AnyStore, ReadHandles, RemotePool};

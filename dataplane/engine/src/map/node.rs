@@ -13,6 +13,7 @@ use std::rc::Rc;
 
 use super::changes::Changes;
 use crate::format::map_entry::Entry;
+use crate::ids::{Birth, Generation};
 
 /// A child of an inner node, or a root.
 #[derive(Clone, Default)]
@@ -50,9 +51,9 @@ pub struct Node {
     saved: Cell<Entry>,
     common: Rc<Common>,
     /// The birth of the newest change to the node.
-    birth: Cell<u32>,
+    birth: Cell<Birth>,
     /// The generation (interval between two checkpoints) of the last change.
-    generation: Cell<u64>,
+    generation: Cell<Generation>,
     /// The CLOCK reference bit: true if the node was accessed since the last eviction pass.
     pub(super) used: Cell<bool>,
     pub(super) body: Body,
@@ -105,7 +106,7 @@ impl Node {
             saved: Cell::new(page),
             common: Rc::new(Common { latest: Cell::new(page), listed: Cell::new(false) }),
             birth: Cell::new(page.birth()),
-            generation: Cell::new(0),
+            generation: Cell::new(Generation::LOADED),
             used: Cell::new(true),
             body,
         }
@@ -144,13 +145,13 @@ impl Node {
 
     /// Returns the birth of the newest change to the node.
     #[must_use]
-    pub fn birth(&self) -> u32 {
+    pub fn birth(&self) -> Birth {
         self.birth.get()
     }
 
     /// Returns the generation of the newest change to the node.
     #[must_use]
-    pub fn generation(&self) -> u64 {
+    pub fn generation(&self) -> Generation {
         self.generation.get()
     }
 
@@ -213,7 +214,7 @@ impl Node {
 
     /// Marks the node dirty and returns it for modification. If it is shared, first replaces `this` with a
     /// copy.
-    pub fn make_mut(this: &mut Rc<Self>, birth: u32, generation: u64) -> &mut Self {
+    pub fn make_mut(this: &mut Rc<Self>, birth: Birth, generation: Generation) -> &mut Self {
         if Rc::strong_count(this) != 1 {
             *this = Rc::new(Self::fork(this));
         }

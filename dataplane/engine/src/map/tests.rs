@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::save::{encode, unsaved, unsaved_leaves};
 use super::*;
 use crate::format::map_page;
-use crate::ids::SegmentId;
+use crate::ids::{Birth, Generation, SegmentId};
 
 const BLOCKS: u64 = 200;
 
@@ -52,14 +52,14 @@ struct Model {
 }
 
 impl MapAccounting for Model {
-    fn replaced(&mut self, old: Entry, new: Entry, _generation: u64) {
+    fn replaced(&mut self, old: Entry, new: Entry, _generation: Generation) {
         self.mapped += i64::from(!new.is_empty()) - i64::from(!old.is_empty());
         if !old.is_empty() {
             *self.released.entry(old.crc()).or_default() += 1;
         }
     }
 
-    fn dropped(&mut self, old: Entry, _generation: u64) {
+    fn dropped(&mut self, old: Entry, _generation: Generation) {
         if !old.is_empty() {
             *self.released.entry(old.crc()).or_default() += 1;
         }
@@ -73,7 +73,7 @@ impl MapAccounting for Model {
 }
 
 impl Model {
-    fn block(&mut self, birth: u32) -> Entry {
+    fn block(&mut self, birth: Birth) -> Entry {
         self.next_block += 1;
         Entry::new(Address { segment: SegmentId(1), position: 0 }, 64, self.next_block, birth)
     }
@@ -94,12 +94,12 @@ impl Model {
         }
     }
 
-    fn set<I>(&mut self, tree: &mut Tree, block: u64, entries: I, generation: u64)
+    fn set<I>(&mut self, tree: &mut Tree, block: u64, entries: I, generation: Generation)
     where
         I: ExactSizeIterator<Item = Entry> + Clone,
     {
         loop {
-            let missing = match tree.set(block, entries.clone(), 1, generation, self) {
+            let missing = match tree.set(block, entries.clone(), Birth(1), generation, self) {
                 Ok(bytes) => break self.unsaved_bytes += bytes,
                 Err(missing) => missing,
             };
@@ -133,7 +133,7 @@ impl Model {
                         self.pages.push(bytes);
                         let number = self.pages.len() as u32 - 1;
                         let address = Address { segment: SegmentId(2), position: 0 };
-                        Entry::new(address, (len / 64) as u8, number, 1)
+                        Entry::new(address, (len / 64) as u8, number, Birth(1))
                     }
                 };
                 unsaved.node.set_saved(page);
@@ -155,18 +155,18 @@ proptest! {
         let mut model = BTreeMap::new();
         let mut snapshots: Vec<(Tree, BTreeMap<u64, Entry>)> = Vec::new();
         let mut released: BTreeMap<u32, u32> = BTreeMap::new();
-        let mut generation = 1;
+        let mut generation = Generation::FIRST;
         for step in steps {
             match step {
                 Step::Write(block) => {
-                    let entry = world.block(1);
+                    let entry = world.block(Birth(1));
                     world.set(&mut tree, block, [entry].into_iter(), generation);
                     if let Some(old) = model.insert(block, entry) {
                         *released.entry(old.crc()).or_default() += 1;
                     }
                 }
                 Step::Unmap(block) => {
-                    world.set(&mut tree, block, [Entry::hole(1)].into_iter(), generation);
+                    world.set(&mut tree, block, [Entry::hole(Birth(1))].into_iter(), generation);
                     if let Some(old) = model.remove(&block) {
                         *released.entry(old.crc()).or_default() += 1;
                     }
@@ -174,7 +174,7 @@ proptest! {
                 Step::Snapshot => snapshots.push((tree.clone(), model.clone())),
                 Step::Checkpoint => {
                     let frozen = tree.clone();
-                    generation += 1;
+                    generation = generation.next();
                     for (version, _) in &snapshots {
                         world.save(version);
                     }
@@ -194,7 +194,7 @@ proptest! {
                 Step::MemoryPressure(is_under_pressure) => world.is_under_pressure = is_under_pressure,
                 Step::Clear(first, count) => {
                     let count = count.min(shape.fanout() - shape.index(0, first));
-                    let holes = std::iter::repeat_n(Entry::hole(1), count);
+                    let holes = std::iter::repeat_n(Entry::hole(Birth(1)), count);
                     world.set(&mut tree, first, holes, generation);
                     for old in model.extract_if(first..first + count as u64, |_, _| true) {
                         *released.entry(old.1.crc()).or_default() += 1;

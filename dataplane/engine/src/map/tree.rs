@@ -6,7 +6,7 @@ use std::rc::Rc;
 use super::node::{Base, Body, Leaf, Node, Slot};
 use crate::format::map_entry::{ENTRY_BYTES, Entry};
 use crate::format::map_page;
-use crate::ids::GRANULE_BYTES;
+use crate::ids::{Birth, GRANULE_BYTES, Generation};
 
 /// The shape of all trees of an engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,10 +80,10 @@ pub struct Missing {
 /// Callbacks for the space and memory accounting of changes to a tree.
 pub trait MapAccounting {
     /// Reports that a change in `generation` replaced entry `old` with `new`. Either may be empty.
-    fn replaced(&mut self, old: Entry, new: Entry, generation: u64);
+    fn replaced(&mut self, old: Entry, new: Entry, generation: Generation);
 
     /// Reports that entry `old`, written in `generation`, was overwritten before it was merged.
-    fn dropped(&mut self, old: Entry, generation: u64);
+    fn dropped(&mut self, old: Entry, generation: Generation);
 
     /// Reports that the leaf of `block` now has a full entry array in memory, in addition to any changes.
     fn leaf_in_memory(&mut self, block: u64);
@@ -139,7 +139,7 @@ impl Tree {
     }
 
     /// Adds levels until `blocks` blocks can be mapped.
-    pub fn grow(&mut self, blocks: u64, birth: u32, generation: u64) {
+    pub fn grow(&mut self, blocks: u64, birth: Birth, generation: Generation) {
         while !self.covers(blocks) {
             let old = std::mem::take(&mut self.root);
             self.level += 1;
@@ -225,8 +225,8 @@ impl Tree {
         &mut self,
         block: u64,
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
-        birth: u32,
-        generation: u64,
+        birth: Birth,
+        generation: Generation,
         accounting: &mut impl MapAccounting,
     ) -> Result<u64, Missing> {
         debug_assert!(
@@ -462,7 +462,12 @@ fn unload(slot: &mut Slot, is_readable: impl Fn(Entry) -> bool) -> bool {
 }
 
 /// Returns the inner node in `slot` for modification, or the page to load first.
-fn make_inner_mut(slot: &mut Slot, shape: Shape, birth: u32, generation: u64) -> Result<&mut Node, Entry> {
+fn make_inner_mut(
+    slot: &mut Slot,
+    shape: Shape,
+    birth: Birth,
+    generation: Generation,
+) -> Result<&mut Node, Entry> {
     if matches!(slot, Slot::Empty) {
         let body = Body::Inner(RefCell::new(empty_children(shape)));
         *slot = Slot::Loaded(Rc::new(Node::changed(Entry::EMPTY, body)));
@@ -489,7 +494,7 @@ fn new_page_bytes(slot: &Slot, shape: Shape) -> usize {
     (usize::from(before.granules()) + 2) * GRANULE_BYTES
 }
 
-fn make_leaf_mut(slot: &mut Slot, birth: u32, generation: u64) -> &mut Node {
+fn make_leaf_mut(slot: &mut Slot, birth: Birth, generation: Generation) -> &mut Node {
     let (page, base) = match slot {
         Slot::Empty => (Entry::EMPTY, Base::Empty),
         Slot::Stored(page) => (*page, Base::Stored(*page)),
@@ -512,7 +517,7 @@ fn change(
     leaf: &mut Leaf,
     first: usize,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
-    generation: u64,
+    generation: Generation,
     accounting: &mut impl MapAccounting,
 ) {
     let has_empty_base = matches!(leaf.base, Base::Empty);
@@ -531,7 +536,12 @@ fn change(
 }
 
 /// Merges a leaf if that requires no page from disk.
-fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, accounting: &mut impl MapAccounting) {
+fn merge_in_memory(
+    leaf: &mut Leaf,
+    shape: Shape,
+    generation: Generation,
+    accounting: &mut impl MapAccounting,
+) {
     let below = match &leaf.base {
         Base::Empty => Some(vec![Entry::EMPTY; shape.fanout()].into_boxed_slice()),
         Base::Stored(_) => None,
@@ -546,7 +556,7 @@ fn merge_in_memory(leaf: &mut Leaf, shape: Shape, generation: u64, accounting: &
 fn merge_over(
     leaf: &mut Leaf,
     mut entries: Box<[Entry]>,
-    generation: u64,
+    generation: Generation,
     accounting: &mut impl MapAccounting,
 ) {
     let counted = matches!(leaf.base, Base::Empty);

@@ -12,7 +12,7 @@ use ashlar_engine::format::delta;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
-use ashlar_engine::ids::{ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Birth, ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
@@ -53,7 +53,7 @@ fn stored(granules: u8) -> Vec<u8> {
 }
 
 fn entry(position: u32) -> Entry {
-    Entry::new(Address { segment: SegmentId(2), position }, 64, 0x5EED, 1)
+    Entry::new(Address { segment: SegmentId(2), position }, 64, 0x5EED, Birth(1))
 }
 
 /// Encodes a record from `extents`, each with its part of the payload.
@@ -97,12 +97,12 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
     let id = VolumeId(Uuid::from_u128(8));
     let all = [
         Control::Create { volume: VOLUME, id, size_bytes: 1 << 30, thick: true },
-        Control::Clone { volume: 5, id, snapshot: 1, of: VOLUME },
+        Control::Clone { volume: 5, id, snapshot: SnapshotNumber(1), of: VOLUME },
         Control::Resize { volume: VOLUME, size_bytes: 1 << 31 },
         Control::Delete { volume: 5 },
-        Control::Snapshot { number: 2 },
-        Control::DeleteSnapshot { number: 1 },
-        Control::Restore { number: 2 },
+        Control::Snapshot { number: SnapshotNumber(2) },
+        Control::DeleteSnapshot { number: SnapshotNumber(1) },
+        Control::Restore { number: SnapshotNumber(2) },
         Control::Compress { method: Compression::Zstd },
         Control::Reflink { volume: VOLUME, first: 9, entries: [entry(64), Entry::EMPTY].into() },
         Control::Noop,
@@ -126,7 +126,7 @@ fn items(all: Vec<(ItemKind, Vec<u8>)>) -> (Vec<u8>, Vec<Item>) {
             block: 0,
             granules: (stored.len() / GRANULE_BYTES) as u8,
             crc: crc32c(&stored),
-            birth: 1,
+            birth: Birth(1),
             // Source addresses descend, so that no two items form a contiguous run.
             address: Address { segment: SegmentId(2), position: 512 - 8 * position },
             position,
@@ -162,7 +162,7 @@ fn relocated() -> (Vec<u8>, Vec<u8>) {
 /// Encodes a metadata delta: a segment start, data, cleared blocks, a control operation and a seal.
 fn delta_bytes() -> Vec<u8> {
     let place = BlockLocation { segment: SegmentId(2), granule: 8 };
-    let control = Control::Snapshot { number: 2 }.encode();
+    let control = Control::Snapshot { number: SnapshotNumber(2) }.encode();
     let mut out = vec![1, 2, 0, 0, 0, 3];
     out.extend([VOLUME, 7, 0, place.segment.0, place.granule, 1].map(u32::to_le_bytes).concat());
     out.extend([64, 1, 2, 3, 4, 4]);
@@ -175,12 +175,18 @@ fn delta_bytes() -> Vec<u8> {
 
 fn checkpoint() -> Checkpoint {
     let root = Root { level: 1, page: entry(8) };
-    let (size_bytes, origin, mapped, stored) = (1 << 30, Some((1, 2)), 5, 320);
+    let (size_bytes, origin, mapped, stored) = (1 << 30, Some((SnapshotNumber(1), 2)), 5, 320);
     let held = SnapshotVolumeRecord { volume: VOLUME, size_bytes, origin, mapped, stored, root };
     let id = VolumeId(Uuid::from_u128(8));
     let volume = VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, root };
-    let segment =
-        |id, kind, hosts, sealed| SegmentRecord { id, kind, targets: hosts, sealed, birth: 1, live: 40 };
+    let segment = |id, kind, hosts, sealed| SegmentRecord {
+        id,
+        kind,
+        targets: hosts,
+        sealed,
+        birth: Birth(1),
+        live: 40,
+    };
     Checkpoint {
         lane: LANE,
         segment: SEGMENT,
@@ -197,7 +203,7 @@ fn checkpoint() -> Checkpoint {
             previous: 6,
             replica_set: ReplicaSet(1),
         },
-        birth: 2,
+        birth: Birth(2),
         next_segment: 8,
         pages_bytes: 8192,
         next_volume: 6,
@@ -205,8 +211,8 @@ fn checkpoint() -> Checkpoint {
         restoring: false,
         fanout_bits: 9,
         volumes: vec![volume],
-        snapshots: vec![SnapshotRecord { number: 1, deleted: false, volumes: vec![held] }],
-        discarded: vec![DiscardedVersionRecord { volume: 3, floor: 0, birth: 1, root }],
+        snapshots: vec![SnapshotRecord { number: SnapshotNumber(1), deleted: false, volumes: vec![held] }],
+        discarded: vec![DiscardedVersionRecord { volume: 3, floor: Birth(0), birth: Birth(1), root }],
         segments: vec![
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
             segment(SegmentId(2), SegmentKind::Log, None, None),

@@ -23,10 +23,10 @@ use crate::format::checkpoint::{
     SnapshotVolumeRecord, VolumeRecord,
 };
 use crate::format::compression::Compression;
-use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::ids::{Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::checkpoint::interim::Interim;
 use crate::lane::state::segment_table::{Location, Segment};
-use crate::lane::state::{LaneState, SnapshotNumber, Space, VolumeNumber};
+use crate::lane::state::{LaneState, Space, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
 use crate::map::save::unsaved;
@@ -79,17 +79,17 @@ struct FrozenSnapshot {
 /// A lane as of the checkpoint barrier.
 struct Frozen {
     position: Position,
-    birth: u32,
+    birth: Birth,
     restoring: bool,
     compression: Compression,
     next_volume: VolumeNumber,
     volumes: Vec<FrozenVolume>,
     snapshots: Vec<FrozenSnapshot>,
     /// Versions that await reclamation: (volume, floor, birth, map).
-    discarded: Vec<(VolumeNumber, u32, u32, Tree)>,
+    discarded: Vec<(VolumeNumber, Birth, Birth, Tree)>,
     /// The volume versions that snapshots under reclamation are compared with, oldest first: (birth when
     /// reclamation began, generation, volume, map).
-    heads: Vec<(u32, u64, VolumeNumber, Tree)>,
+    heads: Vec<(Birth, Generation, VolumeNumber, Tree)>,
     logged_bytes: u64,
     unsaved_bytes: u64,
 }
@@ -174,7 +174,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         state.frozen = Some(state.generation);
         state.frozen_at =
             Address { segment: position.segment, position: position.offset / GRANULE_BYTES as u32 };
-        state.generation += 1;
+        state.generation = state.generation.next();
         let unsaved_bytes = std::mem::take(&mut state.unsaved_bytes);
         let before = self.shared.delta.borrow_mut().begin();
         *self.interim.borrow_mut() = Interim::after(position, before);
@@ -310,7 +310,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // Save the versions of a node oldest first, because each page supersedes the previous one.
         let mut heads = frozen.heads.iter().peekable();
         for snapshot in &frozen.snapshots {
-            while let Some((_, _, number, tree)) = heads.next_if(|(birth, ..)| *birth <= snapshot.number) {
+            while let Some((_, _, number, tree)) =
+                heads.next_if(|(birth, ..)| *birth <= snapshot.number.birth())
+            {
                 self.save(*number, tree, stream).await?;
             }
             for (number, _, tree) in &snapshot.volumes {

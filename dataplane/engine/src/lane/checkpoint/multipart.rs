@@ -115,6 +115,7 @@ mod tests {
     use crate::format::checkpoint::tests::sample;
     use crate::format::checkpoint::{SnapshotVolumeRecord, VolumeRecord};
     use crate::ids::SegmentId;
+    use crate::ids::SnapshotNumber;
 
     /// Builds a state with `snapshots` snapshots, each of all `volumes` volumes.
     fn crowded(volumes: u32, snapshots: u32) -> Checkpoint {
@@ -122,13 +123,13 @@ mod tests {
         let all = || 1..=volumes;
         let snapshot = |number| SnapshotRecord {
             number,
-            deleted: number == 2,
+            deleted: number == SnapshotNumber(2),
             volumes: all().map(|volume| SnapshotVolumeRecord { volume, ..held }).collect(),
         };
         Checkpoint {
             is_part: false,
             volumes: all().map(|number| VolumeRecord { number, ..volume }).collect(),
-            snapshots: (1..=snapshots).map(snapshot).collect(),
+            snapshots: (1..=snapshots).map(SnapshotNumber).map(snapshot).collect(),
             parts: Vec::new(),
             removed_segments: Vec::new(),
             ..sample()

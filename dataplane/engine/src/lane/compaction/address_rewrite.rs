@@ -19,6 +19,7 @@ use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::{LockMode, LockRange, RangeLock};
 
 use crate::chunks::Chunks;
+use crate::ids::Birth;
 use crate::lane::state::map_diff::Seen;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
@@ -88,7 +89,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if *left == 0 || !moved.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let nothing = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
-        let end = self.walk_from(first, volume, tree, &nothing, 0, see).await;
+        let end = self.walk_from(first, volume, tree, &nothing, Birth::NONE, see).await;
         // Skip unreadable pages. The error is reported to the operation that needs them.
         (moved, end.unwrap_or_else(|broken| Some(broken.end)))
     }
@@ -127,8 +128,8 @@ impl LaneState {
         }
         let address = self.table.resolve(entry.address()).filter(|address| *address != entry.address())?;
         let held = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
-        let floor = self.origins.get(&volume).copied().unwrap_or(0);
-        let is_own = entry.birth() > floor.max(held.map_or(0, |(number, _)| *number));
+        let floor = self.origins.get(&volume).map_or(Birth::NONE, |origin| origin.birth());
+        let is_own = entry.birth() > floor.max(held.map_or(Birth::NONE, |(number, _)| number.birth()));
         (is_own && !self.table.reflinks.contains(entry.address()))
             .then(|| Entry::new(address, entry.granules(), entry.crc(), entry.birth()))
     }

@@ -20,10 +20,10 @@ use ashlar_env::spawn::yield_now;
 use crate::chunks::Chunks;
 use crate::format::batch::{ITEM_BYTES, Item, ItemKind};
 use crate::format::translation::{Run, Runs};
-use crate::ids::{BLOCK_BYTES, GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::segment_table::Location;
-use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Missing, Tree};
 
@@ -409,7 +409,7 @@ impl LaneState {
         let here = Address { segment, position: item.position };
         let is_head_only = matches!(item.kind, ItemKind::Block)
             && self.discarded.is_empty()
-            && self.snapshots.range(item.birth..).next().is_none()
+            && self.snapshots.range(item.birth.first_snapshot()..).next().is_none()
             && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_copies(address));
         let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
         if item.block >= volume.tree.shape().span(volume.tree.level()) {
@@ -425,8 +425,8 @@ impl LaneState {
     /// and later snapshots say nothing about them.
     fn candidates(&self, item: &Item, forget: bool) -> Vec<Candidate> {
         let volume = item.volume;
-        let first_from = |birth: u32| {
-            let mut later = self.snapshots.range(birth..).filter(|_| !forget);
+        let first_from = |birth: Birth| {
+            let mut later = self.snapshots.range(birth.first_snapshot()..).filter(|_| !forget);
             let held = later.find_map(|(number, held)| Some((*number, held.volumes.get(&volume)?)));
             held.map_or(Candidate::Head, |(number, held)| {
                 Candidate::Version((volume, Some(number), 0), held.tree.clone())
@@ -437,7 +437,7 @@ impl LaneState {
             // After out-of-order snapshots (see `is_late`), earlier releases gave subsequent writes the birth
             // of a snapshot that does not contain them. The log has the right birth for blocks; pages are
             // few, so check the next version as well.
-            all.push(first_from(item.birth.saturating_add(1)));
+            all.push(first_from(Birth(item.birth.0.saturating_add(1))));
         }
         let discarded = self.discarded.iter().enumerate().filter(|(_, version)| version.volume == volume);
         let discarded =

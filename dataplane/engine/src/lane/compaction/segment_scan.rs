@@ -8,7 +8,7 @@ use crate::format::batch::{self, HEADER_BYTES, Item, ItemKind};
 use crate::format::control::Control;
 use crate::format::record::{Extent, decode_header};
 use crate::format::translation::granules;
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{Birth, SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
 use crate::map::Address;
 
@@ -65,7 +65,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the blocks of a log segment, and the byte offset at which its valid records end.
-    fn log_items(&self, segment: SegmentId, mut birth: u32, bytes: &[u8]) -> (Vec<Item>, usize) {
+    fn log_items(&self, segment: SegmentId, mut birth: Birth, bytes: &[u8]) -> (Vec<Item>, usize) {
         let (mut items, mut checksums, mut at) = (Vec::new(), Vec::new(), 0);
         while let Ok(record) = decode_header(&bytes[at..]) {
             let (total, own) = (record.total_bytes(), record.header.segment == segment);
@@ -94,7 +94,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     if let Some(Control::Snapshot { number }) = control.and_then(Control::decode) {
                         // An out-of-order snapshot has a lower number than its predecessor in the log: see
                         // `LaneState::is_late`.
-                        birth = birth.max(number + 1);
+                        birth = birth.max(number.next().birth());
                     }
                 }
                 _ => {}

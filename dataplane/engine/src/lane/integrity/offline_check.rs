@@ -9,10 +9,10 @@ use rustc_hash::{FxHashMap, FxHasher};
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
-use crate::ids::{GRANULE_BYTES, SegmentId};
+use crate::ids::{Birth, GRANULE_BYTES, SegmentId, SnapshotNumber};
 use crate::lane::background::Request;
 use crate::lane::state::map_diff::Met;
-use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Address, Entry, Tree};
 
@@ -182,7 +182,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 }
                 _ => {}
             };
-            inner.walk(version.volume, &version.tree, &nothing, 0, meet).await?;
+            inner.walk(version.volume, &version.tree, &nothing, Birth::NONE, meet).await?;
             if recorded.is_some_and(|recorded| recorded != found) {
                 maps.miscounted.push((version.name.clone(), recorded.unwrap_or_default(), found));
             }
@@ -264,7 +264,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             Met::Block { .. } => {}
         };
-        let walked = self.walk(*volume, tree, before, 0, meet).await;
+        let walked = self.walk(*volume, tree, before, Birth::NONE, meet).await;
         if let Err(error) = walked {
             report.is_partial = true;
             report.corruptions.push(format!("{name}: the map cannot be read to its end: {error}"));

@@ -17,7 +17,7 @@ use ashlar_env::units::ByteRange;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
-use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
+use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth};
 use crate::lane::io::range_guard::RangeGuard;
 use crate::lane::io::write::Clear;
 use crate::lane::state::VolumeNumber;
@@ -128,7 +128,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.copy_blocks_as_data(piece, source, target, blocks).await;
         }
         self.activity.note(|activity| activity.reflinks += 1);
-        let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.reflinked(0)).collect();
+        let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.reflinked(Birth::NONE)).collect();
         self.log_control_inside(Control::Reflink { volume: piece.to, first: target, entries }).await
     }
 

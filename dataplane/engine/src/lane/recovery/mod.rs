@@ -30,7 +30,7 @@ use crate::format::control::Control;
 use crate::format::delta::{DeltaEvent, decode};
 use crate::format::relocation_index;
 use crate::format::translation::Runs;
-use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
+use crate::ids::{ChunkId, Epoch, Generation, LaneId, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::checkpoint::full::CheckpointSegments;
 use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
@@ -333,13 +333,15 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     let mut state = LaneState::new(shape);
     // The last snapshot taken may not have the highest number (see `LaneState::is_late`). New writes must be
     // born after all of them.
-    state.birth =
-        record.snapshots.iter().fold(record.birth, |birth, snapshot| birth.max(snapshot.number + 1));
-    state.next_snapshot = state.birth;
+    state.birth = record
+        .snapshots
+        .iter()
+        .fold(record.birth, |birth, snapshot| birth.max(snapshot.number.next().birth()));
+    state.next_snapshot = state.birth.first_snapshot();
     state.next_volume = record.next_volume;
     state.compression = record.compression;
     state.restoring = record.restoring;
-    state.generation = 1;
+    state.generation = Generation::FIRST;
     for volume in &record.volumes {
         let tree = tree_of(shape, volume.root);
         let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);

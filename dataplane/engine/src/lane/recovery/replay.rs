@@ -13,8 +13,8 @@ use crate::format::checkpoint::Checkpoint;
 use crate::format::control::Control;
 use crate::format::delta::DeltaEvent;
 use crate::format::record::BLOCK_END_MAX;
-use crate::ids::{Epoch, SegmentId, SegmentKind};
-use crate::lane::state::{LaneState, Snapshot, SnapshotNumber, VolumeNumber, blocks_of, tree_of};
+use crate::ids::{Birth, Epoch, SegmentId, SegmentKind, SnapshotNumber};
+use crate::lane::state::{LaneState, Snapshot, VolumeNumber, blocks_of, tree_of};
 use crate::lane::{LaneError, Shared};
 use crate::log::{Applied, AppliedOp, Sink};
 use crate::map::{Entry, Shape};
@@ -59,7 +59,7 @@ impl Shared {
         applied.map_err(|_| LaneError::Corrupt("a page of a map is not where the log needs it".into()))?;
         if let DeltaEvent::Control(Control::Snapshot { number }) = event {
             let mut state = self.state.borrow_mut();
-            state.next_snapshot = state.next_snapshot.max(number + 1);
+            state.next_snapshot = state.next_snapshot.max(number.next());
         }
         Ok(())
     }
@@ -110,7 +110,7 @@ impl LaneState {
             }
             Control::Resize { volume, .. } | Control::Delete { volume } => self.check_volume(volume),
             Control::Snapshot { number } => {
-                let is_next = (self.birth..=NUMBER_MAX).contains(&number);
+                let is_next = (self.birth..=Birth(NUMBER_MAX)).contains(&number.birth());
                 check(is_next || self.is_late(number), || {
                     format!("snapshot {number} was cut after later ones, which are gone")
                 })
@@ -138,7 +138,9 @@ impl LaneState {
 
     /// Checks that snapshot `number` exists or once existed.
     fn check_snapshot(&self, number: SnapshotNumber) -> Checked {
-        check((1..self.birth).contains(&number), || format!("snapshot {number} was used, and never cut"))
+        check((Birth::FIRST..self.birth).contains(&number.birth()), || {
+            format!("snapshot {number} was used, and never cut")
+        })
     }
 }
 
@@ -156,9 +158,9 @@ const COUNT_END: u64 = 1 << 51;
 
 /// Checks that the numbers and counters in a checkpoint are plausible. `epoch` is the highest known epoch.
 pub(crate) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), LaneError> {
-    let snapshots = record.snapshots.iter().map(|snapshot| snapshot.number);
+    let snapshots = record.snapshots.iter().map(|snapshot| snapshot.number.0);
     let segments = record.segments.iter().map(|segment| segment.id.0);
-    let others = [record.birth, record.next_volume, record.next_segment];
+    let others = [record.birth.0, record.next_volume, record.next_segment];
     let last = snapshots.chain(segments).chain(others).max().unwrap_or(0);
     let volumes = record.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
     let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
@@ -213,9 +215,9 @@ mod tests {
         DeltaEvent::Control(Control::Create { volume, id, size_bytes: 1 << 20, thick: false })
     }
 
-    fn clone(volume: VolumeNumber, snapshot: SnapshotNumber) -> DeltaEvent {
+    fn clone(volume: VolumeNumber, snapshot: u32) -> DeltaEvent {
         let id = VolumeId(uuid::Uuid::from_u128(volume.into()));
-        DeltaEvent::Control(Control::Clone { volume, id, snapshot, of: 1 })
+        DeltaEvent::Control(Control::Clone { volume, id, snapshot: SnapshotNumber(snapshot), of: 1 })
     }
 
     fn data(volume: VolumeNumber, first: u64, segment: u32) -> DeltaEvent {
@@ -233,15 +235,15 @@ mod tests {
         DeltaEvent::Control(Control::Reflink {
             volume,
             first: 7,
-            entries: [Entry::new(address, 64, 1, 0)].into(),
+            entries: [Entry::new(address, 64, 1, Birth(0))].into(),
         })
     }
 
     /// Builds a lane with volume 1, one written block, snapshot 1, and map segment 2.
     fn lane() -> Rc<Shared> {
         let lane = Rc::new(Shared::of(LaneState::new(Shape::DEFAULT)));
-        lane.state.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, 1);
-        let snapshot = DeltaEvent::Control(Control::Snapshot { number: 1 });
+        lane.state.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, Birth(1));
+        let snapshot = DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(1) });
         for event in [DeltaEvent::Opened(SegmentId(1)), create(1), data(1, 3, 1), snapshot] {
             lane.replay(&event, SEGMENT_BYTES).unwrap();
         }
@@ -269,13 +271,13 @@ mod tests {
             clone(2, 2),
             // No checkpoint has saved the snapshot's map.
             clone(2, 1),
-            DeltaEvent::Control(Control::Restore { number: 1 }),
-            DeltaEvent::Control(Control::Restore { number: 2 }),
+            DeltaEvent::Control(Control::Restore { number: SnapshotNumber(1) }),
+            DeltaEvent::Control(Control::Restore { number: SnapshotNumber(2) }),
             DeltaEvent::Control(Control::Resize { volume: 2, size_bytes: 4096 }),
             DeltaEvent::Control(Control::Delete { volume: 2 }),
-            DeltaEvent::Control(Control::Snapshot { number: 1 }),
-            DeltaEvent::Control(Control::Snapshot { number: u32::MAX }),
-            DeltaEvent::Control(Control::DeleteSnapshot { number: 2 }),
+            DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(1) }),
+            DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(u32::MAX) }),
+            DeltaEvent::Control(Control::DeleteSnapshot { number: SnapshotNumber(2) }),
             copy(2, 1),
             copy(1, unknown.0),
         ] {
@@ -298,16 +300,17 @@ mod tests {
     #[test]
     fn an_out_of_order_snapshot_aliases_its_successor() {
         let lane = lane();
-        let cut = |number| DeltaEvent::Control(Control::Snapshot { number });
+        let cut = |number| DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(number) });
         for event in [data(1, 4, 1), cut(5), data(1, 9, 1), cut(4), cut(2), data(1, 4, 1), cut(7)] {
             assert_eq!(lane.replay(&event, SEGMENT_BYTES), Ok(()), "{event:?}");
         }
         let state = lane.state.borrow();
-        let is_mapped =
-            |number, block| !state.snapshots[&number].volumes[&1].tree.find(block).unwrap().is_empty();
+        let is_mapped = |number, block| {
+            !state.snapshots[&SnapshotNumber(number)].volumes[&1].tree.find(block).unwrap().is_empty()
+        };
         let mapped = [1, 2, 4, 5, 7].map(|number| (is_mapped(number, 4), is_mapped(number, 9)));
         assert_eq!(mapped, [(false, false), (true, false), (true, false), (true, false), (true, true)]);
-        assert_eq!((state.birth, state.next_snapshot), (8, 8));
+        assert_eq!((state.birth, state.next_snapshot), (Birth(8), SnapshotNumber(8)));
         // The snapshots before number 7 keep the old data of block 4 live.
         assert_eq!(state.table.live(), 4 * 64);
     }
@@ -341,9 +344,13 @@ mod tests {
             (number(), any::<u64>())
                 .prop_map(|(volume, size_bytes)| DeltaEvent::Control(Control::Resize { volume, size_bytes })),
             number().prop_map(|volume| DeltaEvent::Control(Control::Delete { volume })),
-            number().prop_map(|number| DeltaEvent::Control(Control::Snapshot { number })),
-            number().prop_map(|number| DeltaEvent::Control(Control::DeleteSnapshot { number })),
-            number().prop_map(|number| DeltaEvent::Control(Control::Restore { number })),
+            number()
+                .prop_map(|number| DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(number) })),
+            number().prop_map(|number| DeltaEvent::Control(Control::DeleteSnapshot {
+                number: SnapshotNumber(number)
+            })),
+            number()
+                .prop_map(|number| DeltaEvent::Control(Control::Restore { number: SnapshotNumber(number) })),
         ]
     }
 

@@ -13,9 +13,10 @@ use std::ops::ControlFlow;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
+use crate::ids::{Birth, SnapshotNumber};
 use crate::lane::state::map_diff::{Seen, differing};
 use crate::lane::state::segment_table::Released;
-use crate::lane::state::{LaneState, SnapshotNumber, SnapshotPhase, VolumeNumber};
+use crate::lane::state::{LaneState, SnapshotPhase, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Tree};
 
@@ -70,7 +71,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         this: &Tree,
         next: &Tree,
-        floor: u32,
+        floor: Birth,
         released: &mut Released,
     ) -> Result<(), LaneError> {
         let mut note = |entry: Entry| {
@@ -132,9 +133,10 @@ impl LaneState {
     pub(crate) fn neighbours_of(
         &self,
         number: SnapshotNumber,
-    ) -> Option<Vec<(VolumeNumber, Tree, Tree, u32)>> {
+    ) -> Option<Vec<(VolumeNumber, Tree, Tree, Birth)>> {
         let snapshot = self.snapshots.get(&number)?;
-        let until = snapshot.reclamation().map_or(u32::MAX, |reclamation| reclamation.birth);
+        let until =
+            snapshot.reclamation().map_or(Birth::MAX, |reclamation| reclamation.birth).first_snapshot();
         let mut all = Vec::new();
         for (volume, held) in &snapshot.volumes {
             let with = |range| {
@@ -145,11 +147,13 @@ impl LaneState {
                 Some(reclamation) => reclamation.heads.get(volume).cloned(),
                 None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
             };
-            let next = with(number + 1..until).next().map(|(_, next)| next.tree.clone()).or(head);
+            let next = with(number.next()..until).next().map(|(_, next)| next.tree.clone()).or(head);
             let nothing = || Tree::at_level(self.shape, 0, Entry::EMPTY);
-            let before = with(0..number).next_back().map_or(0, |(number, _)| number);
+            let before = with(SnapshotNumber::NONE..number)
+                .next_back()
+                .map_or(Birth::NONE, |(number, _)| number.birth());
             let origin = held.origin;
-            let floor = before.max(origin.map_or(0, |(snapshot, _)| snapshot));
+            let floor = before.max(origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()));
             all.push((*volume, held.tree.clone(), next.unwrap_or_else(nothing), floor));
         }
         Some(all)

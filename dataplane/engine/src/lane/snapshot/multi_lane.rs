@@ -22,7 +22,7 @@ use ashlar_env::join::join;
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
-use crate::lane::state::SnapshotNumber;
+use crate::ids::SnapshotNumber;
 use crate::lane::{Lane, LaneError};
 
 /// A lane of a group, on this reactor or another.
@@ -81,7 +81,7 @@ where
 /// Pauses all lanes or none. Returns the lowest snapshot number that is available in all of them.
 async fn pause<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, LaneError> {
     // Pause sequentially, so that a failure leaves a known set of lanes to resume.
-    let mut number = 0;
+    let mut number = SnapshotNumber::NONE;
     for (at, lane) in lanes.iter().enumerate() {
         match lane.pause().await {
             Ok(next) => number = number.max(next),

@@ -6,11 +6,11 @@ use ashlar_env::units::VolumeId;
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::format::control::Control;
-use crate::ids::BLOCK_SHIFT;
+use crate::ids::{BLOCK_SHIFT, SnapshotNumber};
 use crate::lane::background::Request;
 use crate::lane::io::range_guard::RangeGuard;
 use crate::lane::io::write::Clear;
-use crate::lane::state::{SnapshotNumber, VolumeNumber, blocks_of};
+use crate::lane::state::{VolumeNumber, blocks_of};
 use crate::lane::{Lane, LaneError};
 use crate::map::Tree;
 
@@ -136,7 +136,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             // Assign the number only now: waiters pass the gate in any order, and numbers must ascend in the
             // log.
             let number = self.next_snapshot();
-            inner.state().next_snapshot = number + 1;
+            inner.state().next_snapshot = number.next();
             inner.log_control_inside(Control::Snapshot { number }).await?;
             return Ok(number);
         }
@@ -168,13 +168,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the lowest number available for a new snapshot.
     pub(crate) fn next_snapshot(&self) -> SnapshotNumber {
         let state = self.0.state();
-        state.next_snapshot.max(state.birth)
+        state.next_snapshot.max(state.birth.first_snapshot())
     }
 
     /// Takes snapshot `number`. The caller must have closed the gate.
     pub(crate) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
-        inner.state().next_snapshot = number + 1;
+        inner.state().next_snapshot = number.next();
         let _held = match inner.reserved_segments.get() {
             0 => None,
             _ => Some(inner.reserve_for_snapshot().await?),
@@ -302,7 +302,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns a deleted snapshot later than `number` that a recovery would still find.
     fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
         let state = self.0.state();
-        let deleted = state.snapshots.range(number + 1..).find(|(_, snapshot)| snapshot.is_deleted());
+        let deleted = state.snapshots.range(number.next()..).find(|(_, snapshot)| snapshot.is_deleted());
         deleted.map(|(later, _)| *later).or(state.reclaimed_uncommitted.filter(|later| *later > number))
     }
 
@@ -315,7 +315,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 "the later snapshot {later} is still being deleted; try again"
             )));
         }
-        let later = self.0.state().snapshots.range(number + 1..).map(|(number, _)| *number).next();
+        let later = self.0.state().snapshots.range(number.next()..).map(|(number, _)| *number).next();
         later.map_or(Ok(()), |later| {
             Err(LaneError::InUse(format!("snapshot {later} is later; delete it first")))
         })

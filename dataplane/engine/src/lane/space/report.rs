@@ -8,10 +8,10 @@ use ashlar_env::units::VolumeId;
 
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
-use crate::ids::{BLOCK_BYTES, GRANULE_BYTES};
+use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SnapshotNumber};
 use crate::lane::integrity::scrub::ScrubReport;
 use crate::lane::state::map_diff::Met;
-use crate::lane::state::{LaneState, SnapshotNumber, Space, VolumeNumber, blocks_of};
+use crate::lane::state::{LaneState, Space, VolumeNumber, blocks_of};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::node::{Node, Slot};
 use crate::map::{Address, Entry, Tree};
@@ -261,8 +261,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             });
             match held.chain(origin).next() {
                 None if state.table.reflinks.len() == 0 => return Ok(bytes(found.space).1),
-                None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), 0),
-                Some((floor, before)) => (found.tree.clone(), before, floor),
+                None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), Birth::NONE),
+                Some((floor, before)) => (found.tree.clone(), before, floor.birth()),
             }
         };
         let mut exclusive = ExclusiveSpace::default();
@@ -280,7 +280,7 @@ struct ExclusiveSpace {
 }
 
 impl ExclusiveSpace {
-    fn meet(&mut self, met: Met, floor: u32, state: &LaneState) {
+    fn meet(&mut self, met: Met, floor: Birth, state: &LaneState) {
         let Met::Block { this, .. } = met else { return };
         if this.is_empty() || this.birth() <= floor {
             return;

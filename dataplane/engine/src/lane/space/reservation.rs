@@ -22,9 +22,9 @@ use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
 use crate::chunks::{Chunks, Reservation};
-use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES};
+use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, Birth, GRANULE_BYTES, Generation};
 use crate::lane::background::Request;
-use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber, blocks_of};
+use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
 
@@ -43,23 +43,23 @@ pub struct Thick {
     /// True if that number must be recounted.
     pub recount: bool,
     /// The first generation whose changes are added on top of the last count.
-    since: u64,
+    since: Generation,
 }
 
 impl Thick {
     /// The state of a volume whose exclusive space has not been counted.
-    pub const UNKNOWN: Self = Self { exclusive: 0, recount: true, since: 0 };
+    pub const UNKNOWN: Self = Self { exclusive: 0, recount: true, since: Generation::LOADED };
     /// The state of a volume that owns nothing exclusively.
-    pub const NOTHING: Self = Self { exclusive: 0, recount: false, since: 0 };
+    pub const NOTHING: Self = Self { exclusive: 0, recount: false, since: Generation::LOADED };
 
     /// Returns the state of a volume that owns nothing exclusively, ignoring changes up to `generation`.
-    pub const fn nothing_after(generation: u64) -> Self {
-        Self { since: generation + 1, ..Self::NOTHING }
+    pub const fn nothing_after(generation: Generation) -> Self {
+        Self { since: generation.next(), ..Self::NOTHING }
     }
 
     /// Accounts for `new` replacing `old` in `generation`. Entries with a birth up to `floor` are shared with
     /// a snapshot.
-    pub fn replaced(&mut self, old: Entry, new: Entry, floor: SnapshotNumber, generation: u64) {
+    pub fn replaced(&mut self, old: Entry, new: Entry, floor: Birth, generation: Generation) {
         if generation < self.since {
             return;
         }
@@ -199,9 +199,9 @@ impl LaneState {
     /// Starts the recount of the next marked volume, and returns its number and the new generation. Later
     /// writes are added on top of the count. The counted version is retained until a checkpoint has merged
     /// it, so that changes before and after this point are never merged with each other.
-    fn begin_recount(&mut self) -> Option<(VolumeNumber, u64)> {
+    fn begin_recount(&mut self) -> Option<(VolumeNumber, Generation)> {
         self.count_unshared();
-        let since = self.generation + 1;
+        let since = self.generation.next();
         let (number, tree) = self.volumes.iter_mut().find_map(|(number, volume)| {
             let thick = volume.thick.as_mut().filter(|thick| thick.recount)?;
             *thick = Thick { since, ..Thick::NOTHING };

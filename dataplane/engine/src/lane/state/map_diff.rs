@@ -9,6 +9,7 @@ use ashlar_env::spawn::yield_now;
 
 use crate::chunks::Chunks;
 use crate::format::map_page;
+use crate::ids::{Birth, Generation};
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError};
 use crate::map::node::Slot;
@@ -81,7 +82,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         this: &Tree,
         other: &Tree,
-        floor: u32,
+        floor: Birth,
         mut meet: impl FnMut(Met),
     ) -> Result<(), LaneError> {
         let see = |seen: Seen<'_>| {
@@ -119,7 +120,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             if ranges.len() > ranges_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
-        let end = self.walk_from(start, volume, this, other, 0, see).await.map_err(|broken| broken.error)?;
+        let end = self
+            .walk_from(start, volume, this, other, Birth::NONE, see)
+            .await
+            .map_err(|broken| broken.error)?;
         Ok((ranges, end))
     }
 
@@ -132,13 +136,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         this: &Tree,
         other: &Tree,
-        floor: u32,
+        floor: Birth,
         mut see: impl FnMut(Seen<'_>) -> ControlFlow<()>,
     ) -> Result<Option<u64>, Broken> {
         let level = this.level().max(other.level());
         let root = |tree: &Tree| {
             let mut tree = tree.clone();
-            tree.grow(tree.shape().span(level), u32::MAX, 0);
+            tree.grow(tree.shape().span(level), Birth::MAX, Generation::LOADED);
             tree.root().clone()
         };
         let shape = this.shape();
@@ -271,7 +275,7 @@ fn same(this: &Slot, other: &Slot) -> bool {
 }
 
 /// Returns true if the subtree contains anything born after `floor`.
-fn is_after(slot: &Slot, floor: u32) -> bool {
+fn is_after(slot: &Slot, floor: Birth) -> bool {
     match slot {
         Slot::Empty => false,
         Slot::Stored(page) => page.birth() > floor,

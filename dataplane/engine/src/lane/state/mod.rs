@@ -13,7 +13,7 @@ use ashlar_env::units::VolumeId;
 use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, VolumeRecord};
 use crate::format::compression::Compression;
 use crate::format::control::Control;
-use crate::ids::{BLOCK_BYTES, SegmentId, SegmentKind};
+use crate::ids::{BLOCK_BYTES, Birth, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::segment_table::{Released, Table};
@@ -21,9 +21,6 @@ use crate::map::{Address, Entry, MapAccounting, Missing, Shape, Tree};
 
 /// A volume's number within its lane, starting at 1.
 pub type VolumeNumber = u32;
-
-/// A snapshot's number, which equals the birth of the last writes before the snapshot.
-pub type SnapshotNumber = u32;
 
 /// A volume.
 pub struct Volume {
@@ -50,7 +47,7 @@ pub struct Space {
     pub stored: Counter,
     /// Changes of generations up to this one are ignored: they belong to a version that a restore discarded.
     /// The restore reset the counters, but the entries those changes replaced may only be discovered later.
-    since: u64,
+    since: Generation,
 }
 
 /// A volume's state within a snapshot.
@@ -72,7 +69,7 @@ pub struct Snapshot {
     pub volumes: BTreeMap<VolumeNumber, Held>,
     /// The last generation that the snapshot includes. Changes up to this generation belong to the snapshot
     /// even if they are merged into the map later.
-    pub generation: u64,
+    pub generation: Generation,
     /// True once a full checkpoint has persisted the snapshot.
     pub settled: bool,
     /// Whether it was deleted, and how far its reclamation is.
@@ -110,9 +107,9 @@ impl Snapshot {
 /// end, so a crash part-way through changes nothing.
 pub struct Reclamation {
     /// The last generation in which the snapshot still counts as existing.
-    pub generation: u64,
+    pub generation: Generation,
     /// The lane's birth when reclamation began. Only snapshots with lower numbers existed then.
-    pub birth: u32,
+    pub birth: Birth,
     /// The maps of the volumes when reclamation began.
     pub heads: BTreeMap<VolumeNumber, Tree>,
     /// True once a checkpoint has saved `heads`.
@@ -126,9 +123,9 @@ pub struct DiscardedVersion {
     /// The volume's number.
     pub volume: VolumeNumber,
     /// Blocks and pages with a birth up to this value belong to other versions.
-    pub floor: u32,
+    pub floor: Birth,
     /// The lane's birth when the version was discarded. Only snapshots with lower numbers existed then.
-    pub birth: u32,
+    pub birth: Birth,
     /// The block map.
     pub tree: Tree,
     /// True once a checkpoint has saved the map.
@@ -154,15 +151,15 @@ pub struct LaneState {
     /// up to its origin.
     pub origins: BTreeMap<VolumeNumber, SnapshotNumber>,
     /// The birth assigned to new writes; greater than every snapshot number.
-    pub birth: u32,
+    pub birth: Birth,
     /// The lowest snapshot number not yet assigned.
     pub next_snapshot: SnapshotNumber,
     /// Dirty map bytes: what a full checkpoint must write for the changes since the last one's barrier.
     pub unsaved_bytes: u64,
     /// Incremented at every barrier: checkpoint, snapshot, restore or deletion.
-    pub generation: u64,
+    pub generation: Generation,
     /// The last generation that the running full checkpoint includes; `None` if none is running.
-    pub frozen: Option<u64>,
+    pub frozen: Option<Generation>,
     /// The log address of that checkpoint's barrier. The checkpoint includes the writes at lower addresses.
     pub frozen_at: Address,
     /// The number of the next volume.
@@ -175,7 +172,7 @@ pub struct LaneState {
     pub volatile_from: Option<Address>,
     /// Versions of thick volumes whose exclusive blocks have been counted, each with the generation that
     /// follows it.
-    pub counted: Vec<(u64, Tree)>,
+    pub counted: Vec<(Generation, Tree)>,
     /// Segments whose chunks await deletion.
     pub dead: Vec<SegmentId>,
     /// Map leaves cached in memory, oldest first.
@@ -187,8 +184,8 @@ pub struct LaneState {
 /// Space accounting for changes to one volume's map.
 pub struct Accounting<'a> {
     number: VolumeNumber,
-    floor: u32,
-    frozen: Option<u64>,
+    floor: Birth,
+    frozen: Option<Generation>,
     table: &'a mut Table,
     space: Option<&'a mut Space>,
     thick: Option<&'a mut Thick>,
@@ -200,19 +197,19 @@ pub struct Accounting<'a> {
 }
 
 impl Accounting<'_> {
-    fn within(&self, generation: u64) -> bool {
+    fn within(&self, generation: Generation) -> bool {
         self.frozen.is_none_or(|frozen| generation <= frozen)
     }
 
     /// Returns the highest birth up to which the volume shares its blocks with a snapshot or its origin.
-    fn held_up_to(&self) -> SnapshotNumber {
+    fn held_up_to(&self) -> Birth {
         let mut holding = self.snapshots.iter().rev();
         let latest = holding.find(|(_, snapshot)| snapshot.volumes.contains_key(&self.number));
-        latest.map_or(self.floor, |(number, _)| self.floor.max(*number))
+        latest.map_or(self.floor, |(number, _)| self.floor.max(number.birth()))
     }
 
     /// Releases `old`, which an entry born at `birth` has replaced, unless a snapshot still references it.
-    pub fn release(&mut self, old: Entry, birth: u32, generation: u64) {
+    pub fn release(&mut self, old: Entry, birth: Birth, generation: Generation) {
         if old.is_empty() || old.birth() <= self.floor {
             return;
         }
@@ -220,7 +217,9 @@ impl Accounting<'_> {
         let number = self.number;
         let mut last = None;
         if old.birth() < birth {
-            for (_, snapshot) in self.snapshots.range_mut(old.birth()..birth) {
+            for (_, snapshot) in
+                self.snapshots.range_mut(old.birth().first_snapshot()..birth.first_snapshot())
+            {
                 if !snapshot.volumes.contains_key(&number) {
                     continue;
                 }
@@ -245,7 +244,7 @@ impl Accounting<'_> {
 }
 
 impl MapAccounting for Accounting<'_> {
-    fn replaced(&mut self, old: Entry, new: Entry, generation: u64) {
+    fn replaced(&mut self, old: Entry, new: Entry, generation: Generation) {
         let within = self.within(generation);
         let mapped = i64::from(!new.is_empty()) - i64::from(!old.is_empty());
         let stored = i64::from(new.granules()) - i64::from(old.granules());
@@ -266,7 +265,7 @@ impl MapAccounting for Accounting<'_> {
         self.release(old, new.birth(), generation);
     }
 
-    fn dropped(&mut self, old: Entry, generation: u64) {
+    fn dropped(&mut self, old: Entry, generation: Generation) {
         let within = self.within(generation);
         self.table.release(old, within);
     }
@@ -300,10 +299,10 @@ impl LaneState {
             discarded: Vec::new(),
             table: Table::default(),
             origins: BTreeMap::new(),
-            birth: 1,
-            next_snapshot: 1,
+            birth: Birth::FIRST,
+            next_snapshot: Birth::FIRST.first_snapshot(),
             unsaved_bytes: 0,
-            generation: 1,
+            generation: Generation::FIRST,
             frozen: None,
             frozen_at: Address { segment: SegmentId(0), position: 0 },
             next_volume: 1,
@@ -409,7 +408,7 @@ impl LaneState {
         let entries = entries.take((beyond - block) as usize);
         let mut accounting = Accounting {
             number,
-            floor: volume.origin.map_or(0, |(snapshot, _)| snapshot),
+            floor: volume.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()),
             frozen: *frozen,
             table,
             space: Some(&mut volume.space),
@@ -510,7 +509,8 @@ impl LaneState {
     /// need not contain the writes between the two log records.
     #[must_use]
     pub fn is_late(&self, number: SnapshotNumber) -> bool {
-        number > 0 && self.snapshots.range(number..).next().is_some_and(|(next, _)| *next > number)
+        number > SnapshotNumber::NONE
+            && self.snapshots.range(number..).next().is_some_and(|(next, _)| *next > number)
     }
 
     /// Creates snapshot `number` with the same contents as its successor.
@@ -522,7 +522,7 @@ impl LaneState {
     }
 
     fn snapshot(&mut self, number: SnapshotNumber) {
-        if number < self.birth {
+        if number.birth() < self.birth {
             return self.snapshot_late(number);
         }
         let held = |volume: &Volume| Held {
@@ -539,8 +539,8 @@ impl LaneState {
         for volume in self.volumes.values_mut().filter(|volume| volume.thick.is_some()) {
             volume.thick = Some(Thick::NOTHING);
         }
-        self.birth = number + 1;
-        self.generation += 1;
+        self.birth = number.next().birth();
+        self.generation = self.generation.next();
     }
 
     /// Starts a reclamation batch with all snapshots that are queued for deletion.
@@ -558,7 +558,7 @@ impl LaneState {
                 saved: false,
                 released: Released::default(),
             });
-            *generation += 1;
+            *generation = generation.next();
         }
     }
 
@@ -581,7 +581,7 @@ impl LaneState {
             self.leave(number, before);
             self.volumes.insert(number, Volume { id, size_bytes, tree, origin, space, thick });
         }
-        self.generation += 1;
+        self.generation = self.generation.next();
     }
 
     /// Queues the version `gone` of volume `number` for reclamation of its exclusive blocks.
@@ -591,11 +591,11 @@ impl LaneState {
         let holds =
             |snapshot: &Snapshot| snapshot.reclamation().is_none() && snapshot.volumes.contains_key(&number);
         let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
-        let origin = gone.origin.map_or(0, |(snapshot, _)| snapshot);
-        let floor = latest.map_or(0, |(number, _)| *number).max(origin);
+        let origin = gone.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
+        let floor = latest.map_or(Birth::NONE, |(number, _)| number.birth()).max(origin);
         let birth = self.birth;
         self.discarded.push(DiscardedVersion { volume: number, floor, birth, tree: gone.tree, saved: false });
-        self.generation += 1;
+        self.generation = self.generation.next();
     }
 
     /// Installs a page that the map of volume `number` was missing. Returns false if the page is invalid.
@@ -604,7 +604,7 @@ impl LaneState {
         let Some(volume) = volumes.get_mut(&number) else { return true };
         let mut accounting = Accounting {
             number,
-            floor: volume.origin.map_or(0, |(snapshot, _)| snapshot),
+            floor: volume.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()),
             frozen: *frozen,
             table,
             space: Some(&mut volume.space),
@@ -621,7 +621,7 @@ impl LaneState {
     pub fn accounting_for(&mut self, number: VolumeNumber) -> Accounting<'_> {
         let Self { volumes, snapshots, table, frozen, .. } = self;
         let volume = volumes.get_mut(&number);
-        let floor = self.origins.get(&number).copied().unwrap_or(0);
+        let floor = self.origins.get(&number).map_or(Birth::NONE, |origin| origin.birth());
         let (space, thick) = match volume {
             Some(volume) => (Some(&mut volume.space), volume.thick.as_mut()),
             None => (None, None),
@@ -721,7 +721,7 @@ impl LaneState {
     }
 
     /// Updates the state after the full checkpoint that includes generation `cut` has become durable.
-    pub fn settle(&mut self, cut: u64) {
+    pub fn settle(&mut self, cut: Generation) {
         self.frozen = None;
         self.settle_counts();
         self.counted.retain(|(since, _)| *since > cut);
@@ -751,10 +751,10 @@ impl LaneState {
     /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
     /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
     #[must_use]
-    pub fn floor_of(&self, version: &DiscardedVersion) -> u32 {
-        let before = self.snapshots.range(..version.birth).rev();
+    pub fn floor_of(&self, version: &DiscardedVersion) -> Birth {
+        let before = self.snapshots.range(..version.birth.first_snapshot()).rev();
         let mut holding = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
-        holding.next().map_or(version.floor, |(number, _)| version.floor.max(*number))
+        holding.next().map_or(version.floor, |(number, _)| version.floor.max(number.birth()))
     }
 
     /// Returns true if a clone depends on snapshot `number`.
@@ -776,19 +776,27 @@ fn fresh(shape: Shape, held: &Held) -> Tree {
 
 impl From<&VolumeRecord> for Space {
     fn from(record: &VolumeRecord) -> Self {
-        Self { mapped: Counter::of(record.mapped), stored: Counter::of(record.stored), since: 0 }
+        Self {
+            mapped: Counter::of(record.mapped),
+            stored: Counter::of(record.stored),
+            since: Generation::LOADED,
+        }
     }
 }
 
 impl From<&SnapshotVolumeRecord> for Space {
     fn from(record: &SnapshotVolumeRecord) -> Self {
-        Self { mapped: Counter::of(record.mapped), stored: Counter::of(record.stored), since: 0 }
+        Self {
+            mapped: Counter::of(record.mapped),
+            stored: Counter::of(record.stored),
+            since: Generation::LOADED,
+        }
     }
 }
 
 impl Space {
     /// Accounts for a change made in `generation`, unless it belongs to a version that a restore discarded.
-    const fn add(&mut self, mapped: i64, stored: i64, generation: u64, within: bool) {
+    fn add(&mut self, mapped: i64, stored: i64, generation: Generation, within: bool) {
         if generation > self.since {
             self.mapped.add(mapped, within);
             self.stored.add(stored, within);
@@ -820,5 +828,5 @@ pub fn snapshot_of(shape: Shape, record: &SnapshotRecord) -> Snapshot {
     };
     let volumes = record.volumes.iter().map(held).collect();
     let phase = if record.deleted { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
-    Snapshot { volumes, generation: 0, settled: true, phase }
+    Snapshot { volumes, generation: Generation::LOADED, settled: true, phase }
 }

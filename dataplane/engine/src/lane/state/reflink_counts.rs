@@ -138,11 +138,12 @@ impl ReflinkCounts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::Birth;
     use crate::ids::SegmentId;
     use proptest::prelude::*;
 
     fn entry() -> Entry {
-        Entry::new(Address { segment: SegmentId(3), position: 64 }, 64, 1, 1)
+        Entry::new(Address { segment: SegmentId(3), position: 64 }, 64, 1, Birth(1))
     }
 
     /// A reference count change. Liveness on each side of the barrier must not depend on the reporting order.
@@ -178,7 +179,7 @@ mod tests {
                         copies += 1;
                         continue;
                     }
-                    DeltaEvent::ReleaseCopy(late) if copies > 0 => { copies -= 1; (entry().reflinked(2), late) }
+                    DeltaEvent::ReleaseCopy(late) if copies > 0 => { copies -= 1; (entry().reflinked(Birth(2)), late) }
                     DeltaEvent::ReleaseOriginal(late) if original > 0 => { original -= 1; (entry(), late) }
                     _ => continue,
                 };

@@ -11,7 +11,7 @@ use std::rc::Rc;
 use rustc_hash::FxHashMap;
 
 use crate::format::translation::{Runs, Targets};
-use crate::ids::{SegmentId, SegmentKind};
+use crate::ids::{Birth, SegmentId, SegmentKind};
 use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::reflink_counts::{Change, ReflinkCounts};
 use crate::map::{Address, Entry};
@@ -38,7 +38,7 @@ pub struct Segment {
     /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
     /// The birth of the first data written to the segment.
-    pub birth: u32,
+    pub birth: Birth,
     /// Granules that map entries reference.
     pub live: Counter,
     /// Live granules at the barrier of the last full checkpoint.
@@ -92,7 +92,7 @@ impl Released {
 
 impl Table {
     /// Adds an empty, unsealed segment.
-    pub fn add(&mut self, id: SegmentId, kind: SegmentKind, birth: u32) {
+    pub fn add(&mut self, id: SegmentId, kind: SegmentKind, birth: Birth) {
         let (live, place) = (Counter::default(), Location::Here);
         self.segments.insert(id, Segment { kind, sealed: None, birth, live, saved: 0, place });
         self.changed.insert(id);

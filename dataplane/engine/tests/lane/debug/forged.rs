@@ -9,7 +9,7 @@ use ashlar_codec::crc32c;
 use ashlar_engine::debug::Finding;
 use ashlar_engine::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use ashlar_engine::format::map_page;
-use ashlar_engine::ids::{LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::{Compression, LaneConfig, LaneError};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::map::Entry;
@@ -164,8 +164,8 @@ fn mutate_u32(rng: &mut Prng, number: &mut u32) {
     *number = edge_value(rng, u64::from(*number)) as u32;
 }
 
-fn mutate_origin(rng: &mut Prng, origin: &mut Option<(u32, u32)>) {
-    *origin = Some((edge_value(rng, 1) as u32, edge_value(rng, 1).max(1) as u32));
+fn mutate_origin(rng: &mut Prng, origin: &mut Option<(SnapshotNumber, u32)>) {
+    *origin = Some((SnapshotNumber(edge_value(rng, 1) as u32), edge_value(rng, 1).max(1) as u32));
 }
 
 /// Mutates one random field of a checkpoint.
@@ -180,7 +180,7 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
         1 => state.epoch.0 = edge_value(rng, state.epoch.0),
         2 => mutate_u32(rng, &mut state.position.offset),
         3 => mutate_u32(rng, &mut state.position.segment.0),
-        4 => mutate_u32(rng, &mut state.birth),
+        4 => mutate_u32(rng, &mut state.birth.0),
         5 => mutate_u32(rng, &mut state.next_segment),
         6 => mutate_u32(rng, &mut state.next_volume),
         7 => state.fanout_bits = rng.below(12) as u8,
@@ -189,7 +189,7 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
         10 => volume.mapped = edge_value(rng, 60) as i64,
         11 => mutate_origin(rng, &mut volume.origin),
         12..=14 => volume.root.page = mutate_entry(rng, volume.root.page),
-        15 => mutate_u32(rng, &mut snapshot.number),
+        15 => mutate_u32(rng, &mut snapshot.number.0),
         16 => snapshot.deleted = true,
         17 => drop(snapshot.volumes.pop()),
         18 => {
@@ -208,7 +208,7 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
             segment.targets = Some((0..rng.below(3)).map(|_| SegmentId(edge_value(rng, 3) as u32)).collect())
         }
         22 => segment.sealed = Some(edge_value(rng, 4096) as u32),
-        23 => mutate_u32(rng, &mut segment.birth),
+        23 => mutate_u32(rng, &mut segment.birth.0),
         24 => segment.live = edge_value(rng, 64) as i64,
         25 => drop(state.segments.pop()),
         26 => state.reflinks.clear(),

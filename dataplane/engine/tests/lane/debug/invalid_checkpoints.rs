@@ -3,6 +3,7 @@
 
 use ashlar_engine::format::checkpoint::{Checkpoint, SnapshotRecord};
 use ashlar_engine::format::control::Control;
+use ashlar_engine::ids::{Birth, SnapshotNumber};
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
@@ -84,8 +85,11 @@ fn inconsistent_checkpoint_is_reported_as_corrupt() {
         for (what, state) in [
             ("blocks beyond all volumes", delta(clear(1, u64::MAX, 9))),
             ("no such volume", delta(clear(7, 0, 9))),
-            ("no such snapshot", delta(control(&Control::Restore { number: 77 }))),
-            ("a number after the last", delta(control(&Control::Snapshot { number: u32::MAX }))),
+            ("no such snapshot", delta(control(&Control::Restore { number: SnapshotNumber(77) }))),
+            (
+                "a number after the last",
+                delta(control(&Control::Snapshot { number: SnapshotNumber(u32::MAX) })),
+            ),
             ("a map that is too small", short),
             ("a map that is too large", high),
         ] {
@@ -106,20 +110,23 @@ fn lane_with_out_of_order_snapshots_opens() {
     run(|world| async move {
         world.fill(true).await;
         let (at, state) = world.checkpoint();
-        let changes = [4, 3].map(|number| control(&Control::Snapshot { number }));
+        let changes = [4, 3].map(|number| control(&Control::Snapshot { number: SnapshotNumber(number) }));
         let delta = [&changes[0][..], &clear(1, 3, 9), &changes[1]].concat();
         world.put(at, &Checkpoint { delta, ..state }).await;
         let lane_set = world.opened().await.unwrap();
         let lane = lane_set.lane(KEY).unwrap();
-        assert_eq!(lane.diff(1, 3, Some(4), 0, 9).await.unwrap(), (vec![], None));
-        assert_eq!(lane.diff(1, 3, None, 0, 9).await.unwrap(), (vec![(3, 9)], None));
+        assert_eq!(
+            lane.diff(1, SnapshotNumber(3), Some(SnapshotNumber(4)), 0, 9).await.unwrap(),
+            (vec![], None)
+        );
+        assert_eq!(lane.diff(1, SnapshotNumber(3), None, 0, 9).await.unwrap(), (vec![(3, 9)], None));
         assert!(lane.check().await.unwrap().is_valid());
         world.fragment_and_compact(&lane_set).await;
         world.churn(&lane_set).await;
         assert!(lane.check().await.unwrap().is_valid(), "once segments were compacted");
-        assert_eq!(lane.snapshot().await, Ok(5));
+        assert_eq!(lane.snapshot().await, Ok(SnapshotNumber(5)));
         for number in [4, 1, 3, 5] {
-            lane.delete_snapshot(number).await.unwrap();
+            lane.delete_snapshot(SnapshotNumber(number)).await.unwrap();
             assert!(lane.check().await.unwrap().is_valid(), "without {number}");
         }
     });
@@ -141,9 +148,9 @@ async fn open_with_reordered_snapshots(world: &World) -> LaneSet<SimEnv, SimDisk
     disk.write(ISOLATED_BLOCK * 4096, world.block(98), Durability::Fua).await.unwrap();
     lane_set.close().await;
     let (at, mut state) = world.checkpoint();
-    let later = SnapshotRecord { number: 2, ..state.snapshots[0].clone() };
+    let later = SnapshotRecord { number: SnapshotNumber(2), ..state.snapshots[0].clone() };
     state.snapshots.push(later);
-    assert_eq!(state.birth, 2);
+    assert_eq!(state.birth, Birth(2));
     world.put(at, &state).await;
     world.opened().await.unwrap()
 }
@@ -154,11 +161,11 @@ fn deleting_out_of_order_snapshots_keeps_referenced_blocks() {
         let lane_set = open_with_reordered_snapshots(&world).await;
         let lane = lane_set.lane(KEY).unwrap();
         for number in [1, 2] {
-            lane.delete_snapshot(number).await.unwrap();
+            lane.delete_snapshot(SnapshotNumber(number)).await.unwrap();
             let report = lane.check().await.unwrap();
             assert!(report.is_valid(), "without {number}: {report:?}");
         }
-        assert_eq!(lane.snapshot().await, Ok(3));
+        assert_eq!(lane.snapshot().await, Ok(SnapshotNumber(3)));
     });
 }
 

@@ -12,7 +12,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use ashlar_engine::debug::{DumpTarget, Finding, StoreCheck, check, dump};
-use ashlar_engine::ids::{LaneKey, SegmentId};
+use ashlar_engine::ids::{LaneKey, SegmentId, SnapshotNumber};
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
@@ -225,7 +225,7 @@ fn corrupt_block_is_reported_with_its_volume() {
         // A block that only the snapshot references.
         let found = world.with_flipped(world.find(25)).await;
         let [found] = &found[..] else { panic!("{found:?}") };
-        assert_eq!((found.block, found.snapshot), (Some(25), Some(1)), "{found:?}");
+        assert_eq!((found.block, found.snapshot), (Some(25), Some(SnapshotNumber(1))), "{found:?}");
         assert!(world.check().await.is_healthy(), "the corruption was undone");
     });
 }

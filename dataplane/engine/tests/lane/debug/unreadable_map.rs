@@ -1,14 +1,15 @@
 //! An unreadable page in a snapshot's map: the snapshot cannot be restored or cloned, but the lane keeps
 //! working.
 
-use ashlar_engine::lane::{LaneError, SnapshotNumber};
+use ashlar_engine::ids::SnapshotNumber;
+use ashlar_engine::lane::LaneError;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
 use super::{KEY, World, run, volume};
 
-const SNAPSHOT: SnapshotNumber = 2;
+const SNAPSHOT: SnapshotNumber = SnapshotNumber(2);
 
 /// Creates a store with a snapshot whose root map page is unreadable and no longer shared with the volume.
 async fn break_map_of_snapshot(world: &World) {
@@ -57,7 +58,7 @@ fn a_snapshot_whose_map_cannot_be_read_can_be_deleted() {
         let lane = lane_set.lane(KEY).unwrap();
         lane.delete_snapshot(SNAPSHOT).await.unwrap();
         world.churn(&lane_set).await;
-        assert_eq!(lane.snapshot_numbers().0, [1]);
+        assert_eq!(lane.snapshot_numbers().0, [SnapshotNumber(1)]);
         let report = lane.check().await.unwrap();
         assert!(report.corruptions.is_empty() && report.corrupt_blocks.is_empty(), "{report:?}");
     });

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{Corruption, LaneConfig, VerifyReport};
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::ChunkStore;
@@ -82,7 +83,11 @@ fn corrupt_blocks_are_reported_with_owner_and_location() {
             let report = verified(&lane_set).await;
             let found = only_corruption(&report);
             assert_eq!((found.volume, found.blocks.clone()), (Some(volume()), block..=block), "{found:?}");
-            assert_eq!((found.snapshot, found.in_volume), (snapshot, in_volume), "{found:?}");
+            assert_eq!(
+                (found.snapshot, found.in_volume),
+                (snapshot.map(SnapshotNumber), in_volume),
+                "{found:?}"
+            );
             let place = found.location.expect("the block has a location");
             assert_eq!(world.data_start(place.segment.0).await + u64::from(place.byte), at, "{found:?}");
             let (device, slot) = place.slot.expect("it is on a device");

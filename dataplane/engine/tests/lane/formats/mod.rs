@@ -7,6 +7,7 @@ mod structures;
 
 use std::collections::BTreeMap;
 
+use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_env::Rng;
 use ashlar_env::buf::{BufPool, PoolPlan};
@@ -88,7 +89,7 @@ impl Work {
             9 if self.snapshots.len() == 2 => {
                 let (number, _) = self.snapshots.pop_first().unwrap();
                 // A snapshot with clones cannot be deleted.
-                if self.lane.delete_snapshot(number as u32).await.is_err() {
+                if self.lane.delete_snapshot(SnapshotNumber(number as u32)).await.is_err() {
                     self.lane.set_compression(Compression::None).await.unwrap();
                 }
             }
@@ -99,10 +100,14 @@ impl Work {
             11 if let Some((number, held)) = self.snapshots.last_key_value() => {
                 let (number, of) = (*number, *held.keys().next().unwrap());
                 if self.volumes.len() == 2 {
-                    let clone = self.lane.clone_volume(id(9), number as u32, of as u32).await.unwrap();
+                    let clone = self
+                        .lane
+                        .clone_volume(id(9), SnapshotNumber(number as u32), of as u32)
+                        .await
+                        .unwrap();
                     self.volumes.insert(clone.into(), held[&of].clone());
                 } else {
-                    self.lane.restore(number as u32).await.unwrap();
+                    self.lane.restore(SnapshotNumber(number as u32)).await.unwrap();
                     let held = held.iter().filter(|(volume, _)| self.volumes.contains_key(volume));
                     let held: Vec<_> = held.map(|(volume, held)| (*volume, held.clone())).collect();
                     self.volumes.extend(held);

@@ -16,7 +16,7 @@ use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
-use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
+use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
@@ -175,7 +175,8 @@ fn a_record_with_all_kinds_of_extents() {
 
 /// Returns the map entry of a copied block, and its expected fields.
 fn entry() -> (Entry, [(&'static str, u128); 4]) {
-    let entry = Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, 0).reflinked(3);
+    let entry =
+        Entry::new(Address { segment: SegmentId(5), position: 9 }, 64, 0x5EED, Birth(0)).reflinked(Birth(3));
     (entry, [("segment", 5), ("location", 9 | 64 << 18 | 1 << 26), ("crc", 0x5EED), ("birth", 3)])
 }
 
@@ -197,12 +198,12 @@ fn control_operations() {
     let cloned = vec![("volume", 1), ("id", uuid(DEVICE)), ("snapshot", 3), ("source volume", 4)];
     let all = [
         (create(false), created.clone()),
-        (Control::Clone { volume: 1, id, snapshot: 3, of: 4 }, cloned),
+        (Control::Clone { volume: 1, id, snapshot: SnapshotNumber(3), of: 4 }, cloned),
         (Control::Resize { volume: 1, size_bytes: 2 }, vec![("volume", 1), ("size", 2)]),
         (Control::Delete { volume: 1 }, vec![("volume", 1)]),
-        (Control::Snapshot { number: 2 }, vec![("snapshot", 2)]),
-        (Control::DeleteSnapshot { number: 2 }, vec![("snapshot", 2)]),
-        (Control::Restore { number: 2 }, vec![("snapshot", 2)]),
+        (Control::Snapshot { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
+        (Control::DeleteSnapshot { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
+        (Control::Restore { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
         (Control::Compress { method: Compression::Lz4 }, vec![("method", 1)]),
         (Control::Reflink { volume: 1, first: 2, entries: [entry].into() }, copied),
         (Control::Noop, Vec::new()),
@@ -275,7 +276,7 @@ fn a_batch_and_its_items() {
         block: 13,
         granules: 14,
         crc: 15,
-        birth: 16,
+        birth: Birth(16),
         address: Address { segment: SegmentId(17), position: 18 },
         position: 19,
     };
@@ -362,7 +363,7 @@ fn relocation_index_maps_sources_to_targets() {
             block: 0,
             granules,
             crc: 0,
-            birth: 1,
+            birth: Birth(1),
             address,
             position,
         };
@@ -394,7 +395,7 @@ fn dense_and_sparse_map_pages() {
 
 /// Returns a root, and its page entry encoded as an integer.
 fn root(level: u8, segment: u32) -> (Root, u128) {
-    let page = Entry::new(Address { segment: SegmentId(segment), position: 8 }, 64, 77, 2);
+    let page = Entry::new(Address { segment: SegmentId(segment), position: 8 }, 64, 77, Birth(2));
     (Root { level, page }, u128::from_le_bytes(page.encode()))
 }
 
@@ -403,7 +404,7 @@ fn checkpoint() -> Checkpoint {
     let held = SnapshotVolumeRecord {
         volume: 41,
         size_bytes: 42,
-        origin: Some((43, 44)),
+        origin: Some((SnapshotNumber(43), 44)),
         mapped: 45,
         stored: 46,
         root: root(4, 47).0,
@@ -412,7 +413,7 @@ fn checkpoint() -> Checkpoint {
         number: 31,
         id: VolumeId(DEVICE),
         size_bytes: 32,
-        origin: Some((33, 34)),
+        origin: Some((SnapshotNumber(33), 34)),
         mapped: 35,
         stored: 36,
         root: root(3, 37).0,
@@ -437,7 +438,7 @@ fn checkpoint() -> Checkpoint {
             previous: 17,
             replica_set: ReplicaSet(5),
         },
-        birth: 18,
+        birth: Birth(18),
         next_segment: 19,
         pages_bytes: 20,
         next_volume: 21,
@@ -445,11 +446,16 @@ fn checkpoint() -> Checkpoint {
         restoring: true,
         fanout_bits: 9,
         volumes: vec![volume],
-        snapshots: vec![SnapshotRecord { number: 40, deleted: true, volumes: vec![held] }],
-        discarded: vec![DiscardedVersionRecord { volume: 51, floor: 52, birth: 53, root: root(5, 54).0 }],
+        snapshots: vec![SnapshotRecord { number: SnapshotNumber(40), deleted: true, volumes: vec![held] }],
+        discarded: vec![DiscardedVersionRecord {
+            volume: 51,
+            floor: Birth(52),
+            birth: Birth(53),
+            root: root(5, 54).0,
+        }],
         segments: vec![
-            segment(61, Some(vec![SegmentId(62), SegmentId(63)]), Some(64), 65, 66),
-            segment(67, None, None, 68, 69),
+            segment(61, Some(vec![SegmentId(62), SegmentId(63)]), Some(64), Birth(65), 66),
+            segment(67, None, None, Birth(68), 69),
         ],
         reflinks: vec![ReflinkRecord {
             address: Address { segment: SegmentId(71), position: 72 },

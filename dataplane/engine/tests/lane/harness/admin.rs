@@ -4,6 +4,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{Compression, LaneError};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Rng};
@@ -137,7 +138,7 @@ impl Admin {
         let created = lane.snapshot().await;
         // Pause new I/O until the snapshot has been read, because it is checked against the current ledgers.
         hosts.iter().for_each(|host| host.is_paused.set(true));
-        if let Some(number) = self.expect_ok("snapshot", created) {
+        if let Some(SnapshotNumber(number)) = self.expect_ok("snapshot", created) {
             let mut volumes = Vec::new();
             for (host, ticket) in hosts.iter().zip(tickets) {
                 let bytes = self.read_snapshot(lane, number, host).await;
@@ -158,7 +159,7 @@ impl Admin {
 
     /// Reads the host's volume in snapshot `number` through a clone. Returns `None` if space runs out.
     async fn read_snapshot(&self, lane: &SimLane, number: u32, host: &Host) -> Option<Vec<u8>> {
-        let created = lane.clone_volume(self.fresh_id(), number, host.number).await;
+        let created = lane.clone_volume(self.fresh_id(), SnapshotNumber(number), host.number).await;
         let clone = self.expect_ok("clone", created)?;
         let bytes = host.read_volume(lane, clone).await;
         let _ = self.expect_ok("clone deletion", lane.delete_volume(clone).await);
@@ -171,8 +172,8 @@ impl Admin {
         let hosts = self.hosts();
         for (volume, bytes) in volumes {
             let reader = Host { blocks: bytes.len() as u64 / u64::from(hosts[0].block), ..hosts[0].clone() };
-            let Some(clone) =
-                self.expect_ok("clone", lane.clone_volume(self.fresh_id(), number, volume).await)
+            let Some(clone) = self
+                .expect_ok("clone", lane.clone_volume(self.fresh_id(), SnapshotNumber(number), volume).await)
             else {
                 return;
             };
@@ -209,7 +210,7 @@ impl Admin {
 
     async fn delete_snapshot(&self, lane: &SimLane, number: u32) {
         self.model.borrow_mut().pending = Pending::DeleteSnapshot(number);
-        match lane.delete_snapshot(number).await {
+        match lane.delete_snapshot(SnapshotNumber(number)).await {
             Err(LaneError::InUse(_)) => self.mark("a snapshot with a clone was not deleted"),
             result => {
                 if self.expect_ok("snapshot deletion", result).is_some() {
@@ -230,7 +231,8 @@ impl Admin {
             return;
         }
         let (of, bytes) = &volumes[env.random_below(volumes.len() as u64) as usize];
-        let Some(clone) = self.expect_ok("clone", lane.clone_volume(self.fresh_id(), number, *of).await)
+        let Some(clone) =
+            self.expect_ok("clone", lane.clone_volume(self.fresh_id(), SnapshotNumber(number), *of).await)
         else {
             return;
         };
@@ -285,7 +287,7 @@ impl Admin {
             host.hold().await;
         }
         self.model.borrow_mut().pending = Pending::Restore(number);
-        match lane.restore(number).await {
+        match lane.restore(SnapshotNumber(number)).await {
             // A clone depends on it, or an unfinished snapshot blocks the restore.
             Err(LaneError::InUse(_)) => {}
             result => {
@@ -457,8 +459,9 @@ impl Admin {
             host.tolerance.set(tolerance);
         }
         let report = lane.report();
-        let has =
-            |number: u32| report.snapshots.iter().any(|listed| listed.number == number && !listed.deleted);
+        let has = |number: u32| {
+            report.snapshots.iter().any(|listed| listed.number == SnapshotNumber(number) && !listed.deleted)
+        };
         if let Pending::DeleteSnapshot(number) = pending
             && !has(number)
         {
@@ -515,7 +518,8 @@ impl Admin {
     /// Deletes snapshots that the model lacks because a crash interrupted the call that created them.
     async fn delete_unknown_snapshots(&self, lane: &SimLane) {
         for listed in lane.report().snapshots {
-            let known = self.model.borrow().snapshots.iter().any(|snapshot| snapshot.number == listed.number);
+            let known =
+                self.model.borrow().snapshots.iter().any(|snapshot| snapshot.number == listed.number.0);
             if !known && !listed.deleted {
                 self.mark("a snapshot in flight survived a crash");
                 match lane.delete_snapshot(listed.number).await {

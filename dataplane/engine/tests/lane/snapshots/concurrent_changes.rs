@@ -6,7 +6,8 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::lane::{LaneError, SnapshotNumber};
+use ashlar_engine::ids::SnapshotNumber;
+use ashlar_engine::lane::LaneError;
 use ashlar_env::Clock;
 use ashlar_env::disk::{Disk, Durability};
 use ashlar_env::join::join;

@@ -84,7 +84,7 @@ fn multi_lane_snapshot_is_consistent() {
             for _ in 0..5 {
                 env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(20_000)))).await;
                 let number = multi_lane::snapshot(&lanes).await.expect("there is space");
-                let clone = id(u128::from(number) + 100);
+                let clone = id(u128::from(number.0) + 100);
                 for lane in &lanes {
                     lane.clone_volume(clone, number, 1).await.expect("the snapshot is there");
                 }

@@ -4,6 +4,7 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
+use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
@@ -67,9 +68,12 @@ async fn assert_snapshots(lane: &SimLane, expected: std::ops::Range<u32>) {
     assert!(lane.check().await.unwrap().is_valid());
     let report = lane.report();
     let numbers: Vec<_> = report.snapshots.iter().map(|snapshot| snapshot.number).collect();
-    assert_eq!((report.volumes.len(), numbers), (VOLUMES as usize, expected.clone().collect()));
+    assert_eq!(
+        (report.volumes.len(), numbers),
+        (VOLUMES as usize, expected.clone().map(SnapshotNumber).collect())
+    );
     for number in expected.step_by(7) {
-        let changed = lane.diff(1 + number % VOLUMES, number, None, 0, 1000).await.unwrap().0;
+        let changed = lane.diff(1 + number % VOLUMES, SnapshotNumber(number), None, 0, 1000).await.unwrap().0;
         let later = (number + 1..=SNAPSHOT_COUNT).filter(|later| later % VOLUMES == number % VOLUMES);
         assert_eq!(
             changed.iter().map(|(_, count)| count).sum::<u64>(),
@@ -90,16 +94,16 @@ fn volume_and_snapshot_metadata_may_exceed_a_segment() {
         }
         for number in 1..=SNAPSHOT_COUNT {
             write(&lane, 1 + number % VOLUMES, u64::from(number) * 4096, 4096, number as u8).await;
-            assert_eq!(lane.snapshot().await, Ok(number));
+            assert_eq!(lane.snapshot().await, Ok(SnapshotNumber(number)));
         }
-        lane.persist_snapshot(SNAPSHOT_COUNT).await.unwrap();
+        lane.persist_snapshot(SnapshotNumber(SNAPSHOT_COUNT)).await.unwrap();
         assert_snapshots(&lane, 1..SNAPSHOT_COUNT + 1).await;
         // Recovery uses an incremental checkpoint, if one followed the last full checkpoint.
         world.restart(Crash::Power);
         let (lane, _) = world.open().await.unwrap();
         assert_snapshots(&lane, 1..SNAPSHOT_COUNT + 1).await;
         for number in 1..SNAPSHOT_COUNT {
-            lane.delete_snapshot(number).await.unwrap();
+            lane.delete_snapshot(SnapshotNumber(number)).await.unwrap();
         }
         lane.close().await.unwrap();
         world.restart(Crash::Process);

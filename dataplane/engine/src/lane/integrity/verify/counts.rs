@@ -11,9 +11,9 @@ use ashlar_env::Env;
 use rustc_hash::FxHashMap;
 
 use crate::chunks::Chunks;
-use crate::ids::SegmentId;
+use crate::ids::{SegmentId, SnapshotNumber};
 use crate::lane::background::Request;
-use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
 

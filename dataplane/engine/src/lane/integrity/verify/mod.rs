@@ -23,13 +23,13 @@ use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
 use crate::chunks::Chunks;
-use crate::ids::SegmentId;
+use crate::ids::{Birth, SegmentId, SnapshotNumber};
 use crate::map::{Entry, Tree};
 
 use self::counts::Counted;
 use crate::lane::background::Request;
 use crate::lane::state::map_diff::Seen;
-use crate::lane::state::{LaneState, SnapshotNumber, VolumeNumber};
+use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 
 /// Blocks and pages collected before they are read.
@@ -173,7 +173,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // Ignore volumes and snapshots created from now on, so that the pass terminates.
         let (volumes, newest) = {
             let state = inner.state();
-            (state.all_volumes(), state.snapshots.last_key_value().map_or(0, |(number, _)| *number))
+            (
+                state.all_volumes(),
+                state.snapshots.last_key_value().map_or(SnapshotNumber::NONE, |(number, _)| *number),
+            )
         };
         for volume in volumes {
             pass.volume(volume, newest).await?;
@@ -209,7 +212,9 @@ impl LaneState {
         done: &BTreeSet<(VolumeNumber, SnapshotNumber)>,
     ) -> Option<&Tree> {
         let Version { volume, snapshot } = version;
-        let earlier = done.range((volume, 0)..(volume, snapshot.unwrap_or(SnapshotNumber::MAX))).rev();
+        let earlier = done
+            .range((volume, SnapshotNumber::NONE)..(volume, snapshot.unwrap_or(SnapshotNumber::MAX)))
+            .rev();
         let mut trees = earlier
             .filter_map(|&(volume, snapshot)| self.tree_of(Version { volume, snapshot: Some(snapshot) }));
         trees.next().or_else(|| {
@@ -226,14 +231,18 @@ impl LaneState {
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Verifies `volume` in its snapshots up to `newest`, then its current version.
     async fn volume(&mut self, volume: VolumeNumber, newest: SnapshotNumber) -> Result<(), LaneError> {
-        let mut last = 0;
+        let mut last = SnapshotNumber::NONE;
         loop {
             let next = {
                 let state = self.inner.state();
                 let has = |number: &SnapshotNumber| {
                     state.tree_of(Version { volume, snapshot: Some(*number) }).is_some()
                 };
-                state.snapshots.range(last + 1..newest.max(last) + 1).map(|(number, _)| *number).find(has)
+                state
+                    .snapshots
+                    .range(last.next()..newest.max(last).next())
+                    .map(|(number, _)| *number)
+                    .find(has)
             };
             let Some(number) = next else { break };
             if self.version(Version { volume, snapshot: Some(number) }).await? {
@@ -258,7 +267,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let Some((this, before)) = trees else { return Ok(false) };
             let mut held = Vec::new();
             let see = |seen: Seen<'_>| self.counted.see(seen, from, &mut held);
-            let walked = self.inner.walk_from(from, version.volume, &this, &before, 0, see).await;
+            let walked = self.inner.walk_from(from, version.volume, &this, &before, Birth::NONE, see).await;
             // Drop the references, so that writers need not preserve these versions.
             drop((this, before));
             let next = match walked {
