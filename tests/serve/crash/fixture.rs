@@ -1,5 +1,5 @@
 //! A test fixture: a node with one device file, a group `db` with one volume of that name, and the volume's
-//! ledger.
+//! model.
 
 use std::path::Path;
 use std::process::Command;
@@ -9,10 +9,10 @@ use std::time::Duration;
 use ashlar_cluster::api::{AttachVolumeRequest, CreateVolumeRequest};
 use ashlar_cluster::state::Backing;
 
-use super::load::{Load, Shared, verify, verify_cut};
-use super::model::{BLOCK_BYTES, Cut, Ledger};
+use super::load::{Load, Shared, verify, verify_snapshot_data};
+use super::model::{BLOCK_BYTES, Model, SnapshotModel};
 use super::random::Random;
-use crate::harness::node::{Node, Place, volume};
+use crate::harness::node::{Node, NodeDir, volume};
 
 /// The minimum device size.
 pub const DEVICE_BYTES: u64 = 1 << 30;
@@ -20,9 +20,9 @@ pub const DEVICE_BYTES: u64 = 1 << 30;
 pub const TARGET: &str = "vm";
 
 /// A node's directory and the expected contents of its volume.
-pub struct Bench {
-    pub place: Place,
-    pub ledger: Shared,
+pub struct Fixture {
+    pub dir: NodeDir,
+    pub model: Shared,
     pub random: Random,
     /// Environment variables for the node process.
     environment: Vec<(&'static str, String)>,
@@ -30,21 +30,21 @@ pub struct Bench {
     lanes: Option<u8>,
 }
 
-impl Bench {
+impl Fixture {
     /// Creates a directory whose node creates its own device file, `disk0`.
     pub fn new(seed: u64, blocks: u64) -> Self {
-        let place = Place::new();
-        let disk = place.path("disk0");
-        Self::with_disk(seed, blocks, place, &disk)
+        let dir = NodeDir::new();
+        let disk = dir.path("disk0");
+        Self::with_disk(seed, blocks, dir, &disk)
     }
 
-    /// Creates a fixture in `place` with its device file at `disk`.
-    pub fn with_disk(seed: u64, blocks: u64, place: Place, disk: &Path) -> Self {
-        let text = std::fs::read_to_string(place.config()).unwrap();
+    /// Creates a fixture in `dir` with its device file at `disk`.
+    pub fn with_disk(seed: u64, blocks: u64, dir: NodeDir, disk: &Path) -> Self {
+        let text = std::fs::read_to_string(dir.config()).unwrap();
         let device = format!("[[device]]\nfile = {disk:?}\nsize = \"{DEVICE_BYTES}\"\n");
-        std::fs::write(place.config(), format!("{text}[memory]\nbuffers = \"128MiB\"\n{device}")).unwrap();
-        let ledger = Arc::new(Mutex::new(Ledger::new(blocks, seed)));
-        Self { place, ledger, random: Random::new(seed), environment: Vec::new(), lanes: None }
+        std::fs::write(dir.config(), format!("{text}[memory]\nbuffers = \"128MiB\"\n{device}")).unwrap();
+        let model = Arc::new(Mutex::new(Model::new(blocks, seed)));
+        Self { dir, model, random: Random::new(seed), environment: Vec::new(), lanes: None }
     }
 
     /// Makes the node write a checkpoint every `bytes` bytes.
@@ -54,29 +54,29 @@ impl Bench {
     }
 
     /// Stripes the volume over `lanes` lanes. With several reactors, most lanes are remote from the devices.
-    pub fn spread(mut self, lanes: u8) -> Self {
+    pub fn striped(mut self, lanes: u8) -> Self {
         self.lanes = Some(lanes);
-        self.ledger.lock().unwrap().spread();
+        self.model.lock().unwrap().striped();
         self
     }
 
     /// Returns the command that starts the node.
     pub fn command(&self) -> Command {
-        let mut command = self.place.command();
+        let mut command = self.dir.command();
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command
     }
 
     /// Starts the node.
     pub fn start(&self) -> Node {
-        self.place.start_as(self.command())
+        self.dir.start_with(self.command())
     }
 
     /// Starts the node for the first time, and creates the volume and a target for it.
     pub fn create(&self) -> Node {
         let node = self.start();
         wait_for_devices(&node, 1);
-        let blocks = self.ledger.lock().unwrap().blocks();
+        let blocks = self.model.lock().unwrap().blocks();
         let size_bytes = blocks * BLOCK_BYTES as u64;
         let log = Backing::Log { thick: false };
         let request = CreateVolumeRequest { lanes: self.lanes, ..volume("db", log, Some(size_bytes)) };
@@ -87,28 +87,28 @@ impl Bench {
 
     /// Starts a load on the volume.
     pub fn load(&mut self, node: &Node) -> Load {
-        Load::start(node.host(TARGET), 1, &self.ledger, self.random.next())
+        Load::start(node.host(TARGET), 1, &self.model, self.random.next())
     }
 
-    /// Checks the whole volume against the ledger.
+    /// Checks the whole volume against the model.
     pub fn verify(&self, node: &Node) {
-        verify(node, TARGET, 1, &self.ledger);
+        verify(node, TARGET, 1, &self.model);
     }
 
     /// Takes a snapshot, possibly under load. Returns its permitted contents and whether the request
     /// succeeded.
-    pub fn snapshot(&self, node: &Node, name: &str) -> (Cut, bool) {
-        self.ledger.lock().unwrap().begin_cut();
-        let made = node.client.create_snapshot(name);
-        (self.ledger.lock().unwrap().end_cut(), made.is_ok())
+    pub fn snapshot(&self, node: &Node, name: &str) -> (SnapshotModel, bool) {
+        self.model.lock().unwrap().begin_snapshot();
+        let created = node.client.create_snapshot(name);
+        (self.model.lock().unwrap().end_snapshot(), created.is_ok())
     }
 
     /// Checks a whole snapshot through a temporary clone.
-    pub fn verify_snapshot(&self, node: &Node, name: &str, cut: &Cut) {
+    pub fn verify_snapshot(&self, node: &Node, name: &str, expected: &SnapshotModel) {
         node.client.clone_volume(name, "look").unwrap();
         let request = AttachVolumeRequest { volume: "db/look".into(), nsid: Some(2) };
         node.client.attach_volume(TARGET, &request).unwrap();
-        verify_cut(node, TARGET, 2, &self.ledger, cut);
+        verify_snapshot_data(node, TARGET, 2, &self.model, expected);
         node.client.detach_volume(TARGET, "db/look").unwrap();
         node.client.delete_volume("db/look").unwrap();
     }
@@ -116,7 +116,7 @@ impl Bench {
 
 /// Waits until `count` configured devices have been added, which continues after the node is ready.
 pub fn wait_for_devices(node: &Node, count: usize) {
-    let deadline = std::time::Instant::now() + crate::harness::node::PATIENCE;
+    let deadline = std::time::Instant::now() + crate::harness::node::TIMEOUT;
     while node.client.devices().unwrap().devices.len() < count {
         assert!(std::time::Instant::now() < deadline, "{}", node.log());
         std::thread::sleep(Duration::from_millis(5));
@@ -138,6 +138,6 @@ impl Killer {
 
     /// Waits until the signal has been sent.
     pub fn join(self) {
-        self.0.join().expect("it was killed");
+        self.0.join().expect("the node was killed");
     }
 }

@@ -9,18 +9,18 @@ use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Controller, Data, Queue, io};
 
-use super::fixture::{Bench, DEVICE_BYTES, Killer, TARGET, wait_for_devices};
+use super::fixture::{DEVICE_BYTES, Fixture, Killer, TARGET, wait_for_devices};
 use super::load::{deallocate, range_of};
 use super::model::BLOCK_BYTES;
 use super::random::Random;
 use crate::harness::initiator::{GOOD, Initiator};
-use crate::harness::node::{Node, Place, volume};
-use crate::harness::scratch_fs::{Small, set_failing};
+use crate::harness::node::{Node, NodeDir, volume};
+use crate::harness::scratch_fs::{ScratchFs, set_failing};
 
 const MIB: u64 = 1 << 20;
 const SECTORS: u64 = MIB / 512;
 /// A write may wait for compaction rounds, which are slow in an unoptimized build on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of kills during compaction.
 const KILLS: u8 = 8;
 
@@ -60,13 +60,13 @@ impl Writer {
     fn try_write(&mut self, mib: u64, round: u8) -> ashlar_perf::client::Result<Status> {
         self.stamp(mib, round);
         let write = io::write(self.nsid, mib * SECTORS, SECTORS as u32, false);
-        let sent = self.queue.call(write, Data::ToController(MIB as u32), &self.data, PATIENCE)?;
+        let sent = self.queue.call(write, Data::ToController(MIB as u32), &self.data, TIMEOUT)?;
         Ok(sent.completion.status)
     }
 
     fn read(&mut self, mib: u64) -> Vec<u8> {
         let read = io::read(self.nsid, mib * SECTORS, SECTORS as u32);
-        let read = self.queue.call(read, Data::FromController(MIB as u32), &[], PATIENCE).unwrap();
+        let read = self.queue.call(read, Data::FromController(MIB as u32), &[], TIMEOUT).unwrap();
         assert_eq!(read.completion.status, Status::SUCCESS, "MiB {mib}");
         read.data
     }
@@ -94,7 +94,7 @@ impl Writer {
     fn unmap(&mut self, mib: u64) {
         let range = range_of(mib * SECTORS, SECTORS as u32);
         let unmapped =
-            self.queue.call(deallocate(self.nsid), Data::ToController(16), &range, PATIENCE).unwrap();
+            self.queue.call(deallocate(self.nsid), Data::ToController(16), &range, TIMEOUT).unwrap();
         assert_eq!(unmapped.completion.status, Status::SUCCESS, "MiB {mib}");
     }
 }
@@ -116,10 +116,10 @@ fn log_in(node: &Node) -> Initiator {
 /// Asserts that the initiator gets a low-space unit attention once the node has checked its space, and that a
 /// write without space fails with the sense code that makes ESXi and Windows pause a guest rather than fail
 /// it.
-fn initiator_hears_of_it(initiator: &mut Initiator, data: &[u8], lba: u64) {
+fn assert_initiator_is_notified(initiator: &mut Initiator, data: &[u8], lba: u64) {
     const SOFT_THRESHOLD_REACHED: (u8, u16) = (6, 0x3807);
     const SPACE_ALLOCATION_FAILED: (u8, u16) = (7, 0x2707);
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let warned = loop {
         let ended = initiator.command(1, &[0; 6], &[], 0);
         if ended.status != GOOD {
@@ -136,13 +136,13 @@ fn initiator_hears_of_it(initiator: &mut Initiator, data: &[u8], lba: u64) {
         write[2..6].copy_from_slice(&at.to_be_bytes());
         Some(initiator.command(1, &write, data, 0)).filter(|ended| ended.status != GOOD)
     });
-    assert_eq!(refused.expect("a full device takes a MiB").sense, Some(SPACE_ALLOCATION_FAILED));
+    assert_eq!(refused.expect("a full device accepted a write").sense, Some(SPACE_ALLOCATION_FAILED));
 }
 
 #[test]
-fn a_full_device_refuses_writes_until_space_is_given_back() {
-    let bench = Bench::new(7, 1);
-    let node = bench.start();
+fn full_device_rejects_writes_until_space_is_freed() {
+    let fixture = Fixture::new(7, 1);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
     let log = Backing::Log { thick: false };
     node.client.create_volume(&volume("big", log, Some(4 * DEVICE_BYTES))).unwrap();
@@ -155,13 +155,13 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
             Status::SUCCESS => written += 1,
             status => break status,
         }
-        assert!(written * MIB < DEVICE_BYTES, "a device takes more than it has");
+        assert!(written * MIB < DEVICE_BYTES, "the device accepted more than its capacity");
     };
     assert!(is_full(status), "{status:?} after {written} MiB");
     assert!(written * MIB > DEVICE_BYTES / 10 * 7, "full after {written} MiB");
     // The device stays full, serves reads, and does not fail permanently.
     assert!(is_full(writer.write(written + 5, 1)));
-    initiator_hears_of_it(&mut initiator, &writer.data, (written + 10) * SECTORS);
+    assert_initiator_is_notified(&mut initiator, &writer.data, (written + 10) * SECTORS);
     drop(initiator);
     // Status, metrics and the log also report it.
     let warnings = node.client.status().unwrap().warnings;
@@ -176,7 +176,7 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
     // A full node also serves the volume after a restart.
     drop(writer);
     node.crash();
-    let node = bench.start();
+    let node = fixture.start();
     let mut writer = Writer::new(&node);
     writer.verify(0, 1);
     writer.verify(written - 1, 1);
@@ -185,29 +185,29 @@ fn a_full_device_refuses_writes_until_space_is_given_back() {
     let (kept, freed): (Vec<u64>, Vec<u64>) = (0..written).partition(|mib| mib % 3 == 0);
     freed.iter().for_each(|&mib| writer.unmap(mib));
     let mut rounds: BTreeMap<u64, u8> = kept.into_iter().map(|mib| (mib, 1)).collect();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for &mib in freed.iter().take(freed.len() / 8) {
-        write_when_there_is_space(&node, &mut writer, mib, 2, deadline);
+        write_retrying_on_full(&node, &mut writer, mib, 2, deadline);
         rounds.insert(mib, 2);
     }
     rounds.iter().step_by(9).for_each(|(&mib, &round)| writer.verify(mib, round));
     println!("full after {written} MiB");
     drop(writer);
-    kill_while_space_is_gained(&bench, node, rounds);
+    kill_during_compaction(&fixture, node, rounds);
 }
 
 #[test]
-fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
-    let bench = Bench::new(17, 1);
-    let node = bench.start();
+fn thick_reservation_holds_when_a_thin_volume_fills_the_pool() {
+    let fixture = Fixture::new(17, 1);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
     // The error for an oversized request states the maximum size.
     let create = |size: &str| node.cli(&["volume", "create", "most", "--size", size, "--thick"]);
-    let (code, said) = create("1TiB");
-    let largest = said.split_once("request a size of at most ").and_then(|(_, rest)| rest.split_once(';'));
-    let largest = largest.unwrap_or_else(|| panic!("{code}: {said}")).0.replace(' ', "");
-    let (code, said) = create(&largest);
-    assert_eq!(code, 0, "{largest}: {said}");
+    let (code, output) = create("1TiB");
+    let largest = output.split_once("request a size of at most ").and_then(|(_, rest)| rest.split_once(';'));
+    let largest = largest.unwrap_or_else(|| panic!("{code}: {output}")).0.replace(' ', "");
+    let (code, output) = create(&largest);
+    assert_eq!(code, 0, "{largest}: {output}");
     node.client.delete_volume("most").unwrap();
     let thick_mib = 192;
     let thick = volume("thick", Backing::Log { thick: true }, Some(thick_mib * MIB));
@@ -218,14 +218,14 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
     node.target(TARGET, &["thick", "thin"]);
     let fill = |node: &Node| {
         let mut thin = Writer::of(node, 2);
-        (0..).find(|&mib| !matches!(thin.write(mib, 1), Status::SUCCESS)).expect("it is full at last")
+        (0..).find(|&mib| !matches!(thin.write(mib, 1), Status::SUCCESS)).expect("the device is full")
     };
-    assert!(fill(&node) > 64, "the thin volume gets what is not reserved");
+    assert!(fill(&node) > 64, "the thin volume can use the unreserved space");
     let refused = |arguments: &[&str]| {
-        let (code, said) = node.cli(arguments);
+        let (code, output) = node.cli(arguments);
         assert!(
-            code != 0 && said.contains("MiB must be reserved") && said.contains("nothing was changed"),
-            "{said}"
+            code != 0 && output.contains("MiB must be reserved") && output.contains("nothing was changed"),
+            "{output}"
         );
     };
     refused(&["volume", "create", "thick/more", "--size", "512MiB", "--thick"]);
@@ -248,7 +248,7 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
     assert_eq!(node.client.volume("thick").unwrap().space.reserved_bytes, Some(0));
 
     node.crash();
-    let node = bench.start();
+    let node = fixture.start();
     fill(&node);
     let mut writer = Writer::of(&node, 1);
     (0..thick_mib).rev().for_each(|mib| assert_eq!(writer.write(mib, 3), Status::SUCCESS, "MiB {mib}"));
@@ -259,9 +259,9 @@ fn a_thick_volume_has_its_space_beside_a_thin_one_that_takes_all_it_gets() {
 
 /// Snapshots and volumes can be deleted however full the device is, and their space is reclaimed.
 #[test]
-fn what_is_deleted_on_a_full_device_gives_its_space_back() {
-    let bench = Bench::new(29, 1);
-    let node = bench.start();
+fn deletion_reclaims_space_on_a_full_device() {
+    let fixture = Fixture::new(29, 1);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
     let log = || Backing::Log { thick: false };
     let other_mib = 96;
@@ -275,12 +275,12 @@ fn what_is_deleted_on_a_full_device_gives_its_space_back() {
     let mut big = Writer::of(&node, 2);
     let mut end = 0;
     let mut fill = |big: &mut Writer, least: u64| {
-        let (begun, deadline) = (end, Instant::now() + PATIENCE);
+        let (begun, deadline) = (end, Instant::now() + TIMEOUT);
         loop {
             match big.write(end, 1) {
                 Status::SUCCESS => end += 1,
                 status if end >= begun + least => break assert!(is_full(status), "{status:?}"),
-                _ => assert!(Instant::now() < deadline, "no space comes back: {}", node.log()),
+                _ => assert!(Instant::now() < deadline, "no space was reclaimed: {}", node.log()),
             }
         }
     };
@@ -300,11 +300,11 @@ fn what_is_deleted_on_a_full_device_gives_its_space_back() {
 /// Two devices fill up with overwritten data, as all devices eventually do. The live data still fits on one
 /// of them.
 #[test]
-fn a_device_is_taken_out_where_only_compaction_makes_room() {
-    let bench = Bench::new(23, 1);
-    let node = bench.start();
+fn device_removal_compacts_to_free_space() {
+    let fixture = Fixture::new(23, 1);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
-    let path = bench.place.path("disk1").to_str().unwrap().to_owned();
+    let path = fixture.dir.path("disk1").to_str().unwrap().to_owned();
     node.client.add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false }).unwrap();
     let live_mib = DEVICE_BYTES / MIB * 3 / 8;
     let log = Backing::Log { thick: false };
@@ -327,9 +327,9 @@ fn a_device_is_taken_out_where_only_compaction_makes_room() {
             break;
         }
     }
-    let first = bench.place.path("disk0");
-    let (code, said) = node.cli(&["device", "remove", first.to_str().unwrap(), "--yes", "--watch"]);
-    assert_eq!(code, 0, "{said}\n{}", node.log());
+    let first = fixture.dir.path("disk0");
+    let (code, output) = node.cli(&["device", "remove", first.to_str().unwrap(), "--yes", "--watch"]);
+    assert_eq!(code, 0, "{output}\n{}", node.log());
     (0..live_mib).for_each(|mib| writer.verify(mib, rounds[mib as usize]));
     assert_eq!(writer.write(0, 1), Status::SUCCESS);
     drop(writer);
@@ -337,7 +337,7 @@ fn a_device_is_taken_out_where_only_compaction_makes_room() {
 }
 
 /// Writes 80 MiB from `from` on, then makes `disk` fail. Returns the MiB whose write failed.
-fn write_until_it_fails(writer: &mut Writer, disk: &Path, from: u64) -> u64 {
+fn write_until_error(writer: &mut Writer, disk: &Path, from: u64) -> u64 {
     let end = from + 80;
     (from..end).for_each(|mib| assert_eq!(writer.write(mib, 1), Status::SUCCESS));
     set_failing(disk, true);
@@ -346,7 +346,7 @@ fn write_until_it_fails(writer: &mut Writer, disk: &Path, from: u64) -> u64 {
 }
 
 fn wait_for_device(node: &Node, state: DeviceState) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while node.client.devices().unwrap().devices[0].state != state {
         assert!(Instant::now() < deadline, "the device does not become {}: {}", state.as_str(), node.log());
         std::thread::sleep(Duration::from_millis(20));
@@ -354,36 +354,36 @@ fn wait_for_device(node: &Node, state: DeviceState) {
 }
 
 #[test]
-fn a_device_that_has_failed_is_used_again_when_it_works() {
-    let place = Place::new();
-    let Some(small) = Small::ext4(place.path("small"), 1200) else { return };
-    let disk = small.0.join("disk0");
-    let bench = Bench::with_disk(19, 1, place, &disk);
-    let node = bench.start();
+fn failed_device_is_reused_after_it_recovers() {
+    let dir = NodeDir::new();
+    let Some(scratch) = ScratchFs::ext4(dir.path("small"), 1200) else { return };
+    let disk = scratch.0.join("disk0");
+    let fixture = Fixture::with_disk(19, 1, dir, &disk);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(DEVICE_BYTES))).unwrap();
     node.target(TARGET, &["db"]);
     let mut writer = Writer::new(&node);
-    let mut end = write_until_it_fails(&mut writer, &disk, 0);
+    let mut end = write_until_error(&mut writer, &disk, 0);
     wait_for_device(&node, DeviceState::Failed);
     writer.verify(0, 1);
     drop(writer);
 
     // The operator removes the cause and adds the device again.
     set_failing(&disk, false);
-    let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap()]);
-    assert_eq!(code, 0, "{said}\n{}", node.log());
+    let (code, output) = node.cli(&["device", "add", disk.to_str().unwrap()]);
+    assert_eq!(code, 0, "{output}\n{}", node.log());
     assert_eq!(node.client.devices().unwrap().devices[0].state, DeviceState::Active);
     let mut writer = Writer::new(&node);
     (0..end).for_each(|mib| writer.verify(mib, 1));
     assert_eq!(writer.write(end, 1), Status::SUCCESS, "{}", node.log());
 
     // After the second failure, a restart brings the device back.
-    end = write_until_it_fails(&mut writer, &disk, end);
+    end = write_until_error(&mut writer, &disk, end);
     wait_for_device(&node, DeviceState::Failed);
     node.crash();
     set_failing(&disk, false);
-    let node = bench.start();
+    let node = fixture.start();
     let mut writer = Writer::new(&node);
     (0..end).for_each(|mib| writer.verify(mib, 1));
     assert_eq!(writer.write(end, 1), Status::SUCCESS, "{}", node.log());
@@ -394,23 +394,23 @@ fn a_device_that_has_failed_is_used_again_when_it_works() {
 
 /// Bringing the device back would require closing it while it still holds data that has not been moved.
 #[test]
-fn a_device_that_is_being_emptied_is_not_taken_back() {
-    let place = Place::new();
-    let Some(small) = Small::ext4(place.path("small"), 1200) else { return };
-    let disk = small.0.join("disk0");
-    let bench = Bench::with_disk(31, 1, place, &disk);
-    let node = bench.start();
+fn draining_device_cannot_be_added_again() {
+    let dir = NodeDir::new();
+    let Some(scratch) = ScratchFs::ext4(dir.path("small"), 1200) else { return };
+    let disk = scratch.0.join("disk0");
+    let fixture = Fixture::with_disk(31, 1, dir, &disk);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(DEVICE_BYTES))).unwrap();
     node.target(TARGET, &["db"]);
-    let end = write_until_it_fails(&mut Writer::new(&node), &disk, 0);
+    let end = write_until_error(&mut Writer::new(&node), &disk, 0);
     wait_for_device(&node, DeviceState::Failed);
     set_failing(&disk, false);
     let add = |path: &Path| {
         let path = path.to_str().unwrap().to_owned();
         node.client.add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false })
     };
-    add(&bench.place.path("disk1")).unwrap();
+    add(&fixture.dir.path("disk1")).unwrap();
     let id = node
         .client
         .devices()
@@ -423,9 +423,9 @@ fn a_device_that_is_being_emptied_is_not_taken_back() {
     node.client.remove_device(&id.to_string(), false).unwrap();
     let early = add(&disk);
     let state = || node.client.device(&id.to_string()).unwrap().state;
-    node.wait_until("the drain has ended", || state() != DeviceState::Draining);
-    if let Err(refusal) = early {
-        assert!(refusal.to_string().contains("is being drained"), "{refusal}");
+    node.wait_until("the drain has finished", || state() != DeviceState::Draining);
+    if let Err(error) = early {
+        assert!(error.to_string().contains("is being drained"), "{error}");
         // The log segment that was open at the failure stays on the device.
         assert_eq!(state(), DeviceState::Failed, "{}", node.log());
         add(&disk).unwrap();
@@ -435,14 +435,14 @@ fn a_device_that_is_being_emptied_is_not_taken_back() {
     assert_eq!(writer.write(end, 1), Status::SUCCESS, "{}", node.log());
     drop(writer);
     node.crash();
-    let node = bench.start();
+    let node = fixture.start();
     let mut writer = Writer::new(&node);
     (0..=end).for_each(|mib| writer.verify(mib, 1));
     drop(writer);
     node.stop();
 }
 
-pub(super) fn write_when_there_is_space(
+pub(super) fn write_retrying_on_full(
     node: &Node,
     writer: &mut Writer,
     mib: u64,
@@ -466,7 +466,7 @@ pub(super) fn write_when_there_is_space(
 
 /// Repeatedly overwrites existing data until the node is killed, while compaction reclaims space. `rounds`
 /// maps each MiB to the round that last wrote it.
-fn kill_while_space_is_gained(bench: &Bench, mut node: Node, mut rounds: BTreeMap<u64, u8>) {
+fn kill_during_compaction(fixture: &Fixture, mut node: Node, mut rounds: BTreeMap<u64, u8>) {
     let mut random = Random::new(8);
     let there: Vec<u64> = rounds.keys().copied().collect();
     let mut overwritten = 0;
@@ -492,10 +492,10 @@ fn kill_while_space_is_gained(bench: &Bench, mut node: Node, mut rounds: BTreeMa
         };
         killer.join();
         node.crash();
-        node = bench.start();
+        node = fixture.start();
         let mut writer = Writer::new(&node);
         writer.settle(open, rounds[&open], round);
-        write_when_there_is_space(&node, &mut writer, open, round, Instant::now() + PATIENCE);
+        write_retrying_on_full(&node, &mut writer, open, round, Instant::now() + TIMEOUT);
         rounds.insert(open, round);
         touched.iter().for_each(|&mib| writer.verify(mib, rounds[&mib]));
     }

@@ -7,9 +7,9 @@ use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
-use super::fixture::{Bench, TARGET, wait_for_devices};
+use super::fixture::{Fixture, TARGET, wait_for_devices};
 use super::load::{Load, Shared, verify};
-use super::model::{BLOCK_BYTES, Ledger};
+use super::model::{BLOCK_BYTES, Model};
 use crate::harness::node::{Node, TRANSFER_BYTES, volume};
 
 /// Volume names. Each volume has its own group.
@@ -23,9 +23,9 @@ const CHUNK_BYTES: u64 = 16 << 20;
 
 /// Kills the node while it deletes the last log-structured volume of a group that also has another volume.
 #[test]
-fn a_group_that_was_half_deleted_takes_volumes_again() {
-    let bench = Bench::new(62, BLOCKS).with_checkpoints_of(1 << 20);
-    let mut node = bench.start();
+fn partially_deleted_group_accepts_new_volumes() {
+    let fixture = Fixture::new(62, BLOCKS).with_checkpoints_of(1 << 20);
+    let mut node = fixture.start();
     wait_for_devices(&node, 1);
     node.client.create_volume(&volume("db/rest", Backing::Null, Some(1 << 20))).unwrap();
     let log = volume("db/log", Backing::Log { thick: false }, Some(CHUNKS * CHUNK_BYTES));
@@ -44,26 +44,26 @@ fn a_group_that_was_half_deleted_takes_volumes_again() {
         let client = node.client.clone();
         let deletion = std::thread::spawn(move || client.delete_volume("db/log"));
         // The volume is removed from the control state before it is removed from the devices.
-        node.wait_until("the volume is gone", || node.client.volume("db/log").is_err());
+        node.wait_until("the volume is deleted", || node.client.volume("db/log").is_err());
         node.crash();
         let _ = deletion.join().unwrap();
-        node = bench.start();
+        node = fixture.start();
     }
     node.client.create_volume(&log).unwrap();
     node.stop();
 }
 
-fn verify_all(node: &Node, ledgers: &[Shared]) {
-    for (nsid, ledger) in (1..).zip(ledgers) {
-        verify(node, TARGET, nsid, ledger);
+fn verify_all(node: &Node, models: &[Shared]) {
+    for (nsid, model) in (1..).zip(models) {
+        verify(node, TARGET, nsid, model);
     }
 }
 
 #[test]
 fn groups_of_all_reactors_survive_kills() {
-    let mut bench = Bench::new(61, BLOCKS).with_checkpoints_of(1 << 20);
-    let ledgers: Vec<Shared> = (0..4).map(|at| Arc::new(Mutex::new(Ledger::new(BLOCKS, 61 + at)))).collect();
-    let mut node = bench.start();
+    let mut fixture = Fixture::new(61, BLOCKS).with_checkpoints_of(1 << 20);
+    let models: Vec<Shared> = (0..4).map(|at| Arc::new(Mutex::new(Model::new(BLOCKS, 61 + at)))).collect();
+    let mut node = fixture.start();
     wait_for_devices(&node, 1);
     for name in NAMES {
         let log = Backing::Log { thick: false };
@@ -72,16 +72,16 @@ fn groups_of_all_reactors_survive_kills() {
     node.target(TARGET, &NAMES);
     for _ in 0..KILLS {
         let loads: Vec<_> = (1..)
-            .zip(&ledgers)
-            .map(|(nsid, ledger)| Load::start(node.host(TARGET), nsid, ledger, bench.random.next()))
+            .zip(&models)
+            .map(|(nsid, model)| Load::start(node.host(TARGET), nsid, model, fixture.random.next()))
             .collect();
         loads.iter().for_each(|load| load.wait_for(1));
-        std::thread::sleep(Duration::from_millis(bench.random.below(200)));
+        std::thread::sleep(Duration::from_millis(fixture.random.below(200)));
         node.crash();
         let answered: u64 = loads.into_iter().map(Load::join).sum();
         assert!(answered > 0);
-        node = bench.start();
-        verify_all(&node, &ledgers);
+        node = fixture.start();
+        verify_all(&node, &models);
     }
     // With several reactors, the groups are spread over more than one.
     let log = node.log();
@@ -94,9 +94,9 @@ fn groups_of_all_reactors_survive_kills() {
     node.client.detach_volume(TARGET, "b").unwrap();
     node.client.delete_volume("b").unwrap();
     node.crash();
-    let node = bench.start();
-    for (nsid, ledger) in (1..).zip(&ledgers).filter(|(nsid, _)| *nsid != 2) {
-        verify(&node, TARGET, nsid, ledger);
+    let node = fixture.start();
+    for (nsid, model) in (1..).zip(&models).filter(|(nsid, _)| *nsid != 2) {
+        verify(&node, TARGET, nsid, model);
     }
     node.stop();
 }

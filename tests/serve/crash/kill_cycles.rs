@@ -3,9 +3,9 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use super::fixture::{Bench, Killer, TARGET};
+use super::fixture::{Fixture, Killer, TARGET};
 use super::load::verify_restored;
-use super::model::Cut;
+use super::model::SnapshotModel;
 use crate::harness::node::Node;
 
 /// Maximum number of snapshots retained.
@@ -15,49 +15,49 @@ const BLOCKS: u64 = 2048;
 
 /// The state carried from one kill cycle to the next.
 struct Cycles {
-    bench: Bench,
-    snapshots: Vec<(String, Cut)>,
-    made: u32,
+    fixture: Fixture,
+    snapshots: Vec<(String, SnapshotModel)>,
+    created: u32,
 }
 
 impl Cycles {
-    fn new(bench: Bench) -> Self {
-        Self { bench, snapshots: Vec::new(), made: 0 }
+    fn new(fixture: Fixture) -> Self {
+        Self { fixture, snapshots: Vec::new(), created: 0 }
     }
 
     /// Runs a load for a while and kills the node. Returns the number of completed commands.
     fn load_and_kill(&mut self, node: Node) -> u64 {
-        let load = self.bench.load(&node);
+        let load = self.fixture.load(&node);
         let pause = |ms| std::thread::sleep(Duration::from_millis(ms));
         load.wait_for(1);
-        pause(self.bench.random.below(200));
-        let name = format!("db@s{}", self.made);
-        match self.bench.random.below(4) {
+        pause(self.fixture.random.below(200));
+        let name = format!("db@s{}", self.created);
+        match self.fixture.random.below(4) {
             // A snapshot under load.
             0 | 1 => {
-                let (cut, done) = self.bench.snapshot(&node, &name);
+                let (expected, done) = self.fixture.snapshot(&node, &name);
                 assert!(done, "{}", node.log());
-                self.made += 1;
-                self.snapshots.push((name, cut));
+                self.created += 1;
+                self.snapshots.push((name, expected));
                 if self.snapshots.len() > SNAPSHOTS_MAX {
-                    let victim = self.bench.random.below(SNAPSHOTS_MAX as u64) as usize;
+                    let victim = self.fixture.random.below(SNAPSHOTS_MAX as u64) as usize;
                     node.client.delete_snapshot(&self.snapshots.remove(victim).0).unwrap();
                 }
-                pause(self.bench.random.below(150));
+                pause(self.fixture.random.below(150));
                 node.crash();
             }
             // A snapshot that races with the kill.
             2 => {
-                self.made += 1;
-                let wait = Duration::from_micros(self.bench.random.below(20_000));
+                self.created += 1;
+                let wait = Duration::from_micros(self.fixture.random.below(20_000));
                 let killer = Killer::after(&node, wait);
-                let (cut, _) = self.bench.snapshot(&node, &name);
+                let (expected, _) = self.fixture.snapshot(&node, &name);
                 killer.join();
                 node.crash();
-                self.snapshots.push((name, cut));
+                self.snapshots.push((name, expected));
             }
             _ => {
-                pause(self.bench.random.below(150));
+                pause(self.fixture.random.below(150));
                 node.crash();
             }
         }
@@ -66,46 +66,46 @@ impl Cycles {
 
     /// Starts a node and kills it shortly afterwards, during recovery.
     fn kill_at_start(&mut self) {
-        let mut child = self.bench.command().stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        std::thread::sleep(Duration::from_micros(self.bench.random.below(120_000)));
+        let mut child = self.fixture.command().stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        std::thread::sleep(Duration::from_micros(self.fixture.random.below(120_000)));
         child.kill().unwrap();
         child.wait().unwrap();
     }
 
     /// Starts a node and verifies that no data was lost.
     fn start(&mut self) -> Node {
-        let node = self.bench.start();
+        let node = self.fixture.start();
         let listed = node.client.snapshots(Some("db")).unwrap().snapshots;
         self.snapshots.retain(|(name, _)| listed.iter().any(|snapshot| snapshot.name == *name));
         assert_eq!(self.snapshots.len(), listed.len(), "{listed:?}");
-        self.bench.verify(&node);
+        self.fixture.verify(&node);
         node
     }
 
     /// Runs `kills` cycles. Returns the number of completed commands.
     fn run(&mut self, kills: u64) -> u64 {
-        let mut node = self.bench.create();
+        let mut node = self.fixture.create();
         let mut commands = 0;
         for kill in 0..kills {
             commands += self.load_and_kill(node);
-            if self.bench.random.one_in(5) {
+            if self.fixture.random.one_in(5) {
                 self.kill_at_start();
             }
             node = self.start();
             if kill % 8 == 7
-                && let Some((name, cut)) = self.snapshots.last()
+                && let Some((name, expected)) = self.snapshots.last()
             {
                 node.client.restore_snapshot(name, true).unwrap();
                 // The restore must survive a crash.
-                if self.bench.random.one_in(2) {
+                if self.fixture.random.one_in(2) {
                     node.crash();
-                    node = self.bench.start();
+                    node = self.fixture.start();
                 }
-                verify_restored(&node, TARGET, 1, &self.bench.ledger, cut);
+                verify_restored(&node, TARGET, 1, &self.fixture.model, expected);
             }
         }
-        for (name, cut) in &self.snapshots {
-            self.bench.verify_snapshot(&node, name, cut);
+        for (name, expected) in &self.snapshots {
+            self.fixture.verify_snapshot(&node, name, expected);
         }
         node.stop();
         commands
@@ -117,28 +117,28 @@ fn setting(name: &str, otherwise: u64) -> u64 {
     std::env::var(name).map_or(otherwise, |text| text.parse().expect("a number"))
 }
 
-/// Runs the kill cycles on the node of `bench` and prints a summary, visible with `--nocapture`.
-fn kill_again_and_again(bench: impl Fn(u64) -> Bench, seed: u64) {
+/// Runs the kill cycles on the node of `fixture` and prints a summary, visible with `--nocapture`.
+fn kill_repeatedly(fixture: impl Fn(u64) -> Fixture, seed: u64) {
     let (kills, seed) = (setting("ASHLAR_KILLS", 28), setting("ASHLAR_FIRST_SEED", 0) + seed);
     let began = Instant::now();
-    let commands = Cycles::new(bench(seed)).run(kills);
+    let commands = Cycles::new(fixture(seed)).run(kills);
     let took = began.elapsed().as_secs_f64();
-    println!("seed {seed}: {kills} kills, {commands} commands answered, {took:.1} s");
-    assert!(commands > kills * 20, "the load hardly ran: {commands}");
+    println!("seed {seed}: {kills} kills, {commands} commands completed, {took:.1} s");
+    assert!(commands > kills * 20, "too few commands completed: {commands}");
 }
 
 #[test]
-fn no_acknowledged_write_is_lost_by_a_kill() {
-    kill_again_and_again(|seed| Bench::new(seed, BLOCKS), 1);
+fn acknowledged_writes_survive_kills() {
+    kill_repeatedly(|seed| Fixture::new(seed, BLOCKS), 1);
 }
 
 #[test]
-fn no_acknowledged_write_is_lost_by_a_kill_while_checkpoints_run() {
+fn acknowledged_writes_survive_kills_during_checkpoints() {
     // The interval is smaller than the data in flight, so checkpoints run back to back.
-    kill_again_and_again(|seed| Bench::new(seed, BLOCKS).with_checkpoints_of(256 << 10), 2);
+    kill_repeatedly(|seed| Fixture::new(seed, BLOCKS).with_checkpoints_of(256 << 10), 2);
 }
 
 #[test]
-fn no_acknowledged_write_is_lost_by_a_kill_in_any_of_several_lanes() {
-    kill_again_and_again(|seed| Bench::new(seed, BLOCKS).with_checkpoints_of(1 << 20).spread(3), 3);
+fn acknowledged_writes_survive_kills_on_striped_volumes() {
+    kill_repeatedly(|seed| Fixture::new(seed, BLOCKS).with_checkpoints_of(1 << 20).striped(3), 3);
 }

@@ -10,38 +10,38 @@ use ashlar_perf::client::{Data, HostOptions, Queue, RX_BYTES, fabrics, io};
 use ashlar_perf::load::Fault;
 use zerocopy::little_endian::U32;
 
-use super::model::{BLOCK_BYTES, BLOCKS_MAX, Cut, Kind, Ledger, Op, SECTOR_BYTES};
+use super::model::{BLOCK_BYTES, BLOCKS_MAX, Kind, Model, Op, SECTOR_BYTES, SnapshotModel};
 use super::random::Random;
-use crate::harness::node::{Host, Node, PATIENCE};
+use crate::harness::node::{Host, Node, TIMEOUT};
 
 /// Number of commands in flight, equal to the queue depth of [`Host`].
 const DEPTH: usize = 16;
 
-/// A ledger shared between the hosts and the test.
-pub type Shared = Arc<Mutex<Ledger>>;
+/// A model shared between the hosts and the test.
+pub type Shared = Arc<Mutex<Model>>;
 
 /// A running load.
 pub struct Load {
     stop: Arc<AtomicBool>,
-    done: Arc<AtomicU64>,
+    completed: Arc<AtomicU64>,
     thread: JoinHandle<()>,
 }
 
 impl Load {
-    /// Starts random I/O on namespace `nsid` of the target in `options`, tracked in `ledger`.
-    pub fn start(options: HostOptions, nsid: u32, ledger: &Shared, seed: u64) -> Self {
-        let (stop, done) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (stopped, count, ledger) = (Arc::clone(&stop), Arc::clone(&done), Arc::clone(ledger));
+    /// Starts random I/O on namespace `nsid` of the target in `options`, tracked in `model`.
+    pub fn start(options: HostOptions, nsid: u32, model: &Shared, seed: u64) -> Self {
+        let (stop, completed) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let (stopped, count, model) = (Arc::clone(&stop), Arc::clone(&completed), Arc::clone(model));
         let thread = std::thread::spawn(move || {
             let mut host = Host::connect(&options).unwrap();
             let mut random = Random::new(seed);
-            let mut running = Running { nsid, ops: vec![const { None }; DEPTH], done: &count };
+            let mut running = Running { nsid, ops: vec![const { None }; DEPTH], completed: &count };
             loop {
                 let ending = stopped.load(Ordering::Acquire);
                 if ending && host.queue.free_slots() == DEPTH {
                     return;
                 }
-                match running.turn(&mut host.queue, &ledger, &mut random, !ending) {
+                match running.poll(&mut host.queue, &model, &mut random, !ending) {
                     Ok(true) => {}
                     Ok(false) => std::thread::sleep(Duration::from_micros(100)),
                     Err(error) => {
@@ -51,14 +51,14 @@ impl Load {
                 }
             }
         });
-        Self { stop, done, thread }
+        Self { stop, completed, thread }
     }
 
     /// Waits until `commands` commands have completed.
     pub fn wait_for(&self, commands: u64) {
-        let deadline = Instant::now() + PATIENCE;
-        while self.done.load(Ordering::Relaxed) < commands {
-            assert!(Instant::now() < deadline && !self.thread.is_finished(), "the load does not go on");
+        let deadline = Instant::now() + TIMEOUT;
+        while self.completed.load(Ordering::Relaxed) < commands {
+            assert!(Instant::now() < deadline && !self.thread.is_finished(), "the load makes no progress");
             std::thread::sleep(Duration::from_millis(1));
         }
     }
@@ -74,30 +74,30 @@ impl Load {
         if let Err(panic) = self.thread.join() {
             std::panic::resume_unwind(panic);
         }
-        self.done.load(Ordering::Relaxed)
+        self.completed.load(Ordering::Relaxed)
     }
 }
 
 struct Running<'a> {
     nsid: u32,
     ops: Vec<Option<Op>>,
-    done: &'a AtomicU64,
+    completed: &'a AtomicU64,
 }
 
 impl Running<'_> {
     /// Fills the queue if `more` is true, and processes completions. Returns true if any command completed.
-    fn turn(
+    fn poll(
         &mut self,
         queue: &mut Queue,
-        ledger: &Shared,
+        model: &Shared,
         random: &mut Random,
         more: bool,
     ) -> ashlar_perf::client::Result<bool> {
-        let mut ledger = ledger.lock().expect("no other thread panics");
+        let mut model = model.lock().expect("no other thread panics");
         while let Some(slot) = queue.next_slot().filter(|_| more) {
-            let Some(op) = ledger.plan(random) else { break };
+            let Some(op) = model.plan(random) else { break };
             if op.kind == Kind::Write {
-                ledger.fill(&op, queue.payload_mut(slot));
+                model.fill(&op, queue.payload_mut(slot));
             }
             let (sqe, data) = command(self.nsid, &op, random.one_in(16));
             if op.kind == Kind::Deallocate {
@@ -107,16 +107,16 @@ impl Running<'_> {
             self.ops[usize::from(slot)] = Some(op);
         }
         queue.flush()?;
-        let (mut buffer, mut done) = (vec![0; RX_BYTES], Vec::new());
-        let received = queue.poll(&mut buffer, &mut done);
-        for completion in &done {
+        let (mut buffer, mut completed) = (vec![0; RX_BYTES], Vec::new());
+        let received = queue.poll(&mut buffer, &mut completed);
+        for completion in &completed {
             let op = self.ops[usize::from(completion.slot)].take().expect("a command in flight");
             assert_eq!(completion.status, Status::SUCCESS, "{op:?}");
             let data = &queue.payload(completion.slot)[..op.bytes()];
-            ledger.done(&op, data).unwrap_or_else(|fault| panic!("{op:?}: {fault}"));
-            self.done.fetch_add(1, Ordering::Relaxed);
+            model.complete(&op, data).unwrap_or_else(|fault| panic!("{op:?}: {fault}"));
+            self.completed.fetch_add(1, Ordering::Relaxed);
         }
-        received.map(|_| !done.is_empty())
+        received.map(|_| !completed.is_empty())
     }
 }
 
@@ -157,13 +157,13 @@ pub fn range_of(first: u64, blocks: u32) -> [u8; 16] {
     range
 }
 
-/// Reads all blocks of a namespace, and passes each piece to `look` with the number of its first block.
+/// Reads all blocks of a namespace, and passes each piece to `check_data` with the number of its first block.
 fn read_all(
     node: &Node,
     target: &str,
     nsid: u32,
     blocks: u64,
-    mut look: impl FnMut(u64, &[u8]) -> Result<(), Fault>,
+    mut check_data: impl FnMut(u64, &[u8]) -> Result<(), Fault>,
 ) {
     let mut host = node.connect(target);
     for first in (0..blocks).step_by(BLOCKS_MAX as usize) {
@@ -172,24 +172,24 @@ fn read_all(
         let read = io::read(nsid, lba, (bytes / SECTOR_BYTES) as u32);
         let (status, data) = host.call(read, Data::FromController(bytes as u32), &[]);
         assert_eq!(status, Status::SUCCESS, "block {first}: {}", node.log());
-        look(first, &data).unwrap_or_else(|fault| panic!("namespace {nsid}: {fault}\n{}", node.log()));
+        check_data(first, &data).unwrap_or_else(|fault| panic!("namespace {nsid}: {fault}\n{}", node.log()));
     }
 }
 
 /// Asserts that every acknowledged write is present, and that every other write is atomic per block.
-pub fn verify(node: &Node, target: &str, nsid: u32, ledger: &Shared) {
-    let mut ledger = ledger.lock().expect("no other thread panics");
-    read_all(node, target, nsid, ledger.blocks(), |first, data| ledger.settle(first, data));
+pub fn verify(node: &Node, target: &str, nsid: u32, model: &Shared) {
+    let mut model = model.lock().expect("no other thread panics");
+    read_all(node, target, nsid, model.blocks(), |first, data| model.settle(first, data));
 }
 
-/// Asserts that a clone matches the permitted contents of the snapshot `cut`.
-pub fn verify_cut(node: &Node, target: &str, nsid: u32, ledger: &Shared, cut: &Cut) {
-    let ledger = ledger.lock().expect("no other thread panics");
-    read_all(node, target, nsid, ledger.blocks(), |first, data| ledger.check_cut(cut, first, data));
+/// Asserts that a clone matches the permitted contents of the snapshot `expected`.
+pub fn verify_snapshot_data(node: &Node, target: &str, nsid: u32, model: &Shared, expected: &SnapshotModel) {
+    let model = model.lock().expect("no other thread panics");
+    read_all(node, target, nsid, model.blocks(), |first, data| model.check_snapshot(expected, first, data));
 }
 
-/// Asserts that the restored volume matches the snapshot `cut`, and updates the ledger to its contents.
-pub fn verify_restored(node: &Node, target: &str, nsid: u32, ledger: &Shared, cut: &Cut) {
-    let mut ledger = ledger.lock().expect("no other thread panics");
-    read_all(node, target, nsid, ledger.blocks(), |first, data| ledger.restored(cut, first, data));
+/// Asserts that the restored volume matches the snapshot `expected`, and updates the model to its contents.
+pub fn verify_restored(node: &Node, target: &str, nsid: u32, model: &Shared, expected: &SnapshotModel) {
+    let mut model = model.lock().expect("no other thread panics");
+    read_all(node, target, nsid, model.blocks(), |first, data| model.restored(expected, first, data));
 }

@@ -1,7 +1,7 @@
 //! The expected contents of a volume: acknowledged changes, and unacknowledged ones that may have taken
-//! effect. The ledger outlives the node.
+//! effect. The model outlives the node.
 //!
-//! The ledger tracks 4 KiB blocks. A block has at most one change in flight, and no read concurrent with it.
+//! The model tracks 4 KiB blocks. A block has at most one change in flight, and no read concurrent with it.
 //! An unacknowledged change is atomic per block. The first read after a restart determines its outcome, which
 //! is binding from then on. A write is atomic across all of its blocks, unless the volume spans several
 //! lanes.
@@ -23,7 +23,7 @@ pub const BLOCKS_MAX: u64 = 16;
 pub type Content = [u64; SECTORS];
 
 /// The permitted contents of each block of a snapshot.
-pub type Cut = Vec<Vec<Content>>;
+pub type SnapshotModel = Vec<Vec<Content>>;
 
 #[derive(Clone, Copy, Default)]
 struct Block {
@@ -63,33 +63,33 @@ impl Op {
 }
 
 #[derive(Clone)]
-pub struct Ledger {
+pub struct Model {
     blocks: Vec<Block>,
     /// Distinguishes this test's data from that of other tests.
     run: u64,
     sequence: u64,
-    cut: Option<Cut>,
+    snapshot: Option<SnapshotModel>,
     /// True if the volume has a single lane.
     is_whole: bool,
     /// For each write in flight at a kill, whether it took effect.
     happened: HashMap<u64, bool>,
 }
 
-impl Ledger {
-    /// Creates the ledger of a new, zero-filled volume of `blocks` blocks.
+impl Model {
+    /// Creates the model of a new, zero-filled volume of `blocks` blocks.
     pub fn new(blocks: u64, run: u64) -> Self {
         Self {
             blocks: vec![Block::default(); blocks as usize],
             run,
             sequence: 0,
-            cut: None,
+            snapshot: None,
             is_whole: true,
             happened: HashMap::new(),
         }
     }
 
     /// Marks the volume as spanning several lanes, so that writes may be partly applied.
-    pub fn spread(&mut self) {
+    pub fn striped(&mut self) {
         self.is_whole = false;
     }
 
@@ -139,8 +139,8 @@ impl Ledger {
             }
             block.pending = Some(content);
             block.writer = (kind == Kind::Write).then_some(op.sequence);
-            if let Some(cut) = &mut self.cut {
-                cut[index].push(content);
+            if let Some(snapshot) = &mut self.snapshot {
+                snapshot[index].push(content);
             }
         }
         Some(op)
@@ -152,7 +152,7 @@ impl Ledger {
     }
 
     /// Records that `op` succeeded. For a read, checks the returned `data`.
-    pub fn done(&mut self, op: &Op, data: &[u8]) -> Result<(), Fault> {
+    pub fn complete(&mut self, op: &Op, data: &[u8]) -> Result<(), Fault> {
         for index in op.blocks() {
             let block = &mut self.blocks[index];
             if op.kind == Kind::Read {
@@ -181,10 +181,7 @@ impl Ledger {
             if let (Some(writer), Some(pending)) = (block.writer.filter(|_| self.is_whole), block.pending) {
                 let happened = known == pending;
                 let others = *self.happened.entry(writer).or_insert(happened);
-                assert!(
-                    happened == others,
-                    "write {writer} happened to some of its blocks, and not to {index}"
-                );
+                assert!(happened == others, "write {writer} was applied partially: block {index} is missing");
             }
             self.blocks[index] = Block { known, ..Block::default() };
         }
@@ -192,30 +189,30 @@ impl Ledger {
     }
 
     /// Starts recording the permitted contents of a snapshot that is about to be taken.
-    pub fn begin_cut(&mut self) {
+    pub fn begin_snapshot(&mut self) {
         let may = |block: &Block| [Some(block.known), block.pending].into_iter().flatten().collect();
-        self.cut = Some(self.blocks.iter().map(may).collect());
+        self.snapshot = Some(self.blocks.iter().map(may).collect());
     }
 
     /// Stops recording and returns the permitted contents, whether or not the snapshot was created.
-    pub fn end_cut(&mut self) -> Cut {
-        self.cut.take().expect("a cut was begun")
+    pub fn end_snapshot(&mut self) -> SnapshotModel {
+        self.snapshot.take().expect("a snapshot is in progress")
     }
 
-    /// Checks `data`, read starting at block `first` after a restore to `cut`, and adopts it as the expected
+    /// Checks `data`, read starting at block `first` after a restore to `snapshot`, and adopts it as the expected
     /// contents.
-    pub fn restored(&mut self, cut: &Cut, first: u64, data: &[u8]) -> Result<(), Fault> {
+    pub fn restored(&mut self, snapshot: &SnapshotModel, first: u64, data: &[u8]) -> Result<(), Fault> {
         for (index, bytes) in (first as usize..).zip(data.chunks(BLOCK_BYTES)) {
-            let known = one_of(bytes, index, &cut[index], self.run)?;
+            let known = one_of(bytes, index, &snapshot[index], self.run)?;
             self.blocks[index] = Block { known, ..Block::default() };
         }
         Ok(())
     }
 
-    /// Checks `data`, read from a clone of `cut` starting at block `first`.
-    pub fn check_cut(&self, cut: &Cut, first: u64, data: &[u8]) -> Result<(), Fault> {
+    /// Checks `data`, read from a clone of `snapshot` starting at block `first`.
+    pub fn check_snapshot(&self, snapshot: &SnapshotModel, first: u64, data: &[u8]) -> Result<(), Fault> {
         for (index, bytes) in (first as usize..).zip(data.chunks(BLOCK_BYTES)) {
-            one_of(bytes, index, &cut[index], self.run)?;
+            one_of(bytes, index, &snapshot[index], self.run)?;
         }
         Ok(())
     }
@@ -239,35 +236,35 @@ fn one_of(bytes: &[u8], index: usize, may: &[Content], run: u64) -> Result<Conte
             Err(found) => fault = fault.or(Some(found)),
         }
     }
-    Err(fault.expect("a block may hold something"))
+    Err(fault.expect("a block has at least one possible content"))
 }
 
 #[test]
-fn a_block_is_old_or_new_as_a_whole() {
-    let mut ledger = Ledger::new(2, 7);
-    let write = |ledger: &mut Ledger, sectors| {
-        let op = ledger.claim(Kind::Write, sectors).unwrap();
+fn model_requires_atomic_block_writes() {
+    let mut model = Model::new(2, 7);
+    let write = |model: &mut Model, sectors| {
+        let op = model.claim(Kind::Write, sectors).unwrap();
         let mut data = vec![0; op.bytes()];
-        ledger.fill(&op, &mut data);
+        model.fill(&op, &mut data);
         (op, data)
     };
-    let (op, old) = write(&mut ledger, 0..16);
-    ledger.done(&op, &[]).unwrap();
-    let (op, new) = write(&mut ledger, 4..16);
-    assert!(ledger.claim(Kind::Read, 0..1).is_none() && op.blocks() == (0..2));
+    let (op, old) = write(&mut model, 0..16);
+    model.complete(&op, &[]).unwrap();
+    let (op, new) = write(&mut model, 4..16);
+    assert!(model.claim(Kind::Read, 0..1).is_none() && op.blocks() == (0..2));
     let mut torn = old.clone();
     torn[6 * SECTOR_BYTES..BLOCK_BYTES].copy_from_slice(&new[2 * SECTOR_BYTES..4 * SECTOR_BYTES]);
-    assert!(ledger.settle(0, &torn).is_err(), "a torn block");
-    assert!(ledger.settle(0, &[0; BLOCK_BYTES]).is_err(), "a lost block");
+    assert!(model.settle(0, &torn).is_err(), "a torn block");
+    assert!(model.settle(0, &[0; BLOCK_BYTES]).is_err(), "a lost block");
     let mut whole = old.clone();
     whole[4 * SECTOR_BYTES..].copy_from_slice(&new);
-    ledger.settle(0, &whole[..BLOCK_BYTES]).unwrap();
-    assert!(ledger.settle(0, &old[..BLOCK_BYTES]).is_err(), "settled as new");
+    model.settle(0, &whole[..BLOCK_BYTES]).unwrap();
+    assert!(model.settle(0, &old[..BLOCK_BYTES]).is_err(), "the new content was already observed");
     let second = &old[BLOCK_BYTES..];
-    let settle = |mut ledger: Ledger| std::panic::catch_unwind(move || ledger.settle(1, second).unwrap());
-    let mut spread = ledger.clone();
-    spread.spread();
-    assert!(settle(ledger.clone()).is_err(), "half a write");
-    settle(spread).unwrap();
-    ledger.settle(1, &whole[BLOCK_BYTES..]).unwrap();
+    let settle = |mut model: Model| std::panic::catch_unwind(move || model.settle(1, second).unwrap());
+    let mut striped = model.clone();
+    striped.striped();
+    assert!(settle(model.clone()).is_err(), "a partial write");
+    settle(striped).unwrap();
+    model.settle(1, &whole[BLOCK_BYTES..]).unwrap();
 }

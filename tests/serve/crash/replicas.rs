@@ -13,10 +13,10 @@ use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
-use super::fixture::{Bench, DEVICE_BYTES, TARGET, wait_for_devices};
+use super::fixture::{DEVICE_BYTES, Fixture, TARGET, wait_for_devices};
 use super::model::BLOCK_BYTES;
 use crate::harness::node::{Host, Node, TRANSFER_BYTES, volume};
-use crate::harness::scratch_fs::{Small, set_failing};
+use crate::harness::scratch_fs::{ScratchFs, set_failing};
 
 /// Volume size in blocks: 8 MiB.
 const BLOCKS: u64 = 2048;
@@ -25,16 +25,16 @@ const BLOCKS: u64 = 2048;
 const REBUILD_MAX: Duration = Duration::from_secs(60);
 
 /// Creates a fixture with an additional device at `second`.
-fn bench(seed: u64, second: &Path) -> Bench {
-    let bench = Bench::new(seed, BLOCKS).with_checkpoints_of(1 << 20);
-    let text = fs::read_to_string(bench.place.config()).unwrap();
+fn fixture(seed: u64, second: &Path) -> Fixture {
+    let fixture = Fixture::new(seed, BLOCKS).with_checkpoints_of(1 << 20);
+    let text = fs::read_to_string(fixture.dir.config()).unwrap();
     let device = format!("[[device]]\nfile = {second:?}\nsize = \"{DEVICE_BYTES}\"\n");
-    fs::write(bench.place.config(), text + &device).unwrap();
-    bench
+    fs::write(fixture.dir.config(), text + &device).unwrap();
+    fixture
 }
 
-fn create(bench: &Bench) -> Node {
-    let node = bench.start();
+fn create(fixture: &Fixture) -> Node {
+    let node = fixture.start();
     wait_for_devices(&node, 2);
     let size_bytes = BLOCKS * BLOCK_BYTES as u64;
     let log = volume("db", Backing::Log { thick: false }, Some(size_bytes));
@@ -48,8 +48,8 @@ fn create(bench: &Bench) -> Node {
 
 fn is_degraded(node: &Node) -> bool {
     let warnings = node.client.status().unwrap().warnings;
-    let said = warnings.iter().any(|line| line.contains("group db is degraded"));
-    said || node.client.group("db").unwrap().health != Health::Ok
+    let output = warnings.iter().any(|line| line.contains("group db is degraded"));
+    output || node.client.group("db").unwrap().health != Health::Ok
 }
 
 fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
@@ -63,79 +63,79 @@ fn until(node: &Node, what: &str, is_so: impl Fn() -> bool) {
 
 /// Waits until all data has two replicas again.
 fn wait_until_rebuilt(node: &Node) {
-    until(node, "the copies are not made", || !is_degraded(node));
-    until(node, "the operation does not end", || {
+    until(node, "the replicas were not rebuilt", || !is_degraded(node));
+    until(node, "the operation did not finish", || {
         let operations = node.client.operations().unwrap().operations;
         let rebuilds: Vec<_> =
             operations.iter().filter(|operation| operation.description == "make missing copies").collect();
-        !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::Done)
+        !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::LoadResult)
     });
 }
 
 /// Checks `devices` of the stopped node, using its control state. Returns the exit code and stdout.
-fn checked(bench: &Bench, devices: &[&Path]) -> (i32, String) {
+fn offline_check(fixture: &Fixture, devices: &[&Path]) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
-    command.args(["debug", "check", "--data"]).arg(bench.place.data()).arg("--device").args(devices);
+    command.args(["debug", "check", "--data"]).arg(fixture.dir.data()).arg("--device").args(devices);
     let output = command.output().unwrap();
     (output.status.code().unwrap(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs a load for a while, then kills the node.
-fn load_and_kill(bench: &mut Bench, node: Node) {
-    let load = bench.load(&node);
+fn load_and_kill(fixture: &mut Fixture, node: Node) {
+    let load = fixture.load(&node);
     load.wait_for(200);
     node.crash();
     load.join();
 }
 
 #[test]
-fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_back() {
-    let place = tempfile::tempdir().unwrap();
-    let (second, away) = (place.path().join("disk1"), place.path().join("away"));
-    let mut bench = bench(41, &second);
-    let (first, first_away) = (bench.place.path("disk0"), bench.place.path("away"));
-    let node = create(&bench);
-    let (code, said) = node.cli(&["group", "show", "db"]);
-    assert!(code == 0 && said.contains("Replicas     2\n"), "{said}");
-    load_and_kill(&mut bench, node);
+fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let (second, moved) = (dir.path().join("disk1"), dir.path().join("away"));
+    let mut fixture = fixture(41, &second);
+    let (first, first_moved) = (fixture.dir.path("disk0"), fixture.dir.path("away"));
+    let node = create(&fixture);
+    let (code, output) = node.cli(&["group", "show", "db"]);
+    assert!(code == 0 && output.contains("Replicas     2\n"), "{output}");
+    load_and_kill(&mut fixture, node);
 
     // Without the second device, all data is readable and writes continue.
-    fs::rename(&second, &away).unwrap();
-    let node = bench.start();
-    bench.verify(&node);
+    fs::rename(&second, &moved).unwrap();
+    let node = fixture.start();
+    fixture.verify(&node);
     assert!(is_degraded(&node));
     assert_eq!(node.client.group("db").unwrap().health, Health::Degraded);
     assert_eq!(node.client.status().unwrap().health, Health::Degraded);
-    let (_, said) = node.cli(&["group", "list"]);
-    assert!(said.contains("degraded"), "{said}");
-    load_and_kill(&mut bench, node);
-    let node = bench.start();
-    bench.verify(&node);
+    let (_, output) = node.cli(&["group", "list"]);
+    assert!(output.contains("degraded"), "{output}");
+    load_and_kill(&mut fixture, node);
+    let node = fixture.start();
+    fixture.verify(&node);
 
     // The second device is now stale. It is rebuilt while hosts write.
     node.crash();
-    fs::rename(&away, &second).unwrap();
-    let (code, said) = checked(&bench, &[&first, &second]);
-    assert!(code == 0 && said.contains("no corruption found"), "{code} {said}");
-    let node = bench.start();
-    let load = bench.load(&node);
+    fs::rename(&moved, &second).unwrap();
+    let (code, output) = offline_check(&fixture, &[&first, &second]);
+    assert!(code == 0 && output.contains("no corruption found"), "{code} {output}");
+    let node = fixture.start();
+    let load = fixture.load(&node);
     load.wait_for(200);
     wait_until_rebuilt(&node);
     load.end();
-    bench.verify(&node);
+    fixture.verify(&node);
     node.crash();
 
     // The first device is no longer needed.
-    fs::rename(&first, &first_away).unwrap();
-    let node = bench.start();
-    bench.verify(&node);
+    fs::rename(&first, &first_moved).unwrap();
+    let node = fixture.start();
+    fixture.verify(&node);
     assert!(is_degraded(&node));
-    load_and_kill(&mut bench, node);
+    load_and_kill(&mut fixture, node);
 
     // With the second device missing and the first one back, stale data must not be served.
-    fs::rename(&first_away, &first).unwrap();
-    fs::rename(&second, &away).unwrap();
-    let node = bench.start();
+    fs::rename(&first_moved, &first).unwrap();
+    fs::rename(&second, &moved).unwrap();
+    let node = fixture.start();
     let fault = node.client.volume("db").unwrap().fault;
     assert!(fault.is_some(), "{}", node.log());
     assert_eq!(node.client.group("db").unwrap().health, Health::Unavailable);
@@ -143,50 +143,50 @@ fn a_device_that_was_away_is_missed_by_nobody_and_not_believed_when_it_comes_bac
     assert_eq!(status.health, Health::Unavailable);
     assert!(status.warnings.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
     node.stop();
-    let (code, said) = checked(&bench, &[&first]);
-    assert!(code == 1 && said.contains("is the newest"), "{code} {said}");
-    fs::rename(&away, &second).unwrap();
-    let node = bench.start();
-    bench.verify(&node);
+    let (code, output) = offline_check(&fixture, &[&first]);
+    assert!(code == 1 && output.contains("is the newest"), "{code} {output}");
+    fs::rename(&moved, &second).unwrap();
+    let node = fixture.start();
+    fixture.verify(&node);
     wait_until_rebuilt(&node);
-    bench.verify(&node);
+    fixture.verify(&node);
     node.stop();
 }
 
 #[test]
 fn a_missing_device_rejoins_under_load_without_a_restart() {
-    let place = tempfile::tempdir().unwrap();
-    let (second, away) = (place.path().join("disk1"), place.path().join("away"));
-    let mut bench = bench(48, &second);
-    let node = create(&bench);
-    load_and_kill(&mut bench, node);
+    let dir = tempfile::tempdir().unwrap();
+    let (second, moved) = (dir.path().join("disk1"), dir.path().join("away"));
+    let mut fixture = fixture(48, &second);
+    let node = create(&fixture);
+    load_and_kill(&mut fixture, node);
 
-    fs::rename(&second, &away).unwrap();
-    let node = bench.start();
-    bench.verify(&node);
-    let load = bench.load(&node);
+    fs::rename(&second, &moved).unwrap();
+    let node = fixture.start();
+    fixture.verify(&node);
+    let load = fixture.load(&node);
     load.wait_for(200);
     assert!(is_degraded(&node));
-    fs::rename(&away, &second).unwrap();
+    fs::rename(&moved, &second).unwrap();
     wait_until_rebuilt(&node);
     load.end();
     assert_eq!(node.client.status().unwrap().health, Health::Ok);
     node.crash();
 
-    fs::rename(bench.place.path("disk0"), bench.place.path("away")).unwrap();
-    let node = bench.start();
-    bench.verify(&node);
+    fs::rename(fixture.dir.path("disk0"), fixture.dir.path("away")).unwrap();
+    let node = fixture.start();
+    fixture.verify(&node);
     node.stop();
 }
 
 #[test]
-fn a_device_that_fails_under_load_is_left_behind() {
-    let place = tempfile::tempdir().unwrap();
-    let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };
-    let second = small.0.join("disk1");
-    let mut bench = bench(43, &second);
-    let node = create(&bench);
-    let load = bench.load(&node);
+fn io_continues_when_a_device_fails_under_load() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some(scratch) = ScratchFs::ext4(dir.path().join("small"), 1200) else { return };
+    let second = scratch.0.join("disk1");
+    let mut fixture = fixture(43, &second);
+    let node = create(&fixture);
+    let load = fixture.load(&node);
     load.wait_for(100);
     set_failing(&second, true);
     let failed = || {
@@ -201,37 +201,38 @@ fn a_device_that_fails_under_load_is_left_behind() {
     // Replace the failed device with a third one.
     assert!(is_degraded(&node));
     load.wait_for(100);
-    let third = place.path().join("disk2");
-    let (code, said) = node.cli(&["device", "add", third.to_str().unwrap(), "--size", "1GiB"]);
-    assert_eq!(code, 0, "{said}");
+    let third = dir.path().join("disk2");
+    let (code, output) = node.cli(&["device", "add", third.to_str().unwrap(), "--size", "1GiB"]);
+    assert_eq!(code, 0, "{output}");
     wait_until_rebuilt(&node);
     load.end();
-    bench.verify(&node);
+    fixture.verify(&node);
     node.crash();
-    let first = bench.place.path("disk0");
-    fs::rename(&first, bench.place.path("away")).unwrap();
-    let node = bench.start();
-    bench.verify(&node);
+    let first = fixture.dir.path("disk0");
+    fs::rename(&first, fixture.dir.path("away")).unwrap();
+    let node = fixture.start();
+    fixture.verify(&node);
     node.stop();
 }
 
 /// Changes the control state until its database file has no free space left either.
-fn change_until_refused(node: &Node) {
+fn change_until_error(node: &Node) {
     // The state must grow. Otherwise its file can reuse the blocks that it has, and changes never fail for good.
     let hosts = node.client.status().unwrap().counts.hosts;
-    repeat_until_refused(|accepted| {
+    repeat_until_error(|accepted| {
         let name = format!("{:0128}", hosts + accepted);
         let iqn = Some(format!("iqn.2020-01.test:{name}"));
         node.client.create_host(&CreateHostRequest { name, iqn, ..CreateHostRequest::default() }).is_ok()
     });
-    repeat_until_refused(|accepted| node.client.set_any_host(TARGET, accepted % 2 == 0).is_ok());
+    repeat_until_error(|accepted| node.client.set_any_host(TARGET, accepted % 2 == 0).is_ok());
 }
 
 /// Calls `change` with the number of accepted changes, until it returns false 8 times in a row.
-fn repeat_until_refused(change: impl Fn(u64) -> bool) {
-    let (mut accepted, mut refusals) = (0, 0);
-    while refusals < 8 {
-        (accepted, refusals) = if change(accepted) { (accepted + 1, 0) } else { (accepted, refusals + 1) };
+fn repeat_until_error(change: impl Fn(u64) -> bool) {
+    let (mut accepted, mut rejections) = (0, 0);
+    while rejections < 8 {
+        (accepted, rejections) =
+            if change(accepted) { (accepted + 1, 0) } else { (accepted, rejections + 1) };
         assert!(accepted < 5000, "the control state does not run out of space");
     }
 }
@@ -239,20 +240,20 @@ fn repeat_until_refused(change: impl Fn(u64) -> bool) {
 /// The control state must record that a log drops a device before the log continues. If the control state
 /// stays unwritable, host writes fail, but only until it is writable again.
 #[test]
-fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
+fn writes_resume_when_the_control_state_is_writable() {
     const PIECES: u64 = BLOCKS * BLOCK_BYTES as u64 / TRANSFER_BYTES as u64;
     const SECTORS: u32 = TRANSFER_BYTES as u32 / 512;
-    let place = tempfile::tempdir().unwrap();
-    let Some(small) = Small::ext4(place.path().join("small"), 1200) else { return };
-    let bench = bench(45, &small.0.join("disk1"));
-    let control = Small::mount(bench.place.data(), "16m").expect("the other one was mounted");
-    let node = create(&bench);
+    let dir = tempfile::tempdir().unwrap();
+    let Some(scratch) = ScratchFs::ext4(dir.path().join("small"), 1200) else { return };
+    let fixture = fixture(45, &scratch.0.join("disk1"));
+    let control = ScratchFs::mount(fixture.dir.data(), "16m").expect("the first mount succeeded");
+    let node = create(&fixture);
     // A group's first write changes the control state, too.
     let block = vec![0; node.client.volume("db").unwrap().block_size_bytes as usize];
     assert_eq!(node.connect(TARGET).write(1, 0, &block), Status::SUCCESS);
     let filler = control.fill();
-    change_until_refused(&node);
-    set_failing(&small.0.join("disk1"), true);
+    change_until_error(&node);
+    set_failing(&scratch.0.join("disk1"), true);
     let write = |host: &mut Host, piece: u64, byte: u8| {
         let write = io::write(1, piece * u64::from(SECTORS), SECTORS, false);
         host.call(write, Data::ToController(TRANSFER_BYTES as u32), &[byte; TRANSFER_BYTES]).0
@@ -276,13 +277,13 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
         || node.client.status().unwrap().warnings.iter().any(|line| line.contains("db rejects writes"));
     assert!(says_so(), "{}", node.log());
     // Existing data stays readable, because the group is not closed until it can be reopened.
-    node.wait_until("it is tried again", || node.log().contains("cannot bring groups back online"));
+    node.wait_until("the change is retried", || node.log().contains("cannot bring groups back online"));
     let other = (failed + 1) % PIECES;
     assert!(is_there(&mut host, other, held[other as usize]), "{}", node.log());
     assert!(!node.log().contains("cannot open group"), "{}", node.log());
 
     fs::remove_file(filler).unwrap();
-    node.wait_until("writes go on", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);
+    node.wait_until("writes resume", || write(&mut node.connect(TARGET), failed, 255) == Status::SUCCESS);
     held[failed as usize] = 255;
     assert!(!says_so());
     let mut host = node.connect(TARGET);
@@ -296,11 +297,11 @@ fn writes_go_on_as_soon_as_the_control_state_can_be_written() {
 /// Neither shutdown nor startup waits for the control state to become writable. Each group is served as soon
 /// as it is.
 #[test]
-fn groups_that_a_start_could_not_open_are_served_later() {
-    let place = tempfile::tempdir().unwrap();
-    let bench = bench(46, &place.path().join("disk1"));
-    let Some(control) = Small::mount(bench.place.data(), "16m") else { return };
-    let node = create(&bench);
+fn groups_that_fail_to_open_at_startup_are_retried() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = fixture(46, &dir.path().join("disk1"));
+    let Some(control) = ScratchFs::mount(fixture.dir.data(), "16m") else { return };
+    let node = create(&fixture);
     let names = ["db", "b", "c", "d", "e", "f"];
     for name in &names[1..] {
         let log = volume(name, Backing::Log { thick: false }, Some(1 << 20));
@@ -312,25 +313,25 @@ fn groups_that_a_start_could_not_open_are_served_later() {
     let block_bytes = node.client.volume("db").unwrap().block_size_bytes as usize;
     assert_eq!(node.connect(TARGET).write(1, 0, &block[..block_bytes]), Status::SUCCESS);
     let filler = control.fill();
-    change_until_refused(&node);
+    change_until_error(&node);
     node.stop();
 
-    let node = bench.start();
+    let node = fixture.start();
     let is_served = |name: &&str| node.client.volume(name).unwrap().fault.is_none();
     assert!(!names.iter().any(&is_served), "{}", node.log());
     fs::remove_file(filler).unwrap();
-    node.wait_until("all are served", || names.iter().all(&is_served));
+    node.wait_until("all volumes are online", || names.iter().all(&is_served));
     assert_eq!(node.connect(TARGET).read(1, 0, block_bytes as u32), block[..block_bytes]);
     node.stop();
 }
 
 /// While the control state lists an operation as running, no other operation of that kind can start.
 #[test]
-fn an_operation_ends_as_soon_as_that_can_be_kept() {
-    let place = tempfile::tempdir().unwrap();
-    let bench = bench(47, &place.path().join("disk1"));
-    let Some(control) = Small::mount(bench.place.data(), "16m") else { return };
-    let node = create(&bench);
+fn operation_completes_once_its_result_can_be_persisted() {
+    let dir = tempfile::tempdir().unwrap();
+    let fixture = fixture(47, &dir.path().join("disk1"));
+    let Some(control) = ScratchFs::mount(fixture.dir.data(), "16m") else { return };
+    let node = create(&fixture);
     let size_bytes = 256 << 20;
     let log = volume("large", Backing::Log { thick: false }, Some(size_bytes));
     node.client.create_volume(&CreateVolumeRequest { replicas: Some(2), ..log }).unwrap();
@@ -347,7 +348,7 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     let (filler, check) = std::iter::repeat_with(|| {
         let filler = control.fill();
         let check = node.client.start_check(&CheckRequest::default()).unwrap().id;
-        change_until_refused(&node);
+        change_until_error(&node);
         if state(check) != OperationState::Running {
             fs::remove_file(&filler).unwrap();
         }
@@ -355,27 +356,29 @@ fn an_operation_ends_as_soon_as_that_can_be_kept() {
     })
     .take(20)
     .find(|(_, check)| state(*check) == OperationState::Running)
-    .expect("a check takes longer than to fill the control state");
+    .expect("the control state fills up before the check finishes");
     node.client.stop_operation(check).unwrap();
-    node.wait_until("its end is refused", || node.log().contains("cannot record the end of an operation"));
+    node.wait_until("its completion fails to persist", || {
+        node.log().contains("cannot record the end of an operation")
+    });
     assert_eq!(state(check), OperationState::Running);
     fs::remove_file(filler).unwrap();
-    node.wait_until("it ends", || state(check) != OperationState::Running);
+    node.wait_until("the operation finishes", || state(check) != OperationState::Running);
     node.stop();
 }
 
 #[test]
-fn copies_need_as_many_devices() {
-    let bench = Bench::new(44, BLOCKS);
-    let node = bench.start();
+fn replica_count_requires_as_many_devices() {
+    let fixture = Fixture::new(44, BLOCKS);
+    let node = fixture.start();
     wait_for_devices(&node, 1);
-    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "2"]);
-    assert!(code == 4 && said.contains("2 replicas need as many devices, and 1 can be used"), "{said}");
-    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "4"]);
-    assert_eq!(code, 2, "{said}");
-    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = node.cli(&["volume", "create", "db/more", "--size", "1GiB", "--replicas", "2"]);
-    assert!(code == 4 && said.contains("group db is there with 1 replicas"), "{said}");
+    let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "2"]);
+    assert!(code == 4 && output.contains("2 replicas need as many devices, and 1 can be used"), "{output}");
+    let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "4"]);
+    assert_eq!(code, 2, "{output}");
+    let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = node.cli(&["volume", "create", "db/more", "--size", "1GiB", "--replicas", "2"]);
+    assert!(code == 4 && output.contains("group db is there with 1 replicas"), "{output}");
     node.stop();
 }

@@ -10,16 +10,16 @@ use ashlar_cluster::api::UpdateVolumeRequest;
 use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 
-use crate::harness::node::{Node, Place, done, volume};
-use crate::harness::scratch_fs::Small;
+use crate::harness::node::{Node, NodeDir, cli_ok, volume};
+use crate::harness::scratch_fs::ScratchFs;
 
 const MIB: u64 = 1 << 20;
 
 #[test]
-fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
-    let place = Place::new();
-    let node = place.start();
-    let images = ["shrunk", "gone", "fine"].map(|name| place.image(name, MIB));
+fn shrunk_or_missing_image_faults_only_its_own_volume() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let images = ["shrunk", "gone", "fine"].map(|name| dir.image(name, MIB));
     for (name, image) in ["shrunk", "gone", "fine"].iter().zip(&images) {
         node.image(name, image);
     }
@@ -28,12 +28,12 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
     File::options().write(true).open(&images[0]).unwrap().set_len(MIB / 2).unwrap();
     std::fs::remove_file(&images[1]).unwrap();
 
-    let node = place.start();
-    let (code, said) = node.cli(&["volume", "show", "shrunk"]);
+    let node = dir.start();
+    let (code, output) = node.cli(&["volume", "show", "shrunk"]);
     let bytes = |n: u64| n.to_string();
-    assert!(code == 0 && said.contains(&bytes(MIB / 2)) && said.contains(&bytes(MIB)), "{said}");
-    let (code, said) = node.cli(&["volume", "show", "gone"]);
-    assert!(code == 0 && said.contains("no such file"), "{said}");
+    assert!(code == 0 && output.contains(&bytes(MIB / 2)) && output.contains(&bytes(MIB)), "{output}");
+    let (code, output) = node.cli(&["volume", "show", "gone"]);
+    assert!(code == 0 && output.contains("no such file"), "{output}");
     let warnings = node.client.status().unwrap().warnings;
     assert!(warnings.iter().any(|line| line.contains("shrunk")), "{warnings:?}");
     let mut host = node.connect("vm");
@@ -47,7 +47,7 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
     File::options().write(true).open(&images[0]).unwrap().set_len(MIB).unwrap();
     drop(host);
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(node.client.volume("shrunk").unwrap().fault, None);
     assert_eq!(node.connect("vm").controller.namespace(1).unwrap().blocks * u64::from(block), MIB);
     node.stop();
@@ -55,44 +55,44 @@ fn an_image_that_shrank_or_went_is_a_fault_and_the_others_are_served() {
 
 /// The node polls for a missing image, as it does for devices.
 #[test]
-fn an_image_that_comes_after_the_start_is_served_from_then_on() {
-    let place = Place::new();
-    let node = place.start();
-    let image = place.image("late", MIB);
+fn image_that_appears_after_startup_is_served() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let image = dir.image("late", MIB);
     node.image("late", &image);
     node.target("vm", &["late"]);
     node.stop();
-    let away = place.path("away");
-    std::fs::rename(&image, &away).unwrap();
-    let node = place.start();
+    let moved = dir.path("away");
+    std::fs::rename(&image, &moved).unwrap();
+    let node = dir.start();
     assert!(node.client.volume("late").unwrap().fault.is_some());
-    std::fs::rename(&away, &image).unwrap();
+    std::fs::rename(&moved, &image).unwrap();
     // Targets are updated shortly after the volume becomes available.
-    node.wait_until("it is served", || node.connect("vm").controller.namespace(1).is_ok());
+    node.wait_until("the volume is online", || node.connect("vm").controller.namespace(1).is_ok());
     assert_eq!(node.client.volume("late").unwrap().fault, None);
     let mut host = node.connect("vm");
     let block = host.controller.namespace(1).unwrap().block_bytes;
     assert_eq!(host.read(1, 0, block), vec![0; block as usize]);
     drop(host);
     // Reopening a healthy volume changes nothing. Reopening one that has no disk of its own is an error.
-    let (code, said) = node.cli(&["volume", "reopen", "late"]);
-    assert!(code == 0 && said.contains("reopened late"), "{said}");
+    let (code, output) = node.cli(&["volume", "reopen", "late"]);
+    assert!(code == 0 && output.contains("reopened late"), "{output}");
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
-    let (code, said) = node.cli(&["volume", "reopen", "ram"]);
-    assert!(code == 4 && said.contains("serves no disk or file as it is"), "{said}");
+    let (code, output) = node.cli(&["volume", "reopen", "ram"]);
+    assert!(code == 4 && output.contains("serves no disk or file as it is"), "{output}");
     node.stop();
 }
 
 /// A file system that blocks opening an image while frozen, like an unresponsive disk. It is thawed and
 /// unmounted when dropped.
-struct Freezing(PathBuf);
+struct FreezableFs(PathBuf);
 
-impl Freezing {
-    /// Mounts the file system. Returns `None` if this process may not mount, as for [`Small`].
-    fn mount(place: &Place) -> Option<Self> {
+impl FreezableFs {
+    /// Mounts the file system. Returns `None` if this process may not mount, as for [`ScratchFs`].
+    fn mount(dir: &NodeDir) -> Option<Self> {
         // Probe for the permission to mount.
-        drop(Small::mount(place.path("small"), "1m")?);
-        let (disk, at) = (place.image("ext4", 16 * MIB), place.path("freezing"));
+        drop(ScratchFs::mount(dir.path("small"), "1m")?);
+        let (disk, at) = (dir.image("ext4", 16 * MIB), dir.path("freezing"));
         std::fs::create_dir(&at).unwrap();
         assert!(Command::new("mkfs.ext4").arg("-q").arg(&disk).status().unwrap().success());
         assert!(Command::new("mount").args(["-o", "loop"]).args([&disk, &at]).status().unwrap().success());
@@ -108,7 +108,7 @@ impl Freezing {
     }
 }
 
-impl Drop for Freezing {
+impl Drop for FreezableFs {
     fn drop(&mut self) {
         self.thaw();
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
@@ -116,7 +116,7 @@ impl Drop for Freezing {
 }
 
 /// Returns true if a thread of the node is in uninterruptible sleep.
-fn waits_for_a_disk(node: &Node) -> bool {
+fn is_blocked_on_io(node: &Node) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.id())).unwrap();
     let mut stats =
         threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
@@ -124,43 +124,43 @@ fn waits_for_a_disk(node: &Node) -> bool {
 }
 
 #[test]
-fn an_image_that_does_not_answer_keeps_nobody_else_waiting() {
-    let place = Place::new();
-    let Some(disk) = Freezing::mount(&place) else { return };
-    let (image, link) = (place.image("freezing/image", MIB), place.path("link"));
+fn unresponsive_image_does_not_block_other_requests() {
+    let dir = NodeDir::new();
+    let Some(disk) = FreezableFs::mount(&dir) else { return };
+    let (image, link) = (dir.image("freezing/image", MIB), dir.path("link"));
     symlink(&image, &link).unwrap();
-    let node = place.start();
+    let node = dir.start();
     node.image("late", &link);
     node.stop();
     std::fs::remove_file(&link).unwrap();
-    let node = place.start();
+    let node = dir.start();
     assert!(node.client.volume("late").unwrap().fault.is_some());
     // Drop the disk before the node, which cannot exit while it is blocked.
     let disk = disk;
     disk.freeze();
     symlink(&image, &link).unwrap();
-    node.wait_until("it is being opened", || waits_for_a_disk(&node));
+    node.wait_until("the image is being opened", || is_blocked_on_io(&node));
     assert!(node.client.status().is_ok());
-    assert!(waits_for_a_disk(&node));
+    assert!(is_blocked_on_io(&node));
     disk.thaw();
-    node.wait_until("it is served", || node.client.volume("late").unwrap().fault.is_none());
+    node.wait_until("the volume is online", || node.client.volume("late").unwrap().fault.is_none());
     node.stop();
 }
 
 /// A loop device over a file. It is detached when dropped.
-pub struct Loop(pub PathBuf);
+pub struct LoopDevice(pub PathBuf);
 
-impl Loop {
-    /// Attaches a loop device. Returns `None` if this process lacks the permission, as for [`Small`].
-    pub fn over(place: &Place, file: &Path) -> Option<Self> {
-        drop(Small::mount(place.path("small"), "1m")?);
+impl LoopDevice {
+    /// Attaches a loop device. Returns `None` if this process lacks the permission, as for [`ScratchFs`].
+    pub fn over(dir: &NodeDir, file: &Path) -> Option<Self> {
+        drop(ScratchFs::mount(dir.path("small"), "1m")?);
         let made = Command::new("losetup").args(["--find", "--show"]).arg(file).output().unwrap();
         assert!(made.status.success(), "{made:?}");
         Some(Self(String::from_utf8(made.stdout).unwrap().trim().into()))
     }
 }
 
-impl Drop for Loop {
+impl Drop for LoopDevice {
     fn drop(&mut self) {
         let _ = Command::new("losetup").arg("--detach").arg(&self.0).status();
     }
@@ -168,10 +168,10 @@ impl Drop for Loop {
 
 /// The underlying disk never changes its size.
 #[test]
-fn a_volume_smaller_than_its_disk_stays_so() {
-    let place = Place::new();
-    let Some(disk) = Loop::over(&place, &place.image("backing", 4 * MIB)) else { return };
-    let node = place.start();
+fn volume_smaller_than_its_disk_keeps_its_size() {
+    let dir = NodeDir::new();
+    let Some(disk) = LoopDevice::over(&dir, &dir.image("backing", 4 * MIB)) else { return };
+    let node = dir.start();
     node.image("disk", &disk.0);
     node.target("vm", &["disk"]);
     let smaller =
@@ -183,7 +183,7 @@ fn a_volume_smaller_than_its_disk_stays_so() {
     };
     assert_eq!(bytes(&node), MIB);
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(bytes(&node), MIB);
     // The volume can grow back to the size of the disk.
     let larger = UpdateVolumeRequest { size_bytes: Some(4 * MIB), ..UpdateVolumeRequest::default() };
@@ -194,21 +194,21 @@ fn a_volume_smaller_than_its_disk_stays_so() {
 
 /// As with `/dev/disk/by-id`, the link's target may have a different name at the next startup.
 #[test]
-fn a_disk_is_known_by_the_link_that_was_given() {
-    let place = Place::new();
-    let node = place.start();
-    let [image, device] = [("image", MIB), ("device", 2 << 30)].map(|(name, size)| place.image(name, size));
+fn disk_path_keeps_the_given_symlink() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let [image, device] = [("image", MIB), ("device", 2 << 30)].map(|(name, size)| dir.image(name, size));
     let [image_link, device_link] = [("by-id-1", &image), ("by-id-2", &device)].map(|(name, disk)| {
-        symlink(disk, place.path(name)).unwrap();
-        place.path(name).to_str().unwrap().to_owned()
+        symlink(disk, dir.path(name)).unwrap();
+        dir.path(name).to_str().unwrap().to_owned()
     });
-    done(&node, &["volume", "create", "lab", "--image", &image_link]);
-    done(&node, &["device", "add", &device_link]);
-    done(&node, &["volume", "create", "db", "--size", "1MiB", "--block-size", "512"]);
+    cli_ok(&node, &["volume", "create", "lab", "--image", &image_link]);
+    cli_ok(&node, &["device", "add", &device_link]);
+    cli_ok(&node, &["volume", "create", "db", "--size", "1MiB", "--block-size", "512"]);
     // The same disk is recognized under a second name.
     for disk in [&image, &device] {
-        let (code, said) = node.cli(&["volume", "create", "twin", "--image", disk.to_str().unwrap()]);
-        assert!(code == 4 && said.contains("by-id"), "{said}");
+        let (code, output) = node.cli(&["volume", "create", "twin", "--image", disk.to_str().unwrap()]);
+        assert!(code == 4 && output.contains("by-id"), "{output}");
     }
     node.target("t", &["lab", "db"]);
     let mut host = node.connect("t");
@@ -227,7 +227,7 @@ fn a_disk_is_known_by_the_link_that_was_given() {
         std::fs::remove_file(link).unwrap();
         symlink(other, link).unwrap();
     }
-    let node = place.start();
+    let node = dir.start();
     let mut host = node.connect("t");
     for nsid in [1, 2] {
         assert_eq!(host.read(nsid, 0, block), vec![nsid as u8; block as usize]);
@@ -238,7 +238,7 @@ fn a_disk_is_known_by_the_link_that_was_given() {
 
 /// Writes to a volume whose disk is full from byte `full_at`, and expects Capacity Exceeded (generic 81h)
 /// there. Earlier data stays intact, and other volumes and the control plane keep working.
-fn assert_full_is_survived(mut node: Node, image: &Path, full_at: u64) {
+fn assert_survives_full(mut node: Node, image: &Path, full_at: u64) {
     let block = node.image("disk", image).block_size_bytes;
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     node.target("vm", &["disk", "ram"]);
@@ -258,7 +258,7 @@ fn assert_full_is_survived(mut node: Node, image: &Path, full_at: u64) {
     assert_eq!(host.read(1, before, block), other);
     let other_block = host.controller.namespace(2).unwrap().block_bytes as usize;
     assert_eq!(host.write(2, 0, &data[..other_block]), Status::SUCCESS);
-    node.assert_well();
+    node.assert_running();
     node.client.create_volume(&volume("another", Backing::Null, Some(MIB))).unwrap();
     assert_eq!(
         node.client.volume("disk").unwrap().io.unwrap().errors,
@@ -270,20 +270,20 @@ fn assert_full_is_survived(mut node: Node, image: &Path, full_at: u64) {
 
 /// The kernel also sends SIGXFSZ here, which by default kills the process.
 #[test]
-fn a_file_at_the_limit_of_file_sizes_is_capacity_exceeded() {
-    let place = Place::new();
-    let image = place.image("disk.raw", 24 * MIB);
-    let plain = place.command();
+fn file_size_limit_returns_capacity_exceeded() {
+    let dir = NodeDir::new();
+    let image = dir.image("disk.raw", 24 * MIB);
+    let plain = dir.command();
     let mut limited = Command::new("prlimit");
     limited.arg(format!("--fsize={}", 16 * MIB)).arg(plain.get_program()).args(plain.get_args());
-    assert_full_is_survived(place.start_as(limited), &image, 16 * MIB);
+    assert_survives_full(dir.start_with(limited), &image, 16 * MIB);
 }
 
 #[test]
-fn a_full_file_system_is_capacity_exceeded() {
-    let place = Place::new();
-    let Some(mounted) = Small::mount(place.path("small"), "1m") else { return };
-    let image = place.image("small/disk.raw", 4 * MIB);
-    assert_full_is_survived(place.start(), &image, MIB);
+fn full_file_system_returns_capacity_exceeded() {
+    let dir = NodeDir::new();
+    let Some(mounted) = ScratchFs::mount(dir.path("small"), "1m") else { return };
+    let image = dir.image("small/disk.raw", 4 * MIB);
+    assert_survives_full(dir.start(), &image, MIB);
     drop(mounted);
 }

@@ -11,8 +11,8 @@ use ashlar_cluster::client::Client;
 use ashlar_cluster::state::{self, Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
 use ashlar_nvmeof::wire::Status;
 
-use super::faults::Loop;
-use crate::harness::node::{Node, Place, done, overwrite, volume};
+use super::faults::LoopDevice;
+use crate::harness::node::{Node, NodeDir, cli_ok, overwrite, volume};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
@@ -33,11 +33,11 @@ fn copy(from: &Path, to: &Path) {
 }
 
 /// Writes a configuration with a `[[device]]` file of 1 GiB for each of `files`.
-fn configure(place: &Place, files: &[&Path]) {
-    place.configure(&["127.0.0.1:0"], "127.0.0.1:0");
+fn configure(dir: &NodeDir, files: &[&Path]) {
+    dir.configure(&["127.0.0.1:0"], "127.0.0.1:0");
     let entries = files.iter().map(|file| format!("[[device]]\nfile = {file:?}\nsize = \"1GiB\"\n"));
-    let text = fs::read_to_string(place.config()).unwrap() + &entries.collect::<String>();
-    fs::write(place.config(), text).unwrap();
+    let text = fs::read_to_string(dir.config()).unwrap() + &entries.collect::<String>();
+    fs::write(dir.config(), text).unwrap();
 }
 
 /// Attaches `volumes` to target `t`, and fills the first block of each with its namespace id.
@@ -59,7 +59,7 @@ fn create_and_fill(node: &Node) {
 #[track_caller]
 fn assert_filled(node: &Node, count: u32) {
     for nsid in 1..=count {
-        node.wait_until("it is served", || node.connect("t").controller.namespace(nsid).is_ok());
+        node.wait_until("the volume is online", || node.connect("t").controller.namespace(nsid).is_ok());
         let mut host = node.connect("t");
         let block_bytes = host.controller.namespace(nsid).unwrap().block_bytes;
         assert_eq!(host.read(nsid, 0, block_bytes), vec![nsid as u8; block_bytes as usize]);
@@ -71,18 +71,18 @@ fn warnings(node: &Node) -> String {
 }
 
 #[track_caller]
-fn assert_refused(node: &Node, arguments: &[&str], why: &str) {
-    let (code, said) = node.cli(arguments);
-    assert!(code != 0 && said.contains(why), "{arguments:?}: {code}: {said}");
+fn assert_rejected(node: &Node, arguments: &[&str], cause: &str) {
+    let (code, output) = node.cli(arguments);
+    assert!(code != 0 && output.contains(cause), "{arguments:?}: {code}: {output}");
 }
 
 #[test]
-fn devices_and_images_that_exchanged_names_are_followed() {
-    let place = Place::new();
-    let [a, b] = ["a", "b"].map(|name| place.path(name));
-    let [c, d] = ["c", "d"].map(|name| place.image(name, MIB));
-    configure(&place, &[&a, &b]);
-    let node = place.start();
+fn devices_and_images_are_found_after_swapping_paths() {
+    let dir = NodeDir::new();
+    let [a, b] = ["a", "b"].map(|name| dir.path(name));
+    let [c, d] = ["c", "d"].map(|name| dir.image(name, MIB));
+    configure(&dir, &[&a, &b]);
+    let node = dir.start();
     let first = node.client.device(text(&a)).unwrap().id;
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(MIB))).unwrap();
     node.image("c", &c);
@@ -92,7 +92,7 @@ fn devices_and_images_that_exchanged_names_are_followed() {
     for (one, other) in [(&a, &b), (&c, &d), (&a, &c)] {
         swap(one, other);
     }
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(warnings(&node), "");
     assert_filled(&node, 3);
     assert_eq!(node.client.device(text(&b)).unwrap().id, first);
@@ -101,43 +101,43 @@ fn devices_and_images_that_exchanged_names_are_followed() {
 
 #[test]
 fn block_devices_are_found_under_new_kernel_names() {
-    let place = Place::new();
-    let files = [place.image("device", GIB), place.image("image", MIB)];
-    let attach = || Some([Loop::over(&place, &files[0])?, Loop::over(&place, &files[1])?]);
+    let dir = NodeDir::new();
+    let files = [dir.image("device", GIB), dir.image("image", MIB)];
+    let attach = || Some([LoopDevice::over(&dir, &files[0])?, LoopDevice::over(&dir, &files[1])?]);
     let Some(before) = attach() else { return };
-    let node = place.start();
-    done(&node, &["device", "add", text(&before[0].0)]);
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", text(&before[0].0)]);
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(MIB))).unwrap();
     node.image("lab", &before[1].0);
     fill(&node, &["db", "lab"]);
     node.stop();
     let after = attach().unwrap();
     drop(before);
-    let node = place.start();
+    let node = dir.start();
     assert_filled(&node, 2);
     node.stop();
     // They are absent at startup, and appear later.
     drop(after);
-    let node = place.start();
+    let node = dir.start();
     let _later = attach().unwrap();
     assert_filled(&node, 2);
 }
 
 #[test]
-fn adding_a_moved_device_takes_it_back_even_with_force() {
-    let place = Place::new();
-    let (old, new) = (place.path("old"), place.path("new"));
-    configure(&place, &[&old]);
-    let node = place.start();
+fn adding_a_moved_device_reattaches_it_even_with_force() {
+    let dir = NodeDir::new();
+    let (old, new) = (dir.path("old"), dir.path("new"));
+    configure(&dir, &[&old]);
+    let node = dir.start();
     create_and_fill(&node);
     node.stop();
     fs::rename(&old, &new).unwrap();
-    let node = place.start();
-    assert_refused(&node, &["volume", "create", "raw", "--image", text(&new), "--force"], "of this node");
-    done(&node, &["device", "add", text(&new), "--force", "--yes"]);
+    let node = dir.start();
+    assert_rejected(&node, &["volume", "create", "raw", "--image", text(&new), "--force"], "of this node");
+    cli_ok(&node, &["device", "add", text(&new), "--force", "--yes"]);
     assert_filled(&node, 1);
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     assert_filled(&node, 1);
     assert!(!old.exists(), "the configured file was recreated");
     assert_eq!(node.client.devices().unwrap().devices.len(), 1);
@@ -145,83 +145,83 @@ fn adding_a_moved_device_takes_it_back_even_with_force() {
 
 #[test]
 fn a_configured_file_is_not_created_where_a_missing_device_may_appear() {
-    let place = Place::new();
-    let [old, away, new] = ["old", "away", "new"].map(|name| place.path(name));
-    configure(&place, &[&old]);
-    let node = place.start();
+    let dir = NodeDir::new();
+    let [old, moved, new] = ["old", "away", "new"].map(|name| dir.path(name));
+    configure(&dir, &[&old]);
+    let node = dir.start();
     create_and_fill(&node);
     node.stop();
-    fs::rename(&old, &away).unwrap();
-    configure(&place, &[&new]);
-    let node = place.start();
+    fs::rename(&old, &moved).unwrap();
+    configure(&dir, &[&new]);
+    let node = dir.start();
     assert!(warnings(&node).contains("may be the missing device") && !new.exists());
-    fs::rename(&away, &new).unwrap();
+    fs::rename(&moved, &new).unwrap();
     assert_filled(&node, 1);
-    node.wait_until("nothing needs attention", || warnings(&node).is_empty());
+    node.wait_until("the warnings clear", || warnings(&node).is_empty());
 }
 
 #[test]
 fn a_copy_of_a_device_is_neither_formatted_nor_preferred() {
-    let place = Place::new();
-    let (a, b) = (place.path("a"), place.path("b"));
-    configure(&place, &[&a]);
-    place.start().stop();
+    let dir = NodeDir::new();
+    let (a, b) = (dir.path("a"), dir.path("b"));
+    configure(&dir, &[&a]);
+    dir.start().stop();
     copy(&a, &b);
-    let node = place.start();
+    let node = dir.start();
     create_and_fill(&node);
-    assert_refused(&node, &["device", "add", text(&b), "--force", "--yes"], "or a copy of it");
+    assert_rejected(&node, &["device", "add", text(&b), "--force", "--yes"], "or a copy of it");
     node.stop();
     // Put the outdated copy at the recorded path.
     swap(&a, &b);
-    configure(&place, &[&a, &b]);
-    let node = place.start();
+    configure(&dir, &[&a, &b]);
+    let node = dir.start();
     assert_filled(&node, 1);
     assert!(warnings(&node).contains("is a copy of device"), "{}", warnings(&node));
     node.stop();
     // Now neither file is the original.
-    fs::rename(&b, place.path("original")).unwrap();
-    copy(&place.path("original"), &b);
-    let node = place.start();
+    fs::rename(&b, dir.path("original")).unwrap();
+    copy(&dir.path("original"), &b);
+    let node = dir.start();
     assert!(warnings(&node).contains("cannot be distinguished"), "{}", warnings(&node));
-    done(&node, &["device", "add", text(&b)]);
+    cli_ok(&node, &["device", "add", text(&b)]);
     assert_filled(&node, 1);
 }
 
 #[test]
 fn an_outdated_copy_at_a_former_path_does_not_replace_a_late_device() {
-    let place = Place::new();
-    let [old, new, away] = ["old", "new", "away"].map(|name| place.path(name));
-    configure(&place, &[&old]);
-    place.start().stop();
+    let dir = NodeDir::new();
+    let [old, new, moved] = ["old", "new", "away"].map(|name| dir.path(name));
+    configure(&dir, &[&old]);
+    dir.start().stop();
     copy(&old, &new);
-    fs::rename(&old, &away).unwrap();
-    let node = place.start();
-    done(&node, &["device", "add", text(&new)]);
+    fs::rename(&old, &moved).unwrap();
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", text(&new)]);
     create_and_fill(&node);
     node.stop();
-    fs::rename(&away, &old).unwrap();
-    fs::rename(&new, &away).unwrap();
-    let node = place.start();
+    fs::rename(&moved, &old).unwrap();
+    fs::rename(&new, &moved).unwrap();
+    let node = dir.start();
     assert!(warnings(&node).contains("outdated copy"), "{}", warnings(&node));
-    fs::rename(&away, &new).unwrap();
+    fs::rename(&moved, &new).unwrap();
     assert_filled(&node, 1);
 }
 
 #[test]
-fn a_replacement_at_the_path_of_a_missing_device_does_not_keep_it_out() {
-    let place = Place::new();
-    let (path, away) = (place.path("disk"), place.path("away"));
-    configure(&place, &[&path]);
-    let node = place.start();
+fn missing_device_rejoins_despite_a_replacement_at_its_path() {
+    let dir = NodeDir::new();
+    let (path, moved) = (dir.path("disk"), dir.path("away"));
+    configure(&dir, &[&path]);
+    let node = dir.start();
     create_and_fill(&node);
     node.stop();
-    fs::rename(&path, &away).unwrap();
-    place.image("disk", GIB);
-    let node = place.start();
-    let said = warnings(&node);
-    assert!(said.contains("a different disk") && !said.contains("--force"), "{said}");
-    done(&node, &["device", "add", text(&path)]);
-    done(&node, &["device", "add", text(&away)]);
+    fs::rename(&path, &moved).unwrap();
+    dir.image("disk", GIB);
+    let node = dir.start();
+    let output = warnings(&node);
+    assert!(output.contains("a different disk") && !output.contains("--force"), "{output}");
+    cli_ok(&node, &["device", "add", text(&path)]);
+    cli_ok(&node, &["device", "add", text(&moved)]);
     assert_filled(&node, 1);
     assert_eq!(node.client.devices().unwrap().devices.len(), 2);
 }
@@ -229,10 +229,10 @@ fn a_replacement_at_the_path_of_a_missing_device_does_not_keep_it_out() {
 /// The volume is created as an earlier release did, without an identity.
 #[test]
 fn another_file_is_served_as_an_image_only_when_accepted() {
-    let place = Place::new();
-    let (image, away) = (place.image("image", MIB), place.path("away"));
-    fs::create_dir(place.data()).unwrap();
-    let file = place.data().join("control.redb");
+    let dir = NodeDir::new();
+    let (image, moved) = (dir.image("image", MIB), dir.path("away"));
+    fs::create_dir(dir.data()).unwrap();
+    let file = dir.data().join("control.redb");
     let (mut store, before) =
         ashlar_cluster::service::open(&file, &Name::parse("test").unwrap(), &[]).unwrap();
     let action = Action::CreateVolume(NewVolume {
@@ -255,73 +255,73 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     store.append(&command, &before, &after).unwrap();
     drop(store);
     // Children forked by other tests share the file lock until they exec. A copy of the file has no lock.
-    copy(&file, &away);
-    fs::rename(&away, &file).unwrap();
+    copy(&file, &moved);
+    fs::rename(&moved, &file).unwrap();
 
-    let node = place.start();
+    let node = dir.start();
     fill(&node, &["lab"]);
     node.stop();
-    fs::rename(&image, &away).unwrap();
-    copy(&away, &image);
-    let node = place.start();
+    fs::rename(&image, &moved).unwrap();
+    copy(&moved, &image);
+    let node = dir.start();
     assert!(warnings(&node).contains("volume reopen lab --image"), "{}", warnings(&node));
-    assert_refused(&node, &["volume", "reopen", "lab", "--yes"], "a different disk");
-    assert_refused(&node, &["volume", "create", "twin", "--image", text(&away)], "disk of volume lab");
-    done(&node, &["volume", "reopen", "lab", "--image", text(&image), "--yes"]);
+    assert_rejected(&node, &["volume", "reopen", "lab", "--yes"], "a different disk");
+    assert_rejected(&node, &["volume", "create", "twin", "--image", text(&moved)], "disk of volume lab");
+    cli_ok(&node, &["volume", "reopen", "lab", "--image", text(&image), "--yes"]);
     assert_filled(&node, 1);
-    assert_refused(&node, &["volume", "reopen", "lab", "--image", text(&away), "--yes"], "in use");
+    assert_rejected(&node, &["volume", "reopen", "lab", "--image", text(&moved), "--yes"], "in use");
     node.stop();
-    assert_eq!(warnings(&place.start()), "");
+    assert_eq!(warnings(&dir.start()), "");
 }
 
 #[test]
 fn an_image_that_is_not_raw_is_refused_unless_forced() {
-    let (place, elsewhere) = (Place::new(), Place::new());
+    let (dir, elsewhere) = (NodeDir::new(), NodeDir::new());
     let device = elsewhere.path("device");
     configure(&elsewhere, &[&device]);
     elsewhere.start().stop();
-    let node = place.start();
-    assert_refused(&node, &["volume", "create", "v", "--image", text(&device)], "pool device");
+    let node = dir.start();
+    assert_rejected(&node, &["volume", "create", "v", "--image", text(&device)], "pool device");
     fs::File::options().write(true).open(&device).unwrap().write_all_at(&[0; 4096], 0).unwrap();
-    assert_refused(&node, &["volume", "create", "v", "--image", text(&device)], "pool device");
-    let image = place.image("image", MIB);
+    assert_rejected(&node, &["volume", "create", "v", "--image", text(&device)], "pool device");
+    let image = dir.image("image", MIB);
     for (magic, format) in [(&b"QFI\xFB"[..], "qcow2"), (b"KDMV", "VMDK"), (b"vhdxfile", "VHDX")] {
         overwrite(&image, magic);
-        assert_refused(&node, &["volume", "create", "v", "--image", text(&image)], format);
+        assert_rejected(&node, &["volume", "create", "v", "--image", text(&image)], format);
     }
-    done(&node, &["volume", "create", "v", "--image", text(&image), "--force"]);
+    cli_ok(&node, &["volume", "create", "v", "--image", text(&image), "--force"]);
     node.stop();
-    assert_eq!(warnings(&place.start()), "");
+    assert_eq!(warnings(&dir.start()), "");
 }
 
 #[test]
 fn configured_devices_that_are_late_are_reported_and_then_added() {
-    let place = Place::new();
-    let (file, disk) = (place.path("mount/file"), place.path("disk"));
-    configure(&place, &[&file, &place.path("prompt")]);
-    let config = fs::read_to_string(place.config()).unwrap();
-    fs::write(place.config(), format!("{config}[[device]]\npath = {disk:?}\n")).unwrap();
-    let node = place.start();
+    let dir = NodeDir::new();
+    let (file, disk) = (dir.path("mount/file"), dir.path("disk"));
+    configure(&dir, &[&file, &dir.path("prompt")]);
+    let config = fs::read_to_string(dir.config()).unwrap();
+    fs::write(dir.config(), format!("{config}[[device]]\npath = {disk:?}\n")).unwrap();
+    let node = dir.start();
     assert_eq!(warnings(&node).matches("was not added").count(), 2, "{}", warnings(&node));
     create_and_fill(&node);
-    fs::create_dir(place.path("mount")).unwrap();
-    fs::rename(place.image("arriving", GIB), &disk).unwrap();
-    node.wait_until("nothing needs attention", || warnings(&node).is_empty());
+    fs::create_dir(dir.path("mount")).unwrap();
+    fs::rename(dir.image("arriving", GIB), &disk).unwrap();
+    node.wait_until("the warnings clear", || warnings(&node).is_empty());
     assert_eq!(node.client.devices().unwrap().devices.len(), 3);
 }
 
 #[test]
 fn a_node_is_ready_only_with_all_configured_devices() {
-    let place = Place::new();
-    let files: Vec<_> = (0..6).map(|number| place.path(&format!("disk{number}"))).collect();
-    configure(&place, &files.iter().map(|file| &**file).collect::<Vec<_>>());
+    let dir = NodeDir::new();
+    let files: Vec<_> = (0..6).map(|number| dir.path(&format!("disk{number}"))).collect();
+    configure(&dir, &files.iter().map(|file| &**file).collect::<Vec<_>>());
     // No other test listens on this address, so the port stays free.
     let api = TcpListener::bind("127.0.0.23:0").unwrap().local_addr().unwrap();
-    let config = fs::read_to_string(place.config()).unwrap();
+    let config = fs::read_to_string(dir.config()).unwrap();
     let config = config.replace("[api]\nlisten = \"127.0.0.1:0\"", &format!("[api]\nlisten = \"{api}\""));
-    fs::write(place.config(), config).unwrap();
+    fs::write(dir.config(), config).unwrap();
     std::thread::scope(|scope| {
-        let starting = scope.spawn(|| place.start());
+        let starting = scope.spawn(|| dir.start());
         let client = Client::new(&api.to_string());
         let status = loop {
             let has_started = starting.is_finished();

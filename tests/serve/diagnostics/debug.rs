@@ -10,7 +10,7 @@ use ashlar_engine::ids::SegmentKind;
 use ashlar_nvmeof::wire::Status;
 use uuid::Uuid;
 
-use crate::harness::node::{PATIENCE, Place, done, volume};
+use crate::harness::node::{NodeDir, TIMEOUT, cli_ok, volume};
 
 /// Runs `ashlar debug` with `arguments`. Returns the exit code and the output.
 fn debug(arguments: &[&str], device: &Path) -> (i32, String) {
@@ -29,57 +29,60 @@ pub fn flip(device: &Path, at: u64) {
 }
 
 #[test]
-fn a_stopped_store_is_verified_and_printed_and_stays_as_it_is() {
-    let place = Place::new();
-    let node = place.start();
-    let disk = place.path("disk0");
-    let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = node.cli(&["snapshot", "create", "db@a"]);
-    assert_eq!(code, 0, "{said}");
-    let (code, said) = debug(&["check"], &disk);
-    assert!(code == 4 && said.contains("in use"), "a running node's: {code} {said}");
+fn offline_check_and_dump_do_not_modify_the_store() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let disk = dir.path("disk0");
+    let (code, output) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = node.cli(&["snapshot", "create", "db@a"]);
+    assert_eq!(code, 0, "{output}");
+    let (code, output) = debug(&["check"], &disk);
+    assert!(code == 4 && output.contains("in use"), "device of a running node: {code} {output}");
     node.stop();
 
     let changed = || disk.metadata().unwrap().modified().unwrap();
     let before = changed();
-    let (code, said) = debug(&["check"], &disk);
-    assert!(code == 0 && said.contains("1 volume, 1 snapshot"), "{code} {said}");
-    assert!(said.ends_with("no corruption found\n"), "{said}");
+    let (code, output) = debug(&["check"], &disk);
+    assert!(code == 0 && output.contains("1 volume, 1 snapshot"), "{code} {output}");
+    assert!(output.ends_with("no corruption found\n"), "{output}");
     let (code, slots) = debug(&["dump", "slots"], &disk);
     assert!(code == 0 && slots.contains("(log)"), "{code} {slots}");
     let segment = slots.lines().find(|line| line.contains("(log)")).unwrap();
     let segment = segment.split_whitespace().nth(2).unwrap();
-    let (code, said) = debug(&["dump", "record", segment, "0"], &disk);
-    assert!(code == 0 && said.contains("Create"), "{code} {said}");
+    let (code, output) = debug(&["dump", "record", segment, "0"], &disk);
+    assert!(code == 0 && output.contains("Create"), "{code} {output}");
     let group = segment.rsplit_once('/').unwrap().0;
-    let (code, said) = debug(&["dump", "checkpoint", group], &disk);
-    assert!(code == 0 && said.contains("snapshot 1") && said.contains("root of level"), "{code} {said}");
-    let (code, said) = debug(&["dump", "page", segment, "0"], &disk);
-    assert!(code == 3 && said.contains("no map page with the virtual address"), "{code} {said}");
-    let (code, said) = debug(&["dump", "slot", "99999"], &disk);
-    assert_eq!(code, 3, "{said}");
+    let (code, output) = debug(&["dump", "checkpoint", group], &disk);
+    assert!(
+        code == 0 && output.contains("snapshot 1") && output.contains("root of level"),
+        "{code} {output}"
+    );
+    let (code, output) = debug(&["dump", "page", segment, "0"], &disk);
+    assert!(code == 3 && output.contains("no map page with the virtual address"), "{code} {output}");
+    let (code, output) = debug(&["dump", "slot", "99999"], &disk);
+    assert_eq!(code, 3, "{output}");
     assert_eq!(changed(), before, "nothing was written");
 
     flip(&disk, 40);
-    let (code, said) = debug(&["check", "--output", "json"], &disk);
-    let report: serde_json::Value = serde_json::from_str(&said).unwrap();
-    assert_eq!((code, &report["healthy"]), (1, &serde_json::Value::Bool(false)), "{said}");
+    let (code, output) = debug(&["check", "--output", "json"], &disk);
+    let report: serde_json::Value = serde_json::from_str(&output).unwrap();
+    assert_eq!((code, &report["healthy"]), (1, &serde_json::Value::Bool(false)), "{output}");
     let damage = &report["corruptions"][0];
-    assert!(damage["description"].as_str().unwrap().contains("superblock"), "{said}");
-    assert_eq!(report["corruptions"].as_array().unwrap().len(), 1, "{said}");
-    let (code, said) = debug(&["dump", "superblock"], &disk);
-    assert!(code == 0 && said.contains("checksum mismatch"), "{code} {said}");
+    assert!(damage["description"].as_str().unwrap().contains("superblock"), "{output}");
+    assert_eq!(report["corruptions"].as_array().unwrap().len(), 1, "{output}");
+    let (code, output) = debug(&["dump", "superblock"], &disk);
+    assert!(code == 0 && output.contains("checksum mismatch"), "{code} {output}");
 
-    let (code, said) = debug(&["check"], &place.path("none"));
-    assert!(code == 3 && said.contains("no such file"), "{code} {said}");
+    let (code, output) = debug(&["check"], &dir.path("none"));
+    assert!(code == 3 && output.contains("no such file"), "{code} {output}");
 }
 
 /// Rewrites the newest checkpoint of the group of volume `id`, with a valid checksum, so that it lacks the
 /// segments that hold the volume's data.
-fn forget_segments(device: &Path, id: Uuid) {
+fn erase_segments(device: &Path, id: Uuid) {
     let file = std::fs::OpenOptions::new().read(true).write(true).open(device).unwrap();
     let (mut found, mut bytes) = (Vec::new(), vec![0; 16 << 20]);
     for start in (0..file.metadata().unwrap().len()).step_by(bytes.len()) {
@@ -99,11 +102,11 @@ fn forget_segments(device: &Path, id: Uuid) {
 }
 
 #[test]
-fn a_group_with_a_damaged_map_is_named_and_others_are_served() {
-    let place = Place::new();
-    let node = place.start();
-    let disk = place.path("disk0");
-    done(&node, &["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
+fn group_with_corrupt_map_is_reported_and_others_are_served() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let disk = dir.path("disk0");
+    cli_ok(&node, &["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
     for name in ["db", "web"] {
         let mut request = volume(name, Backing::Log { thick: false }, Some(1 << 20));
         request.block_size_bytes = Some(4096);
@@ -117,17 +120,17 @@ fn a_group_with_a_damaged_map_is_named_and_others_are_served() {
     drop(host);
     let id = node.client.volume("db").unwrap().id;
     node.stop();
-    forget_segments(&disk, id);
+    erase_segments(&disk, id);
 
-    let node = place.start();
+    let node = dir.start();
     let mut host = node.connect("vm");
     // The overwritten block is released by the next full checkpoint, which the clone requires.
     assert_eq!(host.write(1, 0, &[8; 4096]), Status::SUCCESS);
-    done(&node, &["snapshot", "create", "db@a"]);
-    let (code, said) = node.cli(&["volume", "clone", "db@a", "copy"]);
-    assert!(code != 0 && said.contains("stored data is damaged: "), "{code} {said}");
+    cli_ok(&node, &["snapshot", "create", "db@a"]);
+    let (code, output) = node.cli(&["volume", "clone", "db@a", "copy"]);
+    assert!(code != 0 && output.contains("stored data is damaged: "), "{code} {output}");
     let warnings = node.client.status().unwrap().warnings;
-    let is_named = |said: &String| said.starts_with("group db is read-only: stored data is damaged");
+    let is_named = |output: &String| output.starts_with("group db is read-only: stored data is damaged");
     assert!(warnings.iter().any(is_named), "{warnings:?}");
     assert_ne!(host.write(1, 0, &[9; 4096]), Status::SUCCESS);
     assert_eq!(host.write(2, 8, &[9; 4096]), Status::SUCCESS);
@@ -135,12 +138,12 @@ fn a_group_with_a_damaged_map_is_named_and_others_are_served() {
 }
 
 #[test]
-fn rot_is_found_by_scrubbing_and_named_by_status() {
-    let place = Place::new();
-    let node = place.start();
-    let disk = place.path("disk0");
-    let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
-    assert_eq!(code, 0, "{said}");
+fn scrub_finds_corruption_and_status_reports_it() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let disk = dir.path("disk0");
+    let (code, output) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
+    assert_eq!(code, 0, "{output}");
     node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(1 << 20))).unwrap();
     node.target("vm", &["db"]);
     let mut host = node.connect("vm");
@@ -156,21 +159,20 @@ fn rot_is_found_by_scrubbing_and_named_by_status() {
     let mut bytes = vec![0; 64 << 20];
     std::fs::File::open(&disk).unwrap().read_exact_at(&mut bytes, 0).unwrap();
     let mut starts = (0..bytes.len() - 4096).step_by(64);
-    let at =
-        starts.find(|at| bytes[*at..*at + 4096] == data[..]).expect("the block was written whole at last");
+    let at = starts.find(|at| bytes[*at..*at + 4096] == data[..]).expect("the block is stored contiguously");
     flip(&disk, at as u64 + 100);
 
-    let node = place.start();
-    let deadline = std::time::Instant::now() + PATIENCE;
-    let said = loop {
+    let node = dir.start();
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    let output = loop {
         let warnings = node.client.status().unwrap().warnings;
-        if let Some(said) = warnings.into_iter().find(|said| said.contains("db")) {
-            break said;
+        if let Some(output) = warnings.into_iter().find(|output| output.contains("db")) {
+            break output;
         }
         assert!(std::time::Instant::now() < deadline, "scrubbing found nothing");
         std::thread::sleep(std::time::Duration::from_millis(50));
     };
-    assert!(said.starts_with("volume db, block 3 of 4 KiB: a block has a wrong checksum"), "{said}");
+    assert!(output.starts_with("volume db, block 3 of 4 KiB: a block has a wrong checksum"), "{output}");
     loop {
         let metrics = node.metrics();
         if metrics.contains("ashlar_scrub_corruptions 1\n") {

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ashlar_cluster::state::Backing;
 
-use crate::harness::node::{Place, volume};
+use crate::harness::node::{NodeDir, volume};
 
 #[test]
-fn top_tells_what_a_volume_and_the_reactors_do() {
-    let node = Place::new().start();
+fn top_reports_volume_and_reactor_activity() {
+    let node = NodeDir::new().start();
     for name in ["busy", "quiet"] {
         node.client.create_volume(&volume(name, Backing::Memory, Some(1 << 20))).unwrap();
     }
@@ -24,17 +24,17 @@ fn top_tells_what_a_volume_and_the_reactors_do() {
             }
         }
     });
-    let (code, said) = node.cli(&["top", "--once", "--output", "json"]);
+    let (code, output) = node.cli(&["top", "--once", "--output", "json"]);
     let (table_code, table) = node.cli(&["top", "--once", "-n", "1"]);
     over.store(true, Ordering::Relaxed);
     reader.join().unwrap();
-    assert_eq!((code, table_code), (0, 0), "{said}{table}");
-    let rates: serde_json::Value = serde_json::from_str(&said).unwrap();
+    assert_eq!((code, table_code), (0, 0), "{output}{table}");
+    let rates: serde_json::Value = serde_json::from_str(&output).unwrap();
     let volumes = rates["volumes"].as_array().unwrap();
-    assert_eq!((&volumes[0]["name"], &volumes[1]["reads"]), (&"busy".into(), &0.into()), "{said}");
-    assert!(volumes[0]["reads"].as_u64().unwrap() > 0, "{said}");
-    assert!(volumes[0]["read_latency"]["p99_us"].as_u64().unwrap() > 0, "{said}");
-    assert!(volumes[1]["read_latency"].is_null(), "{said}");
+    assert_eq!((&volumes[0]["name"], &volumes[1]["reads"]), (&"busy".into(), &0.into()), "{output}");
+    assert!(volumes[0]["reads"].as_u64().unwrap() > 0, "{output}");
+    assert!(volumes[0]["read_latency"]["p99_us"].as_u64().unwrap() > 0, "{output}");
+    assert!(volumes[1]["read_latency"].is_null(), "{output}");
     let metrics = node.metrics();
     let count = |volume: &str| {
         let begin = format!("ashlar_volume_read_latency_seconds_count{{volume=\"{volume}\"}} ");
@@ -45,7 +45,7 @@ fn top_tells_what_a_volume_and_the_reactors_do() {
     for reactor in rates["reactors"].as_array().unwrap() {
         let share = |name: &str| reactor[name].as_f64().unwrap();
         let all = share("busy_percent") + share("polling_percent") + share("sleep_percent");
-        assert!((99.0..101.0).contains(&all), "{said}");
+        assert!((99.0..101.0).contains(&all), "{output}");
     }
     assert!(table.contains("REACTOR") && table.contains("busy") && !table.contains("quiet"), "{table}");
 }

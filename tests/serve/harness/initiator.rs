@@ -6,7 +6,7 @@ use std::net::TcpStream;
 
 use md5::{Digest, Md5};
 
-use super::node::PATIENCE;
+use super::node::TIMEOUT;
 
 /// A login result: status class and status detail.
 pub type LoginStatus = (u8, u8);
@@ -40,7 +40,7 @@ impl Pdu {
 
 /// The result of a SCSI command.
 #[derive(Debug)]
-pub struct Ended {
+pub struct Response {
     pub status: u8,
     /// The sense key, and the additional sense code with its qualifier. Present with CHECK CONDITION.
     pub sense: Option<(u8, u16)>,
@@ -73,7 +73,7 @@ fn respond(id: u8, secret: &str, challenge: &[u8]) -> Vec<u8> {
 impl Initiator {
     fn connect(address: &str) -> Self {
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self { stream, cmd_sn: 1, stat_sn: 0, task: 1 }
     }
 
@@ -172,7 +172,7 @@ impl Initiator {
             assert_eq!(
                 unhex(&proof["CHAP_R"]),
                 respond(7, secret, &own),
-                "the target does not know its secret"
+                "the target's CHAP response is wrong"
             );
         }
         let answer = this.login_step(1, 3, "HeaderDigest=None\0DataDigest=None\0");
@@ -188,19 +188,19 @@ impl Initiator {
         self.send(header, b"SendTargets=All\0");
         let answer = self.recv();
         assert_eq!(answer.header[0], 0x24, "no text response");
-        self.done(&answer);
+        self.record_response(&answer);
         let text = String::from_utf8(answer.data).unwrap();
         text.split_terminator('\0').map(str::to_owned).collect()
     }
 
-    fn done(&mut self, answer: &Pdu) {
+    fn record_response(&mut self, answer: &Pdu) {
         self.stat_sn = answer.u32(24) + 1;
         self.cmd_sn += 1;
         self.task += 1;
     }
 
     /// Runs a command on logical unit `lun` that sends `out` or receives up to `take` bytes.
-    pub fn command(&mut self, lun: u16, cdb: &[u8], out: &[u8], take: u32) -> Ended {
+    pub fn command(&mut self, lun: u16, cdb: &[u8], out: &[u8], take: u32) -> Response {
         let mut header = [0; 48];
         let direction = if !out.is_empty() {
             0x20
@@ -224,17 +224,17 @@ impl Initiator {
                     data.extend_from_slice(&answer.data);
                     // The last Data-In PDU carries the status.
                     if answer.header[1] & 1 != 0 {
-                        self.done(&answer);
-                        return Ended { status: answer.header[3], sense: None, data };
+                        self.record_response(&answer);
+                        return Response { status: answer.header[3], sense: None, data };
                     }
                 }
                 0x21 => {
-                    self.done(&answer);
+                    self.record_response(&answer);
                     let sense = answer.data.get(2..16).map(|sense| match sense[0] & 0x7F {
                         0x72 | 0x73 => (sense[1] & 15, u16::from_be_bytes([sense[2], sense[3]])),
                         _ => (sense[2] & 15, u16::from_be_bytes([sense[12], sense[13]])),
                     });
-                    return Ended { status: answer.header[3], sense, data };
+                    return Response { status: answer.header[3], sense, data };
                 }
                 other => panic!("a PDU of opcode {other:#x} for a command"),
             }
@@ -250,7 +250,7 @@ impl Initiator {
         header[20..24].fill(0xFF);
         self.send(header, &[]);
         let answer = self.recv();
-        assert_eq!((answer.header[0], answer.header[2]), (0x22, 0), "the reset was not done");
+        assert_eq!((answer.header[0], answer.header[2]), (0x22, 0), "the reset failed");
         self.stat_sn = answer.u32(24) + 1;
         self.task += 1;
     }
@@ -264,11 +264,11 @@ impl Initiator {
             }
             assert_eq!(ended.sense.map(|(key, _)| key), Some(6), "{ended:?}");
         }
-        panic!("unit attentions without end");
+        panic!("too many unit attentions");
     }
 
     /// Writes one block with WRITE (10).
-    pub fn write(&mut self, lun: u16, lba: u32, block: &[u8]) -> Ended {
+    pub fn write(&mut self, lun: u16, lba: u32, block: &[u8]) -> Response {
         self.command(lun, &transfer(0x2A, lba), block, 0)
     }
 
@@ -280,7 +280,7 @@ impl Initiator {
     }
 
     /// Reads one 512-byte block with READ (10), and returns the result whatever its status.
-    pub fn try_read(&mut self, lun: u16, lba: u32) -> Ended {
+    pub fn try_read(&mut self, lun: u16, lba: u32) -> Response {
         self.command(lun, &transfer(0x28, lba), &[], 512)
     }
 }

@@ -17,19 +17,19 @@ use ashlar_perf::client::{Controller, Data, HostOptions, Queue, io};
 use tempfile::TempDir;
 
 /// Timeout for a startup, a shutdown or a check on a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A directory for a node, with its configuration.
-pub struct Place {
+pub struct NodeDir {
     dir: TempDir,
 }
 
-impl Place {
+impl NodeDir {
     /// Creates a temporary directory, configured for kernel-assigned ports.
     pub fn new() -> Self {
-        let place = Self { dir: tempfile::tempdir().unwrap() };
-        place.configure(&["127.0.0.1:0"], "127.0.0.1:0");
-        place
+        let dir = Self { dir: tempfile::tempdir().unwrap() };
+        dir.configure(&["127.0.0.1:0"], "127.0.0.1:0");
+        dir
     }
 
     /// Returns the path of `name` in the directory.
@@ -76,11 +76,11 @@ impl Place {
 
     /// Starts a node in this directory and waits until it is ready.
     pub fn start(&self) -> Node {
-        self.start_as(self.command())
+        self.start_with(self.command())
     }
 
     /// Starts a node with `command` and waits until it is ready.
-    pub fn start_as(&self, mut command: Command) -> Node {
+    pub fn start_with(&self, mut command: Command) -> Node {
         let log = self.path("log");
         let file = OpenOptions::new().create(true).append(true).open(&log).unwrap();
         let skip = file.metadata().unwrap().len() as usize;
@@ -92,13 +92,13 @@ impl Place {
     }
 
     /// Runs a node that must fail to start with exit code `code`. Returns its stderr.
-    pub fn refuses(&self, code: i32) -> String {
-        refuses(self.command(), code)
+    pub fn expect_startup_error(&self, code: i32) -> String {
+        expect_startup_error(self.command(), code)
     }
 }
 
 /// Runs a command that must exit with `code` and print a usable error message. Returns its stderr.
-pub fn refuses(mut command: Command, code: i32) -> String {
+pub fn expect_startup_error(mut command: Command, code: i32) -> String {
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let ended = wait(&mut child);
     if ended.is_none() {
@@ -106,7 +106,7 @@ pub fn refuses(mut command: Command, code: i32) -> String {
     }
     let Output { stderr, .. } = child.wait_with_output().unwrap();
     let text = String::from_utf8(stderr).unwrap();
-    let code_seen = ended.expect("the node goes on instead of refusing").code();
+    let code_seen = ended.expect("the node is running although startup should have failed").code();
     assert_eq!(code_seen, Some(code), "{text}");
     assert!(!text.contains("panicked") && !text.contains("backtrace"), "{text}");
     assert!(text.lines().any(|line| line.starts_with("error: ")), "{text}");
@@ -115,7 +115,7 @@ pub fn refuses(mut command: Command, code: i32) -> String {
 
 /// Waits for the process to exit. Returns `None` on timeout.
 fn wait(child: &mut Child) -> Option<ExitStatus> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return Some(status);
@@ -149,13 +149,13 @@ impl Drop for Node {
 
 impl Node {
     fn wait_until_ready(&mut self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let api = loop {
             let log = self.log();
             if let Some(line) = log.lines().find(|line| line.contains(" ready ")) {
                 break word_after(line, "api=").to_owned();
             }
-            assert_eq!(self.child.try_wait().unwrap(), None, "the node ended: {log}");
+            assert_eq!(self.child.try_wait().unwrap(), None, "the node exited: {log}");
             assert!(Instant::now() < deadline, "the node is not ready: {log}");
             std::thread::sleep(Duration::from_millis(5));
         };
@@ -183,7 +183,7 @@ impl Node {
             let mut stats = tasks.filter_map(|task| std::fs::read_to_string(task.path().join("stat")).ok());
             stats.any(|stat| stat.contains("(log) R") || stat.contains("(log) D"))
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while is_writing() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -216,7 +216,7 @@ impl Node {
     }
 
     /// Asserts that the node is still running and responsive.
-    pub fn assert_well(&mut self) {
+    pub fn assert_running(&mut self) {
         assert_eq!(self.child.try_wait().unwrap(), None, "{}", self.log());
         self.client.status().unwrap();
         assert!(!self.log().contains("panicked"), "{}", self.log());
@@ -235,9 +235,9 @@ impl Node {
 
     /// Polls `holds` until it returns true. Panics with `what` on timeout.
     pub fn wait_until(&self, what: &str, holds: impl Fn() -> bool) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !holds() {
-            assert!(Instant::now() < deadline, "not so in time: {what}: {}", self.log());
+            assert!(Instant::now() < deadline, "timed out waiting until {what}: {}", self.log());
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -272,7 +272,7 @@ impl Node {
 
     /// Returns the options with which the test host connects to target `name`.
     pub fn host(&self, name: &str) -> HostOptions {
-        HostOptions { timeout: PATIENCE, ..HostOptions::new(&self.nvme, &nqn(name)) }
+        HostOptions { timeout: TIMEOUT, ..HostOptions::new(&self.nvme, &nqn(name)) }
     }
 
     /// Connects to target `name`, with one I/O queue.
@@ -325,7 +325,7 @@ impl Host {
     }
 
     pub fn call(&mut self, sqe: Sqe, data: Data, payload: &[u8]) -> (Status, Vec<u8>) {
-        let reply = self.queue.call(sqe, data, payload, PATIENCE).unwrap();
+        let reply = self.queue.call(sqe, data, payload, TIMEOUT).unwrap();
         (reply.completion.status, reply.data)
     }
 
@@ -353,8 +353,8 @@ pub fn overwrite(path: &Path, bytes: &[u8]) {
 
 /// Runs a CLI command that must succeed, and returns its output.
 #[track_caller]
-pub fn done(node: &Node, arguments: &[&str]) -> String {
-    let (code, said) = node.cli(arguments);
-    assert_eq!(code, 0, "{arguments:?}: {said}");
-    said
+pub fn cli_ok(node: &Node, arguments: &[&str]) -> String {
+    let (code, output) = node.cli(arguments);
+    assert_eq!(code, 0, "{arguments:?}: {output}");
+    output
 }

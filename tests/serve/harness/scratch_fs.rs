@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The mount point of a file system, which is unmounted when this value is dropped.
-pub struct Small(pub PathBuf);
+pub struct ScratchFs(pub PathBuf);
 
-impl Small {
+impl ScratchFs {
     /// Mounts a tmpfs of `size`. Returns `None` if this process may not mount, which needs root. In the test
     /// gate that is a failure, because a skipped test would go unnoticed.
     pub fn mount(at: PathBuf, size: &str) -> Option<Self> {
@@ -54,7 +54,7 @@ impl Small {
     }
 }
 
-/// Makes all writes to `file` on [`Small::ext4`] fail, also through open descriptors, or succeed again.
+/// Makes all writes to `file` on [`ScratchFs::ext4`] fail, also through open descriptors, or succeed again.
 pub fn set_failing(file: &Path, fails: bool) {
     run(Command::new("chattr").arg(if fails { "+i" } else { "-i" }).arg(file));
 }
@@ -64,7 +64,7 @@ fn run(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {output:?}");
 }
 
-impl Drop for Small {
+impl Drop for ScratchFs {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("-l").arg(&self.0).status();
     }

@@ -6,7 +6,7 @@ use ashlar_perf::load::{self, Options};
 use clap::Parser;
 
 use super::{ashlar, docs, start_node};
-use crate::harness::node::{Node, Place, done};
+use crate::harness::node::{Node, NodeDir, cli_ok};
 
 /// Returns the commands in the `sh` code blocks of a page, each split into words. Comments are dropped, and
 /// quotes are not interpreted.
@@ -51,12 +51,12 @@ fn the_quick_start_works() {
     let (first, rest) = commands.split_first().expect("the quick start has commands");
     assert_eq!(first, &["ashlar", "serve"]);
     assert!(rest.iter().any(|words| words[0] == "ashlar-load"), "the quick start does no I/O");
-    let place = Place::new();
-    let node = start_node(&place);
+    let dir = NodeDir::new();
+    let node = start_node(&dir);
     for words in rest {
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words[0] {
-            "ashlar" => drop(done(&node, &words[1..])),
+            "ashlar" => drop(cli_ok(&node, &words[1..])),
             "ashlar-load" => run_load(&node, &words),
             _ => panic!("cannot run {words:?}; put commands for hosts into a `console` block"),
         }

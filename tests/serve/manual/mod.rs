@@ -6,7 +6,7 @@ mod reference;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use crate::harness::node::{Node, Place};
+use crate::harness::node::{Node, NodeDir};
 
 /// Returns the absolute path of a file of the manual.
 fn docs(path: &str) -> PathBuf {
@@ -19,9 +19,9 @@ fn ashlar(arguments: &[&str]) -> Output {
 }
 
 /// Starts a node with one device file, like `ashlar serve` without options, but on free ports.
-fn start_node(place: &Place) -> Node {
-    let config = std::fs::read_to_string(place.config()).unwrap();
-    let device = format!("[[device]]\nfile = {:?}\nsize = \"4GiB\"\n", place.path("disk0"));
-    std::fs::write(place.config(), config + &device).unwrap();
-    place.start()
+fn start_node(dir: &NodeDir) -> Node {
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    let device = format!("[[device]]\nfile = {:?}\nsize = \"4GiB\"\n", dir.path("disk0"));
+    std::fs::write(dir.config(), config + &device).unwrap();
+    dir.start()
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{ashlar, docs, start_node};
-use crate::harness::node::{Place, done};
+use crate::harness::node::{NodeDir, cli_ok};
 
 const UPDATE: &str = "ASHLAR_UPDATE_SNAPSHOTS";
 
@@ -105,10 +105,10 @@ fn metric_rows(text: &str) -> String {
 
 #[test]
 fn the_metrics_reference_is_current() {
-    let place = Place::new();
-    let node = start_node(&place);
+    let dir = NodeDir::new();
+    let node = start_node(&dir);
     // The control plane's families are listed only once they have a sample.
-    done(&node, &["target", "create", "example"]);
+    cli_ok(&node, &["target", "create", "example"]);
     // `ashlar_space_low` is listed only if the reactors respond in time.
     let text = std::cell::RefCell::new(String::new());
     node.wait_until("the data path is up", || {

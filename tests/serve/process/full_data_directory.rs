@@ -5,13 +5,13 @@ use std::fs;
 use ashlar_cluster::api::UpdateVolumeRequest;
 use ashlar_cluster::state::Backing;
 
-use crate::harness::node::{Node, Place, done, volume};
-use crate::harness::scratch_fs::Small;
+use crate::harness::node::{Node, NodeDir, cli_ok, volume};
+use crate::harness::scratch_fs::ScratchFs;
 
 const MIB: u64 = 1 << 20;
 
 /// Grows a volume from `size_bytes` until a resize fails. Returns its final size in bytes.
-fn grow_until_refused(node: &Node, name: &str, mut size_bytes: u64) -> u64 {
+fn grow_until_error(node: &Node, name: &str, mut size_bytes: u64) -> u64 {
     for nth in 0..1000 {
         let larger = UpdateVolumeRequest { size_bytes: Some(size_bytes + MIB), ..Default::default() };
         match node.client.update_volume(name, &larger) {
@@ -28,19 +28,19 @@ fn grow_until_refused(node: &Node, name: &str, mut size_bytes: u64) -> u64 {
 }
 
 #[test]
-fn a_volume_that_was_not_made_larger_has_the_size_it_had() {
-    let place = Place::new();
-    let Some(small) = Small::mount(place.path("small"), "6m") else { return };
-    place.configure_data(&small.0.join("data"), &["127.0.0.1:0"], "127.0.0.1:0");
-    let node = place.start();
-    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
+fn failed_resize_keeps_the_old_size() {
+    let dir = NodeDir::new();
+    let Some(scratch) = ScratchFs::mount(dir.path("small"), "6m") else { return };
+    dir.configure_data(&scratch.0.join("data"), &["127.0.0.1:0"], "127.0.0.1:0");
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
     node.client.create_volume(&volume("log", Backing::Log { thick: true }, Some(64 * MIB))).unwrap();
-    node.image("image", &place.image("image.raw", 64 * MIB));
+    node.image("image", &dir.image("image.raw", 64 * MIB));
     node.target("t", &["log", "image"]);
 
-    let ballast = small.0.join("ballast");
+    let ballast = scratch.0.join("ballast");
     let _ = fs::write(&ballast, vec![1; 6 << 20]);
-    let sizes = ["log", "image"].map(|name| grow_until_refused(&node, name, 64 * MIB));
+    let sizes = ["log", "image"].map(|name| grow_until_error(&node, name, 64 * MIB));
     fs::remove_file(ballast).unwrap();
 
     // Hosts learn the sizes with the next change.
@@ -52,7 +52,7 @@ fn a_volume_that_was_not_made_larger_has_the_size_it_had() {
     }
     drop(host);
     for (name, size_bytes) in ["log", "image"].into_iter().zip(sizes) {
-        done(&node, &["volume", "resize", name, "--size", &(size_bytes + MIB).to_string()]);
+        cli_ok(&node, &["volume", "resize", name, "--size", &(size_bytes + MIB).to_string()]);
     }
     node.stop();
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, HostOptions, Queue, RX_BYTES, io};
 
-use crate::harness::node::{Host, PATIENCE, Place, TRANSFER_BYTES};
+use crate::harness::node::{Host, NodeDir, TIMEOUT, TRANSFER_BYTES};
 
 const MIB: u64 = 1 << 20;
 /// Number of hosts. Each writes its own part of the volume at full queue depth.
@@ -16,7 +16,7 @@ const BLOCKS_PER_HOST: u64 = 128;
 const WRITES_BEFORE: u64 = 500;
 
 /// A host's record of its writes.
-struct Seen {
+struct WriteHistory {
     /// The last acknowledged version of each block; `sent` has the last one sent. 0 means none.
     acknowledged: Vec<u32>,
     sent: Vec<u32>,
@@ -34,18 +34,18 @@ fn stamp(out: &mut [u8], host: u64, block: u64, version: u32) {
 
 /// Spawns a host that overwrites its blocks in turn until the node closes the connection. At most one write
 /// per block is in flight.
-fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<Seen> {
+fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<WriteHistory> {
     // Connect before spawning the thread, because the total writes of all hosts trigger the shutdown.
     let connected = Host::connect(&options).unwrap();
     std::thread::spawn(move || {
         // Move the whole host into the closure, so that its admin queue stays connected.
         let mut it = connected;
         let blocks = BLOCKS_PER_HOST as usize;
-        let mut seen = Seen { acknowledged: vec![0; blocks], sent: vec![0; blocks], writes: 0 };
+        let mut seen = WriteHistory { acknowledged: vec![0; blocks], sent: vec![0; blocks], writes: 0 };
         let mut in_slot = vec![(0, 0); 16];
         let (mut next, mut version) = (0, 1);
         let (mut buffer, mut done) = (vec![0; RX_BYTES], Vec::new());
-        let mut step = |queue: &mut Queue, seen: &mut Seen| -> ashlar_perf::client::Result<()> {
+        let mut step = |queue: &mut Queue, seen: &mut WriteHistory| -> ashlar_perf::client::Result<()> {
             while let Some(slot) = queue.next_slot() {
                 // Writes complete out of order, so wait until the block's previous write has completed.
                 if seen.sent[next] != seen.acknowledged[next] {
@@ -63,7 +63,7 @@ fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<Seen> {
             let received = queue.poll(&mut buffer, &mut done);
             for completion in done.drain(..) {
                 let (block, version) = in_slot[usize::from(completion.slot)];
-                assert_eq!(completion.status, Status::SUCCESS, "a write of a node that stops");
+                assert_eq!(completion.status, Status::SUCCESS, "a write during shutdown");
                 seen.acknowledged[block] = version;
                 seen.writes += 1;
             }
@@ -81,25 +81,25 @@ fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<Seen> {
 }
 
 #[test]
-fn no_acknowledged_write_is_lost_when_a_node_is_told_to_stop() {
-    let place = Place::new();
-    let node = place.start();
-    let image = place.image("disk.raw", 16 * MIB);
+fn acknowledged_writes_survive_sigterm() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let image = dir.image("disk.raw", 16 * MIB);
     let block = node.image("disk", &image).block_size_bytes;
     node.target("vm", &["disk"]);
     let hosts: Vec<_> = (0..HOSTS)
         .map(|host| load(HostOptions { host_id: [host as u8 + 1; 16], ..node.host("vm") }, host, block))
         .collect();
-    let deadline = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     while node.client.volume("disk").unwrap().io.unwrap().writes < WRITES_BEFORE {
         assert!(std::time::Instant::now() < deadline, "the load does not start");
         std::thread::sleep(Duration::from_millis(5));
     }
     let took = node.stop();
     assert!(took < Duration::from_secs(5), "with nothing slow in flight: {took:?}");
-    let seen: Vec<Seen> = hosts.into_iter().map(|host| host.join().unwrap()).collect();
+    let seen: Vec<WriteHistory> = hosts.into_iter().map(|host| host.join().unwrap()).collect();
 
-    let node = place.start();
+    let node = dir.start();
     let mut reader = node.connect("vm");
     for (host, seen) in seen.iter().enumerate() {
         assert!(seen.writes > 0, "host {host} wrote nothing");

@@ -8,13 +8,13 @@ use std::time::Duration;
 use ashlar_cluster::state::Backing;
 use ashlar_perf::client::{Controller, HostOptions};
 
-use crate::harness::node::{Place, volume};
+use crate::harness::node::{NodeDir, volume};
 
 /// Duration of the measurement.
-const WATCHED: Duration = Duration::from_secs(10);
+const OBSERVATION_TIME: Duration = Duration::from_secs(10);
 /// Maximum thread wake-ups during the measurement. Observed: 17 without hosts, 27 with a host that sends
 /// keep-alives.
-const WAKES_MAX: u64 = 100;
+const WAKEUPS_MAX: u64 = 100;
 /// Maximum CPU time, to show that threads sleep between wake-ups. Allows 1 % because CPUs differ; 0.05 % was
 /// observed.
 const CPU_MAX: Duration = Duration::from_millis(100);
@@ -26,7 +26,7 @@ const RESIDENT_KIB_MAX: u64 = 60 << 10;
 struct Activity {
     /// CPU time from the scheduler's statistics, which count nanoseconds rather than ticks.
     processor: Duration,
-    wakes: u64,
+    wakeups: u64,
 }
 
 fn activity(process: u32) -> BTreeMap<OsString, Activity> {
@@ -36,9 +36,9 @@ fn activity(process: u32) -> BTreeMap<OsString, Activity> {
         let text = |file| fs::read_to_string(task.path().join(file)).unwrap_or_default();
         let ran_ns = text("schedstat").split_whitespace().next().map_or(0, |ns| ns.parse().unwrap());
         let status = text("status");
-        let wakes = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
-        let wakes = wakes.map_or(0, |wakes| wakes.trim().parse().unwrap());
-        (task.file_name(), Activity { processor: Duration::from_nanos(ran_ns), wakes })
+        let wakeups = status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        let wakeups = wakeups.map_or(0, |wakeups| wakeups.trim().parse().unwrap());
+        (task.file_name(), Activity { processor: Duration::from_nanos(ran_ns), wakeups })
     };
     tasks.map(|task| of(task.unwrap())).collect()
 }
@@ -53,40 +53,40 @@ fn assert_idle(process: u32) {
     // Exclude work left over from startup.
     std::thread::sleep(Duration::from_millis(500));
     let before = activity(process);
-    std::thread::sleep(WATCHED);
-    let (mut processor, mut wakes) = (Duration::ZERO, 0);
+    std::thread::sleep(OBSERVATION_TIME);
+    let (mut processor, mut wakeups) = (Duration::ZERO, 0);
     for (thread, now) in activity(process) {
         let before = before.get(&thread).copied().unwrap_or_default();
         processor += now.processor.saturating_sub(before.processor);
-        wakes += now.wakes.saturating_sub(before.wakes);
+        wakeups += now.wakeups.saturating_sub(before.wakeups);
     }
-    let said = format!("{wakes} wake-ups and {processor:?} of processor time in {WATCHED:?}");
-    println!("{said}, {} KiB resident", resident_kib(process));
-    assert!(wakes <= WAKES_MAX && processor <= CPU_MAX, "{said}");
+    let output = format!("{wakeups} wake-ups and {processor:?} of processor time in {OBSERVATION_TIME:?}");
+    println!("{output}, {} KiB resident", resident_kib(process));
+    assert!(wakeups <= WAKEUPS_MAX && processor <= CPU_MAX, "{output}");
     let resident = resident_kib(process);
     assert!(resident < RESIDENT_KIB_MAX, "{resident} KiB resident");
 }
 
 /// Measures both cases concurrently to save time.
 #[test]
-fn an_idle_node_costs_nothing_alone_or_with_a_connected_host() {
-    let (alone, visited) = (Place::new(), Place::new());
-    let (alone, visited) = (alone.start(), visited.start());
-    visited.client.create_volume(&volume("ram", Backing::Memory, Some(256 << 20))).unwrap();
-    visited.target("vm", &["ram"]);
-    let host = HostOptions { kato_ms: 5000, ..visited.host("vm") };
+fn idle_node_uses_few_resources_with_or_without_a_host() {
+    let (without_host, with_host) = (NodeDir::new(), NodeDir::new());
+    let (without_host, with_host) = (without_host.start(), with_host.start());
+    with_host.client.create_volume(&volume("ram", Backing::Memory, Some(256 << 20))).unwrap();
+    with_host.target("vm", &["ram"]);
+    let host = HostOptions { kato_ms: 5000, ..with_host.host("vm") };
     let mut controller = Controller::connect(&host).unwrap();
     let granted = controller.request_io_queues(4).unwrap();
     let queues: Vec<_> =
         (1..=granted).map(|qid| controller.io_queue(qid, 32, 4096, false).unwrap()).collect();
-    let kept = controller.keep_alive_in_background();
+    let keep_alive = controller.keep_alive_in_background();
     std::thread::scope(|scope| {
-        scope.spawn(|| assert_idle(alone.id()));
-        scope.spawn(|| assert_idle(visited.id()));
+        scope.spawn(|| assert_idle(without_host.id()));
+        scope.spawn(|| assert_idle(with_host.id()));
     });
-    assert_eq!(visited.client.status().unwrap().counts.controllers, 1, "the host is still there");
+    assert_eq!(with_host.client.status().unwrap().counts.controllers, 1, "the host is still connected");
     drop(queues);
-    drop(kept);
-    alone.stop();
-    visited.stop();
+    drop(keep_alive);
+    without_host.stop();
+    with_host.stop();
 }

@@ -11,13 +11,13 @@ use ashlar_perf::client::fabrics::command;
 use ashlar_perf::client::{Data, HostOptions};
 use zerocopy::little_endian::U32;
 
-use crate::harness::node::{Host, Node, PATIENCE, Place, volume};
+use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, volume};
 
 const MIB: u64 = 1 << 20;
 
 /// The state that must survive a restart: the control state without runtime information.
 #[derive(Debug, PartialEq)]
-struct Kept {
+struct PersistedState {
     node: uuid::Uuid,
     changes: u64,
     state_hash: String,
@@ -26,7 +26,7 @@ struct Kept {
     hosts: HostList,
 }
 
-impl Kept {
+impl PersistedState {
     fn of(node: &Node) -> Self {
         let status = node.client.status().unwrap();
         let mut volumes = node.client.volumes().unwrap().volumes;
@@ -47,10 +47,10 @@ impl Kept {
 }
 
 #[test]
-fn what_was_made_is_there_after_a_stop_and_after_a_crash() {
-    let place = Place::new();
-    let node = place.start();
-    let image = place.image("disk.raw", 4 * MIB);
+fn state_persists_across_shutdown_and_crash() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let image = dir.image("disk.raw", 4 * MIB);
     let first = node.image("disk", &image);
     assert_eq!((first.size_bytes, first.fault), (4 * MIB, None));
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
@@ -81,12 +81,12 @@ fn what_was_made_is_there_after_a_stop_and_after_a_crash() {
     while node.client.status().unwrap().counts.connections > 0 {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    let before = Kept::of(&node);
+    let before = PersistedState::of(&node);
     assert_eq!((before.volumes.len(), before.targets.len(), before.hosts.hosts.len()), (3, 1, 1));
     node.stop();
 
-    let node = place.start();
-    assert_eq!(Kept::of(&node), before);
+    let node = dir.start();
+    assert_eq!(PersistedState::of(&node), before);
     let mut host = node.connect("vm");
     assert_eq!([1, 2, 3].map(|nsid| host.controller.identify(3, nsid).unwrap()), uuids);
     assert_eq!(host.read(1, 5, block), vec![0xA1; block as usize]);
@@ -96,7 +96,7 @@ fn what_was_made_is_there_after_a_stop_and_after_a_crash() {
     assert_eq!(host.flush(1), Status::SUCCESS);
     node.crash();
 
-    let node = place.start();
+    let node = dir.start();
     let mut host = node.connect("vm");
     assert_eq!(host.read(1, 5, block), vec![0xA1; block as usize]);
     assert_eq!(host.read(1, 6, block), vec![0xB1; block as usize]);
@@ -104,55 +104,55 @@ fn what_was_made_is_there_after_a_stop_and_after_a_crash() {
     while node.client.status().unwrap().counts.connections > 0 {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    assert_eq!(Kept::of(&node), before);
+    assert_eq!(PersistedState::of(&node), before);
     node.stop();
 }
 
 #[test]
-fn a_host_that_is_not_allowed_is_refused_until_it_is() {
-    let place = Place::new();
-    let node = place.start();
+fn host_is_rejected_until_it_is_allowed() {
+    let dir = NodeDir::new();
+    let node = dir.start();
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     node.target("vm", &["ram"]);
-    let stranger = HostOptions { hostnqn: "nqn.2014-08.org.example:stranger".into(), ..node.host("vm") };
-    let refused = Host::connect(&stranger).err().unwrap().to_string();
+    let unknown_host = HostOptions { hostnqn: "nqn.2014-08.org.example:stranger".into(), ..node.host("vm") };
+    let refused = Host::connect(&unknown_host).err().unwrap().to_string();
     assert!(refused.contains("Connect of the admin queue"), "{refused}");
-    let (code, said) = node.cli(&["target", "allow", "vm", "--any-host"]);
-    assert_eq!(code, 0, "{said}");
-    Host::connect(&stranger).unwrap();
-    let (code, said) = node.cli(&["target", "deny", "vm", "--any-host"]);
-    assert_eq!(code, 0, "{said}");
-    Host::connect(&stranger).err().unwrap();
+    let (code, output) = node.cli(&["target", "allow", "vm", "--any-host"]);
+    assert_eq!(code, 0, "{output}");
+    Host::connect(&unknown_host).unwrap();
+    let (code, output) = node.cli(&["target", "deny", "vm", "--any-host"]);
+    assert_eq!(code, 0, "{output}");
+    Host::connect(&unknown_host).err().unwrap();
     node.stop();
 }
 
 /// Runs `script` in a new network namespace, with the binary and the data directory as its arguments. The
 /// namespace is needed because an unconfigured node listens on ports that may be in use. Returns `None` if no
 /// namespace can be created, which is a failure in the test gate.
-fn in_own_network(place: &Place, script: &str) -> Option<String> {
+fn run_in_network_namespace(dir: &NodeDir, script: &str) -> Option<String> {
     let unshare = |script: &str| {
         let mut command = Command::new("timeout");
-        command.args([&PATIENCE.as_secs().to_string(), "unshare", "-rn", "sh", "-c", script]);
-        command.arg(env!("CARGO_BIN_EXE_ashlar")).arg(place.data());
+        command.args([&TIMEOUT.as_secs().to_string(), "unshare", "-rn", "sh", "-c", script]);
+        command.arg(env!("CARGO_BIN_EXE_ashlar")).arg(dir.data());
         command.env_remove("ASHLAR_API").output().unwrap()
     };
     if !unshare("ip link set lo up").status.success() {
         assert!(
             std::env::var_os("ASHLAR_GATE").is_none(),
-            "a network of its own needs root, and so does the gate"
+            "creating a network namespace needs root, and so does the gate"
         );
-        eprintln!("not tested: a network of its own needs root");
+        eprintln!("not tested: creating a network namespace needs root");
         return None;
     }
     let output = unshare(&format!("ip link set lo up; {script}"));
-    let said = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert!(output.status.success(), "{said}");
-    Some(said)
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert!(output.status.success(), "{text}");
+    Some(text)
 }
 
 #[test]
-fn who_is_let_in_without_a_configuration_is_not_with_one() {
-    let place = Place::new();
+fn default_access_applies_only_without_a_configuration() {
+    let dir = NodeDir::new();
     let script = r#"
         "$0" serve --data "$1" & node=$!
         until "$0" target create vm; do kill -0 $node || exit 1; sleep 0.1; done
@@ -160,29 +160,32 @@ fn who_is_let_in_without_a_configuration_is_not_with_one() {
             "$0" status && "$0" target deny vm --any-host
         code=$?
         kill $node; wait $node; exit $code"#;
-    let Some(said) = in_own_network(&place, script) else { return };
-    assert!(said.lines().any(|line| line.starts_with("Hosts") && line.ends_with("any host")), "{said}");
-    assert!(said.contains("vm still allows any local host") && !said.contains("lets no host in"), "{said}");
+    let Some(output) = run_in_network_namespace(&dir, script) else { return };
+    assert!(output.lines().any(|line| line.starts_with("Hosts") && line.ends_with("any host")), "{output}");
+    assert!(
+        output.contains("vm still allows any local host") && !output.contains("lets no host in"),
+        "{output}"
+    );
 
-    place.configure(&["0.0.0.0:0"], "127.0.0.1:0");
-    let node = place.start();
+    dir.configure(&["0.0.0.0:0"], "127.0.0.1:0");
+    let node = dir.start();
     let target = node.client.target("vm").unwrap();
     assert!(!target.any_host && target.hosts.is_empty(), "{target:?}");
     Host::connect(&node.host("vm")).err().unwrap();
     // If any host is allowed, each startup logs that once.
     node.client.set_any_host("vm", true).unwrap();
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     assert!(node.log().contains("targets allow any host"), "{}", node.log());
     Host::connect(&node.host("vm")).unwrap();
     node.stop();
 }
 
 #[test]
-fn a_target_is_served_where_it_listens() {
-    let place = Place::new();
-    place.configure(&["127.0.0.1:0", "127.0.0.2:0"], "127.0.0.1:0");
-    let node = place.start();
+fn target_is_served_only_on_its_listen_addresses() {
+    let dir = NodeDir::new();
+    dir.configure(&["127.0.0.1:0", "127.0.0.2:0"], "127.0.0.1:0");
+    let node = dir.start();
     let bound = node.client.status().unwrap().node.nvme_listen;
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     node.target("vm", &["ram"]);
@@ -231,9 +234,9 @@ fn acquire(host: &mut Host, key: u64) -> Status {
 /// Two hosts register, and the first acquires the reservation. It still holds it after the node crashes.
 #[test]
 fn a_persistent_reservation_survives_a_crash() {
-    let place = Place::new();
-    let image = place.image("disk.raw", MIB);
-    let node = place.start();
+    let dir = NodeDir::new();
+    let image = dir.image("disk.raw", MIB);
+    let node = dir.start();
     let block = node.image("disk", &image).block_size_bytes as usize;
     node.target("vm", &["disk"]);
     let other = |node: &Node| HostOptions { host_id: [7; 16], ..node.host("vm") };
@@ -245,7 +248,7 @@ fn a_persistent_reservation_survives_a_crash() {
     assert_eq!(second.write(1, 0, &vec![1; block]), Status::RESERVATION_CONFLICT);
     node.crash();
 
-    let node = place.start();
+    let node = dir.start();
     let mut holder = node.connect("vm");
     let mut second = Host::connect(&other(&node)).unwrap();
     assert_eq!(second.write(1, 0, &vec![1; block]), Status::RESERVATION_CONFLICT);
@@ -263,17 +266,17 @@ fn a_persistent_reservation_survives_a_crash() {
 
 /// Without persistence through power loss, a crash clears the reservation.
 #[test]
-fn a_passing_reservation_ends_with_its_node() {
-    let place = Place::new();
-    let image = place.image("disk.raw", MIB);
-    let node = place.start();
+fn non_persistent_reservation_is_lost_on_restart() {
+    let dir = NodeDir::new();
+    let image = dir.image("disk.raw", MIB);
+    let node = dir.start();
     let block = node.image("disk", &image).block_size_bytes as usize;
     node.target("vm", &["disk"]);
     let mut holder = node.connect("vm");
     assert_eq!(register(&mut holder, 0xA1, false), Status::SUCCESS);
     assert_eq!(acquire(&mut holder, 0xA1), Status::SUCCESS);
     node.crash();
-    let node = place.start();
+    let node = dir.start();
     let mut second = Host::connect(&HostOptions { host_id: [7; 16], ..node.host("vm") }).unwrap();
     assert_eq!(second.write(1, 0, &vec![1; block]), Status::SUCCESS);
     node.stop();

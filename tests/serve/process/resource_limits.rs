@@ -11,13 +11,13 @@ use ashlar_nvmeof::wire::Status;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::harness::initiator::Initiator;
-use crate::harness::node::{Host, Node, PATIENCE, Place, done, refuses, volume};
+use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, expect_startup_error, volume};
 
 const MIB: u64 = 1 << 20;
 
 /// Returns `ashlar serve` under a limit in the syntax of `prlimit`.
-fn limited(place: &Place, limit: &str) -> Command {
-    let (plain, mut command) = (place.command(), Command::new("prlimit"));
+fn limited(dir: &NodeDir, limit: &str) -> Command {
+    let (plain, mut command) = (dir.command(), Command::new("prlimit"));
     command.arg(limit).arg(plain.get_program()).args(plain.get_args()).env_remove("ASHLAR_LOG");
     command
 }
@@ -38,8 +38,8 @@ fn pid(id: u32) -> Pid {
 
 #[test]
 fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
-    let place = Place::new();
-    let node = place.start_as(limited(&place, "--nofile=32:200"));
+    let dir = NodeDir::new();
+    let node = dir.start_with(limited(&dir, "--nofile=32:200"));
     let (code, status) = node.cli(&["status"]);
     assert!(code == 0 && status.contains("open files is 200"), "the soft limit was not raised: {status}");
     serve_memory_volume(&node);
@@ -47,7 +47,7 @@ fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
     let idle = (flood(node.client.base(), 200), flood(&node.iscsi, 200));
     let mut hosts = vec![node.connect("vm")];
     assert_eq!(hosts[0].write(1, 0, &[7; 512]), Status::SUCCESS);
-    done(&node, &["status"]);
+    cli_ok(&node, &["status"]);
     drop(idle);
 
     while let Ok(host) = Host::connect(&node.host("vm")) {
@@ -57,15 +57,15 @@ fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
         node.client.status().unwrap().warnings.iter().any(|line| line.contains("NVMe/TCP uses"))
     });
     assert_eq!(hosts[0].read(1, 0, 512), [7; 512]);
-    node.image("disk", &place.image("disk.raw", MIB));
+    node.image("disk", &dir.image("disk.raw", MIB));
     let log = node.log();
     assert!(log.contains("too many connections") && !log.contains("cannot accept"), "{log}");
 }
 
 #[test]
 fn listeners_survive_running_out_of_descriptors() {
-    let place = Place::new();
-    let node = place.start();
+    let dir = NodeDir::new();
+    let node = dir.start();
     serve_memory_volume(&node);
     let maximum = getrlimit(Resource::Nofile).maximum;
     let set_limit =
@@ -82,24 +82,27 @@ fn listeners_survive_running_out_of_descriptors() {
 }
 
 #[test]
-fn limits_that_are_too_low_are_named_at_startup() {
-    let place = Place::new();
-    let said = refuses(limited(&place, "--nofile=48"), 4);
-    assert!(said.contains("open files is 48") && said.contains("LimitNOFILE"), "{said}");
-    let config = std::fs::read_to_string(place.config()).unwrap();
-    std::fs::write(place.config(), config + "[memory]\nbuffers = \"512MiB\"\n").unwrap();
-    let said = refuses(limited(&place, &format!("--as={}", 512 * MIB)), 4);
-    assert!(said.contains("address space limit") && said.contains("memory.buffers = 512 MiB"), "{said}");
+fn insufficient_limits_are_reported_at_startup() {
+    let dir = NodeDir::new();
+    let output = expect_startup_error(limited(&dir, "--nofile=48"), 4);
+    assert!(output.contains("open files is 48") && output.contains("LimitNOFILE"), "{output}");
+    let config = std::fs::read_to_string(dir.config()).unwrap();
+    std::fs::write(dir.config(), config + "[memory]\nbuffers = \"512MiB\"\n").unwrap();
+    let output = expect_startup_error(limited(&dir, &format!("--as={}", 512 * MIB)), 4);
+    assert!(
+        output.contains("address space limit") && output.contains("memory.buffers = 512 MiB"),
+        "{output}"
+    );
 }
 
 #[test]
 fn buffers_and_memory_volumes_fit_a_memory_limit() {
-    let place = Place::new();
-    let node = place.start();
+    let dir = NodeDir::new();
+    let node = dir.start();
     node.client.create_volume(&volume("old", Backing::Memory, Some(256 * MIB))).unwrap();
     node.stop();
 
-    let node = place.start_as(limited(&place, &format!("--as={}", 512 * MIB)));
+    let node = dir.start_with(limited(&dir, &format!("--as={}", 512 * MIB)));
     let status = node.client.status().unwrap();
     assert!(status.node.reduced_limits.iter().any(|line| line.contains("memory.buffers is")), "{status:?}");
     assert!(
@@ -111,8 +114,8 @@ fn buffers_and_memory_volumes_fit_a_memory_limit() {
     for arguments in
         [&["create", "large", "--memory", "--size", "400MiB"][..], &["resize", "ram", "--size", "400MiB"]]
     {
-        let (code, said) = node.cli(&[&["volume"], arguments].concat());
-        assert!(code == 4 && said.contains("400 MiB does not fit"), "{said}");
+        let (code, output) = node.cli(&[&["volume"], arguments].concat());
+        assert!(code == 4 && output.contains("400 MiB does not fit"), "{output}");
     }
     node.stop();
 }
@@ -128,9 +131,9 @@ impl Drop for KillOnDrop {
 
 #[test]
 fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
-    let place = Place::new();
+    let dir = NodeDir::new();
     let (reader, writer) = std::io::pipe().unwrap();
-    let child = place.command().stdout(Stdio::null()).stderr(writer).spawn();
+    let child = dir.command().stdout(Stdio::null()).stderr(writer).spawn();
     let mut child = KillOnDrop(child.unwrap());
     let mut reader = BufReader::new(reader);
     let ready = reader.by_ref().lines().map(Result::unwrap).find(|line| line.contains(" ready ")).unwrap();
@@ -147,7 +150,7 @@ fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
     assert_eq!(client.status().unwrap().warnings, [""; 0]);
 
     kill_process(pid(child.0.id()), Signal::TERM).unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while child.0.try_wait().unwrap().is_none() {
         assert!(Instant::now() < deadline, "the node does not stop");
         std::thread::sleep(Duration::from_millis(5));

@@ -6,27 +6,27 @@ use std::time::{Duration, Instant};
 
 use ashlar_cluster::client::Client;
 
-use crate::harness::node::{PATIENCE, Place};
+use crate::harness::node::{NodeDir, TIMEOUT};
 
 #[test]
-fn hangup_says_that_nothing_is_reloaded_and_changes_nothing() {
-    let place = Place::new();
-    let mut node = place.start();
+fn sighup_is_logged_and_reloads_nothing() {
+    let dir = NodeDir::new();
+    let mut node = dir.start();
     node.signal("HUP");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !node.log().contains("restart") {
         assert!(Instant::now() < deadline, "{}", node.log());
         std::thread::sleep(Duration::from_millis(5));
     }
-    node.assert_well();
+    node.assert_running();
     node.stop();
 }
 
 /// If the log's reader exits, every later write to the log fails.
 #[test]
-fn a_closed_log_ends_nothing() {
-    let place = Place::new();
-    let mut child = place.command().stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+fn closed_log_pipe_does_not_terminate_the_node() {
+    let dir = NodeDir::new();
+    let mut child = dir.command().stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let mut log = child.stderr.take().unwrap();
     let mut text = String::new();
     while !text.contains(" ready ") || !text.ends_with('\n') {
@@ -44,7 +44,7 @@ fn a_closed_log_ends_nothing() {
     }
     let kill = std::process::Command::new("kill").arg("-TERM").arg(child.id().to_string()).status();
     assert!(kill.unwrap().success());
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let status = loop {
         if let Some(status) = child.try_wait().unwrap() {
             break status;

@@ -4,17 +4,17 @@ use ashlar_nvmeof::view::DISCOVERY_NQN;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{ClientError, Controller, HostOptions};
 
-use crate::harness::node::{Host, Node, Place, nqn};
+use crate::harness::node::{Host, Node, NodeDir, nqn};
 
 /// LID of the discovery log.
 const DISCOVERY_LOG: u8 = 0x70;
 
 /// Starts a node with a discovery-only port. Returns the node and that port's address.
-fn start(place: &Place, referrals: &[&str]) -> (Node, String) {
-    let text = std::fs::read_to_string(place.config()).unwrap();
+fn start(dir: &NodeDir, referrals: &[&str]) -> (Node, String) {
+    let text = std::fs::read_to_string(dir.config()).unwrap();
     let more = format!("discovery = [\"127.0.0.1:0\"]\nreferrals = {referrals:?}");
-    std::fs::write(place.config(), text.replace("discovery = []", &more)).unwrap();
-    let node = place.start();
+    std::fs::write(dir.config(), text.replace("discovery = []", &more)).unwrap();
+    let node = dir.start();
     let log = node.log();
     let (_, bound) = log.split_once("nvme=[").unwrap();
     let bound: Vec<&str> = bound.split_once(']').unwrap().0.split(", ").collect();
@@ -40,9 +40,9 @@ fn discover(addr: &str) -> Vec<(u8, String, String)> {
 }
 
 #[test]
-fn the_log_names_targets_and_other_discovery_services() {
-    let place = Place::new();
-    let (node, discovery) = start(&place, &["10.1.2.3:8009", "10.1.2.4:4420"]);
+fn discovery_log_lists_targets_and_referrals() {
+    let dir = NodeDir::new();
+    let (node, discovery) = start(&dir, &["10.1.2.3:8009", "10.1.2.4:4420"]);
     node.target("vm", &[]);
     let target = (2, node.nvme.clone(), nqn("vm"));
     let referral = |address: &str| (1, address.to_owned(), DISCOVERY_NQN.to_owned());
@@ -55,9 +55,9 @@ fn the_log_names_targets_and_other_discovery_services() {
 }
 
 #[test]
-fn a_port_for_discovery_serves_no_volume() {
-    let place = Place::new();
-    let (node, discovery) = start(&place, &[]);
+fn discovery_only_port_serves_no_volumes() {
+    let dir = NodeDir::new();
+    let (node, discovery) = start(&dir, &[]);
     node.target("vm", &[]);
     let refused = Host::connect(&HostOptions { addr: discovery.clone(), ..node.host("vm") });
     match refused.map(drop) {

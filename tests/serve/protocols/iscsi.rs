@@ -9,12 +9,12 @@ use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
 use ashlar_perf::client::{Data, HostOptions, io};
 
 use crate::harness::initiator::*;
-use crate::harness::node::{Host, Node, Place, done};
+use crate::harness::node::{Host, Node, NodeDir, cli_ok};
 
 const WIN1: &str = "iqn.1991-05.com.microsoft:win1";
 /// LID of the Asymmetric Namespace Access log page.
 const ANA_LOG: u8 = 0x0C;
-const STRANGER: &str = "iqn.2014-08.org.example:stranger";
+const UNKNOWN_INITIATOR: &str = "iqn.2014-08.org.example:stranger";
 
 pub fn iqn(target: &str) -> String {
     format!("iqn.2026-11.io.ashlar:{target}")
@@ -25,9 +25,9 @@ fn secret(text: &str) -> Option<ChapSecret> {
 }
 
 /// Starts a node with target "vm", whose LUN 1 is a 1 MiB image. The test NVMe host and `WIN1` have access.
-fn serve(place: &Place, chap: Option<ChapSecret>) -> Node {
-    let node = place.start();
-    node.image("db", &place.image("db.raw", 1 << 20));
+fn serve(dir: &NodeDir, chap: Option<ChapSecret>) -> Node {
+    let node = dir.start();
+    node.image("db", &dir.image("db.raw", 1 << 20));
     node.target("vm", &["db"]);
     let request = CreateHostRequest {
         name: "win1".into(),
@@ -46,8 +46,8 @@ fn login(node: &Node, initiator: &str, target: &str) -> Result<Initiator, LoginS
 
 #[test]
 fn both_protocols_serve_the_same_blocks() {
-    let place = Place::new();
-    let node = serve(&place, None);
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     let mut host = node.connect("vm");
@@ -67,9 +67,9 @@ fn both_protocols_serve_the_same_blocks() {
 }
 
 #[test]
-fn sessions_are_shown_while_they_last() {
-    let place = Place::new();
-    let node = serve(&place, None);
+fn active_sessions_are_listed() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let initiator = login(&node, WIN1, "vm").unwrap();
     let target = node.client.target("vm").unwrap();
     assert_eq!(target.iscsi_addresses[0].to_string(), node.iscsi);
@@ -81,32 +81,32 @@ fn sessions_are_shown_while_they_last() {
     let counts = node.client.status().unwrap().counts;
     assert_eq!((counts.sessions, counts.connections), (1, 1));
     drop(initiator);
-    node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
+    node.wait_until("the session is closed", || node.client.target("vm").unwrap().sessions.is_empty());
 }
 
 #[test]
-fn only_hosts_that_are_allowed_log_in() {
-    let place = Place::new();
-    let node = serve(&place, None);
-    assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
+fn only_allowed_hosts_can_log_in() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
+    assert_eq!(login(&node, UNKNOWN_INITIATOR, "vm").err(), Some(NOT_AUTHORIZED));
     assert_eq!(login(&node, WIN1, "none").err(), Some(TARGET_NOT_FOUND));
     // Names are case-insensitive.
     login(&node, &WIN1.to_uppercase().replace("IQN.", "iqn."), "vm").unwrap();
     let seen = |who: &str| Initiator::login(&node.iscsi, who, None).unwrap().send_targets();
     let records = [format!("TargetName={}", iqn("vm")), format!("TargetAddress={},1", node.iscsi)];
     assert_eq!(seen(WIN1), records);
-    assert_eq!(seen(STRANGER), Vec::<String>::new());
+    assert_eq!(seen(UNKNOWN_INITIATOR), Vec::<String>::new());
 
     node.client.set_any_host("vm", true).unwrap();
-    login(&node, STRANGER, "vm").unwrap();
+    login(&node, UNKNOWN_INITIATOR, "vm").unwrap();
     node.client.set_any_host("vm", false).unwrap();
-    assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
+    assert_eq!(login(&node, UNKNOWN_INITIATOR, "vm").err(), Some(NOT_AUTHORIZED));
 }
 
 #[test]
-fn chap_is_asked_for_in_either_direction() {
-    let place = Place::new();
-    let node = serve(&place, secret("first-secret-1"));
+fn one_way_and_mutual_chap_are_enforced() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, secret("first-secret-1"));
     let chap =
         |secret, mutual| Initiator::login_chap(&node.iscsi, (WIN1, secret), &iqn("vm"), mutual).map(drop);
     assert_eq!(login(&node, WIN1, "vm").err(), Some(AUTHENTICATION_FAILED));
@@ -130,21 +130,21 @@ fn chap_is_asked_for_in_either_direction() {
 fn hosts_share_a_chap_user_name_and_each_proves_its_own_secret() {
     const WIN2: &str = "iqn.1991-05.com.microsoft:win2";
     const SECRETS: [&str; 2] = ["first-secret-1", "second-secret-2"];
-    let place = Place::new();
-    let node = serve(&place, secret(SECRETS[0]));
-    let file = place.path("secret");
+    let dir = NodeDir::new();
+    let node = serve(&dir, secret(SECRETS[0]));
+    let file = dir.path("secret");
     std::fs::write(&file, SECRETS[1]).unwrap();
     let file = file.to_str().unwrap();
-    assert!(done(&node, &["host", "set", "win1", "--chap-user", "k8s"]).contains("k8s"));
-    done(&node, &["host", "add", "win2", "--iqn", WIN2, "--chap-user", "k8s", "--chap-secret-file", file]);
-    done(&node, &["target", "allow", "vm", "win2"]);
-    assert!(done(&node, &["target", "connect-help", "vm"]).contains("auth.username -v k8s\n"));
+    assert!(cli_ok(&node, &["host", "set", "win1", "--chap-user", "k8s"]).contains("k8s"));
+    cli_ok(&node, &["host", "add", "win2", "--iqn", WIN2, "--chap-user", "k8s", "--chap-secret-file", file]);
+    cli_ok(&node, &["target", "allow", "vm", "win2"]);
+    assert!(cli_ok(&node, &["target", "connect-help", "vm"]).contains("auth.username -v k8s\n"));
     // An invalid name, and a name for a host without a secret.
     assert_eq!(node.cli(&["host", "set", "win1", "--chap-user", "a b"]).0, 2);
     assert_eq!(node.cli(&["host", "set", "host", "--chap-user", "k8s"]).0, 2);
     node.stop();
 
-    let node = place.start();
+    let node = dir.start();
     let login = |initiator, user, secret| {
         Initiator::login_chap_as(&node.iscsi, initiator, (user, secret), &iqn("vm"), None).map(drop)
     };
@@ -152,31 +152,31 @@ fn hosts_share_a_chap_user_name_and_each_proves_its_own_secret() {
     assert_eq!(login(WIN2, "k8s", SECRETS[1]), Ok(()));
     assert_eq!(login(WIN1, "k8s", SECRETS[1]), Err(AUTHENTICATION_FAILED));
     assert_eq!(login(WIN1, WIN1, SECRETS[0]), Err(AUTHENTICATION_FAILED));
-    assert_eq!(login(STRANGER, "k8s", SECRETS[0]), Err(NOT_AUTHORIZED));
-    assert!(done(&node, &["host", "rotate", "win2"]).contains("CHAP user           k8s\n"));
+    assert_eq!(login(UNKNOWN_INITIATOR, "k8s", SECRETS[0]), Err(NOT_AUTHORIZED));
+    assert!(cli_ok(&node, &["host", "rotate", "win2"]).contains("CHAP user           k8s\n"));
 }
 
 /// Secrets survive a restart in a file that only its owner can read, and appear in no output.
 #[test]
-fn secrets_are_kept_and_shown_nowhere() {
+fn secrets_persist_and_never_appear_in_output() {
     use std::os::unix::fs::PermissionsExt;
-    let place = Place::new();
-    let text = std::fs::read_to_string(place.config()).unwrap();
-    std::fs::write(place.config(), text + "[log]\nlevel = \"trace\"\n").unwrap();
-    let node = serve(&place, None);
+    let dir = NodeDir::new();
+    let text = std::fs::read_to_string(dir.config()).unwrap();
+    std::fs::write(dir.config(), text + "[log]\nlevel = \"trace\"\n").unwrap();
+    let node = serve(&dir, None);
     let both = ChapRequest {
         chap_secret: secret("first-secret-1"),
         mutual_chap_secret: secret("second-secret-2"),
         chap_user: None,
     };
     node.client.set_chap("win1", &both).unwrap();
-    let (code, said) = node.cli(&["host", "rotate", "win1", "--mutual-secret-file", "/dev/null"]);
-    assert_eq!(code, 2, "{said}");
+    let (code, output) = node.cli(&["host", "rotate", "win1", "--mutual-secret-file", "/dev/null"]);
+    assert_eq!(code, 2, "{output}");
     node.stop();
-    let mode = std::fs::metadata(place.data().join("control.redb")).unwrap().permissions().mode();
+    let mode = std::fs::metadata(dir.data().join("control.redb")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600);
 
-    let node = place.start();
+    let node = dir.start();
     let login = |secret| {
         Initiator::login_chap(&node.iscsi, (WIN1, secret), &iqn("vm"), Some("second-secret-2")).map(drop)
     };
@@ -190,11 +190,11 @@ fn secrets_are_kept_and_shown_nowhere() {
         &["target", "connect-help", "vm"],
         &["status", "--output", "json"],
     ] {
-        let (code, said) = node.cli(command);
-        assert_eq!(code, 0, "{said}");
-        seen.push_str(&said);
+        let (code, output) = node.cli(command);
+        assert_eq!(code, 0, "{output}");
+        seen.push_str(&output);
     }
-    seen.push_str(&std::fs::read_to_string(place.path("log")).unwrap());
+    seen.push_str(&std::fs::read_to_string(dir.path("log")).unwrap());
     assert!(seen.contains("give host win1 CHAP secrets") && seen.contains("HOST-SECRET"), "{seen}");
     for word in ["first-secret-1", "second-secret-2", "wrong-secret-1"] {
         assert!(!seen.contains(word), "{word} in {seen}");
@@ -203,22 +203,28 @@ fn secrets_are_kept_and_shown_nowhere() {
 
 /// For both protocols, the log names each rejected host and the reason, whatever name the host sends.
 #[test]
-fn the_log_says_who_was_turned_away_and_why() {
-    let place = Place::new();
-    let node = serve(&place, secret("first-secret-1"));
-    login(&node, STRANGER, "vm").err().unwrap();
+fn rejected_hosts_are_logged_with_the_reason() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, secret("first-secret-1"));
+    login(&node, UNKNOWN_INITIATOR, "vm").err().unwrap();
     login(&node, WIN1, "none").err().unwrap();
     Initiator::login_chap(&node.iscsi, (WIN1, "wrong-secret-1"), &iqn("vm"), None).err().unwrap();
     login(&node, "iqn.a\nforged \"line\"", "vm").err().unwrap();
     let options = HostOptions { hostnqn: "nqn.2014-08.org.example:stranger".into(), ..node.host("vm") };
     Host::connect(&options).err().unwrap();
     // A recent message is not logged again.
-    login(&node, STRANGER, "vm").err().unwrap();
+    login(&node, UNKNOWN_INITIATOR, "vm").err().unwrap();
 
     let log = node.log();
     let lines: Vec<&str> = log.lines().filter(|line| line.contains("host connection rejected: ")).collect();
     let expected: [&[&str]; 5] = [
-        &["not allowed to access", STRANGER, &iqn("vm"), "protocol=iSCSI peer=127.0.0.1:", &node.iscsi],
+        &[
+            "not allowed to access",
+            UNKNOWN_INITIATOR,
+            &iqn("vm"),
+            "protocol=iSCSI peer=127.0.0.1:",
+            &node.iscsi,
+        ],
         &["no such target", WIN1, &iqn("none")],
         &["wrong secret", WIN1, &iqn("vm")],
         &["violated the login protocol", r#"host="iqn.a\nforged \"line\"""#],
@@ -240,34 +246,34 @@ fn the_log_says_who_was_turned_away_and_why() {
 
 #[test]
 fn a_node_stops_with_initiators_logged_in() {
-    let place = Place::new();
-    let node = serve(&place, None);
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     assert_eq!(initiator.write(1, 0, &[7; 512]).status, GOOD);
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     assert_eq!(initiator.read(1, 0), [7; 512]);
 }
 
 #[test]
-fn a_denied_host_is_cut_off() {
-    let place = Place::new();
-    let node = serve(&place, None);
+fn denied_host_is_disconnected() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let _initiator = login(&node, WIN1, "vm").unwrap();
     let error = node.client.delete_host("win1").unwrap_err();
     assert_eq!(error.detail.kind, ApiErrorKind::InUse);
     node.client.deny_host("vm", "win1").unwrap();
-    node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
+    node.wait_until("the session is closed", || node.client.target("vm").unwrap().sessions.is_empty());
     assert_eq!(login(&node, WIN1, "vm").err(), Some(NOT_AUTHORIZED));
 }
 
 #[test]
-fn a_target_that_moves_takes_its_hosts_along() {
-    let place = Place::new();
-    let node = serve(&place, None);
+fn hosts_follow_a_target_to_its_new_address() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let _initiator = login(&node, WIN1, "vm").unwrap();
     let here: std::net::SocketAddr = node.iscsi.parse().unwrap();
     let listen = |listen: Vec<std::net::SocketAddr>| {
@@ -276,7 +282,7 @@ fn a_target_that_moves_takes_its_hosts_along() {
     };
     // The node has only one portal. If no other portal serves the target, the host cannot be redirected.
     listen(vec!["127.0.0.3:1".parse().unwrap()]);
-    node.wait_until("the session is gone", || node.client.target("vm").unwrap().sessions.is_empty());
+    node.wait_until("the session is closed", || node.client.target("vm").unwrap().sessions.is_empty());
     assert_eq!(login(&node, WIN1, "vm").err(), Some(TARGET_NOT_FOUND));
     listen(vec![here]);
     login(&node, WIN1, "vm").unwrap();
@@ -293,14 +299,14 @@ fn reserve_out(initiator: &mut Initiator, action: u8, kind: u8, key: u64, action
 /// Reservations identify a host by the target port that it connects to. A port's identity must not depend on
 /// the node's other listen addresses.
 #[test]
-fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addresses() {
+fn reservation_holder_can_write_after_listen_addresses_are_added() {
     const WRITE_EXCLUSIVE: u8 = 1;
-    let place = Place::new();
+    let dir = NodeDir::new();
     let listen = |addresses: &[&str]| {
-        let text = std::fs::read_to_string(place.config()).unwrap();
+        let text = std::fs::read_to_string(dir.config()).unwrap();
         let (before, rest) = text.split_once("[iscsi]\nlisten = ").unwrap();
         let (_, after) = rest.split_once('\n').unwrap();
-        std::fs::write(place.config(), format!("{before}[iscsi]\nlisten = {addresses:?}\n{after}")).unwrap();
+        std::fs::write(dir.config(), format!("{before}[iscsi]\nlisten = {addresses:?}\n{after}")).unwrap();
     };
     let login_at = |node: &Node, ip: &str| {
         let listen = node.client.status().unwrap().node.iscsi_listen;
@@ -310,7 +316,7 @@ fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addres
         initiator
     };
     listen(&["127.0.0.1:0", "127.0.0.2:0"]);
-    let node = serve(&place, None);
+    let node = serve(&dir, None);
     let mut holder = login_at(&node, "127.0.0.2");
     // REGISTER with APTPL, so that the registration persists.
     let list = [&[0; 8][..], &0x11_u64.to_be_bytes(), &[0, 0, 0, 0, 1, 0, 0, 0]].concat();
@@ -319,7 +325,7 @@ fn the_holder_of_a_reservation_still_writes_when_the_node_listens_at_more_addres
     node.stop();
 
     listen(&["127.0.0.5:0", "127.0.0.4:0", "127.0.0.3:0", "127.0.0.2:0", "127.0.0.1:0"]);
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(login_at(&node, "127.0.0.2").write(1, 0, &[1; 512]).status, GOOD);
     assert_eq!(login_at(&node, "127.0.0.1").write(1, 0, &[2; 512]).status, RESERVATION_CONFLICT);
 }
@@ -336,8 +342,8 @@ fn reserve(host: &mut Host, opcode: u8, cdw10: u32, keys: [u64; 2]) {
 #[test]
 fn reservations_hold_across_protocols() {
     const WRITE_EXCLUSIVE: u8 = 1;
-    let place = Place::new();
-    let node = serve(&place, None);
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     let mut host = node.connect("vm");
@@ -351,9 +357,13 @@ fn reservations_hold_across_protocols() {
     let preempt = 1 | u32::from(WRITE_EXCLUSIVE) << 8;
     reserve(&mut host, opcode::RESERVATION_ACQUIRE, preempt, [0x22, 0x11]);
     assert_eq!(host.write(1, 0, &[2; 512]), Status::SUCCESS);
-    let told = initiator.command(1, &[0; 6], &[], 0);
-    assert_eq!((told.status, told.sense.map(|(key, _)| key)), (CHECK_CONDITION, Some(6)), "{told:?}");
-    assert!(matches!(told.sense, Some((6, 0x2A03 | 0x2A05))), "{told:?}");
+    let reported = initiator.command(1, &[0; 6], &[], 0);
+    assert_eq!(
+        (reported.status, reported.sense.map(|(key, _)| key)),
+        (CHECK_CONDITION, Some(6)),
+        "{reported:?}"
+    );
+    assert!(matches!(reported.sense, Some((6, 0x2A03 | 0x2A05))), "{reported:?}");
     initiator.clear_attention(1);
     assert_eq!(initiator.write(1, 0, &[3; 512]).status, RESERVATION_CONFLICT);
     assert_eq!(initiator.read(1, 0), [2; 512]);
@@ -363,17 +373,17 @@ fn reservations_hold_across_protocols() {
 fn event(host: &mut Host) -> (u32, u32) {
     let mut request = io::flush(0);
     request.opcode = admin::ASYNC_EVENT;
-    let told = host.controller.admin(request, Data::None, &[]).unwrap().completion;
-    assert_eq!(told.status, Status::SUCCESS);
-    (told.dw0 & 7, told.dw0 >> 16 & 0xFF)
+    let reported = host.controller.admin(request, Data::None, &[]).unwrap().completion;
+    assert_eq!(reported.status, Status::SUCCESS);
+    (reported.dw0 & 7, reported.dw0 >> 16 & 0xFF)
 }
 
 /// NVMe hosts are notified of iSCSI initiators' actions, and both are notified of changes to the volume.
 #[test]
 fn events_reach_hosts_of_both_protocols() {
     const WRITE_EXCLUSIVE: u8 = 1;
-    let place = Place::new();
-    let node = serve(&place, None);
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     let mut host = node.connect("vm");
@@ -389,16 +399,16 @@ fn events_reach_hosts_of_both_protocols() {
     let larger = UpdateVolumeRequest { size_bytes: Some(2 << 20), ..UpdateVolumeRequest::default() };
     node.client.update_volume("db", &larger).unwrap();
     assert_eq!(event(&mut host), (2, 0x04), "a namespace has changed");
-    let told = initiator.command(1, &[0; 6], &[], 0);
-    assert_eq!(told.sense, Some((6, 0x2A09)), "{told:?}");
+    let reported = initiator.command(1, &[0; 6], &[], 0);
+    assert_eq!(reported.sense, Some((6, 0x2A09)), "{reported:?}");
 }
 
 /// A path state set by an iSCSI initiator also applies to NVMe hosts, which are notified.
 #[test]
-fn hosts_of_nvme_hear_of_set_target_port_groups() {
+fn set_target_port_groups_notifies_nvme_hosts() {
     const NON_OPTIMIZED: u8 = 1;
-    let place = Place::new();
-    let node = serve(&place, None);
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let mut initiator = login(&node, WIN1, "vm").unwrap();
     initiator.clear_attention(1);
     let mut host = node.connect("vm");
@@ -420,9 +430,9 @@ fn hosts_of_nvme_hear_of_set_target_port_groups() {
 }
 
 #[test]
-fn a_host_of_nvme_logs_in_once_its_other_name_is_known() {
-    let place = Place::new();
-    let node = serve(&place, None);
+fn nvme_host_can_log_in_once_it_has_an_iqn() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, None);
     let request = CreateHostRequest {
         name: "both".into(),
         nqn: Some("nqn.2014-08.org.example:both".into()),
@@ -430,8 +440,8 @@ fn a_host_of_nvme_logs_in_once_its_other_name_is_known() {
     };
     node.client.create_host(&request).unwrap();
     node.client.allow_host("vm", "both").unwrap();
-    assert_eq!(login(&node, STRANGER, "vm").err(), Some(NOT_AUTHORIZED));
-    let (code, said) = node.cli(&["host", "set", "both", "--iqn", STRANGER]);
-    assert!(code == 0 && said.contains(STRANGER), "{said}");
-    login(&node, STRANGER, "vm").unwrap();
+    assert_eq!(login(&node, UNKNOWN_INITIATOR, "vm").err(), Some(NOT_AUTHORIZED));
+    let (code, output) = node.cli(&["host", "set", "both", "--iqn", UNKNOWN_INITIATOR]);
+    assert!(code == 0 && output.contains(UNKNOWN_INITIATOR), "{output}");
+    login(&node, UNKNOWN_INITIATOR, "vm").unwrap();
 }

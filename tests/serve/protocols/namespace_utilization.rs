@@ -6,7 +6,7 @@ use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_perf::client::{Data, fabrics, io};
 
-use crate::harness::node::{Place, TRANSFER_BYTES, done};
+use crate::harness::node::{NodeDir, TRANSFER_BYTES, cli_ok};
 
 const BLOCKS: u32 = TRANSFER_BYTES as u32 / 512;
 /// Three offsets, 2 MiB apart: one in each lane.
@@ -14,14 +14,14 @@ const LBAS: [u64; 3] = [0, 4096, 8192];
 
 #[test]
 fn nuse_counts_the_written_blocks_of_every_backend() {
-    let place = Place::new();
-    let node = place.start();
-    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
-    done(&node, &["volume", "create", "log", "--size", "1TiB"]);
-    done(&node, &["volume", "create", "lanes", "--size", "1TiB", "--lanes", "3"]);
-    done(&node, &["volume", "create", "memory", "--size", "8MiB", "--memory"]);
-    node.image("image", &place.image("image.raw", 1 << 30));
-    done(&node, &["volume", "create", "null", "--size", "1TiB", "--null"]);
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
+    cli_ok(&node, &["volume", "create", "log", "--size", "1TiB"]);
+    cli_ok(&node, &["volume", "create", "lanes", "--size", "1TiB", "--lanes", "3"]);
+    cli_ok(&node, &["volume", "create", "memory", "--size", "8MiB", "--memory"]);
+    node.image("image", &dir.image("image.raw", 1 << 30));
+    cli_ok(&node, &["volume", "create", "null", "--size", "1TiB", "--null"]);
     node.target("t", &["log", "lanes", "memory", "image", "null"]);
     let host = RefCell::new(node.connect("t"));
     // A busy node may answer with the previous measurement.

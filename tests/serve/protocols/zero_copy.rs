@@ -5,7 +5,7 @@ use ashlar_cluster::state::Backing;
 use ashlar_perf::load::{Options, run};
 use clap::Parser;
 
-use crate::harness::node::{Node, Place, nqn, volume};
+use crate::harness::node::{Node, NodeDir, nqn, volume};
 
 const MIB: u64 = 1 << 20;
 
@@ -23,7 +23,7 @@ struct Load {
 
 /// The node's counter increments during a load.
 #[derive(Debug)]
-struct Done {
+struct LoadResult {
     /// Bytes copied per copy path. Paths without copies are omitted.
     copied: Vec<(String, u64)>,
     written: u64,
@@ -36,7 +36,7 @@ fn counters(metrics: &str, begin: &str) -> Vec<(String, u64)> {
 }
 
 /// Runs a load and returns the node's counter increments.
-fn load(node: &Node, protocol: &str, arguments: &str) -> Done {
+fn load(node: &Node, protocol: &str, arguments: &str) -> LoadResult {
     let target = match protocol {
         "nvme" => format!("--addr {} --nqn {}", node.nvme, nqn("vm")),
         _ => format!("--addr {} --iqn iqn.2026-11.io.ashlar:vm --lun 1", node.iscsi),
@@ -57,23 +57,23 @@ fn load(node: &Node, protocol: &str, arguments: &str) -> Done {
     }
     copied.retain(|(_, bytes)| *bytes > 0);
     let written = since(&format!("ashlar_{protocol}_written_bytes_total"))[0].1;
-    let done = Done { copied, written };
-    println!("{arguments}: {done:?}");
-    assert!(done.written > 0 || arguments.contains("--mix 100"), "{done:?}");
-    done
+    let result = LoadResult { copied, written };
+    println!("{arguments}: {result:?}");
+    assert!(result.written > 0 || arguments.contains("--mix 100"), "{result:?}");
+    result
 }
 
 /// Starts a node with the target "vm", open to any host. Its volume is log-structured if `log` is true, and a
 /// pass-through file otherwise.
-fn serve(place: &Place, log: bool) -> Node {
-    let node = place.start();
+fn serve(dir: &NodeDir, log: bool) -> Node {
+    let node = dir.start();
     if log {
-        let disk = place.path("disk0");
-        let (code, said) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
-        assert_eq!(code, 0, "{said}");
+        let disk = dir.path("disk0");
+        let (code, output) = node.cli(&["device", "add", disk.to_str().unwrap(), "--size", "1GiB"]);
+        assert_eq!(code, 0, "{output}");
         node.client.create_volume(&volume("db", Backing::Log { thick: false }, Some(32 * MIB))).unwrap();
     } else {
-        node.image("db", &place.image("db.raw", 32 * MIB));
+        node.image("db", &dir.image("db.raw", 32 * MIB));
     }
     node.target("vm", &["db"]);
     node.client.set_any_host("vm", true).unwrap();
@@ -86,8 +86,8 @@ fn of(path: &str, bytes: u64) -> (String, u64) {
 
 #[test]
 fn large_transfers_are_not_copied() {
-    let place = Place::new();
-    let node = serve(&place, false);
+    let dir = NodeDir::new();
+    let node = serve(&dir, false);
     for kind in ["--depth 1 --mix 0", "--depth 16 --mix 0", "--depth 16 --mix 50", "--depth 16 --mix 100"] {
         let kind = format!("--block-size 64KiB {kind}");
         assert_eq!(load(&node, "nvme", &kind).copied, []);
@@ -98,30 +98,30 @@ fn large_transfers_are_not_copied() {
 
 /// An iSCSI session cannot know that large unsolicited data is coming until the first of it has arrived.
 #[test]
-fn of_large_data_that_come_unasked_the_first_are_copied() {
-    let place = Place::new();
-    let node = serve(&place, false);
-    let done = load(&node, "iscsi", "--block-size 64KiB --depth 16 --mix 0");
-    let copied: u64 = done.copied.iter().map(|(_, bytes)| bytes).sum();
-    assert!(copied <= STAGED_BYTES_MAX && done.written > 4 * STAGED_BYTES_MAX, "{done:?}");
+fn only_the_start_of_large_unsolicited_data_is_copied() {
+    let dir = NodeDir::new();
+    let node = serve(&dir, false);
+    let result = load(&node, "iscsi", "--block-size 64KiB --depth 16 --mix 0");
+    let copied: u64 = result.copied.iter().map(|(_, bytes)| bytes).sum();
+    assert!(copied <= STAGED_BYTES_MAX && result.written > 4 * STAGED_BYTES_MAX, "{result:?}");
 }
 
 #[test]
 fn small_writes_are_copied_once() {
-    let place = Place::new();
-    let node = serve(&place, false);
+    let dir = NodeDir::new();
+    let node = serve(&dir, false);
     for (protocol, path) in [("nvme", "nvme_receive"), ("iscsi", "iscsi_receive")] {
-        let done = load(&node, protocol, "--depth 1 --mix 0");
-        assert_eq!(done.copied, [of(path, done.written)]);
+        let result = load(&node, protocol, "--depth 1 --mix 0");
+        assert_eq!(result.copied, [of(path, result.written)]);
     }
 }
 
 /// The log copies small writes into one buffer with the record header, and writes large ones in place.
 #[test]
 fn small_writes_to_a_log_are_copied_twice_and_large_ones_are_not() {
-    let place = Place::new();
-    let node = serve(&place, true);
+    let dir = NodeDir::new();
+    let node = serve(&dir, true);
     assert_eq!(load(&node, "nvme", "--block-size 64KiB --depth 16 --mix 50").copied, []);
-    let done = load(&node, "nvme", "--depth 1 --mix 0");
-    assert_eq!(done.copied, [of("nvme_receive", done.written), of("log_write", done.written)]);
+    let result = load(&node, "nvme", "--depth 1 --mix 0");
+    assert_eq!(result.copied, [of("nvme_receive", result.written), of("log_write", result.written)]);
 }

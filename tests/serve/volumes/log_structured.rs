@@ -11,23 +11,23 @@ use ashlar_cluster::api::{
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
-use crate::harness::node::{Host, Node, PATIENCE, Place, done, volume};
+use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, volume};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 const BLOCK: usize = 4096;
 
 /// Starts a node with one device, a sparse file of 2 GiB.
-fn start(place: &Place) -> Node {
-    let node = place.start();
-    add(place, &node, "disk0");
+fn start(dir: &NodeDir) -> Node {
+    let node = dir.start();
+    add(dir, &node, "disk0");
     node
 }
 
-fn add(place: &Place, node: &Node, name: &str) {
-    let path = place.path(name);
-    let (code, said) = node.cli(&["device", "add", path.to_str().unwrap(), "--size", "2GiB"]);
-    assert!(code == 0 && said.contains("2 GiB"), "{said}");
+fn add(dir: &NodeDir, node: &Node, name: &str) {
+    let path = dir.path(name);
+    let (code, output) = node.cli(&["device", "add", path.to_str().unwrap(), "--size", "2GiB"]);
+    assert!(code == 0 && output.contains("2 GiB"), "{output}");
 }
 
 fn create(node: &Node, name: &str) -> VolumeView {
@@ -42,11 +42,11 @@ fn attach(node: &Node, name: &str) -> u32 {
     target.namespaces.iter().find(|namespace| namespace.volume == name).unwrap().nsid
 }
 
-/// Asserts that a command exits with code 4 and prints `why`.
+/// Asserts that a command exits with code 4 and prints `cause`.
 #[track_caller]
-fn refused(node: &Node, arguments: &[&str], why: &str) {
-    let (code, said) = node.cli(arguments);
-    assert!(code == 4 && said.contains(why), "{arguments:?}: {code}: {said}");
+fn assert_rejected(node: &Node, arguments: &[&str], cause: &str) {
+    let (code, output) = node.cli(arguments);
+    assert!(code == 4 && output.contains(cause), "{arguments:?}: {code}: {output}");
 }
 
 impl Host {
@@ -63,7 +63,7 @@ impl Host {
 /// Polls `is_so` until it returns true. Panics with `what` on timeout.
 #[track_caller]
 fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !is_so() {
         assert!(Instant::now() < deadline, "{what}");
         std::thread::sleep(Duration::from_millis(20));
@@ -71,40 +71,40 @@ fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 }
 
 #[test]
-fn snapshots_clones_and_restores_hold_what_they_should() {
-    let place = Place::new();
-    let node = start(&place);
+fn snapshots_clones_and_restores_have_the_expected_data() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "vm/boot");
     node.target("t", &["vm/boot"]);
     let mut host = node.connect("t");
     for lba in 0..8 {
         host.put(1, lba, 0xA0);
     }
-    done(&node, &["snapshot", "create", "vm@a"]);
+    cli_ok(&node, &["snapshot", "create", "vm@a"]);
     for lba in [2, 3, 6] {
         host.put(1, lba, 0xB0);
     }
-    let said = done(&node, &["snapshot", "diff", "vm@a/boot"]);
-    assert!(said.ends_with("vm/boot: 12 KiB in 2 extents\n"), "{said}");
+    let output = cli_ok(&node, &["snapshot", "diff", "vm@a/boot"]);
+    assert!(output.ends_with("vm/boot: 12 KiB in 2 extents\n"), "{output}");
 
-    done(&node, &["volume", "clone", "vm@a/boot", "test"]);
+    cli_ok(&node, &["volume", "clone", "vm@a/boot", "test"]);
     let clone = attach(&node, "vm/test");
     host.assert_has(clone, 2, 0xA0);
     host.put(clone, 4, 0xC0);
     for (lba, fill) in [(2, 0xB0), (4, 0xA0), (6, 0xB0)] {
         host.assert_has(1, lba, fill);
     }
-    refused(&node, &["snapshot", "delete", "vm@a", "--yes"], "cloned from it: vm/test");
-    refused(&node, &["volume", "delete", "vm/boot", "--yes"], "attached");
-    done(&node, &["snapshot", "create", "vm@b"]);
-    refused(&node, &["snapshot", "restore", "vm@a", "--yes"], "in the way: vm@b");
+    assert_rejected(&node, &["snapshot", "delete", "vm@a", "--yes"], "cloned from it: vm/test");
+    assert_rejected(&node, &["volume", "delete", "vm/boot", "--yes"], "attached");
+    cli_ok(&node, &["snapshot", "create", "vm@b"]);
+    assert_rejected(&node, &["snapshot", "restore", "vm@a", "--yes"], "in the way: vm@b");
     host.put(1, 0, 0xD0);
     host.put(clone, 0, 0xD1);
-    refused(&node, &["snapshot", "restore", "vm@b", "--yes"], "attached to target t");
+    assert_rejected(&node, &["snapshot", "restore", "vm@b", "--yes"], "attached to target t");
     drop(host);
     node.stop();
 
-    let node = place.start();
+    let node = dir.start();
     let mut host = node.connect("t");
     for (nsid, lba, fill) in
         [(1, 0, 0xD0), (1, 3, 0xB0), (clone, 0, 0xD1), (clone, 4, 0xC0), (clone, 3, 0xA0)]
@@ -117,9 +117,9 @@ fn snapshots_clones_and_restores_hold_what_they_should() {
     drop(host);
     node.crash();
 
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(node.client.volume("vm/boot").unwrap().size_bytes, 96 * MIB);
-    done(&node, &["snapshot", "restore", "vm@b", "--force", "--yes"]);
+    cli_ok(&node, &["snapshot", "restore", "vm@b", "--force", "--yes"]);
     let mut host = node.connect("t");
     for (nsid, lba, fill) in [(1, 0, 0xA0), (1, 2, 0xB0), (clone, 0, 0xA0), (clone, 4, 0xC0)] {
         host.assert_has(nsid, lba, fill);
@@ -132,26 +132,26 @@ fn snapshots_clones_and_restores_hold_what_they_should() {
     drop(host);
 
     // Delete everything in dependency order.
-    done(&node, &["target", "delete", "t", "--force", "--yes"]);
-    refused(&node, &["volume", "delete", "vm/test", "--yes"], "snapshots hold it: vm@b");
-    done(&node, &["snapshot", "delete", "vm@b", "--yes"]);
-    done(&node, &["volume", "delete", "vm/test", "--yes"]);
-    done(&node, &["snapshot", "delete", "vm@a", "--yes"]);
-    done(&node, &["volume", "delete", "vm/boot", "--yes"]);
+    cli_ok(&node, &["target", "delete", "t", "--force", "--yes"]);
+    assert_rejected(&node, &["volume", "delete", "vm/test", "--yes"], "snapshots hold it: vm@b");
+    cli_ok(&node, &["snapshot", "delete", "vm@b", "--yes"]);
+    cli_ok(&node, &["volume", "delete", "vm/test", "--yes"]);
+    cli_ok(&node, &["snapshot", "delete", "vm@a", "--yes"]);
+    cli_ok(&node, &["volume", "delete", "vm/boot", "--yes"]);
     assert!(node.client.groups().unwrap().groups.is_empty());
-    wait_until("the space does not come back", || {
+    wait_until("the space was not reclaimed", || {
         node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)
     });
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     create(&node, "vm/boot");
 }
 
 #[test]
-fn what_is_shared_is_told() {
-    let place = Place::new();
-    let node = start(&place);
+fn shared_space_is_reported() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "db");
     node.target("t", &["db"]);
     let mut host = node.connect("t");
@@ -161,26 +161,26 @@ fn what_is_shared_is_told() {
     assert_eq!(host.flush(1), Status::SUCCESS);
     let space = || node.client.volume("db").unwrap().space;
     let bytes = |blocks: usize| Some((blocks * BLOCK) as u64);
-    wait_until("what was written is not counted", || space().stored_bytes == bytes(64));
+    wait_until("written data is not accounted for", || space().stored_bytes == bytes(64));
     assert_eq!(space().shared_bytes, Some(0));
-    done(&node, &["snapshot", "create", "db@one"]);
-    wait_until("what the snapshot holds is not told", || space().shared_bytes == bytes(64));
+    cli_ok(&node, &["snapshot", "create", "db@one"]);
+    wait_until("the snapshot's space is not reported", || space().shared_bytes == bytes(64));
     assert_eq!(space().stored_bytes, Some(0));
     for lba in 0..16 {
         host.put(1, lba, lba as u8 + 100);
     }
-    wait_until("what was overwritten still counts as shared", || {
+    wait_until("overwritten data still counts as shared", || {
         space().shared_bytes == bytes(48) && space().stored_bytes == bytes(16)
     });
     node.stop();
 }
 
 #[test]
-fn space_is_told_and_falls() {
-    let place = Place::new();
-    let node = start(&place);
+fn space_usage_is_reported_and_reclaimed() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "db");
-    done(&node, &["group", "set", "db", "--compress", "lz4"]);
+    cli_ok(&node, &["group", "set", "db", "--compress", "lz4"]);
     node.target("t", &["db"]);
     let mut host = node.connect("t");
     for lba in 0..64 {
@@ -188,37 +188,40 @@ fn space_is_told_and_falls() {
     }
     assert_eq!(host.flush(1), Status::SUCCESS);
     let space = || node.client.volume("db").unwrap().space;
-    wait_until("what was written is not counted", || space().logical_bytes == Some(64 * BLOCK as u64));
+    wait_until("written data is not accounted for", || space().logical_bytes == Some(64 * BLOCK as u64));
     let now = space();
     assert!(now.stored_bytes < now.logical_bytes && now.compression_saved_bytes > Some(0), "{now:?}");
-    let said = done(&node, &["volume", "list"]);
-    assert!(said.contains("256 KiB"), "{said}");
+    let output = cli_ok(&node, &["volume", "list"]);
+    assert!(output.contains("256 KiB"), "{output}");
     let (status, _) = host.call(io::write_zeroes(1, 0, 48), Data::None, &[]);
     assert_eq!(status, Status::SUCCESS);
-    wait_until("what was zeroed is still counted", || space().logical_bytes == Some(16 * BLOCK as u64));
+    wait_until("zeroed data still counts as used", || space().logical_bytes == Some(16 * BLOCK as u64));
     host.assert_has(1, 47, 0);
     host.assert_has(1, 48, 0x11);
 }
 
 #[test]
-fn a_device_is_emptied_and_taken_out_under_use() {
-    let place = Place::new();
-    let node = start(&place);
+fn device_is_drained_and_removed_while_in_use() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "db");
     node.target("t", &["db"]);
     let mut host = node.connect("t");
     for lba in 0..256 {
         host.put(1, lba, lba as u8);
     }
-    let first = place.path("disk0");
+    let first = dir.path("disk0");
     let first = first.to_str().unwrap();
-    refused(&node, &["device", "remove", first, "--yes"], "no other device");
-    add(&place, &node, "disk1");
-    refused(&node, &["device", "add", first], "already");
-    let said = done(&node, &["device", "remove", first, "--yes", "--watch"]);
-    assert!(said.contains("done, after"), "{said}");
+    assert_rejected(&node, &["device", "remove", first, "--yes"], "no other device");
+    add(&dir, &node, "disk1");
+    assert_rejected(&node, &["device", "add", first], "already");
+    let output = cli_ok(&node, &["device", "remove", first, "--yes", "--watch"]);
+    assert!(output.contains("done, after"), "{output}");
     let operations = node.client.operations().unwrap().operations;
-    assert!(operations.iter().all(|operation| operation.state == OperationState::Done), "{operations:?}");
+    assert!(
+        operations.iter().all(|operation| operation.state == OperationState::LoadResult),
+        "{operations:?}"
+    );
     assert_eq!(node.client.device(first).unwrap().state, DeviceState::Removed);
     for lba in 0..256 {
         host.assert_has(1, lba, lba as u8);
@@ -229,103 +232,106 @@ fn a_device_is_emptied_and_taken_out_under_use() {
 
     // The disk is not needed any more.
     fs::remove_file(first).unwrap();
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     let mut host = node.connect("t");
     host.assert_has(1, 7, 0x77);
     host.assert_has(1, 255, 255);
-    assert_eq!(done(&node, &["device", "remove", first, "--yes"]), format!("removed {first}\n"));
+    assert_eq!(cli_ok(&node, &["device", "remove", first, "--yes"]), format!("removed {first}\n"));
     assert_eq!(node.client.devices().unwrap().devices.len(), 1);
 }
 
 #[test]
-fn a_disk_that_holds_something_is_taken_only_when_told() {
-    let place = Place::new();
-    let node = place.start();
-    let path = place.image("full.raw", 2 * GIB);
+fn adding_a_non_empty_disk_requires_force() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let path = dir.image("full.raw", 2 * GIB);
     crate::harness::node::overwrite(&path, &[0x5A; 1 << 16]);
     let path = path.to_str().unwrap();
-    let (code, said) = node.cli(&["device", "add", path]);
-    assert!(code != 0 && said.contains("--force") && said.contains("nothing was changed"), "{code} {said}");
+    let (code, output) = node.cli(&["device", "add", path]);
+    assert!(
+        code != 0 && output.contains("--force") && output.contains("nothing was changed"),
+        "{code} {output}"
+    );
     let mut begin = vec![0; 1 << 16];
     fs::File::open(path).unwrap().read_exact(&mut begin).unwrap();
     assert!(begin == [0x5A; 1 << 16], "the disk was written to");
-    done(&node, &["device", "add", path, "--force", "--yes"]);
+    cli_ok(&node, &["device", "add", path, "--force", "--yes"]);
     create(&node, "db");
-    let (code, said) = node.cli(&["device", "add", "/nowhere/disk"]);
-    assert!(code == 3 && said.contains("/nowhere"), "{code} {said}");
+    let (code, output) = node.cli(&["device", "add", "/nowhere/disk"]);
+    assert!(code == 3 && output.contains("/nowhere"), "{code} {output}");
     let thick = volume("thick", Backing::Log { thick: true }, Some(GIB << 10));
-    let refusal = node.client.create_volume(&thick).unwrap_err().detail;
-    assert!(matches!(refusal.kind, ApiErrorKind::NoSpace | ApiErrorKind::Invalid), "{refusal:?}");
+    let error = node.client.create_volume(&thick).unwrap_err().detail;
+    assert!(matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Invalid), "{error:?}");
     assert_eq!(node.client.volumes().unwrap().volumes.len(), 1);
 }
 
 #[test]
-fn the_devices_of_the_configuration_are_added_once() {
-    let place = Place::new();
-    let text = fs::read_to_string(place.config()).unwrap();
-    let path = place.path("disk0");
-    fs::write(place.config(), format!("{text}[[device]]\nfile = {path:?}\nsize = \"2GiB\"\n")).unwrap();
+fn configured_devices_are_added_once() {
+    let dir = NodeDir::new();
+    let text = fs::read_to_string(dir.config()).unwrap();
+    let path = dir.path("disk0");
+    fs::write(dir.config(), format!("{text}[[device]]\nfile = {path:?}\nsize = \"2GiB\"\n")).unwrap();
     let devices = |node: &Node| {
         wait_until("the device is not added", || !node.client.devices().unwrap().devices.is_empty());
         node.client.devices().unwrap().devices
     };
-    let node = place.start();
+    let node = dir.start();
     let first = devices(&node);
     assert_eq!((first.len(), first[0].size_bytes, first[0].state), (1, 2 * GIB, DeviceState::Active));
     create(&node, "db");
     node.stop();
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(devices(&node)[0].id, first[0].id);
     assert_eq!(node.client.volume("db").unwrap().fault, None);
     node.stop();
 
     // The node starts without its disk and reports it as missing.
-    let away = place.path("away");
-    fs::rename(&path, &away).unwrap();
-    let mut node = place.start();
+    let moved = dir.path("away");
+    fs::rename(&path, &moved).unwrap();
+    let mut node = dir.start();
     let fault = node.client.volume("db").unwrap().fault;
     assert!(fault.is_some(), "{fault:?}");
     let warnings = node.client.status().unwrap().warnings;
     assert!(warnings.iter().any(|line| line.contains("disk0")), "{warnings:?}");
-    node.assert_well();
+    node.assert_running();
     // The device is used again as soon as it reappears.
-    fs::rename(&away, &path).unwrap();
-    wait_until("the device is not taken back", || node.client.volume("db").unwrap().fault.is_none());
+    fs::rename(&moved, &path).unwrap();
+    wait_until("the device did not rejoin", || node.client.volume("db").unwrap().fault.is_none());
     assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     node.stop();
 
     // It can also be brought back with `device add`.
-    fs::rename(&path, &away).unwrap();
-    let node = place.start();
+    fs::rename(&path, &moved).unwrap();
+    let node = dir.start();
     let text = path.to_str().unwrap();
-    let (code, said) = node.cli(&["device", "add", text]);
-    assert!(code == 3 && said.contains("disk0"), "{code} {said}");
-    fs::rename(&away, &path).unwrap();
-    let (code, said) = node.cli(&["device", "add", text]);
-    assert!(code == 0 || said.contains("in use") || said.contains("already"), "{code} {said}");
-    wait_until("the device is not taken back", || node.client.volume("db").unwrap().fault.is_none());
+    let (code, output) = node.cli(&["device", "add", text]);
+    assert!(code == 3 && output.contains("disk0"), "{code} {output}");
+    fs::rename(&moved, &path).unwrap();
+    let (code, output) = node.cli(&["device", "add", text]);
+    assert!(code == 0 || output.contains("in use") || output.contains("already"), "{code} {output}");
+    wait_until("the device did not rejoin", || node.client.volume("db").unwrap().fault.is_none());
 }
 
 /// The group's old data on the missing device would be mistaken for newer than the data written now.
 #[test]
-fn a_group_is_not_made_anew_while_a_device_is_missing() {
-    let place = Place::new();
-    let node = start(&place);
-    add(&place, &node, "disk1");
+fn group_is_not_recreated_while_a_device_is_missing() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
+    add(&dir, &node, "disk1");
     create(&node, "vm/log");
     node.client.create_volume(&volume("vm/ram", Backing::Memory, Some(MIB))).unwrap();
     node.stop();
-    let (path, away) = (place.path("disk0"), place.path("away"));
-    fs::rename(&path, &away).unwrap();
-    let node = place.start();
-    done(&node, &["volume", "delete", "vm/log", "--yes"]);
-    let (code, said) = node.cli(&["volume", "create", "vm/new", "--size", "64MiB"]);
-    assert!(code != 0 && said.contains("a missing device may hold older data"), "{code} {said}");
+    let (path, moved) = (dir.path("disk0"), dir.path("away"));
+    fs::rename(&path, &moved).unwrap();
+    let node = dir.start();
+    cli_ok(&node, &["volume", "delete", "vm/log", "--yes"]);
+    let (code, output) = node.cli(&["volume", "create", "vm/new", "--size", "64MiB"]);
+    assert!(code != 0 && output.contains("a missing device may hold older data"), "{code} {output}");
     create(&node, "other");
-    fs::rename(&away, &path).unwrap();
+    fs::rename(&moved, &path).unwrap();
     let path = path.to_str().unwrap();
-    wait_until("the device is not taken back", || node.client.device(path).unwrap().fault.is_none());
+    wait_until("the device did not rejoin", || node.client.device(path).unwrap().fault.is_none());
     create(&node, "vm/new");
     assert_eq!(node.client.volume("vm/new").unwrap().fault, None);
 }
@@ -333,16 +339,16 @@ fn a_group_is_not_made_anew_while_a_device_is_missing() {
 /// The remaining data is served immediately, and groups that existed only on the lost device are not
 /// recreated.
 #[test]
-fn a_device_that_never_comes_back_can_be_given_up() {
-    let place = Place::new();
-    let node = start(&place);
+fn lost_device_can_be_removed_by_force() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "kept");
     node.target("t", &["kept"]);
     node.connect("t").put(1, 7, 0xA7);
-    let path = place.path("disk1");
+    let path = dir.path("disk1");
     let gone = path.to_str().unwrap();
     // New segments go to the device with more space.
-    done(&node, &["device", "add", gone, "--size", "8GiB"]);
+    cli_ok(&node, &["device", "add", gone, "--size", "8GiB"]);
     create(&node, "lost/a");
     let lost = attach(&node, "lost/a");
     node.connect("t").put(lost, 0, 0xB0);
@@ -350,26 +356,26 @@ fn a_device_that_never_comes_back_can_be_given_up() {
     node.crash();
     fs::remove_file(&path).unwrap();
 
-    let node = place.start();
+    let node = dir.start();
     let fault = |name: &str| node.client.volume(name).unwrap().fault;
     assert!(fault("kept").is_some() && fault("lost/a").is_some());
-    let (code, said) = node.cli(&["device", "remove", gone, "--yes"]);
-    assert!(code == 3 && said.contains("missing") && said.contains("--force"), "{code} {said}");
-    let (code, said) = node.cli(&["device", "remove", gone, "--force"]);
-    assert!(code == 2 && said.contains("data that has no other replica will be lost"), "{code} {said}");
-    assert_eq!(done(&node, &["device", "remove", gone, "--force", "--yes"]), format!("removed {gone}\n"));
-    wait_until("what is left is not served", || fault("kept").is_none());
+    let (code, output) = node.cli(&["device", "remove", gone, "--yes"]);
+    assert!(code == 3 && output.contains("missing") && output.contains("--force"), "{code} {output}");
+    let (code, output) = node.cli(&["device", "remove", gone, "--force"]);
+    assert!(code == 2 && output.contains("data that has no other replica will be lost"), "{code} {output}");
+    assert_eq!(cli_ok(&node, &["device", "remove", gone, "--force", "--yes"]), format!("removed {gone}\n"));
+    wait_until("the remaining volume is offline", || fault("kept").is_none());
     node.connect("t").assert_has(1, 7, 0xA7);
     assert!(fault("lost/a").is_some());
-    let (code, said) = node.cli(&["volume", "create", "lost/b", "--size", "64MiB"]);
-    assert!(code != 0 && said.contains("its group is offline"), "{code} {said}");
+    let (code, output) = node.cli(&["volume", "create", "lost/b", "--size", "64MiB"]);
+    assert!(code != 0 && output.contains("its group is offline"), "{code} {output}");
     node.stop();
-    assert!(place.start().client.volume("lost/a").unwrap().fault.is_some());
+    assert!(dir.start().client.volume("lost/a").unwrap().fault.is_some());
 }
 
 /// Copies a control state file within the data directory, to back it up or restore it.
-fn copy_state(place: &Place, from: &str, to: &str) {
-    fs::copy(place.data().join(from), place.data().join(to)).unwrap();
+fn copy_state(dir: &NodeDir, from: &str, to: &str) {
+    fs::copy(dir.data().join(from), dir.data().join(to)).unwrap();
 }
 
 fn is_older(node: &Node) -> bool {
@@ -377,17 +383,17 @@ fn is_older(node: &Node) -> bool {
 }
 
 #[test]
-fn what_an_older_control_state_does_not_know_is_kept() {
-    let place = Place::new();
-    let node = start(&place);
+fn data_unknown_to_an_older_control_state_is_retained() {
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "vm/a");
     create(&node, "large");
     node.target("t", &["vm/a"]);
     node.connect("t").put(1, 0, 0xA0);
     node.stop();
-    copy_state(&place, "control.redb", "backup");
+    copy_state(&dir, "control.redb", "backup");
 
-    let node = place.start();
+    let node = dir.start();
     let larger = UpdateVolumeRequest { size_bytes: Some(96 * MIB), ..UpdateVolumeRequest::default() };
     create(&node, "vm/b");
     create(&node, "b");
@@ -399,56 +405,60 @@ fn what_an_older_control_state_does_not_know_is_kept() {
     host.put(2, 1, 0xB1);
     host.put(3, 80 * MIB / BLOCK as u64, 0xC2);
     host.put(4, 2, 0xD3);
-    done(&node, &["snapshot", "create", "vm@new"]);
+    cli_ok(&node, &["snapshot", "create", "vm@new"]);
     drop(host);
     node.stop();
-    copy_state(&place, "control.redb", "newest");
+    copy_state(&dir, "control.redb", "newest");
 
-    copy_state(&place, "backup", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "backup", "control.redb");
+    let node = dir.start();
     assert!(is_older(&node) && node.client.volume("large").unwrap().fault.is_some());
     node.connect("t").assert_has(1, 0, 0xA0);
-    refused(&node, &["device", "add", place.path("disk1").to_str().unwrap(), "--size", "2GiB"], "older");
+    assert_rejected(
+        &node,
+        &["device", "add", dir.path("disk1").to_str().unwrap(), "--size", "2GiB"],
+        "older",
+    );
     node.stop();
 
     // With the newest control state restored, nothing has been lost.
-    copy_state(&place, "newest", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "newest", "control.redb");
+    let node = dir.start();
     assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     let mut host = node.connect("t");
     for (nsid, lba, fill) in [(1, 0, 0xA0), (2, 1, 0xB1), (3, 80 * MIB / BLOCK as u64, 0xC2), (4, 2, 0xD3)] {
         host.assert_has(nsid, lba, fill);
     }
     drop(host);
-    done(&node, &["snapshot", "show", "vm@new"]);
+    cli_ok(&node, &["snapshot", "show", "vm@new"]);
     node.stop();
 
     // Once the older state has created something, neither state counts as the newest.
-    copy_state(&place, "backup", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "backup", "control.redb");
+    let node = dir.start();
     create(&node, "other");
     node.crash();
-    copy_state(&place, "control.redb", "other");
-    copy_state(&place, "newest", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "control.redb", "other");
+    copy_state(&dir, "newest", "control.redb");
+    let node = dir.start();
     assert!(is_older(&node));
     node.connect("t").assert_has(2, 1, 0xB1);
     node.stop();
-    copy_state(&place, "other", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "other", "control.redb");
+    let node = dir.start();
     assert!(is_older(&node));
     assert_eq!(node.client.volume("other").unwrap().fault, None);
     node.stop();
 
     // The operator resolves the conflict with `--drop-newer`.
-    let mut command = place.command();
+    let mut command = dir.command();
     command.arg("--drop-newer");
-    let node = place.start_as(command);
+    let node = dir.start_with(command);
     assert_eq!(node.client.status().unwrap().warnings, Vec::<String>::new());
     node.connect("t").assert_has(1, 0, 0xA0);
     node.stop();
-    copy_state(&place, "newest", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "newest", "control.redb");
+    let node = dir.start();
     assert!(is_older(&node));
     assert!(node.client.volume("vm/b").unwrap().fault.is_some());
     node.stop();
@@ -457,21 +467,21 @@ fn what_an_older_control_state_does_not_know_is_kept() {
 /// Without the unknown device, the data on the other devices may be stale.
 #[test]
 fn a_control_state_that_lacks_a_device_serves_nothing() {
-    let place = Place::new();
-    let node = start(&place);
+    let dir = NodeDir::new();
+    let node = start(&dir);
     create(&node, "db");
     node.stop();
-    copy_state(&place, "control.redb", "backup");
-    let node = place.start();
-    add(&place, &node, "disk1");
+    copy_state(&dir, "control.redb", "backup");
+    let node = dir.start();
+    add(&dir, &node, "disk1");
     node.stop();
-    copy_state(&place, "control.redb", "newest");
-    copy_state(&place, "backup", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "control.redb", "newest");
+    copy_state(&dir, "backup", "control.redb");
+    let node = dir.start();
     assert!(is_older(&node) && node.client.volume("db").unwrap().fault.is_some());
     node.stop();
-    copy_state(&place, "newest", "control.redb");
-    let node = place.start();
+    copy_state(&dir, "newest", "control.redb");
+    let node = dir.start();
     assert!(!is_older(&node));
     assert_eq!(node.client.volume("db").unwrap().fault, None);
 }

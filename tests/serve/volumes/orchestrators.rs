@@ -6,30 +6,30 @@ use ashlar_cluster::api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolu
 use ashlar_perf::client::HostOptions;
 
 use crate::harness::initiator::Initiator;
-use crate::harness::node::{Host, Place, done, volume};
+use crate::harness::node::{Host, NodeDir, cli_ok, volume};
 
 const INITIATOR: &str = "iqn.2014-08.org.example:node1";
 
 #[test]
 fn names_of_128_characters_reach_hosts_of_both_protocols() {
-    let place = Place::new();
-    let node = place.start();
-    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
     let long = "X_".repeat(64);
     let in_group = format!("{long}/{long}");
-    done(&node, &["volume", "create", &in_group, "--size", "1GiB"]);
-    done(&node, &["snapshot", "create", &format!("{long}@{long}")]);
-    done(&node, &["volume", "clone", &format!("{long}@{long}/{long}"), "clone"]);
-    done(&node, &["host", "add", &long, "--iqn", INITIATOR]);
+    cli_ok(&node, &["volume", "create", &in_group, "--size", "1GiB"]);
+    cli_ok(&node, &["snapshot", "create", &format!("{long}@{long}")]);
+    cli_ok(&node, &["volume", "clone", &format!("{long}@{long}/{long}"), "clone"]);
+    cli_ok(&node, &["host", "add", &long, "--iqn", INITIATOR]);
     assert_eq!(node.cli(&["target", "create", &format!("{long}x")]).0, 2);
     let targets = [long.as_str(), "a_b", "a-b", "A-b"].map(|name| {
-        done(&node, &["target", "create", name, "--any-host"]);
-        done(&node, &["target", "attach", name, &in_group]);
+        cli_ok(&node, &["target", "create", name, "--any-host"]);
+        cli_ok(&node, &["target", "attach", name, &in_group]);
         node.client.target(name).unwrap()
     });
     node.stop();
 
-    let node = place.start();
+    let node = dir.start();
     let records = Initiator::login(&node.iscsi, INITIATOR, None).unwrap().send_targets();
     let listed: BTreeSet<_> = records.iter().filter_map(|pair| pair.strip_prefix("TargetName=")).collect();
     assert_eq!(listed.len(), targets.len());
@@ -45,14 +45,14 @@ fn names_of_128_characters_reach_hosts_of_both_protocols() {
 }
 
 #[test]
-fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
-    let place = Place::new();
-    let node = place.start();
-    let said = done(&node, &["volume", "create", "a", "--null", "--size", "100MB"]);
-    assert!(said.contains("rounded up from 100000000 to 100000256 bytes"), "{said}");
-    let said = done(&node, &["volume", "resize", "a", "--size", "1073741825"]);
-    assert!(said.contains("rounded up from 1073741825 to 1073742336 bytes"), "{said}");
-    assert!(!done(&node, &["volume", "resize", "a", "--size", "2GiB"]).contains("rounded"));
+fn sizes_are_rounded_up_to_a_block_and_reported() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    let output = cli_ok(&node, &["volume", "create", "a", "--null", "--size", "100MB"]);
+    assert!(output.contains("rounded up from 100000000 to 100000256 bytes"), "{output}");
+    let output = cli_ok(&node, &["volume", "resize", "a", "--size", "1073741825"]);
+    assert!(output.contains("rounded up from 1073741825 to 1073742336 bytes"), "{output}");
+    assert!(!cli_ok(&node, &["volume", "resize", "a", "--size", "2GiB"]).contains("rounded"));
 
     let request =
         CreateVolumeRequest { block_size_bytes: Some(4096), ..volume("b", Backing::Memory, Some(1)) };
@@ -64,15 +64,15 @@ fn sizes_are_rounded_up_to_a_block_and_the_reply_says_so() {
         Ok((resized.size_bytes, resized.rounded_up_from_bytes))
     };
     assert_eq!(resize(4097), Ok((8192, Some(4097))));
-    assert_eq!(resize(4097), Ok((8192, Some(4097))), "a repeated request is no attempt to shrink");
+    assert_eq!(resize(4097), Ok((8192, Some(4097))), "a repeated request must not count as shrinking");
     assert_eq!(resize(u64::MAX), Err(ApiErrorKind::Invalid));
 }
 
 #[test]
-fn a_group_is_refused_once_the_devices_have_no_fence_for_it() {
-    let place = Place::new();
-    let node = place.start();
-    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
+fn group_creation_fails_when_the_fence_table_is_full() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "2GiB"]);
     let create = |name: &str, lanes| {
         let request = volume(name, Backing::Log { thick: false }, Some(1 << 30));
         node.client.create_volume(&CreateVolumeRequest { lanes, ..request }).map(drop)
@@ -80,8 +80,8 @@ fn a_group_is_refused_once_the_devices_have_no_fence_for_it() {
     for group in 0..4032 / 16 {
         create(&format!("g{group}"), Some(16)).unwrap();
     }
-    let refusal = create("more", None).unwrap_err().detail;
-    assert!(refusal.kind == ApiErrorKind::Limit && refusal.cause.contains("4033 lanes"), "{refusal:?}");
+    let error = create("more", None).unwrap_err().detail;
+    assert!(error.kind == ApiErrorKind::Limit && error.cause.contains("4033 lanes"), "{error:?}");
     create("g0/more", None).unwrap();
     node.client.delete_volume("g1").unwrap();
     create("more", None).unwrap();

@@ -7,13 +7,13 @@ use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, HostOptions, io};
 
-use crate::harness::node::{Host, Node, Place, volume};
+use crate::harness::node::{Host, Node, NodeDir, volume};
 
 const BLOCK: u32 = 4096;
 
 /// Starts a node with a memory volume attached to a target.
-fn serve(place: &Place) -> Node {
-    let node = place.start();
+fn serve(dir: &NodeDir) -> Node {
+    let node = dir.start();
     let mut new = volume("db", Backing::Memory, Some(1 << 20));
     new.block_size_bytes = Some(BLOCK);
     node.client.create_volume(&new).unwrap();
@@ -52,17 +52,17 @@ fn counter(node: &Node, name: &str, label: &str) -> f64 {
     line.rsplit_once(' ').unwrap().1.parse().unwrap()
 }
 
-fn done(node: &Node, command: &str, says: &str) {
+fn expect_cli(node: &Node, command: &str, expected: &str) {
     let (code, text) = node.cli(&command.split(' ').collect::<Vec<_>>());
     assert_eq!(code, 0, "{command}: {text}");
-    assert!(text.contains(says), "{command}: {text}");
+    assert!(text.contains(expected), "{command}: {text}");
 }
 
 #[test]
-fn a_limited_volume_and_a_limited_host_do_no_more_than_they_may() {
-    let place = Place::new();
-    let node = serve(&place);
-    done(&node, "volume set db --iops-max 200 --iops-burst 20", "limits of db: 200 IOPS (burst 20)");
+fn volume_and_host_limits_are_enforced() {
+    let dir = NodeDir::new();
+    let node = serve(&dir);
+    expect_cli(&node, "volume set db --iops-max 200 --iops-burst 20", "limits of db: 200 IOPS (burst 20)");
     let (reads, took) = read_for(&node, 3, Duration::from_secs(2));
     let bound = (200.0 * took.as_secs_f64()) as u64 + 20 + 1;
     assert!(reads <= bound, "{reads} reads in {took:?}, at most {bound}");
@@ -73,15 +73,15 @@ fn a_limited_volume_and_a_limited_host_do_no_more_than_they_may() {
     node.stop();
 
     // The limits survive a restart. Next, test a bandwidth limit on the host.
-    let node = place.start();
-    done(&node, "volume show db", "200 IOPS (burst 20)");
-    done(&node, "volume set db --iops-max none", "limits of db: -");
-    done(&node, "host set host --bandwidth-max 1MiB --bandwidth-burst 64KiB", "1 MiB/s (burst 64 KiB)");
+    let node = dir.start();
+    expect_cli(&node, "volume show db", "200 IOPS (burst 20)");
+    expect_cli(&node, "volume set db --iops-max none", "limits of db: -");
+    expect_cli(&node, "host set host --bandwidth-max 1MiB --bandwidth-burst 64KiB", "1 MiB/s (burst 64 KiB)");
     let (reads, took) = read_for(&node, 2, Duration::from_secs(1));
     let bound = ((f64::from(1 << 20) * took.as_secs_f64()) as u64 + (64 << 10)) / u64::from(BLOCK) + 1;
     assert!(reads <= bound, "{reads} reads in {took:?}, at most {bound}");
     assert!(counter(&node, "ashlar_throttled_operations_total", "host=\"host\"") >= 1.0);
-    done(&node, "host set host --bandwidth-max none", "limits of host: -");
+    expect_cli(&node, "host set host --bandwidth-max none", "limits of host: -");
     let (code, text) = node.cli(&["volume", "set", "db", "--iops-burst", "5"]);
     assert_eq!(code, 2, "{text}");
     assert!(text.contains("IOPS is not limited"), "{text}");
@@ -89,13 +89,13 @@ fn a_limited_volume_and_a_limited_host_do_no_more_than_they_may() {
 }
 
 #[test]
-fn what_waits_for_a_limit_when_a_volume_is_detached_never_reaches_it() {
-    let place = Place::new();
-    let node = serve(&place);
+fn throttled_io_never_reaches_a_detached_volume() {
+    let dir = NodeDir::new();
+    let node = serve(&dir);
     let ones = [1; BLOCK as usize];
     let mut host = node.connect("vm");
     (0..64).for_each(|block| assert_eq!(host.write(1, block, &ones), Status::SUCCESS));
-    done(&node, "volume set db --iops-max 1 --iops-burst 1", "1 IOPS");
+    expect_cli(&node, "volume set db --iops-max 1 --iops-burst 1", "1 IOPS");
     let mut asked = 0;
     while host.queue.next_slot().is_some() {
         host.queue.submit(io::write_zeroes(1, asked, 1), Data::None);
@@ -103,8 +103,8 @@ fn what_waits_for_a_limit_when_a_volume_is_detached_never_reaches_it() {
     }
     host.queue.flush().unwrap();
     assert_eq!(node.connect("vm").flush(1), Status::SUCCESS);
-    done(&node, "target detach vm db", "detached");
-    done(&node, "volume set db --iops-max none", "limits of db: -");
+    expect_cli(&node, "target detach vm db", "detached");
+    expect_cli(&node, "volume set db --iops-max none", "limits of db: -");
     node.target("next", &["db"]);
     let mut next = node.connect("next");
     let zeroed = (0..asked).filter(|block| next.read(1, *block, BLOCK) != ones).count() as u64;
@@ -114,10 +114,10 @@ fn what_waits_for_a_limit_when_a_volume_is_detached_never_reaches_it() {
 }
 
 #[test]
-fn a_host_that_goes_takes_what_waits_along_and_a_node_that_stops_does_not_wait_for_limits() {
-    let place = Place::new();
-    let node = serve(&place);
-    done(&node, "volume set db --iops-max 1 --iops-burst 1", "1 IOPS");
+fn disconnect_and_shutdown_cancel_throttled_io() {
+    let dir = NodeDir::new();
+    let node = serve(&dir);
+    expect_cli(&node, "volume set db --iops-max 1 --iops-burst 1", "1 IOPS");
     let mut host = node.connect("vm");
     let mut reads = 0;
     while host.queue.next_slot().is_some() {
@@ -130,7 +130,7 @@ fn a_host_that_goes_takes_what_waits_along_and_a_node_that_stops_does_not_wait_f
     assert_eq!(node.connect("vm").flush(1), Status::SUCCESS);
     drop(host);
     let began = Instant::now();
-    node.wait_until("the host is gone", || node.client.target("vm").unwrap().connections == 0);
+    node.wait_until("the host is disconnected", || node.client.target("vm").unwrap().connections == 0);
     // Waiting for the throttled reads would take 1 s each.
     assert!(began.elapsed() < Duration::from_secs(reads - 4), "{:?}", began.elapsed());
 

@@ -4,7 +4,7 @@ use ashlar_cluster::api::{AttachVolumeRequest, Backing, CreateVolumeRequest, Upd
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
-use crate::harness::node::{Host, Place, TRANSFER_BYTES, done, volume};
+use crate::harness::node::{Host, NodeDir, TRANSFER_BYTES, cli_ok, volume};
 
 const MIB: u64 = 1 << 20;
 const BLOCK: u32 = 4096;
@@ -25,19 +25,19 @@ fn assert_filled(host: &mut Host, nsid: u32, lba: u64, with: u8) {
     let read = io::read(nsid, lba, TRANSFER_BYTES as u32 / BLOCK);
     let (status, data) = host.call(read, Data::FromController(TRANSFER_BYTES as u32), &[]);
     assert_eq!(status, Status::SUCCESS);
-    assert!(data == [with; TRANSFER_BYTES], "from block {lba} on it is not all {with:#x}");
+    assert!(data == [with; TRANSFER_BYTES], "data from block {lba} differs from the pattern {with:#x}");
 }
 
 /// Returns the start LBAs of the transfers: one inside each stripe and one across each stripe boundary.
-fn places() -> impl Iterator<Item = u64> {
+fn test_lbas() -> impl Iterator<Item = u64> {
     (0..7).flat_map(|stripe| [stripe * STRIPE + 100, (stripe + 1) * STRIPE - 5])
 }
 
 #[test]
-fn a_volume_in_several_lanes_is_like_any_other() {
-    let place = Place::new();
-    let node = place.start();
-    done(&node, &["device", "add", place.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
+fn striped_volume_behaves_like_any_other() {
+    let dir = NodeDir::new();
+    let node = dir.start();
+    cli_ok(&node, &["device", "add", dir.path("disk0").to_str().unwrap(), "--size", "4GiB"]);
     let request = CreateVolumeRequest {
         block_size_bytes: Some(BLOCK),
         lanes: Some(LANES),
@@ -47,17 +47,17 @@ fn a_volume_in_several_lanes_is_like_any_other() {
     assert_eq!(node.client.group("vm").unwrap().lanes, LANES);
     node.target("t", &["vm/data"]);
     let mut host = node.connect("t");
-    places().for_each(|lba| fill(&mut host, 1, lba, 0xA1));
-    done(&node, &["snapshot", "create", "vm@a"]);
-    places().step_by(2).for_each(|lba| fill(&mut host, 1, lba, 0xB2));
-    let said = done(&node, &["snapshot", "diff", "vm@a/data"]);
-    assert!(said.ends_with("vm/data: 448 KiB in 7 extents\n"), "{said}");
-    done(&node, &["volume", "clone", "vm@a/data", "copy"]);
+    test_lbas().for_each(|lba| fill(&mut host, 1, lba, 0xA1));
+    cli_ok(&node, &["snapshot", "create", "vm@a"]);
+    test_lbas().step_by(2).for_each(|lba| fill(&mut host, 1, lba, 0xB2));
+    let output = cli_ok(&node, &["snapshot", "diff", "vm@a/data"]);
+    assert!(output.ends_with("vm/data: 448 KiB in 7 extents\n"), "{output}");
+    cli_ok(&node, &["volume", "clone", "vm@a/data", "copy"]);
     let attach = AttachVolumeRequest { volume: "vm/copy".into(), nsid: Some(2) };
     node.client.attach_volume("t", &attach).unwrap();
-    places().for_each(|lba| assert_filled(&mut host, 2, lba, 0xA1));
+    test_lbas().for_each(|lba| assert_filled(&mut host, 2, lba, 0xA1));
     let stored = || node.client.group("vm").unwrap().space.logical_bytes;
-    node.wait_until("what is written is not counted", || {
+    node.wait_until("written data is not accounted for", || {
         // Each of the two volumes has 14 non-overlapping transfers.
         stored() == Some(2 * 14 * TRANSFER_BYTES as u64)
     });
@@ -67,11 +67,11 @@ fn a_volume_in_several_lanes_is_like_any_other() {
     let all = rows.len();
     rows.sort_unstable();
     rows.dedup();
-    assert_eq!(rows.len(), all, "a row is there twice");
+    assert_eq!(rows.len(), all, "duplicate metric row");
     drop(host);
     node.crash();
 
-    let node = place.start();
+    let node = dir.start();
     let larger = UpdateVolumeRequest { size_bytes: Some(65 * MIB), ..UpdateVolumeRequest::default() };
     node.client.update_volume("vm/data", &larger).unwrap();
     let mut host = node.connect("t");
@@ -81,27 +81,27 @@ fn a_volume_in_several_lanes_is_like_any_other() {
     fill(&mut host, 1, end - 16, 0xC3);
     let beyond = io::read(1, end - 15, 16);
     assert_ne!(host.call(beyond, Data::FromController(TRANSFER_BYTES as u32), &[]).0, Status::SUCCESS);
-    places().step_by(2).for_each(|lba| assert_filled(&mut host, 1, lba, 0xB2));
-    let checked = done(&node, &["debug", "check", "vm"]);
+    test_lbas().step_by(2).for_each(|lba| assert_filled(&mut host, 1, lba, 0xB2));
+    let checked = cli_ok(&node, &["debug", "check", "vm"]);
     assert!(checked.contains("group vm: ") && checked.contains("no corruption found"), "{checked}");
-    done(&node, &["snapshot", "restore", "vm@a", "--force", "--yes"]);
-    places().for_each(|lba| assert_filled(&mut host, 1, lba, 0xA1));
+    cli_ok(&node, &["snapshot", "restore", "vm@a", "--force", "--yes"]);
+    test_lbas().for_each(|lba| assert_filled(&mut host, 1, lba, 0xA1));
     let zeros = io::write_zeroes(1, STRIPE - 8, 16);
     assert_eq!(host.call(zeros, Data::None, &[]).0, Status::SUCCESS);
     assert_filled(&mut host, 1, STRIPE - 8, 0);
     drop(host);
     node.stop();
 
-    let node = place.start();
-    let shown = done(&node, &["volume", "show", "vm/data"]);
+    let node = dir.start();
+    let shown = cli_ok(&node, &["volume", "show", "vm/data"]);
     assert!(shown.contains("64 MiB"), "{shown}");
-    done(&node, &["target", "delete", "t", "--force", "--yes"]);
+    cli_ok(&node, &["target", "delete", "t", "--force", "--yes"]);
     for arguments in
         [["volume", "delete", "vm/copy"], ["snapshot", "delete", "vm@a"], ["volume", "delete", "vm/data"]]
     {
-        done(&node, &[&arguments[..], &["--yes"]].concat());
+        cli_ok(&node, &[&arguments[..], &["--yes"]].concat());
     }
-    node.wait_until("the space does not come back", || {
+    node.wait_until("the space was not reclaimed", || {
         node.client.devices().unwrap().devices[0].space.used_bytes == Some(0)
     });
     node.stop();

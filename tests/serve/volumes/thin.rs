@@ -7,12 +7,12 @@ use ashlar_cluster::api::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
 
-use crate::harness::node::{Node, Place, done, volume};
+use crate::harness::node::{Node, NodeDir, cli_ok, volume};
 
 const BLOCK: usize = 4096;
 
-fn add_device(place: &Place, node: &Node, name: &str, size: &str) {
-    done(node, &["device", "add", place.path(name).to_str().unwrap(), "--size", size]);
+fn add_device(dir: &NodeDir, node: &Node, name: &str, size: &str) {
+    cli_ok(node, &["device", "add", dir.path(name).to_str().unwrap(), "--size", size]);
 }
 
 fn create(node: &Node, name: &str, replicas: u8, lanes: u8) {
@@ -32,27 +32,27 @@ fn warnings(node: &Node) -> String {
 
 #[test]
 fn everything_works_on_a_group_that_was_never_written() {
-    let place = Place::new();
-    let node = place.start();
-    add_device(&place, &node, "disk0", "2GiB");
+    let dir = NodeDir::new();
+    let node = dir.start();
+    add_device(&dir, &node, "disk0", "2GiB");
     for (name, lanes) in [("vm/a", 1), ("vm/b", 1), ("vm/gone", 1), ("wide", 2), ("snap", 2), ("mixed/a", 1)]
     {
         create(&node, name, 1, lanes);
     }
     node.target("t", &["vm/a", "vm/b", "wide"]);
-    done(&node, &["volume", "delete", "vm/gone", "--yes"]);
-    done(&node, &["volume", "resize", "vm/a", "--size", "128MiB"]);
-    done(&node, &["group", "set", "vm", "--compress", "lz4"]);
+    cli_ok(&node, &["volume", "delete", "vm/gone", "--yes"]);
+    cli_ok(&node, &["volume", "resize", "vm/a", "--size", "128MiB"]);
+    cli_ok(&node, &["group", "set", "vm", "--compress", "lz4"]);
     let mut host = node.connect("t");
     assert_eq!(host.read(1, 30_000, BLOCK as u32), [0; BLOCK]);
     assert_eq!(host.call(io::write_zeroes(3, 0, 1024), Data::None, &[]).0, Status::SUCCESS);
     assert_eq!(host.flush(3), Status::SUCCESS);
-    assert!(done(&node, &["debug", "check"]).contains("no corruption found"));
+    assert!(cli_ok(&node, &["debug", "check"]).contains("no corruption found"));
     assert_eq!(node.client.volume("wide").unwrap().space.physical_bytes, Some(0));
     drop(host);
     node.crash();
 
-    let node = place.start();
+    let node = dir.start();
     assert_eq!((used_bytes(&node), warnings(&node).as_str()), (0, ""));
     let mut host = node.connect("t");
     // Block 512 is in the second lane; the first one stays unwritten.
@@ -60,13 +60,13 @@ fn everything_works_on_a_group_that_was_never_written() {
         assert_eq!(host.write(nsid, lba, &[7; BLOCK]), Status::SUCCESS);
     }
     assert!(node.client.volume("vm/a").unwrap().space.compression_saved_bytes > Some(0));
-    done(&node, &["snapshot", "create", "snap@empty"]);
-    done(&node, &["volume", "clone", "snap@empty/snap", "clone"]);
-    done(&node, &["volume", "create", "mixed/thick", "--size", "16MiB", "--thick"]);
+    cli_ok(&node, &["snapshot", "create", "snap@empty"]);
+    cli_ok(&node, &["volume", "clone", "snap@empty/snap", "clone"]);
+    cli_ok(&node, &["volume", "create", "mixed/thick", "--size", "16MiB", "--thick"]);
     drop(host);
     node.crash();
 
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(warnings(&node), "");
     let mut host = node.connect("t");
     for (nsid, lba, fill) in [(1, 30_000, 7), (2, 0, 0), (3, 512, 7), (3, 0, 0)] {
@@ -77,35 +77,35 @@ fn everything_works_on_a_group_that_was_never_written() {
 }
 
 #[test]
-fn a_written_group_on_a_missing_device_is_not_taken_for_an_empty_one() {
-    let place = Place::new();
-    let node = place.start();
+fn written_group_on_a_missing_device_is_not_treated_as_empty() {
+    let dir = NodeDir::new();
+    let node = dir.start();
     // The larger device gets all of the data.
-    add_device(&place, &node, "large", "2GiB");
-    add_device(&place, &node, "small", "1GiB");
+    add_device(&dir, &node, "large", "2GiB");
+    add_device(&dir, &node, "small", "1GiB");
     create(&node, "written", 1, 1);
     create(&node, "empty", 1, 1);
     node.target("t", &["written", "empty"]);
     node.stop();
-    let (state, backup) = (place.data().join("control.redb"), place.path("backup"));
+    let (state, backup) = (dir.data().join("control.redb"), dir.path("backup"));
     fs::copy(&state, &backup).unwrap();
-    let node = place.start();
+    let node = dir.start();
     assert_eq!(node.connect("t").write(1, 0, &[7; BLOCK]), Status::SUCCESS);
     node.crash();
 
-    fs::rename(place.path("large"), place.path("elsewhere")).unwrap();
+    fs::rename(dir.path("large"), dir.path("elsewhere")).unwrap();
     for from_backup in [false, true] {
         if from_backup {
             fs::copy(&backup, &state).unwrap();
         }
-        let node = place.start();
+        let node = dir.start();
         let warnings = warnings(&node);
         assert!(warnings.contains("volume written") && !warnings.contains("volume empty"), "{warnings}");
         assert_eq!(node.connect("t").read(2, 0, BLOCK as u32), [0; BLOCK]);
         node.stop();
     }
-    fs::rename(place.path("elsewhere"), place.path("large")).unwrap();
-    let node = place.start();
+    fs::rename(dir.path("elsewhere"), dir.path("large")).unwrap();
+    let node = dir.start();
     assert_eq!(node.connect("t").read(1, 0, BLOCK as u32), [7; BLOCK]);
     node.stop();
 }
@@ -113,10 +113,10 @@ fn a_written_group_on_a_missing_device_is_not_taken_for_an_empty_one() {
 /// Most of the large device stays free, but second replicas need the small one.
 #[test]
 fn the_warning_comes_before_barely_written_groups_fill_the_pool() {
-    let place = Place::new();
-    let node = place.start();
-    add_device(&place, &node, "large", "8GiB");
-    add_device(&place, &node, "small", "1GiB");
+    let dir = NodeDir::new();
+    let node = dir.start();
+    add_device(&dir, &node, "large", "8GiB");
+    add_device(&dir, &node, "small", "1GiB");
     let names: Vec<_> = (0..14).map(|number| format!("v{number}")).collect();
     names.iter().for_each(|name| create(&node, name, 2, 1));
     node.target("t", &names.iter().map(String::as_str).collect::<Vec<_>>());
@@ -135,7 +135,7 @@ fn the_warning_comes_before_barely_written_groups_fill_the_pool() {
 
     // The devices have no slot to spare, so no restart may take one.
     for _ in 0..3 {
-        let node = place.start();
+        let node = dir.start();
         assert!(!warnings(&node).contains("volume v"), "{}", warnings(&node));
         assert_eq!(node.connect("t").read(1, 0, BLOCK as u32), [7; BLOCK]);
         node.crash();

@@ -21,7 +21,7 @@ use std::time::Duration;
 use ashlar_cluster::state::Backing;
 
 use crate::harness::initiator::*;
-use crate::harness::node::{Node, Place, volume};
+use crate::harness::node::{Node, NodeDir, volume};
 
 const VOLUME_BYTES: u64 = 64 << 20;
 
@@ -31,7 +31,7 @@ const BUSY_RETRIES_MAX: u32 = 100;
 
 /// The state of a running script.
 struct Replay {
-    place: Place,
+    dir: NodeDir,
     node: Option<Node>,
     names: BTreeMap<String, String>,
     hosts: BTreeMap<String, Initiator>,
@@ -43,12 +43,12 @@ impl Replay {
     /// Starts a node with a target of two volumes: log-structured if `engine` is true, and pass-through
     /// otherwise.
     fn begin(engine: bool) -> Self {
-        let place = Place::new();
-        let disk = place.path("disk0");
-        let text = std::fs::read_to_string(place.config()).unwrap();
+        let dir = NodeDir::new();
+        let disk = dir.path("disk0");
+        let text = std::fs::read_to_string(dir.config()).unwrap();
         let device = format!("[[device]]\nfile = {disk:?}\nsize = \"1GiB\"\n");
-        std::fs::write(place.config(), text + &device).unwrap();
-        let node = place.start();
+        std::fs::write(dir.config(), text + &device).unwrap();
+        let node = dir.start();
         // Both log-structured volumes belong to one group.
         let names = if engine { ["vm/one", "vm/two"] } else { ["one", "two"] };
         for name in names {
@@ -56,21 +56,21 @@ impl Replay {
                 let backing = Backing::Log { thick: false };
                 node.client.create_volume(&volume(name, backing, Some(VOLUME_BYTES))).unwrap();
             } else {
-                node.image(name, &place.image(name, VOLUME_BYTES));
+                node.image(name, &dir.image(name, VOLUME_BYTES));
             }
         }
         node.target("vm", &names);
         node.client.set_any_host("vm", true).unwrap();
         let (names, hosts) = (BTreeMap::new(), BTreeMap::new());
-        let mut replay = Self { place, node: Some(node), names, hosts, naa: Vec::new(), groups: Vec::new() };
-        let mut scout = replay.log_in("iqn.2014-08.org.example:scout");
-        replay.naa = [1, 2].map(|lun| designator(&mut scout, lun, 3)).to_vec();
-        replay.groups = [1, 2].map(|lun| designator(&mut scout, lun, 5)[2..].to_vec()).to_vec();
+        let mut replay = Self { dir, node: Some(node), names, hosts, naa: Vec::new(), groups: Vec::new() };
+        let mut probe = replay.log_in("iqn.2014-08.org.example:scout");
+        replay.naa = [1, 2].map(|lun| designator(&mut probe, lun, 3)).to_vec();
+        replay.groups = [1, 2].map(|lun| designator(&mut probe, lun, 5)[2..].to_vec()).to_vec();
         replay
     }
 
     fn log_in(&self, iqn: &str) -> Initiator {
-        let node = self.node.as_ref().expect("it runs");
+        let node = self.node.as_ref().expect("the command runs");
         let mut initiator = Initiator::login(&node.iscsi, iqn, Some("iqn.2026-11.io.ashlar:vm")).unwrap();
         [1, 2].into_iter().for_each(|lun| initiator.clear_attention(lun));
         initiator
@@ -86,8 +86,8 @@ impl Replay {
             }
             ["crash"] => {
                 self.hosts.clear();
-                self.node.take().expect("it runs").crash();
-                self.node = Some(self.place.start());
+                self.node.take().expect("the command runs").crash();
+                self.node = Some(self.dir.start());
                 self.hosts = self.names.iter().map(|(name, iqn)| (name.clone(), self.log_in(iqn))).collect();
             }
             [name, lun, "reset"] => self.host(name).reset(lun.parse().expect("a LUN")),
@@ -116,7 +116,7 @@ impl Replay {
 
     /// Returns the sum of a metric over all its labels.
     fn sum(&self, name: &str) -> u64 {
-        let metrics = self.node.as_ref().expect("it runs").metrics();
+        let metrics = self.node.as_ref().expect("the command runs").metrics();
         let labelled = |line: &&str| line.strip_prefix(name).is_some_and(|rest| rest.starts_with('{'));
         let value = |line: &str| line.rsplit(' ').next().and_then(|value| value.parse().ok());
         metrics.lines().filter(labelled).map(|line| value(line).unwrap_or(0)).sum()
@@ -145,7 +145,7 @@ impl Replay {
     }
 
     fn bytes(&self, words: &[&str]) -> Vec<u8> {
-        words.iter().flat_map(|word| self.word(word)).map(|byte| byte.expect("a certain byte")).collect()
+        words.iter().flat_map(|word| self.word(word)).map(|byte| byte.expect("a literal byte")).collect()
     }
 
     fn compare(&self, data: &[u8], words: &[&str]) {
@@ -165,7 +165,7 @@ fn split<'a, 'b>(words: &'a [&'b str], at: &str) -> (&'a [&'b str], &'a [&'b str
     }
 }
 
-fn describe(ended: &Ended) -> String {
+fn describe(ended: &Response) -> String {
     match (ended.status, ended.sense) {
         (GOOD, _) => "good".to_owned(),
         (RESERVATION_CONFLICT, _) => "conflict".to_owned(),
@@ -193,7 +193,7 @@ fn replay(script: &str, engine: bool) {
         replay.line(line);
     }
     replay.hosts.clear();
-    replay.node.take().expect("it runs").stop();
+    replay.node.take().expect("the command runs").stop();
 }
 
 /// Copies everything that the test below writes from LUN 1 to the same offset of LUN 2.
@@ -215,11 +215,13 @@ fn a_clone_in_another_volume_takes_no_space() {
         ));
     }
     let takes = |replay: &Replay, mapped| {
-        let node = replay.node.as_ref().expect("it runs");
-        node.wait_until("what is mapped is told", || replay.sum("ashlar_volume_logical_bytes") == mapped);
+        let node = replay.node.as_ref().expect("the command runs");
+        node.wait_until("the mapped bytes are reported", || {
+            replay.sum("ashlar_volume_logical_bytes") == mapped
+        });
         // Shared bytes are accounted with a short delay.
         let live = || replay.sum("ashlar_group_stored_bytes") + replay.sum("ashlar_group_shared_bytes");
-        node.wait_until("it lives once", || (MIB..MIB * 9 / 8).contains(&live()));
+        node.wait_until("the data is stored only once", || (MIB..MIB * 9 / 8).contains(&live()));
     };
     takes(&replay, MIB);
     replay.line(CLONE);
