@@ -76,7 +76,7 @@ fn accept(listener: &TcpListener, poll: impl AsFd, peers: &mut Vec<Option<Peer>>
     stream.set_nodelay(true)?;
     stream.set_nonblocking(true)?;
     epoll::add(&poll, &stream, epoll::EventData::new_u64(index as u64), epoll::EventFlags::IN)?;
-    let peer = Some(Peer { stream, carry: Vec::new(), skip: 0, tx: Answers::default(), waiting: false });
+    let peer = Some(Peer { stream, carry: Vec::new(), skip: 0, tx: Responses::default(), waiting: false });
     if free.is_some() {
         peers[index] = peer
     } else {
@@ -97,7 +97,7 @@ struct Peer {
     carry: Vec<u8>,
     /// Remaining bytes of write data to skip.
     skip: usize,
-    tx: Answers,
+    tx: Responses,
     /// True while the socket is registered for `EPOLLOUT`.
     waiting: bool,
 }
@@ -154,12 +154,12 @@ enum Piece {
 
 /// Unsent responses.
 #[derive(Default)]
-struct Answers {
+struct Responses {
     headers: Vec<u8>,
     pieces: VecDeque<Piece>,
 }
 
-impl Answers {
+impl Responses {
     fn is_empty(&self) -> bool {
         self.pieces.is_empty()
     }

@@ -43,7 +43,7 @@ const WORDS: [&str; 6] = [
 
 pub fn is_covered(path: &str) -> bool {
     let is_test = path.ends_with("/tests.rs") || path.contains("/tests/");
-    DATA_PATH.iter().any(|begin| path.starts_with(begin)) && !is_test
+    DATA_PATH.iter().any(|prefix| path.starts_with(prefix)) && !is_test
 }
 
 pub fn check(path: &str, text: &str) -> Vec<Violation> {
@@ -56,7 +56,7 @@ pub fn check(path: &str, text: &str) -> Vec<Violation> {
             Violation::new(
                 path,
                 line,
-                format!("`{word}` copies data and does not count them (env/src/memcpy.rs)"),
+                format!("`{word}` copies data without counting it (env/src/memcpy.rs)"),
             )
         })
         .collect()
@@ -67,11 +67,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_are_seen_unless_they_say_why() {
+    fn copies_are_reported_unless_justified() {
         let lines = |text| check("a.rs", text).iter().map(|found| found.line).collect::<Vec<_>>();
         assert_eq!(lines("a;\nto.copy_from_slice(from);\nlet b = from.to_vec();"), [2, 3]);
-        let said = "// law: allows copy_from_slice, because it is a header\nto.copy_from_slice(from);";
-        assert_eq!(lines(said), [0; 0]);
+        let justified = "// law: allows copy_from_slice, because it is a header\nto.copy_from_slice(from);";
+        assert_eq!(lines(justified), [0; 0]);
         assert_eq!(lines("memcpy::copy(path, to, from);\n#[cfg(test)]\nmod tests { a.to_vec() }"), [0; 0]);
         assert!(is_covered("target-nvmeof/src/transport/send.rs"));
         assert!(!is_covered("target-nvmeof/src/transport/tests.rs") && !is_covered("src/main.rs"));

@@ -130,21 +130,24 @@ pub fn check(packages: &[Package]) -> Vec<Violation> {
 }
 
 fn check_one(package: &Package, all: &[Package]) -> Vec<Violation> {
-    let say = |what: String| Violation::new(&package.manifest, 0, what);
+    let violation = |what: String| Violation::new(&package.manifest, 0, what);
     let Some(row) = TABLE.iter().find(|row| row.name == package.name) else {
-        return vec![say(format!("the law does not know the crate {}; see its table", package.name))];
+        return vec![violation(format!(
+            "the crate {} is missing from the table of allowed dependencies",
+            package.name
+        ))];
     };
     let mut found = Vec::new();
     for Dependency { name, dev } in &package.dependencies {
         let allowed = row.ours.contains(&name.as_str()) || (*dev && row.tests.contains(&name.as_str()));
         if all.iter().any(|other| other.name == *name) && !allowed {
-            found.push(say(format!("{} may not depend on {name}", row.name)));
+            found.push(violation(format!("{} may not depend on {name}", row.name)));
         }
         if row.pure && !dev && IMPURE.contains(&name.as_str()) {
-            found.push(say(format!("{} is deterministic and may not depend on {name}", row.name)));
+            found.push(violation(format!("{} is deterministic and may not depend on {name}", row.name)));
         }
         if NEVER.contains(&name.as_str()) {
-            found.push(say(format!("nothing may depend on {name}")));
+            found.push(violation(format!("nothing may depend on {name}")));
         }
     }
     found
@@ -203,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crate_without_a_row_is_refused() {
+    fn unlisted_crate_is_reported() {
         assert_eq!(count(&[package("ashlar-new", &[])]), 1);
     }
 

@@ -8,27 +8,27 @@ const INPUTS_MAX: usize = 300;
 /// Checks one manifest. `names` are the files under its directory, as relative paths.
 pub fn check(manifest: &str, text: &str, names: &[String]) -> Vec<Violation> {
     let mut found = Vec::new();
-    let mut say = |what: String| found.push(Violation::new(manifest, 0, what));
+    let mut violation = |what: String| found.push(Violation::new(manifest, 0, what));
     let targets = names.iter().filter_map(|name| name.strip_prefix("fuzz_targets/")?.strip_suffix(".rs"));
     for target in targets {
         if !text.contains(&format!("name = \"{target}\"\n")) {
-            say(format!("the fuzz target {target} is not listed"));
+            violation(format!("the fuzz target {target} is not listed"));
         }
         let corpus = format!("corpus/{target}/");
         if !names.iter().any(|name| name.starts_with(&corpus)) {
-            say(format!("the fuzz target {target} has no corpus"));
+            violation(format!("the fuzz target {target} has no corpus"));
         }
     }
     let listed = text.lines().filter_map(|line| line.strip_prefix("path = \"fuzz_targets/"));
     for path in listed {
         let file = format!("fuzz_targets/{}", path.trim_end_matches('"'));
         if !names.contains(&file) {
-            say(format!("{file} is listed and missing"));
+            violation(format!("{file} is listed and missing"));
         }
     }
     let inputs = names.iter().filter(|name| name.starts_with("corpus/")).count();
     if inputs > INPUTS_MAX {
-        say(format!("{inputs} inputs, more than {INPUTS_MAX}: keep those that show something"));
+        violation(format!("{inputs} inputs, more than {INPUTS_MAX}: minimize the corpus"));
     }
     found
 }
@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn each_gap_is_seen() {
+    fn missing_entries_and_corpora_are_reported() {
         assert_eq!(count(&["fuzz_targets/a.rs", "corpus/a/1"]), 0);
         assert_eq!(count(&["fuzz_targets/a.rs", "corpus/ab/1"]), 1, "no corpus");
         assert_eq!(count(&["fuzz_targets/a.rs", "corpus/a/1", "fuzz_targets/b.rs", "corpus/b/1"]), 1);

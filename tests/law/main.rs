@@ -33,7 +33,7 @@ impl Violation {
 }
 
 /// Asserts that there are no violations, and lists all of them otherwise.
-fn none(mut violations: Vec<Violation>) {
+fn assert_no_violations(mut violations: Vec<Violation>) {
     violations.sort();
     let lines: Vec<String> = (violations.iter())
         .map(|violation| format!("{}:{}: {}", violation.file, violation.line, violation.what))
@@ -42,38 +42,43 @@ fn none(mut violations: Vec<Violation>) {
 }
 
 #[test]
-fn crates_depend_only_on_what_the_law_allows() {
-    none(dependencies::check(&Workspace::load().packages));
+fn crates_have_only_allowed_dependencies() {
+    assert_no_violations(dependencies::check(&Workspace::load().packages));
 }
 
 #[test]
 fn every_crate_has_the_lints_of_the_workspace() {
     let workspace = Workspace::load();
-    none(workspace.packages.iter().flat_map(dependencies::check_lints).collect());
+    assert_no_violations(workspace.packages.iter().flat_map(dependencies::check_lints).collect());
 }
 
 #[test]
 fn deterministic_crates_touch_no_clock_socket_file_thread_or_hash_map() {
     let workspace = Workspace::load();
     let sources = workspace.sources().filter(|source| paths::is_deterministic(&source.path));
-    none(sources.flat_map(|source| paths::check(&source.path, &source.text)).collect());
+    assert_no_violations(sources.flat_map(|source| paths::check(&source.path, &source.text)).collect());
 }
 
 #[test]
-fn copies_of_hosts_data_are_counted() {
+fn host_data_copies_are_counted() {
     let workspace = Workspace::load();
     let covered: Vec<_> = workspace.sources().filter(|source| copies::is_covered(&source.path)).collect();
-    for begin in copies::DATA_PATH {
-        assert!(covered.iter().any(|source| source.path.starts_with(begin)), "no file is {begin} any more");
+    for prefix in copies::DATA_PATH {
+        assert!(
+            covered.iter().any(|source| source.path.starts_with(prefix)),
+            "no file matches the prefix {prefix}"
+        );
     }
-    none(covered.iter().flat_map(|source| copies::check(&source.path, &source.text)).collect());
+    assert_no_violations(
+        covered.iter().flat_map(|source| copies::check(&source.path, &source.text)).collect(),
+    );
 }
 
 #[test]
 fn unsafe_code_is_in_the_runtime_only() {
     let workspace = Workspace::load();
     let sources = workspace.sources().filter(|source| !text::may_be_unsafe(&source.path));
-    none(sources.flat_map(|source| text::check_unsafe(&source.path, &source.text)).collect());
+    assert_no_violations(sources.flat_map(|source| text::check_unsafe(&source.path, &source.text)).collect());
 }
 
 #[test]
@@ -87,13 +92,13 @@ fn sources_are_ascii_short_and_finished() {
         }
         found
     };
-    none(workspace.files.iter().flat_map(check).collect());
+    assert_no_violations(workspace.files.iter().flat_map(check).collect());
 }
 
 #[test]
 fn every_source_file_is_reached_from_a_target() {
     let workspace = Workspace::load();
-    none(reach::check(&workspace.targets, &workspace.rust_texts()));
+    assert_no_violations(reach::check(&workspace.targets, &workspace.rust_texts()));
 }
 
 #[test]
@@ -105,7 +110,7 @@ fn every_fuzz_target_is_listed_and_has_a_corpus() {
         let names = workspace.names_under(folder);
         found.extend(fuzzing::check(&manifest.path, &manifest.text, &names));
     }
-    none(found);
+    assert_no_violations(found);
 }
 
 #[test]
@@ -113,5 +118,5 @@ fn links_and_paths_in_documents_exist() {
     let workspace = Workspace::load();
     let pages = workspace.files.iter().filter(|file| file.path.ends_with(".md"));
     let pages = pages.map(|file| (file.path.as_str(), file.text.as_str())).collect();
-    none(documents::check(&pages, &workspace.names_under("")));
+    assert_no_violations(documents::check(&pages, &workspace.names_under("")));
 }

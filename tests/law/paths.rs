@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn each_forbidden_thing_is_seen() {
+    fn forbidden_apis_are_reported() {
         for text in [
             "use std::fs;",
             "use std::{cell::Cell, fs::{self, File}};",
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_harmless_is_not() {
+    fn allowed_apis_pass() {
         for text in [
             "use core::net::{IpAddr, SocketAddr};\nuse std::net::SocketAddr;",
             "use std::time::Duration; use ashlar_env::clock::Instant; Instant::now",

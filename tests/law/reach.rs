@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn modules_are_followed_wherever_they_lie() {
+    fn module_declarations_are_resolved() {
         let files = [
             ("a/src/lib.rs", "pub mod b;\nmod c;\n#[path = \"../../x/y.rs\"]\npub mod z;\nmod inline { }"),
             ("a/src/b.rs", "// mod nothing;\n#[cfg(test)]\nmod tests;"),
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn lost_and_missing_files_are_seen() {
+    fn orphaned_and_missing_files_are_reported() {
         assert_eq!(violations(&[("a/src/lib.rs", ""), ("a/src/b.rs", "")]), ["a/src/b.rs"]);
         assert_eq!(violations(&[("a/src/lib.rs", "mod b;")]), ["a/src/lib.rs"]);
         assert_eq!(

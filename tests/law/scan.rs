@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn comments_and_literals_are_no_code() {
+    fn comments_and_literals_are_not_code() {
         let source = r####"let a = "unsafe \" x"; // unsafe
 /* unsafe /* nested */ unsafe */ let b = 'u'; let c: &'static str = r#"un"safe"#; let d = b"\\"; e"####;
         let Scanned { code, comments } = scan(source);
@@ -196,12 +196,12 @@ mod tests {
     }
 
     #[test]
-    fn words_stand_alone() {
+    fn only_whole_words_match() {
         assert_eq!(words("unsafe_code unsafe xunsafe", "unsafe").collect::<Vec<_>>(), [12]);
     }
 
     #[test]
-    fn test_modules_are_cut_and_nothing_else() {
+    fn only_test_modules_are_stripped() {
         let code = "a\n#[cfg(test)]\nmod tests { x { } }\n#[cfg(test)]\nuse b;\nc";
         let cut = without_tests(code);
         assert!(!cut.contains('x') && cut.contains("use b") && cut.ends_with("\nc"), "{cut}");

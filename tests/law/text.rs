@@ -6,7 +6,7 @@ use crate::scan::{is_allowed, line_of, scan, words};
 /// Maximum number of lines per source file.
 const LINES_MAX: usize = 900;
 /// Files exempt from the length limit, each with the reason.
-const LONGER: [(&str, &str); 0] = [];
+const LENGTH_EXEMPTIONS: [(&str, &str); 0] = [];
 
 /// Directories that may use `unsafe`, because they make system calls. The FFI leaf modules of
 /// `dataplane/codec` will be added.
@@ -29,7 +29,7 @@ pub fn check_ascii(path: &str, text: &str) -> Vec<Violation> {
 
 pub fn check_length(path: &str, text: &str) -> Vec<Violation> {
     let lines = text.lines().count();
-    if lines <= LINES_MAX || LONGER.iter().any(|(file, _)| *file == path) {
+    if lines <= LINES_MAX || LENGTH_EXEMPTIONS.iter().any(|(file, _)| *file == path) {
         return Vec::new();
     }
     vec![Violation::new(path, 0, format!("{lines} lines, more than {LINES_MAX}"))]
@@ -50,7 +50,7 @@ pub fn check_unfinished(path: &str, text: &str) -> Vec<Violation> {
     }
     for mark in ["TODO", "FIXME", "XXX"] {
         for at in words(&scanned.comments, mark) {
-            found.push(Violation::new(path, line_of(text, at), format!("a comment says {mark}")));
+            found.push(Violation::new(path, line_of(text, at), format!("a comment contains {mark}")));
         }
     }
     found
@@ -65,7 +65,7 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_is_seen_in_code_only() {
+    fn unsafe_is_reported_only_in_code() {
         let text = "#![forbid(unsafe_code)]\n// unsafe\nlet s = \"unsafe\";\nunsafe { f() }\n";
         assert_eq!(lines(&check_unsafe("a.rs", text)), [4]);
         assert!(
@@ -74,18 +74,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_ascii_is_seen() {
+    fn non_ascii_is_reported() {
         assert_eq!(lines(&check_ascii("a.rs", "a\nb \u{e4}\nc")), [2]);
     }
 
     #[test]
-    fn long_files_are_seen() {
+    fn long_files_are_reported() {
         assert!(check_length("a.rs", &"x\n".repeat(LINES_MAX)).is_empty());
         assert_eq!(check_length("a.rs", &"x\n".repeat(LINES_MAX + 1)).len(), 1);
     }
 
     #[test]
-    fn unfinished_work_is_seen() {
+    fn unfinished_work_is_reported() {
         let text = "// TODO: x\nlet todo = \"TODO todo!\"; // fine\ntodo!();\nunimplemented !()\n/* FIXME */";
         let mut found = lines(&check_unfinished("a.rs", text));
         found.sort_unstable();

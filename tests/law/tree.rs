@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::dependencies::{Dependency, Package};
 
 /// Directories that contain no project sources.
-const NOT_OURS: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "ashlar-data"];
+const IGNORED_DIRS: [&str; 6] = [".git", "target", "corpus", "artifacts", "coverage", "ashlar-data"];
 
 /// A text file.
 pub struct File {
@@ -85,7 +85,7 @@ fn list(root: &Path, folder: &Path, names: &mut Vec<String>) {
         let (path, name) = (entry.path(), entry.file_name());
         let Ok(kind) = entry.file_type() else { continue };
         let is_corpus = name == "corpus" && folder.ends_with("fuzz");
-        let skip = NOT_OURS.iter().any(|not| name == *not) && !is_corpus;
+        let skip = IGNORED_DIRS.iter().any(|not| name == *not) && !is_corpus;
         if kind.is_dir() && !skip {
             list(root, &path, names);
         } else if kind.is_file() {

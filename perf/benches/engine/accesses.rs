@@ -18,7 +18,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::device::{Keeps, pattern, touched};
+use super::device::{NoDiscard, pattern, touched};
 use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey};
@@ -85,7 +85,7 @@ const CASES: [Case; 9] = [
 ];
 
 /// The result of one case.
-struct Figures {
+struct CaseResult {
     count: u64,
     elapsed: Duration,
     cpu: Duration,
@@ -112,7 +112,7 @@ pub fn main(mut arguments: Arguments) {
                 let name: String = value(&mut arguments);
                 let named = |compression: &Compression| compression.as_str() == name;
                 options.compression =
-                    Compression::ALL.into_iter().find(named).expect("none, lz4 or zstd follows");
+                    Compression::ALL.into_iter().find(named).expect("expected none, lz4 or zstd");
             }
             "--wear" => options.wear = Some(value(&mut arguments)),
             "--slot" => options.slot_bytes = value::<u32>(&mut arguments) << 20,
@@ -131,7 +131,7 @@ pub fn main(mut arguments: Arguments) {
             None => Box::pin(compare(env, options)).await,
         }
     });
-    run.wait().expect("the reactor lives");
+    run.wait().expect("the reactor is running");
     runtime.shutdown();
 }
 
@@ -142,24 +142,24 @@ async fn open(env: &ReactorEnv, options: &Options, name: &str) -> Device {
     let path = format!("{path}.{name}");
     let _ = std::fs::remove_file(&path);
     let opened =
-        OpenDevice::create(Path::new(&path), bytes, OpenOptions::default()).expect("the file is made");
-    opened.attach(env).expect("the reactor takes it")
+        OpenDevice::create(Path::new(&path), bytes, OpenOptions::default()).expect("the file is created");
+    opened.attach(env).expect("the reactor opens the device")
 }
 
 async fn compare(env: ReactorEnv, options: Options) {
-    println!("{:<34} {:>22} {:>22}", "", "engine k/s  GB/s  us", "device k/s  GB/s  us");
+    println!("{:<34} {:>22} {:>22}", "", "engine kIOPS GB/s us", "device kIOPS GB/s us");
     let bare = open(&env, &options, "bare").await;
     let store = open(&env, &options, "engine").await;
     let formatting =
         FormatOptions { overwrite: true, ..FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil()) };
-    let store = ChunkStore::format(env.clone(), Keeps(store, Rc::default()), formatting)
+    let store = ChunkStore::format(env.clone(), NoDiscard(store, Rc::default()), formatting)
         .await
         .expect("an empty device");
     store.set_reserve(reserve_slots(store.info().slots));
     let lane = LaneId { key: LaneKey(1), index: 0 };
     let lane =
         Lane::create(env.clone(), vec![store], lane, LaneConfig::default()).await.expect("there is space");
-    lane.set_compression(options.compression).await.expect("the log works");
+    lane.set_compression(options.compression).await.expect("the log I/O succeeds");
     let id = VolumeId(uuid::Uuid::from_u128(2));
     let number = lane.create_volume(id, options.volume_bytes).await.expect("there is space");
     let volume = lane.disk(number, 4096);
@@ -173,7 +173,7 @@ async fn compare(env: ReactorEnv, options: Options) {
     println!("live {} MiB in {} MiB of segments", report.live_bytes >> 20, report.physical_bytes >> 20);
 }
 
-fn show(figures: &Figures, case: Case) -> String {
+fn show(figures: &CaseResult, case: Case) -> String {
     let seconds = figures.elapsed.as_secs_f64();
     let rate = figures.count as f64 / seconds;
     let each_us = figures.cpu.as_secs_f64() * 1e6 / figures.count.max(1) as f64;
@@ -186,7 +186,7 @@ fn cpu() -> Duration {
     Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
-async fn run<D: Disk + Clone>(env: &ReactorEnv, disk: D, case: Case, options: &Options) -> Figures {
+async fn run<D: Disk + Clone>(env: &ReactorEnv, disk: D, case: Case, options: &Options) -> CaseResult {
     let slots = options.volume_bytes / case.bytes as u64;
     let (count, live, next) =
         (Rc::new(Cell::new(0u64)), Rc::new(Cell::new(case.depth)), Rc::new(Cell::new(0u64)));
@@ -211,10 +211,10 @@ async fn run<D: Disk + Clone>(env: &ReactorEnv, disk: D, case: Case, options: &O
                 let slot = if case.random { task_env.random_below(slots) } else { at % slots };
                 let start = slot * case.bytes as u64;
                 if case.write {
-                    disk.write(start, data.clone(), Durability::Fua).await.expect("the device works");
+                    disk.write(start, data.clone(), Durability::Fua).await.expect("the device I/O succeeds");
                 } else {
                     let buf = task_env.buffers().alloc(case.bytes).await;
-                    drop(disk.read(start, buf).await.expect("the device works"));
+                    drop(disk.read(start, buf).await.expect("the device I/O succeeds"));
                 }
                 count.set(count.get() + 1);
             }
@@ -224,7 +224,7 @@ async fn run<D: Disk + Clone>(env: &ReactorEnv, disk: D, case: Case, options: &O
     while live.get() > 0 {
         ashlar_env::spawn::yield_now().await;
     }
-    Figures { count: count.get(), elapsed: begun.elapsed(), cpu: cpu() - cpu_before }
+    CaseResult { count: count.get(), elapsed: begun.elapsed(), cpu: cpu() - cpu_before }
 }
 
 /// Measures write amplification under uniform and Zipfian random overwrites of a volume that fills `percent`
@@ -237,7 +237,7 @@ async fn wear(env: ReactorEnv, options: Options, percent: u64) {
             slot_bytes: options.slot_bytes,
             ..FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil())
         };
-        let device = Keeps(Device::memory(bytes), Rc::clone(&written));
+        let device = NoDiscard(Device::memory(bytes), Rc::clone(&written));
         let store = ChunkStore::format(env.clone(), device, formatting).await.expect("an empty device");
         store.set_reserve(reserve_slots(store.info().slots));
         let lane = LaneId { key: LaneKey(1), index: 0 };
@@ -254,13 +254,13 @@ async fn wear(env: ReactorEnv, options: Options, percent: u64) {
         overwrite(&env, &volume, (blocks, options.overwrites), skew).await;
         let host = blocks * options.overwrites * 4096;
         println!(
-            "{percent} % full, {name}: {:.2} bytes written per byte, {:.0} MB/s of the host's",
+            "{percent} % full, {name}: write amplification {:.2}, host throughput {:.0} MB/s",
             written.get() as f64 / host as f64,
             host as f64 / 1e6 / begun.elapsed().as_secs_f64(),
         );
         let after = lane.activity();
         println!(
-            "  {:.2} blocks and pages moved per block, {} full and {} incremental checkpoints, {} segments compacted, {} of them empty",
+            "  {:.2} blocks and pages relocated per block, {} full and {} incremental checkpoints, {} segments compacted, {} of them empty",
             (after.relocated - before.relocated) as f64 / (blocks * options.overwrites) as f64,
             after.checkpoints - before.checkpoints,
             after.incremental_checkpoints - before.incremental_checkpoints,
@@ -273,15 +273,15 @@ async fn wear(env: ReactorEnv, options: Options, percent: u64) {
 
 /// Returns the default lane configuration, scaled down to the volume's size if `--as-of` is given.
 fn scaled(options: &Options) -> LaneConfig {
-    let usual = LaneConfig::default();
-    let Some(as_of) = options.as_of_bytes else { return usual };
+    let defaults = LaneConfig::default();
+    let Some(as_of) = options.as_of_bytes else { return defaults };
     let part = |of: u64| of * (options.volume_bytes >> 20) / (as_of >> 20);
     LaneConfig {
-        checkpoint_bytes: part(usual.checkpoint_bytes),
-        checkpoint_bytes_max: part(usual.checkpoint_bytes_max),
-        leaves_max: part(usual.leaves_max as u64) as usize,
-        delta_bytes_max: part(usual.delta_bytes_max as u64) as usize,
-        ..usual
+        checkpoint_bytes: part(defaults.checkpoint_bytes),
+        checkpoint_bytes_max: part(defaults.checkpoint_bytes_max),
+        leaves_max: part(defaults.leaves_max as u64) as usize,
+        delta_bytes_max: part(defaults.delta_bytes_max as u64) as usize,
+        ..defaults
     }
 }
 
@@ -305,7 +305,9 @@ async fn overwrite<D: Disk + Clone>(
                     Some(zipf) => zipf.draw(task_env.random_u64()),
                     None => task_env.random_below(blocks),
                 };
-                disk.write(block * 4096, data.clone(), Durability::Fua).await.expect("the device works");
+                disk.write(block * 4096, data.clone(), Durability::Fua)
+                    .await
+                    .expect("the device I/O succeeds");
             }
             live.set(live.get() - 1);
         });

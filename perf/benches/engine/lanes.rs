@@ -71,22 +71,22 @@ impl TryFrom<Message> for VolumeMessage {
 
 type LogDisk = VolumeDisk<ReactorEnv, AnyStore<ReactorEnv, Device>>;
 type Any = AnyVolume<ReactorEnv, LogDisk, MeshEnd<Message>, Message>;
-type Place = (ReactorId, VolumeInfo);
+type LaneLocation = (ReactorId, VolumeInfo);
 
 /// Per-reactor state: the engine, and the volume parts exported to other reactors.
 #[derive(Clone)]
-struct Home {
+struct ReactorState {
     groups: LaneSet<ReactorEnv, Device>,
     exchange: Exchange<MeshEnd<Message>, Message, Any>,
     parts: Rc<RefCell<Vec<PassThrough<ReactorEnv, LogDisk>>>>,
 }
 
 thread_local! {
-    static HOME: RefCell<Option<Home>> = const { RefCell::new(None) };
+    static REACTOR_STATE: RefCell<Option<ReactorState>> = const { RefCell::new(None) };
 }
 
-fn home() -> Home {
-    HOME.with_borrow(Clone::clone).expect("it was set up")
+fn reactor_state() -> ReactorState {
+    REACTOR_STATE.with_borrow(Clone::clone).expect("the reactor is set up")
 }
 
 #[derive(Clone, Copy)]
@@ -109,7 +109,7 @@ pub fn main(mut arguments: Arguments) {
     let Some(runtime) = two_reactors::<Message>() else { return };
     let size_bytes = size.volume_bytes * 4 + (2 << 30);
     let device = file.as_ref().map(|path| {
-        OpenDevice::create(path, size_bytes, OpenOptions::default()).expect("a file that is not there yet")
+        OpenDevice::create(path, size_bytes, OpenOptions::default()).expect("the file does not exist yet")
     });
     for reactor in runtime.reactors() {
         let device = device.clone();
@@ -117,11 +117,11 @@ pub fn main(mut arguments: Arguments) {
             let device = device.map(|device| device.attach(&env).expect("the reactor has a ring"));
             set_up(env, mesh, device, size_bytes)
         };
-        reactor.call(set_up).wait().expect("the reactor lives");
+        reactor.call(set_up).wait().expect("the reactor is running");
     }
     let one = measure(&runtime.reactors()[..1], runtime.reactors(), 10, size);
     let two = measure(runtime.reactors(), runtime.reactors(), 20, size);
-    println!("{:<36} {:>8} {:>8}", "thousands a second", "1 lane", "2 lanes");
+    println!("{:<36} {:>8} {:>8}", "kIOPS", "1 lane", "2 lanes");
     for (at, (name, ..)) in CASES.iter().enumerate() {
         println!("{name:<36} {:>8.1} {:>8.1}", one[at], two[at]);
     }
@@ -157,7 +157,7 @@ async fn set_up(env: ReactorEnv, mesh: MeshEnd<Message>, device: Option<Device>,
             receive(from, message);
         }
     }));
-    HOME.set(Some(Home { groups, exchange, parts: Rc::default() }));
+    REACTOR_STATE.set(Some(ReactorState { groups, exchange, parts: Rc::default() }));
 }
 
 /// Creates a volume with parts on the reactors `on` and returns its kIOPS per case under load from `all`.
@@ -170,15 +170,15 @@ fn measure(
     let share = size.volume_bytes / on.len() as u64;
     let place = |(at, reactor): (usize, &ReactorHandle<Message>)| {
         let part = reactor.call(move |env, _| part(env, LaneKey(first + at as u64), at, share));
-        (reactor.id(), part.wait().expect("the reactor lives"))
+        (reactor.id(), part.wait().expect("the reactor is running"))
     };
-    let places: Vec<Place> = on.iter().enumerate().map(place).collect();
+    let locations: Vec<LaneLocation> = on.iter().enumerate().map(place).collect();
     let cross_stripe_lock = FifoMutex::default();
     let run = |case: usize| {
         let load = |reactor: &ReactorHandle<Message>| {
-            let (places, cross_stripe_lock) = (places.clone(), cross_stripe_lock.clone());
+            let (locations, cross_stripe_lock) = (locations.clone(), cross_stripe_lock.clone());
             reactor.call(move |env, mesh| async move {
-                let volume = reach(&env, mesh.local_id(), &places, cross_stripe_lock);
+                let volume = open_volume(&env, mesh.local_id(), &locations, cross_stripe_lock);
                 if case == 0 {
                     fill(&env, &volume, mesh.local_id() == ReactorId(0)).await;
                 }
@@ -186,28 +186,28 @@ fn measure(
             })
         };
         let loads: Vec<_> = all.iter().map(load).collect();
-        loads.into_iter().map(|load| load.wait().expect("the reactor lives")).sum()
+        loads.into_iter().map(|load| load.wait().expect("the reactor is running")).sum()
     };
     let rates = (0..CASES.len()).map(run).collect();
     for reactor in all {
         let clear = reactor.call(move |_, _| async move {
-            let home = home();
-            home.parts.borrow_mut().clear();
-            for key in home.groups.open_lanes() {
-                home.groups.delete_volume(key, VOLUME).await.expect("the device works");
+            let reactor_state = reactor_state();
+            reactor_state.parts.borrow_mut().clear();
+            for key in reactor_state.groups.open_lanes() {
+                reactor_state.groups.delete_volume(key, VOLUME).await.expect("the device I/O succeeds");
             }
         });
-        clear.wait().expect("the reactor lives");
+        clear.wait().expect("the reactor is running");
     }
     rates
 }
 
 /// Creates one part of the volume on this reactor.
 async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> VolumeInfo {
-    let home = home();
-    let made = home.groups.create_volume(key, VOLUME, size_bytes, Compression::None).await;
+    let reactor_state = reactor_state();
+    let made = reactor_state.groups.create_volume(key, VOLUME, size_bytes, Compression::None).await;
     made.expect("there is space");
-    let disk = home.groups.disk(key, VOLUME, 4096).expect("it was made");
+    let disk = reactor_state.groups.disk(key, VOLUME, 4096).expect("the volume was created");
     let settings = Settings {
         id: part_id(VOLUME, at + key.0 as usize),
         block_size: BlockSize::B4096,
@@ -216,21 +216,30 @@ async fn part(env: ReactorEnv, key: LaneKey, at: usize, size_bytes: u64) -> Volu
         scratch: scratch_pool(),
     };
     let part = PassThrough::new(env, disk, settings, ashlar_volume::NoStore).expect("it has blocks");
-    home.exchange.publish(AnyVolume::PassThrough(part.clone()));
+    reactor_state.exchange.publish(AnyVolume::PassThrough(part.clone()));
     let info = part.info();
-    home.parts.borrow_mut().push(part);
+    reactor_state.parts.borrow_mut().push(part);
     info
 }
 
 /// Returns this reactor's handle for the volume.
-fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], cross_stripe_lock: FifoMutex) -> Any {
-    let home = home();
-    let reach = |&(at, info): &Place| match home.parts.borrow().iter().find(|part| part.info().id == info.id)
+fn open_volume(
+    env: &ReactorEnv,
+    here: ReactorId,
+    locations: &[LaneLocation],
+    cross_stripe_lock: FifoMutex,
+) -> Any {
+    let reactor_state = reactor_state();
+    let open_volume = |&(at, info): &LaneLocation| match reactor_state
+        .parts
+        .borrow()
+        .iter()
+        .find(|part| part.info().id == info.id)
     {
         Some(part) if at == here => Part::Local(part.clone()),
-        _ => Part::Remote(home.exchange.remote(at, info)),
+        _ => Part::Remote(reactor_state.exchange.remote(at, info)),
     };
-    let mut parts: Vec<_> = places.iter().map(reach).collect();
+    let mut parts: Vec<_> = locations.iter().map(open_volume).collect();
     if parts.len() == 1 {
         return match parts.remove(0) {
             Part::Local(volume) => AnyVolume::PassThrough(volume),
@@ -239,7 +248,7 @@ fn reach(env: &ReactorEnv, here: ReactorId, places: &[Place], cross_stripe_lock:
     }
     let stripes = Stripes::of_blocks(parts.len(), BlockSize::B4096);
     let info =
-        info_of(VOLUME, stripes.stripe_len(), &places.iter().map(|(_, info)| *info).collect::<Vec<_>>());
+        info_of(VOLUME, stripes.stripe_len(), &locations.iter().map(|(_, info)| *info).collect::<Vec<_>>());
     AnyVolume::Striped(Striped::new(
         env.clone(),
         Components { info, stripes, parts, cross_stripe_lock, assembly_pool: assembly_pool() },
@@ -259,9 +268,9 @@ async fn fill(env: &ReactorEnv, volume: &Any, first_half: bool) {
     let (data, half) = (data(env, 32).await, volume.info().blocks / 2);
     let start = if first_half { 0 } else { half };
     for first in (start..start + half).step_by(32) {
-        let (range, data) = (BlockRange::new(Lba(first), 32).expect("it is there"), data.clone());
+        let (range, data) = (BlockRange::new(Lba(first), 32).expect("the lane exists"), data.clone());
         let write = Operation::Write { range, data, durability: Durability::Fua };
-        volume.execute(ISSUER, write).await.expect("the device works");
+        volume.execute(ISSUER, write).await.expect("the device I/O succeeds");
     }
 }
 
@@ -281,13 +290,13 @@ async fn run(
         env.spawn(async move {
             while Instant::now() < end {
                 let first = env_there.random_below(volume.info().blocks / blocks) * blocks;
-                let range = BlockRange::new(Lba(first), blocks).expect("it is there");
+                let range = BlockRange::new(Lba(first), blocks).expect("the lane exists");
                 let operation = if writes {
                     Operation::Write { range, data: data.clone(), durability: Durability::Fua }
                 } else {
                     Operation::Read { range }
                 };
-                let done: Outcome = volume.execute(ISSUER, operation).await.expect("the device works");
+                let done: Outcome = volume.execute(ISSUER, operation).await.expect("the device I/O succeeds");
                 drop(done);
                 count.set(count.get() + 1);
             }

@@ -43,7 +43,7 @@ fn main() {
 
 /// Parses the next argument as an option's value.
 fn value<T: FromStr>(arguments: &mut Arguments) -> T {
-    arguments.next().and_then(|value| value.parse().ok()).expect("a value follows")
+    arguments.next().and_then(|value| value.parse().ok()).expect("the option needs a value")
 }
 
 /// Starts one reactor on the last core, with `buffer_bytes` of buffers.
@@ -58,7 +58,7 @@ fn two_reactors<M: Send + 'static>() -> Option<Runtime<M>> {
     let mut cores = usable_cores();
     cores.truncate(2);
     if cores.len() < 2 {
-        println!("not measured: that takes two cores");
+        println!("skipped: needs two cores");
         return None;
     }
     let config = RuntimeConfig { cores, buffer_bytes: 128 << 20, ..RuntimeConfig::default() };

@@ -2,7 +2,7 @@
 //! The volume fills a given share of its device, so that compaction and checkpoints run concurrently
 //! throughout.
 //!
-//! `perf/overwrite [--seconds N] [--depth N] [--volume GiB] [--full PERCENT] [--device PATH | --hollow CACHE]
+//! `perf/overwrite [--seconds N] [--depth N] [--volume GiB] [--full PERCENT] [--device PATH | --sparse CACHE]
 //! [--snapshot] [--svg FILE]`
 //!
 //! Prints one line per second and a summary, and plots the run to the `--svg` file. `--snapshot` takes a
@@ -13,9 +13,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use super::device::hollow::{FILLING, Hollow};
-use super::device::{Keeps, pattern, touched};
-use super::plot::{self, Second};
+use super::device::sparse::{FILL_PATTERN, SparseDisk};
+use super::device::{NoDiscard, pattern, touched};
+use super::plot::{self, Interval};
 use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey};
@@ -42,16 +42,16 @@ struct Options {
     full: u64,
     device: Option<String>,
     /// If set, uses a device that does not store host data, with a map cache of this many bytes.
-    hollow: Option<usize>,
+    sparse: Option<usize>,
     snapshot: bool,
     svg: Option<String>,
 }
 
 /// Latency statistics of the writers.
-struct Tally {
+struct LatencyRecorder {
     now: Histogram<u64>,
     all: Histogram<u64>,
-    seconds: Vec<Second>,
+    seconds: Vec<Interval>,
 }
 
 pub fn main(mut arguments: Arguments) {
@@ -61,7 +61,7 @@ pub fn main(mut arguments: Arguments) {
         volume_bytes: 1 << 30,
         full: 50,
         device: None,
-        hollow: None,
+        sparse: None,
         snapshot: false,
         svg: None,
     };
@@ -72,7 +72,7 @@ pub fn main(mut arguments: Arguments) {
             "--volume" => options.volume_bytes = value::<u64>(&mut arguments) << 30,
             "--full" => options.full = value::<u64>(&mut arguments).clamp(1, 90),
             "--device" => options.device = Some(value(&mut arguments)),
-            "--hollow" => options.hollow = Some(value::<usize>(&mut arguments) << 20),
+            "--sparse" => options.sparse = Some(value::<usize>(&mut arguments) << 20),
             "--snapshot" => options.snapshot = true,
             "--svg" => options.svg = Some(value(&mut arguments)),
             "--test" => options = Options { seconds: 1, volume_bytes: 64 << 20, full: 5, ..options },
@@ -84,21 +84,21 @@ pub fn main(mut arguments: Arguments) {
     let run = options.clone();
     let seconds = reactor.call(move |env, _| async move {
         let bytes = (run.volume_bytes * 100 / run.full).next_multiple_of(SLOT_BYTES);
-        let Some(cache_bytes) = run.hollow else {
-            let device = Keeps(open(&env, &run, bytes).await, Rc::default());
+        let Some(cache_bytes) = run.sparse else {
+            let device = NoDiscard(open(&env, &run, bytes).await, Rc::default());
             let data = pattern(&env, FILL_BYTES).await;
             return overwrite(env, device, data, LaneConfig::default(), run).await;
         };
         let mut data = env.buffers().alloc(FILL_BYTES).await;
-        data.as_chunks_mut().0.fill(FILLING);
+        data.as_chunks_mut().0.fill(FILL_PATTERN);
         let config = LaneConfig { leaves_max: cache_bytes / LEAF_BYTES, ..LaneConfig::default() };
-        let device = Hollow::new(bytes);
+        let device = SparseDisk::new(bytes);
         let seconds = overwrite(env.clone(), device.clone(), data.freeze(), config, run).await;
-        println!("{} MiB of the device kept", device.kept_bytes() >> 20);
+        println!("{} MiB of the device stored in memory", device.stored_bytes() >> 20);
         start(env, device, config).await;
         seconds
     });
-    let seconds = seconds.wait().expect("the reactor lives");
+    let seconds = seconds.wait().expect("the reactor is running");
     runtime.shutdown();
     if let Some(path) = &options.svg {
         let title = format!(
@@ -108,7 +108,7 @@ pub fn main(mut arguments: Arguments) {
             options.full
         );
         std::fs::write(path, plot::svg(&title, &seconds)).expect("the plot can be written");
-        println!("drawn to {path}");
+        println!("plot written to {path}");
     }
 }
 
@@ -116,19 +116,19 @@ async fn open(env: &ReactorEnv, options: &Options, bytes: u64) -> Device {
     let Some(path) = &options.device else { return touched(Device::memory(bytes), env).await };
     let _ = std::fs::remove_file(path);
     let opened = OpenDevice::create(Path::new(path), bytes, OpenOptions::default()).expect("a file");
-    opened.attach(env).expect("the reactor takes it")
+    opened.attach(env).expect("the reactor opens the device")
 }
 
 /// Measures the lane's recovery time after a simulated kill.
-async fn start(env: ReactorEnv, device: Hollow, config: LaneConfig) {
+async fn start(env: ReactorEnv, device: SparseDisk, config: LaneConfig) {
     let begun = Instant::now();
     device.take_reads();
-    let store = ChunkStore::open(env.clone(), device.clone()).await.expect("there is a store");
+    let store = ChunkStore::open(env.clone(), device.clone()).await.expect("the store opens");
     store.set_reserve(reserve_slots(store.info().slots));
-    let (lane, recovery) = Lane::open(env, vec![store], LANE, config).await.expect("there is a lane");
+    let (lane, recovery) = Lane::open(env, vec![store], LANE, config).await.expect("the lane opens");
     let (took, reads) = (begun.elapsed().as_secs_f64(), device.take_reads());
     println!(
-        "started in {took:.1} s after {} reads of {} MiB, with {} operations since the last checkpoint",
+        "recovered in {took:.1} s after {} reads of {} MiB, with {} operations since the last checkpoint",
         reads.count,
         reads.bytes >> 20,
         recovery.replayed
@@ -142,7 +142,7 @@ async fn overwrite<D: Disk + Clone>(
     data: Buf,
     config: LaneConfig,
     options: Options,
-) -> Vec<Second> {
+) -> Vec<Interval> {
     let formatting =
         FormatOptions { overwrite: true, ..FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil()) };
     let store = ChunkStore::format(env.clone(), device, formatting).await.expect("an empty device");
@@ -152,10 +152,11 @@ async fn overwrite<D: Disk + Clone>(
     let disk = lane.disk(volume.expect("there is space"), BLOCK_BYTES as u32);
     let begun = Instant::now();
     for start in (0..options.volume_bytes).step_by(FILL_BYTES) {
-        disk.write(start, data.clone(), Durability::Fua).await.expect("the device works");
+        disk.write(start, data.clone(), Durability::Fua).await.expect("the device I/O succeeds");
     }
     println!("filled in {:.0} s", begun.elapsed().as_secs_f64());
-    let tally = Rc::new(RefCell::new(Tally { now: histogram(), all: histogram(), seconds: Vec::new() }));
+    let tally =
+        Rc::new(RefCell::new(LatencyRecorder { now: histogram(), all: histogram(), seconds: Vec::new() }));
     let live = Rc::new(Cell::new(options.depth));
     let end = Instant::now() + Duration::from_secs(options.seconds);
     let data = data.slice(0, BLOCK_BYTES as usize);
@@ -166,7 +167,7 @@ async fn overwrite<D: Disk + Clone>(
             let mut begun = Instant::now();
             while begun < end {
                 let start = env.random_below(blocks) * BLOCK_BYTES;
-                disk.write(start, data.clone(), Durability::Fua).await.expect("the device works");
+                disk.write(start, data.clone(), Durability::Fua).await.expect("the device I/O succeeds");
                 let ended = Instant::now();
                 let took_ns = (ended - begun).as_nanos() as u64;
                 tally.borrow_mut().now.saturating_record(took_ns);
@@ -178,19 +179,19 @@ async fn overwrite<D: Disk + Clone>(
     if options.snapshot {
         env.spawn(snapshot(env.clone(), lane.clone(), Duration::from_secs(options.seconds) / 3));
     }
-    let away = watch(&env, &live);
+    let stall = watch(&env, &live);
     println!(
         "{:>6} {:>9} {:>9} {:>9} {:>9} {:>9}",
-        "second", "k/s", "p50 us", "p99 us", "p99.9 us", "away ms"
+        "second", "kIOPS", "p50 us", "p99 us", "p99.9 us", "stall ms"
     );
     let mut next = env.now();
     while live.get() > 0 {
         next = next.plus(Duration::from_secs(1));
         env.sleep_until(next).await;
-        tally.borrow_mut().close(away.take());
+        tally.borrow_mut().close(stall.take());
     }
     tally.borrow().print_all(options.seconds);
-    if options.hollow.is_some() {
+    if options.sparse.is_some() {
         lane.abandon().await;
     } else {
         let _ = lane.close().await;
@@ -203,18 +204,18 @@ async fn snapshot<C: Chunks>(env: ReactorEnv, lane: Lane<ReactorEnv, C>, pause: 
     env.sleep_until(env.now().plus(pause)).await;
     let number = lane.snapshot().await.expect("there is space");
     env.sleep_until(env.now().plus(pause)).await;
-    let (begun, departed) = (Instant::now(), lane.activity().snapshots_reclaimed);
-    lane.delete_snapshot(number).await.expect("it is there");
-    while lane.activity().snapshots_reclaimed == departed {
+    let (begun, reclaimed) = (Instant::now(), lane.activity().snapshots_reclaimed);
+    lane.delete_snapshot(number).await.expect("the lane exists");
+    while lane.activity().snapshots_reclaimed == reclaimed {
         env.sleep_until(env.now().plus(Duration::from_millis(10))).await;
     }
-    println!("the snapshot was let go of in {:.1} s", begun.elapsed().as_secs_f64());
+    println!("the snapshot was reclaimed in {:.1} s", begun.elapsed().as_secs_f64());
 }
 
 /// Spawns a task that tracks the longest reactor stall since the returned cell was last reset.
 fn watch(env: &ReactorEnv, live: &Rc<Cell<usize>>) -> Rc<Cell<Duration>> {
-    let (live, away) = (Rc::clone(live), Rc::new(Cell::new(Duration::ZERO)));
-    let longest = Rc::clone(&away);
+    let (live, stall) = (Rc::clone(live), Rc::new(Cell::new(Duration::ZERO)));
+    let longest = Rc::clone(&stall);
     env.spawn(async move {
         let mut last = Instant::now();
         while live.get() > 0 {
@@ -224,23 +225,23 @@ fn watch(env: &ReactorEnv, live: &Rc<Cell<usize>>) -> Rc<Cell<Duration>> {
             last = now;
         }
     });
-    away
+    stall
 }
 
 fn histogram() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("sound bounds")
+    Histogram::new_with_bounds(1, 60_000_000_000, 3).expect("valid bounds")
 }
 
-impl Tally {
+impl LatencyRecorder {
     /// Ends the current one-second interval and prints it.
-    fn close(&mut self, away: Duration) {
+    fn close(&mut self, stall: Duration) {
         let at = |part: f64| self.now.value_at_quantile(part) as f64 / 1e3;
-        let second = Second {
+        let second = Interval {
             count: self.now.len(),
             p50_us: at(0.5),
             p99_us: at(0.99),
             p999_us: at(0.999),
-            away_ms: away.as_secs_f64() * 1e3,
+            stall_ms: stall.as_secs_f64() * 1e3,
         };
         if second.count > 0 || !self.seconds.is_empty() {
             second.print(&(self.seconds.len() + 1).to_string());
@@ -253,8 +254,8 @@ impl Tally {
     fn print_all(&self, seconds: u64) {
         let at = |part: f64| self.all.value_at_quantile(part) as f64 / 1e3;
         let count = self.all.len() / seconds.max(1);
-        let away_ms = self.seconds.iter().map(|second| second.away_ms).fold(0.0, f64::max);
-        Second { count, p50_us: at(0.5), p99_us: at(0.99), p999_us: at(0.999), away_ms }.print("all");
-        println!("longest {:.1} ms", self.all.max() as f64 / 1e6);
+        let stall_ms = self.seconds.iter().map(|second| second.stall_ms).fold(0.0, f64::max);
+        Interval { count, p50_us: at(0.5), p99_us: at(0.99), p999_us: at(0.999), stall_ms }.print("all");
+        println!("max latency {:.1} ms", self.all.max() as f64 / 1e6);
     }
 }

@@ -4,31 +4,31 @@ use std::fmt::Write;
 
 /// The measurements of one second.
 #[derive(Clone, Copy, Debug)]
-pub struct Second {
+pub struct Interval {
     pub count: u64,
     pub p50_us: f64,
     pub p99_us: f64,
     pub p999_us: f64,
     /// The longest time in milliseconds for which one task monopolized the reactor.
-    pub away_ms: f64,
+    pub stall_ms: f64,
 }
 
-impl Second {
+impl Interval {
     const fn percentiles(&self) -> [f64; 3] {
         [self.p50_us, self.p99_us, self.p999_us]
     }
 
     pub fn print(&self, name: &str) {
-        let Self { count, p50_us, p99_us, p999_us, away_ms } = self;
+        let Self { count, p50_us, p99_us, p999_us, stall_ms } = self;
         let rate = *count as f64 / 1e3;
-        println!("{name:>6} {rate:>9.1} {p50_us:>9.1} {p99_us:>9.1} {p999_us:>9.1} {away_ms:>9.1}");
+        println!("{name:>6} {rate:>9.1} {p50_us:>9.1} {p99_us:>9.1} {p999_us:>9.1} {stall_ms:>9.1}");
     }
 }
 
 const WIDTH: f64 = 900.0;
 const LEFT: f64 = 70.0;
 const RIGHT: f64 = 880.0;
-/// Names and colours of [`Second::percentiles`].
+/// Names and colours of [`Interval::percentiles`].
 const LATENCIES: [(&str, &str); 3] = [("p50", "#2a6fbb"), ("p99", "#d07b1f"), ("p99.9", "#b3261e")];
 
 /// A panel's vertical position and value range.
@@ -71,7 +71,7 @@ fn text(out: &mut String, x: f64, y: f64, colour: &str, text: &str) {
 
 /// Renders `seconds` as an SVG document.
 #[must_use]
-pub fn svg(title: &str, seconds: &[Second]) -> String {
+pub fn svg(title: &str, seconds: &[Interval]) -> String {
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} 560\" font-family=\"sans-serif\" font-size=\"12\">\n\
          <rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
@@ -84,7 +84,7 @@ pub fn svg(title: &str, seconds: &[Second]) -> String {
     out
 }
 
-fn rates(out: &mut String, seconds: &[Second]) {
+fn rates(out: &mut String, seconds: &[Interval]) {
     let highest = seconds.iter().map(|second| second.count).max().unwrap_or(0) as f64 / 1e3;
     let step = [1.0, 2.0, 5.0, 10.0, 20.0, 50.0, 100.0, 200.0, 500.0, 1e3];
     let step = step.into_iter().find(|step| highest / step <= 6.0).unwrap_or(1e4);
@@ -94,18 +94,18 @@ fn rates(out: &mut String, seconds: &[Second]) {
         let value = f64::from(mark) * step;
         panel.mark(out, value, &format!("{value}"));
     }
-    text(out, LEFT, 42.0, "black", "thousand writes a second");
+    text(out, LEFT, 42.0, "black", "write kIOPS");
     panel.line(out, "#2a6fbb", seconds.iter().map(|second| second.count as f64 / 1e3));
 }
 
-fn latencies(out: &mut String, seconds: &[Second]) {
+fn latencies(out: &mut String, seconds: &[Interval]) {
     let decade = |value: f64| value.max(1.0).log10();
     let highest = seconds.iter().map(|second| decade(second.p999_us).ceil()).fold(1.0, f64::max);
     let panel = Panel { top: 310.0, bottom: 530.0, low: 0.0, high: highest };
     for power in 0..=highest as i32 {
         panel.mark(out, f64::from(power), &format!("{} us", 10u64.pow(power as u32)));
     }
-    text(out, LEFT, 302.0, "black", "time of a write:");
+    text(out, LEFT, 302.0, "black", "write latency:");
     for (nth, (name, colour)) in LATENCIES.into_iter().enumerate() {
         text(out, LEFT + 100.0 + 50.0 * nth as f64, 302.0, colour, name);
         panel.line(out, colour, seconds.iter().map(|second| decade(second.percentiles()[nth])));

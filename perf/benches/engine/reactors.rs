@@ -35,10 +35,10 @@ const CASES: [(&str, bool, usize, usize); 5] = [
     ("128 KiB random read, depth 8", false, 128 << 10, 8),
 ];
 
-type Home = LaneSet<ReactorEnv, Device>;
+type ReactorState = LaneSet<ReactorEnv, Device>;
 
 thread_local! {
-    static HOME: RefCell<Option<Home>> = const { RefCell::new(None) };
+    static REACTOR_STATE: RefCell<Option<ReactorState>> = const { RefCell::new(None) };
 }
 
 #[derive(Clone, Copy)]
@@ -58,19 +58,19 @@ pub fn main(mut arguments: Arguments) {
     }
     let Some(runtime) = two_reactors::<StoreMessage>() else { return };
     let [here, there] = runtime.reactors() else { unreachable!("two were started") };
-    let itself = here.call(move |env, mesh| begin(env, mesh, size)).wait().expect("the reactor lives");
-    there.call(|env, mesh| async move { join(&env, &mesh) }).wait().expect("the reactor lives");
-    let (beside, away) = (measure(here, 7, size), measure(there, 8, size));
-    println!("{:<32} {:>8} {:>8} {:>8}", "thousands a second", "pool", "beside", "away");
+    let direct = here.call(move |env, mesh| begin(env, mesh, size)).wait().expect("the reactor is running");
+    there.call(|env, mesh| async move { join(&env, &mesh) }).wait().expect("the reactor is running");
+    let (local, remote) = (measure(here, 7, size), measure(there, 8, size));
+    println!("{:<32} {:>8} {:>8} {:>8}", "kIOPS", "pool", "local", "remote");
     for (at, (name, ..)) in CASES.iter().enumerate() {
-        println!("{name:<32} {:>8.1} {:>8.1} {:>8.1}", itself[at], beside[at], away[at]);
+        println!("{name:<32} {:>8.1} {:>8.1} {:>8.1}", direct[at], local[at], remote[at]);
     }
     runtime.shutdown();
 }
 
 /// Creates the pool and returns the kIOPS per case of a lane that uses it directly.
 async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<f64> {
-    let groups = Home::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
+    let groups = ReactorState::new(env.clone(), uuid::Uuid::nil(), LaneConfig::default());
     let options = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let device = Device::memory(size.volume_bytes * 8 + (2 << 30));
     let store = ChunkStore::format(env.clone(), device, options).await.expect("an empty device");
@@ -83,7 +83,7 @@ async fn begin(env: ReactorEnv, mesh: MeshEnd<StoreMessage>, size: Size) -> Vec<
         }
     });
     let stores = ReplicaStore::all(groups.pool(), 1);
-    HOME.set(Some(groups));
+    REACTOR_STATE.set(Some(groups));
     let id = LaneId { key: LaneKey(6), index: 0 };
     let lane = Lane::create(env.clone(), stores, id, LaneConfig::default()).await.expect("there is space");
     let number = lane.create_volume(VOLUME, size.volume_bytes).await.expect("there is space");
@@ -101,30 +101,30 @@ fn join(env: &ReactorEnv, mesh: &MeshEnd<StoreMessage>) {
             receiver.handle_message(poll_fn(|cx| mesh.poll_recv(cx)).await.1);
         }
     });
-    HOME.set(Some(Home::remote(env.clone(), pool, LaneConfig::default())));
+    REACTOR_STATE.set(Some(ReactorState::remote(env.clone(), pool, LaneConfig::default())));
 }
 
 /// Creates a group on `reactor` and returns its kIOPS per case.
 fn measure(reactor: &ReactorHandle<StoreMessage>, key: u64, size: Size) -> Vec<f64> {
     let run = reactor.call(move |env, _| async move {
-        let groups = HOME.with_borrow(Clone::clone).expect("it was set up");
+        let groups = REACTOR_STATE.with_borrow(Clone::clone).expect("the reactor is set up");
         let key = LaneKey(key);
         groups
             .create_volume(key, VOLUME, size.volume_bytes, Compression::None)
             .await
             .expect("there is space");
-        let disk = groups.disk(key, VOLUME, 4096).expect("it was made");
+        let disk = groups.disk(key, VOLUME, 4096).expect("the volume was created");
         let rates = run_all(&env, &disk, size).await;
-        groups.delete_volume(key, VOLUME).await.expect("the device works");
+        groups.delete_volume(key, VOLUME).await.expect("the device I/O succeeds");
         rates
     });
-    run.wait().expect("the reactor lives")
+    run.wait().expect("the reactor is running")
 }
 
 async fn run_all<D: Disk + Clone>(env: &ReactorEnv, disk: &D, size: Size) -> Vec<f64> {
     let data = env.buffers().alloc(128 << 10).await.freeze();
     for start in (0..size.volume_bytes).step_by(data.len()) {
-        disk.write(start, data.clone(), Durability::Fua).await.expect("the device works");
+        disk.write(start, data.clone(), Durability::Fua).await.expect("the device I/O succeeds");
     }
     let mut rates = Vec::new();
     for (_, writes, bytes, depth) in CASES {
@@ -154,10 +154,10 @@ async fn run<D: Disk + Clone>(
             while Instant::now() < end {
                 let start = env_there.random_below(size.volume_bytes / bytes as u64) * bytes as u64;
                 if writes {
-                    disk.write(start, data.clone(), Durability::Fua).await.expect("the device works");
+                    disk.write(start, data.clone(), Durability::Fua).await.expect("the device I/O succeeds");
                 } else {
                     let buf = env_there.buffers().alloc(bytes).await;
-                    drop(disk.read(start, buf).await.expect("the device works"));
+                    drop(disk.read(start, buf).await.expect("the device I/O succeeds"));
                 }
                 count.set(count.get() + 1);
             }

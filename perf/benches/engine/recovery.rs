@@ -12,7 +12,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Instant;
 
-use super::device::Keeps;
+use super::device::NoDiscard;
 use super::{Arguments, one_reactor, value};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey};
@@ -28,7 +28,7 @@ const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(2));
 const LANE: LaneId = LaneId { key: LaneKey(1), index: 0 };
 const FILL_BYTES: usize = 128 << 10;
 /// Number of most recent writes to read back.
-const LOOKED_AT: usize = 1000;
+const VERIFIED_WRITES: usize = 1000;
 
 #[derive(Clone, Debug)]
 struct Options {
@@ -54,37 +54,37 @@ pub fn main(mut arguments: Arguments) {
     let runtime = one_reactor(64 << 20);
     let reactor = runtime.reactors()[0].clone();
     let run = reactor.call(move |env, _| async move { measure(env, options).await });
-    run.wait().expect("the reactor lives");
+    run.wait().expect("the reactor is running");
     runtime.shutdown();
 }
 
-fn device(env: &ReactorEnv, options: &Options) -> Keeps {
+fn device(env: &ReactorEnv, options: &Options) -> NoDiscard {
     let bytes = options.volume_bytes + 2 * options.tail_bytes + (512 << 20);
-    let Some(path) = &options.device else { return Keeps(Device::memory(bytes), Rc::default()) };
+    let Some(path) = &options.device else { return NoDiscard(Device::memory(bytes), Rc::default()) };
     let _ = std::fs::remove_file(path);
     let opened = OpenDevice::create(Path::new(path), bytes, OpenOptions::default()).expect("a file");
-    Keeps(opened.attach(env).expect("the reactor takes it"), Rc::default())
+    NoDiscard(opened.attach(env).expect("the reactor opens the device"), Rc::default())
 }
 
 async fn measure(env: ReactorEnv, options: Options) {
     let device = device(&env, &options);
     let written = write(&env, &device, &options).await;
     let begun = Instant::now();
-    let store = ChunkStore::open(env.clone(), device).await.expect("there is a store");
+    let store = ChunkStore::open(env.clone(), device).await.expect("the store opens");
     let store_ms = begun.elapsed().as_secs_f64() * 1e3;
     store.set_reserve(reserve_slots(store.info().slots));
     let opened = Lane::open(env.clone(), vec![store], LANE, LaneConfig::default()).await;
-    let (lane, recovery) = opened.expect("there is a lane");
+    let (lane, recovery) = opened.expect("the lane opens");
     let all_ms = begun.elapsed().as_secs_f64() * 1e3;
     println!(
         "{} MiB in {} operations since the checkpoint: {all_ms:.0} ms, {store_ms:.0} ms of them for the store",
         options.tail_bytes >> 20,
         recovery.replayed
     );
-    let volume = lane.number_of(VOLUME).expect("there is the volume");
+    let volume = lane.number_of(VOLUME).expect("the volume exists");
     let disk = lane.disk(volume, 4096);
-    for (start, word) in written.into_iter().rev().take(LOOKED_AT) {
-        let buf = disk.read(start, env.buffers().alloc(4096).await).await.expect("what was written is there");
+    for (start, word) in written.into_iter().rev().take(VERIFIED_WRITES) {
+        let buf = disk.read(start, env.buffers().alloc(4096).await).await.expect("written data is readable");
         assert!(u64::from_le_bytes(buf[..8].try_into().expect("8 bytes")) >= word, "lost a write at {start}");
     }
     let _ = lane.close().await;
@@ -92,13 +92,13 @@ async fn measure(env: ReactorEnv, options: Options) {
 
 /// Fills a volume, checkpoints it, then writes the tail at random offsets. Returns each tail write's offset
 /// and the ascending sequence number stored in its first bytes.
-async fn write(env: &ReactorEnv, device: &Keeps, options: &Options) -> Vec<(u64, u64)> {
+async fn write(env: &ReactorEnv, device: &NoDiscard, options: &Options) -> Vec<(u64, u64)> {
     let formatting = FormatOptions::new(uuid::Uuid::from_u128(1), uuid::Uuid::nil());
     let store = ChunkStore::format(env.clone(), device.clone(), formatting).await.expect("an empty device");
     store.set_reserve(reserve_slots(store.info().slots));
-    let far =
+    let no_checkpoints =
         LaneConfig { checkpoint_bytes: u64::MAX, checkpoint_bytes_max: u64::MAX, ..LaneConfig::default() };
-    let lane = Lane::create(env.clone(), vec![store], LANE, far).await.expect("there is space");
+    let lane = Lane::create(env.clone(), vec![store], LANE, no_checkpoints).await.expect("there is space");
     let volume = lane.create_volume(VOLUME, options.volume_bytes).await.expect("there is space");
     let disk = lane.disk(volume, 4096);
     let mut data = vec![0; FILL_BYTES.max(options.write_bytes)];
@@ -109,14 +109,14 @@ async fn write(env: &ReactorEnv, device: &Keeps, options: &Options) -> Vec<(u64,
         let mut buf = env.buffers().alloc(FILL_BYTES).await;
         buf.copy_from_slice(&data[..FILL_BYTES]);
         buf[..8].fill(0);
-        disk.write(start, buf.freeze(), Durability::Fua).await.expect("the device works");
+        disk.write(start, buf.freeze(), Durability::Fua).await.expect("the device I/O succeeds");
     }
     // A clean close writes a checkpoint, from which the next writer continues.
     lane.close().await.expect("there is space");
-    let store = ChunkStore::open(env.clone(), device.clone()).await.expect("there is a store");
+    let store = ChunkStore::open(env.clone(), device.clone()).await.expect("the store opens");
     store.set_reserve(reserve_slots(store.info().slots));
-    let (lane, _) = Lane::open(env.clone(), vec![store], LANE, far).await.expect("there is a lane");
-    let disk = lane.disk(lane.number_of(VOLUME).expect("there is the volume"), 4096);
+    let (lane, _) = Lane::open(env.clone(), vec![store], LANE, no_checkpoints).await.expect("the lane opens");
+    let disk = lane.disk(lane.number_of(VOLUME).expect("the volume exists"), 4096);
     let bytes = options.write_bytes as u64;
     let mut written = Vec::new();
     for number in 1..=options.tail_bytes / bytes {
@@ -124,7 +124,7 @@ async fn write(env: &ReactorEnv, device: &Keeps, options: &Options) -> Vec<(u64,
         let mut buf = env.buffers().alloc(options.write_bytes).await;
         buf.copy_from_slice(&data[..options.write_bytes]);
         buf[..8].copy_from_slice(&number.to_le_bytes());
-        disk.write(start, buf.freeze(), Durability::Fua).await.expect("the device works");
+        disk.write(start, buf.freeze(), Durability::Fua).await.expect("the device I/O succeeds");
         written.push((start, number));
     }
     written

@@ -11,17 +11,17 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use ashlar_perf::report::{Machine, Record, draw, legend, read_samples, suites, table};
 use clap::Parser;
 
-/// Print what the measurements in a file of JSON lines come to: medians, ratios between targets, spread.
+/// Summarize benchmark samples (JSON lines): medians, ratios between targets, and spread.
 #[derive(Parser)]
 #[command(name = "ashlar-report", version)]
 struct Cli {
     /// Files of measurements, as `perf/compare --json` writes them.
     #[arg(required = true)]
     measurements: Vec<PathBuf>,
-    /// Draw a picture of each table into this folder.
+    /// Write an SVG chart of each table to this directory.
     #[arg(long, value_name = "FOLDER")]
     svg: Option<PathBuf>,
-    /// Write all of it, with a description of this machine, as JSON.
+    /// Write the summary and a description of this machine to this JSON file.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
 }

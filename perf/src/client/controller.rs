@@ -137,7 +137,7 @@ impl Controller {
             let csts = self.property(property::STATUS, false)?;
             if csts & 2 != 0 {
                 return Err(ClientError::Setup(format!(
-                    "the controller reports a fatal state: CSTS {csts:#x}"
+                    "the controller reports a fatal status: CSTS {csts:#x}"
                 )));
             }
             if csts & 1 != 0 {
@@ -157,7 +157,7 @@ impl Controller {
         let cntlid = identity.cntlid.get();
         if cntlid != self.cntlid {
             return Err(ClientError::Protocol(format!(
-                "Identify names controller {cntlid:#06x}, Connect {:#06x}",
+                "Identify returned controller ID {cntlid:#06x}, but Connect returned {:#06x}",
                 self.cntlid
             )));
         }
@@ -345,7 +345,7 @@ impl Controller {
 
     /// Spawns a thread that sends a Keep Alive every KATO / 2.
     #[must_use]
-    pub fn keep_alive_in_background(self) -> KeptAlive {
+    pub fn keep_alive_in_background(self) -> KeepAliveThread {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let mut controller = self;
@@ -364,17 +364,17 @@ impl Controller {
             }
             let _ = controller.shut_down();
         });
-        KeptAlive { stop, thread: Some(thread) }
+        KeepAliveThread { stop, thread: Some(thread) }
     }
 }
 
 /// A controller with a keep-alive thread. Dropping it shuts the controller down.
-pub struct KeptAlive {
+pub struct KeepAliveThread {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Drop for KeptAlive {
+impl Drop for KeepAliveThread {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {

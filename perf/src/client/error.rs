@@ -18,7 +18,9 @@ pub enum ClientError {
     #[error("the target closed the connection")]
     Closed,
     /// The controller ended the connection with C2HTermReq.
-    #[error("the controller ended the connection: fatal error status {fes:#04x}, information {fei:#010x}")]
+    #[error(
+        "the controller terminated the connection: fatal error status {fes:#04x}, information {fei:#010x}"
+    )]
     Terminated {
         /// Fatal error status.
         fes: u16,
@@ -26,7 +28,7 @@ pub enum ClientError {
         fei: u32,
     },
     /// The iSCSI target refused the login.
-    #[error("the target refused the login with status {class:02x}/{detail:02x}")]
+    #[error("the target rejected the login with status {class:02x}/{detail:02x}")]
     Login {
         /// Status class.
         class: u8,
@@ -34,16 +36,16 @@ pub enum ClientError {
         detail: u8,
     },
     /// The iSCSI target requested the end of the session or connection in an Async Message.
-    #[error("the target asks for the end of the session (asynchronous event {event})")]
-    Asked {
+    #[error("the target requested the end of the session (asynchronous event {event})")]
+    AsyncEvent {
         /// The AsyncEvent code.
         event: u8,
     },
     /// The target violated the protocol.
-    #[error("the target broke the protocol: {0}")]
+    #[error("protocol violation by the target: {0}")]
     Protocol(String),
     /// The target timed out.
-    #[error("no answer to {0} in time")]
+    #[error("timed out waiting for {0}")]
     Timeout(&'static str),
     /// A required NVMe command failed.
     #[error("{what} failed with status {status:?} (dw0 {dw0:#010x})")]
@@ -76,7 +78,7 @@ impl ClientError {
             Self::Io(_) | Self::Closed | Self::Timeout(_) | Self::Terminated { .. } => true,
             // Status class 1 is a redirection, class 3 a target error.
             Self::Login { class, .. } => matches!(class, 1 | 3),
-            Self::Asked { .. } => true,
+            Self::AsyncEvent { .. } => true,
             Self::Scsi { outcome, .. } => outcome.is_transient(),
             Self::Status { status, .. } => status.field() & (1 << 15) == 0,
             Self::Protocol(_) | Self::Setup(_) => false,

@@ -16,7 +16,7 @@ pub mod raw;
 mod rx;
 pub(crate) mod tx;
 
-pub use controller::{Controller, HostOptions, KeptAlive, Namespace};
+pub use controller::{Controller, HostOptions, KeepAliveThread, Namespace};
 pub use error::{ClientError, Result};
 pub use queue::{Completion, Data, Queue, QueueOptions, Reply, Shape};
 pub use rx::RX_BYTES;

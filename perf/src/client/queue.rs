@@ -103,7 +103,7 @@ pub struct Queue {
 
 /// Generates the default write payload. It is incompressible and non-zero, because a target may optimize
 /// compressible data and zeros.
-fn noise(bytes: usize, seed: u64) -> Box<[u8]> {
+fn random_bytes(bytes: usize, seed: u64) -> Box<[u8]> {
     // Vigna's splitmix64.
     let mut state = seed.wrapping_mul(0xA076_1D64_78BD_642F);
     let mut word = || {
@@ -166,7 +166,10 @@ impl Queue {
 
     fn new(stream: TcpStream, options: QueueOptions) -> Result<Self> {
         if options.depth == 0 || options.depth > SLOT_MASK + 1 {
-            return Err(ClientError::Setup(format!("a queue depth of {} is not 1 to 4096", options.depth)));
+            return Err(ClientError::Setup(format!(
+                "queue depth {} is not between 1 and 4096",
+                options.depth
+            )));
         }
         stream.set_nonblocking(true)?;
         let depth = usize::from(options.depth);
@@ -177,7 +180,7 @@ impl Queue {
             options,
             shape: None,
             slots,
-            payloads: (0..depth as u64).map(|slot| noise(options.payload_bytes, slot)).collect(),
+            payloads: (0..depth as u64).map(|slot| random_bytes(options.payload_bytes, slot)).collect(),
             free: (0..options.depth).rev().collect(),
             done: Vec::with_capacity(depth),
         };
@@ -394,7 +397,7 @@ impl Sink for State {
         }
         if resp.dgst != self.options.digests.field() {
             return protocol(format!(
-                "ICResp with digests {:#x} where {:#x} were asked for",
+                "ICResp with digests {:#x}, requested {:#x}",
                 resp.dgst,
                 self.options.digests.field()
             ));

@@ -64,7 +64,7 @@ impl RawPdu {
 
 /// The result of waiting for a PDU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub enum Received {
     /// A PDU.
     Pdu(RawPdu),
     /// The target closed the connection, or reset it.
@@ -123,25 +123,25 @@ impl RawClient {
     ///
     /// # Errors
     /// On a socket error other than a close, or if PLEN is above 2 MiB or below the common header's size.
-    pub fn hear(&mut self, timeout: Duration) -> Result<Heard> {
+    pub fn receive(&mut self, timeout: Duration) -> Result<Received> {
         let deadline = Instant::now() + timeout;
         let mut chunk = [0; 16 << 10];
         loop {
             if let Some(pdu) = self.split_off_pdu()? {
-                return Ok(Heard::Pdu(pdu));
+                return Ok(Received::Pdu(pdu));
             }
             let left = deadline.saturating_duration_since(Instant::now());
             if left.is_zero() {
-                return Ok(Heard::Nothing);
+                return Ok(Received::Nothing);
             }
             self.stream.set_read_timeout(Some(left))?;
             match self.stream.read(&mut chunk) {
-                Ok(0) => return Ok(Heard::Closed),
+                Ok(0) => return Ok(Received::Closed),
                 Ok(len) => self.received.extend_from_slice(&chunk[..len]),
                 Err(error) => match error.kind() {
-                    ErrorKind::WouldBlock | ErrorKind::TimedOut => return Ok(Heard::Nothing),
+                    ErrorKind::WouldBlock | ErrorKind::TimedOut => return Ok(Received::Nothing),
                     ErrorKind::Interrupted => {}
-                    ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => return Ok(Heard::Closed),
+                    ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => return Ok(Received::Closed),
                     _ => return Err(error.into()),
                 },
             }
@@ -164,12 +164,12 @@ impl RawClient {
     /// Returns the next PDU.
     ///
     /// # Errors
-    /// As for [`hear`](Self::hear), or if the connection closes or the wait times out.
+    /// As for [`receive`](Self::hear), or if the connection closes or the wait times out.
     pub fn expect_pdu(&mut self, timeout: Duration) -> Result<RawPdu> {
-        match self.hear(timeout)? {
-            Heard::Pdu(pdu) => Ok(pdu),
-            Heard::Closed => Err(ClientError::Closed),
-            Heard::Nothing => Err(ClientError::Timeout("a PDU")),
+        match self.receive(timeout)? {
+            Received::Pdu(pdu) => Ok(pdu),
+            Received::Closed => Err(ClientError::Closed),
+            Received::Nothing => Err(ClientError::Timeout("a PDU")),
         }
     }
 
@@ -177,15 +177,15 @@ impl RawClient {
     /// C2HTermReq, if any.
     ///
     /// # Errors
-    /// As for [`hear`](Self::hear), or if the connection is still open after `timeout`.
+    /// As for [`receive`](Self::hear), or if the connection is still open after `timeout`.
     pub fn expect_close(&mut self, timeout: Duration) -> Result<Option<(u16, u32)>> {
         let deadline = Instant::now() + timeout;
         let mut terminated = None;
         loop {
-            match self.hear(deadline.saturating_duration_since(Instant::now()))? {
-                Heard::Pdu(pdu) => terminated = pdu.terminated().or(terminated),
-                Heard::Closed => return Ok(terminated),
-                Heard::Nothing => return Err(ClientError::Timeout("the close of the connection")),
+            match self.receive(deadline.saturating_duration_since(Instant::now()))? {
+                Received::Pdu(pdu) => terminated = pdu.terminated().or(terminated),
+                Received::Closed => return Ok(terminated),
+                Received::Nothing => return Err(ClientError::Timeout("the close of the connection")),
             }
         }
     }

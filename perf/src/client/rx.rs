@@ -161,7 +161,7 @@ impl Rx {
             return protocol(format!("C2HData of {length} bytes in a PDU of {}", pdu.header.plen));
         }
         if (pdu.header.flags & flags::DDGST != 0) != self.digests.data {
-            return protocol("C2HData whose DDGST flag is not what was agreed");
+            return protocol("C2HData whose DDGST flag differs from the negotiated setting");
         }
         let last = pdu.header.flags & flags::LAST != 0;
         let success = pdu.header.flags & flags::SUCCESS != 0;
@@ -199,7 +199,7 @@ impl Rx {
             return protocol(format!("{what} whose HLEN is {}, not {hlen}", header.hlen));
         }
         if (header.flags & flags::HDGST != 0) != self.digests.header {
-            return protocol(format!("{what} whose HDGST flag is not what was agreed"));
+            return protocol(format!("{what} whose HDGST flag differs from the negotiated setting"));
         }
         if self.digests.header {
             let received = rest[hlen..].first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes));

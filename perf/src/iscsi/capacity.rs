@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_block_counts() {
+    fn capacity_includes_the_last_block() {
         let mut data = [0; 32];
         (data[7], data[10]) = (0xFF, 0x10);
         assert_eq!(Capacity::parse(&data).unwrap(), Capacity { blocks: 256, block_bytes: 4096 });

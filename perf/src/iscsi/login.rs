@@ -9,7 +9,7 @@ use zerocopy::{FromZeros, IntoBytes};
 
 use super::InitiatorOptions;
 use super::text::Text;
-use super::wire::{Answer, Request, answer, flags, padding, request};
+use super::wire::{Request, Response, answer, flags, padding, request};
 use crate::client::error::protocol;
 use crate::client::{ClientError, Digests, Result};
 
@@ -29,7 +29,7 @@ const FIRST_CMD_SN: u32 = 1;
 
 /// The negotiated session parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Agreed {
+pub struct Negotiated {
     /// Digests.
     pub digests: Digests,
     /// InitialR2T: all data other than immediate data requires an R2T.
@@ -57,7 +57,7 @@ pub(super) fn log_in(
     stream: &TcpStream,
     options: &InitiatorOptions,
     index: u16,
-) -> Result<(Agreed, Numbers)> {
+) -> Result<(Negotiated, Numbers)> {
     Login { stream, deadline: Instant::now() + options.timeout, isid: isid(index), exp_stat_sn: 0 }
         .run(options)
 }
@@ -78,7 +78,7 @@ struct Login<'a> {
 }
 
 impl Login<'_> {
-    fn run(mut self, options: &InitiatorOptions) -> Result<(Agreed, Numbers)> {
+    fn run(mut self, options: &InitiatorOptions) -> Result<(Negotiated, Numbers)> {
         let mut to_send = offer(options);
         let mut answers = Vec::new();
         let mut finish = true;
@@ -99,7 +99,7 @@ impl Login<'_> {
             }
             finish = !goes_on;
         }
-        protocol(format!("a login that is not over after {EXCHANGES_MAX} requests"))
+        protocol(format!("login not complete after {EXCHANGES_MAX} requests"))
     }
 
     fn send(&mut self, text: &[u8], finish: bool) -> Result<()> {
@@ -115,11 +115,11 @@ impl Login<'_> {
         bytes.resize(bytes.len() + padding(text.len() as u32) as usize, 0);
         self.stream.set_write_timeout(Some(self.left()?))?;
         let mut stream = self.stream;
-        stream.write_all(&bytes).map_err(late)
+        stream.write_all(&bytes).map_err(map_io_error)
     }
 
-    fn receive(&mut self) -> Result<(Answer, Vec<u8>)> {
-        let mut header = Answer::new_zeroed();
+    fn receive(&mut self) -> Result<(Response, Vec<u8>)> {
+        let mut header = Response::new_zeroed();
         self.read(header.as_mut_bytes())?;
         let length = header.data_bytes();
         if header.opcode != answer::LOGIN || header.ahs_words != 0 || length > TEXT_BYTES_MAX {
@@ -135,7 +135,7 @@ impl Login<'_> {
     fn read(&self, buffer: &mut [u8]) -> Result<()> {
         self.stream.set_read_timeout(Some(self.left()?))?;
         let mut stream = self.stream;
-        stream.read_exact(buffer).map_err(late)
+        stream.read_exact(buffer).map_err(map_io_error)
     }
 
     fn left(&self) -> Result<Duration> {
@@ -143,7 +143,7 @@ impl Login<'_> {
         if left.is_zero() { Err(ClientError::Timeout("the login")) } else { Ok(left) }
     }
 
-    fn check(&mut self, header: &Answer, first: bool) -> Result<()> {
+    fn check(&mut self, header: &Response, first: bool) -> Result<()> {
         let [class, detail, ..] = header.sn.to_bytes();
         if class != 0 {
             return Err(ClientError::Login { class, detail });
@@ -162,7 +162,7 @@ impl Login<'_> {
             return protocol("a session without a TSIH");
         }
         if !first && header.stat_sn.get() != self.exp_stat_sn {
-            return protocol(format!("StatSN {} where {} is next", header.stat_sn, self.exp_stat_sn));
+            return protocol(format!("StatSN {}, expected {}", header.stat_sn, self.exp_stat_sn));
         }
         self.exp_stat_sn = header.stat_sn.get().wrapping_add(1);
         Ok(())
@@ -170,7 +170,7 @@ impl Login<'_> {
 }
 
 /// Maps socket timeouts and end of stream to client errors.
-fn late(error: std::io::Error) -> ClientError {
+fn map_io_error(error: std::io::Error) -> ClientError {
     match error.kind() {
         ErrorKind::WouldBlock | ErrorKind::TimedOut => ClientError::Timeout("the login"),
         ErrorKind::UnexpectedEof => ClientError::Closed,
@@ -215,8 +215,8 @@ fn offer(options: &InitiatorOptions) -> Vec<u8> {
 
 /// Derives the session parameters from the target's answers. Omitted keys take their default, as far as the
 /// offer allows (section 13).
-fn agree(options: &InitiatorOptions, answers: &[u8]) -> Result<Agreed> {
-    let mut agreed = Agreed {
+fn agree(options: &InitiatorOptions, answers: &[u8]) -> Result<Negotiated> {
+    let mut negotiated = Negotiated {
         digests: options.digests,
         initial_r2t: true,
         immediate_data: options.immediate_data,
@@ -227,20 +227,20 @@ fn agree(options: &InitiatorOptions, answers: &[u8]) -> Result<Agreed> {
     let mut seen: Vec<&str> = Vec::new();
     for (key, value) in Text::parse(answers)? {
         if seen.contains(&key) {
-            return protocol(format!("the key {key} twice"));
+            return protocol(format!("duplicate key {key}"));
         }
         seen.push(key);
-        agreed.take(options, key, value)?;
+        negotiated.take(options, key, value)?;
     }
     let wants_digest = options.digests != Digests::NONE;
     if wants_digest && !(seen.contains(&"HeaderDigest") && seen.contains(&"DataDigest")) {
         return Err(ClientError::Setup("the target did not answer the offer of digests".into()));
     }
-    agreed.first_burst_bytes = agreed.first_burst_bytes.min(agreed.max_burst_bytes);
-    Ok(agreed)
+    negotiated.first_burst_bytes = negotiated.first_burst_bytes.min(negotiated.max_burst_bytes);
+    Ok(negotiated)
 }
 
-impl Agreed {
+impl Negotiated {
     /// Applies the target's answer to, or declaration of, `key`.
     fn take(&mut self, options: &InitiatorOptions, key: &str, value: &str) -> Result<()> {
         let refusal = || ClientError::Protocol(format!("{key}={value}"));
@@ -300,16 +300,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_answered_has_its_default() {
-        let agreed = agree(&options(), &answers(&[("TargetPortalGroupTag", "1")])).unwrap();
-        assert_eq!(agreed.digests, Digests::NONE);
-        assert!(agreed.initial_r2t && agreed.immediate_data);
-        assert_eq!((agreed.first_burst_bytes, agreed.max_burst_bytes), (65_536, 262_144));
-        assert_eq!(agreed.data_segment_bytes, 8192);
+    fn unanswered_keys_keep_their_defaults() {
+        let negotiated = agree(&options(), &answers(&[("TargetPortalGroupTag", "1")])).unwrap();
+        assert_eq!(negotiated.digests, Digests::NONE);
+        assert!(negotiated.initial_r2t && negotiated.immediate_data);
+        assert_eq!((negotiated.first_burst_bytes, negotiated.max_burst_bytes), (65_536, 262_144));
+        assert_eq!(negotiated.data_segment_bytes, 8192);
     }
 
     #[test]
-    fn the_targets_answers_are_the_result() {
+    fn target_answers_determine_the_parameters() {
         let pairs = [
             ("InitialR2T", "No"),
             ("ImmediateData", "No"),
@@ -317,14 +317,14 @@ mod tests {
             ("FirstBurstLength", "8192"),
             ("MaxBurstLength", "131072"),
         ];
-        let agreed = agree(&options(), &answers(&pairs)).unwrap();
-        assert!(!agreed.initial_r2t && !agreed.immediate_data);
-        assert_eq!((agreed.first_burst_bytes, agreed.max_burst_bytes), (8192, 131_072));
-        assert_eq!(agreed.data_segment_bytes, 65_536);
+        let negotiated = agree(&options(), &answers(&pairs)).unwrap();
+        assert!(!negotiated.initial_r2t && !negotiated.immediate_data);
+        assert_eq!((negotiated.first_burst_bytes, negotiated.max_burst_bytes), (8192, 131_072));
+        assert_eq!(negotiated.data_segment_bytes, 65_536);
     }
 
     #[test]
-    fn answers_that_no_offer_allows_are_refused() {
+    fn answers_outside_the_offer_are_rejected() {
         for pair in [
             ("HeaderDigest", "CRC32C"),
             ("MaxBurstLength", "16777215"),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_asked_for_must_be_granted() {
+    fn requested_digest_must_be_granted() {
         let asked = InitiatorOptions { digests: Digests::BOTH, ..options() };
         assert!(agree(&asked, &answers(&[])).is_err());
         let none = answers(&[("HeaderDigest", "None"), ("DataDigest", "CRC32C")]);

@@ -18,7 +18,7 @@ mod text;
 pub mod wire;
 
 pub use capacity::Capacity;
-pub use login::Agreed;
+pub use login::Negotiated;
 pub use outcome::{Outcome, Residual, Sense};
 pub use session::{Reply, Session};
 pub use state::{Completion, Data};

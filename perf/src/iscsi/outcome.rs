@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_formats_of_sense_are_read() {
+    fn parses_fixed_and_descriptor_sense() {
         let mut fixed = [0; 18];
         (fixed[0], fixed[2], fixed[12], fixed[13]) = (0x70, 0x26, 0x29, 0x01);
         let expected = Some(Sense { key: 6, asc: 0x29, ascq: 1 });
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_succeed_later_is_told_from_what_may_not() {
+    fn transient_and_permanent_failures_are_distinguished() {
         let check = |key| Outcome {
             status: CHECK_CONDITION,
             sense: Sense { key, asc: 0x29, ascq: 0 },

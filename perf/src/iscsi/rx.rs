@@ -7,7 +7,7 @@
 use ashlar_codec::{crc32c, crc32c_append};
 use zerocopy::FromBytes;
 
-use super::wire::{Answer, BHS_BYTES, answer, padding};
+use super::wire::{BHS_BYTES, Response, answer, padding};
 use crate::client::error::protocol;
 use crate::client::{Digests, Result};
 
@@ -19,19 +19,19 @@ pub(super) const CARRY_BYTES_MAX: usize = BHS_BYTES + SMALL_DATA_BYTES_MAX as us
 /// Callbacks from the parser to its session.
 pub(super) trait Sink {
     /// Handles a Data-In header. Returns the command's slot.
-    fn data_begins(&mut self, header: &Answer) -> Result<u16>;
+    fn data_begins(&mut self, header: &Response) -> Result<u16>;
     /// Handles data for `slot` at byte `offset` of its transfer.
     fn data(&mut self, slot: u16, offset: u32, bytes: &[u8]);
     /// Handles the end of a Data-In PDU.
-    fn data_ends(&mut self, slot: u16, header: &Answer) -> Result<()>;
+    fn data_ends(&mut self, slot: u16, header: &Response) -> Result<()>;
     /// Handles any other PDU and its data.
-    fn pdu(&mut self, header: &Answer, data: &[u8]) -> Result<()>;
+    fn pdu(&mut self, header: &Response, data: &[u8]) -> Result<()>;
 }
 
 /// A Data-In PDU that is being received.
 #[derive(Clone, Copy)]
 struct Incoming {
-    header: Answer,
+    header: Response,
     slot: u16,
     offset: u32,
     left: u32,
@@ -109,7 +109,7 @@ impl Rx {
         if rest.len() < start {
             return Ok(None);
         }
-        let Ok((header, after)) = Answer::ref_from_prefix(rest) else { return Ok(None) };
+        let Ok((header, after)) = Response::ref_from_prefix(rest) else { return Ok(None) };
         if self.digests.header && after.first_chunk::<4>() != Some(&crc32c(&rest[..BHS_BYTES]).to_le_bytes())
         {
             return protocol(format!("opcode {:#04x} with a wrong header digest", header.opcode));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use super::capacity::{CAPACITY_BYTES, Capacity};
 use super::cdb::{self, Cdb};
-use super::login::{self, Agreed};
+use super::login::{self, Negotiated};
 use super::rx::{CARRY_BYTES_MAX, Rx};
 use super::state::{Completion, Data, State};
 use super::wire::lun_field;
@@ -42,17 +42,17 @@ impl Session {
     /// If the options are invalid, the connection or login fails, or the logical unit does not become ready.
     pub fn log_in(initiator: &InitiatorOptions, options: SessionOptions) -> Result<Self> {
         let Some(lun) = lun_field(initiator.lun) else {
-            return Err(ClientError::Setup(format!("LUN {} is not 0 to 16383", initiator.lun)));
+            return Err(ClientError::Setup(format!("LUN {} is not between 0 and 16383", initiator.lun)));
         };
         let stream = dial(&initiator.addr, initiator.timeout)?;
-        let (agreed, numbers) = login::log_in(&stream, initiator, options.index)?;
+        let (negotiated, numbers) = login::log_in(&stream, initiator, options.index)?;
         stream.set_nonblocking(true)?;
         let mut session = Self {
             stream,
-            rx: Rx::new(agreed.digests),
+            rx: Rx::new(negotiated.digests),
             carry: vec![0; CARRY_BYTES_MAX].into_boxed_slice(),
             carry_len: 0,
-            state: State::new(options, initiator.data_segment_bytes, agreed, numbers, lun)?,
+            state: State::new(options, initiator.data_segment_bytes, negotiated, numbers, lun)?,
             timeout: initiator.timeout,
         };
         session.await_ready()?;
@@ -73,8 +73,8 @@ impl Session {
 
     /// Returns the parameters negotiated at login.
     #[must_use]
-    pub fn agreed(&self) -> Agreed {
-        self.state.agreed()
+    pub fn negotiated(&self) -> Negotiated {
+        self.state.negotiated()
     }
 
     /// Returns the capacity of the logical unit.
@@ -98,8 +98,8 @@ impl Session {
     /// Returns how many commands can be submitted now, limited by free slots and the command window.
     #[inline]
     #[must_use]
-    pub fn room(&self) -> usize {
-        self.state.room()
+    pub fn available_slots(&self) -> usize {
+        self.state.available_slots()
     }
 
     /// Returns the number of outstanding commands.
@@ -128,7 +128,7 @@ impl Session {
     }
 
     /// Queues a command for the next [`flush`](Self::flush). Returns its slot, or `None` if
-    /// [`room`](Self::room) is 0.
+    /// [`available_slots`](Self::room) is 0.
     ///
     /// # Panics
     /// If `data` exceeds a slot's payload buffer.
@@ -187,14 +187,14 @@ impl Session {
             self.payload_mut(slot)[..payload.len()].copy_from_slice(payload);
         }
         let kept = self.state.keep_read_data(true);
-        let reply = self.call_kept(cdb, data);
+        let reply = self.call_keeping_data(cdb, data);
         self.state.keep_read_data(kept);
         reply
     }
 
-    fn call_kept(&mut self, cdb: &Cdb, data: Data) -> Result<Reply> {
+    fn call_keeping_data(&mut self, cdb: &Cdb, data: Data) -> Result<Reply> {
         let Some(slot) = self.submit(cdb, data) else {
-            return Err(ClientError::Setup("the session has no room for another command".into()));
+            return Err(ClientError::Setup("the session cannot queue another command".into()));
         };
         let mut done = Vec::new();
         self.wait("a command", |session, buffer| {

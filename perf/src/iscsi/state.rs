@@ -7,9 +7,9 @@ use zerocopy::IntoBytes;
 use zerocopy::big_endian::U32;
 
 use super::cdb::Cdb;
-use super::login::{Agreed, Numbers};
+use super::login::{Negotiated, Numbers};
 use super::rx::Sink;
-use super::wire::{Answer, NO_TAG, Request, answer, flags, padding, request};
+use super::wire::{NO_TAG, Request, Response, answer, flags, padding, request};
 use super::{Outcome, Residual, Sense, SessionOptions};
 use crate::client::error::protocol;
 use crate::client::tx::Tx;
@@ -63,7 +63,7 @@ struct Slot {
 /// A session's state apart from its socket and parser.
 pub(super) struct State {
     tx: Tx,
-    agreed: Agreed,
+    negotiated: Negotiated,
     /// This initiator's MaxRecvDataSegmentLength, in bytes.
     data_in_bytes_max: u32,
     keep_read_data: bool,
@@ -80,19 +80,22 @@ impl State {
     pub(super) fn new(
         options: SessionOptions,
         data_in_bytes_max: u32,
-        agreed: Agreed,
+        negotiated: Negotiated,
         numbers: Numbers,
         lun: [u8; 8],
     ) -> Result<Self> {
         if options.depth == 0 || options.depth > DEPTH_MAX {
-            return Err(ClientError::Setup(format!("a depth of {} is not 1 to {DEPTH_MAX}", options.depth)));
+            return Err(ClientError::Setup(format!(
+                "queue depth {} is not between 1 and {DEPTH_MAX}",
+                options.depth
+            )));
         }
         let depth = usize::from(options.depth);
         let payloads = if options.keep_read_data { depth } else { 1 };
         let slot = Slot { itt: 0, busy: false, data: Data::None, moved: 0, burst: 0, sn: 0 };
         Ok(Self {
             tx: Tx::default(),
-            agreed,
+            negotiated,
             data_in_bytes_max,
             keep_read_data: options.keep_read_data,
             lun,
@@ -111,8 +114,8 @@ impl State {
         if self.payloads.len() == 1 { 0 } else { usize::from(slot) }
     }
 
-    pub(super) fn agreed(&self) -> Agreed {
-        self.agreed
+    pub(super) fn negotiated(&self) -> Negotiated {
+        self.negotiated
     }
 
     /// Sets whether read data is copied into the payload buffers. Returns the previous setting.
@@ -121,7 +124,7 @@ impl State {
     }
 
     #[inline]
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn available_slots(&self) -> usize {
         self.free.len().min(self.window() as usize)
     }
 
@@ -169,7 +172,7 @@ impl State {
             Data::Out(bytes) => (flags::WRITE, bytes),
         };
         let (immediate, unsolicited) = match data {
-            Data::Out(bytes) => self.unasked(bytes),
+            Data::Out(bytes) => self.unsolicited_bytes(bytes),
             Data::None | Data::In(_) => (0, 0),
         };
         let is_final = if unsolicited > immediate { 0 } else { flags::FINAL };
@@ -190,18 +193,18 @@ impl State {
 
     /// Returns the immediate data length and the end offset of the unsolicited data for a write of `bytes`.
     #[inline]
-    fn unasked(&self, bytes: u32) -> (u32, u32) {
-        let agreed = &self.agreed;
-        let burst = bytes.min(agreed.first_burst_bytes);
-        let immediate = if agreed.immediate_data { burst.min(agreed.data_segment_bytes) } else { 0 };
-        (immediate, if agreed.initial_r2t { immediate } else { burst })
+    fn unsolicited_bytes(&self, bytes: u32) -> (u32, u32) {
+        let negotiated = &self.negotiated;
+        let burst = bytes.min(negotiated.first_burst_bytes);
+        let immediate = if negotiated.immediate_data { burst.min(negotiated.data_segment_bytes) } else { 0 };
+        (immediate, if negotiated.initial_r2t { immediate } else { burst })
     }
 
     /// Queues bytes `offset..end` of the slot's payload as Data-Out PDUs within the target's segment limit.
     fn send_sequence(&mut self, slot: u16, itt: u32, ttt: u32, mut offset: u32, end: u32) {
         let mut data_sn = 0;
         while offset < end {
-            let length = (end - offset).min(self.agreed.data_segment_bytes);
+            let length = (end - offset).min(self.negotiated.data_segment_bytes);
             let is_final = if offset + length == end { flags::FINAL } else { 0 };
             let mut header = Request::new(request::DATA_OUT, is_final);
             header.set_data_bytes(length);
@@ -224,14 +227,14 @@ impl State {
         let place = self.place(slot);
         self.tx.payload(place as u16, offset, length);
         let data = &self.payloads[place][offset as usize..(offset + length) as usize];
-        send_trailer(&mut self.tx, self.agreed.digests.data, data);
+        send_trailer(&mut self.tx, self.negotiated.digests.data, data);
     }
 
     #[inline]
     fn send_header(&mut self, header: &mut Request) {
         header.exp_stat_sn = U32::new(self.numbers.exp_stat_sn);
         self.tx.header(header.as_bytes());
-        if self.agreed.digests.header {
+        if self.negotiated.digests.header {
             self.tx.header(&crc32c(header.as_bytes()).to_le_bytes());
         }
     }
@@ -245,7 +248,7 @@ impl State {
     }
 
     /// Answers a NOP-In ping from the target, echoing its data.
-    fn pong(&mut self, ping: &Answer, data: &[u8]) {
+    fn pong(&mut self, ping: &Response, data: &[u8]) {
         let mut header = Request::new(request::NOP_OUT | request::IMMEDIATE, flags::FINAL);
         header.set_data_bytes(data.len() as u32);
         header.lun = ping.lun;
@@ -254,7 +257,7 @@ impl State {
         self.send_header(&mut header);
         if !data.is_empty() {
             self.tx.header(data);
-            send_trailer(&mut self.tx, self.agreed.digests.data, data);
+            send_trailer(&mut self.tx, self.negotiated.digests.data, data);
         }
     }
 
@@ -270,10 +273,10 @@ impl State {
 
     /// Checks the StatSN of a PDU that carries a status, and advances ExpStatSN.
     #[inline]
-    fn count_status(&mut self, header: &Answer) -> Result<()> {
+    fn count_status(&mut self, header: &Response) -> Result<()> {
         let (found, next) = (header.stat_sn.get(), self.numbers.exp_stat_sn);
         if found != next {
-            return protocol(format!("opcode {:#04x} with StatSN {found}, {next} is next", header.opcode));
+            return protocol(format!("opcode {:#04x} with StatSN {found}, expected {next}", header.opcode));
         }
         self.numbers.exp_stat_sn = next.wrapping_add(1);
         Ok(())
@@ -281,7 +284,7 @@ impl State {
 
     /// Updates MaxCmdSN. Ignores a value that is older than the current one or below ExpCmdSN - 1.
     #[inline]
-    fn move_window(&mut self, header: &Answer) {
+    fn move_window(&mut self, header: &Response) {
         let (least, most) = (header.exp_cmd_sn.get().wrapping_sub(1), header.max_cmd_sn.get());
         let ahead = |from: u32, to: u32| to.wrapping_sub(from) <= i32::MAX as u32;
         if ahead(least, most) && ahead(self.numbers.max_cmd_sn, most) {
@@ -301,7 +304,7 @@ impl State {
             };
             if u64::from(slot.moved) + u64::from(missing) != u64::from(expected) {
                 return protocol(format!(
-                    "task {:#010x} is good with {} of {expected} bytes and a residual of {missing}",
+                    "task {:#010x} returned GOOD with {} of {expected} bytes and a residual of {missing}",
                     slot.itt, slot.moved
                 ));
             }
@@ -327,7 +330,7 @@ fn send_trailer(tx: &mut Tx, digest: bool, data: &[u8]) {
 
 /// Parses the residual of a SCSI Response or of a Data-In with status.
 #[inline]
-fn residual(header: &Answer) -> Result<Residual> {
+fn residual(header: &Response) -> Result<Residual> {
     let bytes = header.length.get();
     match header.flags & (flags::OVERFLOW | flags::UNDERFLOW) {
         0 => Ok(Residual::None),
@@ -349,7 +352,7 @@ fn sense(data: &[u8]) -> Result<Sense> {
 
 impl Sink for State {
     #[inline]
-    fn data_begins(&mut self, header: &Answer) -> Result<u16> {
+    fn data_begins(&mut self, header: &Response) -> Result<u16> {
         let itt = header.itt.get();
         let index = self.slot_of(itt, "Data-In")?;
         let slot = &mut self.slots[usize::from(index)];
@@ -365,13 +368,13 @@ impl Sink for State {
             ));
         }
         if header.sn.get() != slot.sn {
-            return protocol(format!("Data-In with DataSN {}, {} is next", header.sn, slot.sn));
+            return protocol(format!("Data-In with DataSN {}, expected {}", header.sn, slot.sn));
         }
         if length > self.data_in_bytes_max {
             return protocol(format!("Data-In of {length} bytes, {} at most", self.data_in_bytes_max));
         }
         slot.burst += length;
-        if slot.burst > self.agreed.max_burst_bytes {
+        if slot.burst > self.negotiated.max_burst_bytes {
             return protocol(format!("a sequence of Data-In of {} bytes", slot.burst));
         }
         let ends = header.flags & flags::FINAL != 0;
@@ -396,7 +399,7 @@ impl Sink for State {
     }
 
     #[inline]
-    fn data_ends(&mut self, slot: u16, header: &Answer) -> Result<()> {
+    fn data_ends(&mut self, slot: u16, header: &Response) -> Result<()> {
         self.move_window(header);
         if header.flags & flags::STATUS == 0 {
             return Ok(());
@@ -407,7 +410,7 @@ impl Sink for State {
     }
 
     #[inline]
-    fn pdu(&mut self, header: &Answer, data: &[u8]) -> Result<()> {
+    fn pdu(&mut self, header: &Response, data: &[u8]) -> Result<()> {
         self.move_window(header);
         match header.opcode {
             answer::RESPONSE => self.response(header, data),
@@ -423,11 +426,11 @@ impl Sink for State {
                 self.logged_out = true;
                 Ok(())
             }
-            answer::REJECT => protocol(format!("it rejects a PDU for reason {:#04x}", header.response)),
+            answer::REJECT => protocol(format!("Reject PDU with reason {:#04x}", header.response)),
             answer::ASYNC => {
                 self.count_status(header)?;
                 let [event, ..] = header.sn.to_bytes();
-                if event == SCSI_EVENT { Ok(()) } else { Err(ClientError::Asked { event }) }
+                if event == SCSI_EVENT { Ok(()) } else { Err(ClientError::AsyncEvent { event }) }
             }
             other => protocol(format!("a PDU of opcode {other:#04x}")),
         }
@@ -436,7 +439,7 @@ impl Sink for State {
 
 impl State {
     #[inline]
-    fn response(&mut self, header: &Answer, data: &[u8]) -> Result<()> {
+    fn response(&mut self, header: &Response, data: &[u8]) -> Result<()> {
         let index = self.slot_of(header.itt.get(), "SCSI Response")?;
         self.count_status(header)?;
         let outcome = Outcome {
@@ -449,7 +452,7 @@ impl State {
     }
 
     #[inline]
-    fn r2t(&mut self, header: &Answer) -> Result<()> {
+    fn r2t(&mut self, header: &Response) -> Result<()> {
         let (itt, ttt) = (header.itt.get(), header.ttt.get());
         let index = self.slot_of(itt, "R2T")?;
         let slot = &mut self.slots[usize::from(index)];
@@ -464,11 +467,11 @@ impl State {
                 slot.moved
             ));
         }
-        if length > self.agreed.max_burst_bytes || ttt == NO_TAG || header.data_bytes() != 0 {
+        if length > self.negotiated.max_burst_bytes || ttt == NO_TAG || header.data_bytes() != 0 {
             return protocol(format!("R2T of {length} bytes with tag {ttt:#010x}"));
         }
         if header.sn.get() != slot.sn {
-            return protocol(format!("R2T with R2TSN {}, {} is next", header.sn, slot.sn));
+            return protocol(format!("R2T with R2TSN {}, expected {}", header.sn, slot.sn));
         }
         slot.sn += 1;
         slot.moved = end as u32;

@@ -25,7 +25,7 @@ impl Text {
         let Ok(text) = std::str::from_utf8(bytes) else { return protocol("text that is not UTF-8") };
         let pair = |piece| match str::split_once(piece, '=') {
             Some((key, value)) if !key.is_empty() => Ok((key, value)),
-            _ => protocol(format!("the text {piece:?}, which is no key=value")),
+            _ => protocol(format!("text {piece:?} is not a key=value pair")),
         };
         text.split('\0').filter(|piece| !piece.is_empty()).map(pair).collect()
     }
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read() {
+    fn text_round_trips() {
         let mut text = Text::default();
         text.put("TargetName", "iqn.2026-01.test:a=b");
         text.put("MaxConnections", 1);
@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_pair_is_refused() {
+    fn malformed_pairs_are_rejected() {
         for bytes in [&b"NoValue\0"[..], b"=value\0", b"\xFF\xFE=1\0"] {
             assert!(Text::parse(bytes).is_err(), "{bytes:?}");
         }

@@ -1,7 +1,7 @@
 //! iSCSI PDUs from the initiator's side (RFC 7143, section 11).
 //!
 //! All requests share one layout and all responses another, apart from a few opcode-specific fields that
-//! [`Request`] and [`Answer`] name by position. The structures are deliberately independent of the target's:
+//! [`Request`] and [`Response`] name by position. The structures are deliberately independent of the target's:
 //! with shared definitions, a misplaced field would go unnoticed.
 
 use zerocopy::big_endian::{U16, U32};
@@ -100,7 +100,7 @@ pub struct Request {
 /// A header from the target.
 #[derive(Clone, Copy, Debug, FromBytes, IntoBytes, Immutable, KnownLayout, Unaligned)]
 #[repr(C)]
-pub struct Answer {
+pub struct Response {
     /// Opcode.
     pub opcode: u8,
     /// See [`flags`].
@@ -134,7 +134,7 @@ pub struct Answer {
     pub length: U32,
 }
 
-const _: () = assert!(size_of::<Request>() == BHS_BYTES && size_of::<Answer>() == BHS_BYTES);
+const _: () = assert!(size_of::<Request>() == BHS_BYTES && size_of::<Response>() == BHS_BYTES);
 
 impl Request {
     /// Creates a header with `opcode` and `flags`; all other fields are zero.
@@ -157,7 +157,7 @@ impl Request {
     }
 }
 
-impl Answer {
+impl Response {
     /// Returns the length of the data segment without padding, in bytes.
     #[inline]
     #[must_use]
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_lie_where_the_specification_has_them() {
+    fn field_offsets_match_the_specification() {
         let mut request = Request::new(request::DATA_OUT, flags::FINAL);
         request.set_data_bytes(0x0001_0203);
         (request.itt, request.tag) = (U32::new(0x1011_1213), U32::new(0x1415_1617));
@@ -204,7 +204,7 @@ mod tests {
         assert!(bytes[16..32].iter().zip(0x10..).all(|(&byte, at)| byte == at));
         assert!(bytes[36..44].iter().zip(0x24..).all(|(&byte, at)| byte == at));
         let bytes: [u8; BHS_BYTES] = std::array::from_fn(|at| at as u8);
-        let answer = Answer::read_from_bytes(&bytes).unwrap();
+        let answer = Response::read_from_bytes(&bytes).unwrap();
         assert_eq!((answer.response, answer.status, answer.data_bytes()), (2, 3, 0x0005_0607));
         assert_eq!((answer.itt.get(), answer.ttt.get()), (0x1011_1213, 0x1415_1617));
         assert_eq!((answer.stat_sn.get(), answer.max_cmd_sn.get()), (0x1819_1A1B, 0x2021_2223));

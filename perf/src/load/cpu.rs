@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_core_that_does_not_exist_is_refused() {
+    fn nonexistent_core_is_rejected() {
         assert!(pin_to(CpuSet::MAX_CPU).is_err());
         assert!(pin_to(CpuSet::MAX_CPU - 1).is_err());
     }

@@ -1,7 +1,7 @@
 //! The load generator: workload generation, data verification and results.
 
+mod connections;
 mod cpu;
-mod lanes;
 mod options;
 mod pattern;
 mod port;

@@ -9,12 +9,12 @@ use clap::{Args, ValueEnum};
 use crate::client::{Digests, HostOptions};
 use crate::iscsi::InitiatorOptions;
 
-/// Where the accesses go.
+/// The access pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Pattern {
-    /// One after the other, each connection in a part of its own.
+    /// Sequential, with a separate region for each connection.
     Seq,
-    /// Anywhere.
+    /// Uniformly random.
     Random,
 }
 
@@ -32,16 +32,16 @@ pub enum Protocol {
 /// The load to generate. `--nqn`, `--iqn` or `--raw-echo` chooses the protocol.
 #[derive(Args, Clone, Debug)]
 pub struct Options {
-    /// Address and port of the target; without it 127.0.0.1 and the protocol's port.
-    #[arg(long, value_parser = resolvable)]
+    /// Address and port of the target. Defaults to 127.0.0.1 and the protocol's standard port.
+    #[arg(long, value_parser = parse_address)]
     pub addr: Option<String>,
-    /// NQN of the subsystem, to load by NVMe/TCP.
+    /// NQN of the subsystem; selects NVMe/TCP.
     #[arg(long, required_unless_present_any = ["iqn", "raw_echo"], conflicts_with = "iqn")]
     pub nqn: Option<String>,
     /// NQN of this host (NVMe/TCP).
     #[arg(long)]
     pub hostnqn: Option<String>,
-    /// IQN of the target, to load by iSCSI.
+    /// IQN of the target; selects iSCSI.
     #[arg(long, conflicts_with = "raw_echo")]
     pub iqn: Option<String>,
     /// IQN of this initiator (iSCSI).
@@ -50,22 +50,22 @@ pub struct Options {
     /// Logical unit to use (iSCSI).
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..16_384))]
     pub lun: u16,
-    /// Let data that their command does not carry wait for R2T (iSCSI).
+    /// Negotiate InitialR2T=Yes: send no unsolicited Data-Out PDUs (iSCSI).
     #[arg(long)]
     pub initial_r2t: bool,
-    /// Send no data with a command (iSCSI).
+    /// Negotiate ImmediateData=No: send no data in command PDUs (iSCSI).
     #[arg(long)]
     pub no_immediate_data: bool,
     /// Namespace to use (NVMe/TCP).
     #[arg(long, default_value_t = 1)]
     pub nsid: u32,
-    /// Connections: I/O queues, all of one controller, or iSCSI sessions.
+    /// Number of connections: I/O queues of one controller, or iSCSI sessions.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub connections: u16,
-    /// Commands in flight on each connection.
+    /// Queue depth per connection.
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub depth: u16,
-    /// Bytes of each access.
+    /// Size of each I/O.
     #[arg(long, default_value = "4KiB")]
     pub block_size: Bytes,
     /// Reads, in percent; the rest are writes.
@@ -74,16 +74,16 @@ pub struct Options {
     /// Write Zeroes (SCSI: WRITE SAME of zeros), in percent of the writes.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=100))]
     pub zero_percent: u8,
-    /// One Flush (SCSI: SYNCHRONIZE CACHE) after so many writes; 0 for none.
+    /// Number of writes between Flush commands (SCSI: SYNCHRONIZE CACHE); 0 disables them.
     #[arg(long, default_value_t = 0)]
     pub flush_every: u32,
-    /// Where the accesses go.
+    /// The access pattern.
     #[arg(long, value_enum, default_value = "random")]
     pub pattern: Pattern,
-    /// Use only so much of the namespace or unit, from its start.
+    /// Limit I/O to this many bytes at the start of the namespace or logical unit.
     #[arg(long)]
     pub span: Option<Bytes>,
-    /// Seed of the random numbers.
+    /// Seed of the random number generator.
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// How long to measure, in seconds.
@@ -92,27 +92,27 @@ pub struct Options {
     /// How long to run before measuring, in seconds.
     #[arg(long, default_value_t = 1.0, value_parser = seconds)]
     pub warm_up: f64,
-    /// Issue nothing for so many microseconds after a command has ended, as a host that is not busy: so the target may sleep.
+    /// Think time after each completion, in microseconds. Lets the target go to sleep between commands.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 0)]
     pub pause_us: u32,
-    /// Flood this subsystem or target meanwhile, at the same address: by one connection of another host, with accesses of the
-    /// same kind. The latencies reported are those of the load beside it.
+    /// Concurrently saturate this subsystem or target at the same address, with the same kind of I/O over one
+    /// connection of another host. The reported latencies exclude the flood.
     #[arg(long, value_name = "NQN|IQN", conflicts_with = "raw_echo")]
     pub flood: Option<String>,
-    /// Commands of the flood in flight.
+    /// Queue depth of the flood.
     #[arg(long, default_value_t = 128, value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub flood_depth: u16,
-    /// Write data that describe themselves, and check every read against what was last acknowledged. At the
-    /// end everything written is read once more.
+    /// Write self-describing data and verify every read against the last acknowledged write. All written
+    /// data is read back at the end.
     #[arg(long)]
     pub verify: bool,
-    /// When the connection is lost, connect again for up to so many seconds and go on.
+    /// After a connection loss, try to reconnect for up to this many seconds, then continue.
     #[arg(long, value_name = "SECONDS", default_value_t = 0.0, value_parser = seconds)]
     pub survive_reconnect: f64,
-    /// Header and data digests.
+    /// Enable header and data digests.
     #[arg(long)]
     pub digest: bool,
-    /// Keep submission queue flow control on (and so do without the SUCCESS flag).
+    /// Keep submission queue flow control on (disables the C2HData SUCCESS flag).
     #[arg(long)]
     pub flow_control: bool,
     /// Keep-alive timeout in milliseconds; 0 for none.
@@ -213,7 +213,7 @@ impl Options {
     }
 }
 
-fn resolvable(text: &str) -> Result<String, String> {
+fn parse_address(text: &str) -> Result<String, String> {
     text.to_socket_addrs().map(|_| text.to_owned()).map_err(|error| format!("{error}; write HOST:PORT"))
 }
 

@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn percentages_are_kept() {
+    fn percentages_are_respected() {
         let mut random = Random::new(3);
         let hits = (0..10_000).filter(|_| random.percent(70)).count();
         assert!((6_700..7_300).contains(&hits), "{hits}");

@@ -4,7 +4,7 @@ use std::fmt;
 
 use ashlar_nvmeof::wire::{Sqe, Status};
 
-use super::lanes::{Extent, Kind, Op};
+use super::connections::{Extent, Kind, Op};
 use crate::client::{self, ClientError, Queue, Result, io};
 use crate::iscsi::{self, Outcome, Session, cdb};
 
@@ -71,10 +71,10 @@ pub(super) enum Port {
 impl Port {
     /// Returns how many commands can be issued now.
     #[inline]
-    pub(super) fn room(&self) -> usize {
+    pub(super) fn available_slots(&self) -> usize {
         match self {
             Self::Nvme(port) => port.queue.free_slots(),
-            Self::Iscsi(port) => port.session.room(),
+            Self::Iscsi(port) => port.session.available_slots(),
         }
     }
 

@@ -12,11 +12,11 @@ use super::Options;
 const LATENCY_NS_MAX: u64 = 60_000_000_000;
 
 /// Latencies and count of one kind of command.
-pub(super) struct Tally {
+pub(super) struct LatencyRecorder {
     histogram: Histogram<u64>,
 }
 
-impl Tally {
+impl LatencyRecorder {
     pub(super) fn new() -> Self {
         let histogram = Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3);
         Self { histogram: histogram.expect("the bounds are in order") }
@@ -104,8 +104,8 @@ pub struct Report {
 /// The raw measurements behind a report.
 pub(super) struct Measured {
     pub(super) elapsed: Duration,
-    pub(super) read: Tally,
-    pub(super) write: Tally,
+    pub(super) read: LatencyRecorder,
+    pub(super) write: LatencyRecorder,
     pub(super) bytes: u64,
     pub(super) target_cpu: Option<Duration>,
     pub(super) polls: u64,
@@ -172,12 +172,12 @@ impl fmt::Display for Report {
         if let (Some(cpu), Some(cores)) = (self.target_cpu_seconds_per_million, self.target_cores) {
             writeln!(f, "target: {cpu:.3} CPU seconds per million I/O, {:.1} % of a core", cores * 100.0)?;
         }
-        write!(f, "generator: {:.1} % of the polls found something", self.busy_polls_percent)?;
+        write!(f, "generator: {:.1} % of polls were busy", self.busy_polls_percent)?;
         if self.sectors_verified > 0 {
-            write!(f, "\nverified: {} sectors of 512 bytes, no fault", self.sectors_verified)?;
+            write!(f, "\nverified: {} sectors of 512 bytes, no errors", self.sectors_verified)?;
         }
         if let Some(iops) = self.flood_iops {
-            write!(f, "\nbeside a flood of another volume: {iops:.0} IOPS")?;
+            write!(f, "\nconcurrent flood of another volume: {iops:.0} IOPS")?;
         }
         if self.reconnects > 0 {
             write!(f, "\nreconnected {} times", self.reconnects)?;
@@ -191,8 +191,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles_are_those_of_what_was_recorded() {
-        let mut tally = Tally::new();
+    fn quantiles_match_recorded_values() {
+        let mut tally = LatencyRecorder::new();
         (1..=1000).for_each(|us| tally.record(us * 1000));
         let latency = tally.latency(2.0).unwrap();
         let near = |value: f64, expected: f64| (value / expected - 1.0).abs() < 2e-3;
@@ -206,10 +206,10 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_beyond_the_range_is_kept_as_the_longest() {
-        let mut tally = Tally::new();
+    fn out_of_range_latency_is_clamped() {
+        let mut tally = LatencyRecorder::new();
         tally.record(u64::MAX);
         assert!(tally.latency(1.0).unwrap().max_us >= LATENCY_NS_MAX as f64 / 1e3);
-        assert!(Tally::new().latency(1.0).is_none());
+        assert!(LatencyRecorder::new().latency(1.0).is_none());
     }
 }

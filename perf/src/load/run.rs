@@ -5,10 +5,10 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::lanes::{Kind, Lane, Lanes, Op, setup, units};
+use super::connections::{Connection, Connections, Kind, Op, setup, units};
 use super::pattern::Random;
 use super::port::{Failure, Finished};
-use super::report::{Measured, Tally};
+use super::report::{LatencyRecorder, Measured};
 use super::shadow::{Fault, Known, SECTOR_BYTES, Shadow, check_sectors, fill_sectors};
 use super::{Options, Report, cpu_time};
 use crate::client::{ClientError, RX_BYTES};
@@ -16,7 +16,7 @@ use crate::client::{ClientError, RX_BYTES};
 /// Timeout for in-flight commands to complete after the load has stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of polling rounds between checks of the end time.
-const ROUNDS_PER_LOOK: u32 = 8;
+const ROUNDS_PER_CLOCK_CHECK: u32 = 8;
 /// Receive buffer size of the flood, in bytes. It is small so that the main load is polled often, and its
 /// latencies do not reflect this generator's own delay.
 const FLOOD_RX_BYTES: usize = 32 << 10;
@@ -40,11 +40,11 @@ pub enum LoadError {
         failure: Failure,
     },
     /// A read returned data other than the last acknowledged write.
-    #[error("wrong data: {0}")]
+    #[error("data mismatch: {0}")]
     Data(Fault),
     /// The target was unreachable for longer than the reconnect timeout.
-    #[error("no connection for {seconds:.0} s; the last attempt: {last}")]
-    Away {
+    #[error("could not reconnect within {seconds:.0} s; last error: {last}")]
+    ReconnectFailed {
         /// The reconnect timeout in seconds.
         seconds: f64,
         /// Why the last attempt failed.
@@ -52,7 +52,7 @@ pub enum LoadError {
     },
     /// Commands did not complete within the drain timeout.
     #[error("{0} commands did not finish in {1:?}")]
-    Stuck(usize, Duration),
+    DrainTimeout(usize, Duration),
     /// The process to measure does not exist.
     #[error("process {0}: {1}")]
     Target(u32, std::io::Error),
@@ -80,11 +80,11 @@ pub fn run(options: &Options) -> Result<Report, LoadError> {
     runner.work.counting = false;
     if let Some(mut flood) = runner.flood.take() {
         flood.drain()?;
-        flood.lanes.close();
+        flood.conns.close();
     }
     runner.drain()?;
     runner.check_all()?;
-    runner.lanes.close();
+    runner.conns.close();
     let work = runner.work;
     let measured = Measured {
         elapsed,
@@ -120,8 +120,8 @@ enum Phase {
 
 struct Runner<'a> {
     options: &'a Options,
-    lanes: Lanes,
-    work: Work<'a>,
+    conns: Connections,
+    work: RunState<'a>,
     rx: Vec<u8>,
     done: Vec<Finished>,
     /// The runner that floods another volume.
@@ -129,7 +129,7 @@ struct Runner<'a> {
 }
 
 /// A run's state apart from its connections.
-struct Work<'a> {
+struct RunState<'a> {
     options: &'a Options,
     phase: Phase,
     counting: bool,
@@ -144,8 +144,8 @@ struct Work<'a> {
     units: u64,
     /// Commands to retry: those in flight when the connection was lost, and those that failed transiently.
     repeat: Vec<Op>,
-    read: Tally,
-    write: Tally,
+    read: LatencyRecorder,
+    write: LatencyRecorder,
     bytes: u64,
     polls: u64,
     busy_polls: u64,
@@ -156,10 +156,10 @@ struct Work<'a> {
 
 impl<'a> Runner<'a> {
     fn new(options: &'a Options, rx_bytes: usize) -> Result<Self, LoadError> {
-        let lanes = Lanes::connect(options)?;
-        let work = Work::new(options, &lanes)?;
+        let conns = Connections::connect(options)?;
+        let work = RunState::new(options, &conns)?;
         let (rx, done) = (vec![0; rx_bytes], Vec::with_capacity(4096));
-        Ok(Self { options, lanes, work, rx, done, flood: None })
+        Ok(Self { options, conns, work, rx, done, flood: None })
     }
 
     /// Returns the number of commands that the flood has completed.
@@ -175,7 +175,7 @@ impl<'a> Runner<'a> {
         let end_ns = self.work.now_ns() + duration.as_nanos() as u64;
         while self.work.now_ns() < end_ns {
             // Reading the clock costs as much as an empty poll.
-            for _ in 0..ROUNDS_PER_LOOK {
+            for _ in 0..ROUNDS_PER_CLOCK_CHECK {
                 self.round()?;
                 if let Some(flood) = &mut self.flood {
                     flood.round()?;
@@ -209,13 +209,13 @@ impl<'a> Runner<'a> {
     fn finish(&mut self) -> Result<(), LoadError> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
         loop {
-            let in_flight: usize = self.lanes.lanes.iter().map(|lane| lane.port.in_flight()).sum();
+            let in_flight: usize = self.conns.conns.iter().map(|conn| conn.port.in_flight()).sum();
             let left = in_flight + self.work.repeat.len();
             if left == 0 {
                 return Ok(());
             }
             if Instant::now() > deadline {
-                return Err(LoadError::Stuck(left, DRAIN_TIMEOUT));
+                return Err(LoadError::DrainTimeout(left, DRAIN_TIMEOUT));
             }
             self.round()?;
         }
@@ -224,7 +224,7 @@ impl<'a> Runner<'a> {
     /// Polls all connections once. Reconnects after a path failure, if enabled.
     #[inline]
     fn round(&mut self) -> Result<(), LoadError> {
-        match self.turn() {
+        match self.poll_once() {
             Err(LoadError::Client(error))
                 if error.is_path_failure() && self.options.survive_reconnect > 0.0 =>
             {
@@ -235,20 +235,20 @@ impl<'a> Runner<'a> {
     }
 
     #[inline]
-    fn turn(&mut self) -> Result<(), LoadError> {
+    fn poll_once(&mut self) -> Result<(), LoadError> {
         let work = &mut self.work;
-        for lane in &mut self.lanes.lanes {
-            let received = lane.port.poll(&mut self.rx, &mut self.done)?;
+        for conn in &mut self.conns.conns {
+            let received = conn.port.poll(&mut self.rx, &mut self.done)?;
             work.polls += 1;
             work.busy_polls += u64::from(received > 0);
             if !self.done.is_empty() {
                 let now_ns = work.now_ns();
                 for completion in self.done.drain(..) {
-                    work.complete(lane, completion, now_ns)?;
+                    work.complete(conn, completion, now_ns)?;
                 }
             }
-            work.refill(lane);
-            lane.port.flush()?;
+            work.refill(conn);
+            conn.port.flush()?;
         }
         Ok(())
     }
@@ -256,16 +256,16 @@ impl<'a> Runner<'a> {
     /// Reconnects and queues the commands that were in flight for retry.
     fn reconnect(&mut self, lost: ClientError) -> Result<(), LoadError> {
         self.done.clear();
-        for lane in &mut self.lanes.lanes {
-            self.work.repeat.extend(lane.ops.iter_mut().filter_map(Option::take));
+        for conn in &mut self.conns.conns {
+            self.work.repeat.extend(conn.ops.iter_mut().filter_map(Option::take));
         }
-        self.lanes.lanes.clear();
+        self.conns.conns.clear();
         let deadline = Instant::now() + self.options.reconnect_for();
         let mut last = lost;
         while Instant::now() < deadline {
-            match Lanes::connect(self.options) {
-                Ok(lanes) if lanes.extent == self.lanes.extent => {
-                    self.lanes = lanes;
+            match Connections::connect(self.options) {
+                Ok(conns) if conns.extent == self.conns.extent => {
+                    self.conns = conns;
                     self.work.reconnects += 1;
                     return Ok(());
                 }
@@ -275,13 +275,13 @@ impl<'a> Runner<'a> {
             }
             std::thread::sleep(RECONNECT_PAUSE);
         }
-        Err(LoadError::Away { seconds: self.options.survive_reconnect, last })
+        Err(LoadError::ReconnectFailed { seconds: self.options.survive_reconnect, last })
     }
 }
 
-impl<'a> Work<'a> {
-    fn new(options: &'a Options, lanes: &Lanes) -> Result<Self, LoadError> {
-        let units = units(options, lanes.extent)?;
+impl<'a> RunState<'a> {
+    fn new(options: &'a Options, conns: &Connections) -> Result<Self, LoadError> {
+        let units = units(options, conns.extent)?;
         let unit_bytes = options.block_size.get() as u32;
         let in_flight = u64::from(options.connections) * u64::from(options.depth);
         if options.verify && units < 2 * in_flight {
@@ -303,8 +303,8 @@ impl<'a> Work<'a> {
             unit_bytes,
             units,
             repeat: Vec::with_capacity(in_flight as usize),
-            read: Tally::new(),
-            write: Tally::new(),
+            read: LatencyRecorder::new(),
+            write: LatencyRecorder::new(),
             bytes: 0,
             polls: 0,
             busy_polls: 0,
@@ -315,7 +315,7 @@ impl<'a> Work<'a> {
     }
 
     fn start_measuring(&mut self, options: &Options) {
-        (self.read, self.write, self.bytes) = (Tally::new(), Tally::new(), 0);
+        (self.read, self.write, self.bytes) = (LatencyRecorder::new(), LatencyRecorder::new(), 0);
         (self.polls, self.busy_polls) = (0, 0);
         self.counting = options.seconds > 0.0;
     }
@@ -325,47 +325,47 @@ impl<'a> Work<'a> {
         self.started.elapsed().as_nanos() as u64
     }
 
-    /// Fills the free slots of `lane`.
+    /// Fills the free slots of `conn`.
     #[inline]
-    fn refill(&mut self, lane: &mut Lane) {
-        if lane.port.room() == 0 {
+    fn refill(&mut self, conn: &mut Connection) {
+        if conn.port.available_slots() == 0 {
             return;
         }
         let now_ns = self.now_ns();
-        while lane.port.room() > 0 {
-            let Some(op) = self.next(lane, now_ns) else { return };
-            self.issue(lane, op);
+        while conn.port.available_slots() > 0 {
+            let Some(op) = self.next(conn, now_ns) else { return };
+            self.issue(conn, op);
         }
     }
 
     #[inline]
-    fn next(&mut self, lane: &mut Lane, now_ns: u64) -> Option<Op> {
+    fn next(&mut self, conn: &mut Connection, now_ns: u64) -> Option<Op> {
         if let Some(op) = self.repeat.pop() {
             return Some(op);
         }
         match self.phase {
-            Phase::Load => self.next_of_load(lane, now_ns),
+            Phase::Load => self.next_load_op(conn, now_ns),
             Phase::Drain => None,
             Phase::Check(from) => self.next_to_check(from, now_ns),
         }
     }
 
     #[inline]
-    fn next_of_load(&mut self, lane: &mut Lane, at_ns: u64) -> Option<Op> {
+    fn next_load_op(&mut self, conn: &mut Connection, at_ns: u64) -> Option<Op> {
         if at_ns < self.resume_ns {
             return None;
         }
         let read = self.random.percent(self.options.mix);
         let kind = match read {
             true => Kind::Read,
-            false if self.flush_is_due(lane) => Kind::Flush,
+            false if self.flush_is_due(conn) => Kind::Flush,
             false if self.random.percent(self.options.zero_percent) => Kind::Zero,
             false => Kind::Write,
         };
         if kind == Kind::Flush {
             return Some(Op { kind, unit: 0, sequence: 0, at_ns });
         }
-        let mut unit = lane.cursor.advance(&mut self.random);
+        let mut unit = conn.cursor.advance(&mut self.random);
         if let Some(shadow) = &mut self.shadow {
             unit = shadow.claim(unit, kind != Kind::Read)?;
         }
@@ -374,15 +374,15 @@ impl<'a> Work<'a> {
     }
 
     #[inline]
-    fn flush_is_due(&self, lane: &mut Lane) -> bool {
+    fn flush_is_due(&self, conn: &mut Connection) -> bool {
         if self.options.flush_every == 0 {
             return false;
         }
-        if lane.writes_to_flush == 0 {
-            lane.writes_to_flush = self.options.flush_every;
+        if conn.writes_to_flush == 0 {
+            conn.writes_to_flush = self.options.flush_every;
             return true;
         }
-        lane.writes_to_flush -= 1;
+        conn.writes_to_flush -= 1;
         false
     }
 
@@ -395,17 +395,17 @@ impl<'a> Work<'a> {
     }
 
     #[inline]
-    fn issue(&mut self, lane: &mut Lane, op: Op) {
+    fn issue(&mut self, conn: &mut Connection, op: Op) {
         if self.shadow.is_some()
             && op.kind == Kind::Write
-            && let Some(slot) = lane.port.next_slot()
+            && let Some(slot) = conn.port.next_slot()
         {
             let first = self.first_sector(op.unit);
-            let payload = &mut lane.port.payload_mut(slot)[..self.unit_bytes as usize];
+            let payload = &mut conn.port.payload_mut(slot)[..self.unit_bytes as usize];
             fill_sectors(payload, first, op.sequence, self.run);
         }
-        match lane.port.issue(&op) {
-            Some(slot) => lane.ops[usize::from(slot)] = Some(op),
+        match conn.port.issue(&op) {
+            Some(slot) => conn.ops[usize::from(slot)] = Some(op),
             None => self.repeat.push(op),
         }
     }
@@ -415,8 +415,8 @@ impl<'a> Work<'a> {
     }
 
     #[inline]
-    fn complete(&mut self, lane: &mut Lane, done: Finished, now_ns: u64) -> Result<(), LoadError> {
-        let Some(op) = lane.ops[usize::from(done.slot)].take() else { return Ok(()) };
+    fn complete(&mut self, conn: &mut Connection, done: Finished, now_ns: u64) -> Result<(), LoadError> {
+        let Some(op) = conn.ops[usize::from(done.slot)].take() else { return Ok(()) };
         if let Some(failure) = done.failure {
             return self.failed(op, failure);
         }
@@ -431,17 +431,17 @@ impl<'a> Work<'a> {
             let moved = matches!(op.kind, Kind::Read | Kind::Write);
             self.bytes += u64::from(self.unit_bytes) * u64::from(moved);
         }
-        if self.shadow.is_some() { self.note(lane, done.slot, op) } else { Ok(()) }
+        if self.shadow.is_some() { self.record_completion(conn, done.slot, op) } else { Ok(()) }
     }
 
     /// Verifies a completed read, or records a completed write.
-    fn note(&mut self, lane: &Lane, slot: u16, op: Op) -> Result<(), LoadError> {
+    fn record_completion(&mut self, conn: &Connection, slot: u16, op: Op) -> Result<(), LoadError> {
         let first = self.first_sector(op.unit);
         let Some(shadow) = &mut self.shadow else { return Ok(()) };
         match op.kind {
             Kind::Read => {
                 let expected = shadow.known(op.unit);
-                let payload = &lane.port.payload(slot)[..self.unit_bytes as usize];
+                let payload = &conn.port.payload(slot)[..self.unit_bytes as usize];
                 check_sectors(payload, first, expected, self.run).map_err(LoadError::Data)?;
                 if expected != Known::Nothing {
                     self.sectors_verified += (payload.len() / SECTOR_BYTES) as u64;

@@ -127,7 +127,7 @@ fn describe(bytes: &[u8; SECTOR_BYTES], number: u64, run: u64) -> String {
     }
     let Some(sector) = parse(bytes) else {
         let ours = bytes.starts_with(&MAGIC.to_le_bytes());
-        return if ours { "a damaged sector (checksum)".into() } else { "data of somebody else".into() };
+        return if ours { "a corrupt sector (checksum mismatch)".into() } else { "foreign data".into() };
     };
     if sector.run.get() != run {
         return format!("write {} of an earlier run", sector.sequence);
@@ -188,7 +188,7 @@ impl Shadow {
     /// If the unit was not claimed for writing.
     pub fn changed(&mut self, unit: u64, now: Known) {
         let unit = &mut self.units[unit as usize];
-        assert!(unit.writing && unit.readers == 0, "a unit is changed only by who claimed it");
+        assert!(unit.writing && unit.readers == 0, "a unit is claimed before it is changed");
         (unit.known, unit.writing) = (now, false);
     }
 
@@ -198,7 +198,7 @@ impl Shadow {
     /// If the unit was not claimed for reading.
     pub fn was_read(&mut self, unit: u64) {
         let unit = &mut self.units[unit as usize];
-        assert!(unit.readers > 0 && !unit.writing, "a unit is released only by who claimed it");
+        assert!(unit.readers > 0 && !unit.writing, "a unit is claimed before it is released");
         unit.readers -= 1;
     }
 }
@@ -220,19 +220,19 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_accepted() {
+    fn written_data_verifies() {
         assert_eq!(check_sectors(&block(8, 5), 8, Known::Written(5), RUN), Ok(()));
         assert_eq!(check_sectors(&[0; 4096], 8, Known::Zeros, RUN), Ok(()));
         assert_eq!(check_sectors(&[7; 4096], 8, Known::Nothing, RUN), Ok(()));
     }
 
     #[test]
-    fn each_kind_of_fault_is_named() {
+    fn each_kind_of_fault_is_described() {
         let good = block(8, 5);
         assert_eq!(found(&block(8, 4), 8, Known::Written(5)), "write 4");
         assert_eq!(found(&block(16, 5), 8, Known::Written(5)), "write 5 of byte 8192");
         assert_eq!(found(&[0; 4096], 8, Known::Written(5)), "zeros");
-        assert_eq!(found(&[7; 4096], 8, Known::Written(5)), "data of somebody else");
+        assert_eq!(found(&[7; 4096], 8, Known::Written(5)), "foreign data");
         assert_eq!(found(&good, 8, Known::Zeros), "write 5");
         assert_eq!(
             check_sectors(&good, 8, Known::Written(5), RUN + 1).unwrap_err().found,
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bit_is_guarded() {
+    fn every_bit_flip_is_detected() {
         let good = block(8, 5);
         for bit in 0..SECTOR_BYTES * 8 {
             let mut bad = good.clone();
@@ -260,11 +260,11 @@ mod tests {
     }
 
     #[test]
-    fn a_unit_is_written_alone() {
+    fn writes_to_a_unit_are_exclusive() {
         let mut shadow = Shadow::new(3);
         assert_eq!(shadow.claim(1, true), Some(1));
         assert_eq!(shadow.claim(1, false), Some(2));
-        assert_eq!(shadow.claim(2, false), Some(2), "two may read");
+        assert_eq!(shadow.claim(2, false), Some(2), "concurrent reads are allowed");
         assert_eq!(shadow.claim(1, true), Some(0));
         assert_eq!((shadow.claim(0, true), shadow.claim(0, false)), (None, Some(2)));
         shadow.changed(1, Known::Written(1));

@@ -24,10 +24,10 @@ const FILLED: f64 = 0.8;
 
 /// A plot could not be drawn.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot draw {file}: {why}")]
+#[error("cannot draw {file}: {cause}")]
 pub struct PlotError {
     file: String,
-    why: String,
+    cause: String,
 }
 
 /// Draws the IOPS of `suite` into the SVG `file`, on a logarithmic scale.
@@ -39,7 +39,7 @@ pub fn draw(suite: &Suite, file: &Path) -> Result<(), PlotError> {
     let area = SVGBackend::new(file, (WIDTH, height)).into_drawing_area();
     bars(suite, &area)
         .and_then(|()| area.present().map_err(|error| error.to_string()))
-        .map_err(|why| PlotError { file: file.display().to_string(), why })
+        .map_err(|cause| PlotError { file: file.display().to_string(), cause })
 }
 
 fn bars(suite: &Suite, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), String> {
@@ -60,7 +60,7 @@ fn bars(suite: &Suite, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), 
         .configure_mesh()
         .disable_y_mesh()
         .y_labels(0)
-        .x_desc("reads and writes in a second")
+        .x_desc("IOPS")
         .x_label_formatter(&|iops| format!("{iops:.0}"))
         .draw()
         .map_err(text)?;

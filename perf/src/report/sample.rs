@@ -47,9 +47,9 @@ pub enum Counter {
 impl fmt::Display for Counter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Perf => "in user space and the kernel, as the processor counts them",
-            Self::PerfUser => "in user space alone, as the processor counts them",
-            Self::Callgrind => "in user space alone, as callgrind counts them",
+            Self::Perf => "in user space and the kernel, from hardware counters",
+            Self::PerfUser => "in user space only, from hardware counters",
+            Self::Callgrind => "in user space only, from callgrind",
         })
     }
 }
@@ -65,7 +65,7 @@ pub struct Latency {
 
 /// A line that is not a valid measurement.
 #[derive(Debug, thiserror::Error)]
-#[error("line {line} is no measurement: {source}")]
+#[error("line {line} is not a valid sample: {source}")]
 pub struct SampleError {
     line: usize,
     source: serde_json::Error,
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_read_and_a_wrong_one_is_named() {
+    fn parses_lines_and_reports_an_invalid_one() {
         let good = r#"{"protocol":"nvme","volume":"null","target":"ashlar","case":"4K","round":1,"iops":5.0,
             "read":{"p50_us":1.0,"p99_us":2.0,"count":7},"write":null,"target_cpu_seconds_per_million":null}"#
             .replace('\n', "");

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_of_instructions_is_no_measurement_of_speed() {
+    fn instruction_counts_do_not_affect_iops() {
         let counted = |instructions| Sample {
             iops: None,
             instructions: Some(instructions),

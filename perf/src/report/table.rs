@@ -9,15 +9,15 @@ use super::{Counter, Measured, Spread, Suite};
 pub fn legend(counted_by: Option<Counter>) -> String {
     let instructions = match counted_by {
         Some(counter) => {
-            format!("instructions of the target for each of them, {counter}; waiting by polling included")
+            format!("target instructions per I/O, {counter}; includes busy polling")
         }
-        None => "not counted; it takes hardware counters or valgrind".into(),
+        None => "not counted; needs hardware counters or valgrind".into(),
     };
     format!(
-        "k/s: thousands of reads and writes in a second, and how far the rounds lie from their median at most\n\
-         /NAME: how many times as much as NAME did in the same round (above 1: more)\n\
-         p50, p99: microseconds within which half and 99 % were done\n\
-         CPU us: processor time of the target for each read or write\n\
+        "kIOPS: median over the rounds, and the largest deviation from it\n\
+         /NAME: IOPS relative to NAME in the same round (above 1: faster)\n\
+         p50, p99: latency percentiles in microseconds\n\
+         CPU us: target CPU time per I/O in microseconds\n\
          instr: {instructions}"
     )
 }
@@ -43,7 +43,7 @@ pub fn table(suite: &Suite) -> String {
 
 fn header(others: &[String]) -> Vec<String> {
     let ratios = others.iter().map(|other| format!("/{other}"));
-    let first = ["case", "target", "k/s"].map(String::from);
+    let first = ["case", "target", "kIOPS"].map(String::from);
     let last = ["p50 us", "p99 us", "CPU us", "instr"].map(String::from);
     first.into_iter().chain(ratios).chain(last).collect()
 }
@@ -64,8 +64,8 @@ fn cells(measured: &Measured, others: &[String]) -> Vec<String> {
 
 /// Formats the largest deviation from the median as a percentage.
 fn percent(spread: Spread) -> String {
-    let far = (spread.max - spread.median).max(spread.median - spread.min);
-    format!("+-{:.0}%", if spread.median > 0.0 { far / spread.median * 100.0 } else { 0.0 })
+    let deviation = (spread.max - spread.median).max(spread.median - spread.min);
+    format!("+-{:.0}%", if spread.median > 0.0 { deviation / spread.median * 100.0 } else { 0.0 })
 }
 
 #[cfg(test)]
@@ -85,7 +85,7 @@ mod tests {
         let suite = &suites(&read_samples(&lines.join("\n")).unwrap())[0];
         let text = table(suite);
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(rows[0][..5], ["case", "target", "k/s", "/pass", "/fio"], "{text}");
+        assert_eq!(rows[0][..5], ["case", "target", "kIOPS", "/pass", "/fio"], "{text}");
         assert_eq!(
             rows[1],
             [

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use crate::fake::{BLOCK_BYTES, BLOCKS, Fake, Flaw};
+use crate::fake::{BLOCK_BYTES, BLOCKS, Fake, InjectedFault};
 use ashlar_nvmeof::wire::pdu::kind;
 use ashlar_nvmeof::wire::{Sqe, Status};
-use ashlar_perf::client::raw::{Heard, RawClient};
+use ashlar_perf::client::raw::{RawClient, Received};
 use ashlar_perf::client::{ClientError, Controller, Data, Digests, HostOptions, Queue, Reply, io};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ fn call(queue: &mut Queue, sqe: Sqe, data: Data, payload: &[u8]) -> Result<Reply
 
 /// Runs one command of each kind, with in-capsule and R2T data.
 fn move_data(digests: Digests) {
-    let fake = Fake::start(Flaw::None);
+    let fake = Fake::start(InjectedFault::None);
     let (mut controller, mut queue) = connect(&fake, digests);
     assert_eq!(controller.transfer_bytes_max(), 128 << 10);
     controller.keep_alive().unwrap();
@@ -69,8 +69,8 @@ fn data_move_with_digests() {
 }
 
 #[test]
-fn a_full_queue_takes_no_more_until_something_completes() {
-    let fake = Fake::start(Flaw::None);
+fn full_queue_rejects_commands_until_one_completes() {
+    let fake = Fake::start(InjectedFault::None);
     let (_controller, mut queue) = connect(&fake, Digests::NONE);
     for lba in 0..16 {
         assert!(queue.submit(io::read(1, lba, 1), Data::FromController(512)).is_some());
@@ -87,8 +87,8 @@ fn a_full_queue_takes_no_more_until_something_completes() {
     assert_eq!(queue.free_slots(), 16);
 }
 
-fn read_from(flaw: Flaw, digests: Digests) -> Result<Reply, ClientError> {
-    let fake = Fake::start(flaw);
+fn read_from(injected: InjectedFault, digests: Digests) -> Result<Reply, ClientError> {
+    let fake = Fake::start(injected);
     let (_controller, mut queue) = connect(&fake, digests);
     call(&mut queue, io::read(1, 0, 8), Data::FromController(4096), &[])?;
     // A duplicate completion arrives no later than the completion of the next command.
@@ -97,25 +97,25 @@ fn read_from(flaw: Flaw, digests: Digests) -> Result<Reply, ClientError> {
 
 #[test]
 fn a_wrong_data_digest_fails_the_command_only() {
-    let reply = read_from(Flaw::BitFlip, Digests::BOTH).unwrap();
+    let reply = read_from(InjectedFault::BitFlip, Digests::BOTH).unwrap();
     assert_eq!(reply.completion.status, Status::TRANSIENT_TRANSPORT);
 }
 
 #[test]
-fn a_second_completion_is_noticed() {
-    let error = read_from(Flaw::CompletesTwice, Digests::NONE).unwrap_err();
+fn duplicate_completion_is_detected() {
+    let error = read_from(InjectedFault::CompletesTwice, Digests::NONE).unwrap_err();
     assert!(matches!(&error, ClientError::Protocol(what) if what.contains("not outstanding")), "{error}");
 }
 
 #[test]
-fn a_read_that_succeeds_short_is_noticed() {
-    let error = read_from(Flaw::ShortRead, Digests::NONE).unwrap_err();
+fn short_successful_read_is_detected() {
+    let error = read_from(InjectedFault::ShortRead, Digests::NONE).unwrap_err();
     assert!(matches!(&error, ClientError::Protocol(what) if what.contains("2048 of 4096")), "{error}");
 }
 
 #[test]
 fn a_closed_connection_is_an_error_at_once() {
-    let fake = Fake::start(Flaw::None);
+    let fake = Fake::start(InjectedFault::None);
     let (_controller, mut queue) = connect(&fake, Digests::NONE);
     fake.drop_connections();
     let error = call(&mut queue, io::flush(1), Data::None, &[]).unwrap_err();
@@ -123,18 +123,18 @@ fn a_closed_connection_is_an_error_at_once() {
 }
 
 #[test]
-fn impossible_queues_are_refused() {
-    let fake = Fake::start(Flaw::None);
+fn invalid_queue_options_are_rejected() {
+    let fake = Fake::start(InjectedFault::None);
     let (controller, _queue) = connect(&fake, Digests::NONE);
     assert!(matches!(controller.io_queue(2, 129, 4096, false), Err(ClientError::Setup(_))));
     assert!(matches!(controller.io_queue(2, 0, 4096, false), Err(ClientError::Setup(_))));
 }
 
 #[test]
-fn the_raw_client_hears_answers_silence_and_the_end() {
-    let fake = Fake::start(Flaw::None);
+fn raw_client_reports_pdus_timeouts_and_close() {
+    let fake = Fake::start(InjectedFault::None);
     let mut raw = RawClient::dial(&fake.addr, TIMEOUT).unwrap();
-    assert_eq!(raw.hear(Duration::from_millis(20)).unwrap(), Heard::Nothing);
+    assert_eq!(raw.receive(Duration::from_millis(20)).unwrap(), Received::Nothing);
     let response = raw.negotiate(Digests::BOTH, TIMEOUT).unwrap();
     assert_eq!((response.header().kind, response.bytes.len()), (kind::IC_RESP, 128));
     fake.drop_connections();

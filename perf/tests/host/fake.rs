@@ -25,7 +25,7 @@ const PIECE_BYTES: u32 = 20_480;
 
 /// The fault that the target injects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Flaw {
+pub enum InjectedFault {
     #[default]
     None,
     /// Acknowledges one write in 50 without executing it.
@@ -46,18 +46,18 @@ pub struct Fake {
 }
 
 struct Shared {
-    flaw: Flaw,
+    injected: InjectedFault,
     disk: Mutex<Vec<u8>>,
     commands: AtomicU64,
     connections: Mutex<Vec<TcpStream>>,
 }
 
 impl Fake {
-    pub fn start(flaw: Flaw) -> Self {
+    pub fn start(injected: InjectedFault) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let shared = Arc::new(Shared {
-            flaw,
+            injected,
             disk: Mutex::new(vec![0; (BLOCKS * BLOCK_BYTES) as usize]),
             commands: AtomicU64::new(0),
             connections: Mutex::new(Vec::new()),
@@ -98,9 +98,9 @@ struct Connection {
 }
 
 /// The connection has ended.
-struct Over;
+struct Disconnected;
 
-impl<E: std::error::Error> From<E> for Over {
+impl<E: std::error::Error> From<E> for Disconnected {
     fn from(_: E) -> Self {
         Self
     }
@@ -112,7 +112,7 @@ impl Connection {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    fn serve(&mut self) -> Result<(), Over> {
+    fn serve(&mut self) -> Result<(), Disconnected> {
         let (bytes, _) = self.receive()?;
         let request = IcReq::read_from_bytes(&bytes)?;
         let mut response = IcResp::new_zeroed();
@@ -132,7 +132,7 @@ impl Connection {
     }
 
     /// Receives a PDU, checks its digests, and returns its header and data.
-    fn receive(&mut self) -> Result<(Vec<u8>, Vec<u8>), Over> {
+    fn receive(&mut self) -> Result<(Vec<u8>, Vec<u8>), Disconnected> {
         let mut common = [0; 8];
         self.stream.read_exact(&mut common)?;
         let header = Header::read_from_bytes(&common)?;
@@ -150,14 +150,14 @@ impl Connection {
         Ok((start, data))
     }
 
-    fn command(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Over> {
+    fn command(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Disconnected> {
         if sqe.opcode == admin::FABRICS {
             return self.fabrics(sqe);
         }
         if self.qid == 0 { self.admin(sqe) } else { self.io(sqe, data) }
     }
 
-    fn fabrics(&mut self, sqe: &Sqe) -> Result<(), Over> {
+    fn fabrics(&mut self, sqe: &Sqe) -> Result<(), Disconnected> {
         match sqe.fabrics_type() {
             fabrics::CONNECT => {
                 self.qid = (sqe.cdw10.get() >> 16) as u16;
@@ -170,7 +170,7 @@ impl Connection {
         }
     }
 
-    fn admin(&mut self, sqe: &Sqe) -> Result<(), Over> {
+    fn admin(&mut self, sqe: &Sqe) -> Result<(), Disconnected> {
         match sqe.opcode {
             admin::IDENTIFY => {
                 let mut data = vec![0; 4096];
@@ -190,10 +190,10 @@ impl Connection {
         }
     }
 
-    fn io(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Over> {
+    fn io(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Disconnected> {
         let number = self.shared.commands.fetch_add(1, Ordering::Relaxed) + 1;
-        if self.shared.flaw == Flaw::Hangs && number.is_multiple_of(50) {
-            return Err(Over);
+        if self.shared.injected == InjectedFault::Hangs && number.is_multiple_of(50) {
+            return Err(Disconnected);
         }
         let start = (sqe.cdw10_11() * BLOCK_BYTES) as usize;
         let len = ((u64::from(sqe.cdw12.get() & 0xFFFF) + 1) * BLOCK_BYTES) as usize;
@@ -208,7 +208,7 @@ impl Connection {
             }
             io::WRITE => {
                 let data = self.take_data(sqe, data, len)?;
-                if self.shared.flaw != Flaw::LostWrite || !number.is_multiple_of(50) {
+                if self.shared.injected != InjectedFault::LostWrite || !number.is_multiple_of(50) {
                     self.shared.disk.lock().unwrap()[range].copy_from_slice(&data);
                 }
                 self.complete(sqe, Status::SUCCESS, 0, 0)
@@ -228,7 +228,7 @@ impl Connection {
     }
 
     /// Returns a write's data, from the capsule or through a series of R2Ts.
-    fn take_data(&mut self, sqe: &Sqe, in_capsule: &[u8], len: usize) -> Result<Vec<u8>, Over> {
+    fn take_data(&mut self, sqe: &Sqe, in_capsule: &[u8], len: usize) -> Result<Vec<u8>, Disconnected> {
         assert_eq!(sqe.sgl.length.get() as usize, len);
         if sqe.sgl.identifier == SGL_IN_CAPSULE {
             assert_eq!(in_capsule.len(), len);
@@ -256,7 +256,7 @@ impl Connection {
         Ok(data)
     }
 
-    fn send_r2t(&mut self, sqe: &Sqe, offset: u32, length: u32) -> Result<(), Over> {
+    fn send_r2t(&mut self, sqe: &Sqe, offset: u32, length: u32) -> Result<(), Disconnected> {
         let mut r2t = R2t::new_zeroed();
         r2t.header = Header { kind: kind::R2T, flags: 0, hlen: 24, pdo: 0, plen: U32::new(24) };
         (r2t.cccid, r2t.ttag) = (sqe.cid, U16::new(99));
@@ -265,33 +265,33 @@ impl Connection {
     }
 
     /// Sends `data` as C2HData PDUs, the last with the SUCCESS flag.
-    fn send_data(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Over> {
-        let flaw = if self.qid == 0 { Flaw::None } else { self.shared.flaw };
-        let data = if flaw == Flaw::ShortRead { &data[..data.len() / 2] } else { data };
+    fn send_data(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Disconnected> {
+        let injected = if self.qid == 0 { InjectedFault::None } else { self.shared.injected };
+        let data = if injected == InjectedFault::ShortRead { &data[..data.len() / 2] } else { data };
         let pieces = data.chunks(PIECE_BYTES as usize);
         let last = pieces.len() - 1;
         for (number, piece) in pieces.enumerate() {
             let mut header = DataPdu::new_zeroed();
             header.header = Header { kind: kind::C2H_DATA, flags: 0, hlen: 24, pdo: 0, plen: U32::ZERO };
-            if number == last && flaw != Flaw::ShortRead {
+            if number == last && injected != InjectedFault::ShortRead {
                 header.header.flags = flags::LAST | flags::SUCCESS;
             }
             header.cccid = sqe.cid;
             header.offset = U32::new(number as u32 * PIECE_BYTES);
             header.length = U32::new(piece.len() as u32);
             let mut bytes = pdu(header.as_bytes(), piece, self.digests);
-            if flaw == Flaw::BitFlip {
+            if injected == InjectedFault::BitFlip {
                 bytes[24 + 4 + 100] ^= 1;
             }
             self.stream.write_all(&bytes)?;
         }
-        if matches!(flaw, Flaw::CompletesTwice | Flaw::ShortRead) {
+        if matches!(injected, InjectedFault::CompletesTwice | InjectedFault::ShortRead) {
             self.complete(sqe, Status::SUCCESS, 0, 0)?;
         }
         Ok(())
     }
 
-    fn complete(&mut self, sqe: &Sqe, status: Status, dw0: u32, dw1: u32) -> Result<(), Over> {
+    fn complete(&mut self, sqe: &Sqe, status: Status, dw0: u32, dw1: u32) -> Result<(), Disconnected> {
         let header = Header { kind: kind::CAPSULE_RESP, flags: 0, hlen: 24, pdo: 0, plen: U32::new(24) };
         let pdu_bytes = CapsuleResp { header, cqe: Cqe::new(sqe.cid.get(), status, dw0, dw1) };
         Ok(self.stream.write_all(&pdu(pdu_bytes.as_bytes(), &[], self.digests))?)

@@ -1,7 +1,7 @@
 //! Tests the iSCSI initiator against an in-process target. The target validates what the initiator sends;
 //! these tests check what the initiator rejects.
 
-use crate::portal::{BLOCK_BYTES, BLOCKS, Flaw, Portal};
+use crate::portal::{BLOCK_BYTES, BLOCKS, InjectedFault, Portal};
 use ashlar_perf::client::{ClientError, Digests, Result};
 use ashlar_perf::iscsi::{Capacity, Data, InitiatorOptions, Outcome, Reply, Session, SessionOptions, cdb};
 
@@ -18,7 +18,7 @@ fn log_in(portal: &Portal, change: impl Fn(&mut InitiatorOptions)) -> Result<Ses
 
 /// Writes and reads back data of many sizes.
 fn move_data(change: impl Fn(&mut InitiatorOptions)) {
-    let portal = Portal::start(Flaw::None);
+    let portal = Portal::start(InjectedFault::None);
     let mut session = log_in(&portal, change).unwrap();
     let capacity = session.capacity().unwrap();
     assert_eq!(capacity, Capacity { blocks: BLOCKS, block_bytes: BLOCK_BYTES as u32 });
@@ -58,25 +58,25 @@ fn data_move_with_digests() {
 }
 
 #[test]
-fn the_command_window_limits_what_is_in_flight() {
-    let portal = Portal::start(Flaw::None);
+fn command_window_limits_commands_in_flight() {
+    let portal = Portal::start(InjectedFault::None);
     let mut session = log_in(&portal, |_| {}).unwrap();
     let mut submitted = 0;
     while session.submit(&cdb::read(submitted, 1), Data::In(512)).is_some() {
         submitted += 1;
     }
-    assert_eq!((submitted, session.room(), session.in_flight()), (8, 0, 8));
+    assert_eq!((submitted, session.available_slots(), session.in_flight()), (8, 0, 8));
     let (mut buffer, mut done) = (vec![0; 64 << 10], Vec::new());
     while done.len() < 8 {
         session.flush().unwrap();
         session.poll(&mut buffer, &mut done).unwrap();
     }
     assert!(done.iter().all(|completion| completion.outcome == Outcome::SUCCESS));
-    assert_eq!((session.room(), session.in_flight()), (8, 0));
+    assert_eq!((session.available_slots(), session.in_flight()), (8, 0));
 }
 
-fn read_from(flaw: Flaw, digests: Digests) -> Result<Reply> {
-    let portal = Portal::start(flaw);
+fn read_from(injected: InjectedFault, digests: Digests) -> Result<Reply> {
+    let portal = Portal::start(injected);
     let mut session = log_in(&portal, |options| options.digests = digests)?;
     session.call(&cdb::read(0, 256), Data::In(131_072), &[])?;
     // A duplicate completion arrives no later than the completion of the next command.
@@ -84,31 +84,34 @@ fn read_from(flaw: Flaw, digests: Digests) -> Result<Reply> {
 }
 
 #[test]
-fn what_a_target_must_not_send_is_noticed() {
-    for (flaw, digests, what) in [
-        (Flaw::BitFlip, Digests::BOTH, "wrong digest"),
-        (Flaw::CompletesTwice, Digests::NONE, "not outstanding"),
-        (Flaw::ShortRead, Digests::NONE, "65536 of 131072"),
-        (Flaw::LongBurst, Digests::NONE, "a sequence of Data-In of 81920 bytes"),
-        (Flaw::WrongDataSn, Digests::NONE, "DataSN 1, 0 is next"),
-        (Flaw::WrongStatSn, Digests::NONE, "StatSN"),
+fn target_protocol_violations_are_detected() {
+    for (injected, digests, what) in [
+        (InjectedFault::BitFlip, Digests::BOTH, "wrong digest"),
+        (InjectedFault::CompletesTwice, Digests::NONE, "not outstanding"),
+        (InjectedFault::ShortRead, Digests::NONE, "65536 of 131072"),
+        (InjectedFault::LongBurst, Digests::NONE, "a sequence of Data-In of 81920 bytes"),
+        (InjectedFault::WrongDataSn, Digests::NONE, "DataSN 1, expected 0"),
+        (InjectedFault::WrongStatSn, Digests::NONE, "StatSN"),
     ] {
-        let error = read_from(flaw, digests).unwrap_err();
-        assert!(matches!(&error, ClientError::Protocol(said) if said.contains(what)), "{flaw:?}: {error}");
+        let error = read_from(injected, digests).unwrap_err();
+        assert!(
+            matches!(&error, ClientError::Protocol(message) if message.contains(what)),
+            "{injected:?}: {error}"
+        );
     }
 }
 
 #[test]
-fn a_refusal_and_a_request_to_leave_are_told() {
-    let error = read_from(Flaw::Refuses, Digests::NONE).unwrap_err();
+fn login_rejection_and_logout_request_are_reported() {
+    let error = read_from(InjectedFault::RejectsLogin, Digests::NONE).unwrap_err();
     assert!(matches!(error, ClientError::Login { class: 3, detail: 1 }), "{error}");
     assert!(error.is_path_failure());
-    let error = read_from(Flaw::AsksForLogout, Digests::NONE).unwrap_err();
-    assert!(matches!(error, ClientError::Asked { event: 1 }), "{error}");
+    let error = read_from(InjectedFault::RequestsLogout, Digests::NONE).unwrap_err();
+    assert!(matches!(error, ClientError::AsyncEvent { event: 1 }), "{error}");
 }
 
 #[test]
-fn impossible_sessions_are_refused() {
-    let portal = Portal::start(Flaw::None);
+fn invalid_session_options_are_rejected() {
+    let portal = Portal::start(InjectedFault::None);
     assert!(matches!(log_in(&portal, |options| options.lun = 0x4000), Err(ClientError::Setup(_))));
 }

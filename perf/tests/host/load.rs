@@ -1,6 +1,6 @@
 //! The load generator against a target in this process.
 
-use crate::fake::{Fake, Flaw};
+use crate::fake::{Fake, InjectedFault};
 use crate::portal::{self, Portal};
 use ashlar_perf::echo;
 use ashlar_perf::load::{LoadError, Options, Report, run};
@@ -24,7 +24,7 @@ fn load_iscsi(addr: &str, more: &[&str]) -> Result<Report, LoadError> {
 
 #[test]
 fn a_load_is_counted_and_timed() {
-    let fake = Fake::start(Flaw::None);
+    let fake = Fake::start(InjectedFault::None);
     let pid = std::process::id().to_string();
     let more =
         ["--seconds", "0.3", "--connections", "2", "--depth", "4", "--mix", "50", "--target-pid", &pid];
@@ -41,8 +41,8 @@ fn a_load_is_counted_and_timed() {
 }
 
 #[test]
-fn a_flood_goes_on_beside_the_load_and_is_counted_apart() {
-    let (fake, portal) = (Fake::start(Flaw::None), Portal::start(portal::Flaw::None));
+fn flood_runs_concurrently_and_is_counted_separately() {
+    let (fake, portal) = (Fake::start(InjectedFault::None), Portal::start(portal::InjectedFault::None));
     let more = ["--seconds", "0.3", "--depth", "1", "--flood-depth", "16", "--flood"];
     let nvme = load(&fake.addr, &[&more[..], &["nqn.2026-01.test:fake"]].concat()).unwrap();
     let iscsi = load_iscsi(&portal.addr, &[&more[..], &["iqn.2026-01.test:fake"]].concat()).unwrap();
@@ -54,15 +54,15 @@ fn a_flood_goes_on_beside_the_load_and_is_counted_apart() {
 }
 
 #[test]
-fn hosts_that_are_not_busy_pause_after_each_command() {
-    let fake = Fake::start(Flaw::None);
+fn think_time_follows_each_command() {
+    let fake = Fake::start(InjectedFault::None);
     let report = load(&fake.addr, &["--seconds", "0.3", "--depth", "1", "--pause-us", "20000"]).unwrap();
     assert!((1..=16).contains(&report.finished), "{report}");
 }
 
 #[test]
-fn right_data_are_verified() {
-    let fake = Fake::start(Flaw::None);
+fn correct_data_verifies() {
+    let fake = Fake::start(InjectedFault::None);
     for more in [
         &["--mix", "50", "--depth", "8", "--zero-percent", "20", "--flush-every", "7"][..],
         &["--mix", "30", "--depth", "2", "--block-size", "64KiB", "--pattern", "seq", "--digest"],
@@ -75,21 +75,21 @@ fn right_data_are_verified() {
 
 #[test]
 fn a_lost_write_is_found() {
-    let fake = Fake::start(Flaw::LostWrite);
+    let fake = Fake::start(InjectedFault::LostWrite);
     let error = load(&fake.addr, &["--verify", "--mix", "0", "--seconds", "0.3"]).unwrap_err();
     assert!(matches!(error, LoadError::Data(_)), "{error}");
 }
 
 #[test]
 fn a_flipped_bit_is_found_without_digests() {
-    let fake = Fake::start(Flaw::BitFlip);
+    let fake = Fake::start(InjectedFault::BitFlip);
     let error = load(&fake.addr, &["--verify", "--mix", "50", "--seconds", "0.3"]).unwrap_err();
     assert!(matches!(error, LoadError::Data(_)), "{error}");
 }
 
 #[test]
 fn lost_connections_are_survived_with_the_data_intact() {
-    let fake = Fake::start(Flaw::Hangs);
+    let fake = Fake::start(InjectedFault::Hangs);
     let more = ["--verify", "--mix", "40", "--depth", "4", "--seconds", "0.5", "--survive-reconnect", "10"];
     let report = load(&fake.addr, &more).unwrap();
     assert!(report.reconnects > 0 && report.sectors_verified > 0, "{report}");
@@ -97,14 +97,14 @@ fn lost_connections_are_survived_with_the_data_intact() {
 
 #[test]
 fn a_lost_connection_ends_the_load_unless_it_may_reconnect() {
-    let fake = Fake::start(Flaw::Hangs);
+    let fake = Fake::start(InjectedFault::Hangs);
     let error = load(&fake.addr, &["--seconds", "10"]).unwrap_err();
     assert!(matches!(error, LoadError::Client(_)), "{error}");
 }
 
 #[test]
-fn an_iscsi_load_is_counted_and_its_sessions_end_in_order() {
-    let portal = Portal::start(portal::Flaw::None);
+fn iscsi_load_is_counted_and_its_sessions_log_out() {
+    let portal = Portal::start(portal::InjectedFault::None);
     let more = ["--seconds", "0.3", "--connections", "2", "--depth", "16", "--mix", "50"];
     let report = load_iscsi(&portal.addr, &more).unwrap();
     let counted = report.read.unwrap().count + report.write.unwrap().count;
@@ -113,8 +113,8 @@ fn an_iscsi_load_is_counted_and_its_sessions_end_in_order() {
 }
 
 #[test]
-fn right_data_are_verified_over_iscsi() {
-    let portal = Portal::start(portal::Flaw::None);
+fn correct_data_verifies_over_iscsi() {
+    let portal = Portal::start(portal::InjectedFault::None);
     for more in [
         &["--mix", "50", "--depth", "8", "--zero-percent", "20", "--flush-every", "7"][..],
         &["--mix", "30", "--depth", "2", "--block-size", "64KiB", "--pattern", "seq", "--digest"],
@@ -127,9 +127,9 @@ fn right_data_are_verified_over_iscsi() {
 }
 
 #[test]
-fn wrong_data_are_found_over_iscsi() {
-    for (flaw, mix) in [(portal::Flaw::LostWrite, "0"), (portal::Flaw::BitFlip, "50")] {
-        let portal = Portal::start(flaw);
+fn data_mismatch_is_detected_over_iscsi() {
+    for (injected, mix) in [(portal::InjectedFault::LostWrite, "0"), (portal::InjectedFault::BitFlip, "50")] {
+        let portal = Portal::start(injected);
         let error = load_iscsi(&portal.addr, &["--verify", "--mix", mix, "--seconds", "0.3"]).unwrap_err();
         assert!(matches!(error, LoadError::Data(_)), "{error}");
     }
@@ -137,7 +137,7 @@ fn wrong_data_are_found_over_iscsi() {
 
 #[test]
 fn lost_sessions_are_survived_with_the_data_intact() {
-    let portal = Portal::start(portal::Flaw::Hangs);
+    let portal = Portal::start(portal::InjectedFault::Hangs);
     let more = ["--verify", "--mix", "40", "--depth", "4", "--seconds", "0.5", "--survive-reconnect", "10"];
     let report = load_iscsi(&portal.addr, &more).unwrap();
     assert!(report.reconnects > 0 && report.sectors_verified > 0, "{report}");
@@ -151,17 +151,17 @@ fn the_protocol_must_be_chosen_once() {
 }
 
 #[test]
-fn impossible_loads_are_refused() {
-    let fake = Fake::start(Flaw::None);
-    for (more, why) in [
-        (&["--block-size", "1000B"][..], "not whole blocks"),
-        (&["--block-size", "256KiB"], "more than one command moves"),
+fn invalid_load_options_are_rejected() {
+    let fake = Fake::start(InjectedFault::None);
+    for (more, cause) in [
+        (&["--block-size", "1000B"][..], "not a multiple of the logical block size"),
+        (&["--block-size", "256KiB"], "exceeds the maximum transfer size"),
         (&["--depth", "4096"], "queue entries"),
         (&["--verify", "--span", "16KiB"], "too few to verify"),
-        (&["--span", "1KiB"], "hold no block"),
+        (&["--span", "1KiB"], "smaller than the block size"),
     ] {
         let error = load(&fake.addr, more).unwrap_err().to_string();
-        assert!(error.contains(why), "{error}");
+        assert!(error.contains(cause), "{error}");
     }
 }
 

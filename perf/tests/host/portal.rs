@@ -31,7 +31,7 @@ const R2T_TAG: u32 = 99;
 
 /// The fault that the target injects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Flaw {
+pub enum InjectedFault {
     #[default]
     None,
     /// Acknowledges one write in 50 without executing it.
@@ -51,9 +51,9 @@ pub enum Flaw {
     /// Closes the connection on every 50th command, before executing it.
     Hangs,
     /// Refuses every login with 03/01, service unavailable.
-    Refuses,
+    RejectsLogin,
     /// Requests a logout on the first read.
-    AsksForLogout,
+    RequestsLogout,
 }
 
 pub struct Portal {
@@ -62,7 +62,7 @@ pub struct Portal {
 }
 
 struct Shared {
-    flaw: Flaw,
+    injected: InjectedFault,
     disk: Mutex<Vec<u8>>,
     commands: AtomicU64,
     pongs: AtomicU64,
@@ -70,11 +70,11 @@ struct Shared {
 }
 
 impl Portal {
-    pub fn start(flaw: Flaw) -> Self {
+    pub fn start(injected: InjectedFault) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let addr = listener.local_addr().unwrap().to_string();
         let shared = Arc::new(Shared {
-            flaw,
+            injected,
             disk: Mutex::new(vec![0; (BLOCKS * BLOCK_BYTES) as usize]),
             commands: AtomicU64::new(0),
             pongs: AtomicU64::new(0),
@@ -108,9 +108,9 @@ impl Portal {
 }
 
 /// The connection has ended.
-struct Over;
+struct Disconnected;
 
-impl<E: std::error::Error> From<E> for Over {
+impl<E: std::error::Error> From<E> for Disconnected {
     fn from(_: E) -> Self {
         Self
     }
@@ -161,7 +161,7 @@ impl Connection {
         let _ = self.stream.shutdown(Shutdown::Both);
     }
 
-    fn serve(&mut self) -> Result<(), Over> {
+    fn serve(&mut self) -> Result<(), Disconnected> {
         self.login()?;
         self.ping()?;
         loop {
@@ -179,7 +179,7 @@ impl Connection {
     }
 
     /// Receives a PDU and checks its lengths, padding and digests.
-    fn receive(&mut self) -> Result<Pdu, Over> {
+    fn receive(&mut self) -> Result<Pdu, Disconnected> {
         let mut header = [0; 48];
         self.stream.read_exact(&mut header)?;
         assert_eq!(header[4], 0, "additional header segments");
@@ -196,14 +196,14 @@ impl Connection {
         Ok((header, data))
     }
 
-    fn read(&mut self, length: usize) -> Result<Vec<u8>, Over> {
+    fn read(&mut self, length: usize) -> Result<Vec<u8>, Disconnected> {
         let mut bytes = vec![0; length];
         self.stream.read_exact(&mut bytes)?;
         Ok(bytes)
     }
 
     /// Sends a PDU with its sequence numbers filled in. If `counted` is set, it consumes a StatSN.
-    fn send(&mut self, mut header: [u8; 48], data: &[u8], counted: bool) -> Result<(), Over> {
+    fn send(&mut self, mut header: [u8; 48], data: &[u8], counted: bool) -> Result<(), Disconnected> {
         header[5..8].copy_from_slice(&(data.len() as u32).to_be_bytes()[1..]);
         put(&mut header, 24, self.stat_sn);
         put(&mut header, 28, self.exp_cmd_sn);
@@ -216,7 +216,7 @@ impl Connection {
         let mut data = data.to_vec();
         data.resize(data.len().next_multiple_of(4), 0);
         let digest = crc32c(&data).to_le_bytes();
-        if self.shared.flaw == Flaw::BitFlip && header[0] == 0x25 && data.len() > 100 {
+        if self.shared.injected == InjectedFault::BitFlip && header[0] == 0x25 && data.len() > 100 {
             data[100] ^= 1;
         }
         bytes.extend(&data);
@@ -226,7 +226,7 @@ impl Connection {
         Ok(self.stream.write_all(&bytes)?)
     }
 
-    fn login(&mut self) -> Result<(), Over> {
+    fn login(&mut self) -> Result<(), Disconnected> {
         let (header, data) = self.receive()?;
         assert_eq!((header[0], header[1]), (0x43, 0x87), "login, operational to full feature phase");
         assert_eq!(header[14..16], [0, 0], "a new session");
@@ -236,10 +236,10 @@ impl Connection {
         response[8..14].copy_from_slice(&header[8..14]);
         response[15] = 1;
         response[16..20].copy_from_slice(&header[16..20]);
-        if self.shared.flaw == Flaw::Refuses {
+        if self.shared.injected == InjectedFault::RejectsLogin {
             (response[36], response[37]) = (3, 1);
             self.send(response, &[], true)?;
-            return Err(Over);
+            return Err(Disconnected);
         }
         let text = String::from_utf8(data).unwrap();
         let offered = |key: &str| {
@@ -271,7 +271,7 @@ impl Connection {
         Ok(())
     }
 
-    fn ping(&mut self) -> Result<(), Over> {
+    fn ping(&mut self) -> Result<(), Disconnected> {
         let mut header = [0; 48];
         (header[0], header[1]) = (0x20, 0x80);
         put(&mut header, 16, u32::MAX);
@@ -285,16 +285,16 @@ impl Connection {
         self.shared.pongs.fetch_add(1, Ordering::Relaxed);
     }
 
-    fn logout(&mut self, header: &[u8; 48]) -> Result<(), Over> {
+    fn logout(&mut self, header: &[u8; 48]) -> Result<(), Disconnected> {
         let mut response = [0; 48];
         (response[0], response[1]) = (0x26, 0x80);
         response[16..20].copy_from_slice(&header[16..20]);
         self.send(response, &[], true)?;
         self.shared.logouts.fetch_add(1, Ordering::Relaxed);
-        Err(Over)
+        Err(Disconnected)
     }
 
-    fn command(&mut self, header: &[u8; 48], data: &[u8]) -> Result<(), Over> {
+    fn command(&mut self, header: &[u8; 48], data: &[u8]) -> Result<(), Disconnected> {
         assert_eq!(word(header, 24), self.exp_cmd_sn, "CmdSN");
         self.exp_cmd_sn = self.exp_cmd_sn.wrapping_add(1);
         let cdb = &header[32..48];
@@ -309,16 +309,17 @@ impl Connection {
             let mut capacity = [0; 32];
             capacity[..8].copy_from_slice(&(BLOCKS - 1).to_be_bytes());
             capacity[8..12].copy_from_slice(&(BLOCK_BYTES as u32).to_be_bytes());
-            return self.send_data(header, &capacity, Flaw::None);
+            return self.send_data(header, &capacity, InjectedFault::None);
         }
         self.io(header, data)
     }
 
-    fn io(&mut self, header: &[u8; 48], data: &[u8]) -> Result<(), Over> {
+    fn io(&mut self, header: &[u8; 48], data: &[u8]) -> Result<(), Disconnected> {
         let cdb = &header[32..48];
-        let (flaw, number) = (self.shared.flaw, self.shared.commands.fetch_add(1, Ordering::Relaxed) + 1);
-        if flaw == Flaw::Hangs && number.is_multiple_of(50) {
-            return Err(Over);
+        let (injected, number) =
+            (self.shared.injected, self.shared.commands.fetch_add(1, Ordering::Relaxed) + 1);
+        if injected == InjectedFault::Hangs && number.is_multiple_of(50) {
+            return Err(Disconnected);
         }
         let lba = u64::from_be_bytes(*cdb[2..].first_chunk().unwrap());
         let blocks = u64::from(u32::from_be_bytes(*cdb[10..].first_chunk().unwrap()));
@@ -327,15 +328,15 @@ impl Connection {
         }
         let range = (lba * BLOCK_BYTES) as usize..((lba + blocks) * BLOCK_BYTES) as usize;
         match cdb[0] {
-            0x88 if flaw == Flaw::AsksForLogout => self.ask_for_logout(),
+            0x88 if injected == InjectedFault::RequestsLogout => self.request_logout(),
             0x88 => {
                 assert_eq!((header[1], word(header, 20) as usize), (0xC1, range.len()));
                 let data = self.shared.disk.lock().unwrap()[range].to_vec();
-                self.send_data(header, &data, flaw)
+                self.send_data(header, &data, injected)
             }
             0x8A => {
                 let data = self.take_data(header, data, range.len())?;
-                if flaw != Flaw::LostWrite || !number.is_multiple_of(50) {
+                if injected != InjectedFault::LostWrite || !number.is_multiple_of(50) {
                     self.shared.disk.lock().unwrap()[range].copy_from_slice(&data);
                 }
                 self.respond(header, 0, &[])
@@ -353,15 +354,20 @@ impl Connection {
     }
 
     /// Returns a write's data: immediate data, then unsolicited Data-Out, then a series of R2Ts.
-    fn take_data(&mut self, header: &[u8; 48], immediate: &[u8], len: usize) -> Result<Vec<u8>, Over> {
+    fn take_data(
+        &mut self,
+        header: &[u8; 48],
+        immediate: &[u8],
+        len: usize,
+    ) -> Result<Vec<u8>, Disconnected> {
         assert_eq!(word(header, 20) as usize, len);
         let burst = len.min(FIRST_BURST_BYTES);
         let with_command = if self.immediate_data { burst.min(SEGMENT_BYTES) } else { 0 };
         assert_eq!(immediate.len(), with_command);
-        let unasked = if self.initial_r2t { with_command } else { burst };
-        assert_eq!(header[1], if unasked > with_command { 0x21 } else { 0xA1 });
+        let unsolicited_bytes = if self.initial_r2t { with_command } else { burst };
+        assert_eq!(header[1], if unsolicited_bytes > with_command { 0x21 } else { 0xA1 });
         let mut data = immediate.to_vec();
-        self.take_sequence(header, &mut data, unasked, u32::MAX)?;
+        self.take_sequence(header, &mut data, unsolicited_bytes, u32::MAX)?;
         let mut r2t_sn = 0;
         while data.len() < len {
             let wanted = (len - data.len()).min(PIECE_BYTES);
@@ -386,7 +392,7 @@ impl Connection {
         data: &mut Vec<u8>,
         end: usize,
         tag: u32,
-    ) -> Result<(), Over> {
+    ) -> Result<(), Disconnected> {
         let mut data_sn = 0;
         while data.len() < end {
             let (header, piece) = self.next_data(command)?;
@@ -401,10 +407,10 @@ impl Connection {
     }
 
     /// Returns the next Data-Out of `command`, queueing any other PDUs for later.
-    fn next_data(&mut self, command: &[u8; 48]) -> Result<Pdu, Over> {
+    fn next_data(&mut self, command: &[u8; 48]) -> Result<Pdu, Disconnected> {
         let wanted = |(header, _): &Pdu| header[0] == 0x05 && header[16..20] == command[16..20];
         if let Some(at) = self.early.iter().position(wanted) {
-            return self.early.remove(at).ok_or(Over);
+            return self.early.remove(at).ok_or(Disconnected);
         }
         loop {
             let pdu = self.receive()?;
@@ -416,13 +422,19 @@ impl Connection {
     }
 
     /// Sends `data` as Data-In PDUs, the last with GOOD status.
-    fn send_data(&mut self, command: &[u8; 48], data: &[u8], flaw: Flaw) -> Result<(), Over> {
-        let data = if flaw == Flaw::ShortRead { &data[..data.len() / 2] } else { data };
+    fn send_data(
+        &mut self,
+        command: &[u8; 48],
+        data: &[u8],
+        injected: InjectedFault,
+    ) -> Result<(), Disconnected> {
+        let data = if injected == InjectedFault::ShortRead { &data[..data.len() / 2] } else { data };
         let pieces = data.chunks(PIECE_BYTES);
         let last = pieces.len() - 1;
         for (number, piece) in pieces.enumerate() {
             let mut header = [0; 48];
-            let burst_ends = number % PIECES_OF_BURST == PIECES_OF_BURST - 1 && flaw != Flaw::LongBurst;
+            let burst_ends =
+                number % PIECES_OF_BURST == PIECES_OF_BURST - 1 && injected != InjectedFault::LongBurst;
             (header[0], header[1]) = match number {
                 _ if number == last => (0x25, 0x81),
                 _ if burst_ends => (0x25, 0x80),
@@ -430,29 +442,29 @@ impl Connection {
             };
             header[16..20].copy_from_slice(&command[16..20]);
             put(&mut header, 20, u32::MAX);
-            put(&mut header, 36, number as u32 + u32::from(flaw == Flaw::WrongDataSn));
+            put(&mut header, 36, number as u32 + u32::from(injected == InjectedFault::WrongDataSn));
             put(&mut header, 40, (number * PIECE_BYTES) as u32);
-            self.stat_sn = self.stat_sn.wrapping_add(u32::from(flaw == Flaw::WrongStatSn));
+            self.stat_sn = self.stat_sn.wrapping_add(u32::from(injected == InjectedFault::WrongStatSn));
             self.send(header, piece, number == last)?;
         }
-        if flaw == Flaw::CompletesTwice { self.respond(command, 0, &[]) } else { Ok(()) }
+        if injected == InjectedFault::CompletesTwice { self.respond(command, 0, &[]) } else { Ok(()) }
     }
 
-    fn check_condition(&mut self, command: &[u8; 48], [key, asc, ascq]: [u8; 3]) -> Result<(), Over> {
+    fn check_condition(&mut self, command: &[u8; 48], [key, asc, ascq]: [u8; 3]) -> Result<(), Disconnected> {
         let mut sense = [0; 20];
         (sense[1], sense[2], sense[4], sense[9]) = (18, 0x70, key, 10);
         (sense[14], sense[15]) = (asc, ascq);
         self.respond(command, 2, &sense)
     }
 
-    fn respond(&mut self, command: &[u8; 48], status: u8, sense: &[u8]) -> Result<(), Over> {
+    fn respond(&mut self, command: &[u8; 48], status: u8, sense: &[u8]) -> Result<(), Disconnected> {
         let mut header = [0; 48];
         (header[0], header[1], header[3]) = (0x21, 0x80, status);
         header[16..20].copy_from_slice(&command[16..20]);
         self.send(header, sense, true)
     }
 
-    fn ask_for_logout(&mut self) -> Result<(), Over> {
+    fn request_logout(&mut self) -> Result<(), Disconnected> {
         let mut header = [0; 48];
         (header[0], header[1], header[36]) = (0x32, 0x80, 1);
         put(&mut header, 16, u32::MAX);

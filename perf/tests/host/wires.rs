@@ -5,7 +5,7 @@ use ashlar_iscsi::wire::response::{
     DataIn, LoginResponse, LogoutResponse, Numbers, R2t, Reject, ScsiResponse,
 };
 use ashlar_iscsi::wire::{Length, opcode};
-use ashlar_perf::iscsi::wire::{Answer, BHS_BYTES, Request, answer, flags, request};
+use ashlar_perf::iscsi::wire::{BHS_BYTES, Request, Response, answer, flags, request};
 use zerocopy::big_endian::{U16, U32};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
@@ -65,9 +65,9 @@ fn opcodes_are_the_same() {
     }
 }
 
-fn read(bytes: &[u8]) -> Answer {
+fn read(bytes: &[u8]) -> Response {
     assert_eq!(bytes.len(), BHS_BYTES);
-    let answer = Answer::read_from_bytes(bytes).unwrap();
+    let answer = Response::read_from_bytes(bytes).unwrap();
     assert_eq!((answer.stat_sn.get(), answer.exp_cmd_sn.get(), answer.max_cmd_sn.get()), (1, 2, 3));
     answer
 }

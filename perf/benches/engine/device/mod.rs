@@ -1,6 +1,6 @@
 //! Memory devices for the benchmarks.
 
-pub mod hollow;
+pub mod sparse;
 
 use std::cell::Cell;
 use std::future::Future;
@@ -24,7 +24,7 @@ pub async fn pattern(env: &ReactorEnv, bytes: usize) -> Buf {
 pub async fn touched(device: Device, env: &ReactorEnv) -> Device {
     let some = pattern(env, 1 << 20).await;
     for start in (0..device.info().size_bytes).step_by(1 << 20) {
-        device.write(start, some.clone(), Durability::Fua).await.expect("there is memory");
+        device.write(start, some.clone(), Durability::Fua).await.expect("the allocation succeeds");
     }
     device
 }
@@ -32,9 +32,9 @@ pub async fn touched(device: Device, env: &ReactorEnv) -> Device {
 /// A device wrapper that counts written bytes and reports no discard support, because refaulting discarded
 /// memory is the kernel's cost, not the engine's.
 #[derive(Clone)]
-pub struct Keeps(pub Device, pub Rc<Cell<u64>>);
+pub struct NoDiscard(pub Device, pub Rc<Cell<u64>>);
 
-impl Disk for Keeps {
+impl Disk for NoDiscard {
     fn info(&self) -> DiskInfo {
         DiskInfo { discard_granularity_bytes: 0, ..self.0.info() }
     }

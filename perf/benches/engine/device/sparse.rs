@@ -14,16 +14,16 @@ const PAGE_BYTES: usize = 4096;
 const GRANULE_BYTES: usize = 64;
 
 /// Bytes written between yields.
-const TOGETHER_BYTES: usize = 32 << 10;
+const YIELD_BYTES: usize = 32 << 10;
 
 /// The 64-byte pattern that the benchmark repeats as host data.
-pub const FILLING: [u8; GRANULE_BYTES] =
-    *b"What stands for the data of hosts, so that nobody must keep it.\n";
+pub const FILL_PATTERN: [u8; GRANULE_BYTES] =
+    *b"Host data of the benchmark: this pattern is never stored at all\n";
 
-/// A sparse device that stores, for each 4 KiB page, only the 64-byte granules that differ from [`FILLING`].
+/// A sparse device that stores, for each 4 KiB page, only the 64-byte granules that differ from [`FILL_PATTERN`].
 /// Unwritten space reads as that pattern.
 #[derive(Clone)]
-pub struct Hollow {
+pub struct SparseDisk {
     size_bytes: u64,
     pages: Rc<RefCell<HashMap<u64, Page>>>,
     reads: Rc<Cell<Reads>>,
@@ -38,11 +38,11 @@ pub struct Reads {
 
 /// A bitmap of the stored granules, and their contents.
 struct Page {
-    kept: u64,
+    stored: u64,
     granules: Box<[[u8; GRANULE_BYTES]]>,
 }
 
-impl Hollow {
+impl SparseDisk {
     pub fn new(size_bytes: u64) -> Self {
         Self { size_bytes, pages: Rc::default(), reads: Rc::default() }
     }
@@ -53,39 +53,40 @@ impl Hollow {
     }
 
     /// Returns the number of bytes stored.
-    pub fn kept_bytes(&self) -> usize {
+    pub fn stored_bytes(&self) -> usize {
         self.pages.borrow().values().map(|page| size_of_val(&*page.granules)).sum()
     }
 
-    fn keep(&self, start: u64, data: &[u8]) {
+    fn store(&self, start: u64, data: &[u8]) {
         let mut pages = self.pages.borrow_mut();
         for (number, data) in (start / PAGE_BYTES as u64..).zip(data.chunks(PAGE_BYTES)) {
             let granules = data.as_chunks::<GRANULE_BYTES>().0;
-            let others = |(_, granule): &(usize, &[u8; GRANULE_BYTES])| **granule != FILLING;
-            let kept = granules.iter().enumerate().filter(others).fold(0, |kept, (at, _)| kept | 1 << at);
-            if kept == 0 {
+            let others = |(_, granule): &(usize, &[u8; GRANULE_BYTES])| **granule != FILL_PATTERN;
+            let stored =
+                granules.iter().enumerate().filter(others).fold(0, |stored, (at, _)| stored | 1 << at);
+            if stored == 0 {
                 pages.remove(&number);
             } else {
                 let granules = granules.iter().enumerate().filter(others).map(|(_, granule)| *granule);
-                pages.insert(number, Page { kept, granules: granules.collect() });
+                pages.insert(number, Page { stored, granules: granules.collect() });
             }
         }
     }
 
-    fn give(&self, start: u64, out: &mut [u8]) {
+    fn load(&self, start: u64, out: &mut [u8]) {
         let pages = self.pages.borrow();
         for (number, out) in (start / PAGE_BYTES as u64..).zip(out.chunks_mut(PAGE_BYTES)) {
             let page = pages.get(&number);
             let mut granules = page.iter().flat_map(|page| page.granules.iter());
             for (at, out) in out.as_chunks_mut::<GRANULE_BYTES>().0.iter_mut().enumerate() {
-                let kept = page.is_some_and(|page| page.kept >> at & 1 == 1);
-                *out = if kept { *granules.next().expect("one for each bit") } else { FILLING };
+                let stored = page.is_some_and(|page| page.stored >> at & 1 == 1);
+                *out = if stored { *granules.next().expect("one granule per set bit") } else { FILL_PATTERN };
             }
         }
     }
 }
 
-impl Disk for Hollow {
+impl Disk for SparseDisk {
     fn info(&self) -> DiskInfo {
         DiskInfo {
             size_bytes: self.size_bytes,
@@ -100,7 +101,7 @@ impl Disk for Hollow {
     }
 
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
-        self.give(start, &mut buf);
+        self.load(start, &mut buf);
         let Reads { count, bytes } = self.reads.get();
         self.reads.set(Reads { count: count + 1, bytes: bytes + buf.len() as u64 });
         ready(Ok(buf))
@@ -115,11 +116,11 @@ impl Disk for Hollow {
         let disk = self.clone();
         async move {
             // A real disk would write asynchronously, so let other tasks run.
-            for (at, piece) in (start..).step_by(TOGETHER_BYTES).zip(data.chunks(TOGETHER_BYTES)) {
+            for (at, piece) in (start..).step_by(YIELD_BYTES).zip(data.chunks(YIELD_BYTES)) {
                 if at > start {
                     yield_now().await;
                 }
-                disk.keep(at, piece);
+                disk.store(at, piece);
             }
             Ok(())
         }
@@ -149,7 +150,7 @@ impl Disk for Hollow {
         _: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         for start in (range.start..range.end()).step_by(PAGE_BYTES) {
-            self.keep(start, &[0; PAGE_BYTES]);
+            self.store(start, &[0; PAGE_BYTES]);
         }
         ready(Ok(()))
     }

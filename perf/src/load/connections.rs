@@ -3,7 +3,7 @@
 use super::options::{Options, Protocol};
 use super::pattern::Cursor;
 use super::port::{IscsiPort, NvmePort, Port, Unit};
-use crate::client::{ClientError, Controller, Digests, KeptAlive, Queue, QueueOptions, Result, dial};
+use crate::client::{ClientError, Controller, Digests, KeepAliveThread, Queue, QueueOptions, Result, dial};
 use crate::iscsi::{Session, SessionOptions};
 
 /// Assumed capacity of `ashlar-echo` in bytes, unless `--span` is given.
@@ -42,7 +42,7 @@ pub(super) struct Extent {
 }
 
 /// One connection and its in-flight commands.
-pub(super) struct Lane {
+pub(super) struct Connection {
     pub(super) port: Port,
     pub(super) ops: Vec<Option<Op>>,
     pub(super) cursor: Cursor,
@@ -50,13 +50,13 @@ pub(super) struct Lane {
 }
 
 /// All connections. The controller is dropped last, after its queues.
-pub(super) struct Lanes {
-    pub(super) lanes: Vec<Lane>,
+pub(super) struct Connections {
+    pub(super) conns: Vec<Connection>,
     pub(super) extent: Extent,
-    _controller: Option<KeptAlive>,
+    _controller: Option<KeepAliveThread>,
 }
 
-impl Lanes {
+impl Connections {
     /// Opens the connections. The cursors cover `--span` if given, otherwise the entire capacity.
     pub(super) fn connect(options: &Options) -> Result<Self> {
         match options.protocol() {
@@ -74,7 +74,7 @@ impl Lanes {
         check_blocks(bytes, extent)?;
         if bytes > controller.transfer_bytes_max() || bytes / u64::from(extent.block_bytes) > 0x1_0000 {
             let most = controller.transfer_bytes_max();
-            return setup(format!("a block size of {bytes} bytes is more than one command moves ({most})"));
+            return setup(format!("block size {bytes} exceeds the maximum transfer size ({most} bytes)"));
         }
         let granted = controller.request_io_queues(options.connections)?;
         if granted < options.connections {
@@ -86,14 +86,14 @@ impl Lanes {
             Ok(Port::Nvme(Box::new(NvmePort::new(queue, options.depth, options.nsid, unit))))
         };
         let ports = (1..=options.connections).map(open).collect::<Result<Vec<_>>>()?;
-        let lanes = Self::lanes(options, extent, ports)?;
-        Ok(Self { lanes, extent, _controller: Some(controller.keep_alive_in_background()) })
+        let conns = Self::conns(options, extent, ports)?;
+        Ok(Self { conns, extent, _controller: Some(controller.keep_alive_in_background()) })
     }
 
     fn connect_iscsi(options: &Options) -> Result<Self> {
         let bytes = options.block_size.get();
         if bytes > u64::from(u32::MAX) {
-            return setup(format!("a block size of {bytes} bytes is more than one command moves"));
+            return setup(format!("block size {bytes} exceeds the maximum transfer size"));
         }
         let initiator = options.initiator();
         let open = |index| {
@@ -111,8 +111,8 @@ impl Lanes {
         check_blocks(bytes, extent)?;
         let unit = Unit::new(bytes, extent);
         let port = |session| Port::Iscsi(Box::new(IscsiPort::new(session, options.depth, unit)));
-        let lanes = Self::lanes(options, extent, sessions.into_iter().map(port).collect())?;
-        Ok(Self { lanes, extent, _controller: None })
+        let conns = Self::conns(options, extent, sessions.into_iter().map(port).collect())?;
+        Ok(Self { conns, extent, _controller: None })
     }
 
     fn connect_echo(options: &Options) -> Result<Self> {
@@ -133,24 +133,24 @@ impl Lanes {
             Ok(Port::Nvme(Box::new(NvmePort::new(queue, options.depth, 1, unit))))
         };
         let ports = (0..options.connections).map(port).collect::<Result<Vec<_>>>()?;
-        let lanes = Self::lanes(options, extent, ports)?;
-        Ok(Self { lanes, extent, _controller: None })
+        let conns = Self::conns(options, extent, ports)?;
+        Ok(Self { conns, extent, _controller: None })
     }
 
-    fn lanes(options: &Options, extent: Extent, ports: Vec<Port>) -> Result<Vec<Lane>> {
+    fn conns(options: &Options, extent: Extent, ports: Vec<Port>) -> Result<Vec<Connection>> {
         let units = units(options, extent)?;
-        let lane = |(index, port): (usize, Port)| Lane {
+        let conn = |(index, port): (usize, Port)| Connection {
             port,
             ops: vec![None; usize::from(options.depth)],
             cursor: Cursor::new(options.pattern, units, index as u64, u64::from(options.connections)),
             writes_to_flush: options.flush_every,
         };
-        Ok(ports.into_iter().enumerate().map(lane).collect())
+        Ok(ports.into_iter().enumerate().map(conn).collect())
     }
 
     /// Closes the connections gracefully.
     pub(super) fn close(self) {
-        self.lanes.into_iter().for_each(|lane| lane.port.close());
+        self.conns.into_iter().for_each(|conn| conn.port.close());
     }
 }
 
@@ -158,7 +158,7 @@ impl Lanes {
 fn check_blocks(bytes: u64, extent: Extent) -> Result<()> {
     let block = extent.block_bytes;
     if bytes == 0 || !bytes.is_multiple_of(u64::from(block)) {
-        return setup(format!("a block size of {bytes} bytes is not whole blocks of {block} bytes"));
+        return setup(format!("block size {bytes} is not a multiple of the logical block size {block}"));
     }
     Ok(())
 }
@@ -168,7 +168,7 @@ pub(super) fn units(options: &Options, extent: Extent) -> Result<u64> {
     let size = extent.blocks * u64::from(extent.block_bytes);
     let span = options.span.map_or(size, ashlar_config::Bytes::get).min(size);
     match span / options.block_size.get() {
-        0 => setup(format!("{span} bytes hold no block of {}", options.block_size)),
+        0 => setup(format!("a span of {span} bytes is smaller than the block size {}", options.block_size)),
         units => Ok(units),
     }
 }
