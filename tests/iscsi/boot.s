@@ -1,12 +1,12 @@
-# The first block of a volume that boots, for a machine without a disk: it shows on the second serial port what the volume's
-# second block says, writes that to the third through the firmware's disk services, and ends the machine by a reset.
+# Boot sector for a diskless machine. Prints block 1 of the volume on the second serial port, writes it to
+# block 2 through the BIOS disk services, and resets the machine.
 # Assembled by scripts/iscsi-suite.
 
 	.code16
 	.globl	_start
 
-	.set	PORT, 0x2F8		# the second serial port: on the first one is the firmware
-	.set	TEXT, 0x8000		# where the block is read to
+	.set	PORT, 0x2F8		# the second serial port; the firmware uses the first
+	.set	TEXT, 0x8000		# read buffer
 
 _start:	ljmp	$0, $begin
 begin:	xorw	%ax, %ax
@@ -29,7 +29,7 @@ reset:	movb	$0xFE, %al		# by the keyboard controller
 1:	hlt
 	jmp	1b
 
-# The disk service AH with the packet at SI. Carry says that it failed.
+# Calls disk service AH with the packet at SI. The carry flag indicates failure.
 disk:	movb	drive, %dl
 	xorb	%al, %al
 	int	$0x13
@@ -39,13 +39,13 @@ disk:	movb	drive, %dl
 	jmp	reset
 1:	ret
 
-# The text at SI, to its zero.
+# Prints the NUL-terminated string at SI.
 say:	lodsb
 	testb	%al, %al
 	jz	2f
 	movb	%al, %ah
 	movw	$PORT + 5, %dx
-1:	inb	%dx, %al		# until the port takes another character
+1:	inb	%dx, %al		# wait until the transmitter is ready
 	testb	$0x20, %al
 	jz	1b
 	movb	%ah, %al
@@ -58,7 +58,7 @@ drive:	.byte	0
 done:	.asciz	" was read and written\r\n"
 failed:	.asciz	" disk service failed\r\n"
 
-# Packets: their size, blocks, the buffer's offset and segment, and the first block.
+# Disk address packets: size, block count, buffer offset and segment, and first block.
 	.balign	4
 from:	.word	16, 1, TEXT, 0
 	.quad	1
