@@ -216,3 +216,25 @@ fn commands_of_version_1_are_written_as_they_were() {
         assert_eq!(serde_json::to_string(&command).unwrap(), text);
     }
 }
+
+/// Several fields and actions are stored under other names than they have in the code and the API. The
+/// fixtures use all of these names.
+#[test]
+fn stored_names_of_version_3_do_not_change() {
+    let mut state = State::default();
+    for line in include_str!("version3-log.jsonl").lines() {
+        let command: Command = serde_json::from_str(line).unwrap();
+        assert_eq!(serde_json::to_string(&command).unwrap(), line);
+        state.apply(&command).unwrap();
+    }
+    let stored = include_str!("version3.json").trim_end();
+    assert_eq!(String::from_utf8(state.encode()).unwrap(), stored);
+    assert_eq!(State::decode(stored.as_bytes()).unwrap(), state);
+}
+
+#[test]
+fn the_api_does_not_accept_stored_names() {
+    let parse = serde_json::from_str::<crate::api::CreateVolumeRequest>;
+    assert_eq!(parse(r#"{"name":"db","replicas":2}"#).unwrap().replicas, Some(2));
+    assert!(parse(r#"{"name":"db","copies":2}"#).is_err());
+}
