@@ -14,8 +14,8 @@ use crate::api::{
     RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
     UpdateGroupRequest, UpdateHostRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
-use crate::patience::waited_for;
 use crate::state::{ApiError, ApiErrorKind};
+use crate::timeout::waited_for;
 
 /// Default listen address of a node's API.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";

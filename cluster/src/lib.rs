@@ -18,7 +18,7 @@ pub mod api;
 pub mod client;
 pub mod http;
 pub mod metrics;
-mod patience;
 pub mod service;
 pub mod state;
 pub mod store;
+mod timeout;

@@ -10,9 +10,9 @@ use axum::response::{IntoResponse, Response};
 
 use super::error::HttpError;
 use super::slots::Slot;
-use crate::patience::answered_within;
 use crate::service::ControlHandle;
 use crate::state::{ApiError, ApiErrorKind};
+use crate::timeout::answered_within;
 
 /// State of the middleware.
 #[derive(Clone)]

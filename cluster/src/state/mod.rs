@@ -5,30 +5,14 @@
 //! I/O or unordered map, so the same command sequence gives the same state on every machine. [`State::hash`]
 //! can verify that.
 
-mod admission;
-mod ana;
-mod apply;
-mod chap;
-mod check;
-mod check_storage;
-mod command;
-mod device;
 mod error;
-mod event;
-mod group;
-mod growth;
-mod host;
-mod lane;
-mod limits;
-mod location;
+mod export;
+mod generation;
+mod machine;
 mod model;
-mod name;
-mod operation;
-mod port;
-mod snapshot;
-mod snapshot_name;
-mod target;
-mod volume;
+mod names;
+mod qos;
+mod storage;
 
 #[cfg(test)]
 pub(crate) mod testing;
@@ -44,35 +28,37 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
-pub use ana::ANA_GROUP_ID_MAX;
-pub use chap::{
+pub use error::{ApiError, ApiErrorKind, Reason};
+pub use export::ana::ANA_GROUP_ID_MAX;
+pub use export::chap::{
     CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_MIN, CHAP_SECRET_CHARS_USUAL_MAX, Chap, ChapSecret,
     ChapSecretError, ChapUser,
 };
-pub use command::{Action, Command, NewClone, NewDevice, NewHost, NewTarget, NewVolume};
-pub use device::{DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk};
-pub use error::{ApiError, ApiErrorKind, Reason};
-pub use event::Event;
-pub use group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
-pub use growth::Growth;
-pub use lane::{LANE_SEALS_MAX, LaneNote, LaneRecord, LaneSeal};
-pub use limits::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOS_MAX, QosChange, QosLimits};
-pub use location::DiskIdentity;
+pub use export::port::PortNumbers;
+use export::target::DeletedTarget;
+pub use generation::Growth;
+pub use machine::command::{Action, Command, NewClone, NewDevice, NewHost, NewTarget, NewVolume};
+pub use machine::event::Event;
 pub use model::{
     Access, AnaState, Backing, FORMAT_VERSION, FORMAT_VERSION_MIN, HOSTS_MAX, Host, IMAGE_PATH_BYTES_MAX,
     LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, NodeIdentity, RESERVATION_BYTES_MAX, Reservation,
     SERIAL_CHARS, TARGETS_MAX, Target, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeId,
 };
-pub use name::{
+pub use names::object::{
     DISCOVERY_NQN, IQN_BYTES_MAX, IQN_PREFIX, Iqn, NAME_CHARS_MAX, NQN_BYTES_MAX, NQN_PREFIX, Name,
     NameError, Nqn, VolumeName,
 };
-pub use operation::{OPERATIONS_ENDED_MAX, Operation, OperationKind};
-pub use port::PortNumbers;
-pub use snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, in_group};
-pub use snapshot_name::{SnapshotName, SnapshotVolumeName};
-use target::DeletedTarget;
-pub use volume::{no_device, round_up_to_block};
+pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
+pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOS_MAX, QosChange, QosLimits};
+pub use storage::device::{
+    DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk,
+};
+pub use storage::group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
+pub use storage::lane::{LANE_SEALS_MAX, LaneNote, LaneRecord, LaneSeal};
+pub use storage::location::DiskIdentity;
+pub use storage::operation::{OPERATIONS_ENDED_MAX, Operation, OperationKind};
+pub use storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, in_group};
+pub use storage::volume::{no_device, round_up_to_block};
 
 /// SHA-256 over the canonical serialized form of a state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

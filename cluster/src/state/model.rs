@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::chap::Chap;
-use super::group::GroupId;
-use super::limits::QosLimits;
-use super::location::DiskIdentity;
-use super::name::{Iqn, Name, Nqn, VolumeName};
-use super::port::PortNumbers;
-use super::snapshot::Origin;
+use super::export::chap::Chap;
+use super::export::port::PortNumbers;
+use super::names::object::{Iqn, Name, Nqn, VolumeName};
+use super::qos::QosLimits;
+use super::storage::group::GroupId;
+use super::storage::location::DiskIdentity;
+use super::storage::snapshot::Origin;
 
 /// Version of the state's serialized form. An unknown version is rejected.
 ///

@@ -26,11 +26,11 @@
 //! reopens the file and rolls it back to the published state, in case the failed command did reach the disk.
 //! Until then a sidecar file identifies the failed command, so that a restart ignores it.
 
+mod abort_marker;
+mod catch_panic;
 mod error;
+mod file;
 mod lock;
-mod medium;
-mod quiet;
-mod refused;
 mod verify;
 
 use std::fs::{self, File};
@@ -40,11 +40,11 @@ use redb::{Database, ReadableDatabase, TableDefinition};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use abort_marker::Refused;
+pub use abort_marker::refused_beside;
 pub use error::StoreError;
+use file::Medium;
 use lock::Lock;
-use medium::Medium;
-use refused::Refused;
-pub use refused::refused_beside;
 
 use crate::state::{Command, DecodeError, State};
 

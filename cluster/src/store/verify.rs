@@ -9,7 +9,7 @@ use super::{
     Chain, Database, DecodeError, Digest, Entry, Head, LAYOUT_VERSION, LOG, Loaded, META, Medium,
     ReadableDatabase, Refused, Sha256, State, StoreError, next_chain,
 };
-use crate::store::{medium, quiet};
+use crate::store::{catch_panic, file};
 
 /// Opens the existing file `path` for writing, after a copy of it in memory has passed every check.
 pub fn open(path: &Path, medium: &Medium, refused: &Refused) -> Result<(Database, Loaded), StoreError> {
@@ -31,8 +31,8 @@ fn check_copy(path: &Path, bytes: &[u8], refused: &Chain) -> Result<Loaded, Stor
     if bytes.is_empty() {
         return Err(damaged(path, "the file is empty"));
     }
-    let attempt = quiet::catch(|| {
-        let mut database = medium::open_copy(bytes).map_err(|e| StoreError::redb(path, "open", e))?;
+    let attempt = catch_panic::catch(|| {
+        let mut database = file::open_copy(bytes).map_err(|e| StoreError::redb(path, "open", e))?;
         load(path, &mut database, refused)
     });
     match attempt {

@@ -2,9 +2,9 @@
 
 use uuid::Uuid;
 
-use super::group::GroupId;
-use super::model::{AnaState, Backing, Volume, VolumeId};
-use super::name::{Name, VolumeName};
+use crate::state::model::{AnaState, Backing, Volume, VolumeId};
+use crate::state::names::object::{Name, VolumeName};
+use crate::state::storage::group::GroupId;
 
 /// One change. The events of a command must be handled in order. The state that is delivered with them
 /// already reflects all of them.
@@ -211,7 +211,7 @@ pub enum Event {
         /// The name it had.
         target: Name,
         /// The subsystem NQN it had.
-        nqn: super::name::Nqn,
+        nqn: crate::state::names::object::Nqn,
     },
     /// A target's listen addresses changed.
     TargetMoved {

@@ -3,9 +3,9 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::Outcome;
 use super::device::shortened;
-use super::{ApiErrorKind, Event, Name, Reason, State};
+use crate::state::machine::apply::Outcome;
+use crate::state::{ApiErrorKind, Event, Name, Reason, State};
 
 /// Maximum number of ended operations that are retained.
 pub const OPERATIONS_ENDED_MAX: usize = 100;
@@ -84,7 +84,7 @@ impl State {
     }
 
     /// Starts an operation and returns its number.
-    pub(super) fn begin(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
+    pub(in crate::state) fn begin(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
         self.last_operation += 1;
         let id = self.last_operation;
         let operation = Operation { id, kind, started_ms: time_ms, ended_ms: None, failure: None };
@@ -93,7 +93,7 @@ impl State {
     }
 
     /// Starts rebuilding missing replicas, unless a rebuild is already running.
-    pub(super) fn rebuild_replicas(&mut self, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn rebuild_replicas(&mut self, time_ms: u64) -> Outcome {
         let rebuilds = |operation: &Operation| {
             operation.is_running() && operation.kind == OperationKind::RebuildReplicas {}
         };
@@ -106,7 +106,7 @@ impl State {
 
     /// Starts a check of one group or all groups, unless it is already running. Only one check may run at a
     /// time, because concurrent checks would slow down each other and host I/O.
-    pub(super) fn start_check(&mut self, group: Option<&Name>, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn start_check(&mut self, group: Option<&Name>, time_ms: u64) -> Outcome {
         let id = match group {
             Some(name) => Some(self.find_group(name)?.id),
             None => None,
@@ -132,7 +132,12 @@ impl State {
         Ok(vec![Event::CheckBegan { operation, group: id }])
     }
 
-    pub(super) fn finish_operation(&mut self, id: u64, failure: Option<&str>, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn finish_operation(
+        &mut self,
+        id: u64,
+        failure: Option<&str>,
+        time_ms: u64,
+    ) -> Outcome {
         let operation = self.find_operation(id)?;
         if !operation.is_running() {
             return Ok(Vec::new());

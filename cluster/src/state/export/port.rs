@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::Outcome;
-use super::check::ensure;
-use super::model::Target;
-use super::{Event, Name, State};
+use crate::state::machine::apply::Outcome;
+use crate::state::machine::invariants::ensure;
+use crate::state::model::Target;
+use crate::state::{Event, Name, State};
 
 /// Minimum size of the contiguous block of port identifiers per target.
 const TOGETHER_MIN: u16 = 4;
@@ -114,7 +114,7 @@ impl State {
 
     /// Records the portals. An address that is no longer listed may return, so it keeps its tag until another
     /// address needs it.
-    pub(super) fn note_portals(&mut self, listen: &[SocketAddr]) -> Outcome {
+    pub(in crate::state) fn note_portals(&mut self, listen: &[SocketAddr]) -> Outcome {
         if self.has_portals(listen) {
             return Ok(Vec::new());
         }
@@ -127,7 +127,7 @@ impl State {
     /// Assigns identifiers to all ports that have none, oldest target first. Does nothing until the node has
     /// recorded its listen addresses. States of earlier releases then get the identifiers that those releases
     /// computed at every startup.
-    pub(super) fn number_ports(&mut self) {
+    pub(in crate::state) fn number_ports(&mut self) {
         let Some((&last, _)) = self.portals.last_key_value() else { return };
         let lacks = |target: &&Target| {
             target.numbers.as_ref().is_none_or(|numbers| numbers.ports.len() < self.portals.len())
@@ -152,7 +152,7 @@ impl State {
         }
     }
 
-    pub(super) fn check_numbers(&self, target: &Target) -> Result<(), String> {
+    pub(in crate::state) fn check_numbers(&self, target: &Target) -> Result<(), String> {
         let Some(numbers) = &target.numbers else {
             return ensure(self.portals.is_empty(), || "its ports have no numbers".into());
         };

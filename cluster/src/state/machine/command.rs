@@ -6,15 +6,15 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::chap::{Chap, ChapSecret, ChapUser};
-use super::group::{Compression, GroupId};
-use super::growth::Growth;
-use super::lane::LaneNote;
-use super::limits::{QosChange, QosLimits};
-use super::location::DiskIdentity;
-use super::model::{AnaState, Backing, VolumeId};
-use super::name::{Iqn, Name, Nqn, VolumeName};
-use super::snapshot_name::{SnapshotName, SnapshotVolumeName};
+use crate::state::export::chap::{Chap, ChapSecret, ChapUser};
+use crate::state::generation::Growth;
+use crate::state::model::{AnaState, Backing, VolumeId};
+use crate::state::names::object::{Iqn, Name, Nqn, VolumeName};
+use crate::state::names::snapshot::{SnapshotName, SnapshotVolumeName};
+use crate::state::qos::{QosChange, QosLimits};
+use crate::state::storage::group::{Compression, GroupId};
+use crate::state::storage::lane::LaneNote;
+use crate::state::storage::location::DiskIdentity;
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
 /// deterministic.
@@ -160,7 +160,7 @@ pub enum Action {
         /// The volume.
         volume: VolumeName,
         /// Namespace id and LUN, from 1. The control task defaults it to
-        /// [`Target::next_number`](super::Target::next_number). In the logs of earlier releases it can be
+        /// [`Target::next_number`](crate::state::Target::next_number). In the logs of earlier releases it can be
         /// `None`, which means the lowest free number.
         nsid: Option<u32>,
     },

@@ -6,22 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::{Outcome, no_such};
-use super::model::{
+use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::model::{
     Access, AnaState, Backing, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, NUMBER_CHOSEN_MAX,
     SERIAL_CHARS, TARGETS_MAX, Target,
 };
-use super::name::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
-use super::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
+use crate::state::names::object::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
+use crate::state::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
 
 /// Maximum number of deleted targets that are remembered.
-pub(super) const DELETED_TARGETS_MAX: usize = 1024;
+pub(in crate::state) const DELETED_TARGETS_MAX: usize = 1024;
 
 /// The record of a deleted target. Hosts that reconnect automatically look for its volumes in a new target of
 /// the same name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct DeletedTarget {
+pub(in crate::state) struct DeletedTarget {
     /// The most recently assigned namespace id.
     pub last_number: u32,
     /// True if hosts may never send flushes. See [`State::has_cache`].
@@ -59,11 +59,11 @@ impl State {
     }
 
     /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
-    pub(super) fn target_mut(&mut self, name: &Name) -> &mut Target {
+    pub(in crate::state) fn target_mut(&mut self, name: &Name) -> &mut Target {
         self.targets.get_mut(name).expect("the caller has looked it up")
     }
 
-    pub(super) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
         let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
         if self.targets.contains_key(&new.name) {
             return exists("a target of that name exists".into());
@@ -121,7 +121,7 @@ impl State {
         Ok(vec![Event::TargetCreated { target: new.name.clone() }, self.discovery_changed()])
     }
 
-    pub(super) fn delete_target(&mut self, name: &Name, force: bool) -> Outcome {
+    pub(in crate::state) fn delete_target(&mut self, name: &Name, force: bool) -> Outcome {
         let target = self.find_target(name)?;
         if !force && let Some(volume) = target.namespaces.values().next() {
             let volume = &self.volumes[volume].name;
@@ -166,7 +166,7 @@ impl State {
         }
     }
 
-    pub(super) fn attach_volume(
+    pub(in crate::state) fn attach_volume(
         &mut self,
         target_name: &Name,
         name: &VolumeName,
@@ -218,7 +218,7 @@ impl State {
         Ok(vec![Event::NamespaceAttached { target: target_name.clone(), nsid, volume }])
     }
 
-    pub(super) fn detach_volume(&mut self, target_name: &Name, name: &VolumeName) -> Outcome {
+    pub(in crate::state) fn detach_volume(&mut self, target_name: &Name, name: &VolumeName) -> Outcome {
         let volume = self.find_volume(name)?.id;
         let Some(nsid) = self.find_target(target_name)?.nsid_of(volume) else {
             return Err(Reason::new(
@@ -243,7 +243,12 @@ impl State {
         Ok(vec![Event::NamespaceDetached { target: target_name.clone(), nsid, volume }])
     }
 
-    pub(super) fn set_ana_state(&mut self, target_name: &Name, group: &Name, state: AnaState) -> Outcome {
+    pub(in crate::state) fn set_ana_state(
+        &mut self,
+        target_name: &Name,
+        group: &Name,
+        state: AnaState,
+    ) -> Outcome {
         let target = self.find_target(target_name)?;
         if !self.has_group(target, group) {
             return Err(Reason::new(
@@ -270,7 +275,11 @@ impl State {
         }])
     }
 
-    pub(super) fn set_listen(&mut self, target_name: &Name, listen: &BTreeSet<SocketAddr>) -> Outcome {
+    pub(in crate::state) fn set_listen(
+        &mut self,
+        target_name: &Name,
+        listen: &BTreeSet<SocketAddr>,
+    ) -> Outcome {
         let target = self.find_target(target_name)?;
         check_listen(listen)?;
         if target.listen == *listen {
@@ -288,7 +297,7 @@ impl State {
     }
 
     /// Returns true if a volume of `group` is attached to `target`.
-    pub(super) fn has_group(&self, target: &Target, group: &Name) -> bool {
+    pub(in crate::state) fn has_group(&self, target: &Target, group: &Name) -> bool {
         target.namespaces.values().any(|volume| self.volumes[volume].group() == *group)
     }
 }

@@ -7,10 +7,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::apply::Outcome;
-use super::model::Host;
-use super::name::{IQN_BYTES_MAX, Iqn, NameError, parsed_text, quoted, text_newtype};
-use super::{ApiErrorKind, Event, Name, Reason, State};
+use crate::state::machine::apply::Outcome;
+use crate::state::model::Host;
+use crate::state::names::object::{IQN_BYTES_MAX, Iqn, NameError, parsed_text, quoted, text_newtype};
+use crate::state::{ApiErrorKind, Event, Name, Reason, State};
 
 /// Minimum secret length in characters: 96 bits, as required by RFC 7143, section 9.2.1.
 pub const CHAP_SECRET_CHARS_MIN: usize = 12;
@@ -123,7 +123,7 @@ impl Host {
 }
 
 /// Checks that `chap` is a valid configuration for a host.
-pub(super) fn check_chap(has_iqn: bool, chap: &Chap) -> Result<(), Reason> {
+pub(in crate::state) fn check_chap(has_iqn: bool, chap: &Chap) -> Result<(), Reason> {
     if !has_iqn {
         let why = "CHAP belongs to iSCSI, and the host has no IQN";
         return Err(Reason::new(ApiErrorKind::Invalid, why).hint(
@@ -139,7 +139,7 @@ pub(super) fn check_chap(has_iqn: bool, chap: &Chap) -> Result<(), Reason> {
 }
 
 impl State {
-    pub(super) fn set_chap(
+    pub(in crate::state) fn set_chap(
         &mut self,
         name: &Name,
         secret: Option<&ChapSecret>,
@@ -167,7 +167,7 @@ impl State {
         Ok(self.put_chap(name, Some(chap)))
     }
 
-    pub(super) fn clear_chap(&mut self, name: &Name) -> Outcome {
+    pub(in crate::state) fn clear_chap(&mut self, name: &Name) -> Outcome {
         if self.find_host(name)?.chap.is_none() {
             return Ok(Vec::new());
         }

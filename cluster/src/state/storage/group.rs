@@ -6,11 +6,11 @@ use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::{Outcome, no_such};
-use super::model::VolumeId;
-use super::name::{Name, VolumeName};
 use super::snapshot::Snapshot;
-use super::{ApiErrorKind, Backing, Event, NewVolume, Reason, State, Volume};
+use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::model::VolumeId;
+use crate::state::names::object::{Name, VolumeName};
+use crate::state::{ApiErrorKind, Backing, Event, NewVolume, Reason, State, Volume};
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -19,7 +19,7 @@ pub struct GroupId(pub u64);
 
 impl GroupId {
     /// Derives a group id from the group's first volume: 64 bits of a UUID computed from `volume`.
-    pub(super) fn of_first(volume: VolumeId) -> Self {
+    pub(in crate::state) fn of_first(volume: VolumeId) -> Self {
         // A fixed random namespace that separates these ids from others derived from a volume's UUID.
         const NAMESPACE: Uuid = Uuid::from_u128(0x6b1f_93d6_0c52_4ed4_9a35_c1f6_5c3b_7a10);
         GroupId(Uuid::new_v5(&NAMESPACE, volume.0.as_bytes()).as_u64_pair().1)
@@ -111,7 +111,7 @@ pub struct Group {
     #[serde(default = "no_identity")]
     pub id: GroupId,
     /// Its node-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
-    /// group id in each target: see [`Target::ana_group_id`](super::Target::ana_group_id).
+    /// group id in each target: see [`Target::ana_group_id`](crate::state::Target::ana_group_id).
     pub ana_group_id: u32,
     /// Storage policy.
     #[serde(default)]
@@ -159,7 +159,11 @@ impl State {
         self.volume_names.get(&alone).into_iter().chain(inside).map(|id| &self.volumes[id])
     }
 
-    pub(super) fn set_group_policy(&mut self, name: &Name, compression: Option<Compression>) -> Outcome {
+    pub(in crate::state) fn set_group_policy(
+        &mut self,
+        name: &Name,
+        compression: Option<Compression>,
+    ) -> Outcome {
         let before = self.find_group(name)?.policy;
         let policy = Policy { compression: compression.unwrap_or(before.compression), ..before };
         if policy == before {
@@ -173,7 +177,7 @@ impl State {
     }
 
     /// Checks that a new volume's options are compatible with its group's policy.
-    pub(super) fn check_policy(&self, new: &NewVolume) -> Result<(), Reason> {
+    pub(in crate::state) fn check_policy(&self, new: &NewVolume) -> Result<(), Reason> {
         self.check_replicas(new)?;
         self.check_lanes(new)?;
         let Some(compression) = new.compression else { return Ok(()) };
@@ -257,7 +261,7 @@ impl State {
     }
 
     /// Creates the group of the new volume `first` unless it exists. With `lazy`, its lanes start unwritten.
-    pub(super) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy, lazy: bool) {
+    pub(in crate::state) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy, lazy: bool) {
         if self.groups.contains_key(&name) {
             return;
         }
@@ -282,7 +286,7 @@ impl State {
     }
 
     /// Assigns an id to every group of a version 1 state.
-    pub(super) fn identify_groups(&mut self) {
+    pub(in crate::state) fn identify_groups(&mut self) {
         let names: Vec<Name> = self.groups.keys().cloned().collect();
         for name in names {
             // A group without volumes violates an invariant, which the subsequent check reports.
@@ -294,7 +298,7 @@ impl State {
         }
     }
 
-    pub(super) fn rename_group(&mut self, from: &Name, to: &Name) {
+    pub(in crate::state) fn rename_group(&mut self, from: &Name, to: &Name) {
         let group = self.groups.remove(from).expect("a volume's group exists");
         self.groups.insert(to.clone(), group);
         for target in self.targets.values_mut() {
@@ -306,7 +310,7 @@ impl State {
 }
 
 /// Checks that a volume is large enough to have a stripe in every lane.
-pub(super) fn check_spread(backing: &Backing, size_bytes: u64, lanes: u8) -> Result<(), Reason> {
+pub(in crate::state) fn check_spread(backing: &Backing, size_bytes: u64, lanes: u8) -> Result<(), Reason> {
     let least = STRIPE_BYTES * u64::from(lanes);
     if !backing.is_log() || lanes == 1 || size_bytes >= least {
         return Ok(());

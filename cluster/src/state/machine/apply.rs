@@ -2,12 +2,12 @@
 
 use strsim::levenshtein;
 
-use super::{Action, ApiError, ApiErrorKind, Command, Event, Name, NodeIdentity, Reason, State};
+use crate::state::{Action, ApiError, ApiErrorKind, Command, Event, Name, NodeIdentity, Reason, State};
 
 /// Result of a rule: the events of its change, or the reason for rejecting it.
 ///
 /// Every rule validates before it mutates, so an error leaves the state unchanged.
-pub(super) type Outcome = Result<Vec<Event>, Reason>;
+pub(in crate::state) type Outcome = Result<Vec<Event>, Reason>;
 
 impl State {
     /// Applies `command` and returns the resulting events.
@@ -102,14 +102,18 @@ impl State {
     }
 
     /// Increments the discovery generation counter and returns the event for it.
-    pub(super) fn discovery_changed(&mut self) -> Event {
+    pub(in crate::state) fn discovery_changed(&mut self) -> Event {
         self.discovery_generation += 1;
         Event::DiscoveryChanged { generation: self.discovery_generation }
     }
 }
 
 /// Builds a not-found error that suggests the closest existing name.
-pub(super) fn no_such<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
+pub(in crate::state) fn no_such<'a>(
+    what: &str,
+    name: &str,
+    existing: impl Iterator<Item = &'a str>,
+) -> Reason {
     let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
     match nearest(name, existing) {
         Some(near) => reason.hint(format!("did you mean {near}?")),

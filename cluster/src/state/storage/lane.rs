@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::apply::Outcome;
 use super::group::GroupId;
-use super::{ApiErrorKind, Event, Reason, State};
+use crate::state::machine::apply::Outcome;
+use crate::state::{ApiErrorKind, Event, Reason, State};
 
 /// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
 pub const LANE_SEALS_MAX: usize = 4096;
@@ -75,7 +75,7 @@ impl State {
         &self.lanes
     }
 
-    pub(super) fn note_lane(&mut self, group: GroupId, lane: u16, note: &LaneNote) -> Outcome {
+    pub(in crate::state) fn note_lane(&mut self, group: GroupId, lane: u16, note: &LaneNote) -> Outcome {
         let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
         let mut record = before.clone().unwrap_or_default();
         let taken_over = |epoch: u64| {

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::check::ensure;
-use super::device::check_device;
-use super::group::{Group, LANES_MAX, REPLICAS_MAX, check_spread};
-use super::operation::{OPERATIONS_ENDED_MAX, OperationKind};
-use super::volume::check_geometry;
-use super::{DeviceState, Name, Snapshot, State};
+use super::invariants::ensure;
+use crate::state::storage::device::check_device;
+use crate::state::storage::group::{Group, LANES_MAX, REPLICAS_MAX, check_spread};
+use crate::state::storage::operation::{OPERATIONS_ENDED_MAX, OperationKind};
+use crate::state::storage::volume::check_geometry;
+use crate::state::{DeviceState, Name, Snapshot, State};
 
 impl State {
-    pub(super) fn check_storage(&self) -> Result<(), String> {
+    pub(in crate::state) fn check_storage(&self) -> Result<(), String> {
         self.check_devices()?;
         self.check_operations()?;
         let mut ids = BTreeSet::new();

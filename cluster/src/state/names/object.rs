@@ -25,7 +25,7 @@ pub const IQN_PREFIX: &str = "iqn.2026-11.io.ashlar:";
 pub struct NameError(String);
 
 impl NameError {
-    pub(super) fn new(sentence: String) -> Self {
+    pub(in crate::state) fn new(sentence: String) -> Self {
         NameError(sentence)
     }
 }
@@ -48,7 +48,7 @@ macro_rules! parsed_text {
         }
     };
 }
-pub(super) use parsed_text;
+pub(in crate::state) use parsed_text;
 
 macro_rules! text_newtype {
     ($(#[$doc:meta])* $name:ident) => {
@@ -79,7 +79,7 @@ macro_rules! text_newtype {
         }
     };
 }
-pub(super) use text_newtype;
+pub(in crate::state) use text_newtype;
 
 text_newtype! {
     /// The name of a node, group, target or host: 1 to 128 of `A-Z a-z 0-9 . _ -`, the first a letter
@@ -104,7 +104,7 @@ text_newtype! {
 }
 
 /// Quotes `text` for an error message, truncated and escaped so that a hostile name cannot flood a log.
-pub(super) fn quoted(text: &str) -> String {
+pub(in crate::state) fn quoted(text: &str) -> String {
     const SHOWN_CHARS_MAX: usize = 80;
     let shown: String = text.chars().take(SHOWN_CHARS_MAX).collect();
     if shown.len() < text.len() { format!("{shown:?}...") } else { format!("{shown:?}") }
@@ -242,7 +242,7 @@ impl Iqn {
     }
 
     /// Returns the default IQN of earlier releases, for replaying their commands: hosts use that name.
-    pub(super) fn legacy_of_target(name: &Name) -> Self {
+    pub(in crate::state) fn legacy_of_target(name: &Name) -> Self {
         Iqn(format!("{IQN_PREFIX}{}", name.as_str().to_ascii_lowercase()))
     }
 }

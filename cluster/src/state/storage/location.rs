@@ -6,10 +6,10 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::Outcome;
 use super::device::is_same_disk;
 use super::volume::check_backing;
-use super::{ApiErrorKind, Backing, Event, Reason, State, VolumeId};
+use crate::state::machine::apply::Outcome;
+use crate::state::{ApiErrorKind, Backing, Event, Reason, State, VolumeId};
 
 /// Maximum number of former paths recorded per device.
 const FORMER_PATHS_MAX: usize = 8;
@@ -97,7 +97,12 @@ impl State {
         })
     }
 
-    pub(super) fn locate_disk(&mut self, disk: Uuid, path: &str, identity: Option<&DiskIdentity>) -> Outcome {
+    pub(in crate::state) fn locate_disk(
+        &mut self,
+        disk: Uuid,
+        path: &str,
+        identity: Option<&DiskIdentity>,
+    ) -> Outcome {
         check_backing(&Backing::Image { path: path.to_owned() })?;
         let own = self.location(disk)?;
         if own.path == path && identity == Some(&*own.identity) && !*own.displaced {
@@ -121,7 +126,7 @@ impl State {
         Ok(vec![Event::DiskLocated { disk }])
     }
 
-    pub(super) fn displace_disk(&mut self, disk: Uuid) -> Outcome {
+    pub(in crate::state) fn displace_disk(&mut self, disk: Uuid) -> Outcome {
         let was_displaced = std::mem::replace(self.location(disk)?.displaced, true);
         Ok(if was_displaced { Vec::new() } else { vec![Event::DiskLocated { disk }] })
     }

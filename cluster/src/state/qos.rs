@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::apply::Outcome;
+use super::machine::apply::Outcome;
 use super::model::VolumeId;
 use super::{ApiErrorKind, Event, Name, Reason, State, VolumeName};
 

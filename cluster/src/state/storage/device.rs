@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::apply::Outcome;
-use super::model::{Backing, IMAGE_PATH_BYTES_MAX};
 use super::operation::OperationKind;
-use super::{ApiErrorKind, DiskIdentity, Event, Group, Name, NewDevice, Reason, State, Volume};
+use crate::state::machine::apply::Outcome;
+use crate::state::model::{Backing, IMAGE_PATH_BYTES_MAX};
+use crate::state::{ApiErrorKind, DiskIdentity, Event, Group, Name, NewDevice, Reason, State, Volume};
 
 /// Maximum number of devices in a cluster.
 pub const DEVICES_MAX: usize = 4096;
@@ -90,7 +90,7 @@ impl Device {
 const PCI_PREFIX: &str = "pci:";
 
 /// Returns true if `path` does not depend on the node's working directory.
-pub(super) fn is_absolute(path: &str) -> bool {
+pub(in crate::state) fn is_absolute(path: &str) -> bool {
     path.starts_with('/') || path.starts_with(PCI_PREFIX)
 }
 
@@ -108,7 +108,7 @@ pub fn is_same_disk(one: &str, other: &str) -> bool {
 }
 
 /// Validates a device's path and size without accessing the device.
-pub(super) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
+pub(in crate::state) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
     let invalid = |why: String| Err(Reason::new(ApiErrorKind::Invalid, why));
     if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
         return invalid(
@@ -122,7 +122,7 @@ pub(super) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
 }
 
 /// Truncates a failure reason to [`FAILURE_BYTES_MAX`] at a character boundary.
-pub(super) fn shortened(why: &str) -> String {
+pub(in crate::state) fn shortened(why: &str) -> String {
     let end = (0..=why.len().min(FAILURE_BYTES_MAX)).rev().find(|end| why.is_char_boundary(*end));
     why[..end.unwrap_or(0)].to_owned()
 }
@@ -186,7 +186,7 @@ impl State {
         self.groups.iter().filter(is_there)
     }
 
-    pub(super) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         if self.devices.contains_key(&new.id) {
             let why = format!("a device with the identity {} exists", new.id);
             return Err(Reason::new(ApiErrorKind::Exists, why));
@@ -234,14 +234,14 @@ impl State {
     }
 
     /// Returns the pass-through volume at `path`.
-    pub(super) fn image_at(&self, path: &str) -> Option<&Volume> {
+    pub(in crate::state) fn image_at(&self, path: &str) -> Option<&Volume> {
         self.volumes
             .values()
             .filter(|volume| !volume.displaced)
             .find(|volume| matches!(&volume.backing, Backing::Image { path: own } if is_same_disk(own, path)))
     }
 
-    pub(super) fn drain_device(&mut self, id: Uuid, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn drain_device(&mut self, id: Uuid, time_ms: u64) -> Outcome {
         let device = self.find_device(id)?;
         let path = device.path.clone();
         match device.state {
@@ -270,7 +270,7 @@ impl State {
     }
 
     /// Completes a drain. The device becomes removed, or returns to its previous state if the drain `failed`.
-    pub(super) fn drained(&mut self, id: Uuid, failed: bool) -> Option<Event> {
+    pub(in crate::state) fn drained(&mut self, id: Uuid, failed: bool) -> Option<Event> {
         let device = self.devices.get_mut(&id).filter(|device| device.state == DeviceState::Draining)?;
         device.state = match (failed, &device.failure) {
             (false, _) => DeviceState::Removed,
@@ -280,7 +280,7 @@ impl State {
         (!failed).then_some(Event::DeviceClosed { device: id })
     }
 
-    pub(super) fn fail_device(&mut self, id: Uuid, why: &str) -> Outcome {
+    pub(in crate::state) fn fail_device(&mut self, id: Uuid, why: &str) -> Outcome {
         self.find_device(id)?;
         let device = self.devices.get_mut(&id).expect("found above");
         if device.failure.is_some() || !device.is_open() {
@@ -294,7 +294,7 @@ impl State {
     }
 
     /// Records a larger size. Devices never shrink, so a smaller one is an outdated report and is ignored.
-    pub(super) fn grow_device(&mut self, id: Uuid, size_bytes: u64) -> Outcome {
+    pub(in crate::state) fn grow_device(&mut self, id: Uuid, size_bytes: u64) -> Outcome {
         let device = self.find_device(id)?;
         if size_bytes <= device.size_bytes {
             return Ok(Vec::new());
@@ -305,13 +305,13 @@ impl State {
     }
 
     /// Emits the event for a hot-removed device. The state itself does not change.
-    pub(super) fn lose_device(&self, id: Uuid) -> Outcome {
+    pub(in crate::state) fn lose_device(&self, id: Uuid) -> Outcome {
         self.find_device(id)?;
         Ok(vec![Event::DeviceLost { device: id }])
     }
 
     /// Brings a device back online. With `again`, a failed device becomes active.
-    pub(super) fn reopen_device(&mut self, id: Uuid, again: bool) -> Outcome {
+    pub(in crate::state) fn reopen_device(&mut self, id: Uuid, again: bool) -> Outcome {
         if !self.find_device(id)?.is_open() {
             return Err(Reason::new(ApiErrorKind::Conflict, "it was removed, and holds nothing"));
         }
@@ -338,7 +338,7 @@ impl State {
         format!("what it held of groups with one copy is nowhere else: {}{more}", named.join(", "))
     }
 
-    pub(super) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
+    pub(in crate::state) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
         let state = self.find_device(id)?.state;
         let volumes = self.log_volumes().count();
         match state {

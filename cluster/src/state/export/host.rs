@@ -1,11 +1,11 @@
 //! Rules for hosts and access control.
 
-use super::apply::{Outcome, no_such};
 use super::chap::check_chap;
-use super::limits::check_limits;
-use super::model::{HOSTS_MAX, Host};
-use super::name::DISCOVERY_NQN;
-use super::{ApiErrorKind, Event, Iqn, Name, NewHost, Nqn, Reason, State};
+use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::model::{HOSTS_MAX, Host};
+use crate::state::names::object::DISCOVERY_NQN;
+use crate::state::qos::check_limits;
+use crate::state::{ApiErrorKind, Event, Iqn, Name, NewHost, Nqn, Reason, State};
 
 impl State {
     pub(crate) fn find_host(&self, name: &Name) -> Result<&Host, Reason> {
@@ -36,7 +36,12 @@ impl State {
 
     /// Adds a host's missing NQN or IQN. An existing name cannot change, because the host may be connected
     /// under it.
-    pub(super) fn name_host(&mut self, name: &Name, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Outcome {
+    pub(in crate::state) fn name_host(
+        &mut self,
+        name: &Name,
+        nqn: Option<&Nqn>,
+        iqn: Option<&Iqn>,
+    ) -> Outcome {
         let host = self.find_host(name)?;
         let nqn = nqn.filter(|nqn| host.nqn.as_ref() != Some(nqn));
         let iqn = iqn.filter(|iqn| host.iqn.as_ref() != Some(iqn));
@@ -56,7 +61,7 @@ impl State {
         Ok(vec![Event::HostChanged { host: name.clone() }, self.discovery_changed()])
     }
 
-    pub(super) fn create_host(&mut self, new: &NewHost, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn create_host(&mut self, new: &NewHost, time_ms: u64) -> Outcome {
         let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
         if self.hosts.contains_key(&new.name) {
             return exists("a host of that name exists".into());
@@ -97,7 +102,7 @@ impl State {
         Ok(vec![Event::HostCreated { host: new.name.clone() }])
     }
 
-    pub(super) fn delete_host(&mut self, name: &Name) -> Outcome {
+    pub(in crate::state) fn delete_host(&mut self, name: &Name) -> Outcome {
         self.find_host(name)?;
         if let Some(target) = self.targets.values().find(|target| target.access.hosts.contains(name)) {
             return Err(Reason::new(ApiErrorKind::InUse, format!("target {} allows it", target.name))
@@ -107,7 +112,7 @@ impl State {
         Ok(vec![Event::HostDeleted { host: name.clone() }])
     }
 
-    pub(super) fn allow_host(&mut self, target: &Name, host: &Name) -> Outcome {
+    pub(in crate::state) fn allow_host(&mut self, target: &Name, host: &Name) -> Outcome {
         self.find_target(target)?;
         self.find_host(host)?;
         if !self.target_mut(target).access.hosts.insert(host.clone()) {
@@ -116,7 +121,7 @@ impl State {
         Ok(self.access_changed(target))
     }
 
-    pub(super) fn deny_host(&mut self, target: &Name, host: &Name) -> Outcome {
+    pub(in crate::state) fn deny_host(&mut self, target: &Name, host: &Name) -> Outcome {
         self.find_target(target)?;
         self.find_host(host)?;
         if !self.target_mut(target).access.hosts.remove(host) {
@@ -129,7 +134,7 @@ impl State {
         Ok(self.access_changed(target))
     }
 
-    pub(super) fn set_any_host(&mut self, target: &Name, any_host: bool) -> Outcome {
+    pub(in crate::state) fn set_any_host(&mut self, target: &Name, any_host: bool) -> Outcome {
         if self.find_target(target)?.access.any_host == any_host {
             return Ok(Vec::new());
         }

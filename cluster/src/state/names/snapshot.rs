@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use super::name::{Name, NameError, parsed_text, quoted};
+use super::object::{Name, NameError, parsed_text, quoted};
 
 /// The name of a snapshot: `group@snapshot`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

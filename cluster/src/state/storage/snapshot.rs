@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::apply::{Outcome, no_such};
 use super::group::Group;
-use super::limits::QosLimits;
-use super::model::{Backing, Volume, VolumeId};
-use super::name::{Name, VolumeName};
-use super::snapshot_name::{SnapshotName, SnapshotVolumeName};
-use super::{ApiErrorKind, Event, NewClone, Reason, State};
+use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::model::{Backing, Volume, VolumeId};
+use crate::state::names::object::{Name, VolumeName};
+use crate::state::names::snapshot::{SnapshotName, SnapshotVolumeName};
+use crate::state::qos::QosLimits;
+use crate::state::{ApiErrorKind, Event, NewClone, Reason, State};
 
 /// Maximum number of snapshots per group.
 pub const SNAPSHOTS_PER_GROUP_MAX: usize = 4096;
@@ -113,7 +113,12 @@ impl State {
         self.volumes_of(group).filter(is_clone)
     }
 
-    pub(super) fn create_snapshot(&mut self, name: &SnapshotName, id: Option<u64>, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn create_snapshot(
+        &mut self,
+        name: &SnapshotName,
+        id: Option<u64>,
+        time_ms: u64,
+    ) -> Outcome {
         let group = self.find_group(&name.group)?;
         if group.snapshot(&name.snapshot).is_some() {
             return Err(Reason::new(ApiErrorKind::Exists, "a snapshot of that name exists")
@@ -149,7 +154,7 @@ impl State {
         Ok(vec![Event::SnapshotCreated { group: name.group.clone(), snapshot: id }])
     }
 
-    pub(super) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
+    pub(in crate::state) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
         let (group, snapshot) = self.find_snapshot(name)?;
         let (group_id, id) = (group.id, snapshot.id);
         let clones: Vec<String> =
@@ -166,7 +171,7 @@ impl State {
         Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
     }
 
-    pub(super) fn restore_snapshot(&mut self, name: &SnapshotName, force: bool) -> Outcome {
+    pub(in crate::state) fn restore_snapshot(&mut self, name: &SnapshotName, force: bool) -> Outcome {
         let (group, snapshot) = self.find_snapshot(name)?;
         let (id, volumes) = (snapshot.id, snapshot.volumes.clone());
         let later: Vec<String> = group
@@ -203,7 +208,7 @@ impl State {
         Ok(vec![Event::SnapshotRestored { group: name.group.clone(), snapshot: id, volumes }])
     }
 
-    pub(super) fn clone_volume(&mut self, new: &NewClone, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn clone_volume(&mut self, new: &NewClone, time_ms: u64) -> Outcome {
         let (snapshot, source) = self.find_in_snapshot(&new.from)?;
         let group = &new.from.snapshot.group;
         if new.name.group() != *group {
@@ -227,7 +232,7 @@ impl State {
             origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
             limits: QosLimits::default(),
             failure: None,
-            identity: super::DiskIdentity::default(),
+            identity: crate::state::DiskIdentity::default(),
             displaced: false,
         };
         self.volume_names.insert(clone.name.clone(), clone.id);
@@ -236,7 +241,7 @@ impl State {
     }
 
     /// Checks that no snapshot prevents the deletion of `volume`.
-    pub(super) fn check_in_no_snapshot(&self, volume: &Volume) -> Result<(), Reason> {
+    pub(in crate::state) fn check_in_no_snapshot(&self, volume: &Volume) -> Result<(), Reason> {
         let group = volume.group();
         let snapshots = self.groups[&group].snapshots_of(volume.id);
         let names: Vec<String> = snapshots.map(|snapshot| format!("{group}@{}", snapshot.name)).collect();

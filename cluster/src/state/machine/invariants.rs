@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use super::chap::check_chap;
-use super::limits::check_limits;
-use super::model::{AnaState, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS, Target};
-use super::volume::{check_backing, check_geometry};
-use super::{FORMAT_VERSION, State};
+use crate::state::export::chap::check_chap;
+use crate::state::model::{AnaState, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS, Target};
+use crate::state::qos::check_limits;
+use crate::state::storage::volume::{check_backing, check_geometry};
+use crate::state::{FORMAT_VERSION, State};
 
 /// Returns the message built by `rule` as an error unless `holds` is true.
-pub(super) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
+pub(in crate::state) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
     if holds { Ok(()) } else { Err(rule()) }
 }
 
@@ -47,7 +47,7 @@ impl State {
                 .and_then(|()| check_backing(&volume.backing))
                 .and_then(|()| check_limits(&volume.limits))
                 .map_err(|reason| format!("volume {name}: {}", reason.cause))?;
-            if let super::Backing::Image { path } = &volume.backing {
+            if let crate::state::Backing::Image { path } = &volume.backing {
                 ensure(volume.displaced || images.insert(path), || {
                     format!("volume {name}: another volume serves {path}")
                 })?;

@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::check::ensure;
-use super::{Group, GroupId, NAMESPACES_PER_TARGET_MAX, Name, State, Target};
+use crate::state::machine::invariants::ensure;
+use crate::state::{Group, GroupId, NAMESPACES_PER_TARGET_MAX, Name, State, Target};
 
 /// Largest ANA group id of a target (NVMe Identify Controller, ANAGRPMAX).
 pub const ANA_GROUP_ID_MAX: u32 = 2048;
@@ -37,7 +37,7 @@ impl State {
     }
 
     /// Gives `group` an id in `target` unless it has one. Called before a volume of the group is attached.
-    pub(super) fn allocate_ana_group_id(&mut self, target: &Name, group: &Name) {
+    pub(in crate::state) fn allocate_ana_group_id(&mut self, target: &Name, group: &Name) {
         let ids = self.ana_group_ids(&self.targets[target]);
         let Group { id: group, ana_group_id: number, .. } = self.groups[group];
         let taken: BTreeSet<u32> = ids.values().copied().collect();
@@ -48,7 +48,7 @@ impl State {
     }
 
     /// Gives ids to the groups that earlier releases attached with a number out of range, invisible to hosts.
-    pub(super) fn allocate_missing_ana_group_ids(&mut self) {
+    pub(in crate::state) fn allocate_missing_ana_group_ids(&mut self) {
         for name in self.targets.keys().cloned().collect::<Vec<_>>() {
             let ids = self.ana_group_ids(&self.targets[&name]);
             let mut taken: BTreeSet<u32> = ids.values().copied().collect();
@@ -61,7 +61,7 @@ impl State {
         }
     }
 
-    pub(super) fn check_ana_group_ids(&self, target: &Target) -> Result<(), String> {
+    pub(in crate::state) fn check_ana_group_ids(&self, target: &Target) -> Result<(), String> {
         let ids = self.ana_group_ids(target);
         let mut taken = BTreeSet::new();
         for &id in ids.values() {

@@ -3,7 +3,7 @@
 //! They are not rules of [`State::apply`], because the command log of an earlier release may exceed them and
 //! must still replay.
 
-use super::{Action, ApiErrorKind, Reason, State};
+use crate::state::{Action, ApiErrorKind, Reason, State};
 
 /// Maximum number of SCSI target ports of a node. Reservations identify ports by a 16-bit relative
 /// identifier.

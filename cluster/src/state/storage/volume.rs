@@ -1,15 +1,15 @@
 //! Rules for volumes and the groups they form.
 
-use super::apply::{Outcome, no_such};
 use super::device::{is_absolute, shortened};
 use super::group::{Policy, check_spread};
-use super::limits::check_limits;
-use super::model::{
+use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::model::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
     VolumeId,
 };
-use super::name::VolumeName;
-use super::{ApiErrorKind, Event, NewVolume, Reason, State};
+use crate::state::names::object::VolumeName;
+use crate::state::qos::check_limits;
+use crate::state::{ApiErrorKind, Event, NewVolume, Reason, State};
 
 /// Logical block sizes in bytes that a volume may have.
 pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
@@ -28,7 +28,7 @@ pub fn round_up_to_block(size_bytes: u64, block_size_bytes: Option<u32>) -> u64 
 }
 
 /// Checks a volume's geometry.
-pub(super) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(), Reason> {
+pub(in crate::state) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(), Reason> {
     let invalid = |why: String| Err(Reason::new(ApiErrorKind::Invalid, why));
     if !BLOCK_SIZES_BYTES.contains(&block_size_bytes) {
         return invalid(format!("the block size must be 512 or 4096 bytes, not {block_size_bytes}"));
@@ -48,7 +48,7 @@ pub(super) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(
 }
 
 /// Validates an image's path without accessing the disk.
-pub(super) fn check_backing(backing: &Backing) -> Result<(), Reason> {
+pub(in crate::state) fn check_backing(backing: &Backing) -> Result<(), Reason> {
     let Backing::Image { path } = backing else { return Ok(()) };
     let invalid = |why: &str| Err(Reason::new(ApiErrorKind::Invalid, why));
     if !is_absolute(path) {
@@ -71,7 +71,7 @@ impl State {
             .ok_or_else(|| no_such("volume", name.as_str(), self.volume_names.keys().map(VolumeName::as_str)))
     }
 
-    pub(super) fn create_volume(&mut self, new: &NewVolume, time_ms: u64) -> Outcome {
+    pub(in crate::state) fn create_volume(&mut self, new: &NewVolume, time_ms: u64) -> Outcome {
         self.check_new(new.id, &new.name)?;
         check_backing(&new.backing)?;
         self.check_place(&new.backing)?;
@@ -114,7 +114,7 @@ impl State {
     }
 
     /// Checks that a volume of this name and identity can be added.
-    pub(super) fn check_new(&self, id: VolumeId, name: &VolumeName) -> Result<(), Reason> {
+    pub(in crate::state) fn check_new(&self, id: VolumeId, name: &VolumeName) -> Result<(), Reason> {
         if self.volume_names.contains_key(name) {
             return Err(Reason::new(ApiErrorKind::Exists, "a volume of that name exists")
                 .hint("choose another name, or use the volume that is there"));
@@ -140,7 +140,7 @@ impl State {
         }
     }
 
-    pub(super) fn resize_volume(
+    pub(in crate::state) fn resize_volume(
         &mut self,
         name: &VolumeName,
         size_bytes: u64,
@@ -164,7 +164,7 @@ impl State {
         Ok(vec![Event::VolumeResized { volume: id, backing, size_bytes_before, size_bytes }])
     }
 
-    pub(super) fn rename_volume(&mut self, name: &VolumeName, to: &VolumeName) -> Outcome {
+    pub(in crate::state) fn rename_volume(&mut self, name: &VolumeName, to: &VolumeName) -> Outcome {
         let id = self.find_volume(name)?.id;
         if name == to {
             return Ok(Vec::new());
@@ -198,7 +198,7 @@ impl State {
         Ok(vec![Event::VolumeRenamed { volume: id, from: name.clone() }])
     }
 
-    pub(super) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
+    pub(in crate::state) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
         let id = self.find_volume(name)?.id;
         if let Some((target, _)) = self.attachments(id).first() {
             return Err(Reason::new(ApiErrorKind::InUse, format!("it is attached to target {target}"))
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Returns the pass-through volume `id`. Fails if it does not exist or has another backing store.
-    pub(super) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
+    pub(in crate::state) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
         let volume = self.volumes.get_mut(&id).ok_or_else(|| {
             Reason::new(ApiErrorKind::NotFound, format!("there is no volume with the identity {id}"))
         })?;
@@ -232,7 +232,7 @@ impl State {
 
     /// Records the hot removal of a volume's disk. With `failure`, the volume stays offline until an operator
     /// reopens it.
-    pub(super) fn lose_volume(&mut self, id: VolumeId, failure: Option<&str>) -> Outcome {
+    pub(in crate::state) fn lose_volume(&mut self, id: VolumeId, failure: Option<&str>) -> Outcome {
         let volume = self.image_volume(id)?;
         if let Some(why) = failure {
             volume.failure = Some(shortened(why));
@@ -240,12 +240,17 @@ impl State {
         Ok(vec![Event::VolumeLost { volume: id }])
     }
 
-    pub(super) fn reopen_volume(&mut self, id: VolumeId) -> Outcome {
+    pub(in crate::state) fn reopen_volume(&mut self, id: VolumeId) -> Outcome {
         self.image_volume(id)?.failure = None;
         Ok(vec![Event::VolumeReopened { volume: id }])
     }
 
-    pub(super) fn set_reservation(&mut self, id: VolumeId, generation: u64, blob: &[u8]) -> Outcome {
+    pub(in crate::state) fn set_reservation(
+        &mut self,
+        id: VolumeId,
+        generation: u64,
+        blob: &[u8],
+    ) -> Outcome {
         let Some(volume) = self.volumes.get_mut(&id) else {
             return Err(Reason::new(
                 ApiErrorKind::NotFound,

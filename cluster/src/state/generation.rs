@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::apply::Outcome;
+use super::machine::apply::Outcome;
 use super::{Event, State};
 
 /// Monotonic generation counters.

@@ -1,0 +1,4 @@
+//! Validated names.
+
+pub(super) mod object;
+pub(super) mod snapshot;
