@@ -15,7 +15,7 @@ use crate::api::{
     UpdateGroupRequest, UpdateHostRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use crate::state::{ApiError, ApiErrorKind};
-use crate::timeout::waited_for;
+use crate::timeout::client_timeout;
 
 /// Default listen address of a node's API.
 pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
@@ -40,11 +40,11 @@ pub struct ClientError {
 pub const EXIT_NO_NODE: u8 = 5;
 
 impl From<ApiError> for ClientError {
-    fn from(refusal: ApiError) -> Self {
+    fn from(error: ApiError) -> Self {
         // After an internal timeout, the node does not claim that nothing was changed.
         let outcome_unknown =
-            refusal.kind == ApiErrorKind::Unavailable && refusal.impact != ApiError::NOTHING_CHANGED;
-        ClientError { exit_code: refusal.kind.exit_code(), detail: Box::new(refusal), outcome_unknown }
+            error.kind == ApiErrorKind::Unavailable && error.impact != ApiError::NOTHING_CHANGED;
+        ClientError { exit_code: error.kind.exit_code(), detail: Box::new(error), outcome_unknown }
     }
 }
 
@@ -360,33 +360,35 @@ impl Client {
                     .hint("give the node's address as HOST:PORT"),
             )
         })?;
-        let request = self.agent.configure_request(request).timeout_global(Some(waited_for(path))).build();
-        let mut response = self.agent.run(request).map_err(|e| self.unanswered(&e, changes))?;
+        let request =
+            self.agent.configure_request(request).timeout_global(Some(client_timeout(path))).build();
+        let mut response = self.agent.run(request).map_err(|e| self.no_response(&e, changes))?;
         let status = response.status();
         let bytes = response
             .body_mut()
             .with_config()
             .limit(REPLY_BYTES_MAX)
             .read_to_vec()
-            .map_err(|e| self.unanswered(&e, changes))?;
+            .map_err(|e| self.no_response(&e, changes))?;
         if status.is_success() {
             return Ok(bytes);
         }
         match serde_json::from_slice::<ErrorBody>(&bytes) {
             Ok(body) => Err(body.error.into()),
             Err(_) => {
-                Err(self.garbled(path, &format!("it answered with status {status} and no explanation")))
+                Err(self
+                    .invalid_response(path, &format!("it answered with status {status} and no explanation")))
             }
         }
     }
 
     fn parse<T: DeserializeOwned>(&self, path: &str, bytes: &[u8]) -> Reply<T> {
         serde_json::from_slice(bytes)
-            .map_err(|e| self.garbled(path, &format!("its answer cannot be read: {e}")))
+            .map_err(|e| self.invalid_response(path, &format!("its answer cannot be read: {e}")))
     }
 
     /// Builds the error for a missing response. If the request was sent, the outcome of a change is unknown.
-    fn unanswered(&self, error: &ureq::Error, changes: bool) -> ClientError {
+    fn no_response(&self, error: &ureq::Error, changes: bool) -> ClientError {
         let never_sent = matches!(
             error,
             ureq::Error::HostNotFound
@@ -398,7 +400,7 @@ impl Client {
             (false, _) | (true, true) => ApiError::NOTHING_CHANGED,
             (true, false) => "whether the change was made is not known; what was there before is kept",
         };
-        let refusal = ApiError::new(
+        let error = ApiError::new(
             ApiErrorKind::Unavailable,
             format!("ask the node at {}", self.base),
             error.to_string(),
@@ -406,14 +408,14 @@ impl Client {
         .impact(impact)
         .hint("start one with `ashlar serve`, or give the right address");
         let outcome_unknown = changes && !never_sent;
-        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(refusal), outcome_unknown }
+        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error), outcome_unknown }
     }
 
-    fn garbled(&self, path: &str, why: &str) -> ClientError {
-        let refusal = ApiError::new(ApiErrorKind::Failed, format!("ask {}{path}", self.base), why)
+    fn invalid_response(&self, path: &str, cause: &str) -> ClientError {
+        let error = ApiError::new(ApiErrorKind::Failed, format!("ask {}{path}", self.base), cause)
             .impact("whether a change was made is not known; what was there before is kept")
             .hint("check that the address is that of an Ashlar node of the same release");
-        ClientError { outcome_unknown: true, ..refusal.into() }
+        ClientError { outcome_unknown: true, ..error.into() }
     }
 }
 

@@ -3,20 +3,20 @@
 use std::time::Duration;
 
 /// Timeout of most requests.
-const ORDINARY: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout of requests that may first have to persist a group's maps, which takes minutes for several TiB.
-const SAVING: Duration = Duration::from_secs(15 * 60);
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Extra time that a client waits, so that it receives the server's timeout error.
-const BEYOND: Duration = Duration::from_secs(30);
+const CLIENT_MARGIN: Duration = Duration::from_secs(30);
 
 /// Returns the server's timeout for a request to `path`.
-pub fn answered_within(path: &str) -> Duration {
-    if path == "/v1/clones" || path.ends_with("/restore") { SAVING } else { ORDINARY }
+pub fn server_timeout(path: &str) -> Duration {
+    if path == "/v1/clones" || path.ends_with("/restore") { CHECKPOINT_TIMEOUT } else { DEFAULT_TIMEOUT }
 }
 
 /// Returns the client's timeout for a request to `path`.
-pub fn waited_for(path: &str) -> Duration {
-    answered_within(path) + BEYOND
+pub fn client_timeout(path: &str) -> Duration {
+    server_timeout(path) + CLIENT_MARGIN
 }

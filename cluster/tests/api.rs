@@ -44,7 +44,7 @@ fn host(name: &str) -> CreateHostRequest {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(
+fn expect_error<T: std::fmt::Debug>(
     reply: Result<T, ClientError>,
     exit_code: u8,
     kind: ApiErrorKind,
@@ -71,7 +71,7 @@ fn volumes_from_creation_to_deletion() {
     let larger = UpdateVolumeRequest { size_bytes: Some(1 << 21), ..Default::default() };
     assert_eq!(client.update_volume("shop/db", &larger).unwrap().size_bytes, 1 << 21);
     let smaller = UpdateVolumeRequest { size_bytes: Some(1 << 20), ..Default::default() };
-    refused(client.update_volume("shop/db", &smaller), 4, ApiErrorKind::Conflict);
+    expect_error(client.update_volume("shop/db", &smaller), 4, ApiErrorKind::Conflict);
     let allowed = UpdateVolumeRequest { allow_shrink: true, ..smaller };
     assert_eq!(client.update_volume("shop/db", &allowed).unwrap().size_bytes, 1 << 20);
     let renamed = UpdateVolumeRequest { name: Some("shop/data".into()), ..Default::default() };
@@ -83,12 +83,16 @@ fn volumes_from_creation_to_deletion() {
         allow_shrink: true,
         limits: None,
     };
-    refused(client.update_volume("shop/data", &both), 2, ApiErrorKind::Invalid);
-    refused(client.update_volume("shop/data", &UpdateVolumeRequest::default()), 2, ApiErrorKind::Invalid);
+    expect_error(client.update_volume("shop/data", &both), 2, ApiErrorKind::Invalid);
+    expect_error(
+        client.update_volume("shop/data", &UpdateVolumeRequest::default()),
+        2,
+        ApiErrorKind::Invalid,
+    );
 
     client.delete_volume("shop/data").unwrap();
-    refused(client.delete_volume("shop/data"), 3, ApiErrorKind::NotFound);
-    refused(client.volume("shop/data"), 3, ApiErrorKind::NotFound);
+    expect_error(client.delete_volume("shop/data"), 3, ApiErrorKind::NotFound);
+    expect_error(client.volume("shop/data"), 3, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -97,22 +101,23 @@ fn the_node_completes_and_refuses_images() {
     let client = server.client();
     let lab = client.create_volume(&image("lab", "/srv/disk.raw")).unwrap();
     assert_eq!((lab.size_bytes, lab.block_size_bytes), (1 << 30, 512));
-    let error = refused(client.create_volume(&image("gone", "/srv/none.raw")), 3, ApiErrorKind::NotFound);
+    let error =
+        expect_error(client.create_volume(&image("gone", "/srv/none.raw")), 3, ApiErrorKind::NotFound);
     assert_eq!(error.detail.request, "create volume gone");
-    refused(client.create_volume(&image("full", "/full/disk.raw")), 1, ApiErrorKind::NoSpace);
+    expect_error(client.create_volume(&image("full", "/full/disk.raw")), 1, ApiErrorKind::NoSpace);
     let body = "{\"name\":\"full\",\"backing\":{\"type\":\"image\",\"path\":\"/full/disk.raw\"}}";
     assert!(server.json("POST", "/v1/volumes", body).starts_with("HTTP/1.1 507"));
     // The state machine rejects these before the node opens anything ...
-    refused(client.create_volume(&image("lab", "/srv/none.raw")), 4, ApiErrorKind::Exists);
-    refused(client.create_volume(&image("lab2", "/srv/disk.raw")), 4, ApiErrorKind::InUse);
-    assert_eq!(server.notes().prepared, 4);
+    expect_error(client.create_volume(&image("lab", "/srv/none.raw")), 4, ApiErrorKind::Exists);
+    expect_error(client.create_volume(&image("lab2", "/srv/disk.raw")), 4, ApiErrorKind::InUse);
+    assert_eq!(server.recorded().prepared, 4);
     // ... and if it rejects a command later, the node closes what it opened.
     let odd = CreateVolumeRequest { block_size_bytes: Some(4096), ..image("odd", "/srv/odd.raw") };
-    server.notes().images.insert("/srv/odd.raw".into(), 512 * 3);
-    refused(client.create_volume(&odd), 2, ApiErrorKind::Invalid);
-    let notes = server.notes();
-    assert_eq!((notes.prepared, notes.abandoned), (5, 1));
-    assert_eq!(notes.open.iter().collect::<Vec<_>>(), ["/srv/disk.raw"]);
+    server.recorded().images.insert("/srv/odd.raw".into(), 512 * 3);
+    expect_error(client.create_volume(&odd), 2, ApiErrorKind::Invalid);
+    let recorded = server.recorded();
+    assert_eq!((recorded.prepared, recorded.abandoned), (5, 1));
+    assert_eq!(recorded.open.iter().collect::<Vec<_>>(), ["/srv/disk.raw"]);
 }
 
 #[test]
@@ -134,36 +139,36 @@ fn targets_from_creation_to_deletion() {
     assert_eq!(numbers, [(1, "db"), (2, "logs")]);
     let place = AttachmentView { target: "vmware".into(), nsid: 2 };
     assert_eq!(client.volume("logs").unwrap().attached, [place]);
-    refused(client.attach_volume("vmware", &attach("db")), 4, ApiErrorKind::Exists);
-    refused(client.attach_volume("vmware", &attach("none")), 3, ApiErrorKind::NotFound);
-    refused(client.delete_volume("db"), 4, ApiErrorKind::InUse);
+    expect_error(client.attach_volume("vmware", &attach("db")), 4, ApiErrorKind::Exists);
+    expect_error(client.attach_volume("vmware", &attach("none")), 3, ApiErrorKind::NotFound);
+    expect_error(client.delete_volume("db"), 4, ApiErrorKind::InUse);
 
     let allowed = client.allow_host("vmware", "esx1").unwrap();
     assert_eq!(allowed.hosts, ["esx1"]);
     assert_eq!(allowed.controllers[0].host.as_deref(), Some("esx1"));
     assert_eq!((allowed.connections, allowed.controllers[0].io_queues), (5, 4));
-    refused(client.delete_host("esx1"), 4, ApiErrorKind::InUse);
+    expect_error(client.delete_host("esx1"), 4, ApiErrorKind::InUse);
     client.deny_host("vmware", "esx1").unwrap();
     assert!(client.set_any_host("vmware", true).unwrap().any_host);
     let listen = UpdateTargetRequest { any_host: None, listen: Some(vec!["10.0.0.1:4420".parse().unwrap()]) };
     assert_eq!(client.update_target("vmware", &listen).unwrap().listen.len(), 1);
-    refused(client.update_target("vmware", &UpdateTargetRequest::default()), 2, ApiErrorKind::Invalid);
+    expect_error(client.update_target("vmware", &UpdateTargetRequest::default()), 2, ApiErrorKind::Invalid);
 
     let view = client.set_ana_state("vmware", "logs", AnaState::NonOptimized).unwrap();
     let states: Vec<_> = view.groups.iter().map(|g| (g.group.as_str(), g.ana_group_id, g.state)).collect();
     assert_eq!(states, [("db", 1, AnaState::Optimized), ("logs", 2, AnaState::NonOptimized)]);
-    refused(client.set_ana_state("vmware", "none", AnaState::Change), 3, ApiErrorKind::NotFound);
+    expect_error(client.set_ana_state("vmware", "none", AnaState::Change), 3, ApiErrorKind::NotFound);
 
     client.detach_volume("vmware", "logs").unwrap();
-    refused(client.detach_volume("vmware", "logs"), 3, ApiErrorKind::NotFound);
+    expect_error(client.detach_volume("vmware", "logs"), 3, ApiErrorKind::NotFound);
     // The number is not reused: a host that has not rescanned would mistake the volume for the detached one.
     client.create_volume(&memory("other")).unwrap();
     let attached = client.attach_volume("vmware", &attach("other")).unwrap();
     assert_eq!(attached.namespaces.iter().map(|n| n.nsid).collect::<Vec<_>>(), [1, 3]);
-    refused(client.delete_target("vmware", false), 4, ApiErrorKind::InUse);
+    expect_error(client.delete_target("vmware", false), 4, ApiErrorKind::InUse);
     client.delete_target("vmware", true).unwrap();
     assert!(client.targets().unwrap().targets.is_empty());
-    refused(client.target("vmware"), 3, ApiErrorKind::NotFound);
+    expect_error(client.target("vmware"), 3, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -174,14 +179,14 @@ fn hosts_from_creation_to_removal() {
     assert_eq!(created.nqn.as_deref(), Some("nqn.2014-08.org.example:esx1"));
     assert_eq!(client.host("esx1").unwrap(), created);
     assert_eq!(client.hosts().unwrap().hosts, [created]);
-    refused(client.create_host(&host("esx1")), 4, ApiErrorKind::Exists);
+    expect_error(client.create_host(&host("esx1")), 4, ApiErrorKind::Exists);
     let nameless = CreateHostRequest { name: "x".into(), ..Default::default() };
-    refused(client.create_host(&nameless), 2, ApiErrorKind::Invalid);
+    expect_error(client.create_host(&nameless), 2, ApiErrorKind::Invalid);
     let bad = CreateHostRequest { nqn: Some("esx2".into()), ..nameless };
-    let error = refused(client.create_host(&bad), 2, ApiErrorKind::Invalid);
+    let error = expect_error(client.create_host(&bad), 2, ApiErrorKind::Invalid);
     assert!(error.detail.cause.contains("\"esx2\" is no valid NQN"), "{error:?}");
     client.delete_host("esx1").unwrap();
-    refused(client.host("esx1"), 3, ApiErrorKind::NotFound);
+    expect_error(client.host("esx1"), 3, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -195,7 +200,7 @@ fn a_host_gets_a_name_and_limits_or_neither() {
         limits: QosChange { iops_max: Some(iops_max), ..Default::default() },
         ..Default::default()
     };
-    let error = refused(client.update_host("esx1", &change(u64::MAX)), 2, ApiErrorKind::Invalid);
+    let error = expect_error(client.update_host("esx1", &change(u64::MAX)), 2, ApiErrorKind::Invalid);
     assert_eq!(error.detail.impact, "nothing was changed");
     assert_eq!(client.host("esx1").unwrap().iqn, None);
     let changed = client.update_host("esx1", &change(500)).unwrap();
@@ -229,12 +234,12 @@ fn chap_secrets_go_in_and_never_come_out() {
     assert_eq!(client.set_chap("win1", &both).unwrap().chap, ChapMode::Mutual);
 
     let same = ChapRequest { chap_secret: secret(second), ..Default::default() };
-    let error = refused(client.set_chap("win1", &same), 2, ApiErrorKind::Invalid);
+    let error = expect_error(client.set_chap("win1", &same), 2, ApiErrorKind::Invalid);
     assert!(!format!("{error:?}").contains(second), "{error:?}");
-    refused(client.set_chap("win1", &ChapRequest::default()), 2, ApiErrorKind::Invalid);
-    refused(client.set_chap("win2", &both), 3, ApiErrorKind::NotFound);
+    expect_error(client.set_chap("win1", &ChapRequest::default()), 2, ApiErrorKind::Invalid);
+    expect_error(client.set_chap("win2", &both), 3, ApiErrorKind::NotFound);
     let mutual_alone = CreateHostRequest { chap_secret: None, mutual_chap_secret: secret(second), ..request };
-    refused(client.create_host(&mutual_alone), 2, ApiErrorKind::Invalid);
+    expect_error(client.create_host(&mutual_alone), 2, ApiErrorKind::Invalid);
     let short = server.json("PUT", "/v1/hosts/win1/chap", "{\"chap_secret\":\"elevenchars\"}");
     assert!(short.starts_with("HTTP/1.1 400") && short.contains("12 to 255"), "{short}");
     assert!(!short.contains("elevenchars"), "{short}");
@@ -248,7 +253,7 @@ fn chap_secrets_go_in_and_never_come_out() {
     client.clear_chap("win1").unwrap();
     client.clear_chap("win1").unwrap();
     assert_eq!(client.host("win1").unwrap().chap, ChapMode::None);
-    refused(client.clear_chap("win2"), 3, ApiErrorKind::NotFound);
+    expect_error(client.clear_chap("win2"), 3, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -258,11 +263,11 @@ fn bad_names_are_explained_wherever_they_stand() {
     for name in ["", "a b", "../etc", "x?y", "a/b/c", "\u{e4}"] {
         // An empty segment is another path.
         let kind = if name.is_empty() { (3, ApiErrorKind::NotFound) } else { (2, ApiErrorKind::Invalid) };
-        refused(client.volume(name), kind.0, kind.1);
-        refused(client.create_volume(&memory(name)), 2, ApiErrorKind::Invalid);
-        refused(client.create_target(&target(name)), 2, ApiErrorKind::Invalid);
-        refused(client.create_host(&host(name)), 2, ApiErrorKind::Invalid);
-        refused(client.attach_volume("t", &attach(name)), 2, ApiErrorKind::Invalid);
+        expect_error(client.volume(name), kind.0, kind.1);
+        expect_error(client.create_volume(&memory(name)), 2, ApiErrorKind::Invalid);
+        expect_error(client.create_target(&target(name)), 2, ApiErrorKind::Invalid);
+        expect_error(client.create_host(&host(name)), 2, ApiErrorKind::Invalid);
+        expect_error(client.attach_volume("t", &attach(name)), 2, ApiErrorKind::Invalid);
     }
 }
 
@@ -287,7 +292,7 @@ fn status_shows_the_node_and_what_needs_attention() {
 #[test]
 fn a_data_path_that_hangs_does_not_hang_the_api() {
     let server = Server::start();
-    server.notes().live_delay = Duration::from_secs(3600);
+    server.recorded().live_delay = Duration::from_secs(3600);
     let start = Instant::now();
     let status = server.client().status().unwrap();
     assert!(start.elapsed() < Duration::from_secs(10));
@@ -315,12 +320,12 @@ fn the_node_is_told_in_order_and_before_the_client() {
     let server = Server::start();
     let client = server.client();
     client.create_volume(&memory("db")).unwrap();
-    assert!(matches!(server.notes().events[..], [Event::VolumeCreated { .. }]));
+    assert!(matches!(server.recorded().events[..], [Event::VolumeCreated { .. }]));
     client.create_target(&target("t")).unwrap();
     client.attach_volume("t", &attach("db")).unwrap();
     client.delete_target("t", true).unwrap();
     let kinds: Vec<_> = server
-        .notes()
+        .recorded()
         .events
         .iter()
         .map(|event| format!("{event:?}").split([' ', '{', '(']).next().unwrap().to_owned())
@@ -345,8 +350,8 @@ fn a_node_that_starts_or_drains_takes_reservations_only() {
     let client = server.client();
     let volume = VolumeId(client.create_volume(&memory("db")).unwrap().id);
     for phase in [Phase::Starting, Phase::Draining] {
-        server.notes().phase = phase;
-        refused(client.create_volume(&memory("x")), 1, ApiErrorKind::Unavailable);
+        server.recorded().phase = phase;
+        expect_error(client.create_volume(&memory("x")), 1, ApiErrorKind::Unavailable);
         assert_eq!(client.status().unwrap().node.phase, phase);
         assert_eq!(client.volume("db").unwrap().name, "db");
         let generation =
@@ -381,10 +386,10 @@ fn many_clients_at_once_get_numbers_of_their_own() {
 #[test]
 fn stopping_finishes_what_is_in_flight() {
     let mut server = Server::start();
-    server.notes().prepare_delay = Duration::from_millis(500);
+    server.recorded().prepare_delay = Duration::from_millis(500);
     let client = server.client();
     let request = std::thread::spawn(move || client.create_volume(&memory("db")));
-    while server.notes().preparing == 0 {
+    while server.recorded().preparing == 0 {
         assert!(!request.is_finished(), "{:?}", request.join().unwrap());
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -394,27 +399,26 @@ fn stopping_finishes_what_is_in_flight() {
     server.stop();
     assert!(start.elapsed() < Duration::from_secs(6));
     assert_eq!(server.client().status().unwrap_err().exit_code, EXIT_NO_NODE);
-    let refusal = block_on(server.control.submit(Action::DeleteVolume { volume: "db".parse().unwrap() }));
-    assert_eq!(refusal.unwrap_err().kind, ApiErrorKind::Unavailable);
+    let error = block_on(server.control.submit(Action::DeleteVolume { volume: "db".parse().unwrap() }));
+    assert_eq!(error.unwrap_err().kind, ApiErrorKind::Unavailable);
 }
 
 #[test]
 fn a_port_in_use_is_explained() {
     let server = Server::start();
-    let refusal = http::bind(server.address).unwrap_err();
-    assert_eq!(refusal.kind.exit_code(), 4);
-    assert!(refusal.request.contains(&server.address.to_string()), "{refusal:?}");
-    let refusal = http::bind("192.0.2.1:7070".parse().unwrap()).unwrap_err();
-    assert_eq!(refusal.kind.exit_code(), 2, "{refusal:?}");
+    let error = http::bind(server.address).unwrap_err();
+    assert_eq!(error.kind.exit_code(), 4);
+    assert!(error.request.contains(&server.address.to_string()), "{error:?}");
+    let error = http::bind("192.0.2.1:7070".parse().unwrap()).unwrap_err();
+    assert_eq!(error.kind.exit_code(), 2, "{error:?}");
 }
 
 #[test]
 fn a_second_node_on_the_same_state_is_refused() {
     let server = Server::start();
-    let refusal =
-        ashlar_cluster::service::open(&server.store_path(), &"b".parse().unwrap(), &[]).unwrap_err();
-    assert_eq!(refusal.kind.exit_code(), 4);
-    assert!(refusal.cause.contains("control.redb") && refusal.hint.contains("--data"), "{refusal:?}");
+    let error = ashlar_cluster::service::open(&server.store_path(), &"b".parse().unwrap(), &[]).unwrap_err();
+    assert_eq!(error.kind.exit_code(), 4);
+    assert!(error.cause.contains("control.redb") && error.hint.contains("--data"), "{error:?}");
 }
 
 const HEALTHZ: &str = "GET /healthz HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
@@ -425,9 +429,9 @@ fn healthz_fails_for_a_hung_reactor_but_not_for_a_long_recovery() {
     for (phase, silent_s, status) in
         [(Phase::Ready, 10, 503), (Phase::Starting, 10, 200), (Phase::Starting, 600, 503)]
     {
-        server.notes().phase = phase;
+        server.recorded().phase = phase;
         let waited = Duration::from_secs(silent_s);
-        server.notes().unanswered = Some(ashlar_cluster::service::Unanswered { reactor: 1, waited });
+        server.recorded().unanswered = Some(ashlar_cluster::service::Unanswered { reactor: 1, waited });
         let reply = server.raw(HEALTHZ);
         assert!(reply.starts_with(&format!("HTTP/1.1 {status}")), "{reply}");
         assert_eq!(reply.contains("reactor 1 has not answered"), status == 503, "{reply}");
@@ -437,15 +441,15 @@ fn healthz_fails_for_a_hung_reactor_but_not_for_a_long_recovery() {
 #[test]
 fn healthz_and_status_answer_while_the_control_thread_is_blocked() {
     let server = Server::start();
-    server.notes().blocks_control = true;
+    server.recorded().blocks_control = true;
     let client = server.client();
     let change = std::thread::spawn(move || client.create_volume(&memory("db")).is_ok());
-    while server.notes().preparing == 0 {
+    while server.recorded().preparing == 0 {
         std::thread::yield_now();
     }
     let status = server.client().status();
     let health = status.is_ok().then(|| server.raw(HEALTHZ));
-    server.notes().blocks_control = false;
+    server.recorded().blocks_control = false;
     assert!(health.is_some_and(|reply| reply.starts_with("HTTP/1.1 200")), "{status:?}");
     assert!(change.join().unwrap());
 }
@@ -459,14 +463,14 @@ fn health_readiness_and_metrics() {
     assert!(get("/healthz").starts_with("HTTP/1.1 200"));
     assert!(get("/readyz").starts_with("HTTP/1.1 200"));
     for phase in [Phase::Starting, Phase::Draining] {
-        server.notes().phase = phase;
+        server.recorded().phase = phase;
         assert!(get("/healthz").starts_with("HTTP/1.1 200"));
         let ready = get("/readyz");
         assert!(ready.starts_with("HTTP/1.1 503") && ready.contains(phase.as_str()), "{ready}");
     }
-    server.notes().phase = Phase::Ready;
+    server.recorded().phase = Phase::Ready;
     server.client().create_volume(&memory("db")).unwrap();
-    refused(server.client().create_volume(&memory("db")), 4, ApiErrorKind::Exists);
+    expect_error(server.client().create_volume(&memory("db")), 4, ApiErrorKind::Exists);
     let metrics = get("/metrics");
     assert!(metrics.contains("content-type: application/openmetrics-text; version=1.0.0"), "{metrics}");
     for line in [

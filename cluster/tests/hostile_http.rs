@@ -11,7 +11,7 @@ use common::Server;
 
 /// Parses the status code and error body of a response.
 #[track_caller]
-fn refused(reply: &str) -> (u16, ErrorBody) {
+fn expect_error(reply: &str) -> (u16, ErrorBody) {
     let (head, body) = reply.split_once("\r\n\r\n").unwrap_or_else(|| panic!("no reply: {reply:?}"));
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     let body = serde_json::from_str(body).unwrap_or_else(|e| panic!("{e}: {reply}"));
@@ -21,7 +21,7 @@ fn refused(reply: &str) -> (u16, ErrorBody) {
 #[test]
 fn bad_bodies_are_explained() {
     let server = Server::start();
-    for (body, why) in [
+    for (body, cause) in [
         ("", "no JSON"),
         ("{", "no JSON"),
         ("[1,2", "invalid type"),
@@ -39,14 +39,14 @@ fn bad_bodies_are_explained() {
         ("{\"name\":\"a\",\"name\":\"b\",\"backing\":{\"type\":\"memory\"}}", "duplicate field"),
         ("{\"name\":\"\\ud800\"}", "no JSON"),
     ] {
-        let (status, error) = refused(&server.json("POST", "/v1/volumes", body));
+        let (status, error) = expect_error(&server.json("POST", "/v1/volumes", body));
         assert_eq!(status, 400, "{body}");
-        assert!(error.error.cause.contains(why), "{body}: {error:?}");
+        assert!(error.error.cause.contains(cause), "{body}: {error:?}");
         assert_eq!(error.error.request, "POST /v1/volumes");
     }
     let deep = "[".repeat(30_000);
-    assert_eq!(refused(&server.json("POST", "/v1/volumes", &deep)).0, 400);
-    assert_eq!(refused(&server.json("POST", "/v1/volumes", "\u{0}")).0, 400);
+    assert_eq!(expect_error(&server.json("POST", "/v1/volumes", &deep)).0, 400);
+    assert_eq!(expect_error(&server.json("POST", "/v1/volumes", "\u{0}")).0, 400);
     assert!(server.control.state().volumes().is_empty());
 }
 
@@ -66,7 +66,7 @@ fn bodies_of_another_type_are_refused() {
              content-length: {}\r\n\r\n{body}",
             body.len()
         ));
-        assert_eq!(refused(&reply).0, 415, "{kind}");
+        assert_eq!(expect_error(&reply).0, 415, "{kind}");
     }
     assert!(server.control.state().volumes().is_empty());
     assert!(server.json("POST", "/v1/volumes", body).starts_with("HTTP/1.1 201"));
@@ -76,14 +76,14 @@ fn bodies_of_another_type_are_refused() {
 fn large_bodies_are_refused_announced_or_not() {
     let server = Server::start();
     let large = format!("{{\"name\":\"{}\"}}", "x".repeat(BODY_BYTES_MAX));
-    let (status, error) = refused(&server.json("POST", "/v1/hosts", &large));
+    let (status, error) = expect_error(&server.json("POST", "/v1/hosts", &large));
     assert_eq!(status, 413);
     assert!(error.error.cause.contains("65536 bytes"), "{error:?}");
 
     // A declared length of 8 EiB, with no body sent.
     let head = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nconnection: close\r\n";
     let reply = server.raw(format!("{head}content-length: 9223372036854775807\r\n\r\n"));
-    assert_eq!(refused(&reply).0, 413);
+    assert_eq!(expect_error(&reply).0, 413);
 
     // A chunked body that never ends.
     let mut stream = server.connect();
@@ -141,19 +141,19 @@ fn other_paths_and_methods_are_explained() {
     for path in
         ["/", "/v1", "/v1/volumes/a/b", "/v1/../v1/status", "//v1/status", "/v1/volumes/%2e%2e/%2e%2e"]
     {
-        let (status, error) = refused(&server.json("GET", path, ""));
+        let (status, error) = expect_error(&server.json("GET", path, ""));
         assert_eq!(status, 404, "{path}");
         assert!(error.error.hint.contains("openapi"), "{error:?}");
     }
     for (method, path) in [("DELETE", "/v1/volumes"), ("PUT", "/v1/status"), ("BREW", "/healthz")] {
-        let (status, error) = refused(&server.json(method, path, ""));
+        let (status, error) = expect_error(&server.json(method, path, ""));
         assert_eq!(status, 405, "{method} {path}");
         assert!(error.error.cause.contains("method"), "{error:?}");
     }
     // Not UTF-8 once decoded.
-    assert_eq!(refused(&server.json("GET", "/v1/volumes/%ff%fe", "")).0, 400);
-    assert_eq!(refused(&server.json("DELETE", "/v1/targets/t?force=maybe", "")).0, 400);
-    assert_eq!(refused(&server.json("DELETE", "/v1/targets/t?fource=true", "")).0, 400);
+    assert_eq!(expect_error(&server.json("GET", "/v1/volumes/%ff%fe", "")).0, 400);
+    assert_eq!(expect_error(&server.json("DELETE", "/v1/targets/t?force=maybe", "")).0, 400);
+    assert_eq!(expect_error(&server.json("DELETE", "/v1/targets/t?fource=true", "")).0, 400);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_name_that_was_made_to_point_at_the_node_does_not_reach_it() {
     let server = Server::start();
     let reply =
         server.raw("GET /v1/status HTTP/1.1\r\nhost: rebound.example:7070\r\nconnection: close\r\n\r\n");
-    let (status, error) = refused(&reply);
+    let (status, error) = expect_error(&reply);
     assert_eq!(status, 421);
     assert!(
         error.error.cause.contains("rebound.example") && error.error.hint.contains("`names` in [api]"),

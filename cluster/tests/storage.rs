@@ -29,10 +29,14 @@ fn device(path: &str) -> AddDeviceRequest {
 }
 
 #[track_caller]
-fn refused<T: std::fmt::Debug>(reply: Result<T, ClientError>, exit_code: u8, why: &str) -> ClientError {
+fn expect_error<T: std::fmt::Debug>(
+    reply: Result<T, ClientError>,
+    exit_code: u8,
+    cause: &str,
+) -> ClientError {
     let error = reply.expect_err("must be refused");
     assert_eq!(error.exit_code, exit_code, "{error:?}");
-    assert!(error.detail.cause.contains(why), "{error:?}");
+    assert!(error.detail.cause.contains(cause), "{error:?}");
     error
 }
 
@@ -51,7 +55,7 @@ fn start() -> (Server, Client) {
 fn a_volume_needs_a_device_and_nothing_else() {
     let server = Server::start();
     let client = server.client();
-    let error = refused(client.create_volume(&log("db")), 4, "no device for log-structured volumes");
+    let error = expect_error(client.create_volume(&log("db")), 4, "no device for log-structured volumes");
     assert!(error.detail.hint.contains("ashlar device add"), "{error:?}");
     let reply = server.json("POST", "/v1/devices", r#"{"path":"/srv/disk0","size_bytes":68719476736}"#);
     assert!(reply.starts_with("HTTP/1.1 201"), "{reply}");
@@ -76,18 +80,18 @@ fn devices_from_addition_to_removal() {
     assert_eq!((added.size_bytes, added.state, added.operation), (1 << 40, DeviceState::Active, None));
     assert_eq!(added.space.free_bytes, Some(1 << 30));
     assert_eq!(client.device(&added.id.to_string()).unwrap(), added);
-    refused(client.add_device(&device(DISK)), 4, "already");
-    refused(client.add_device(&device("/dev/none")), 3, "no file");
-    refused(client.add_device(&device("nvme1n1")), 2, "absolute");
-    refused(client.device("/dev/none"), 3, "no device /dev/none");
+    expect_error(client.add_device(&device(DISK)), 4, "already");
+    expect_error(client.add_device(&device("/dev/none")), 3, "no file");
+    expect_error(client.add_device(&device("nvme1n1")), 2, "absolute");
+    expect_error(client.device("/dev/none"), 3, "no device /dev/none");
     let as_image = CreateVolumeRequest { backing: Backing::Image { path: DISK.into() }, ..log("x") };
-    refused(client.create_volume(&as_image), 4, "is a device of this node");
+    expect_error(client.create_volume(&as_image), 4, "is a device of this node");
 
     client.create_volume(&log("db")).unwrap();
-    refused(client.remove_device(DISK, false), 4, "no other device");
+    expect_error(client.remove_device(DISK, false), 4, "no other device");
     client.add_device(&device("/dev/nvme2n1")).unwrap();
     server.engine().full = true;
-    assert_eq!(refused(client.remove_device(DISK, false), 1, "full").detail.kind, ApiErrorKind::NoSpace);
+    assert_eq!(expect_error(client.remove_device(DISK, false), 1, "full").detail.kind, ApiErrorKind::NoSpace);
     server.engine().full = false;
     let operation = client.remove_device(DISK, false).unwrap().unwrap();
     assert_eq!((operation.id, operation.description.as_str()), (1, "drain device /dev/nvme1n1"));
@@ -108,7 +112,7 @@ fn devices_from_addition_to_removal() {
     assert_eq!(client.remove_device(DISK, false).unwrap(), None);
     let paths: Vec<_> = client.devices().unwrap().devices.into_iter().map(|device| device.path).collect();
     assert_eq!(paths, ["/dev/nvme2n1"]);
-    refused(client.operation(7), 3, "no operation 7");
+    expect_error(client.operation(7), 3, "no operation 7");
     let reply = server.raw("GET /v1/operations/x HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     assert!(reply.starts_with("HTTP/1.1 400"), "{reply}");
 }
@@ -118,7 +122,7 @@ fn a_failed_device_needs_attention() {
     let (server, client) = start();
     client.create_volume(&log("db")).unwrap();
     let id = client.device(DISK).unwrap().id;
-    let fail = Action::FailDevice { device: id, why: "a write failed".into() };
+    let fail = Action::FailDevice { device: id, cause: "a write failed".into() };
     common::block_on(server.control.submit(fail)).unwrap();
     let device = client.device(DISK).unwrap();
     assert_eq!((device.state, device.fault.as_deref()), (DeviceState::Failed, Some("a write failed")));
@@ -127,7 +131,7 @@ fn a_failed_device_needs_attention() {
         warnings.iter().any(|line| line.contains(DISK) && line.contains("a write failed")),
         "{warnings:?}"
     );
-    refused(client.remove_device(DISK, false), 4, "is nowhere else: db");
+    expect_error(client.remove_device(DISK, false), 4, "is nowhere else: db");
     assert_eq!(client.remove_device(DISK, true).unwrap(), None);
     assert!(client.devices().unwrap().devices.is_empty() && server.engine().devices.is_empty());
 }
@@ -148,7 +152,7 @@ fn groups_and_their_policy() {
     client.create_volume(&lz4("vm/boot")).unwrap();
     client.create_volume(&log("vm/data")).unwrap();
     client.create_volume(&log("db")).unwrap();
-    refused(client.create_volume(&lz4("db/more")), 4, "its compression is none");
+    expect_error(client.create_volume(&lz4("db/more")), 4, "its compression is none");
     let groups = client.groups().unwrap().groups;
     assert_eq!(groups.iter().map(|group| group.name.as_str()).collect::<Vec<_>>(), ["db", "vm"]);
     let vm = client.group("vm").unwrap();
@@ -162,9 +166,9 @@ fn groups_and_their_policy() {
     let policies: Vec<Compression> =
         server.engine().policies.values().map(|policy| policy.compression).collect();
     assert_eq!(policies, [Compression::None; 2]);
-    refused(client.update_group("vm", &UpdateGroupRequest::default()), 2, "changes nothing");
-    refused(client.group("vn"), 3, "no group vn");
-    refused(client.update_group("vn", &none), 3, "no group vn");
+    expect_error(client.update_group("vm", &UpdateGroupRequest::default()), 2, "changes nothing");
+    expect_error(client.group("vn"), 3, "no group vn");
+    expect_error(client.update_group("vn", &none), 3, "no group vn");
     let reply = server.json("PATCH", "/v1/groups/vm", r#"{"compression":"zip"}"#);
     assert!(reply.starts_with("HTTP/1.1 400") && reply.contains("lz4"), "{reply}");
 }
@@ -181,10 +185,10 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!(held, [("vm/boot", 1 << 20), ("vm/data", 1 << 20)]);
     assert_eq!((made.exclusive_bytes, made.shared_bytes), (Some(1), Some(2)));
     assert_eq!(client.snapshot("vm@a").unwrap(), made);
-    refused(client.create_snapshot("vm@a"), 4, "of that name");
-    refused(client.create_snapshot("vm"), 2, "GROUP@SNAPSHOT");
-    refused(client.create_snapshot("none@a"), 3, "no group none");
-    refused(client.delete_volume("vm/boot"), 4, "snapshots hold it: vm@a");
+    expect_error(client.create_snapshot("vm@a"), 4, "of that name");
+    expect_error(client.create_snapshot("vm"), 2, "GROUP@SNAPSHOT");
+    expect_error(client.create_snapshot("none@a"), 3, "no group none");
+    expect_error(client.delete_volume("vm/boot"), 4, "snapshots hold it: vm@a");
     client.create_snapshot("db@x").unwrap();
     client.create_snapshot("vm@b").unwrap();
     let names = |group| {
@@ -193,7 +197,7 @@ fn snapshots_from_creation_to_deletion() {
     };
     assert_eq!(names(None), ["db@x", "vm@a", "vm@b"]);
     assert_eq!(names(Some("vm")), ["vm@a", "vm@b"]);
-    refused(client.snapshots(Some("none")), 3, "no group none");
+    expect_error(client.snapshots(Some("none")), 3, "no group none");
     assert_eq!(client.volume("vm/boot").unwrap().snapshots, 2);
     assert_eq!(client.group("vm").unwrap().snapshots, 2);
     assert_eq!(client.status().unwrap().counts.snapshots, 3);
@@ -211,7 +215,7 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!(known, [("db@x", None), ("vm@a", Some(1)), ("vm@b", Some(1))]);
     server.engine().slow.clear();
 
-    refused(client.restore_snapshot("vm@a", false), 4, "in the way: vm@b");
+    expect_error(client.restore_snapshot("vm@a", false), 4, "in the way: vm@b");
     let larger = UpdateVolumeRequest { size_bytes: Some(2 << 20), ..Default::default() };
     client.update_volume("vm/data", &larger).unwrap();
     assert_eq!(client.restore_snapshot("vm@b", false).unwrap().name, "vm@b");
@@ -252,14 +256,14 @@ fn clones_hold_their_snapshot() {
     assert_eq!((clone.name.as_str(), clone.origin.as_deref()), ("vm/test", Some("vm@a")));
     assert_eq!(client.clone_volume("db@a", "db/test").unwrap().name, "db/test");
     assert_eq!(client.snapshot("vm@a").unwrap().clones, ["vm/test"]);
-    refused(client.clone_volume("vm@a", "x"), 2, "holds 2 volumes");
-    refused(client.clone_volume("vm@a/boot", "other/x"), 4, "stays in group vm");
-    refused(client.clone_volume("vm/boot", "x"), 2, "GROUP@SNAPSHOT/VOLUME");
-    refused(client.clone_volume("vm@a/boot", "x y"), 2, "' '");
-    refused(client.delete_snapshot("vm@a"), 4, "cloned from it: vm/test");
+    expect_error(client.clone_volume("vm@a", "x"), 2, "holds 2 volumes");
+    expect_error(client.clone_volume("vm@a/boot", "other/x"), 4, "stays in group vm");
+    expect_error(client.clone_volume("vm/boot", "x"), 2, "GROUP@SNAPSHOT/VOLUME");
+    expect_error(client.clone_volume("vm@a/boot", "x y"), 2, "' '");
+    expect_error(client.delete_snapshot("vm@a"), 4, "cloned from it: vm/test");
     client.delete_volume("vm/test").unwrap();
     client.delete_snapshot("vm@a").unwrap();
-    refused(client.delete_snapshot("vm@a"), 3, "no snapshot vm@a");
+    expect_error(client.delete_snapshot("vm@a"), 3, "no snapshot vm@a");
     assert_eq!(server.engine().snapshots.len(), 1);
     assert_eq!(server.engine().volumes.len(), 4);
 }
@@ -287,11 +291,11 @@ fn a_difference_comes_in_parts() {
     assert_ne!(query.group, GroupId(0));
     assert_eq!((query.from, query.to, query.offset_bytes), (7, Some(14), 0));
     assert_eq!(client.diff("db@a", None, None, 0).unwrap().to, None);
-    refused(client.diff("vm@a", None, None, 0), 2, "holds 2 volumes");
-    refused(client.diff("vm@b", Some("vm@a"), Some("data"), 0), 2, "no later snapshot");
-    refused(client.diff("vm@a", Some("db@a"), Some("data"), 0), 2, "of another group");
-    refused(client.diff("vm@a", Some("vm@c"), Some("data"), 0), 3, "no snapshot vm@c");
-    refused(client.diff("vm@a", None, Some("none"), 0), 3, "no such volume");
+    expect_error(client.diff("vm@a", None, None, 0), 2, "holds 2 volumes");
+    expect_error(client.diff("vm@b", Some("vm@a"), Some("data"), 0), 2, "no later snapshot");
+    expect_error(client.diff("vm@a", Some("db@a"), Some("data"), 0), 2, "of another group");
+    expect_error(client.diff("vm@a", Some("vm@c"), Some("data"), 0), 3, "no snapshot vm@c");
+    expect_error(client.diff("vm@a", None, Some("none"), 0), 3, "no such volume");
     let get = |path: &str| {
         server.raw(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"))
     };
@@ -305,12 +309,12 @@ fn a_full_engine_refuses_and_keeps_what_there_is() {
     client.create_volume(&log("db")).unwrap();
     server.engine().full = true;
     let thick = CreateVolumeRequest { backing: Backing::Log { thick: true }, ..log("thick") };
-    let error = refused(client.create_volume(&thick), 1, "the devices are full");
+    let error = expect_error(client.create_volume(&thick), 1, "the devices are full");
     assert_eq!(
         (error.detail.request.as_str(), error.detail.kind),
         ("create volume thick", ApiErrorKind::NoSpace)
     );
-    refused(client.create_snapshot("db@a"), 1, "the devices are full");
+    expect_error(client.create_snapshot("db@a"), 1, "the devices are full");
     assert_eq!(client.volumes().unwrap().volumes.len(), 1);
     server.engine().full = false;
     client.create_volume(&thick).unwrap();

@@ -26,13 +26,13 @@ pub enum CoresError {
     /// A range ends before it starts.
     Reversed(u32, u32),
     /// A core is named twice.
-    Twice(u32),
+    Duplicate(u32),
     /// A core number is above any that exists.
     TooHigh(String),
     /// The count is zero.
     Zero,
     /// The process may not run on this core, or it does not exist here.
-    NotHere(u32),
+    Unavailable(u32),
     /// More cores are requested than the process may run on: requested, available.
     TooMany(u32, usize),
 }
@@ -47,17 +47,17 @@ impl fmt::Display for CoresError {
                 )
             }
             Self::Reversed(from, to) => write!(f, "the range {from}-{to} ends before it starts"),
-            Self::Twice(core) => write!(f, "core {core} is named twice; a core runs one reactor"),
+            Self::Duplicate(core) => write!(f, "core {core} is named twice; a core runs one reactor"),
             Self::TooHigh(text) => write!(f, "core {text} is above {CORE_MAX}, the highest core number"),
             Self::Zero => write!(f, "a node needs at least one reactor"),
-            Self::NotHere(core) => {
+            Self::Unavailable(core) => {
                 write!(
                     f,
                     "core {core} does not exist here or is not allowed to this process (see `taskset -p`)"
                 )
             }
-            Self::TooMany(asked, available) => {
-                write!(f, "{asked} cores are asked for and {available} are available to this process")
+            Self::TooMany(requested, available) => {
+                write!(f, "{requested} cores are asked for and {available} are available to this process")
             }
         }
     }
@@ -70,7 +70,7 @@ impl Cores {
     ///
     /// # Errors
     ///
-    /// [`CoresError::NotHere`] or [`CoresError::TooMany`] if the requested cores are not available.
+    /// [`CoresError::Unavailable`] or [`CoresError::TooMany`] if the requested cores are not available.
     pub fn choose(&self, available: &[u32]) -> Result<Vec<u32>, CoresError> {
         match self {
             Self::All => Ok(available.to_vec()),
@@ -79,7 +79,7 @@ impl Cores {
                 None => Err(CoresError::TooMany(*count, available.len())),
             },
             Self::List(list) => match list.iter().find(|core| !available.contains(core)) {
-                Some(missing) => Err(CoresError::NotHere(*missing)),
+                Some(missing) => Err(CoresError::Unavailable(*missing)),
                 None => Ok(list.clone()),
             },
         }
@@ -116,8 +116,8 @@ impl FromStr for Cores {
             if to < from {
                 return Err(CoresError::Reversed(from, to));
             }
-            if let Some(twice) = (from..=to).find(|core| !cores.insert(*core)) {
-                return Err(CoresError::Twice(twice));
+            if let Some(duplicate) = (from..=to).find(|core| !cores.insert(*core)) {
+                return Err(CoresError::Duplicate(duplicate));
             }
         }
         Ok(Self::List(cores.into_iter().collect()))
@@ -152,12 +152,12 @@ mod tests {
 
     #[test]
     fn refuses_what_cannot_be_meant() {
-        let refused = |text: &str| text.parse::<Cores>().unwrap_err();
-        assert_eq!(refused("3-1"), CoresError::Reversed(3, 1));
-        assert_eq!(refused("0-3,2"), CoresError::Twice(2));
-        assert_eq!(refused("0-99999999999"), CoresError::TooHigh("99999999999".into()));
+        let rejected = |text: &str| text.parse::<Cores>().unwrap_err();
+        assert_eq!(rejected("3-1"), CoresError::Reversed(3, 1));
+        assert_eq!(rejected("0-3,2"), CoresError::Duplicate(2));
+        assert_eq!(rejected("0-99999999999"), CoresError::TooHigh("99999999999".into()));
         for text in ["", "some", "1,", "-1", "1-", "1-2-3", "+1", "0x1"] {
-            assert_eq!(refused(text), CoresError::Malformed(text.into()), "{text:?}");
+            assert_eq!(rejected(text), CoresError::Malformed(text.into()), "{text:?}");
         }
     }
 
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(Cores::Count(2).choose(&available), Ok(vec![0, 1]));
         assert_eq!(Cores::Count(4).choose(&available), Err(CoresError::TooMany(4, 3)));
         assert_eq!(Cores::List(vec![4]).choose(&available), Ok(vec![4]));
-        assert_eq!(Cores::List(vec![2]).choose(&available), Err(CoresError::NotHere(2)));
+        assert_eq!(Cores::List(vec![2]).choose(&available), Err(CoresError::Unavailable(2)));
     }
 
     proptest! {

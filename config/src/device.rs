@@ -7,7 +7,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use crate::keys::list;
-use crate::section::{Problems, Section};
+use crate::section::{Errors, Section};
 use crate::{Bytes, nearest, value};
 
 /// The keys of one device.
@@ -57,29 +57,29 @@ impl Device {
 }
 
 /// Parses all devices of a file, and reports the errors of each to `problems`.
-pub(crate) fn read_all<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Vec<Device> {
+pub(crate) fn read_all<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Vec<Device> {
     let Some((key, value)) = root.get_key_value("device") else { return Vec::new() };
     let form = || Some("write [[device]] on a line of its own for each disk, and its keys below".to_owned());
     let Some(array) = value.get_ref().as_array() else {
         let message = "`device` is a list of tables, one for each disk";
-        problems.add(key.span(), message.to_owned(), form());
+        errors.add(key.span(), message.to_owned(), form());
         return Vec::new();
     };
     if array.len() > DEVICES_MAX {
         let message = format!("there are {} devices, the most is {DEVICES_MAX}", array.len());
-        problems.add(key.span(), message, None);
+        errors.add(key.span(), message, None);
         return Vec::new();
     }
     let mut devices: Vec<(Device, Range<usize>)> = Vec::new();
     for element in array.iter() {
         let Some(table) = element.get_ref().as_table() else {
-            problems.add(element.span(), "a device is a table of keys, not a value".to_owned(), form());
+            errors.add(element.span(), "a device is a table of keys, not a value".to_owned(), form());
             continue;
         };
-        let Some((device, span)) = read(table, element, problems) else { continue };
+        let Some((device, span)) = read(table, element, errors) else { continue };
         if devices.iter().any(|(other, _)| other.path() == device.path()) {
             let message = format!("{} is a device already", device.path().display());
-            problems.add(span.clone(), message, Some("name each disk once".to_owned()));
+            errors.add(span.clone(), message, Some("name each disk once".to_owned()));
         }
         devices.push((device, span));
     }
@@ -90,7 +90,7 @@ pub(crate) fn read_all<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Vec<D
 fn read<'a>(
     table: &DeTable<'a>,
     element: &Spanned<DeValue<'a>>,
-    problems: &Problems<'a>,
+    errors: &Errors<'a>,
 ) -> Option<(Device, Range<usize>)> {
     let unknown: Vec<_> = table.iter().filter(|(key, _)| !KEYS.contains(&key.get_ref().as_ref())).collect();
     for (key, _) in &unknown {
@@ -100,15 +100,15 @@ fn read<'a>(
             |near| format!("did you mean `{near}`?"),
         );
         let message = format!("unknown key `{}` in [[device]]", crate::keys::shown(name));
-        problems.add(key.span(), message, Some(help));
+        errors.add(key.span(), message, Some(help));
     }
-    let section = Section::of(table, "device", problems);
+    let section = Section::of(table, "device", errors);
     if let Some(span) = section.span("pci") {
         let pci = section.read("pci", None, |value| value::pci(value).map(Some));
         for other in ["path", "file", "size", "backend"] {
             if let Some(span) = section.span(other) {
                 let message = format!("a device with a `pci` address has no `{other}`");
-                problems.add(span, message, Some("remove one of them".to_owned()));
+                errors.add(span, message, Some("remove one of them".to_owned()));
             }
         }
         return Some((Device::Path { path: pci?, backend: Backend::Auto }, span));
@@ -122,31 +122,31 @@ fn read<'a>(
         (Some(_), Some(span)) => {
             let message = "a device is either a `path` that is there or a `file` that is made, not both";
             let help = "remove one of them, or write another [[device]]";
-            problems.add(span, message.to_owned(), Some(help.to_owned()));
+            errors.add(span, message.to_owned(), Some(help.to_owned()));
             None
         }
         // The unknown key is probably a misspelling of the missing one.
         (None, None) if !unknown.is_empty() => None,
         (None, None) => {
             let help = "name it: path = \"/dev/nvme1n1\", or file = \"/var/lib/ashlar/disk0\" with a size";
-            problems.add(element.span(), "this device has no `path`".to_owned(), Some(help.to_owned()));
+            errors.add(element.span(), "this device has no `path`".to_owned(), Some(help.to_owned()));
             None
         }
         (Some(span), None) => {
             if let Some(span) = section.span("size") {
                 let message = "`device.size` is for a `file` that is made; of a `path` all is used";
-                problems.add(span, message.to_owned(), Some("remove it".to_owned()));
+                errors.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
             Some((Device::Path { path: path?, backend }, span))
         }
         (None, Some(span)) => {
             if section.span("size").is_none() {
                 let message = "`device.file` needs a size, in which the file is made";
-                problems.add(span.clone(), message.to_owned(), Some("write size = \"100GiB\"".to_owned()));
+                errors.add(span.clone(), message.to_owned(), Some("write size = \"100GiB\"".to_owned()));
             }
             if let Some(span) = section.span("backend") {
                 let message = "`device.backend` is for a `path` that is an NVMe disk";
-                problems.add(span, message.to_owned(), Some("remove it".to_owned()));
+                errors.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
             Some((Device::File { path: file?, size: size? }, span))
         }

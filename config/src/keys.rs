@@ -4,7 +4,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::device;
 use crate::nearest::nearest;
-use crate::section::Problems;
+use crate::section::Errors;
 
 /// A table of the file: its dotted path and its keys. Tables within it are keys too.
 pub(crate) struct Table {
@@ -50,31 +50,27 @@ pub(crate) const TABLES: [Table; 11] = [
 ];
 
 /// Reports every key of `root` and of the known tables below it that is not in the schema.
-pub(crate) fn report_unknown(root: &DeTable<'_>, problems: &Problems<'_>) {
+pub(crate) fn report_unknown(root: &DeTable<'_>, errors: &Errors<'_>) {
     let mut top: Vec<&str> =
         TABLES.iter().map(|table| table.path).filter(|path| !path.contains('.')).collect();
     top.push("device");
     for (key, _) in root.iter().filter(|(key, _)| !top.contains(&key.get_ref().as_ref())) {
         let name = key.get_ref().as_ref();
-        let help = elsewhere(name)
+        let help = misplaced_key_hint(name)
             .or_else(|| nearest(name, top.iter().copied()).map(|near| format!("did you mean `{near}`?")))
             .unwrap_or_else(|| format!("the tables are {}", list(&top)));
-        problems.add(key.span(), format!("unknown table or key `{}`", shown(name)), Some(help));
+        errors.add(key.span(), format!("unknown table or key `{}`", shown(name)), Some(help));
     }
     for table in &TABLES {
         let Some(found) = descend(root, table.path) else { continue };
         for (key, _) in found.iter().filter(|(key, _)| !table.keys.contains(&key.get_ref().as_ref())) {
             let name = key.get_ref().as_ref();
-            let help = elsewhere(name)
+            let help = misplaced_key_hint(name)
                 .or_else(|| {
                     nearest(name, table.keys.iter().copied()).map(|near| format!("did you mean `{near}`?"))
                 })
                 .unwrap_or_else(|| format!("the keys of [{}] are {}", table.path, list(table.keys)));
-            problems.add(
-                key.span(),
-                format!("unknown key `{}` in [{}]", shown(name), table.path),
-                Some(help),
-            );
+            errors.add(key.span(), format!("unknown key `{}` in [{}]", shown(name), table.path), Some(help));
         }
     }
 }
@@ -88,13 +84,13 @@ pub(crate) fn descend<'t, 'i>(root: &'t DeTable<'i>, path: &str) -> Option<&'t D
 }
 
 /// Returns a hint that names the tables in which `name` is a valid key, if there are any.
-fn elsewhere(name: &str) -> Option<String> {
+fn misplaced_key_hint(name: &str) -> Option<String> {
     let tables = TABLES.iter().filter(|table| table.keys.contains(&name));
-    let mut homes: Vec<String> = tables.map(|table| format!("[{}]", table.path)).collect();
+    let mut locations: Vec<String> = tables.map(|table| format!("[{}]", table.path)).collect();
     if device::KEYS.contains(&name) {
-        homes.push("[[device]]".to_owned());
+        locations.push("[[device]]".to_owned());
     }
-    (!homes.is_empty()).then(|| format!("`{name}` belongs in {}", homes.join(" or ")))
+    (!locations.is_empty()).then(|| format!("`{name}` belongs in {}", locations.join(" or ")))
 }
 
 /// Truncates and escapes a user-supplied key for a message.

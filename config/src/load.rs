@@ -12,7 +12,7 @@ pub enum LoadError {
     /// The file could not be read.
     Unreadable(PathBuf, io::Error),
     /// The file was read but is invalid.
-    Refused(ConfigError),
+    Invalid(ConfigError),
 }
 
 impl fmt::Display for LoadError {
@@ -21,7 +21,7 @@ impl fmt::Display for LoadError {
             Self::Unreadable(path, error) => {
                 write!(f, "error: cannot read the configuration {}: {error}", path.display())
             }
-            Self::Refused(error) => error.fmt(f),
+            Self::Invalid(error) => error.fmt(f),
         }
     }
 }
@@ -38,8 +38,8 @@ impl Config {
         let bytes = read_bounded(path).map_err(|error| LoadError::Unreadable(path.to_owned(), error))?;
         let file = path.display().to_string();
         match std::str::from_utf8(&bytes) {
-            Ok(text) => Self::parse(&file, text).map_err(LoadError::Refused),
-            Err(error) => Err(LoadError::Refused(not_utf8(file, &bytes, error.valid_up_to()))),
+            Ok(text) => Self::parse(&file, text).map_err(LoadError::Invalid),
+            Err(error) => Err(LoadError::Invalid(not_utf8(file, &bytes, error.valid_up_to()))),
         }
     }
 }

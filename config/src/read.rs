@@ -9,7 +9,7 @@ use toml::de::DeTable;
 use crate::device;
 use crate::keys;
 use crate::schema::{API_PORT, DISCOVERY_PORT, ISCSI_PORT, NVME_TCP_PORT};
-use crate::section::{Problems, Section};
+use crate::section::{Errors, Section};
 use crate::{
     Api, Bytes, Config, ConfigError, Iscsi, IscsiLimits, Limits, Log, Memory, Node, Nvmeof, Reactors, Scrub,
     Space, validate, value,
@@ -26,18 +26,18 @@ impl Config {
     /// [`ConfigError`] with all errors found, in line order. Cross-key constraints are checked only if the
     /// individual keys are valid.
     pub fn parse(file: &str, text: &str) -> Result<Self, ConfigError> {
-        let problems = Problems::new(text);
+        let errors = Errors::new(text);
         let config = match check_size(text) {
-            Ok(()) => read_all(text, &problems),
+            Ok(()) => read_all(text, &errors),
             Err(message) => {
-                problems.add(0..0, message, None);
+                errors.add(0..0, message, None);
                 Self::default()
             }
         };
-        if problems.is_empty() {
+        if errors.is_empty() {
             return Ok(config);
         }
-        Err(ConfigError { file: file.to_owned(), diagnostics: problems.into_diagnostics() })
+        Err(ConfigError { file: file.to_owned(), diagnostics: errors.into_diagnostics() })
     }
 }
 
@@ -45,11 +45,11 @@ fn check_size(text: &str) -> Result<(), String> {
     if text.len() <= TEXT_LEN_MAX {
         return Ok(());
     }
-    let (found, most) = (Bytes::new(text.len() as u64), Bytes::new(TEXT_LEN_MAX as u64));
-    Err(format!("the file is {found} long and a configuration is at most {most}; is it the right file?"))
+    let (found, limit) = (Bytes::new(text.len() as u64), Bytes::new(TEXT_LEN_MAX as u64));
+    Err(format!("the file is {found} long and a configuration is at most {limit}; is it the right file?"))
 }
 
-fn read_all<'a>(text: &'a str, problems: &Problems<'a>) -> Config {
+fn read_all<'a>(text: &'a str, errors: &Errors<'a>) -> Config {
     let (document, syntax_errors) = DeTable::parse_recoverable(text);
     // One syntax error often causes several parser errors on the same line.
     let mut lines = BTreeSet::new();
@@ -58,23 +58,23 @@ fn read_all<'a>(text: &'a str, problems: &Problems<'a>) -> Config {
         let line = text.as_bytes()[..span.start.min(text.len())].iter().filter(|b| **b == b'\n').count();
         if lines.insert(line) {
             let message = error.message().trim().lines().collect::<Vec<_>>().join("; ");
-            problems.add(span, format!("not valid TOML: {message}"), None);
+            errors.add(span, format!("not valid TOML: {message}"), None);
         }
     }
     if !syntax_errors.is_empty() {
         // The parser's error recovery must not cause follow-up errors.
-        let keys_only = Problems::new(text);
+        let keys_only = Errors::new(text);
         keys::report_unknown(document.get_ref(), &keys_only);
-        keys_only.drain_into(problems, |line| !lines.contains(&line));
+        keys_only.drain_into(errors, |line| !lines.contains(&line));
         return Config::default();
     }
     let root = document.get_ref();
-    keys::report_unknown(root, problems);
-    read_tables(root, problems)
+    keys::report_unknown(root, errors);
+    read_tables(root, errors)
 }
 
-fn read_tables<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Config {
-    let open = |path| Section::open(root, path, problems);
+fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
+    let open = |path| Section::open(root, path, errors);
     let (reactors, memory, api, log) = (open("reactors"), open("memory"), open("api"), open("log"));
     let (nvmeof, limits) = (open("nvmeof"), open("nvmeof.limits"));
     let (scrub, space) = (open("scrub"), open("space"));
@@ -91,7 +91,7 @@ fn read_tables<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Config {
             buffers: memory.read("buffers", default.memory.buffers, value::memory),
             map_cache: memory.read("map_cache", default.memory.map_cache, value::memory),
         },
-        devices: device::read_all(root, problems),
+        devices: device::read_all(root, errors),
         scrub: Scrub { rate: scrub.read("rate", default.scrub.rate, value::rate) },
         space: Space {
             warn_below_percent: space.read(
@@ -115,9 +115,9 @@ fn read_tables<'a>(root: &DeTable<'a>, problems: &Problems<'a>) -> Config {
             level: log.read("level", default.log.level, value::log_level),
         },
     };
-    if problems.is_empty() {
+    if errors.is_empty() {
         let sections = validate::Sections { memory, nvmeof, limits, iscsi, iscsi_limits, api };
-        validate::check(&config, &sections, problems);
+        validate::check(&config, &sections, errors);
     }
     config
 }
@@ -160,10 +160,10 @@ fn read_advertised(section: &Section<'_, '_>, listen: &[SocketAddr], default: u1
 fn default_discovery(listen: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut discovery: Vec<SocketAddr> = Vec::new();
     for address in listen.iter().filter(|address| address.port() != 0) {
-        let wanted = SocketAddr::new(address.ip(), DISCOVERY_PORT);
-        let taken = listen.iter().chain(&discovery).any(|other| validate::overlap(wanted, *other));
+        let expected = SocketAddr::new(address.ip(), DISCOVERY_PORT);
+        let taken = listen.iter().chain(&discovery).any(|other| validate::overlap(expected, *other));
         if !taken {
-            discovery.push(wanted);
+            discovery.push(expected);
         }
     }
     discovery

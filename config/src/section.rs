@@ -10,37 +10,37 @@ use crate::diagnostic::Diagnostic;
 use crate::{keys, value};
 
 /// Maximum number of errors reported per file. A file with more is probably not a configuration.
-const PROBLEMS_MAX: usize = 64;
+const ERRORS_MAX: usize = 64;
 
 /// An error whose byte range has not yet been converted to a line and column.
-struct Problem {
+struct PendingError {
     span: Range<usize>,
     message: String,
     help: Option<String>,
 }
 
 /// The errors found so far in one file.
-pub(crate) struct Problems<'a> {
+pub(crate) struct Errors<'a> {
     text: &'a str,
-    found: RefCell<Vec<Problem>>,
+    found: RefCell<Vec<PendingError>>,
 }
 
-impl<'a> Problems<'a> {
+impl<'a> Errors<'a> {
     pub(crate) fn new(text: &'a str) -> Self {
         Self { text, found: RefCell::new(Vec::new()) }
     }
 
     /// Records an error at a byte range.
     pub(crate) fn add(&self, span: Range<usize>, message: String, help: Option<String>) {
-        self.found.borrow_mut().push(Problem { span, message, help });
+        self.found.borrow_mut().push(PendingError { span, message, help });
     }
 
     /// Moves the errors whose zero-based line number satisfies `keep` to `to`.
-    pub(crate) fn drain_into(self, to: &Problems<'_>, keep: impl Fn(usize) -> bool) {
-        for problem in self.found.into_inner() {
-            let line = self.text[..problem.span.start].matches('\n').count();
+    pub(crate) fn drain_into(self, to: &Errors<'_>, keep: impl Fn(usize) -> bool) {
+        for error in self.found.into_inner() {
+            let line = self.text[..error.span.start].matches('\n').count();
             if keep(line) {
-                to.found.borrow_mut().push(problem);
+                to.found.borrow_mut().push(error);
             }
         }
     }
@@ -52,14 +52,14 @@ impl<'a> Problems<'a> {
     /// Returns the errors as diagnostics, in file order.
     pub(crate) fn into_diagnostics(self) -> Vec<Diagnostic> {
         let mut found = self.found.into_inner();
-        found.sort_by_key(|problem| problem.span.start);
-        found.truncate(PROBLEMS_MAX);
+        found.sort_by_key(|error| error.span.start);
+        found.truncate(ERRORS_MAX);
         found.into_iter().map(|p| Diagnostic::new(self.text, p.span, p.message, p.help)).collect()
     }
 }
 
 /// Error for an invalid value: the message text after the key's name, and a suggested fix.
-pub(crate) struct Refusal {
+pub(crate) struct ValueError {
     /// Starts with a space (`" must be text"`) or a colon (`": ... is not a size"`).
     pub(crate) message: String,
     pub(crate) help: Option<String>,
@@ -67,15 +67,15 @@ pub(crate) struct Refusal {
     pub(crate) span: Option<Range<usize>>,
 }
 
-impl Refusal {
+impl ValueError {
     /// `` `key` must <what> ``
     pub(crate) fn must(what: impl std::fmt::Display) -> Self {
         Self { message: format!(" must {what}"), help: None, span: None }
     }
 
     /// `` `key`: <why> ``
-    pub(crate) fn because(why: impl std::fmt::Display) -> Self {
-        Self { message: format!(": {why}"), help: None, span: None }
+    pub(crate) fn because(cause: impl std::fmt::Display) -> Self {
+        Self { message: format!(": {cause}"), help: None, span: None }
     }
 
     pub(crate) fn help(mut self, help: impl Into<String>) -> Self {
@@ -94,12 +94,12 @@ impl Refusal {
 pub(crate) struct Section<'s, 'a> {
     path: &'static str,
     table: Option<&'s DeTable<'a>>,
-    problems: &'s Problems<'a>,
+    errors: &'s Errors<'a>,
 }
 
 impl<'s, 'a> Section<'s, 'a> {
     /// Opens the table at `path`. Reports an error if the value there is not a table.
-    pub(crate) fn open(root: &'s DeTable<'a>, path: &'static str, problems: &'s Problems<'a>) -> Self {
+    pub(crate) fn open(root: &'s DeTable<'a>, path: &'static str, errors: &'s Errors<'a>) -> Self {
         let (parent, key) = match path.rsplit_once('.') {
             Some((parent, key)) => (keys::descend(root, parent), key),
             None => (Some(root), path),
@@ -108,23 +108,23 @@ impl<'s, 'a> Section<'s, 'a> {
         if let Some((name, value)) = entry {
             match value.get_ref() {
                 DeValue::Table(_) => {}
-                DeValue::Array(_) => problems.add(
+                DeValue::Array(_) => errors.add(
                     name.span(),
                     format!("`{path}` is one table, not a list"),
                     Some(format!("write [{path}] once")),
                 ),
                 _ => {
                     let help = Some(format!("write [{path}] on a line of its own and its keys below"));
-                    problems.add(name.span(), format!("`{path}` is a table of keys, not a value"), help);
+                    errors.add(name.span(), format!("`{path}` is a table of keys, not a value"), help);
                 }
             }
         }
-        Self { path, table: keys::descend(root, path), problems }
+        Self { path, table: keys::descend(root, path), errors }
     }
 
     /// Wraps one table of an array of tables.
-    pub(crate) fn of(table: &'s DeTable<'a>, path: &'static str, problems: &'s Problems<'a>) -> Self {
-        Self { path, table: Some(table), problems }
+    pub(crate) fn of(table: &'s DeTable<'a>, path: &'static str, errors: &'s Errors<'a>) -> Self {
+        Self { path, table: Some(table), errors }
     }
 
     /// Parses the value at `key`. Returns `default` if it is absent or invalid, and reports an invalid value.
@@ -132,11 +132,11 @@ impl<'s, 'a> Section<'s, 'a> {
         &self,
         key: &'static str,
         default: T,
-        parse: impl FnOnce(&Spanned<DeValue<'a>>) -> Result<T, Refusal>,
+        parse: impl FnOnce(&Spanned<DeValue<'a>>) -> Result<T, ValueError>,
     ) -> T {
         let Some(value) = self.table.and_then(|table| table.get(key)) else { return default };
-        parse(value).unwrap_or_else(|refusal| {
-            self.refuse(key, value, refusal);
+        parse(value).unwrap_or_else(|error| {
+            self.report(key, value, error);
             default
         })
     }
@@ -150,19 +150,19 @@ impl<'s, 'a> Section<'s, 'a> {
         parse: value::ListParser<T>,
     ) -> Vec<T> {
         let Some(value) = self.table.and_then(|table| table.get(key)) else { return default };
-        let (read, refused) = parse.read(value);
-        if refused.is_empty() {
+        let (read, rejected) = parse.read(value);
+        if rejected.is_empty() {
             return read;
         }
-        for refusal in refused {
-            self.refuse(key, value, refusal);
+        for error in rejected {
+            self.report(key, value, error);
         }
         default
     }
 
-    fn refuse(&self, key: &str, value: &Spanned<DeValue<'a>>, refusal: Refusal) {
-        let message = format!("`{}.{key}`{}", self.path, refusal.message);
-        self.problems.add(refusal.span.unwrap_or(value.span()), message, refusal.help);
+    fn report(&self, key: &str, value: &Spanned<DeValue<'a>>, error: ValueError) {
+        let message = format!("`{}.{key}`{}", self.path, error.message);
+        self.errors.add(error.span.unwrap_or(value.span()), message, error.help);
     }
 
     /// Returns the span of the value of `key`, or `None` if the file does not set it.

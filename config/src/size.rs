@@ -186,16 +186,16 @@ mod tests {
 
     #[test]
     fn output_names_the_unit() {
-        let said = |bytes| Bytes::new(bytes).to_string();
-        assert_eq!(said(0), "0 B");
-        assert_eq!(said(512), "512 B");
-        assert_eq!(said(4096), "4 KiB");
-        assert_eq!(said(10 << 30), "10 GiB");
-        assert_eq!(said(1_500_000_000_000), "1.5 TB");
-        assert_eq!(said((3 << 30) / 2), "1.5 GiB");
-        assert_eq!(said(4097), "4097 B");
-        assert_eq!(said(1 << 60), "1 EiB");
-        assert_eq!(said(1000), "1 kB");
+        let shown = |bytes| Bytes::new(bytes).to_string();
+        assert_eq!(shown(0), "0 B");
+        assert_eq!(shown(512), "512 B");
+        assert_eq!(shown(4096), "4 KiB");
+        assert_eq!(shown(10 << 30), "10 GiB");
+        assert_eq!(shown(1_500_000_000_000), "1.5 TB");
+        assert_eq!(shown((3 << 30) / 2), "1.5 GiB");
+        assert_eq!(shown(4097), "4097 B");
+        assert_eq!(shown(1 << 60), "1 EiB");
+        assert_eq!(shown(1000), "1 kB");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 
-use crate::section::{Problems, Section};
+use crate::section::{Errors, Section};
 use crate::{Bytes, Config, IscsiLimits, Limits};
 
 /// The tables with cross-key constraints, for locating errors.
@@ -23,17 +23,17 @@ fn first_set(keys: &[(&Section<'_, '_>, &str)]) -> Range<usize> {
 }
 
 /// Reports every conflict between individually valid keys.
-pub(crate) fn check(config: &Config, sections: &Sections<'_, '_>, problems: &Problems<'_>) {
-    check_limits(&config.nvmeof.limits, &sections.limits, problems);
-    check_sessions(&config.iscsi.limits, &sections.iscsi_limits, problems);
-    check_buffers(config, sections, problems);
-    check_listeners(config, sections, problems);
+pub(crate) fn check(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
+    check_limits(&config.nvmeof.limits, &sections.limits, errors);
+    check_sessions(&config.iscsi.limits, &sections.iscsi_limits, errors);
+    check_buffers(config, sections, errors);
+    check_listeners(config, sections, errors);
 }
 
-fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, problems: &Problems<'_>) {
+fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, errors: &Errors<'_>) {
     let IscsiLimits { max_connections, max_sessions, max_sessions_per_host, .. } = limits;
     if max_sessions_per_host > max_sessions {
-        problems.add(
+        errors.add(
             first_set(&[(section, "max_sessions_per_host"), (section, "max_sessions")]),
             format!(
                 "one host may have {max_sessions_per_host} sessions (`max_sessions_per_host`) and all hosts together \
@@ -43,7 +43,7 @@ fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, problems: &Pr
         );
     }
     if u32::from(*max_sessions) > *max_connections {
-        problems.add(
+        errors.add(
             first_set(&[(section, "max_sessions"), (section, "max_connections")]),
             format!(
                 "{max_sessions} sessions (`max_sessions`) need as many connections, not {max_connections}"
@@ -53,10 +53,10 @@ fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, problems: &Pr
     }
 }
 
-fn check_limits(limits: &Limits, section: &Section<'_, '_>, problems: &Problems<'_>) {
+fn check_limits(limits: &Limits, section: &Section<'_, '_>, errors: &Errors<'_>) {
     let Limits { max_connections, max_connections_per_host, io_queues, max_transfer, .. } = limits;
     if max_connections_per_host > max_connections {
-        problems.add(
+        errors.add(
             first_set(&[(section, "max_connections_per_host"), (section, "max_connections")]),
             format!(
                 "one host may have {max_connections_per_host} connections (`max_connections_per_host`) and all \
@@ -68,7 +68,7 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, problems: &Problems<
     // A controller is one connection for its admin queue and one for each I/O queue.
     let per_controller = u32::from(*io_queues) + 1;
     if per_controller > *max_connections_per_host {
-        problems.add(
+        errors.add(
             first_set(&[(section, "io_queues"), (section, "max_connections_per_host")]),
             format!(
                 "a controller with {io_queues} I/O queues needs {per_controller} connections and a host may have \
@@ -78,7 +78,7 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, problems: &Problems<
         );
     }
     if !max_transfer.get().is_power_of_two() {
-        problems.add(
+        errors.add(
             first_set(&[(section, "max_transfer")]),
             format!("`nvmeof.limits.max_transfer` must be a power of two; this is {max_transfer}"),
             Some(format!("{} is the next smaller one", Bytes::new(1 << max_transfer.get().ilog2()))),
@@ -86,26 +86,22 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, problems: &Problems<
     }
 }
 
-fn check_buffers(config: &Config, sections: &Sections<'_, '_>, problems: &Problems<'_>) {
-    let (least, transfer) = (config.nvmeof.limits.buffers_min(), config.nvmeof.limits.max_transfer);
-    if let Some(buffers) = config.memory.buffers.filter(|buffers| *buffers < least) {
-        problems.add(
+fn check_buffers(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
+    let (min_size, transfer) = (config.nvmeof.limits.buffers_min(), config.nvmeof.limits.max_transfer);
+    if let Some(buffers) = config.memory.buffers.filter(|buffers| *buffers < min_size) {
+        errors.add(
             first_set(&[(&sections.memory, "buffers"), (&sections.limits, "max_transfer")]),
             format!("`memory.buffers` of {buffers} is too little for transfers of {transfer}"),
-            Some(format!("give at least {least}, or lower `nvmeof.limits.max_transfer`")),
+            Some(format!("give at least {min_size}, or lower `nvmeof.limits.max_transfer`")),
         );
     }
 }
 
-fn check_listeners(config: &Config, sections: &Sections<'_, '_>, problems: &Problems<'_>) {
+fn check_listeners(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
     if config.nvmeof.listen.is_empty() {
         let help = "name an address, or remove the key for the default".to_owned();
         let span = first_set(&[(&sections.nvmeof, "listen")]);
-        problems.add(
-            span,
-            "`nvmeof.listen` names no address, so no host could connect".to_owned(),
-            Some(help),
-        );
+        errors.add(span, "`nvmeof.listen` names no address, so no host could connect".to_owned(), Some(help));
     }
     let keyed = |name, section, key, addresses: &[SocketAddr]| {
         addresses.iter().map(|address| (name, section, key, *address)).collect::<Vec<_>>()
@@ -118,7 +114,7 @@ fn check_listeners(config: &Config, sections: &Sections<'_, '_>, problems: &Prob
     for (index, (name, section, key, address)) in listeners.iter().enumerate() {
         let earlier = listeners[..index].iter().find(|(.., other)| overlap(*address, *other));
         if let Some((other_name, other_section, other_key, other)) = earlier {
-            problems.add(
+            errors.add(
                 first_set(&[(section, key), (other_section, other_key)]),
                 format!(
                     "`{name}` {address}{} and `{other_name}` {other}{} are the same port",

@@ -11,7 +11,7 @@ use toml::de::DeValue;
 
 use crate::decimal::Decimal;
 use crate::device::Backend;
-use crate::section::Refusal;
+use crate::section::ValueError;
 use crate::{Bytes, Cores, CoresError, LogFormat, LogLevel, NumaNode, Spin, duration, keys, nearest};
 
 type Value<'a> = Spanned<DeValue<'a>>;
@@ -39,12 +39,12 @@ fn type_name(value: &DeValue<'_>) -> &'static str {
 }
 
 /// `must be <wanted>, not <what it is>`
-fn wrong_type(wanted: &str, value: &Value<'_>) -> Refusal {
-    Refusal::must(format!("be {wanted}, not {}", type_name(value.get_ref())))
+fn wrong_type(expected: &str, value: &Value<'_>) -> ValueError {
+    ValueError::must(format!("be {expected}, not {}", type_name(value.get_ref())))
 }
 
-fn text<'v>(wanted: &str, value: &'v Value<'_>) -> Result<&'v str, Refusal> {
-    value.get_ref().as_str().ok_or_else(|| wrong_type(wanted, value))
+fn text<'v>(expected: &str, value: &'v Value<'_>) -> Result<&'v str, ValueError> {
+    value.get_ref().as_str().ok_or_else(|| wrong_type(expected, value))
 }
 
 /// Returns `None` if the value is not an integer, and `Some(None)` if it does not fit 64 bits.
@@ -54,7 +54,7 @@ fn integer(value: &Value<'_>) -> Option<Option<i64>> {
 }
 
 /// Returns a parser for an integer within `range`.
-pub(crate) fn number<T>(range: RangeInclusive<T>) -> impl FnOnce(&Value<'_>) -> Result<T, Refusal>
+pub(crate) fn number<T>(range: RangeInclusive<T>) -> impl FnOnce(&Value<'_>) -> Result<T, ValueError>
 where
     T: TryFrom<i64> + PartialOrd + std::fmt::Display + Copy,
 {
@@ -63,26 +63,26 @@ where
         number
             .and_then(|number| T::try_from(number).ok())
             .filter(|number| range.contains(number))
-            .ok_or_else(|| Refusal::must(format!("be from {} to {}", range.start(), range.end())))
+            .ok_or_else(|| ValueError::must(format!("be from {} to {}", range.start(), range.end())))
     }
 }
 
 /// Returns a parser for a size within `range`.
-pub(crate) fn size(range: RangeInclusive<Bytes>) -> impl FnOnce(&Value<'_>) -> Result<Bytes, Refusal> {
+pub(crate) fn size(range: RangeInclusive<Bytes>) -> impl FnOnce(&Value<'_>) -> Result<Bytes, ValueError> {
     move |value| {
         let help = || "write sizes as text with a unit, such as \"512MiB\"";
-        let text = text("a size", value).map_err(|refusal| refusal.help(help()))?;
-        let size: Bytes = text.parse().map_err(Refusal::because)?;
+        let text = text("a size", value).map_err(|error| error.help(help()))?;
+        let size: Bytes = text.parse().map_err(ValueError::because)?;
         if !range.contains(&size) {
             let (low, high) = (range.start(), range.end());
-            return Err(Refusal::must(format!("be from {low} to {high}; this is {size}")));
+            return Err(ValueError::must(format!("be from {low} to {high}; this is {size}")));
         }
         Ok(size)
     }
 }
 
 /// Parses a memory size from 4 MiB to 1 TiB. Returns `None` for `"auto"`.
-pub(crate) fn memory(value: &Value<'_>) -> Result<Option<Bytes>, Refusal> {
+pub(crate) fn memory(value: &Value<'_>) -> Result<Option<Bytes>, ValueError> {
     if value.get_ref().as_str() == Some("auto") {
         return Ok(None);
     }
@@ -90,36 +90,38 @@ pub(crate) fn memory(value: &Value<'_>) -> Result<Option<Bytes>, Refusal> {
 }
 
 /// Parses a rate in bytes per second: 0, or 64 KiB to 1 TiB.
-pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, Refusal> {
+pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, ValueError> {
     if text("a size", value).is_ok_and(|text| text == "0") {
         return Ok(Bytes::new(0));
     }
     size(Bytes::new(64 << 10)..=Bytes::from_mib(1 << 20))(value)
-        .map_err(|refusal| refusal.help("write a size for each second, such as \"16MiB\", or \"0\" for none"))
+        .map_err(|error| error.help("write a size for each second, such as \"16MiB\", or \"0\" for none"))
 }
 
 /// Returns a parser for a whole percentage within `range`.
-pub(crate) fn percent(range: RangeInclusive<u8>) -> impl FnOnce(&Value<'_>) -> Result<u8, Refusal> {
+pub(crate) fn percent(range: RangeInclusive<u8>) -> impl FnOnce(&Value<'_>) -> Result<u8, ValueError> {
     move |value| {
         let help = "write a part as text in whole percent, such as \"20%\"";
-        let text = text("a part in percent", value).map_err(|refusal| refusal.help(help))?;
+        let text = text("a part in percent", value).map_err(|error| error.help(help))?;
         let number = Decimal::split(text).filter(|number| number.unit == "%");
         let number = number.and_then(|number| u8::try_from(number.times(1).ok()?).ok());
         number.filter(|number| range.contains(number)).ok_or_else(|| {
-            Refusal::must(format!("be from {}% to {}%", range.start(), range.end())).help(help)
+            ValueError::must(format!("be from {}% to {}%", range.start(), range.end())).help(help)
         })
     }
 }
 
 /// Returns a parser for a duration within `range`.
-pub(crate) fn time(range: RangeInclusive<Duration>) -> impl FnOnce(&Value<'_>) -> Result<Duration, Refusal> {
+pub(crate) fn time(
+    range: RangeInclusive<Duration>,
+) -> impl FnOnce(&Value<'_>) -> Result<Duration, ValueError> {
     move |value| {
         let help = || "write durations as text with a unit, such as \"10s\"";
-        let text = text("a duration", value).map_err(|refusal| refusal.help(help()))?;
-        let time = duration::parse(text).map_err(Refusal::because)?;
+        let text = text("a duration", value).map_err(|error| error.help(help()))?;
+        let time = duration::parse(text).map_err(ValueError::because)?;
         if !range.contains(&time) {
             let (low, high) = (duration::display(*range.start()), duration::display(*range.end()));
-            return Err(Refusal::must(format!(
+            return Err(ValueError::must(format!(
                 "be from {low} to {high}; this is {}",
                 duration::display(time)
             )));
@@ -128,70 +130,70 @@ pub(crate) fn time(range: RangeInclusive<Duration>) -> impl FnOnce(&Value<'_>) -
     }
 }
 
-pub(crate) fn spin(value: &Value<'_>) -> Result<Spin, Refusal> {
+pub(crate) fn spin(value: &Value<'_>) -> Result<Spin, ValueError> {
     const SPIN_MAX: Duration = Duration::from_millis(10);
     if value.get_ref().as_str() == Some("always") {
         return Ok(Spin::Always);
     }
     let help = "write a duration such as \"50us\", or \"always\" to never sleep";
-    time(Duration::ZERO..=SPIN_MAX)(value).map(Spin::For).map_err(|refusal| refusal.help(help))
+    time(Duration::ZERO..=SPIN_MAX)(value).map(Spin::For).map_err(|error| error.help(help))
 }
 
-pub(crate) fn cores(value: &Value<'_>) -> Result<Cores, Refusal> {
+pub(crate) fn cores(value: &Value<'_>) -> Result<Cores, ValueError> {
     if let Some(count) = integer(value) {
         let count = count.and_then(|count| u32::try_from(count).ok());
         return match count {
-            Some(0) => Err(Refusal::because(CoresError::Zero)),
+            Some(0) => Err(ValueError::because(CoresError::Zero)),
             Some(count) => Ok(Cores::Count(count)),
-            None => Err(Refusal::must("be a count of cores that a machine can have")),
+            None => Err(ValueError::must("be a count of cores that a machine can have")),
         };
     }
-    text("\"all\", a count, or a list such as \"0-3,8\"", value)?.parse().map_err(Refusal::because)
+    text("\"all\", a count, or a list such as \"0-3,8\"", value)?.parse().map_err(ValueError::because)
 }
 
-pub(crate) fn numa_node(value: &Value<'_>) -> Result<NumaNode, Refusal> {
+pub(crate) fn numa_node(value: &Value<'_>) -> Result<NumaNode, ValueError> {
     match value.get_ref().as_str() {
         Some("auto") => Ok(NumaNode::Auto),
         Some("any") => Ok(NumaNode::Any),
-        _ => number(0..=1023)(value).map(NumaNode::Number).map_err(|refusal| {
-            refusal.help("write \"auto\", \"any\", or the number of a node as `lscpu` shows it")
+        _ => number(0..=1023)(value).map(NumaNode::Number).map_err(|error| {
+            error.help("write \"auto\", \"any\", or the number of a node as `lscpu` shows it")
         }),
     }
 }
 
-pub(crate) fn log_format(value: &Value<'_>) -> Result<LogFormat, Refusal> {
+pub(crate) fn log_format(value: &Value<'_>) -> Result<LogFormat, ValueError> {
     one_of(value, &[("text", LogFormat::Text), ("json", LogFormat::Json)])
 }
 
-pub(crate) fn log_level(value: &Value<'_>) -> Result<LogLevel, Refusal> {
+pub(crate) fn log_level(value: &Value<'_>) -> Result<LogLevel, ValueError> {
     let levels = [LogLevel::Error, LogLevel::Warn, LogLevel::Info, LogLevel::Debug, LogLevel::Trace];
     one_of(value, &levels.map(|level| (level.as_str(), level)))
 }
 
-pub(crate) fn backend(value: &Value<'_>) -> Result<Backend, Refusal> {
+pub(crate) fn backend(value: &Value<'_>) -> Result<Backend, ValueError> {
     one_of(value, &[("auto", Backend::Auto), ("block", Backend::Block)])
 }
 
 /// Parses one of the keywords in `words`.
-fn one_of<T: Copy>(value: &Value<'_>, words: &[(&str, T)]) -> Result<T, Refusal> {
+fn one_of<T: Copy>(value: &Value<'_>, words: &[(&str, T)]) -> Result<T, ValueError> {
     let quoted: Vec<String> = words.iter().map(|(word, _)| format!("\"{word}\"")).collect();
-    let wanted = format!("one of {}", quoted.join(", "));
-    let text = text(&wanted, value)?;
+    let expected = format!("one of {}", quoted.join(", "));
+    let text = text(&expected, value)?;
     if let Some((_, value)) = words.iter().find(|(word, _)| *word == text) {
         return Ok(*value);
     }
-    let refusal = Refusal::must(format!("be {wanted}"));
+    let error = ValueError::must(format!("be {expected}"));
     Err(match nearest(text, words.iter().map(|(word, _)| *word)) {
-        Some(near) => refusal.help(format!("did you mean \"{near}\"?")),
-        None => refusal,
+        Some(near) => error.help(format!("did you mean \"{near}\"?")),
+        None => error,
     })
 }
 
 /// Parses a node name: letters, digits, `-`, `_` and `.`, beginning with a letter or digit.
-pub(crate) fn name(value: &Value<'_>) -> Result<Option<String>, Refusal> {
+pub(crate) fn name(value: &Value<'_>) -> Result<Option<String>, ValueError> {
     let text = text("text", value)?;
     if !is_word(text) {
-        return Err(Refusal::must(format!(
+        return Err(ValueError::must(format!(
             "be 1 to {WORD_CHARS_MAX} letters, digits, `-`, `_` or `.`, beginning with a letter or digit"
         )));
     }
@@ -205,18 +207,18 @@ fn is_word(text: &str) -> bool {
 }
 
 /// Parses the path of a directory.
-pub(crate) fn directory(value: &Value<'_>) -> Result<PathBuf, Refusal> {
+pub(crate) fn directory(value: &Value<'_>) -> Result<PathBuf, ValueError> {
     path("a directory", value)
 }
 
 /// Parses the path of a file or a block device.
-pub(crate) fn file(value: &Value<'_>) -> Result<PathBuf, Refusal> {
+pub(crate) fn file(value: &Value<'_>) -> Result<PathBuf, ValueError> {
     path("a disk or a file", value)
 }
 
 /// Parses the PCI address of an NVMe controller (`0000:3b:00.0`) with an optional `/NAMESPACE`, and returns
 /// it as a device path.
-pub(crate) fn pci(value: &Value<'_>) -> Result<PathBuf, Refusal> {
+pub(crate) fn pci(value: &Value<'_>) -> Result<PathBuf, ValueError> {
     let text = text("the address of an NVMe controller", value)?;
     let (address, namespace) =
         text.split_once('/').map_or((text, None), |(address, number)| (address, Some(number)));
@@ -239,37 +241,37 @@ pub(crate) fn pci(value: &Value<'_>) -> Result<PathBuf, Refusal> {
     if fits && dot && number {
         Ok(PathBuf::from(format!("pci:{}", text.to_ascii_lowercase())))
     } else {
-        Err(Refusal::must(
+        Err(ValueError::must(
             "be an address such as \"0000:3b:00.0\", or \"0000:3b:00.0/2\" for its namespace 2",
         ))
     }
 }
 
-fn path(what: &str, value: &Value<'_>) -> Result<PathBuf, Refusal> {
+fn path(what: &str, value: &Value<'_>) -> Result<PathBuf, ValueError> {
     let text = text(&format!("the path of {what}"), value)?;
     if text.trim().is_empty() {
-        return Err(Refusal::must(format!("name {what}; it is empty")));
+        return Err(ValueError::must(format!("name {what}; it is empty")));
     }
     if text.contains('\0') {
-        return Err(Refusal::must("be a path; it contains a zero byte"));
+        return Err(ValueError::must("be a path; it contains a zero byte"));
     }
     Ok(PathBuf::from(text))
 }
 
 /// `{ rack = "1" }`
-pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, Refusal> {
+pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, ValueError> {
     let help = "write labels as { rack = \"1\", zone = \"a\" }";
     let Some(table) = value.get_ref().as_table() else {
         return Err(wrong_type("a table of texts", value).help(help));
     };
     if table.len() > LABELS_MAX {
-        return Err(Refusal::must(format!("have {LABELS_MAX} labels at most; it has {}", table.len())));
+        return Err(ValueError::must(format!("have {LABELS_MAX} labels at most; it has {}", table.len())));
     }
     let mut labels = BTreeMap::new();
     for (key, value) in table.iter() {
         let name: &str = key.get_ref().as_ref();
         let legal = |what: &str| {
-            Refusal::because(format!(
+            ValueError::because(format!(
                 "a label's {what} is 1 to {WORD_CHARS_MAX} letters, digits, `-`, `_` or `.`, beginning with a \
                  letter or digit"
             ))
@@ -277,7 +279,7 @@ pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, Refu
         if !is_word(name) {
             return Err(legal("name").at(key.span()));
         }
-        let text = text("a table of texts", value).map_err(|refusal| refusal.help(help).at(value.span()))?;
+        let text = text("a table of texts", value).map_err(|error| error.help(help).at(value.span()))?;
         if !is_word(text) {
             return Err(legal("value").at(value.span()));
         }
@@ -287,17 +289,16 @@ pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, Refu
 }
 
 /// Parses a list of host names without ports.
-pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, Refusal> {
+pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, ValueError> {
     let help = "write names without ports, such as [\"rack1.example.com\"]";
     let Some(array) = value.get_ref().as_array() else {
         return Err(wrong_type("a list of names", value).help(help));
     };
     let name = |element: &Value<'_>| {
-        let text =
-            text("a list of names", element).map_err(|refusal| refusal.help(help).at(element.span()))?;
+        let text = text("a list of names", element).map_err(|error| error.help(help).at(element.span()))?;
         if text.len() > HOST_NAME_CHARS_MAX || !text.split('.').all(is_word) {
-            let why = format!("`{}` is no name of a machine", keys::shown(text));
-            return Err(Refusal::because(why).help(help).at(element.span()));
+            let cause = format!("`{}` is no name of a machine", keys::shown(text));
+            return Err(ValueError::because(cause).help(help).at(element.span()));
         }
         Ok(text.to_owned())
     };
@@ -305,7 +306,7 @@ pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, Refusal> {
 }
 
 /// Returns a parser for one address with a port.
-pub(crate) fn address(port: u16) -> impl FnOnce(&Value<'_>) -> Result<SocketAddr, Refusal> {
+pub(crate) fn address(port: u16) -> impl FnOnce(&Value<'_>) -> Result<SocketAddr, ValueError> {
     move |value| {
         let text = text("an address with a port", value)?;
         text.parse().map_err(|_| bad_address(text, port))
@@ -316,7 +317,7 @@ pub(crate) fn address(port: u16) -> impl FnOnce(&Value<'_>) -> Result<SocketAddr
 pub(crate) struct ListParser<T> {
     /// The port to suggest.
     port: u16,
-    element: fn(&Value<'_>, u16) -> Result<T, Refusal>,
+    element: fn(&Value<'_>, u16) -> Result<T, ValueError>,
 }
 
 /// Returns a parser for a list of addresses with ports. Errors suggest `port` if one is missing.
@@ -334,7 +335,7 @@ pub(crate) fn referrals(port: u16) -> ListParser<SocketAddr> {
     let reached = |value: &Value<'_>, port| {
         let address = address(port)(value)?;
         if address.ip().is_unspecified() || address.port() == 0 {
-            return Err(Refusal::because(format!("hosts cannot connect to {address}"))
+            return Err(ValueError::because(format!("hosts cannot connect to {address}"))
                 .help("name the address and port of a discovery service, as hosts reach it"));
         }
         Ok(address)
@@ -342,7 +343,7 @@ pub(crate) fn referrals(port: u16) -> ListParser<SocketAddr> {
     ListParser { port, element: reached }
 }
 
-fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u16>), Refusal> {
+fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u16>), ValueError> {
     let text = text("an address", value)?;
     let (ip, port) = match (text.parse::<SocketAddr>(), text.parse::<IpAddr>()) {
         (Ok(address), _) => (address.ip(), Some(address.port())),
@@ -350,7 +351,7 @@ fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u1
         _ => return Err(bad_address(text, port)),
     };
     if ip.is_unspecified() || port == Some(0) {
-        return Err(Refusal::because(format!("hosts cannot connect to {text}"))
+        return Err(ValueError::because(format!("hosts cannot connect to {text}"))
             .help("name an address and port at which hosts reach this node"));
     }
     Ok((ip, port))
@@ -358,42 +359,42 @@ fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u1
 
 impl<T> ListParser<T> {
     /// Returns the valid elements, and an error with a span for each invalid one.
-    pub(crate) fn read(&self, value: &Value<'_>) -> (Vec<T>, Vec<Refusal>) {
-        let (mut read, mut refused) = (Vec::new(), Vec::new());
+    pub(crate) fn read(&self, value: &Value<'_>) -> (Vec<T>, Vec<ValueError>) {
+        let (mut read, mut rejected) = (Vec::new(), Vec::new());
         let Some(array) = value.get_ref().as_array() else {
             let help = format!("write [\"10.0.0.11:{}\"]", self.port);
             return (read, vec![wrong_type("a list of addresses", value).help(help)]);
         };
         if array.len() > ADDRESSES_MAX {
-            let most = format!("have {ADDRESSES_MAX} addresses at most; it has {}", array.len());
-            return (read, vec![Refusal::must(most)]);
+            let limit = format!("have {ADDRESSES_MAX} addresses at most; it has {}", array.len());
+            return (read, vec![ValueError::must(limit)]);
         }
         for element in array.iter() {
             match (self.element)(element, self.port) {
                 Ok(address) => read.push(address),
-                Err(refusal) => refused.push(refusal.at(element.span())),
+                Err(error) => rejected.push(error.at(element.span())),
             }
         }
-        (read, refused)
+        (read, rejected)
     }
 }
 
 /// Builds the error for text that is not `IP:PORT`, with a suggested fix where possible.
-fn bad_address(text: &str, port: u16) -> Refusal {
-    let refusal = |why: &str| Refusal::because(format!("`{text}` {why}"));
+fn bad_address(text: &str, port: u16) -> ValueError {
+    let error = |cause: &str| ValueError::because(format!("`{text}` {cause}"));
     match text.parse::<IpAddr>() {
-        Ok(IpAddr::V4(ip)) => return refusal("has no port").help(format!("write \"{ip}:{port}\"")),
-        Ok(IpAddr::V6(ip)) => return refusal("has no port").help(format!("write \"[{ip}]:{port}\"")),
+        Ok(IpAddr::V4(ip)) => return error("has no port").help(format!("write \"{ip}:{port}\"")),
+        Ok(IpAddr::V6(ip)) => return error("has no port").help(format!("write \"[{ip}]:{port}\"")),
         Err(_) => {}
     }
     let numeric = format!("write a numeric address and a port, such as \"10.0.0.11:{port}\"");
     match text.rsplit_once(':') {
         Some((ip, _)) if ip.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() => {
-            refusal("has no valid port; ports are 0 to 65535").help(numeric)
+            error("has no valid port; ports are 0 to 65535").help(numeric)
         }
         Some(("localhost", port)) => {
-            refusal("is not numeric, and names are not looked up").help(format!("write \"127.0.0.1:{port}\""))
+            error("is not numeric, and names are not looked up").help(format!("write \"127.0.0.1:{port}\""))
         }
-        _ => refusal("is not a numeric address with a port; names are not looked up").help(numeric),
+        _ => error("is not a numeric address with a port; names are not looked up").help(numeric),
     }
 }

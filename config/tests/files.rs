@@ -25,13 +25,13 @@ fn wrong_files_are_refused_with_the_expected_words() {
         let name = path.file_name().unwrap().to_str().unwrap();
         let text = fs::read_to_string(&path).unwrap();
         let error = Config::parse(name, &text).expect_err(name);
-        let said = format!("{error}\n");
+        let shown = format!("{error}\n");
         let expected_path = path.with_extension("expected");
         if update {
-            fs::write(&expected_path, &said).unwrap();
+            fs::write(&expected_path, &shown).unwrap();
         }
         let expected = fs::read_to_string(&expected_path).unwrap_or_default();
-        assert_eq!(said, expected, "{name}");
+        assert_eq!(shown, expected, "{name}");
     }
 }
 
@@ -113,11 +113,11 @@ fn files_that_are_no_text_are_refused() {
     assert!(matches!(Config::load(folder.path()), Err(LoadError::Unreadable(..))));
 
     fs::write(&path, b"[node]\nname = \"\xff\"\n").unwrap();
-    let Err(LoadError::Refused(error)) = Config::load(&path) else { panic!("accepted") };
+    let Err(LoadError::Invalid(error)) = Config::load(&path) else { panic!("accepted") };
     assert_eq!((error.diagnostics[0].line, error.diagnostics[0].column), (2, 9));
 
     fs::write(&path, vec![b'#'; 2 << 20]).unwrap();
-    let Err(LoadError::Refused(error)) = Config::load(&path) else { panic!("accepted") };
+    let Err(LoadError::Invalid(error)) = Config::load(&path) else { panic!("accepted") };
     assert!(error.to_string().contains("is it the right file?"), "{error}");
 }
 

@@ -173,7 +173,7 @@ fn requests() -> Seeds {
         Action::SetGroupPolicy { group: name("vm"), compression: Some(Compression::None) },
         Action::DeleteSnapshot { snapshot: "vm@b".parse().expect("a name") },
         Action::DrainDevice { device: uuid(10) },
-        Action::FailDevice { device: uuid(11), why: "it burns".into() },
+        Action::FailDevice { device: uuid(11), cause: "it burns".into() },
         Action::FinishOperation { operation: 1, failure: None },
         Action::RemoveDevice { device: uuid(10), force: false },
     ];

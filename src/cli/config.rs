@@ -48,7 +48,7 @@ pub(crate) fn run(command: ConfigCommand, global: &Global) -> Result<(), CliErro
 
 fn check(file: &Path, global: &Global) -> Result<(), CliError> {
     if global.output == Format::Json
-        && let Err(LoadError::Refused(error)) = Config::load(file)
+        && let Err(LoadError::Invalid(error)) = Config::load(file)
     {
         output::show(Format::Json, &report(file, &error), |_| String::new())?;
         return Err(invalid_config(&error, "nothing was changed"));
@@ -75,7 +75,7 @@ fn report(file: &Path, error: &ConfigError) -> Report {
 /// was not done as a result.
 pub(crate) fn load(file: &Path, impact: &str) -> Result<Config, CliError> {
     Config::load(file).map_err(|error| match error {
-        LoadError::Refused(error) => invalid_config(&error, impact),
+        LoadError::Invalid(error) => invalid_config(&error, impact),
         LoadError::Unreadable(_, ref cause) => {
             let exit = match cause.kind() {
                 io::ErrorKind::NotFound => Exit::NotFound,

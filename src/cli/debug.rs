@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use ashlar_cluster::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
 use ashlar_cluster::state::{LaneRecord, State};
-use ashlar_cluster::store::{FILE_NAME, Store, refused_beside};
+use ashlar_cluster::store::{FILE_NAME, Store, abort_marker_path};
 use ashlar_config::Bytes;
 use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
@@ -263,7 +263,7 @@ fn load_state(dir: &Path) -> Result<State, CliError> {
     let path = copy.path().join(FILE_NAME);
     std::fs::copy(&file, &path).map_err(read_error)?;
     // Also copy the failed-command marker. Earlier releases did not create one.
-    let _ = std::fs::copy(refused_beside(&file), refused_beside(&path));
+    let _ = std::fs::copy(abort_marker_path(&file), abort_marker_path(&path));
     let opened = Store::open(&path);
     opened.map(|(_, state)| state).map_err(|error| read_error(std::io::Error::other(error.to_string())))
 }
@@ -288,16 +288,16 @@ fn add_lane_record(lane: LaneId, record: &LaneRecord, known: &mut ControlState) 
         lane,
         epoch: Epoch(record.epoch),
         sequence: record.checkpoint,
-        segment: SegmentId(record.begins),
+        segment: SegmentId(record.start_segment),
     });
     known.decisions.extend(record.seals.iter().map(|(&segment, seal)| Decision {
         lane,
         epoch: Epoch(seal.epoch),
         segment: SegmentId(segment),
         length: seal.length,
-        without: ReplicaSet(seal.without),
+        without: ReplicaSet(seal.stale_replicas),
         next: SegmentId(seal.next),
-        next_replica_set: ReplicaSet(seal.next_shards),
+        next_replica_set: ReplicaSet(seal.next_replicas),
     }));
 }
 

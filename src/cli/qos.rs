@@ -68,10 +68,10 @@ impl QosArgs {
 /// Formats the limits briefly, or as a dash if there are none.
 pub(crate) fn summary(limits: &QosLimits) -> String {
     let mut parts = Vec::new();
-    if let Some((max, burst)) = limits.ios() {
+    if let Some((max, burst)) = limits.iops() {
         parts.push(if burst == max { format!("{max} IOPS") } else { format!("{max} IOPS (burst {burst})") });
     }
-    if let Some((max, burst)) = limits.bytes() {
+    if let Some((max, burst)) = limits.bandwidth() {
         let (rate, burst_size) = (Bytes::new(max), Bytes::new(burst));
         parts.push(if burst == max { format!("{rate}/s") } else { format!("{rate}/s (burst {burst_size})") });
     }

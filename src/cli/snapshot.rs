@@ -2,7 +2,7 @@
 
 use ashlar_cluster::api::{DiffView, ExtentView, SnapshotList, SnapshotView};
 use ashlar_cluster::client::Client;
-use ashlar_cluster::state::{SnapshotVolumeName, VolumeName, in_group};
+use ashlar_cluster::state::{SnapshotVolumeName, VolumeName, name_in_group};
 use ashlar_config::Bytes;
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -135,7 +135,7 @@ impl Diff {
 /// Returns the names of a snapshot's volumes, without the group prefix.
 fn volume_names(snapshot: &SnapshotView) -> Vec<String> {
     let names = snapshot.volumes.iter().filter_map(|member| VolumeName::parse(&member.volume).ok());
-    names.map(|name| in_group(&name).to_owned()).collect()
+    names.map(|name| name_in_group(&name).to_owned()).collect()
 }
 
 /// Fetches all pages of one volume's diff.

@@ -136,7 +136,7 @@ impl Monitor {
 
     fn reopen(&self, disk: Wanted<'_>) {
         let action = match disk {
-            Wanted::Device(device) => Action::ReopenDevice { device: device.id, again: false },
+            Wanted::Device(device) => Action::ReopenDevice { device: device.id, clear_failure: false },
             Wanted::Image(volume, _) if self.node.images.is_awaited(VolumeId(volume.id.0)) => {
                 Action::ReopenVolume { volume: volume.id }
             }

@@ -17,7 +17,7 @@ pub(crate) type WaitsByName = Arc<Mutex<Vec<WaitsRow>>>;
 
 fn rates(limits: &QosLimits) -> Option<RateLimits> {
     let scale = |(rate, burst)| RateLimit { rate, burst };
-    let rates = RateLimits { ios: limits.ios().map(scale), bytes: limits.bytes().map(scale) };
+    let rates = RateLimits { ios: limits.iops().map(scale), bytes: limits.bandwidth().map(scale) };
     (rates != RateLimits::default()).then_some(rates)
 }
 

@@ -4,7 +4,7 @@ use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
 use ashlar_cluster::api::{DeviceView, GroupView, VolumeView};
-use ashlar_cluster::service::{Live, device_view, volume_group_view, volume_view};
+use ashlar_cluster::service::{Live, device_view, group_view, volume_view};
 use ashlar_cluster::state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -25,9 +25,10 @@ pub(super) struct Space {
 
 impl Space {
     pub fn of(state: &State, live: &Live) -> Self {
-        let groups = state.groups().iter().map(|(name, group)| {
-            (format!("{:016x}", group.id.0), volume_group_view(state, live, name, group))
-        });
+        let groups = state
+            .groups()
+            .iter()
+            .map(|(name, group)| (format!("{:016x}", group.id.0), group_view(state, live, name, group)));
         Self {
             is_low: live.storage.low_space_percent.is_some(),
             devices: state.devices().values().map(|device| device_view(state, live, device)).collect(),

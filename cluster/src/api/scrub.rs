@@ -50,12 +50,12 @@ mod tests {
 
     #[test]
     fn a_group_is_done_with_its_last_lane_and_a_node_has_the_last_of_its_groups() {
-        let rests = |last_pass_age_ms| ScrubView { last_pass_age_ms, corruptions: 1, ..ScrubView::default() };
-        let runs = ScrubView { running: true, done_bytes: 3, total_bytes: 9, ..rests(None) };
-        let both = ScrubView { corruptions: 2, ..runs };
-        assert_eq!(rests(Some(5)).with_lane(runs), both);
-        assert_eq!(rests(Some(5)).with_lane(rests(Some(7))).last_pass_age_ms, Some(5));
-        assert_eq!(rests(Some(5)).with_group(runs), ScrubView { last_pass_age_ms: Some(5), ..both });
-        assert_eq!(rests(Some(5)).with_group(rests(Some(7))).last_pass_age_ms, Some(5));
+        let idle = |last_pass_age_ms| ScrubView { last_pass_age_ms, corruptions: 1, ..ScrubView::default() };
+        let running = ScrubView { running: true, done_bytes: 3, total_bytes: 9, ..idle(None) };
+        let both = ScrubView { corruptions: 2, ..running };
+        assert_eq!(idle(Some(5)).with_lane(running), both);
+        assert_eq!(idle(Some(5)).with_lane(idle(Some(7))).last_pass_age_ms, Some(5));
+        assert_eq!(idle(Some(5)).with_group(running), ScrubView { last_pass_age_ms: Some(5), ..both });
+        assert_eq!(idle(Some(5)).with_group(idle(Some(7))).last_pass_age_ms, Some(5));
     }
 }

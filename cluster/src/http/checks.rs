@@ -14,7 +14,7 @@ use crate::service::{ControlHandle, check_view, operation_view};
 use crate::state::{Action, ApiError, ApiErrorKind, Name, Operation, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::new().routes(routes!(begin)).routes(routes!(show))
+    OpenApiRouter::new().routes(routes!(start)).routes(routes!(show))
 }
 
 /// Verify log-structured volumes and their snapshots, concurrently with host I/O
@@ -29,7 +29,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         (status = 409, body = ErrorBody)
     )
 )]
-async fn begin(
+async fn start(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CheckRequest>,
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
@@ -38,8 +38,8 @@ async fn begin(
     let live = control.live(&done.state).await;
     // The operation may have ended already.
     let kind = OperationKind::CheckGroups { group };
-    let is_it = |operation: &&Operation| operation.kind == kind;
-    let operation = done.state.operations().values().rev().find(is_it);
+    let is_this_check = |operation: &&Operation| operation.kind == kind;
+    let operation = done.state.operations().values().rev().find(is_this_check);
     let operation = operation.expect("the state that was answered with holds the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }
@@ -60,13 +60,13 @@ async fn show(
     let state = control.state();
     let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
     let Some(found) = control.node().storage().checked(number).await else {
-        let why = match operation.kind {
+        let cause = match operation.kind {
             OperationKind::CheckGroups { .. } => {
                 "the node has forgotten it: it keeps the last few until it stops"
             }
             _ => "it does not verify anything",
         };
-        return Err(ApiError::new(ApiErrorKind::NotFound, what, why)
+        return Err(ApiError::new(ApiErrorKind::NotFound, what, cause)
             .hint("`ashlar debug check` verifies anew")
             .into());
     };

@@ -119,24 +119,24 @@ async fn remove(
     let state = control.state();
     let found = find(&state, &device, &format!("remove device {device}"))?;
     let id = found.id;
-    let is_given_up = params.force || state.log_volumes().next().is_none();
+    let may_abandon = params.force || state.log_volumes().next().is_none();
     let mut has_failed = found.state == DeviceState::Failed;
     if found.state == DeviceState::Active
-        && is_given_up
-        && let Some(why) = control.live(&state).await.storage.faults.remove(&id)
+        && may_abandon
+        && let Some(cause) = control.live(&state).await.storage.faults.remove(&id)
     {
         // A missing device may never return, so mark it as failed.
-        control.submit(Action::FailDevice { device: id, why }).await?;
+        control.submit(Action::FailDevice { device: id, cause }).await?;
         has_failed = true;
     }
-    if found.state == DeviceState::Removed || has_failed && is_given_up {
+    if found.state == DeviceState::Removed || has_failed && may_abandon {
         control.submit(Action::RemoveDevice { device: id, force: params.force }).await?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let done = control.submit(Action::DrainDevice { device: id }).await?;
     let live = control.live(&done.state).await;
     // The operation may have ended already.
-    let drains = |operation: &&state::Operation| operation.kind.drained() == Some(id);
+    let drains = |operation: &&state::Operation| operation.kind.drained_device() == Some(id);
     let operation = done.state.operations().values().rev().find(drains);
     let operation = operation.expect("the state that was answered with holds the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))).into_response())
@@ -187,9 +187,9 @@ async fn stop_operation(
     let state = control.state();
     let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
     if operation.is_running() {
-        if !operation.kind.can_stop() {
-            let why = "what it has begun has to be brought to its end";
-            return Err(ApiError::new(ApiErrorKind::Conflict, what, why).into());
+        if !operation.kind.is_cancellable() {
+            let cause = "what it has begun has to be brought to its end";
+            return Err(ApiError::new(ApiErrorKind::Conflict, what, cause).into());
         }
         control.node().storage().stop_check(number).await;
     }

@@ -27,18 +27,18 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
         let what = format!("{} {}", request.method(), request.uri().path());
-        let bad = |status, why: String| {
-            let refusal =
-                ApiError::new(ApiErrorKind::Invalid, what.clone(), why).hint("see /v1/openapi.json");
-            Err(HttpError::with_status(status, refusal))
+        let bad = |status, cause: String| {
+            let error =
+                ApiError::new(ApiErrorKind::Invalid, what.clone(), cause).hint("see /v1/openapi.json");
+            Err(HttpError::with_status(status, error))
         };
         // CSRF protection: a web page can send other content types to this port without a CORS preflight.
         if !is_json(request.headers()) {
-            let why = "the body must be sent with the header `content-type: application/json`";
-            return bad(StatusCode::UNSUPPORTED_MEDIA_TYPE, why.into());
+            let cause = "the body must be sent with the header `content-type: application/json`";
+            return bad(StatusCode::UNSUPPORTED_MEDIA_TYPE, cause.into());
         }
         let too_large = || format!("the body is larger than {BODY_BYTES_MAX} bytes");
-        if announced_bytes(request.headers()).is_some_and(|bytes| bytes > BODY_BYTES_MAX as u64) {
+        if content_length(request.headers()).is_some_and(|bytes| bytes > BODY_BYTES_MAX as u64) {
             return bad(StatusCode::PAYLOAD_TOO_LARGE, too_large());
         }
         // A client that withholds its body must be as evictable as an idle one.
@@ -51,17 +51,17 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
             Ok(Ok(bytes)) => bytes,
             Ok(Err(rejection)) => {
                 let status = rejection.status();
-                let why = match status {
+                let cause = match status {
                     StatusCode::PAYLOAD_TOO_LARGE => {
                         format!("the body is larger than {BODY_BYTES_MAX} bytes")
                     }
                     _ => format!("the body cannot be read: {}", rejection.body_text()),
                 };
-                return bad(status, why);
+                return bad(status, cause);
             }
             Err(_) => {
-                let why = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
-                return bad(StatusCode::REQUEST_TIMEOUT, why);
+                let cause = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+                return bad(StatusCode::REQUEST_TIMEOUT, cause);
             }
         };
         if let Some(slot) = &slot {
@@ -85,7 +85,7 @@ fn cause(error: &dyn std::error::Error) -> String {
 }
 
 /// Returns the `Content-Length` in bytes, if the client sent one.
-fn announced_bytes(headers: &axum::http::HeaderMap) -> Option<u64> {
+fn content_length(headers: &axum::http::HeaderMap) -> Option<u64> {
     headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 

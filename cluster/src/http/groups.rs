@@ -9,7 +9,7 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::parse;
 use crate::api::{ErrorBody, GroupList, GroupView, UpdateGroupRequest};
-use crate::service::{ControlHandle, volume_group_view};
+use crate::service::{ControlHandle, group_view};
 use crate::state::{Action, ApiError, ApiErrorKind, Name};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -24,7 +24,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     let state = control.state();
     let live = control.live(&state).await;
-    let groups = state.groups().iter().map(|(name, group)| volume_group_view(&state, &live, name, group));
+    let groups = state.groups().iter().map(|(name, group)| group_view(&state, &live, name, group));
     Json(GroupList { groups: groups.collect() })
 }
 
@@ -32,7 +32,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<G
     let state = control.state();
     let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
     let live = control.live(&state).await;
-    Ok(Json(volume_group_view(&state, &live, name, group)))
+    Ok(Json(group_view(&state, &live, name, group)))
 }
 
 /// Get a volume group

@@ -12,7 +12,7 @@ use super::error::HttpError;
 use super::slots::Slot;
 use crate::service::ControlHandle;
 use crate::state::{ApiError, ApiErrorKind};
-use crate::timeout::answered_within;
+use crate::timeout::server_timeout;
 
 /// State of the middleware.
 #[derive(Clone)]
@@ -27,24 +27,26 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
     let method = label(request.method());
     let what = format!("{method} {}", request.uri().path());
     let slot = request.extensions().get::<Arc<Slot>>().cloned();
-    let mut response = if let Some(host) = asked(request.headers()).filter(|host| !is_own(host, &names)) {
-        let why = format!("the request is addressed to {host:?}, which is no name of this node");
-        let next = "ask by the node's address; or, if that is a name of it, add it to `names` in [api] of the \
+    let mut response = if let Some(host) =
+        host_header(request.headers()).filter(|host| !is_allowed_host(host, &names))
+    {
+        let cause = format!("the request is addressed to {host:?}, which is no name of this node");
+        let hint = "ask by the node's address; or, if that is a name of it, add it to `names` in [api] of the \
                     configuration and restart the node";
-        let refusal = ApiError::new(ApiErrorKind::Invalid, what, why).hint(next);
-        HttpError::with_status(StatusCode::MISDIRECTED_REQUEST, refusal).into_response()
+        let error = ApiError::new(ApiErrorKind::Invalid, what, cause).hint(hint);
+        HttpError::with_status(StatusCode::MISDIRECTED_REQUEST, error).into_response()
     } else if let Some(Err(overloaded)) =
         slot.as_ref().map(|slot| slot.begin_work(&what, request.uri().path()))
     {
         overloaded.into_response()
     } else {
-        let timeout = answered_within(request.uri().path());
+        let timeout = server_timeout(request.uri().path());
         match tokio::time::timeout(timeout, next.run(request)).await {
             Ok(response) => response,
             Err(_) => {
-                let why = format!("there was no answer within {} s", timeout.as_secs());
+                let cause = format!("there was no answer within {} s", timeout.as_secs());
                 HttpError::from(
-                    ApiError::new(ApiErrorKind::Unavailable, what, why)
+                    ApiError::new(ApiErrorKind::Unavailable, what, cause)
                         .impact(
                             "a change that was asked for may still be made; what was there before is kept",
                         )
@@ -67,7 +69,7 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
 
 /// Returns the `Host` header without the port, or `None` if it is absent. HTTP/1.0 has no such header, but
 /// browsers do not use that version.
-fn asked(headers: &HeaderMap) -> Option<&str> {
+fn host_header(headers: &HeaderMap) -> Option<&str> {
     let host = headers.get(header::HOST)?.to_str().unwrap_or_default();
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|b| b.is_ascii_digit()) => name,
@@ -78,9 +80,9 @@ fn asked(headers: &HeaderMap) -> Option<&str> {
 
 /// Returns true if `host` names this node. Defends against DNS rebinding: a web page can point its own name
 /// at this node after loading, but its requests still carry that name.
-fn is_own(host: &str, names: &[String]) -> bool {
-    let is_it = |name: &str| host.eq_ignore_ascii_case(name);
-    host.parse::<IpAddr>().is_ok() || is_it("localhost") || names.iter().any(|name| is_it(name))
+fn is_allowed_host(host: &str, names: &[String]) -> bool {
+    let matches = |name: &str| host.eq_ignore_ascii_case(name);
+    host.parse::<IpAddr>().is_ok() || matches("localhost") || names.iter().any(|name| matches(name))
 }
 
 /// The method as a label, from a fixed set.
@@ -122,8 +124,8 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert(header::HOST, host.parse().unwrap());
-            assert_eq!(is_own(asked(&headers).unwrap(), &names), expected, "{host:?}");
+            assert_eq!(is_allowed_host(host_header(&headers).unwrap(), &names), expected, "{host:?}");
         }
-        assert_eq!(asked(&HeaderMap::new()), None);
+        assert_eq!(host_header(&HeaderMap::new()), None);
     }
 }

@@ -14,9 +14,9 @@ use crate::metrics::CONTENT_TYPE;
 use crate::service::{ControlHandle, Unanswered, load_view, status_view};
 
 /// How long a reactor may leave a probe unanswered before the node counts as hung.
-const HUNG_AFTER: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// That limit during startup and shutdown, when recovery or a checkpoint may occupy a reactor for long.
-const HUNG_AFTER_UNLESS_READY: Duration = Duration::from_secs(120);
+const PROBE_TIMEOUT_NOT_READY: Duration = Duration::from_secs(120);
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -53,15 +53,15 @@ async fn load_of(control: &ControlHandle) -> LoadView {
     responses((status = 200, body = String), (status = 503, body = String))
 )]
 async fn healthz(State(control): State<ControlHandle>) -> impl IntoResponse {
-    let (node, asked) = (control.node(), Instant::now());
-    while let Some(Unanswered { reactor, waited }) = node.probe(asked) {
+    let (node, probed_at) = (control.node(), Instant::now());
+    while let Some(Unanswered { reactor, waited }) = node.probe(probed_at) {
         let is_ready = node.phase() == Phase::Ready;
-        if waited >= if is_ready { HUNG_AFTER } else { HUNG_AFTER_UNLESS_READY } {
-            let why = format!(
+        if waited >= if is_ready { PROBE_TIMEOUT } else { PROBE_TIMEOUT_NOT_READY } {
+            let cause = format!(
                 "the data path hangs: reactor {reactor} has not answered for {} s\n",
                 waited.as_secs()
             );
-            return (StatusCode::SERVICE_UNAVAILABLE, why);
+            return (StatusCode::SERVICE_UNAVAILABLE, cause);
         }
         if !is_ready {
             break;

@@ -72,8 +72,8 @@ async fn create(
         (None, None) if user.is_none() => None,
         (None, mutual) => {
             let field = if mutual.is_some() { "mutual_chap_secret" } else { "chap_user" };
-            let why = format!("`{field}` was given without `chap_secret`");
-            return Err(ApiError::new(ApiErrorKind::Invalid, what, why).hint("give both").into());
+            let cause = format!("`{field}` was given without `chap_secret`");
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("give both").into());
         }
     };
     let new = NewHost {
@@ -112,7 +112,7 @@ async fn update(
         let state = control.state();
         let limits = state.find_host(&host).and_then(|found| found.limits.changed(&request.limits));
         limits.map_err(|reason| reason.into_error(&what))?;
-        control.submit(Action::NameHost { host: host.clone(), nqn, iqn }).await?;
+        control.submit(Action::SetHostNames { host: host.clone(), nqn, iqn }).await?;
     }
     control.submit(Action::SetHostLimits { host: host.clone(), change: request.limits }).await?;
     view(&control, &host, &what).await
@@ -152,8 +152,8 @@ async fn set_chap(
     let ChapRequest { chap_secret: secret, mutual_chap_secret: mutual, chap_user } = request;
     let user = optional(chap_user.as_deref(), ChapUser::parse, &what)?;
     if secret.is_none() && mutual.is_none() && user.is_none() {
-        let why = "none of `chap_secret`, `mutual_chap_secret` and `chap_user` was given";
-        return Err(ApiError::new(ApiErrorKind::Invalid, what, why).into());
+        let cause = "none of `chap_secret`, `mutual_chap_secret` and `chap_user` was given";
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
     }
     control.submit(Action::SetChap { host: host.clone(), secret, mutual, user }).await?;
     view(&control, &host, &what).await

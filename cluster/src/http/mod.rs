@@ -130,9 +130,9 @@ async fn no_such_path(method: Method, uri: Uri) -> HttpError {
 }
 
 async fn no_such_method(method: Method, uri: Uri) -> HttpError {
-    let why = "that path does not take this method";
-    let refusal = ApiError::new(ApiErrorKind::Invalid, format!("{method} {}", uri.path()), why);
-    HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, refusal.hint("see /v1/openapi.json"))
+    let cause = "that path does not take this method";
+    let error = ApiError::new(ApiErrorKind::Invalid, format!("{method} {}", uri.path()), cause);
+    HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, error.hint("see /v1/openapi.json"))
 }
 
 /// Returns the parsed name, or converts its parse error to an error for the request `what`.

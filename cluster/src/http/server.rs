@@ -178,9 +178,9 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Sl
 async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot: Arc<Slot>) {
     // Responses are written in one piece, so Nagle's algorithm would only add latency.
     let _ = stream.set_nodelay(true);
-    let (routes, of_requests) = (TowerToHyperService::new(router), Arc::clone(&slot));
+    let (routes, request_slot) = (TowerToHyperService::new(router), Arc::clone(&slot));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
-        request.extensions_mut().insert(Arc::clone(&of_requests));
+        request.extensions_mut().insert(Arc::clone(&request_slot));
         routes.call(request)
     });
     let connection = hyper::server::conn::http1::Builder::new()
@@ -188,7 +188,7 @@ async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot:
         .header_read_timeout(HEAD_TIMEOUT)
         .max_buf_size(HEAD_BYTES_MAX)
         .max_headers(HEADERS_MAX)
-        .serve_connection(TokioIo::new(Impatient::new(stream)), service);
+        .serve_connection(TokioIo::new(WriteTimeout::new(stream)), service);
     let mut connection = std::pin::pin!(connection);
     let deadline = tokio::time::sleep(CONNECTION_TIMEOUT);
     tokio::select! {
@@ -206,15 +206,15 @@ async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot:
 }
 
 /// A stream that fails when a write makes no progress for [`WRITE_TIMEOUT`].
-struct Impatient<S> {
+struct WriteTimeout<S> {
     stream: S,
     /// Armed while a write waits.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Impatient<S> {
+impl<S> WriteTimeout<S> {
     fn new(stream: S) -> Self {
-        Impatient { stream, deadline: None }
+        WriteTimeout { stream, deadline: None }
     }
 
     /// Returns the outcome of a write, or a timeout error if it has been pending for too long.
@@ -233,7 +233,7 @@ impl<S> Impatient<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -243,7 +243,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Impatient<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Impatient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let outcome = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.watch(cx, outcome)
@@ -279,35 +279,35 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_peer_that_reads_nothing_is_given_up() {
-        let (near, mut far) = tokio::io::duplex(64);
-        let mut near = Impatient::new(near);
-        near.write_all(&[1; 64]).await.unwrap();
+        let (local, mut peer) = tokio::io::duplex(64);
+        let mut local = WriteTimeout::new(local);
+        local.write_all(&[1; 64]).await.unwrap();
         let start = Instant::now();
-        let error = near.write_all(&[2; 1]).await.unwrap_err();
+        let error = local.write_all(&[2; 1]).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(start.elapsed().as_secs(), WRITE_TIMEOUT.as_secs());
         // The peer can still read the data written before it stalled.
         let mut received = [0; 64];
-        far.read_exact(&mut received).await.unwrap();
+        peer.read_exact(&mut received).await.unwrap();
         assert_eq!(received, [1; 64]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_peer_that_reads_slowly_is_served() {
-        let (near, mut far) = tokio::io::duplex(64);
-        let mut near = Impatient::new(near);
+        let (local, mut peer) = tokio::io::duplex(64);
+        let mut local = WriteTimeout::new(local);
         let reader = tokio::spawn(async move {
             let mut received = Vec::new();
             let mut part = [0; 64];
             while received.len() < 640 {
                 tokio::time::sleep(WRITE_TIMEOUT - Duration::from_secs(1)).await;
-                let count = far.read(&mut part).await.unwrap();
+                let count = peer.read(&mut part).await.unwrap();
                 received.extend_from_slice(&part[..count]);
             }
             received
         });
         let sent: Vec<u8> = (0..=127).cycle().take(640).collect();
-        near.write_all(&sent).await.unwrap();
+        local.write_all(&sent).await.unwrap();
         assert_eq!(reader.await.unwrap(), sent);
     }
 }

@@ -96,9 +96,9 @@ impl Slot {
         let mut table = self.slots.lock();
         let working = table.entries.values().filter(|entry| entry.waiting_since.is_none()).count();
         if working >= self.slots.capacity * 3 / 4 && !ALWAYS_SERVED.contains(&path) {
-            let why = format!("the API is overloaded: {working} requests are in progress");
-            let refusal = ApiError::new(ApiErrorKind::Unavailable, what, why).impact("nothing was changed");
-            return Err(refusal.hint("retry later, with fewer requests at a time").into());
+            let cause = format!("the API is overloaded: {working} requests are in progress");
+            let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
+            return Err(error.hint("retry later, with fewer requests at a time").into());
         }
         table.entries.entry(self.id).and_modify(|entry| entry.waiting_since = None);
         Ok(())

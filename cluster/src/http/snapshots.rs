@@ -71,9 +71,9 @@ async fn list(
     };
     let groups: Vec<_> = state.groups().iter().filter(is_listed).collect();
     let ids = |group: &Group| group.snapshots.keys().copied().collect();
-    let asked: Vec<_> = groups.iter().map(|(_, group)| space(&control, group, ids(group), end)).collect();
+    let queried: Vec<_> = groups.iter().map(|(_, group)| space(&control, group, ids(group), end)).collect();
     // Query all groups concurrently, so that a slow one does not delay the others.
-    let spaces = join(asked).await;
+    let spaces = join(queried).await;
     let mut snapshots = Vec::new();
     for ((name, group), space) in groups.into_iter().zip(spaces) {
         let view = |snapshot: &Snapshot| snapshot_view(&state, name, snapshot, space.get(&snapshot.id));
@@ -89,8 +89,8 @@ async fn space(
     snapshots: Vec<u64>,
     end: Instant,
 ) -> BTreeMap<u64, SnapshotSpace> {
-    let asked = control.node().storage().snapshot_space(group.id, snapshots);
-    tokio::time::timeout_at(end, asked).await.unwrap_or_default()
+    let queried = control.node().storage().snapshot_space(group.id, snapshots);
+    tokio::time::timeout_at(end, queried).await.unwrap_or_default()
 }
 
 async fn view(
@@ -220,7 +220,7 @@ async fn diff(
     ApiQuery(params): ApiQuery<DiffParams>,
 ) -> Result<Json<DiffView>, HttpError> {
     let what = format!("compare with snapshot {name}");
-    let invalid = |why: String| ApiError::new(ApiErrorKind::Invalid, what.clone(), why);
+    let invalid = |cause: String| ApiError::new(ApiErrorKind::Invalid, what.clone(), cause);
     let from = SnapshotVolumeName {
         snapshot: parse(SnapshotName::parse(&name), &what)?,
         volume: optional(params.volume.as_deref(), Name::parse, &what)?,
@@ -231,21 +231,21 @@ async fn diff(
         return Err(invalid(format!("extents_max is 1 to {EXTENTS_MAX}, not {extents_max}")).into());
     }
     let state = control.state();
-    let refuse = |reason: crate::state::Reason| reason.into_error(what.clone());
-    let (earlier, volume) = state.find_in_snapshot(&from).map_err(refuse)?;
+    let to_error = |reason: crate::state::Reason| reason.into_error(what.clone());
+    let (earlier, volume) = state.find_in_snapshot(&from).map_err(to_error)?;
     let later = match &to {
         None => None,
         Some(to) if to.group != from.snapshot.group => {
             return Err(invalid(format!("{to} is of another group")).into());
         }
-        Some(to) => Some(state.find_snapshot(to).map_err(refuse)?.1),
+        Some(to) => Some(state.find_snapshot(to).map_err(to_error)?.1),
     };
     if let Some(later) = later
         && (later.id <= earlier.id || !later.volumes.contains_key(&volume.id))
     {
-        let why =
+        let cause =
             format!("{}@{} is no later snapshot that holds {}", from.snapshot.group, later.name, volume.name);
-        return Err(invalid(why).hint("name the earlier snapshot first").into());
+        return Err(invalid(cause).hint("name the earlier snapshot first").into());
     }
     let query = DiffQuery {
         group: state.groups()[&from.snapshot.group].id,
@@ -255,7 +255,7 @@ async fn diff(
         offset_bytes: params.offset_bytes,
         extents_max,
     };
-    let found = control.node().storage().diff(query).await.map_err(refuse)?;
+    let found = control.node().storage().diff(query).await.map_err(to_error)?;
     Ok(Json(DiffView {
         volume: volume.name.to_string(),
         from: from.snapshot.to_string(),
@@ -288,8 +288,8 @@ async fn clone(
     };
     // Outside the command queue, because it may take minutes.
     let (group, snapshot) = engine_ids(&control, &from.snapshot, &what)?;
-    let settled = control.node().storage().settle_snapshot(group, snapshot).await;
-    settled.map_err(|reason| reason.into_error(&what))?;
+    let prepared = control.node().storage().settle_snapshot(group, snapshot).await;
+    prepared.map_err(|reason| reason.into_error(&what))?;
     let id = VolumeId(Uuid::new_v4());
     let Done { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
     let live = control.live(&state).await;

@@ -111,8 +111,8 @@ async fn update(
     // Set the addresses before the access control, so that no host is admitted if they are rejected.
     match request {
         UpdateTargetRequest { any_host: None, listen: None } => {
-            let why = "the request changes nothing";
-            return Err(ApiError::new(ApiErrorKind::Invalid, what, why).into());
+            let cause = "the request changes nothing";
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
         }
         UpdateTargetRequest { any_host, listen } => {
             if let Some(listen) = listen {

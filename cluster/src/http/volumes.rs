@@ -32,7 +32,7 @@ async fn view(control: &ControlHandle, done: &Done, id: VolumeId) -> Result<Json
 }
 
 /// Notes in the reply that the volume is larger than requested, if it is.
-fn note_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -> Json<VolumeView> {
+fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -> Json<VolumeView> {
     let rounded_up_from_bytes = requested_bytes.filter(|requested| *requested < view.size_bytes);
     Json(VolumeView { rounded_up_from_bytes, ..view })
 }
@@ -104,7 +104,7 @@ async fn create(
     };
     let id = new.id;
     let done = control.submit(Action::CreateVolume(new)).await?;
-    Ok((StatusCode::CREATED, note_rounding(view(&control, &done, id).await?, request.size_bytes)))
+    Ok((StatusCode::CREATED, report_rounding(view(&control, &done, id).await?, request.size_bytes)))
 }
 
 /// Resize or rename a volume, or change its limits
@@ -139,15 +139,15 @@ async fn update(
             Action::SetVolumeLimits { volume: volume.clone(), change }
         }
         _ => {
-            let why = "a request changes one of the size, the name and the limits of a volume";
-            return Err(ApiError::new(ApiErrorKind::Invalid, what, why).into());
+            let cause = "a request changes one of the size, the name and the limits of a volume";
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
         }
     };
     // Look up the id first, because a rename invalidates the name.
     let found = control.state().find_volume(&volume).map(|volume| volume.id);
     let id = found.map_err(|reason: Reason| reason.into_error(action.describe()))?;
     let done = control.submit(action).await?;
-    Ok(note_rounding(view(&control, &done, id).await?, requested_bytes))
+    Ok(report_rounding(view(&control, &done, id).await?, requested_bytes))
 }
 
 /// Bring a failed pass-through volume back online, accepting the loss of unflushed writes
@@ -167,7 +167,7 @@ async fn reopen(
     let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
     if let Some(path) = image {
         let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
-        located.map_err(|refusal| ApiError { request: format!("serve volume {name} again"), ..refusal })?;
+        located.map_err(|error| ApiError { request: format!("serve volume {name} again"), ..error })?;
     }
     let done = control.submit(Action::ReopenVolume { volume: id }).await?;
     view(&control, &done, id).await

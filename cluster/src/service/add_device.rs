@@ -51,7 +51,7 @@ impl ControlHandle {
         }
         let unused = known.filter(|device| device.state == DeviceState::Failed || is_missing(&device.id));
         let (id, action) = match unused {
-            Some(device) => (device.id, Action::ReopenDevice { device: device.id, again: true }),
+            Some(device) => (device.id, Action::ReopenDevice { device: device.id, clear_failure: true }),
             None => {
                 let (id, identity) = (Uuid::new_v4(), DiskIdentity::default());
                 (id, Action::AddDevice(NewDevice { id, path, size_bytes, force, identity }))

@@ -60,7 +60,7 @@ pub fn open(path: &Path, name: &Name, portals: &[SocketAddr]) -> Result<(Store, 
         Some(node) if node.name != *name => Some(Action::RenameNode { name: name.clone() }),
         Some(_) => None,
     };
-    let portals = (!state.has_portals(portals)).then(|| Action::NotePortals { listen: portals.to_vec() });
+    let portals = (!state.has_portals(portals)).then(|| Action::SetPortals { listen: portals.to_vec() });
     for action in name.into_iter().chain(portals) {
         let command = Command { time_ms: now_ms(), action };
         let before = state.clone();
@@ -104,7 +104,7 @@ impl ControlHandle {
     pub async fn submit(&self, action: Action) -> Result<Done, ApiError> {
         let what = action.describe();
         let (reply, answer) = oneshot::channel();
-        let is_save = matches!(action, Action::SetReservation { .. } | Action::NoteLane { .. });
+        let is_save = matches!(action, Action::SetReservation { .. } | Action::UpdateLane { .. });
         let queue = if is_save { &self.saves } else { &self.jobs };
         if queue.send(Job { action, reply, for_startup: self.for_startup }).await.is_err() {
             return Err(stopped(what));
@@ -258,7 +258,7 @@ impl ControlPlane {
         match &result {
             Ok(done) if done.events.is_empty() => tracing::debug!(what, "nothing to change"),
             // The engine says such things with every checkpoint.
-            Ok(done) if label == "note_lane" => {
+            Ok(done) if label == "update_lane" => {
                 tracing::debug!(what, change = done.state.applied(), "control state changed");
             }
             Ok(done) => tracing::info!(what, change = done.state.applied(), "control state changed"),
@@ -281,7 +281,7 @@ impl ControlPlane {
         }
         before.admit(&action).map_err(|reason| reason.into_error(action.describe()))?;
         if let Action::AttachVolume { target, nsid: nsid @ None, .. } = &mut action {
-            *nsid = before.targets().get(target).and_then(Target::next_number);
+            *nsid = before.targets().get(target).and_then(Target::next_nsid);
         }
         if matches!(action, Action::ReopenDevice { .. }) {
             // Groups are closed for that, and cannot be opened again while nothing can be kept.
@@ -341,7 +341,7 @@ impl ControlPlane {
     fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), ApiError> {
         let own = matches!(
             action,
-            Action::CatchUp { .. }
+            Action::AcceptRollback { .. }
                 | Action::FailDevice { .. }
                 | Action::GrowDevice { .. }
                 | Action::FinishOperation { .. }

@@ -16,6 +16,6 @@ pub use control::{ControlHandle, ControlPlane, Done, open};
 pub use metrics::ControlMetrics;
 pub use node::{BoxFuture, Live, LiveController, LiveSession, LiveTarget, Node, Unanswered};
 pub use storage::{Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage};
-pub use storage_views::{device_view, volume_group_view};
+pub use storage_views::{device_view, group_view};
 pub(crate) use storage_views::{operation_view, snapshot_view};
 pub use views::{host_view, load_view, status_view, target_view, volume_view};

@@ -31,8 +31,8 @@ use uuid::Uuid;
 use super::{BoxFuture, CheckedGroup};
 use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use crate::state::{
-    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, Growth, NewDevice, Policy, Reason, State,
-    Volume, VolumeId,
+    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewDevice, Policy, Reason, State,
+    StateGeneration, Volume, VolumeId,
 };
 
 /// A log-structured volume to be made.
@@ -165,7 +165,7 @@ pub trait Storage: Send + Sync {
     }
 
     /// The state has grown so far: devices remember that durably.
-    fn note_growth(&self, growth: Growth) -> BoxFuture<'_, ()> {
+    fn note_growth(&self, growth: StateGeneration) -> BoxFuture<'_, ()> {
         let _ = growth;
         Box::pin(async {})
     }
@@ -324,7 +324,7 @@ pub(super) async fn prepare(
         }
         _ => Ok(()),
     };
-    if done.is_ok() && after.growth() != before.growth() {
+    if done.is_ok() && after.generation() != before.generation() {
         storage.expect_growth().await;
     }
     done.map_err(|reason| reason.into_error(what))
@@ -386,16 +386,16 @@ pub(super) fn tell(refusal: ApiError, action: &Action) -> ApiError {
 
 /// Has the engine do what follows from `events`, which led from `before` to `state`, after the node has.
 pub(super) async fn follow(storage: &dyn Storage, before: &State, state: &Arc<State>, events: &[Event]) {
-    if state.growth() != before.growth() {
-        storage.note_growth(state.growth()).await;
+    if state.generation() != before.generation() {
+        storage.note_growth(state.generation()).await;
     }
     for event in events {
         match event {
             Event::DeviceAdded { device } => storage.use_device(*device).await,
             Event::DeviceClosed { device } => storage.close_device(*device).await,
             Event::DeviceDraining { device, operation } => storage.drain_device(*device, *operation).await,
-            Event::CheckBegan { operation, group } => storage.check_groups(*operation, *group).await,
-            Event::RebuildBegan { operation } => storage.rebuild_copies(*operation).await,
+            Event::CheckStarted { operation, group } => storage.check_groups(*operation, *group).await,
+            Event::RebuildStarted { operation } => storage.rebuild_copies(*operation).await,
             Event::GroupPolicyChanged { group } => {
                 let group = &state.groups()[group];
                 storage.set_policy(group.id, group.policy).await;

@@ -8,7 +8,7 @@ use crate::state::{Device, Group, Name, Operation, OperationKind, Snapshot, Stat
 /// The reply about one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
     let drains =
-        |operation: &&Operation| operation.is_running() && operation.kind.drained() == Some(device.id);
+        |operation: &&Operation| operation.is_running() && operation.kind.drained_device() == Some(device.id);
     let route = live.storage.routes.get(&device.id);
     DeviceView {
         id: device.id,
@@ -25,7 +25,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
 }
 
 /// The reply about one group.
-pub fn volume_group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
+pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
     let volumes: Vec<_> = state.volumes_of(name).collect();
     GroupView {
         name: name.to_string(),

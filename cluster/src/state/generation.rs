@@ -9,15 +9,17 @@ use super::{Event, State};
 /// Monotonic generation counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Growth {
+pub struct StateGeneration {
     /// Advances when a log-structured volume, snapshot or device is added, or such a volume is resized or
     /// restored.
-    pub all: u64,
-    /// The value of `all` when the last device was added.
-    pub devices: u64,
+    #[serde(rename = "all")]
+    pub current: u64,
+    /// The value of `current` when the last device was added.
+    #[serde(rename = "devices")]
+    pub at_last_device: u64,
 }
 
-impl Growth {
+impl StateGeneration {
     pub(super) fn is_none(&self) -> bool {
         *self == Self::default()
     }
@@ -25,35 +27,35 @@ impl Growth {
 
 impl State {
     /// Returns the state generation.
-    pub fn growth(&self) -> Growth {
-        self.growth
+    pub fn generation(&self) -> StateGeneration {
+        self.generation
     }
 
     /// Advances the generation if `events` require it.
-    pub(super) fn grow(&mut self, events: &[Event]) {
-        let has_device = events.iter().any(|event| matches!(event, Event::DeviceAdded { .. }));
-        let grows = |event: &Event| {
+    pub(super) fn advance_generation(&mut self, events: &[Event]) {
+        let adds_device = events.iter().any(|event| matches!(event, Event::DeviceAdded { .. }));
+        let advances = |event: &Event| {
             matches!(event, Event::SnapshotCreated { .. } | Event::SnapshotRestored { .. })
                 || matches!(event, Event::VolumeResized { backing, .. } if backing.is_log())
                 || matches!(event, Event::VolumeCreated { volume } if self.volumes[volume].backing.is_log())
         };
-        if has_device || events.iter().any(grows) {
+        if adds_device || events.iter().any(advances) {
             // Earlier releases had no generation. Basing it on the command count also detects a rollback to
             // one of their states.
-            self.growth.all = self.applied.max(self.growth.all + 1);
+            self.generation.current = self.applied.max(self.generation.current + 1);
         }
-        if has_device {
-            self.growth.devices = self.growth.all;
+        if adds_device {
+            self.generation.at_last_device = self.generation.current;
         }
     }
 
-    /// Advances the generation to `growth`, so that the state is accepted as current by the devices.
-    pub(super) fn catch_up(&mut self, growth: Growth) -> Outcome {
-        if self.growth.all >= growth.all {
+    /// Adopts the `generation` that the devices have recorded, so that the state counts as current.
+    pub(super) fn accept_rollback(&mut self, generation: StateGeneration) -> Outcome {
+        if self.generation.current >= generation.current {
             return Ok(Vec::new());
         }
-        self.growth = growth;
-        Ok(vec![Event::CaughtUp])
+        self.generation = generation;
+        Ok(vec![Event::RollbackAccepted])
     }
 }
 
@@ -65,9 +67,9 @@ mod tests {
     #[test]
     fn it_grows_with_what_the_engine_keeps_data_for() {
         let mut state = State::default();
-        let mut step = |action, all, devices| {
+        let mut step = |action, current, at_last_device| {
             run(&mut state, [action]);
-            assert_eq!(state.growth(), Growth { all, devices });
+            assert_eq!(state.generation(), StateGeneration { current, at_last_device });
             assert_eq!(State::decode(&state.encode()).unwrap(), state);
         };
         step(Action::AddDevice(new_device("/dev/x")), 1, 1);
@@ -76,7 +78,7 @@ mod tests {
         step(Action::CreateVolume(new_volume("memory")), 3, 1);
         step(Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }, 3, 1);
         step(Action::AddDevice(new_device("/dev/y")), 6, 6);
-        step(Action::CatchUp { growth: Growth { all: 3, devices: 1 } }, 6, 6);
-        step(Action::CatchUp { growth: Growth { all: 9, devices: 6 } }, 9, 6);
+        step(Action::AcceptRollback { generation: StateGeneration { current: 3, at_last_device: 1 } }, 6, 6);
+        step(Action::AcceptRollback { generation: StateGeneration { current: 9, at_last_device: 6 } }, 9, 6);
     }
 }

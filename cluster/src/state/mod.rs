@@ -4,6 +4,9 @@
 //! change, or returns a [`ApiError`] and leaves the state unchanged. This module uses no clock, randomness,
 //! I/O or unordered map, so the same command sequence gives the same state on every machine. [`State::hash`]
 //! can verify that.
+//!
+//! The serialized forms of [`State`] and [`Command`] are stored and hashed. A `#[serde(rename)]` in this module
+//! preserves a stored name and must not be removed.
 
 mod error;
 mod export;
@@ -34,9 +37,9 @@ pub use export::chap::{
     CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_MIN, CHAP_SECRET_CHARS_USUAL_MAX, Chap, ChapSecret,
     ChapSecretError, ChapUser,
 };
-pub use export::port::PortNumbers;
+pub use export::port::ScsiPortIds;
 use export::target::DeletedTarget;
-pub use generation::Growth;
+pub use generation::StateGeneration;
 pub use machine::command::{Action, Command, NewClone, NewDevice, NewHost, NewTarget, NewVolume};
 pub use machine::event::Event;
 pub use model::{
@@ -49,15 +52,15 @@ pub use names::object::{
     NameError, Nqn, VolumeName,
 };
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
-pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOS_MAX, QosChange, QosLimits};
+pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
 pub use storage::device::{
     DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk,
 };
 pub use storage::group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
-pub use storage::lane::{LANE_SEALS_MAX, LaneNote, LaneRecord, LaneSeal};
+pub use storage::lane::{LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate};
 pub use storage::location::DiskIdentity;
 pub use storage::operation::{OPERATIONS_ENDED_MAX, Operation, OperationKind};
-pub use storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, in_group};
+pub use storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, name_in_group};
 pub use storage::volume::{no_device, round_up_to_block};
 
 /// SHA-256 over the canonical serialized form of a state.
@@ -92,8 +95,8 @@ pub struct State {
     #[serde(default)]
     last_operation: u64,
     /// The state generation, for rollback detection.
-    #[serde(default, skip_serializing_if = "Growth::is_none")]
-    growth: Growth,
+    #[serde(rename = "growth", default, skip_serializing_if = "StateGeneration::is_none")]
+    generation: StateGeneration,
     /// Log recovery metadata that the engine needs regardless of which device is missing.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     lanes: BTreeMap<GroupId, BTreeMap<u16, LaneRecord>>,
@@ -122,7 +125,7 @@ impl Default for State {
             devices: BTreeMap::new(),
             operations: BTreeMap::new(),
             last_operation: 0,
-            growth: Growth::default(),
+            generation: StateGeneration::default(),
             lanes: BTreeMap::new(),
             deleted_targets: BTreeMap::new(),
             portals: BTreeMap::new(),
@@ -245,7 +248,7 @@ impl State {
         // Index by map key. The check below verifies that the keys match the volumes' ids.
         state.volume_names = state.volumes.iter().map(|(id, volume)| (volume.name.clone(), *id)).collect();
         if format_version == 1 {
-            state.identify_groups();
+            state.assign_group_ids();
         }
         state.allocate_missing_ana_group_ids();
         state.format_version = FORMAT_VERSION;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::export::chap::Chap;
-use super::export::port::PortNumbers;
+use super::export::port::ScsiPortIds;
 use super::names::object::{Iqn, Name, Nqn, VolumeName};
 use super::qos::QosLimits;
 use super::storage::group::GroupId;
@@ -37,7 +37,7 @@ pub const HOSTS_MAX: usize = 100_000;
 pub const NAMESPACES_PER_TARGET_MAX: u32 = 1024;
 /// The largest LUN that is assigned automatically while a lower one is free. Some hosts (Windows) scan no
 /// further.
-pub(super) const NUMBER_CHOSEN_MAX: u32 = 254;
+pub(super) const AUTO_NSID_MAX: u32 = 254;
 /// Maximum number of listen addresses of one target.
 pub const LISTEN_PER_TARGET_MAX: usize = 32;
 /// Largest volume, in bytes: 1 EiB.
@@ -238,12 +238,12 @@ pub struct Target {
     /// Attached volumes by namespace id and LUN, from 1.
     pub namespaces: BTreeMap<u32, VolumeId>,
     /// The most recently assigned namespace id, if it is not the highest in use.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub last_number: Option<u32>,
+    #[serde(rename = "last_number", default, skip_serializing_if = "Option::is_none")]
+    pub last_nsid: Option<u32>,
     /// True once hosts were told that there is no volatile write cache, so they may never flush. See
-    /// [`State::has_cache`](super::State::has_cache).
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub unflushed: bool,
+    /// [`State::has_volatile_cache`](super::State::has_volatile_cache).
+    #[serde(rename = "unflushed", default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_write_cache: bool,
     /// Access control.
     pub access: Access,
     /// Listen addresses; empty means every address the node listens on.
@@ -255,8 +255,8 @@ pub struct Target {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) ana_group_ids: BTreeMap<GroupId, u32>,
     /// SCSI port identifiers, assigned once the node has recorded its listen addresses.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub numbers: Option<PortNumbers>,
+    #[serde(rename = "numbers", default, skip_serializing_if = "Option::is_none")]
+    pub port_ids: Option<ScsiPortIds>,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
 }

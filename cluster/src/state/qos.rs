@@ -7,7 +7,7 @@ use super::model::VolumeId;
 use super::{ApiErrorKind, Event, Name, Reason, State, VolumeName};
 
 /// Maximum value of an IOPS limit or its burst size.
-pub const LIMIT_IOS_MAX: u64 = 1_000_000_000;
+pub const LIMIT_IOPS_MAX: u64 = 1_000_000_000;
 /// Minimum value of a bandwidth limit (bytes/s) or its burst size (bytes): one page.
 pub const LIMIT_BYTES_MIN: u64 = 4096;
 /// Maximum value of a bandwidth limit (bytes/s) or its burst size (bytes): 1 TiB.
@@ -56,12 +56,12 @@ impl QosLimits {
     }
 
     /// Returns the IOPS limit and its burst size, if set.
-    pub fn ios(&self) -> Option<(u64, u64)> {
+    pub fn iops(&self) -> Option<(u64, u64)> {
         self.iops_max.map(|max| (max, self.iops_burst.unwrap_or(max)))
     }
 
     /// Returns the bandwidth limit in bytes/s and its burst size in bytes, if set.
-    pub fn bytes(&self) -> Option<(u64, u64)> {
+    pub fn bandwidth(&self) -> Option<(u64, u64)> {
         self.bandwidth_max_bytes.map(|max| (max, self.bandwidth_burst_bytes.unwrap_or(max)))
     }
 
@@ -92,7 +92,7 @@ impl QosLimits {
 /// Validates QoS limits.
 pub(super) fn check_limits(limits: &QosLimits) -> Result<(), Reason> {
     let pairs = [
-        ("IOPS", "--iops-max", limits.iops_max, limits.iops_burst, 1, LIMIT_IOS_MAX),
+        ("IOPS", "--iops-max", limits.iops_max, limits.iops_burst, 1, LIMIT_IOPS_MAX),
         (
             "bandwidth",
             "--bandwidth-max",
@@ -102,16 +102,16 @@ pub(super) fn check_limits(limits: &QosLimits) -> Result<(), Reason> {
             LIMIT_BYTES_MAX,
         ),
     ];
-    for (what, option, max, burst, least, most) in pairs {
-        let invalid = |why| Reason::new(ApiErrorKind::Invalid, why);
+    for (what, option, max, burst, lowest, highest) in pairs {
+        let invalid = |cause| Reason::new(ApiErrorKind::Invalid, cause);
         if burst.is_some() && max.is_none() {
             return Err(invalid(format!("a burst of {what} was given, and {what} is not limited"))
                 .hint(format!("give {option}, too")));
         }
         for (value, of) in [(max, "limit"), (burst, "burst")] {
-            if let Some(value) = value.filter(|value| !(least..=most).contains(value)) {
+            if let Some(value) = value.filter(|value| !(lowest..=highest).contains(value)) {
                 return Err(invalid(format!(
-                    "the {of} of {what} is {value}: it must be {least} to {most}, or 0 for none"
+                    "the {of} of {what} is {value}: it must be {lowest} to {highest}, or 0 for none"
                 )));
             }
         }

@@ -104,13 +104,13 @@ pub fn run(state: &mut State, actions: impl IntoIterator<Item = Action>) -> Vec<
 }
 
 /// Applies an action that must be refused, and checks that the state is untouched.
-pub fn refused(state: &mut State, action: Action) -> ApiError {
+pub fn expect_error(state: &mut State, action: Action) -> ApiError {
     let before = state.clone();
-    let refusal = state.apply(&command(action.clone())).expect_err("must be refused");
+    let error = state.apply(&command(action.clone())).expect_err("must be refused");
     assert_eq!(*state, before, "{action:?} was refused and changed the state");
-    assert_eq!(refusal.request, action.describe());
-    assert!(!refusal.cause.is_empty());
-    refusal
+    assert_eq!(error.request, action.describe());
+    assert!(!error.cause.is_empty());
+    error
 }
 
 pub use uuid::Uuid;

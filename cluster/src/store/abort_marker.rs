@@ -12,24 +12,24 @@ use super::Chain;
 
 /// Returns the path of the failed-command marker for the control state at `path`.
 #[must_use]
-pub fn refused_beside(path: &Path) -> PathBuf {
+pub fn abort_marker_path(path: &Path) -> PathBuf {
     path.with_extension("refused")
 }
 
 /// The file that stores the failed command's chain value, or zeros if there is none.
 #[derive(Debug)]
-pub struct Refused {
+pub struct AbortMarker {
     file: File,
 }
 
-impl Refused {
+impl AbortMarker {
     /// Opens or creates the marker file next to `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let path = refused_beside(path);
+        let path = abort_marker_path(path);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let this = Self { file };
         if this.file.metadata()?.len() < size_of::<Chain>() as u64
-            && let Err(error) = this.note(Chain::default())
+            && let Err(error) = this.set(Chain::default())
         {
             // A full disk must not prevent startup.
             tracing::warn!(%error, "no room to note a change that is refused");
@@ -47,7 +47,7 @@ impl Refused {
     }
 
     /// Durably marks the command with the chain value `chain` as failed.
-    pub fn note(&self, chain: Chain) -> io::Result<()> {
+    pub fn set(&self, chain: Chain) -> io::Result<()> {
         self.file.write_all_at(&chain, 0)?;
         self.file.sync_all()
     }

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, set_hook, take_hook};
 use std::sync::Once;
 
 thread_local! {
-    static QUIET: Cell<bool> = const { Cell::new(false) };
+    static SUPPRESSED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs `work` and returns `None` if it panics. The panic message is suppressed, but panics of other threads
@@ -15,13 +15,13 @@ pub fn catch<T>(work: impl FnOnce() -> T) -> Option<T> {
     INSTALL.call_once(|| {
         let before = take_hook();
         set_hook(Box::new(move |info| {
-            if !QUIET.get() {
+            if !SUPPRESSED.get() {
                 before(info);
             }
         }));
     });
-    QUIET.set(true);
+    SUPPRESSED.set(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
-    QUIET.set(false);
+    SUPPRESSED.set(false);
     outcome.ok()
 }

@@ -9,20 +9,20 @@ use crate::state::{ApiError, ApiErrorKind};
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The file is corrupt or is not a control state.
-    #[error("the control state in {} is damaged: {why}", path.display())]
-    Damaged {
+    #[error("the control state in {} is damaged: {cause}", path.display())]
+    Corrupt {
         /// The file.
         path: PathBuf,
         /// Description of the corruption.
-        why: String,
+        cause: String,
     },
     /// A system call failed.
-    #[error("cannot {doing} {}: {source}", path.display())]
+    #[error("cannot {operation} {}: {source}", path.display())]
     Io {
         /// The file.
         path: PathBuf,
         /// The failed operation, as a verb.
-        doing: &'static str,
+        operation: &'static str,
         /// The operating system's error.
         source: io::Error,
     },
@@ -41,18 +41,18 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The file was written by a release with another format.
-    #[error("the control state in {} is of another release: {why}", path.display())]
+    #[error("the control state in {} is of another release: {cause}", path.display())]
     Version {
         /// The file.
         path: PathBuf,
         /// The version found and the supported version.
-        why: String,
+        cause: String,
     },
 }
 
 impl StoreError {
-    /// Classifies an I/O error of the operation `doing` on `path`.
-    pub(super) fn io(path: &Path, doing: &'static str, source: io::Error) -> Self {
+    /// Classifies an I/O error of `operation` on `path`.
+    pub(super) fn io(path: &Path, operation: &'static str, source: io::Error) -> Self {
         let path = path.to_owned();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
@@ -60,26 +60,26 @@ impl StoreError {
             }
             // redb reports a file that is not a redb database with these kinds.
             io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                StoreError::Damaged { path, why: source.to_string() }
+                StoreError::Corrupt { path, cause: source.to_string() }
             }
-            _ => StoreError::Io { path, doing, source },
+            _ => StoreError::Io { path, operation, source },
         }
     }
 
-    /// Classifies a redb error of the operation `doing` on the database at `path`.
-    pub(super) fn redb(path: &Path, doing: &'static str, error: impl Into<redb::Error>) -> Self {
+    /// Classifies a redb error of `operation` on the database at `path`.
+    pub(super) fn redb(path: &Path, operation: &'static str, error: impl Into<redb::Error>) -> Self {
         let owned = path.to_owned();
         match error.into() {
-            redb::Error::Io(source) => StoreError::io(path, doing, source),
+            redb::Error::Io(source) => StoreError::io(path, operation, source),
             redb::Error::DatabaseAlreadyOpen => StoreError::Locked { path: owned, holder: String::new() },
             redb::Error::UpgradeRequired(version) => StoreError::Version {
                 path: owned,
-                why: format!("its file format is version {version} of redb's"),
+                cause: format!("its file format is version {version} of redb's"),
             },
             redb::Error::PreviousIo => {
-                StoreError::Io { path: owned, doing, source: io::Error::other("an earlier write failed") }
+                StoreError::Io { path: owned, operation, source: io::Error::other("an earlier write failed") }
             }
-            other => StoreError::Damaged { path: owned, why: other.to_string() },
+            other => StoreError::Corrupt { path: owned, cause: other.to_string() },
         }
     }
 
@@ -88,7 +88,7 @@ impl StoreError {
         let kind = match self {
             StoreError::NoSpace { .. } => ApiErrorKind::NoSpace,
             StoreError::Locked { .. } => ApiErrorKind::InUse,
-            StoreError::Damaged { .. } | StoreError::Io { .. } | StoreError::Version { .. } => {
+            StoreError::Corrupt { .. } | StoreError::Io { .. } | StoreError::Version { .. } => {
                 ApiErrorKind::Failed
             }
         };
@@ -97,12 +97,12 @@ impl StoreError {
         } else {
             "the change was not made, and everything before it is kept"
         };
-        let next = match self {
+        let hint = match self {
             StoreError::NoSpace { .. } => "free some space, then ask again",
             StoreError::Locked { .. } => {
                 "stop the other node, or start this one with another --data directory"
             }
-            StoreError::Damaged { .. } => {
+            StoreError::Corrupt { .. } => {
                 "restore the file from a backup: volumes and snapshots that are newer stay on the devices, and `ashlar \
                  status` says what to do. Keep this file and do not format the devices: their volumes cannot be \
                  served without a control state. Images are not touched"
@@ -112,6 +112,6 @@ impl StoreError {
             }
             StoreError::Io { .. } => "check the disk and the permissions, then try again",
         };
-        ApiError::new(kind, what, self.to_string()).impact(impact).hint(next)
+        ApiError::new(kind, what, self.to_string()).impact(impact).hint(hint)
     }
 }

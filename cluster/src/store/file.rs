@@ -15,12 +15,12 @@ const MODE: u32 = 0o600;
 
 /// Opens databases on files.
 #[derive(Debug, Clone, Default)]
-pub struct Medium {
+pub struct FileOpener {
     #[cfg(test)]
     pub faults: super::tests::Faults,
 }
 
-impl Medium {
+impl FileOpener {
     /// Opens the database in the file `path`; an empty or missing file becomes an empty database.
     pub fn open(&self, path: &Path) -> Result<Database, DatabaseError> {
         let mut options = OpenOptions::new();

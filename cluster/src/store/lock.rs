@@ -21,7 +21,7 @@ impl Lock {
     /// Takes the lock that guards `path`.
     pub fn acquire(path: &Path) -> Result<Lock, StoreError> {
         let lock_path = path.with_extension("lock");
-        let io = |doing| move |e| StoreError::io(path, doing, e);
+        let io = |operation| move |e| StoreError::io(path, operation, e);
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)

@@ -40,10 +40,10 @@ use redb::{Database, ReadableDatabase, TableDefinition};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use abort_marker::Refused;
-pub use abort_marker::refused_beside;
+use abort_marker::AbortMarker;
+pub use abort_marker::abort_marker_path;
 pub use error::StoreError;
-use file::Medium;
+use file::FileOpener;
 use lock::Lock;
 
 use crate::state::{Command, DecodeError, State};
@@ -62,7 +62,7 @@ pub const FILE_NAME: &str = "control.redb";
 const LOG_ENTRIES_MAX: u64 = 512;
 
 /// Space that [`Store::check`] preallocates, in bytes: enough for several commands.
-const ROOM_BYTES: usize = 256 << 10;
+const PREALLOCATE_BYTES: usize = 256 << 10;
 
 /// Bytes redb may use for its cache.
 const CACHE_BYTES: usize = 4 << 20;
@@ -115,21 +115,21 @@ struct Loaded {
     /// Whether the snapshot is of an earlier version of the state.
     outdated: bool,
     /// Whether a failed command was found in the log and skipped.
-    left_out: bool,
+    skipped_aborted: bool,
 }
 
 /// The control state on disk, open for changes. At most one per file exists in the whole machine.
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
-    medium: Medium,
+    opener: FileOpener,
     /// `None` after a failure, until the next command opens it again.
     database: Option<Database>,
     /// Number of commands persisted so far.
     index: u64,
     chain: Chain,
     snapshot_index: u64,
-    refused: Refused,
+    abort_marker: AbortMarker,
     _lock: Lock,
 }
 
@@ -141,22 +141,22 @@ impl Store {
     ///
     /// See [`StoreError`]. A file that cannot be used is left exactly as it is.
     pub fn open(path: &Path) -> Result<(Store, State), StoreError> {
-        Self::open_on(path, Medium::default())
+        Self::open_on(path, FileOpener::default())
     }
 
-    fn open_on(path: &Path, medium: Medium) -> Result<(Store, State), StoreError> {
+    fn open_on(path: &Path, opener: FileOpener) -> Result<(Store, State), StoreError> {
         let lock = Lock::acquire(path)?;
         if !path.try_exists().map_err(|e| StoreError::io(path, "look for", e))? {
-            create(path, &medium)?;
+            create(path, &opener)?;
         }
-        let refused =
-            Refused::open(path).map_err(|e| StoreError::io(path, "note what was refused beside", e))?;
-        let (database, mut loaded) = verify::open(path, &medium, &refused)?;
+        let abort_marker =
+            AbortMarker::open(path).map_err(|e| StoreError::io(path, "note what was refused beside", e))?;
+        let (database, mut loaded) = verify::open(path, &opener, &abort_marker)?;
         let (index, chain) = (loaded.state.applied(), loaded.chain);
         let write = |snapshot| {
             seal(&database, index, chain, snapshot).map_err(|e| StoreError::redb(path, "write to", e))
         };
-        if !loaded.sealed && !loaded.left_out {
+        if !loaded.sealed && !loaded.skipped_aborted {
             write(None)?;
         }
         if loaded.outdated {
@@ -168,13 +168,13 @@ impl Store {
         }
         let store = Store {
             path: path.to_owned(),
-            medium,
+            opener,
             // The next command removes the failed one, because there may be no free space to do that now.
-            database: (!loaded.left_out).then_some(database),
+            database: (!loaded.skipped_aborted).then_some(database),
             index: loaded.state.applied(),
             chain: loaded.chain,
             snapshot_index: loaded.snapshot_index,
-            refused,
+            abort_marker,
             _lock: lock,
         };
         Ok((store, loaded.state))
@@ -207,12 +207,13 @@ impl Store {
         let bytes = serde_json::to_vec(command).expect("commands have string keys and no fallible values");
         let index = self.index + 1;
         let chain = next_chain(&self.chain, index, &bytes);
-        self.admit(chain)?;
+        self.clear_abort_marker(chain)?;
 
         let entry = Entry { chain, command: command.clone() };
-        let kept = append_entry(&database, index, &entry).and_then(|()| seal(&database, index, chain, None));
-        if let Err(error) = kept {
-            if let Err(error) = self.refused.note(chain) {
+        let persisted =
+            append_entry(&database, index, &entry).and_then(|()| seal(&database, index, chain, None));
+        if let Err(error) = persisted {
+            if let Err(error) = self.abort_marker.set(chain) {
                 let what = command.action.describe();
                 tracing::error!(what, %error, "refused, but a start before the next change may find it made");
             }
@@ -236,10 +237,10 @@ impl Store {
     /// Clears the failed-command marker if it equals `chain`. Identical commands issued within the same
     /// millisecond have the same chain value. Any remains of the failed one have been removed from disk by
     /// now.
-    fn admit(&self, chain: Chain) -> Result<(), StoreError> {
+    fn clear_abort_marker(&self, chain: Chain) -> Result<(), StoreError> {
         let io = |e| StoreError::io(&self.path, "note what is kept beside", e);
-        if self.refused.chain().map_err(io)? == chain {
-            self.refused.note(Chain::default()).map_err(io)?;
+        if self.abort_marker.chain().map_err(io)? == chain {
+            self.abort_marker.set(Chain::default()).map_err(io)?;
         }
         Ok(())
     }
@@ -255,7 +256,7 @@ impl Store {
             self.reopen(published)?;
         }
         let database = self.database.take().expect("opened above");
-        make_room(&database).map_err(|e| StoreError::redb(&self.path, "write to", e))?;
+        preallocate(&database).map_err(|e| StoreError::redb(&self.path, "write to", e))?;
         self.database = Some(database);
         Ok(())
     }
@@ -263,8 +264,8 @@ impl Store {
     /// Reopens the file after a failure, and rolls back a command that was reported as failed but reached the
     /// disk.
     fn reopen(&mut self, published: &State) -> Result<(), StoreError> {
-        let (database, loaded) = verify::open(&self.path, &self.medium, &self.refused)?;
-        let agrees = loaded.state == *published && loaded.chain == self.chain && !loaded.left_out;
+        let (database, loaded) = verify::open(&self.path, &self.opener, &self.abort_marker)?;
+        let agrees = loaded.state == *published && loaded.chain == self.chain && !loaded.skipped_aborted;
         self.snapshot_index = loaded.snapshot_index;
         if !agrees {
             let write = |e| StoreError::redb(&self.path, "write to", e);
@@ -279,7 +280,7 @@ impl Store {
 }
 
 /// Creates an empty control state under a temporary name and renames it, so that creation is atomic.
-fn create(path: &Path, medium: &Medium) -> Result<(), StoreError> {
+fn create(path: &Path, opener: &FileOpener) -> Result<(), StoreError> {
     let draft = path.with_extension("new");
     match fs::remove_file(&draft) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
@@ -288,7 +289,7 @@ fn create(path: &Path, medium: &Medium) -> Result<(), StoreError> {
         _ => {}
     }
     let io = |e| StoreError::io(path, "create", e);
-    let database = medium.open(&draft).map_err(|e| StoreError::redb(path, "create", e))?;
+    let database = opener.open(&draft).map_err(|e| StoreError::redb(path, "create", e))?;
     for snapshot in [Some(&State::default()), None] {
         seal(&database, 0, Chain::default(), snapshot).map_err(|e| StoreError::redb(path, "create", e))?;
     }
@@ -308,9 +309,9 @@ fn append_entry(database: &Database, index: u64, entry: &Entry) -> Result<(), re
 }
 
 /// Preallocates space by writing pages to the file and freeing them.
-fn make_room(database: &Database) -> Result<(), redb::Error> {
+fn preallocate(database: &Database) -> Result<(), redb::Error> {
     let transaction = database.begin_write()?;
-    transaction.open_table(META)?.insert("room", vec![0; ROOM_BYTES].as_slice())?;
+    transaction.open_table(META)?.insert("room", vec![0; PREALLOCATE_BYTES].as_slice())?;
     transaction.commit()?;
     let transaction = database.begin_write()?;
     transaction.open_table(META)?.remove("room")?;

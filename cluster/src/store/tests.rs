@@ -42,7 +42,7 @@ impl Faults {
 
 /// Creates a store in `directory` on a disk with `faults`.
 pub fn store_with_faults(directory: &Path, faults: &Faults) -> (Store, State) {
-    Store::open_on(&directory.join(FILE_NAME), Medium { faults: faults.clone() }).unwrap()
+    Store::open_on(&directory.join(FILE_NAME), FileOpener { faults: faults.clone() }).unwrap()
 }
 
 #[derive(Debug)]
@@ -90,8 +90,8 @@ impl Bench {
     fn new() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let faults = Faults::default();
-        let medium = Medium { faults: faults.clone() };
-        let (store, state) = Store::open_on(&directory.path().join(FILE_NAME), medium).unwrap();
+        let opener = FileOpener { faults: faults.clone() };
+        let (store, state) = Store::open_on(&directory.path().join(FILE_NAME), opener).unwrap();
         Bench { store: Some(store), state, faults, directory }
     }
 
@@ -125,7 +125,8 @@ impl Bench {
 
     fn reopen(&mut self) {
         self.store = None;
-        let (store, state) = Store::open_on(&self.path(), Medium { faults: self.faults.clone() }).unwrap();
+        let (store, state) =
+            Store::open_on(&self.path(), FileOpener { faults: self.faults.clone() }).unwrap();
         assert_eq!(state, self.state);
         assert_eq!(state.hash(), self.state.hash());
         self.store = Some(store);
@@ -137,7 +138,7 @@ fn open_bytes(bytes: &[u8]) -> (Result<State, StoreError>, Vec<u8>) {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(FILE_NAME);
     fs::write(&path, bytes).unwrap();
-    let result = Store::open_on(&path, Medium::default()).map(|(_, state)| state);
+    let result = Store::open_on(&path, FileOpener::default()).map(|(_, state)| state);
     (result, fs::read(&path).unwrap())
 }
 
@@ -260,10 +261,10 @@ fn a_command_that_was_refused_is_kept_when_it_comes_again_at_the_same_time() {
         let mut bench = Bench::new();
         bench.populate();
         bench.faults.fill_after(grace);
-        let refused = (0..100).map(|i| format!("v{i}")).find(|name| bench.create(name).is_err());
-        let refused = refused.expect("the disk is full");
+        let expect_error = (0..100).map(|i| format!("v{i}")).find(|name| bench.create(name).is_err());
+        let expect_error = expect_error.expect("the disk is full");
         bench.faults.clear();
-        bench.create(&refused).unwrap();
+        bench.create(&expect_error).unwrap();
         bench.reopen();
         bench.create("later").unwrap();
         bench.reopen();
@@ -276,7 +277,7 @@ fn other_versions_are_refused_and_left_alone() {
     bench.populate();
     bench.store = None;
     let set = |key: &str, value: &[u8]| {
-        let database = Medium::default().open(&bench.path()).unwrap();
+        let database = FileOpener::default().open(&bench.path()).unwrap();
         let transaction = database.begin_write().unwrap();
         transaction.open_table(META).unwrap().insert(key, value).unwrap();
         transaction.commit().unwrap();
@@ -291,15 +292,15 @@ fn other_versions_are_refused_and_left_alone() {
     assert!(error.to_string().contains("version 4"), "{error}");
     let error = set("format", b"7");
     assert!(error.to_string().contains("version 7"), "{error}");
-    let refusal = error.to_api_error("start the node", true);
-    assert!(refusal.impact.contains("not written to"), "{refusal:?}");
+    let error = error.to_api_error("start the node", true);
+    assert!(error.impact.contains("not written to"), "{error:?}");
 }
 
 #[test]
 fn what_was_never_a_control_state_is_refused_and_left_alone() {
     for bytes in [&b""[..], b"x", b"hello, world", &[0; 4096], &[0xff; 100_000]] {
         let (result, after) = open_bytes(bytes);
-        assert!(matches!(result, Err(StoreError::Damaged { .. })), "{result:?}");
+        assert!(matches!(result, Err(StoreError::Corrupt { .. })), "{result:?}");
         assert_eq!(after, bytes);
     }
     let directory = tempfile::tempdir().unwrap();
@@ -320,11 +321,11 @@ fn sample(clean: bool) -> (Vec<u8>, State) {
 }
 
 /// Checks that opening corrupt bytes gives either the correct state, or an error without modifying the file.
-fn check_damaged(bytes: &[u8], state: &State, what: &str) {
+fn check_corrupted(bytes: &[u8], state: &State, what: &str) {
     let (result, after) = open_bytes(bytes);
     match result {
         Ok(found) => assert_eq!(found, *state, "{what}"),
-        Err(StoreError::Damaged { .. } | StoreError::Version { .. }) => {
+        Err(StoreError::Corrupt { .. } | StoreError::Version { .. }) => {
             assert_eq!(after, bytes, "{what}: the damaged file was written to")
         }
         Err(other) => panic!("{what}: {other:?}"),
@@ -339,12 +340,12 @@ fn any_flipped_bit_of_the_header_is_noticed_or_harmless() {
         for position in 0..HEADER_BYTES {
             let mut damaged = bytes.clone();
             damaged[position] ^= 1 << (position % 8);
-            check_damaged(&damaged, &state, &format!("clean {clean}, byte {position}"));
+            check_corrupted(&damaged, &state, &format!("clean {clean}, byte {position}"));
             if position == 9 {
                 for bit in 0..8 {
                     let mut damaged = bytes.clone();
                     damaged[position] ^= 1 << bit;
-                    check_damaged(&damaged, &state, &format!("clean {clean}, byte {position} bit {bit}"));
+                    check_corrupted(&damaged, &state, &format!("clean {clean}, byte {position} bit {bit}"));
                 }
             }
         }
@@ -358,7 +359,7 @@ fn any_truncation_is_noticed() {
         for length in
             (0..bytes.len()).step_by(bytes.len() / 40 + 1).chain([1, 9, 10, 319, 4096, bytes.len() - 1])
         {
-            check_damaged(&bytes[..length], &state, &format!("clean {clean}, {length} of {}", bytes.len()));
+            check_corrupted(&bytes[..length], &state, &format!("clean {clean}, {length} of {}", bytes.len()));
         }
     }
 }
@@ -381,14 +382,14 @@ proptest! {
                 *byte ^= value;
             }
         }
-        check_damaged(&damaged, &state, "random damage");
+        check_corrupted(&damaged, &state, "random damage");
     }
 }
 
 /// Writes a file as a release with state format version 1 did: a snapshot followed by a log.
 fn version_1_file(path: &Path) {
     let snapshot = crate::state::VERSION_1.trim_end().as_bytes();
-    let database = Medium::default().open(path).unwrap();
+    let database = FileOpener::default().open(path).unwrap();
     let (index, chain) = (8, [7; 32]);
     let head = Head { index, chain, sha256: Sha256::digest(snapshot).into() };
     let command = br#"{"time_ms":1,"action":{"do":"create_volume","id":"c2e5b92a-5ac4-540e-a804-8109c876bf45","name":"db","backing":{"type":"memory"},"size_bytes":1048576,"block_size_bytes":null,"read_only":false}}"#;
@@ -419,7 +420,7 @@ fn a_state_of_an_earlier_release_is_opened_and_brought_up_to_date() {
 
     // The earlier release checks the snapshot's version first, and no log entries remain for it to read.
     let (snapshot, entries) = {
-        let database = Medium::default().open(&path).unwrap();
+        let database = FileOpener::default().open(&path).unwrap();
         let transaction = database.begin_read().unwrap();
         let meta = transaction.open_table(META).unwrap();
         let snapshot = meta.get("snapshot").unwrap().unwrap().value().to_vec();

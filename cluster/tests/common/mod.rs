@@ -27,7 +27,7 @@ use tempfile::TempDir;
 
 /// The fake node's configuration and recorded calls.
 #[derive(Debug)]
-pub struct Notes {
+pub struct Recorded {
     pub phase: Phase,
     /// Sizes of the images that exist, by path.
     pub images: BTreeMap<String, u64>,
@@ -49,7 +49,7 @@ pub struct Notes {
 }
 
 pub struct FakeNode {
-    pub notes: Mutex<Notes>,
+    pub recorded: Mutex<Recorded>,
     pub storage: FakeStorage,
     registry: Registry,
 }
@@ -62,26 +62,26 @@ impl Node for FakeNode {
     ) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             let delay = {
-                let mut notes = self.notes.lock().unwrap();
-                notes.preparing += 1;
-                notes.prepare_delay
+                let mut recorded = self.recorded.lock().unwrap();
+                recorded.preparing += 1;
+                recorded.prepare_delay
             };
             tokio::time::sleep(delay).await;
-            while self.notes.lock().unwrap().blocks_control {
+            while self.recorded.lock().unwrap().blocks_control {
                 std::thread::sleep(Duration::from_millis(1));
             }
             let what = action.describe();
-            let mut notes = self.notes.lock().unwrap();
-            notes.prepared += 1;
+            let mut recorded = self.recorded.lock().unwrap();
+            recorded.prepared += 1;
             let Action::CreateVolume(new) = action else { return Ok(()) };
             let Backing::Image { path } = &new.backing else { return Ok(()) };
             if path.starts_with("/full/") {
                 return Err(ApiError::new(ApiErrorKind::NoSpace, what, "the file system is full"));
             }
-            let Some(size) = notes.images.get(path).copied() else {
+            let Some(size) = recorded.images.get(path).copied() else {
                 return Err(ApiError::new(ApiErrorKind::NotFound, what, format!("there is no file {path}")));
             };
-            notes.open.insert(path.clone());
+            recorded.open.insert(path.clone());
             new.size_bytes.get_or_insert(size);
             new.block_size_bytes.get_or_insert(512);
             Ok(())
@@ -90,23 +90,23 @@ impl Node for FakeNode {
 
     fn abandoned<'a>(&'a self, _: &'a Arc<State>, action: &'a Action) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            let mut notes = self.notes.lock().unwrap();
-            notes.abandoned += 1;
+            let mut recorded = self.recorded.lock().unwrap();
+            recorded.abandoned += 1;
             if let Action::CreateVolume(new) = action
                 && let Backing::Image { path } = &new.backing
             {
-                notes.open.remove(path);
+                recorded.open.remove(path);
             }
         })
     }
 
     fn changed<'a>(&'a self, _: &'a Arc<State>, events: &'a [Event]) -> BoxFuture<'a, ()> {
-        Box::pin(async move { self.notes.lock().unwrap().events.extend_from_slice(events) })
+        Box::pin(async move { self.recorded.lock().unwrap().events.extend_from_slice(events) })
     }
 
     fn live<'a>(&'a self, state: &'a Arc<State>) -> BoxFuture<'a, Live> {
         Box::pin(async move {
-            let delay = self.notes.lock().unwrap().live_delay;
+            let delay = self.recorded.lock().unwrap().live_delay;
             tokio::time::sleep(delay).await;
             let controller = LiveController {
                 controller_id: 7,
@@ -158,11 +158,11 @@ impl Node for FakeNode {
     }
 
     fn phase(&self) -> Phase {
-        self.notes.lock().unwrap().phase
+        self.recorded.lock().unwrap().phase
     }
 
     fn probe(&self, _: Instant) -> Option<Unanswered> {
-        self.notes.lock().unwrap().unanswered
+        self.recorded.lock().unwrap().unanswered
     }
 
     fn metrics(&self, _: &State, _: Option<&Live>) -> String {
@@ -188,7 +188,7 @@ impl Server {
     fn start_in(directory: TempDir) -> Self {
         let mut registry = Registry::default();
         let metrics = ControlMetrics::register(&mut registry);
-        let notes = Notes {
+        let recorded = Recorded {
             phase: Phase::Ready,
             images: BTreeMap::from([("/srv/disk.raw".into(), 1 << 30)]),
             open: BTreeSet::new(),
@@ -201,7 +201,8 @@ impl Server {
             blocks_control: false,
             unanswered: None,
         };
-        let node = Arc::new(FakeNode { notes: Mutex::new(notes), storage: FakeStorage::default(), registry });
+        let node =
+            Arc::new(FakeNode { recorded: Mutex::new(recorded), storage: FakeStorage::default(), registry });
         let (store, state) =
             service::open(&store_path(&directory), &"rack1-a".parse().unwrap(), &[]).unwrap();
         let plane = ControlPlane::new(store, state, node.clone(), metrics);
@@ -223,8 +224,8 @@ impl Server {
         store_path(self.directory.as_ref().unwrap())
     }
 
-    pub fn notes(&self) -> std::sync::MutexGuard<'_, Notes> {
-        self.node.notes.lock().unwrap()
+    pub fn recorded(&self) -> std::sync::MutexGuard<'_, Recorded> {
+        self.node.recorded.lock().unwrap()
     }
 
     pub fn engine(&self) -> std::sync::MutexGuard<'_, Engine> {

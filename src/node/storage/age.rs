@@ -1,7 +1,7 @@
 //! Whether the control state is older than what is on the devices: its file was restored from a backup. What it does not know is
 //! not garbage then.
 //!
-//! Devices remember how far the newest state had grown ([`Growth`]), as the fences of two groups that there are not: each device
+//! Devices remember how far the newest state had grown ([`StateGeneration`]), as the fences of two groups that there are not: each device
 //! gets those of the others when it joins them. An older state serves what it knows. As soon as it makes something of its own,
 //! there is no newest any more: neither it nor the one that the devices knew counts for that until somebody says so.
 
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use ashlar_cluster::state::{Action, ApiErrorKind, Growth, Reason};
+use ashlar_cluster::state::{Action, ApiErrorKind, Reason, StateGeneration};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::ChunkStore;
@@ -18,7 +18,7 @@ use ashlar_runtime::{Device, ReactorEnv};
 use super::NodeStorage;
 use super::home::Home;
 
-/// The groups whose fences are [`Growth::all`] and [`Growth::devices`].
+/// The groups whose fences are [`StateGeneration::current`] and [`StateGeneration::at_last_device`].
 const ALL: LaneKey = LaneKey(u64::MAX);
 const DEVICES: LaneKey = LaneKey(u64::MAX - 1);
 
@@ -33,10 +33,10 @@ const OLDER: &str = "the control state is older than the data on the devices, pr
 
 impl Home {
     /// How far the newest control state had grown, as far as the devices that are there know.
-    fn remembered(&self) -> Growth {
+    fn remembered(&self) -> StateGeneration {
         let stores = self.groups.pool().stores();
         let highest = |group| stores.iter().map(|store| store.fence_of(group).0).max().unwrap_or(0);
-        Growth { all: highest(ALL), devices: highest(DEVICES) }
+        StateGeneration { current: highest(ALL), at_last_device: highest(DEVICES) }
     }
 
     /// Returns true if a returning device has chunks of `open` groups and has seen changes that the pool has
@@ -57,10 +57,12 @@ impl Home {
 
     /// Has the devices remember `growth`. That a device is new goes first: a state that does not know it must not pass for one that
     /// knows all.
-    async fn remember(&self, growth: Growth) {
+    async fn remember(&self, growth: StateGeneration) {
         let pool = self.groups.pool();
         let now = self.remembered();
-        for (group, before, number) in [(DEVICES, now.devices, growth.devices), (ALL, now.all, growth.all)] {
+        for (group, before, number) in
+            [(DEVICES, now.at_last_device, growth.at_last_device), (ALL, now.current, growth.current)]
+        {
             if number > before
                 && !pool.stores().is_empty()
                 && let Err(error) = pool.fence(group, Epoch(number)).await
@@ -82,7 +84,7 @@ impl NodeStorage {
         self.is_older.load(Ordering::Relaxed)
     }
 
-    async fn remembered(&self) -> Growth {
+    async fn remembered(&self) -> StateGeneration {
         self.seats.run_surely(|home| async move { home.remembered() }).await.unwrap_or_default()
     }
 
@@ -90,15 +92,15 @@ impl NodeStorage {
     /// of a group.
     pub(super) async fn look_at_age(&self) -> bool {
         let Some(control) = self.control.get() else { return true };
-        let (remembered, growth) = (self.remembered().await, control.state().growth());
-        let is_older = remembered.all > growth.all;
+        let (remembered, growth) = (self.remembered().await, control.state().generation());
+        let is_older = remembered.current > growth.current;
         let was_older = self.is_older.swap(is_older, Ordering::Relaxed);
         if !is_older {
             // They may have joined after it grew, or the node ended before they knew.
             let _ = self.seats.run_surely(move |home| async move { home.remember(growth).await }).await;
             return true;
         }
-        let knows_all = remembered.devices <= growth.devices;
+        let knows_all = remembered.at_last_device <= growth.at_last_device;
         if !was_older {
             tracing::error!("{OLDER}");
         }
@@ -114,7 +116,7 @@ impl NodeStorage {
     pub(super) async fn drop_newer(&self) {
         let Some(control) = self.control.get() else { return };
         let growth = self.remembered().await;
-        if let Err(refusal) = control.submit(Action::CatchUp { growth }).await {
+        if let Err(refusal) = control.submit(Action::AcceptRollback { generation: growth }).await {
             tracing::error!("cannot delete the data that is newer than the control state: {}", refusal.cause);
         }
     }
@@ -126,13 +128,13 @@ impl NodeStorage {
         }
         let part = |home: Rc<Home>| async move {
             let now = home.remembered();
-            home.remember(Growth { all: now.all.saturating_add(PARTED), ..now }).await;
+            home.remember(StateGeneration { current: now.current.saturating_add(PARTED), ..now }).await;
         };
         let _ = self.seats.run_surely(part).await;
     }
 
     /// See [`ashlar_cluster::service::Storage::note_growth`].
-    pub(super) async fn note(&self, growth: Growth) {
+    pub(super) async fn note(&self, growth: StateGeneration) {
         if !self.is_older() {
             let _ = self.seats.run_surely(move |home| async move { home.remember(growth).await }).await;
         }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_cluster::api::Phase;
-use ashlar_cluster::state::{self, Action, ApiError, ApiErrorKind, LaneNote, LaneRecord, LaneSeal};
+use ashlar_cluster::state::{self, Action, ApiError, ApiErrorKind, LaneRecord, LaneSeal, LaneUpdate};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
 use ashlar_engine::segment::ReplicaSet;
@@ -51,10 +51,14 @@ impl KeptDecisions {
         state.lanes().get(&state::GroupId(lane.key.0))?.get(&lane.index).map(look)
     }
 
-    fn keep(&self, lane: LaneId, note: LaneNote) -> impl Future<Output = Result<(), CommitError>> + 'static {
+    fn keep(
+        &self,
+        lane: LaneId,
+        note: LaneUpdate,
+    ) -> impl Future<Output = Result<(), CommitError>> + 'static {
         let (env, control) = (self.env.clone(), Control::clone(&self.control));
         let end = env.now().plus(TRIED_MAX);
-        let action = Action::NoteLane { group: state::GroupId(lane.key.0), lane: lane.index, note };
+        let action = Action::UpdateLane { group: state::GroupId(lane.key.0), lane: lane.index, update: note };
         async move {
             loop {
                 let Some(control) = control.get() else {
@@ -68,7 +72,7 @@ impl KeptDecisions {
                             // Nothing is served before a start has ended. What it leaves closed is opened as soon as that can be.
                             Phase::Starting => false,
                             // A last checkpoint only makes the next start shorter.
-                            Phase::Draining => !matches!(note, LaneNote::Checkpoint { .. }),
+                            Phase::Draining => !matches!(note, LaneUpdate::Checkpoint { .. }),
                         };
                         if !passes(&refusal) || !waits || env.now() >= end {
                             return Err(CommitError(refusal.cause));
@@ -112,11 +116,11 @@ impl Coordinator for KeptDecisions {
         let seal = LaneSeal {
             epoch: decision.epoch.0,
             length: decision.length,
-            without: decision.without.0,
+            stale_replicas: decision.without.0,
             next: decision.next.0,
-            next_shards: decision.next_replica_set.0,
+            next_replicas: decision.next_replica_set.0,
         };
-        Box::pin(self.keep(decision.lane, LaneNote::Seal { segment: decision.segment.0, seal }))
+        Box::pin(self.keep(decision.lane, LaneUpdate::Seal { segment: decision.segment.0, seal }))
     }
 
     fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
@@ -126,20 +130,20 @@ impl Coordinator for KeptDecisions {
             epoch: Epoch(seal.epoch),
             segment,
             length: seal.length,
-            without: ReplicaSet(seal.without),
+            without: ReplicaSet(seal.stale_replicas),
             next: SegmentId(seal.next),
-            next_replica_set: ReplicaSet(seal.next_shards),
+            next_replica_set: ReplicaSet(seal.next_replicas),
         })
     }
 
     fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Committed {
         let CheckpointMin { lane, epoch, sequence, segment } = checkpoint;
-        let note = LaneNote::Checkpoint { epoch: epoch.0, checkpoint: sequence, begins: segment.0 };
+        let note = LaneUpdate::Checkpoint { epoch: epoch.0, checkpoint: sequence, start_segment: segment.0 };
         Box::pin(self.keep(lane, note))
     }
 
     fn commit_written(&self, lane: LaneId) -> Committed {
-        Box::pin(self.keep(lane, LaneNote::Written))
+        Box::pin(self.keep(lane, LaneUpdate::Written))
     }
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
@@ -147,7 +151,7 @@ impl Coordinator for KeptDecisions {
             lane,
             epoch: Epoch(record.epoch),
             sequence: record.checkpoint,
-            segment: SegmentId(record.begins),
+            segment: SegmentId(record.start_segment),
         })
     }
 
@@ -157,7 +161,7 @@ impl Coordinator for KeptDecisions {
 
     fn forget(&self, lane: LaneId) {
         if self.record(lane, |_| ()).is_some() {
-            let forgotten = self.keep(lane, LaneNote::Forget);
+            let forgotten = self.keep(lane, LaneUpdate::Deleted);
             self.env.spawn(async move {
                 if let Err(refused) = forgotten.await {
                     tracing::warn!(

@@ -545,7 +545,7 @@ impl NodeStorage {
 
     /// Why `operation` did not do what it says it has: it was to empty a device, and that holds something.
     pub async fn not_drained(&self, state: &State, operation: u64) -> Option<String> {
-        let device = state.operations().get(&operation)?.kind.drained()?;
+        let device = state.operations().get(&operation)?.kind.drained_device()?;
         let check = move |home: Rc<Home>| async move { home.check_drained(device) };
         self.seats.run(check).await.unwrap_or_else(|reason| Err(reason.cause)).err()
     }

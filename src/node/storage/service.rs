@@ -10,7 +10,7 @@ use ashlar_cluster::service::{
     BoxFuture, CheckedGroup, Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, SnapshotSpace, Storage,
 };
 use ashlar_cluster::state::{
-    ApiErrorKind, DeviceState, GroupId, Growth, NewDevice, Policy, Reason, State, VolumeId,
+    ApiErrorKind, DeviceState, GroupId, NewDevice, Policy, Reason, State, StateGeneration, VolumeId,
 };
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::log::Inventory;
@@ -52,7 +52,7 @@ impl Storage for NodeStorage {
         Box::pin(self.part())
     }
 
-    fn note_growth(&self, growth: Growth) -> BoxFuture<'_, ()> {
+    fn note_growth(&self, growth: StateGeneration) -> BoxFuture<'_, ()> {
         Box::pin(self.note(growth))
     }
 

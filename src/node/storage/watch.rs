@@ -44,7 +44,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
             if known {
                 continue;
             }
-            if let Err(refusal) = control.submit(Action::FailDevice { device, why }).await {
+            if let Err(refusal) = control.submit(Action::FailDevice { device, cause: why }).await {
                 tracing::warn!(%device, "cannot record a device failure: {}", refusal.cause);
             }
         }
@@ -58,7 +58,7 @@ pub(super) async fn watch(env: ReactorEnv, home: Rc<Home>, control: Control) {
             }
         }
         for device in home.recovered_devices(&control.state()) {
-            if let Err(refusal) = control.submit(Action::ReopenDevice { device, again: true }).await {
+            if let Err(refusal) = control.submit(Action::ReopenDevice { device, clear_failure: true }).await {
                 tracing::warn!(%device, "cannot record that a device has recovered: {}", refusal.cause);
             }
         }
@@ -143,7 +143,7 @@ impl Home {
     /// the control state could not be written. False where that is to be tried again.
     async fn serve_groups(&self, control: &ControlHandle, refused: &BTreeSet<LaneKey>) -> bool {
         let Some(device) = self.one_to_serve_by(&control.state(), refused).await else { return true };
-        let served = control.submit(Action::ReopenDevice { device, again: false }).await;
+        let served = control.submit(Action::ReopenDevice { device, clear_failure: false }).await;
         if let Err(refusal) = &served {
             tracing::warn!("cannot bring groups back online, will retry: {}", refusal.cause);
         }

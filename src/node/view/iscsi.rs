@@ -62,7 +62,7 @@ fn target(
         access,
         listen: target.listen.clone(),
         units: units.collect(),
-        ports: target.numbers.as_ref().map(|numbers| numbers.ports.clone()).unwrap_or_default(),
+        ports: target.port_ids.as_ref().map(|numbers| numbers.ports.clone()).unwrap_or_default(),
         port_groups: port_groups.collect(),
     }
 }
@@ -74,7 +74,7 @@ fn port_group_numbers(state: &State, target: &state::Target) -> BTreeMap<u32, u1
         groups.filter_map(|volume| Some(state.groups().get(&volume.group())?.ana_group_id)).collect();
     ids.sort_unstable();
     ids.dedup();
-    let behind = target.numbers.as_ref().map_or(0, |numbers| numbers.groups_behind);
+    let behind = target.port_ids.as_ref().map_or(0, |numbers| numbers.port_group_offset);
     let mut numbers = BTreeMap::new();
     let mut taken = BTreeSet::new();
     for id in ids {
@@ -229,7 +229,7 @@ mod tests {
         };
         let listen = (1..=4).map(|last| ([127, 0, 0, last], 3260).into()).collect();
         state_of(vec![
-            Action::NotePortals { listen },
+            Action::SetPortals { listen },
             volume("a", 1),
             volume("b/x", 2),
             Action::CreateTarget(target),
@@ -381,7 +381,7 @@ mod tests {
     fn portals_have_the_tags_that_the_state_keeps() {
         let address = |text: &str| text.parse::<SocketAddr>().unwrap();
         let listen = vec![address("10.0.0.1:0"), address("10.1.0.1:3261")];
-        let state = state_of(vec![Action::NotePortals { listen: listen.iter().rev().copied().collect() }]);
+        let state = state_of(vec![Action::SetPortals { listen: listen.iter().rev().copied().collect() }]);
         let iscsi = Iscsi { listen, advertise: vec![address("192.0.2.1:3261")], ..Iscsi::default() };
         let portals = portals(&state, &[address("10.0.0.1:49152"), iscsi.listen[1]], &iscsi);
         let seen: Vec<_> = portals.iter().map(|portal| (portal.tag, portal.advertise)).collect();

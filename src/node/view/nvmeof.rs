@@ -45,7 +45,7 @@ pub(crate) fn targets(
         };
         let subsystem = Subsystem {
             serial: target.serial.clone(),
-            volatile_cache: state.has_cache(target),
+            volatile_cache: state.has_volatile_cache(target),
             access,
             listen: target.listen.clone(),
             namespaces: namespaces.collect(),

@@ -363,7 +363,7 @@ async fn no_device_is_taken_back_while_nothing_can_be_kept() {
     let bench = Bench::start();
     bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
     bench.node.take();
-    let reopen = Action::ReopenDevice { device: id_of("/d1"), again: false };
+    let reopen = Action::ReopenDevice { device: id_of("/d1"), clear_failure: false };
     bench.faults.fill_after(0);
     for _ in 0..2 {
         assert_eq!(bench.control.submit(reopen.clone()).await.unwrap_err().kind, ApiErrorKind::NoSpace);

@@ -125,15 +125,15 @@ impl Host {
 /// Checks that `chap` is a valid configuration for a host.
 pub(in crate::state) fn check_chap(has_iqn: bool, chap: &Chap) -> Result<(), Reason> {
     if !has_iqn {
-        let why = "CHAP belongs to iSCSI, and the host has no IQN";
-        return Err(Reason::new(ApiErrorKind::Invalid, why).hint(
+        let cause = "CHAP belongs to iSCSI, and the host has no IQN";
+        return Err(Reason::new(ApiErrorKind::Invalid, cause).hint(
             "give the initiator's name: ashlar host set NAME --iqn IQN; on Linux, /etc/iscsi/initiatorname.iscsi holds it",
         ));
     }
     // One secret for both directions would allow a reflection attack.
     if chap.mutual.as_ref() == Some(&chap.secret) {
-        let why = "the secrets of the two directions are the same";
-        return Err(Reason::new(ApiErrorKind::Invalid, why).hint("give each direction a secret of its own"));
+        let cause = "the secrets of the two directions are the same";
+        return Err(Reason::new(ApiErrorKind::Invalid, cause).hint("give each direction a secret of its own"));
     }
     Ok(())
 }
@@ -153,8 +153,8 @@ impl State {
                 return Err(Reason::new(ApiErrorKind::Invalid, "the host has no CHAP secret")
                     .hint(format!("ashlar host rotate {name} --chap --chap-user USER")));
             }
-            let why = "the host has no CHAP secret, and mutual CHAP needs one in each direction";
-            return Err(Reason::new(ApiErrorKind::Invalid, why)
+            let cause = "the host has no CHAP secret, and mutual CHAP needs one in each direction";
+            return Err(Reason::new(ApiErrorKind::Invalid, cause)
                 .hint(format!("ashlar host rotate {name} --chap --mutual")));
         };
         let mutual = mutual.or(before.and_then(|chap| chap.mutual.as_ref()));
@@ -164,17 +164,17 @@ impl State {
         if before == Some(&chap) {
             return Ok(Vec::new());
         }
-        Ok(self.put_chap(name, Some(chap)))
+        Ok(self.store_chap(name, Some(chap)))
     }
 
     pub(in crate::state) fn clear_chap(&mut self, name: &Name) -> Outcome {
         if self.find_host(name)?.chap.is_none() {
             return Ok(Vec::new());
         }
-        Ok(self.put_chap(name, None))
+        Ok(self.store_chap(name, None))
     }
 
-    fn put_chap(&mut self, name: &Name, chap: Option<Chap>) -> Vec<Event> {
+    fn store_chap(&mut self, name: &Name, chap: Option<Chap>) -> Vec<Event> {
         let host: &mut Host = self.hosts.get_mut(name).expect("the caller has looked it up");
         host.chap = chap;
         vec![Event::HostChanged { host: name.clone() }]

@@ -1,7 +1,7 @@
 //! Rules for hosts and access control.
 
 use super::chap::check_chap;
-use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::machine::apply::{Outcome, not_found};
 use crate::state::model::{HOSTS_MAX, Host};
 use crate::state::names::object::DISCOVERY_NQN;
 use crate::state::qos::check_limits;
@@ -11,7 +11,7 @@ impl State {
     pub(crate) fn find_host(&self, name: &Name) -> Result<&Host, Reason> {
         self.hosts
             .get(name)
-            .ok_or_else(|| no_such("host", name.as_str(), self.hosts.keys().map(Name::as_str)))
+            .ok_or_else(|| not_found("host", name.as_str(), self.hosts.keys().map(Name::as_str)))
     }
 
     /// Checks that `nqn` and `iqn` are valid for a host and that no other host uses them.
@@ -22,7 +22,7 @@ impl State {
                 "that NQN belongs to every discovery subsystem, not to a host",
             ));
         }
-        let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
+        let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         for other in self.hosts.values() {
             if let Some(nqn) = nqn.filter(|nqn| other.nqn.as_ref() == Some(nqn)) {
                 return exists(format!("host {} has the NQN {nqn}", other.name));
@@ -36,7 +36,7 @@ impl State {
 
     /// Adds a host's missing NQN or IQN. An existing name cannot change, because the host may be connected
     /// under it.
-    pub(in crate::state) fn name_host(
+    pub(in crate::state) fn set_host_names(
         &mut self,
         name: &Name,
         nqn: Option<&Nqn>,
@@ -62,7 +62,7 @@ impl State {
     }
 
     pub(in crate::state) fn create_host(&mut self, new: &NewHost, time_ms: u64) -> Outcome {
-        let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
+        let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         if self.hosts.contains_key(&new.name) {
             return exists("a host of that name exists".into());
         }

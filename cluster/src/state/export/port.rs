@@ -21,24 +21,25 @@ use crate::state::model::Target;
 use crate::state::{Event, Name, State};
 
 /// Minimum size of the contiguous block of port identifiers per target.
-const TOGETHER_MIN: u16 = 4;
+const BLOCK_LEN_MIN: u16 = 4;
 
 /// The SCSI identifiers of a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PortNumbers {
+pub struct ScsiPortIds {
     /// The relative target port identifier at each portal group, by portal group tag.
     pub ports: BTreeMap<u16, u16>,
     /// Offset added to a volume group's number to form its target port group id. It differs per target,
     /// because hosts treat a volume as one logical unit across all targets, and assume that port groups with
     /// the same id have the same state.
-    pub groups_behind: u16,
+    #[serde(rename = "groups_behind")]
+    pub port_group_offset: u16,
 }
 
 /// The set of identifiers in use, from 1 to 65535.
-struct Used(Vec<bool>, usize);
+struct UsedIds(Vec<bool>, usize);
 
-impl Used {
+impl UsedIds {
     fn new(numbers: impl Iterator<Item = u16>) -> Self {
         let mut used = Self(vec![false; 1 << 16], 0);
         numbers.for_each(|number| used.add(number));
@@ -49,15 +50,15 @@ impl Used {
         self.1 += usize::from(!std::mem::replace(&mut self.0[usize::from(number)], true));
     }
 
-    /// Allocates the first free identifier of `wanted`, or else the next free one after its first entry.
+    /// Allocates the first free identifier of `candidates`, or else the next free one after its first entry.
     /// Returns that first entry if none is free.
-    fn take(&mut self, mut wanted: impl Iterator<Item = u16> + Clone) -> u16 {
-        let first = wanted.clone().next().unwrap_or(1);
+    fn take(&mut self, mut candidates: impl Iterator<Item = u16> + Clone) -> u16 {
+        let first = candidates.clone().next().unwrap_or(1);
         if self.1 == usize::from(u16::MAX) {
             return first;
         }
         let is_free = |number: &u16| !self.0[usize::from(*number)];
-        let found = wanted.find(is_free).or_else(|| (first..=u16::MAX).chain(1..first).find(is_free));
+        let found = candidates.find(is_free).or_else(|| (first..=u16::MAX).chain(1..first).find(is_free));
         let number = found.unwrap_or(first);
         self.add(number);
         number
@@ -65,15 +66,15 @@ impl Used {
 }
 
 /// Returns a target's candidate port identifiers at the portal group `tag`, in order of preference.
-/// `together` is the size of each target's block of identifiers.
-fn wanted_ports(id: Uuid, tag: u16, together: u16) -> impl Iterator<Item = u16> + Clone {
-    let places = u16::MAX / together;
-    let own = (id.as_u128() % u128::from(places)) as u16;
-    (own..places).chain(0..own).map(move |place| place * together + (tag - 1) % together + 1)
+/// `block_len` is the size of each target's block of identifiers.
+fn candidate_ports(id: Uuid, tag: u16, block_len: u16) -> impl Iterator<Item = u16> + Clone {
+    let blocks = u16::MAX / block_len;
+    let own = (id.as_u128() % u128::from(blocks)) as u16;
+    (own..blocks).chain(0..own).map(move |position| position * block_len + (tag - 1) % block_len + 1)
 }
 
 /// Returns a target's candidate offsets for target port group ids, in order of preference.
-fn wanted_groups(id: Uuid) -> impl Iterator<Item = u16> + Clone {
+fn candidate_offsets(id: Uuid) -> impl Iterator<Item = u16> + Clone {
     let own = ((id.as_u128() as u32).saturating_sub(1) % u32::from(u16::MAX)) as u16 + 1;
     (own..=u16::MAX).chain(1..own)
 }
@@ -93,11 +94,11 @@ impl State {
             own.map(|(&tag, _)| tag).filter(|&tag| taken.insert(tag))
         };
         let known: Vec<_> = listen.iter().map(known).collect();
-        let mut place = 0;
+        let mut position = 0;
         let tag = |known: Option<u16>| {
-            place += 1;
+            position += 1;
             known.unwrap_or_else(|| {
-                let free = std::iter::once(place).chain(1..).find(|tag| !taken.contains(tag));
+                let free = std::iter::once(position).chain(1..).find(|tag| !taken.contains(tag));
                 let tag = free.expect("fewer addresses than numbers");
                 taken.insert(tag);
                 tag
@@ -114,52 +115,52 @@ impl State {
 
     /// Records the portals. An address that is no longer listed may return, so it keeps its tag until another
     /// address needs it.
-    pub(in crate::state) fn note_portals(&mut self, listen: &[SocketAddr]) -> Outcome {
+    pub(in crate::state) fn set_portals(&mut self, listen: &[SocketAddr]) -> Outcome {
         if self.has_portals(listen) {
             return Ok(Vec::new());
         }
         let tags = self.portal_tags(listen);
         self.portals.extend(tags.into_iter().zip(listen.iter().copied()));
-        self.number_ports();
-        Ok(vec![Event::PortalsNoted])
+        self.assign_port_ids();
+        Ok(vec![Event::PortalsChanged])
     }
 
     /// Assigns identifiers to all ports that have none, oldest target first. Does nothing until the node has
     /// recorded its listen addresses. States of earlier releases then get the identifiers that those releases
     /// computed at every startup.
-    pub(in crate::state) fn number_ports(&mut self) {
+    pub(in crate::state) fn assign_port_ids(&mut self) {
         let Some((&last, _)) = self.portals.last_key_value() else { return };
-        let lacks = |target: &&Target| {
-            target.numbers.as_ref().is_none_or(|numbers| numbers.ports.len() < self.portals.len())
+        let needs_ids = |target: &&Target| {
+            target.port_ids.as_ref().is_none_or(|numbers| numbers.ports.len() < self.portals.len())
         };
-        let lacking = self.targets.values().filter(lacks);
-        let mut lacking: Vec<(u64, Uuid, Name)> =
-            lacking.map(|target| (target.created_ms, target.id, target.name.clone())).collect();
-        lacking.sort_unstable();
-        let numbers = || self.targets.values().filter_map(|target| target.numbers.as_ref());
-        let mut ports = Used::new(numbers().flat_map(|numbers| numbers.ports.values().copied()));
-        let mut groups = Used::new(numbers().map(|numbers| numbers.groups_behind));
-        let together = last.checked_next_power_of_two().unwrap_or(u16::MAX).max(TOGETHER_MIN);
-        for (_, id, name) in lacking {
+        let pending = self.targets.values().filter(needs_ids);
+        let mut pending: Vec<(u64, Uuid, Name)> =
+            pending.map(|target| (target.created_ms, target.id, target.name.clone())).collect();
+        pending.sort_unstable();
+        let numbers = || self.targets.values().filter_map(|target| target.port_ids.as_ref());
+        let mut ports = UsedIds::new(numbers().flat_map(|numbers| numbers.ports.values().copied()));
+        let mut groups = UsedIds::new(numbers().map(|numbers| numbers.port_group_offset));
+        let block_len = last.checked_next_power_of_two().unwrap_or(u16::MAX).max(BLOCK_LEN_MIN);
+        for (_, id, name) in pending {
             let target = self.targets.get_mut(&name).expect("listed above");
-            let numbers = target.numbers.get_or_insert_with(|| PortNumbers {
+            let numbers = target.port_ids.get_or_insert_with(|| ScsiPortIds {
                 ports: BTreeMap::new(),
-                groups_behind: groups.take(wanted_groups(id)),
+                port_group_offset: groups.take(candidate_offsets(id)),
             });
             for &tag in self.portals.keys() {
-                numbers.ports.entry(tag).or_insert_with(|| ports.take(wanted_ports(id, tag, together)));
+                numbers.ports.entry(tag).or_insert_with(|| ports.take(candidate_ports(id, tag, block_len)));
             }
         }
     }
 
-    pub(in crate::state) fn check_numbers(&self, target: &Target) -> Result<(), String> {
-        let Some(numbers) = &target.numbers else {
+    pub(in crate::state) fn check_port_ids(&self, target: &Target) -> Result<(), String> {
+        let Some(numbers) = &target.port_ids else {
             return ensure(self.portals.is_empty(), || "its ports have no numbers".into());
         };
         ensure(numbers.ports.keys().eq(self.portals.keys()), || {
             "its ports are not those of the node".into()
         })?;
-        let zero = numbers.groups_behind == 0 || numbers.ports.values().any(|port| *port == 0);
+        let zero = numbers.port_group_offset == 0 || numbers.ports.values().any(|port| *port == 0);
         ensure(!zero, || "a port has number 0".into())
     }
 }
@@ -170,9 +171,9 @@ mod tests {
 
     #[test]
     fn the_last_number_is_found_and_then_one_is_shared() {
-        let mut used = Used::new((1..=u16::MAX).filter(|number| *number != 7));
-        let wanted = || wanted_ports(Uuid::from_u128(9), 1, 4);
-        assert_eq!(used.take(wanted()), 7);
-        assert_eq!(used.take(wanted()), 37);
+        let mut used = UsedIds::new((1..=u16::MAX).filter(|number| *number != 7));
+        let candidates = || candidate_ports(Uuid::from_u128(9), 1, 4);
+        assert_eq!(used.take(candidates()), 7);
+        assert_eq!(used.take(candidates()), 37);
     }
 }

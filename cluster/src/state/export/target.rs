@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::machine::apply::{Outcome, not_found};
 use crate::state::model::{
-    Access, AnaState, Backing, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, NUMBER_CHOSEN_MAX,
-    SERIAL_CHARS, TARGETS_MAX, Target,
+    AUTO_NSID_MAX, Access, AnaState, Backing, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS,
+    TARGETS_MAX, Target,
 };
 use crate::state::names::object::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
 use crate::state::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
@@ -23,9 +23,11 @@ pub(in crate::state) const DELETED_TARGETS_MAX: usize = 1024;
 #[serde(deny_unknown_fields)]
 pub(in crate::state) struct DeletedTarget {
     /// The most recently assigned namespace id.
-    pub last_number: u32,
-    /// True if hosts may never send flushes. See [`State::has_cache`].
-    pub unflushed: bool,
+    #[serde(rename = "last_number")]
+    pub last_nsid: u32,
+    /// True if hosts may never send flushes. See [`State::has_volatile_cache`].
+    #[serde(rename = "unflushed")]
+    pub no_write_cache: bool,
     /// Number of commands applied before the deletion.
     pub applied: u64,
 }
@@ -55,7 +57,7 @@ impl State {
     pub(crate) fn find_target(&self, name: &Name) -> Result<&Target, Reason> {
         self.targets
             .get(name)
-            .ok_or_else(|| no_such("target", name.as_str(), self.targets.keys().map(Name::as_str)))
+            .ok_or_else(|| not_found("target", name.as_str(), self.targets.keys().map(Name::as_str)))
     }
 
     /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
@@ -64,7 +66,7 @@ impl State {
     }
 
     pub(in crate::state) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
-        let exists = |why: String| Err(Reason::new(ApiErrorKind::Exists, why));
+        let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         if self.targets.contains_key(&new.name) {
             return exists("a target of that name exists".into());
         }
@@ -88,8 +90,8 @@ impl State {
                 return exists(format!("target {} has the NQN {nqn}", other.name));
             }
             if other.iqn == iqn {
-                let why = format!("target {} has the IQN {iqn}", other.name);
-                return Err(Reason::new(ApiErrorKind::Exists, why).hint("choose another IQN with --iqn"));
+                let cause = format!("target {} has the IQN {iqn}", other.name);
+                return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another IQN with --iqn"));
             }
             if other.id == new.id || other.serial == serial {
                 return exists(format!("target {} has that identity", other.name));
@@ -107,17 +109,17 @@ impl State {
                 iqn,
                 serial,
                 namespaces: BTreeMap::new(),
-                last_number: before.as_ref().map(|deleted| deleted.last_number),
-                unflushed: before.is_some_and(|deleted| deleted.unflushed),
+                last_nsid: before.as_ref().map(|deleted| deleted.last_nsid),
+                no_write_cache: before.is_some_and(|deleted| deleted.no_write_cache),
                 access: Access { any_host: new.any_host, hosts: BTreeSet::new() },
                 listen: new.listen.clone(),
                 ana: BTreeMap::new(),
                 ana_group_ids: BTreeMap::new(),
-                numbers: None,
+                port_ids: None,
                 created_ms: time_ms,
             },
         );
-        self.number_ports();
+        self.assign_port_ids();
         Ok(vec![Event::TargetCreated { target: new.name.clone() }, self.discovery_changed()])
     }
 
@@ -135,7 +137,7 @@ impl State {
                 .hint(format!("ashlar target detach {name} {volume}, or delete with --force")));
         }
         let target = self.targets.remove(name).expect("found above");
-        self.remember_deleted(&target);
+        self.record_deleted_target(&target);
         let mut events: Vec<Event> = target
             .namespaces
             .iter()
@@ -152,12 +154,12 @@ impl State {
 
     /// Records a deleted target, so that a new one of the same name continues its namespace numbering and
     /// reports the same write cache setting.
-    fn remember_deleted(&mut self, target: &Target) {
-        let (last_number, applied) = (target.last_number(), self.applied);
-        if last_number == 0 {
+    fn record_deleted_target(&mut self, target: &Target) {
+        let (last_nsid, applied) = (target.last_nsid(), self.applied);
+        if last_nsid == 0 {
             return;
         }
-        let deleted = DeletedTarget { last_number, unflushed: !self.has_cache(target), applied };
+        let deleted = DeletedTarget { last_nsid, no_write_cache: !self.has_volatile_cache(target), applied };
         self.deleted_targets.insert(target.name.clone(), deleted);
         if self.deleted_targets.len() > DELETED_TARGETS_MAX {
             let oldest = self.deleted_targets.iter().min_by_key(|(_, deleted)| deleted.applied);
@@ -200,21 +202,21 @@ impl State {
                 }
                 wanted
             }
-            None => target.free_number(0).ok_or_else(|| {
+            None => target.free_nsid(0).ok_or_else(|| {
                 Reason::new(
                     ApiErrorKind::Limit,
                     format!("the target has {NAMESPACES_PER_TARGET_MAX} volumes, the most there can be"),
                 )
             })?,
         };
-        let unflushed = !self.has_cache(target);
-        let chosen = target.next_number() == Some(nsid);
-        let last = if chosen { nsid } else { target.last_number().max(nsid) };
+        let no_write_cache = !self.has_volatile_cache(target);
+        let chosen = target.next_nsid() == Some(nsid);
+        let last = if chosen { nsid } else { target.last_nsid().max(nsid) };
         self.allocate_ana_group_id(target_name, &name.group());
         let target = self.target_mut(target_name);
-        target.unflushed = unflushed;
+        target.no_write_cache = no_write_cache;
         target.namespaces.insert(nsid, volume);
-        target.note_last_number(last);
+        target.set_last_nsid(last);
         Ok(vec![Event::NamespaceAttached { target: target_name.clone(), nsid, volume }])
     }
 
@@ -227,12 +229,12 @@ impl State {
             )
             .hint(format!("ashlar target show {target_name}")));
         };
-        let unflushed = !self.has_cache(self.find_target(target_name)?);
+        let no_write_cache = !self.has_volatile_cache(self.find_target(target_name)?);
         let target = self.target_mut(target_name);
-        target.unflushed = unflushed;
-        let last = target.last_number();
+        target.no_write_cache = no_write_cache;
+        let last = target.last_nsid();
         target.namespaces.remove(&nsid);
-        target.note_last_number(last);
+        target.set_last_nsid(last);
         let group = name.group();
         if !self.has_group(&self.targets[target_name], &group) {
             let group_id = self.groups[&group].id;
@@ -291,9 +293,9 @@ impl State {
 
     /// Returns true if `target` reports a volatile write cache to NVMe hosts, so that they flush. Once false,
     /// it stays false: Linux reads the setting when it creates a disk and keeps it across reconnects.
-    pub fn has_cache(&self, target: &Target) -> bool {
+    pub fn has_volatile_cache(&self, target: &Target) -> bool {
         let may_have = |volume| matches!(self.volumes[volume].backing, Backing::Image { .. });
-        !target.unflushed && (target.namespaces.is_empty() || target.namespaces.values().any(may_have))
+        !target.no_write_cache && (target.namespaces.is_empty() || target.namespaces.values().any(may_have))
     }
 
     /// Returns true if a volume of `group` is attached to `target`.
@@ -306,25 +308,25 @@ impl Target {
     /// Returns the default namespace id for the next attachment, if one is free. Ids are assigned
     /// round-robin: with immediate reuse, a host that has not rescanned since a detach would write to the
     /// wrong volume.
-    pub fn next_number(&self) -> Option<u32> {
-        self.free_number(self.last_number())
+    pub fn next_nsid(&self) -> Option<u32> {
+        self.free_nsid(self.last_nsid())
     }
 
     /// Returns the first free number after `last`, or else the lowest free one.
-    fn free_number(&self, last: u32) -> Option<u32> {
+    fn free_nsid(&self, last: u32) -> Option<u32> {
         let all = 1..=NAMESPACES_PER_TARGET_MAX;
-        (last + 1..=NUMBER_CHOSEN_MAX).chain(all).find(|number| !self.namespaces.contains_key(number))
+        (last + 1..=AUTO_NSID_MAX).chain(all).find(|number| !self.namespaces.contains_key(number))
     }
 
-    fn highest_number(&self) -> u32 {
+    fn highest_nsid(&self) -> u32 {
         self.namespaces.last_key_value().map_or(0, |(number, _)| *number)
     }
 
-    fn last_number(&self) -> u32 {
-        self.last_number.unwrap_or_else(|| self.highest_number())
+    fn last_nsid(&self) -> u32 {
+        self.last_nsid.unwrap_or_else(|| self.highest_nsid())
     }
 
-    fn note_last_number(&mut self, last: u32) {
-        self.last_number = (last != self.highest_number()).then_some(last);
+    fn set_last_nsid(&mut self, last: u32) {
+        self.last_nsid = (last != self.highest_nsid()).then_some(last);
     }
 }

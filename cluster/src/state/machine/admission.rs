@@ -23,9 +23,10 @@ fn check_ports(targets: usize, portals: usize) -> Result<(), Reason> {
     if targets * portals <= TARGET_PORTS_MAX {
         return Ok(());
     }
-    let why =
+    let cause =
         format!("{targets} targets on {portals} iSCSI portals need more than {TARGET_PORTS_MAX} SCSI ports");
-    Err(Reason::new(ApiErrorKind::Limit, why).hint("attach the volumes to an existing target, or delete one"))
+    Err(Reason::new(ApiErrorKind::Limit, cause)
+        .hint("attach the volumes to an existing target, or delete one"))
 }
 
 #[cfg(test)]

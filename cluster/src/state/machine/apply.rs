@@ -17,7 +17,7 @@ impl State {
     pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, ApiError> {
         let events = self.dispatch(command).map_err(|reason| reason.into_error(command.action.describe()))?;
         self.applied += 1;
-        self.grow(&events);
+        self.advance_generation(&events);
         debug_assert_eq!(self.check(), Ok(()), "after {command:?}");
         Ok(events)
     }
@@ -28,7 +28,7 @@ impl State {
             Action::AddDevice(new) => self.add_device(new, time_ms),
             Action::AllowHost { target, host } => self.allow_host(target, host),
             Action::AttachVolume { target, volume, nsid } => self.attach_volume(target, volume, *nsid),
-            Action::CatchUp { growth } => self.catch_up(*growth),
+            Action::AcceptRollback { generation } => self.accept_rollback(*generation),
             Action::ClearChap { host } => self.clear_chap(host),
             Action::CheckGroups { group } => self.start_check(group.as_ref(), time_ms),
             Action::CloneVolume(new) => self.clone_volume(new, time_ms),
@@ -45,7 +45,7 @@ impl State {
             Action::DisplaceDisk { disk } => self.displace_disk(*disk),
             Action::LocateDisk { disk, path, identity } => self.locate_disk(*disk, path, identity.as_ref()),
             Action::DrainDevice { device } => self.drain_device(*device, time_ms),
-            Action::FailDevice { device, why } => self.fail_device(*device, why),
+            Action::FailDevice { device, cause } => self.fail_device(*device, cause),
             Action::FinishOperation { operation, failure } => {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
@@ -59,15 +59,15 @@ impl State {
                 self.node = Some(NodeIdentity { id: *id, name: name.clone(), created_ms: time_ms });
                 Ok(vec![Event::NodeNamed { name: name.clone() }])
             }
-            Action::NoteLane { group, lane, note } => self.note_lane(*group, *lane, note),
-            Action::NotePortals { listen } => self.note_portals(listen),
+            Action::UpdateLane { group, lane, update } => self.update_lane(*group, *lane, update),
+            Action::SetPortals { listen } => self.set_portals(listen),
             Action::RebuildReplicas => self.rebuild_replicas(time_ms),
             Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
             Action::GrowDevice { device, size_bytes } => self.grow_device(*device, *size_bytes),
             Action::LoseDevice { device } => self.lose_device(*device),
             Action::LoseVolume { volume, failure } => self.lose_volume(*volume, failure.as_deref()),
-            Action::NameHost { host, nqn, iqn } => self.name_host(host, nqn.as_ref(), iqn.as_ref()),
-            Action::ReopenDevice { device, again } => self.reopen_device(*device, *again),
+            Action::SetHostNames { host, nqn, iqn } => self.set_host_names(host, nqn.as_ref(), iqn.as_ref()),
+            Action::ReopenDevice { device, clear_failure } => self.reopen_device(*device, *clear_failure),
             Action::ReopenVolume { volume } => self.reopen_volume(*volume),
             Action::RenameNode { name } => self.rename_node(name),
             Action::RenameVolume { volume, to } => self.rename_volume(volume, to),
@@ -109,7 +109,7 @@ impl State {
 }
 
 /// Builds a not-found error that suggests the closest existing name.
-pub(in crate::state) fn no_such<'a>(
+pub(in crate::state) fn not_found<'a>(
     what: &str,
     name: &str,
     existing: impl Iterator<Item = &'a str>,
@@ -123,12 +123,12 @@ pub(in crate::state) fn no_such<'a>(
 
 /// Returns the existing name closest to `name`, if the edit distance is at most 1/3 of the length of `name`.
 fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    const COMPARED_MAX: usize = 10_000;
+    const CANDIDATES_MAX: usize = 10_000;
     // A comparison takes time in proportion to the product of the two lengths.
     const STEPS_MAX: usize = 20_000_000;
     let limit = name.len().div_ceil(3);
     existing
-        .take(COMPARED_MAX)
+        .take(CANDIDATES_MAX)
         .filter(|candidate| candidate.len().abs_diff(name.len()) <= limit)
         .take(STEPS_MAX / name.len().pow(2).max(1))
         .map(|candidate| (levenshtein(name, candidate), candidate))
@@ -146,8 +146,8 @@ mod tests {
     fn a_node_gets_its_identity_once() {
         let mut state = State::default();
         let init = command(Action::InitNode { id: uuid::Uuid::from_u128(1), name: name("a") });
-        let refusal = state.apply(&command(Action::RenameNode { name: name("b") })).unwrap_err();
-        assert_eq!(refusal.kind, ApiErrorKind::NotFound);
+        let error = state.apply(&command(Action::RenameNode { name: name("b") })).unwrap_err();
+        assert_eq!(error.kind, ApiErrorKind::NotFound);
         assert_eq!(state.apply(&init).unwrap(), [Event::NodeNamed { name: name("a") }]);
         assert_eq!(state.apply(&init).unwrap_err().kind, ApiErrorKind::Exists);
         assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap().len(), 1);
@@ -163,6 +163,6 @@ mod tests {
         assert_eq!(levenshtein("", "abc"), 3);
         assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));
         assert_eq!(nearest("db", ["vmware"].into_iter()), None);
-        assert!(no_such("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));
+        assert!(not_found("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));
     }
 }

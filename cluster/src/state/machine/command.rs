@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::state::export::chap::{Chap, ChapSecret, ChapUser};
-use crate::state::generation::Growth;
+use crate::state::generation::StateGeneration;
 use crate::state::model::{AnaState, Backing, VolumeId};
 use crate::state::names::object::{Iqn, Name, Nqn, VolumeName};
 use crate::state::names::snapshot::{SnapshotName, SnapshotVolumeName};
 use crate::state::qos::{QosChange, QosLimits};
 use crate::state::storage::group::{Compression, GroupId};
-use crate::state::storage::lane::LaneNote;
+use crate::state::storage::lane::LaneUpdate;
 use crate::state::storage::location::DiskIdentity;
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -160,14 +160,16 @@ pub enum Action {
         /// The volume.
         volume: VolumeName,
         /// Namespace id and LUN, from 1. The control task defaults it to
-        /// [`Target::next_number`](crate::state::Target::next_number). In the logs of earlier releases it can be
+        /// [`Target::next_nsid`](crate::state::Target::next_nsid). In the logs of earlier releases it can be
         /// `None`, which means the lowest free number.
         nsid: Option<u32>,
     },
     /// Accept a state restored from a backup as current, and abandon newer data on the devices.
-    CatchUp {
+    #[serde(rename = "catch_up")]
+    AcceptRollback {
         /// The state generation recorded on the devices.
-        growth: Growth,
+        #[serde(rename = "growth")]
+        generation: StateGeneration,
     },
     /// Disable CHAP for a host.
     ClearChap {
@@ -251,7 +253,8 @@ pub enum Action {
         /// The device.
         device: Uuid,
         /// Human-readable cause.
-        why: String,
+        #[serde(rename = "why")]
+        cause: String,
     },
     /// Record the new size of a device that has grown. Submitted by the node.
     GrowDevice {
@@ -280,8 +283,8 @@ pub enum Action {
         /// The device.
         device: Uuid,
         /// Whether a failed device becomes active again.
-        #[serde(default)]
-        again: bool,
+        #[serde(rename = "again", default)]
+        clear_failure: bool,
     },
     /// Bring a pass-through volume back online after hot removal or failure. Submitted by the node, or by an
     /// operator who accepts the data loss.
@@ -304,16 +307,19 @@ pub enum Action {
         name: Name,
     },
     /// Persist recovery metadata of a lane for the storage engine. Submitted by the node.
-    NoteLane {
+    #[serde(rename = "note_lane")]
+    UpdateLane {
         /// The group.
         group: GroupId,
         /// The lane's index in the group.
         lane: u16,
         /// The update.
-        note: LaneNote,
+        #[serde(rename = "note")]
+        update: LaneUpdate,
     },
     /// Record the node's iSCSI listen addresses, and number new portals and ports. Submitted by the node.
-    NotePortals {
+    #[serde(rename = "note_portals")]
+    SetPortals {
         /// The configured addresses.
         listen: Vec<SocketAddr>,
     },
@@ -334,7 +340,8 @@ pub enum Action {
         force: bool,
     },
     /// Add a host's missing NQN or IQN.
-    NameHost {
+    #[serde(rename = "name_host")]
+    SetHostNames {
         /// The host.
         host: Name,
         /// Its NVMe host NQN.
@@ -444,7 +451,7 @@ pub enum Action {
 }
 
 impl Action {
-    /// Returns a human-readable description of the action, used as the `what` of an error.
+    /// Returns a human-readable description of the action, used as the `request` of an error.
     pub fn describe(&self) -> String {
         match self {
             Action::AddDevice(new) => format!("add device {}", new.path),
@@ -452,7 +459,7 @@ impl Action {
             Action::AttachVolume { target, volume, .. } => {
                 format!("attach volume {volume} to target {target}")
             }
-            Action::CatchUp { .. } => "give up what is newer than the control state".to_owned(),
+            Action::AcceptRollback { .. } => "give up what is newer than the control state".to_owned(),
             Action::ClearChap { host } => format!("turn CHAP off for host {host}"),
             Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
             Action::CheckGroups { group: None } => "verify all groups".to_owned(),
@@ -478,9 +485,11 @@ impl Action {
             }
             Action::LoseDevice { device } => format!("go on without device {device}"),
             Action::LoseVolume { volume, .. } => format!("let go of the disk of volume {volume}"),
-            Action::NameHost { host, .. } => format!("give host {host} another name"),
-            Action::NoteLane { group, .. } => format!("keep the state of the log of group {:016x}", group.0),
-            Action::NotePortals { .. } => "keep where the node listens for iSCSI hosts".to_owned(),
+            Action::SetHostNames { host, .. } => format!("give host {host} another name"),
+            Action::UpdateLane { group, .. } => {
+                format!("keep the state of the log of group {:016x}", group.0)
+            }
+            Action::SetPortals { .. } => "keep where the node listens for iSCSI hosts".to_owned(),
             Action::RebuildReplicas => "make the replicas that are missing".to_owned(),
             Action::RemoveDevice { device, .. } => format!("remove device {device}"),
             Action::ReopenDevice { device, .. } => format!("take device {device} back"),
@@ -516,7 +525,7 @@ impl Action {
             Action::AddDevice(_) => "add_device",
             Action::AllowHost { .. } => "allow_host",
             Action::AttachVolume { .. } => "attach_volume",
-            Action::CatchUp { .. } => "catch_up",
+            Action::AcceptRollback { .. } => "accept_rollback",
             Action::ClearChap { .. } => "clear_chap",
             Action::CheckGroups { .. } => "check_groups",
             Action::CloneVolume(_) => "clone_volume",
@@ -539,9 +548,9 @@ impl Action {
             Action::GrowDevice { .. } => "grow_device",
             Action::LoseDevice { .. } => "lose_device",
             Action::LoseVolume { .. } => "lose_volume",
-            Action::NameHost { .. } => "name_host",
-            Action::NoteLane { .. } => "note_lane",
-            Action::NotePortals { .. } => "note_portals",
+            Action::SetHostNames { .. } => "set_host_names",
+            Action::UpdateLane { .. } => "update_lane",
+            Action::SetPortals { .. } => "set_portals",
             Action::RebuildReplicas => "rebuild_replicas",
             Action::RemoveDevice { .. } => "remove_device",
             Action::ReopenDevice { .. } => "reopen_device",

@@ -27,7 +27,7 @@ pub enum Event {
         state: AnaState,
     },
     /// A state restored from a backup was accepted as current.
-    CaughtUp,
+    RollbackAccepted,
     /// A disk was added, and is open.
     DeviceAdded {
         /// Its identity.
@@ -61,12 +61,12 @@ pub enum Event {
         device: Uuid,
     },
     /// The record of a closed device was removed.
-    DeviceForgotten {
+    DeviceRemoved {
         /// The identity it had.
         device: Uuid,
     },
     /// Recovery metadata of a lane was persisted.
-    LaneNoted {
+    LaneUpdated {
         /// The group.
         group: GroupId,
         /// The lane's index in the group.
@@ -93,14 +93,14 @@ pub enum Event {
         volume: VolumeId,
     },
     /// An integrity check must be started.
-    CheckBegan {
+    CheckStarted {
         /// The check's operation.
         operation: u64,
         /// The group; `None` for all.
         group: Option<GroupId>,
     },
     /// Missing replicas must be rebuilt.
-    RebuildBegan {
+    RebuildStarted {
         /// The rebuild operation.
         operation: u64,
     },
@@ -163,7 +163,7 @@ pub enum Event {
         name: Name,
     },
     /// The node's iSCSI listen addresses changed.
-    PortalsNoted,
+    PortalsChanged,
     /// An operation has ended.
     OperationEnded {
         /// Its number.

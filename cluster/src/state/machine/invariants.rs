@@ -26,7 +26,7 @@ impl State {
             self.check_target(target).map_err(|rule| format!("target {name}: {rule}"))?;
         }
         for (name, deleted) in &self.deleted_targets {
-            let last = deleted.last_number;
+            let last = deleted.last_nsid;
             ensure((1..=NAMESPACES_PER_TARGET_MAX).contains(&last), || {
                 format!("deleted target {name}: last number {last}")
             })?;
@@ -91,7 +91,7 @@ impl State {
         let serial_ok =
             target.serial.len() == SERIAL_CHARS && target.serial.bytes().all(|b| b.is_ascii_alphanumeric());
         ensure(serial_ok, || format!("serial number {:?}", target.serial))?;
-        self.check_numbers(target)?;
+        self.check_port_ids(target)?;
         let mut attached = BTreeSet::new();
         for (nsid, volume) in &target.namespaces {
             ensure((1..=NAMESPACES_PER_TARGET_MAX).contains(nsid), || format!("number {nsid}"))?;
@@ -100,8 +100,8 @@ impl State {
                 format!("number {nsid} is a volume that has another number, too")
             })?;
         }
-        let last_ok = target.last_number.is_none_or(|last| (1..=NAMESPACES_PER_TARGET_MAX).contains(&last));
-        ensure(last_ok, || format!("last number {:?}", target.last_number))?;
+        let last_ok = target.last_nsid.is_none_or(|last| (1..=NAMESPACES_PER_TARGET_MAX).contains(&last));
+        ensure(last_ok, || format!("last number {:?}", target.last_nsid))?;
         self.check_ana_group_ids(target)?;
         for host in &target.access.hosts {
             ensure(self.hosts.contains_key(host), || format!("allows {host}, which is no host"))?;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::invariants::ensure;
 use crate::state::storage::device::check_device;
-use crate::state::storage::group::{Group, LANES_MAX, REPLICAS_MAX, check_spread};
+use crate::state::storage::group::{Group, LANES_MAX, REPLICAS_MAX, check_stripes};
 use crate::state::storage::operation::{OPERATIONS_ENDED_MAX, OperationKind};
 use crate::state::storage::volume::check_geometry;
 use crate::state::{DeviceState, Name, Snapshot, State};
@@ -27,7 +27,7 @@ impl State {
                 format!("group {name} lists an unwritten lane that it does not have")
             })?;
             for volume in self.volumes_of(name) {
-                check_spread(&volume.backing, volume.size_bytes, group.policy.lanes)
+                check_stripes(&volume.backing, volume.size_bytes, group.policy.lanes)
                     .map_err(|reason| format!("volume {}: {}", volume.name, reason.cause))?;
             }
             self.check_snapshots(name, group)?;
@@ -58,7 +58,7 @@ impl State {
             let drains = self
                 .operations
                 .values()
-                .filter(|operation| operation.is_running() && operation.kind.drained() == Some(*id));
+                .filter(|operation| operation.is_running() && operation.kind.drained_device() == Some(*id));
             let draining = usize::from(device.state == DeviceState::Draining);
             ensure(drains.count() == draining, || format!("device {path} is drained by another number"))?;
         }
@@ -88,12 +88,12 @@ impl State {
             ensure(*id == snapshot.id && *id > 0, || format!("{} is filed under {id}", what()))?;
             ensure(names.insert(&snapshot.name), || format!("{} is there twice", what()))?;
             ensure(!snapshot.volumes.is_empty(), || format!("{} holds no volume", what()))?;
-            self.check_held(name, snapshot).map_err(|rule| format!("{}: {rule}", what()))?;
+            self.check_snapshot_volumes(name, snapshot).map_err(|rule| format!("{}: {rule}", what()))?;
         }
         Ok(())
     }
 
-    fn check_held(&self, group: &Name, snapshot: &Snapshot) -> Result<(), String> {
+    fn check_snapshot_volumes(&self, group: &Name, snapshot: &Snapshot) -> Result<(), String> {
         for (id, size_bytes) in &snapshot.volumes {
             let Some(volume) = self.volumes.get(id) else { return Err(format!("{id} is no volume")) };
             ensure(volume.group() == *group && volume.backing.is_log(), || {

@@ -111,7 +111,7 @@ pub(in crate::state) fn quoted(text: &str) -> String {
 }
 
 fn check_simple(text: &str, whole: &str) -> Result<(), NameError> {
-    let fail = |why: String| Err(NameError(format!("{} is no valid name: {why}", quoted(whole))));
+    let fail = |cause: String| Err(NameError(format!("{} is no valid name: {cause}", quoted(whole))));
     if text.is_empty() {
         return fail("it is empty".into());
     }
@@ -166,7 +166,7 @@ fn has_date(text: &str) -> bool {
 }
 
 fn check_qualified(text: &str, what: &str, bytes_max: usize) -> Result<(), NameError> {
-    let fail = |why: String| Err(NameError(format!("{} is no valid {what}: {why}", quoted(text))));
+    let fail = |cause: String| Err(NameError(format!("{} is no valid {what}: {cause}", quoted(text))));
     if text.len() > bytes_max {
         return fail(format!("it has {} bytes, the most is {bytes_max}", text.len()));
     }
@@ -257,7 +257,7 @@ mod tests {
             assert_eq!(Name::parse(good).unwrap().as_str(), good);
         }
         let long = "x".repeat(129);
-        for (bad, why) in [
+        for (bad, cause) in [
             ("", "empty"),
             ("-a", "begin"),
             (".", "begin"),
@@ -268,7 +268,7 @@ mod tests {
             (&long, "129 characters"),
         ] {
             let error = Name::parse(bad).unwrap_err().to_string();
-            assert!(error.contains(why), "{bad:?}: {error}");
+            assert!(error.contains(cause), "{bad:?}: {error}");
         }
     }
 

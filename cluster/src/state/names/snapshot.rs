@@ -26,14 +26,14 @@ pub struct SnapshotVolumeName {
     pub volume: Option<Name>,
 }
 
-fn wrong(text: &str, what: &str, why: impl fmt::Display) -> NameError {
-    NameError::new(format!("{} is no valid name of a {what}: {why}", quoted(text)))
+fn invalid(text: &str, what: &str, cause: impl fmt::Display) -> NameError {
+    NameError::new(format!("{} is no valid name of a {what}: {cause}", quoted(text)))
 }
 
 impl SnapshotName {
     /// Checks `text`: `group@snapshot`, each part 1 to 128 of `A-Z a-z 0-9 . _ -`.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        let fail = |why: String| wrong(text, "snapshot", why);
+        let fail = |cause: String| invalid(text, "snapshot", cause);
         let Some((group, snapshot)) = text.split_once('@') else {
             return Err(fail("it must look like GROUP@SNAPSHOT".into()));
         };
@@ -53,7 +53,7 @@ impl SnapshotName {
 impl SnapshotVolumeName {
     /// Checks `text`: `group@snapshot/volume` or `group@snapshot`.
     pub fn parse(text: &str) -> Result<Self, NameError> {
-        let fail = |why: String| wrong(text, "volume in a snapshot", why);
+        let fail = |cause: String| invalid(text, "volume in a snapshot", cause);
         let Some((group, rest)) = text.split_once('@') else {
             return Err(fail("it must look like GROUP@SNAPSHOT/VOLUME".into()));
         };
@@ -121,7 +121,7 @@ mod tests {
 
     #[test]
     fn wrong_names_are_explained() {
-        for (text, why) in [
+        for (text, cause) in [
             ("vm42", "GROUP@SNAPSHOT"),
             ("", "GROUP@SNAPSHOT"),
             ("@a", "empty"),
@@ -132,9 +132,9 @@ mod tests {
             ("vm42@a/boot", "names a volume"),
         ] {
             let error = SnapshotName::parse(text).unwrap_err().to_string();
-            assert!(error.contains(why), "{text:?}: {error}");
+            assert!(error.contains(cause), "{text:?}: {error}");
         }
-        for (text, why) in [
+        for (text, cause) in [
             ("vm42/boot", "GROUP@SNAPSHOT/VOLUME"),
             ("vm42@a/", "empty"),
             ("vm42@a/b/c", "'/'"),
@@ -142,7 +142,7 @@ mod tests {
             ("vm42/boot@a", "write vm42@SNAPSHOT"),
         ] {
             let error = SnapshotVolumeName::parse(text).unwrap_err().to_string();
-            assert!(error.contains(why), "{text:?}: {error}");
+            assert!(error.contains(cause), "{text:?}: {error}");
         }
         let long = format!("{}@\u{1b}[31m", "x".repeat(1000));
         let error = SnapshotName::parse(&long).unwrap_err().to_string();

@@ -97,19 +97,19 @@ pub(in crate::state) fn is_absolute(path: &str) -> bool {
 /// Returns true if two paths name the same disk, judging by their text only. A controller without a namespace
 /// means its first namespace, and `/dev/ng0n1` is the same disk as `/dev/nvme0n1`.
 pub fn is_same_disk(one: &str, other: &str) -> bool {
-    fn plain(path: &str) -> (&str, &str) {
+    fn normalize(path: &str) -> (&str, &str) {
         if path.starts_with(PCI_PREFIX) {
             return (PCI_PREFIX, path.strip_suffix("/1").unwrap_or(path));
         }
         let number = path.strip_prefix("/dev/ng").or_else(|| path.strip_prefix("/dev/nvme"));
         number.map_or(("", path), |number| ("/dev/nvme", number))
     }
-    one == other || plain(one) == plain(other)
+    one == other || normalize(one) == normalize(other)
 }
 
 /// Validates a device's path and size without accessing the device.
 pub(in crate::state) fn check_device(path: &str, size_bytes: u64) -> Result<(), Reason> {
-    let invalid = |why: String| Err(Reason::new(ApiErrorKind::Invalid, why));
+    let invalid = |cause: String| Err(Reason::new(ApiErrorKind::Invalid, cause));
     if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
         return invalid(
             "the path of a device must be absolute or a PCI address, of at most 4096 bytes, and without a zero byte".into(),
@@ -122,9 +122,9 @@ pub(in crate::state) fn check_device(path: &str, size_bytes: u64) -> Result<(), 
 }
 
 /// Truncates a failure reason to [`FAILURE_BYTES_MAX`] at a character boundary.
-pub(in crate::state) fn shortened(why: &str) -> String {
-    let end = (0..=why.len().min(FAILURE_BYTES_MAX)).rev().find(|end| why.is_char_boundary(*end));
-    why[..end.unwrap_or(0)].to_owned()
+pub(in crate::state) fn truncate_failure(cause: &str) -> String {
+    let end = (0..=cause.len().min(FAILURE_BYTES_MAX)).rev().find(|end| cause.is_char_boundary(*end));
+    cause[..end.unwrap_or(0)].to_owned()
 }
 
 impl State {
@@ -180,20 +180,20 @@ impl State {
     /// Returns the groups that have data on the devices. Data of any other group is pending deletion.
     pub fn log_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         let with_volumes: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
-        let is_there = move |(name, group): &(&Name, &Group)| {
+        let has_data = move |(name, group): &(&Name, &Group)| {
             !group.snapshots.is_empty() || with_volumes.contains(*name)
         };
-        self.groups.iter().filter(is_there)
+        self.groups.iter().filter(has_data)
     }
 
     pub(in crate::state) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         if self.devices.contains_key(&new.id) {
-            let why = format!("a device with the identity {} exists", new.id);
-            return Err(Reason::new(ApiErrorKind::Exists, why));
+            let cause = format!("a device with the identity {} exists", new.id);
+            return Err(Reason::new(ApiErrorKind::Exists, cause));
         }
         if self.devices.len() >= DEVICES_MAX {
-            let why = format!("there are {DEVICES_MAX} devices, the most there can be");
-            return Err(Reason::new(ApiErrorKind::Limit, why));
+            let cause = format!("there are {DEVICES_MAX} devices, the most there can be");
+            return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
         let Some(size_bytes) = new.size_bytes else {
             return Err(Reason::new(ApiErrorKind::Invalid, "no size was given")
@@ -254,23 +254,23 @@ impl State {
         let others = self.active_devices().filter(|other| other.id != id).count();
         let volumes = self.log_volumes().count();
         if others == 0 && volumes > 0 {
-            let why = format!("no other device could take what it holds of {volumes} volumes");
-            let next = "add another device first: ashlar device add PATH";
+            let cause = format!("no other device could take what it holds of {volumes} volumes");
+            let hint = "add another device first: ashlar device add PATH";
             return Err(if device.state == DeviceState::Failed {
-                let why = format!("{why}, and {}", self.lost_with_a_device());
-                Reason::new(ApiErrorKind::InUse, why)
-                    .hint(format!("{next}; only if the disk is beyond repair, --force abandons its data"))
+                let cause = format!("{cause}, and {}", self.describe_data_at_risk());
+                Reason::new(ApiErrorKind::InUse, cause)
+                    .hint(format!("{hint}; only if the disk is beyond repair, --force abandons its data"))
             } else {
-                Reason::new(ApiErrorKind::InUse, why).hint(next)
+                Reason::new(ApiErrorKind::InUse, cause).hint(hint)
             });
         }
-        let operation = self.begin(OperationKind::DrainDevice { device: id, path }, time_ms);
+        let operation = self.start_operation(OperationKind::DrainDevice { device: id, path }, time_ms);
         self.devices.get_mut(&id).expect("found above").state = DeviceState::Draining;
         Ok(vec![Event::DeviceDraining { device: id, operation }])
     }
 
     /// Completes a drain. The device becomes removed, or returns to its previous state if the drain `failed`.
-    pub(in crate::state) fn drained(&mut self, id: Uuid, failed: bool) -> Option<Event> {
+    pub(in crate::state) fn finish_drain(&mut self, id: Uuid, failed: bool) -> Option<Event> {
         let device = self.devices.get_mut(&id).filter(|device| device.state == DeviceState::Draining)?;
         device.state = match (failed, &device.failure) {
             (false, _) => DeviceState::Removed,
@@ -280,13 +280,13 @@ impl State {
         (!failed).then_some(Event::DeviceClosed { device: id })
     }
 
-    pub(in crate::state) fn fail_device(&mut self, id: Uuid, why: &str) -> Outcome {
+    pub(in crate::state) fn fail_device(&mut self, id: Uuid, cause: &str) -> Outcome {
         self.find_device(id)?;
         let device = self.devices.get_mut(&id).expect("found above");
         if device.failure.is_some() || !device.is_open() {
             return Ok(Vec::new());
         }
-        device.failure = Some(shortened(why));
+        device.failure = Some(truncate_failure(cause));
         if device.state == DeviceState::Active {
             device.state = DeviceState::Failed;
         }
@@ -310,28 +310,28 @@ impl State {
         Ok(vec![Event::DeviceLost { device: id }])
     }
 
-    /// Brings a device back online. With `again`, a failed device becomes active.
-    pub(in crate::state) fn reopen_device(&mut self, id: Uuid, again: bool) -> Outcome {
+    /// Brings a device back online. With `clear_failure`, a failed device becomes active.
+    pub(in crate::state) fn reopen_device(&mut self, id: Uuid, clear_failure: bool) -> Outcome {
         if !self.find_device(id)?.is_open() {
             return Err(Reason::new(ApiErrorKind::Conflict, "it was removed, and holds nothing"));
         }
         let device = self.devices.get_mut(&id).expect("found above");
-        if again && device.state == DeviceState::Failed {
+        if clear_failure && device.state == DeviceState::Failed {
             (device.state, device.failure) = (DeviceState::Active, None);
         }
         Ok(vec![Event::DeviceReopened { device: id }])
     }
 
     /// Describes the data that would be lost with a device, for an error message.
-    fn lost_with_a_device(&self) -> String {
-        const NAMED_MAX: usize = 5;
+    fn describe_data_at_risk(&self) -> String {
+        const LISTED_MAX: usize = 5;
         let groups: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
         let single: Vec<_> = groups.iter().filter(|group| self.groups[*group].policy.replicas == 1).collect();
         if single.is_empty() {
             return "what its groups have on it may not have been made again elsewhere yet".to_owned();
         }
-        let named: Vec<_> = single.iter().take(NAMED_MAX).map(|group| group.as_str()).collect();
-        let more = match single.len().saturating_sub(NAMED_MAX) {
+        let named: Vec<_> = single.iter().take(LISTED_MAX).map(|group| group.as_str()).collect();
+        let more = match single.len().saturating_sub(LISTED_MAX) {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
@@ -344,15 +344,15 @@ impl State {
         match state {
             DeviceState::Removed => {
                 self.devices.remove(&id);
-                Ok(vec![Event::DeviceForgotten { device: id }])
+                Ok(vec![Event::DeviceRemoved { device: id }])
             }
             DeviceState::Failed if force || volumes == 0 => {
                 self.devices.remove(&id);
-                Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceForgotten { device: id }])
+                Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
             }
             DeviceState::Failed => {
-                let why = format!("it failed, and {}", self.lost_with_a_device());
-                Err(Reason::new(ApiErrorKind::InUse, why).hint(
+                let cause = format!("it failed, and {}", self.describe_data_at_risk());
+                Err(Reason::new(ApiErrorKind::InUse, cause).hint(
                     "without --force, `ashlar device remove` first moves the readable data to other devices; only \
                      if the disk is beyond repair, --force abandons its data",
                 ))

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::snapshot::Snapshot;
-use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::machine::apply::{Outcome, not_found};
 use crate::state::model::VolumeId;
 use crate::state::names::object::{Name, VolumeName};
 use crate::state::{ApiErrorKind, Backing, Event, NewVolume, Reason, State, Volume};
@@ -19,7 +19,7 @@ pub struct GroupId(pub u64);
 
 impl GroupId {
     /// Derives a group id from the group's first volume: 64 bits of a UUID computed from `volume`.
-    pub(in crate::state) fn of_first(volume: VolumeId) -> Self {
+    pub(in crate::state) fn from_first_volume(volume: VolumeId) -> Self {
         // A fixed random namespace that separates these ids from others derived from a volume's UUID.
         const NAMESPACE: Uuid = Uuid::from_u128(0x6b1f_93d6_0c52_4ed4_9a35_c1f6_5c3b_7a10);
         GroupId(Uuid::new_v5(&NAMESPACE, volume.0.as_bytes()).as_u64_pair().1)
@@ -108,7 +108,7 @@ impl Default for Policy {
 #[serde(deny_unknown_fields)]
 pub struct Group {
     /// Identity.
-    #[serde(default = "no_identity")]
+    #[serde(default = "placeholder_id")]
     pub id: GroupId,
     /// Its node-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
     /// group id in each target: see [`Target::ana_group_id`](crate::state::Target::ana_group_id).
@@ -135,7 +135,7 @@ impl Group {
 }
 
 /// Returns the placeholder id for groups in version 1 states. The upgrade assigns real ids.
-fn no_identity() -> GroupId {
+fn placeholder_id() -> GroupId {
     GroupId(0)
 }
 
@@ -143,20 +143,20 @@ impl State {
     pub(crate) fn find_group(&self, name: &Name) -> Result<&Group, Reason> {
         self.groups
             .get(name)
-            .ok_or_else(|| no_such("group", name.as_str(), self.groups.keys().map(Name::as_str)))
+            .ok_or_else(|| not_found("group", name.as_str(), self.groups.keys().map(Name::as_str)))
     }
 
     /// Returns the volumes of a group: first the one named like the group, then the others ordered by name.
     ///
     /// A group's names are not contiguous in the map (`db`, `db-2`, `db/x`), so this takes two lookups.
     pub fn volumes_of<'a>(&'a self, group: &'a Name) -> impl Iterator<Item = &'a Volume> {
-        let alone = VolumeName::parse(group.as_str()).expect("a name is a volume name");
+        let ungrouped = VolumeName::parse(group.as_str()).expect("a name is a volume name");
         let first = VolumeName::parse(&format!("{group}/0")).expect("a group and a name");
         let in_group = |(name, _): &(&VolumeName, &VolumeId)| {
             name.as_str().strip_prefix(group.as_str()).is_some_and(|rest| rest.starts_with('/'))
         };
         let inside = self.volume_names.range(first..).take_while(in_group).map(|(_, id)| id);
-        self.volume_names.get(&alone).into_iter().chain(inside).map(|id| &self.volumes[id])
+        self.volume_names.get(&ungrouped).into_iter().chain(inside).map(|id| &self.volumes[id])
     }
 
     pub(in crate::state) fn set_group_policy(
@@ -210,20 +210,20 @@ impl State {
             .hint("leave the number of replicas out"));
         }
         if !(1..=REPLICAS_MAX).contains(&replicas) {
-            let why = format!("there can be 1 to {REPLICAS_MAX} replicas, not {replicas}");
-            return Err(Reason::new(ApiErrorKind::Invalid, why));
+            let cause = format!("there can be 1 to {REPLICAS_MAX} replicas, not {replicas}");
+            return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }
         let name = new.name.group();
-        let has = self.groups.get(&name).map(|group| group.policy.replicas);
-        if let Some(has) = has.filter(|has| *has != replicas) {
+        let existing = self.groups.get(&name).map(|group| group.policy.replicas);
+        if let Some(existing) = existing.filter(|existing| *existing != replicas) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("group {name} is there with {has} replicas, and their number is fixed"),
+                format!("group {name} is there with {existing} replicas, and their number is fixed"),
             )
             .hint("leave the number of replicas out, or choose another group"));
         }
         let devices = self.active_devices().count();
-        if has.is_none() && devices < usize::from(replicas) {
+        if existing.is_none() && devices < usize::from(replicas) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
                 format!("{replicas} replicas need as many devices, and {devices} can be used"),
@@ -237,7 +237,7 @@ impl State {
     /// volume spans every lane.
     fn check_lanes(&self, new: &NewVolume) -> Result<(), Reason> {
         let name = new.name.group();
-        let has = self.groups.get(&name).map(|group| group.policy.lanes);
+        let existing = self.groups.get(&name).map(|group| group.policy.lanes);
         if let Some(lanes) = new.lanes {
             if !new.backing.is_log() {
                 return Err(Reason::new(
@@ -247,17 +247,17 @@ impl State {
                 .hint("leave the number of lanes out"));
             }
             if !(1..=LANES_MAX).contains(&lanes) {
-                let why = format!("there can be 1 to {LANES_MAX} lanes, not {lanes}");
-                return Err(Reason::new(ApiErrorKind::Invalid, why));
+                let cause = format!("there can be 1 to {LANES_MAX} lanes, not {lanes}");
+                return Err(Reason::new(ApiErrorKind::Invalid, cause));
             }
-            if let Some(has) = has.filter(|has| *has != lanes) {
-                let why = format!("group {name} is there with {has} lanes, and their number is fixed");
-                return Err(Reason::new(ApiErrorKind::Conflict, why)
+            if let Some(existing) = existing.filter(|existing| *existing != lanes) {
+                let cause = format!("group {name} is there with {existing} lanes, and their number is fixed");
+                return Err(Reason::new(ApiErrorKind::Conflict, cause)
                     .hint("leave the number of lanes out, or choose another group"));
             }
         }
-        let lanes = has.or(new.lanes).unwrap_or(1);
-        check_spread(&new.backing, new.size_bytes.unwrap_or(0), lanes)
+        let lanes = existing.or(new.lanes).unwrap_or(1);
+        check_stripes(&new.backing, new.size_bytes.unwrap_or(0), lanes)
     }
 
     /// Creates the group of the new volume `first` unless it exists. With `lazy`, its lanes start unwritten.
@@ -275,7 +275,7 @@ impl State {
 
     /// Returns an unused id for a group whose first volume is `first`. Never returns 0, which means no id.
     fn free_group_id(&self, first: VolumeId) -> GroupId {
-        let mut id = GroupId::of_first(first);
+        let mut id = GroupId::from_first_volume(first);
         let apart = u64::from(LANES_MAX);
         // A group's lanes use the ids that follow its own.
         let is_taken = |id: u64| self.groups.values().any(|group| group.id.0.abs_diff(id) < apart);
@@ -286,7 +286,7 @@ impl State {
     }
 
     /// Assigns an id to every group of a version 1 state.
-    pub(in crate::state) fn identify_groups(&mut self) {
+    pub(in crate::state) fn assign_group_ids(&mut self) {
         let names: Vec<Name> = self.groups.keys().cloned().collect();
         for name in names {
             // A group without volumes violates an invariant, which the subsequent check reports.
@@ -310,14 +310,15 @@ impl State {
 }
 
 /// Checks that a volume is large enough to have a stripe in every lane.
-pub(in crate::state) fn check_spread(backing: &Backing, size_bytes: u64, lanes: u8) -> Result<(), Reason> {
-    let least = STRIPE_BYTES * u64::from(lanes);
-    if !backing.is_log() || lanes == 1 || size_bytes >= least {
+pub(in crate::state) fn check_stripes(backing: &Backing, size_bytes: u64, lanes: u8) -> Result<(), Reason> {
+    let min_bytes = STRIPE_BYTES * u64::from(lanes);
+    if !backing.is_log() || lanes == 1 || size_bytes >= min_bytes {
         return Ok(());
     }
-    let why =
-        format!("its group is spread over {lanes} lanes, and each volume has at least {least} bytes then");
-    Err(Reason::new(ApiErrorKind::Invalid, why).hint("make it larger, or put it into another group"))
+    let cause = format!(
+        "its group is spread over {lanes} lanes, and each volume has at least {min_bytes} bytes then"
+    );
+    Err(Reason::new(ApiErrorKind::Invalid, cause).hint("make it larger, or put it into another group"))
 }
 
 /// Builds the error for an operation that requires a group with a log-structured volume.

@@ -21,11 +21,13 @@ pub struct LaneSeal {
     /// Length of the segment in bytes.
     pub length: u32,
     /// Bit mask of the stale replicas.
-    pub without: u8,
+    #[serde(rename = "without")]
+    pub stale_replicas: u8,
     /// The segment in which the log continues.
     pub next: u32,
     /// Bit mask of the next segment's replicas.
-    pub next_shards: u8,
+    #[serde(rename = "next_shards")]
+    pub next_replicas: u8,
 }
 
 /// Recovery metadata of a lane, which is a group's share on one reactor.
@@ -37,7 +39,8 @@ pub struct LaneRecord {
     /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
     pub checkpoint: u64,
     /// The segment at which recovery from that checkpoint begins.
-    pub begins: u32,
+    #[serde(rename = "begins")]
+    pub start_segment: u32,
     /// Seal records from that segment on, by segment.
     #[serde(default)]
     pub seals: BTreeMap<u32, LaneSeal>,
@@ -46,7 +49,7 @@ pub struct LaneRecord {
 /// An update of a lane's recovery metadata, submitted by the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
-pub enum LaneNote {
+pub enum LaneUpdate {
     /// A segment was sealed. The latest record for a segment wins.
     Seal {
         /// The segment.
@@ -61,12 +64,14 @@ pub enum LaneNote {
         /// The checkpoint's number.
         checkpoint: u64,
         /// The segment at which recovery from it begins.
-        begins: u32,
+        #[serde(rename = "begins")]
+        start_segment: u32,
     },
     /// The lane is on the devices and about to be written for the first time.
     Written,
     /// The lane was permanently deleted.
-    Forget,
+    #[serde(rename = "forget")]
+    Deleted,
 }
 
 impl State {
@@ -75,51 +80,56 @@ impl State {
         &self.lanes
     }
 
-    pub(in crate::state) fn note_lane(&mut self, group: GroupId, lane: u16, note: &LaneNote) -> Outcome {
+    pub(in crate::state) fn update_lane(
+        &mut self,
+        group: GroupId,
+        lane: u16,
+        update: &LaneUpdate,
+    ) -> Outcome {
         let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
         let mut record = before.clone().unwrap_or_default();
-        let taken_over = |epoch: u64| {
-            let why = format!("epoch {epoch} has taken over from {}", record.epoch);
-            Err(Reason::new(ApiErrorKind::Conflict, why))
+        let fenced = |epoch: u64| {
+            let cause = format!("epoch {epoch} has taken over from {}", record.epoch);
+            Err(Reason::new(ApiErrorKind::Conflict, cause))
         };
-        match note {
-            LaneNote::Written => {
+        match update {
+            LaneUpdate::Written => {
                 let was_unwritten = self.groups.values_mut().any(|of| {
                     let number = group.0.checked_sub(of.id.0).and_then(|number| u8::try_from(number).ok());
                     number.is_some_and(|number| of.unwritten_lanes.remove(&number))
                 });
-                return Ok(if was_unwritten { vec![Event::LaneNoted { group, lane }] } else { Vec::new() });
+                return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
-            LaneNote::Forget => {
+            LaneUpdate::Deleted => {
                 let Some(lanes) = self.lanes.get_mut(&group) else { return Ok(Vec::new()) };
                 let known = lanes.remove(&lane).is_some();
                 if lanes.is_empty() {
                     self.lanes.remove(&group);
                 }
-                return Ok(if known { vec![Event::LaneNoted { group, lane }] } else { Vec::new() });
+                return Ok(if known { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
-            LaneNote::Seal { seal, .. } if seal.epoch < record.epoch => return taken_over(seal.epoch),
-            LaneNote::Checkpoint { epoch, .. } if *epoch < record.epoch => return taken_over(*epoch),
-            LaneNote::Seal { segment, seal } => {
+            LaneUpdate::Seal { seal, .. } if seal.epoch < record.epoch => return fenced(seal.epoch),
+            LaneUpdate::Checkpoint { epoch, .. } if *epoch < record.epoch => return fenced(*epoch),
+            LaneUpdate::Seal { segment, seal } => {
                 if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
-                    let why = format!("{LANE_SEALS_MAX} ends of segments wait for a checkpoint");
-                    return Err(Reason::new(ApiErrorKind::Limit, why));
+                    let cause = format!("{LANE_SEALS_MAX} ends of segments wait for a checkpoint");
+                    return Err(Reason::new(ApiErrorKind::Limit, cause));
                 }
                 record.epoch = seal.epoch;
                 record.seals.insert(*segment, *seal);
             }
-            LaneNote::Checkpoint { epoch, checkpoint, begins } => {
+            LaneUpdate::Checkpoint { epoch, checkpoint, start_segment } => {
                 record.epoch = *epoch;
                 record.checkpoint = record.checkpoint.max(*checkpoint);
-                record.begins = *begins;
-                record.seals.retain(|segment, _| segment >= begins);
+                record.start_segment = *start_segment;
+                record.seals.retain(|segment, _| segment >= start_segment);
             }
         }
         if before.as_ref() == Some(&record) {
             return Ok(Vec::new());
         }
         self.lanes.entry(group).or_default().insert(lane, record);
-        Ok(vec![Event::LaneNoted { group, lane }])
+        Ok(vec![Event::LaneUpdated { group, lane }])
     }
 }
 
@@ -130,12 +140,12 @@ mod tests {
     use crate::state::{Action, NewVolume};
 
     fn seal(epoch: u64) -> LaneSeal {
-        LaneSeal { epoch, length: 4096, without: 2, next: 8, next_shards: 1 }
+        LaneSeal { epoch, length: 4096, stale_replicas: 2, next: 8, next_replicas: 1 }
     }
 
-    fn note(state: &mut State, note: LaneNote) -> Result<usize, ApiErrorKind> {
-        let action = Action::NoteLane { group: GroupId(7), lane: 0, note };
-        state.apply(&command(action)).map(|events| events.len()).map_err(|refusal| refusal.kind)
+    fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
+        let action = Action::UpdateLane { group: GroupId(7), lane: 0, update };
+        state.apply(&command(action)).map(|events| events.len()).map_err(|error| error.kind)
     }
 
     #[test]
@@ -153,29 +163,29 @@ mod tests {
             |state: &State, group| Vec::from_iter(state.groups()[&name(group)].unwritten_lanes.clone());
         assert_eq!((unwritten(&state, "new"), unwritten(&state, "old")), (vec![0, 1], vec![]));
         let group = state.groups()[&name("new")].lanes().last().unwrap();
-        run(&mut state, [Action::NoteLane { group, lane: 0, note: LaneNote::Written }]);
+        run(&mut state, [Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written }]);
         assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
     }
 
     #[test]
     fn ends_of_segments_are_kept_until_a_checkpoint_and_survive_encoding() {
         let mut state = State::default();
-        assert_eq!(note(&mut state, LaneNote::Seal { segment: 5, seal: seal(3) }), Ok(1));
-        assert_eq!(note(&mut state, LaneNote::Seal { segment: 5, seal: seal(3) }), Ok(0));
-        assert_eq!(note(&mut state, LaneNote::Seal { segment: 6, seal: seal(4) }), Ok(1));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 6, seal: seal(4) }), Ok(1));
         assert_eq!(
-            note(&mut state, LaneNote::Seal { segment: 7, seal: seal(3) }),
+            update(&mut state, LaneUpdate::Seal { segment: 7, seal: seal(3) }),
             Err(ApiErrorKind::Conflict)
         );
-        let checkpoint = LaneNote::Checkpoint { epoch: 4, checkpoint: 9, begins: 6 };
-        assert_eq!(note(&mut state, checkpoint), Ok(1));
+        let checkpoint = LaneUpdate::Checkpoint { epoch: 4, checkpoint: 9, start_segment: 6 };
+        assert_eq!(update(&mut state, checkpoint), Ok(1));
         let again = State::decode(&state.encode()).unwrap();
         assert_eq!(again, state);
         let record = &again.lanes()[&GroupId(7)][&0];
         assert_eq!((record.checkpoint, record.epoch, record.seals.len()), (9, 4, 1));
         assert_eq!(record.seals[&6], seal(4));
-        assert_eq!(note(&mut state, LaneNote::Forget), Ok(1));
+        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(1));
         assert!(state.lanes().is_empty());
-        assert_eq!(note(&mut state, LaneNote::Forget), Ok(0));
+        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(0));
     }
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::device::shortened;
+use super::device::truncate_failure;
 use crate::state::machine::apply::Outcome;
 use crate::state::{ApiErrorKind, Event, Name, Reason, State};
 
@@ -33,7 +33,7 @@ pub enum OperationKind {
 
 impl OperationKind {
     /// Returns the device being drained, if this is a drain.
-    pub fn drained(&self) -> Option<Uuid> {
+    pub fn drained_device(&self) -> Option<Uuid> {
         match self {
             Self::DrainDevice { device, .. } => Some(*device),
             Self::RebuildReplicas {} | Self::CheckGroups { .. } => None,
@@ -41,7 +41,7 @@ impl OperationKind {
     }
 
     /// Returns true if the operation can be cancelled at any time.
-    pub fn can_stop(&self) -> bool {
+    pub fn is_cancellable(&self) -> bool {
         matches!(self, Self::CheckGroups { .. })
     }
 }
@@ -74,17 +74,17 @@ impl Operation {
 impl State {
     pub(crate) fn find_operation(&self, id: u64) -> Result<&Operation, Reason> {
         self.operations.get(&id).ok_or_else(|| {
-            let why = if (1..=self.last_operation).contains(&id) {
+            let cause = if (1..=self.last_operation).contains(&id) {
                 format!("operation {id} ended long ago, and only the last {OPERATIONS_ENDED_MAX} are kept")
             } else {
                 format!("there is no operation {id}")
             };
-            Reason::new(ApiErrorKind::NotFound, why).hint("`ashlar operation list` shows what there is")
+            Reason::new(ApiErrorKind::NotFound, cause).hint("`ashlar operation list` shows what there is")
         })
     }
 
     /// Starts an operation and returns its number.
-    pub(in crate::state) fn begin(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
+    pub(in crate::state) fn start_operation(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
         self.last_operation += 1;
         let id = self.last_operation;
         let operation = Operation { id, kind, started_ms: time_ms, ended_ms: None, failure: None };
@@ -100,8 +100,8 @@ impl State {
         if self.operations.values().any(rebuilds) {
             return Ok(Vec::new());
         }
-        let operation = self.begin(OperationKind::RebuildReplicas {}, time_ms);
-        Ok(vec![Event::RebuildBegan { operation }])
+        let operation = self.start_operation(OperationKind::RebuildReplicas {}, time_ms);
+        Ok(vec![Event::RebuildStarted { operation }])
     }
 
     /// Starts a check of one group or all groups, unless it is already running. Only one check may run at a
@@ -114,22 +114,22 @@ impl State {
         if let Some(name) = group
             && !self.volumes_of(name).any(|volume| volume.backing.is_log())
         {
-            let why = "it has no log-structured volume: only these have checksums";
-            return Err(Reason::new(ApiErrorKind::Invalid, why));
+            let cause = "it has no log-structured volume: only these have checksums";
+            return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }
         let kind = OperationKind::CheckGroups { group: group.cloned() };
         let mut running = self.operations.values().filter(|operation| operation.is_running());
         if let Some(other) =
             running.find(|operation| matches!(operation.kind, OperationKind::CheckGroups { .. }))
         {
-            let next = format!("wait for its end, or end it: `ashlar operation stop {}`", other.id);
+            let hint = format!("wait for its end, or end it: `ashlar operation stop {}`", other.id);
             return match other.kind == kind {
                 true => Ok(Vec::new()),
-                false => Err(Reason::new(ApiErrorKind::Conflict, "another check goes on").hint(next)),
+                false => Err(Reason::new(ApiErrorKind::Conflict, "another check goes on").hint(hint)),
             };
         }
-        let operation = self.begin(kind, time_ms);
-        Ok(vec![Event::CheckBegan { operation, group: id }])
+        let operation = self.start_operation(kind, time_ms);
+        Ok(vec![Event::CheckStarted { operation, group: id }])
     }
 
     pub(in crate::state) fn finish_operation(
@@ -145,8 +145,8 @@ impl State {
         let kind = operation.kind.clone();
         let operation = self.operations.get_mut(&id).expect("found above");
         operation.ended_ms = Some(time_ms);
-        operation.failure = failure.map(shortened);
-        let closed = kind.drained().and_then(|device| self.drained(device, failure.is_some()));
+        operation.failure = failure.map(truncate_failure);
+        let closed = kind.drained_device().and_then(|device| self.finish_drain(device, failure.is_some()));
         let mut events: Vec<Event> = closed.into_iter().collect();
         events.push(Event::OperationEnded { operation: id });
         let ended: Vec<u64> =

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::group::Group;
-use crate::state::machine::apply::{Outcome, no_such};
+use crate::state::machine::apply::{Outcome, not_found};
 use crate::state::model::{Backing, Volume, VolumeId};
 use crate::state::names::object::{Name, VolumeName};
 use crate::state::names::snapshot::{SnapshotName, SnapshotVolumeName};
@@ -54,7 +54,7 @@ impl Group {
 }
 
 /// Formats up to 5 names for a message, followed by the count of the rest.
-fn some(names: Vec<String>) -> String {
+fn list_names(names: Vec<String>) -> String {
     const SHOWN_MAX: usize = 5;
     let shown = names.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(SHOWN_MAX) {
@@ -71,7 +71,7 @@ impl State {
         let snapshot = found.ok_or_else(|| {
             let all: Vec<String> =
                 group.snapshots.values().map(|s| format!("{}@{}", name.group, s.name)).collect();
-            no_such("snapshot", &name.to_string(), all.iter().map(String::as_str))
+            not_found("snapshot", &name.to_string(), all.iter().map(String::as_str))
         })?;
         Ok((group, snapshot))
     }
@@ -83,25 +83,25 @@ impl State {
         let group = &from.snapshot.group;
         let found = match &from.volume {
             Some(name) => {
-                let whole = format!("{group}/{name}");
-                let alone = if name == group { group.as_str() } else { whole.as_str() };
+                let qualified = format!("{group}/{name}");
+                let ungrouped = if name == group { group.as_str() } else { qualified.as_str() };
                 let named = |text: &str| held().find(|volume| volume.name.as_str() == text);
-                named(&whole).or_else(|| named(alone))
+                named(&qualified).or_else(|| named(ungrouped))
             }
             None if snapshot.volumes.len() == 1 => held().next(),
             None => {
-                let names = held().map(|volume| format!("{}/{}", from.snapshot, in_group(&volume.name)));
+                let names = held().map(|volume| format!("{}/{}", from.snapshot, name_in_group(&volume.name)));
                 return Err(Reason::new(
                     ApiErrorKind::Invalid,
                     format!("the snapshot holds {} volumes", snapshot.volumes.len()),
                 )
-                .hint(format!("name one of them: {}", some(names.collect()))));
+                .hint(format!("name one of them: {}", list_names(names.collect()))));
             }
         };
         let volume = found.ok_or_else(|| {
-            let names = held().map(|volume| in_group(&volume.name).to_owned()).collect();
+            let names = held().map(|volume| name_in_group(&volume.name).to_owned()).collect();
             Reason::new(ApiErrorKind::NotFound, format!("{} holds no such volume", from.snapshot))
-                .hint(format!("it holds {}", some(names)))
+                .hint(format!("it holds {}", list_names(names)))
         })?;
         Ok((snapshot, volume))
     }
@@ -160,12 +160,12 @@ impl State {
         let clones: Vec<String> =
             self.clones_of(&name.group, id).map(|volume| volume.name.to_string()).collect();
         if let Some(first) = clones.first() {
-            let next = format!("delete the clones first: ashlar volume delete {first}");
+            let hint = format!("delete the clones first: ashlar volume delete {first}");
             return Err(Reason::new(
                 ApiErrorKind::InUse,
-                format!("volumes were cloned from it: {}", some(clones)),
+                format!("volumes were cloned from it: {}", list_names(clones)),
             )
-            .hint(next));
+            .hint(hint));
         }
         self.groups.get_mut(&name.group).expect("found above").snapshots.remove(&id);
         Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
@@ -182,7 +182,7 @@ impl State {
         if !later.is_empty() {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("later snapshots are in the way: {}", some(later)),
+                format!("later snapshots are in the way: {}", list_names(later)),
             )
             .hint(format!("delete them first, or clone volumes: ashlar volume clone {name}/VOLUME NAME")));
         }
@@ -216,7 +216,7 @@ impl State {
                 ApiErrorKind::Conflict,
                 format!("a clone shares blocks with its snapshot, so it stays in group {group}"),
             )
-            .hint(format!("call it {group}/{}", in_group(&new.name))));
+            .hint(format!("call it {group}/{}", name_in_group(&new.name))));
         }
         self.check_new(new.id, &new.name)?;
         let clone = Volume {
@@ -246,12 +246,12 @@ impl State {
         let snapshots = self.groups[&group].snapshots_of(volume.id);
         let names: Vec<String> = snapshots.map(|snapshot| format!("{group}@{}", snapshot.name)).collect();
         let Some(first) = names.first() else { return Ok(()) };
-        let next = format!("delete them first: ashlar snapshot delete {first}");
-        Err(Reason::new(ApiErrorKind::InUse, format!("snapshots hold it: {}", some(names))).hint(next))
+        let hint = format!("delete them first: ashlar snapshot delete {first}");
+        Err(Reason::new(ApiErrorKind::InUse, format!("snapshots hold it: {}", list_names(names))).hint(hint))
     }
 }
 
 /// Returns a volume's name without its group prefix.
-pub fn in_group(name: &VolumeName) -> &str {
+pub fn name_in_group(name: &VolumeName) -> &str {
     name.as_str().split_once('/').map_or(name.as_str(), |(_, name)| name)
 }

@@ -1,8 +1,8 @@
 //! Rules for volumes and the groups they form.
 
-use super::device::{is_absolute, shortened};
-use super::group::{Policy, check_spread};
-use crate::state::machine::apply::{Outcome, no_such};
+use super::device::{is_absolute, truncate_failure};
+use super::group::{Policy, check_stripes};
+use crate::state::machine::apply::{Outcome, not_found};
 use crate::state::model::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
     VolumeId,
@@ -29,7 +29,7 @@ pub fn round_up_to_block(size_bytes: u64, block_size_bytes: Option<u32>) -> u64 
 
 /// Checks a volume's geometry.
 pub(in crate::state) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -> Result<(), Reason> {
-    let invalid = |why: String| Err(Reason::new(ApiErrorKind::Invalid, why));
+    let invalid = |cause: String| Err(Reason::new(ApiErrorKind::Invalid, cause));
     if !BLOCK_SIZES_BYTES.contains(&block_size_bytes) {
         return invalid(format!("the block size must be 512 or 4096 bytes, not {block_size_bytes}"));
     }
@@ -50,7 +50,7 @@ pub(in crate::state) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -
 /// Validates an image's path without accessing the disk.
 pub(in crate::state) fn check_backing(backing: &Backing) -> Result<(), Reason> {
     let Backing::Image { path } = backing else { return Ok(()) };
-    let invalid = |why: &str| Err(Reason::new(ApiErrorKind::Invalid, why));
+    let invalid = |cause: &str| Err(Reason::new(ApiErrorKind::Invalid, cause));
     if !is_absolute(path) {
         return invalid(
             "the path of the image must be absolute, or a PCI address behind `pci:`: it is the node that opens it",
@@ -67,14 +67,15 @@ pub(in crate::state) fn check_backing(backing: &Backing) -> Result<(), Reason> {
 
 impl State {
     pub(crate) fn find_volume(&self, name: &VolumeName) -> Result<&Volume, Reason> {
-        self.volume(name)
-            .ok_or_else(|| no_such("volume", name.as_str(), self.volume_names.keys().map(VolumeName::as_str)))
+        self.volume(name).ok_or_else(|| {
+            not_found("volume", name.as_str(), self.volume_names.keys().map(VolumeName::as_str))
+        })
     }
 
     pub(in crate::state) fn create_volume(&mut self, new: &NewVolume, time_ms: u64) -> Outcome {
         self.check_new(new.id, &new.name)?;
         check_backing(&new.backing)?;
-        self.check_place(&new.backing)?;
+        self.check_backing_available(&new.backing)?;
         let Some(size_bytes) = new.size_bytes else {
             return Err(Reason::new(ApiErrorKind::Invalid, "no size was given")
                 .hint("say how large, e.g. --size 1GiB"));
@@ -132,7 +133,7 @@ impl State {
     }
 
     /// Checks that a volume's backing store is available and not already in use.
-    fn check_place(&self, backing: &Backing) -> Result<(), Reason> {
+    fn check_backing_available(&self, backing: &Backing) -> Result<(), Reason> {
         match backing {
             Backing::Image { path } => self.check_unused(path),
             Backing::Log { .. } if self.active_devices().next().is_none() => Err(no_device()),
@@ -148,7 +149,7 @@ impl State {
     ) -> Outcome {
         let volume = self.find_volume(name)?;
         check_geometry(size_bytes, volume.block_size_bytes)?;
-        check_spread(&volume.backing, size_bytes, self.groups[&volume.group()].policy.lanes)?;
+        check_stripes(&volume.backing, size_bytes, self.groups[&volume.group()].policy.lanes)?;
         let (id, backing, size_bytes_before) = (volume.id, volume.backing.clone(), volume.size_bytes);
         if size_bytes == size_bytes_before {
             return Ok(Vec::new());
@@ -234,8 +235,8 @@ impl State {
     /// reopens it.
     pub(in crate::state) fn lose_volume(&mut self, id: VolumeId, failure: Option<&str>) -> Outcome {
         let volume = self.image_volume(id)?;
-        if let Some(why) = failure {
-            volume.failure = Some(shortened(why));
+        if let Some(cause) = failure {
+            volume.failure = Some(truncate_failure(cause));
         }
         Ok(vec![Event::VolumeLost { volume: id }])
     }

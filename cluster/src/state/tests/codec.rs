@@ -86,7 +86,7 @@ fn another_version_is_refused_as_such() {
 #[test]
 fn what_contradicts_itself_is_refused() {
     let text = String::from_utf8(sample_with_chap().encode()).unwrap();
-    for (from, to, why) in [
+    for (from, to, cause) in [
         ("\"block_size_bytes\":512", "\"block_size_bytes\":513", "block size"),
         ("\"ana_group_id\":1", "\"ana_group_id\":0", "ANA group id 0"),
         ("\"groups\":{\"shop\"", "\"groups\":{\"shap\"", "has no group"),
@@ -101,7 +101,7 @@ fn what_contradicts_itself_is_refused() {
         let changed = text.replacen(from, to, 1);
         assert_ne!(changed, text, "{from}");
         match State::decode(changed.as_bytes()) {
-            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(why), "{to}: {found}"),
+            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(cause), "{to}: {found}"),
             other => panic!("{to}: {other:?}"),
         }
     }

@@ -22,7 +22,7 @@ fn remove(path: &str, force: bool) -> Action {
 }
 
 fn fail(path: &str) -> Action {
-    Action::FailDevice { device: id_of(path), why: "it burns".into() }
+    Action::FailDevice { device: id_of(path), cause: "it burns".into() }
 }
 
 fn finish(operation: u64, failure: Option<&str>) -> Action {
@@ -59,7 +59,7 @@ fn adding_is_refused_for_what_is_used_or_impossible() {
     run(&mut state, [add("/dev/x"), Action::CreateVolume(image)]);
     let same_id = Action::AddDevice(NewDevice { path: "/dev/y".into(), ..new_device("/dev/x") });
     let same_path = Action::AddDevice(NewDevice { id: id_of("other"), ..new_device("/dev/x") });
-    for (action, kind, why) in [
+    for (action, kind, cause) in [
         (same_id, ApiErrorKind::Exists, "identity"),
         (same_path, ApiErrorKind::Exists, "/dev/x is a device of this node already"),
         (add("/srv/a.raw"), ApiErrorKind::InUse, "volume img serves /srv/a.raw"),
@@ -68,13 +68,13 @@ fn adding_is_refused_for_what_is_used_or_impossible() {
         (sized("/dev/y", None), ApiErrorKind::Invalid, "no size"),
         (sized("/dev/y", Some(DEVICE_BYTES_MIN - 1)), ApiErrorKind::Invalid, "the least is"),
     ] {
-        let refusal = refused(&mut state, action);
-        assert_eq!(refusal.kind, kind, "{refusal:?}");
-        assert!(refusal.cause.contains(why), "{refusal:?}");
+        let error = expect_error(&mut state, action);
+        assert_eq!(error.kind, kind, "{error:?}");
+        assert!(error.cause.contains(cause), "{error:?}");
     }
     let image = NewVolume { backing: Backing::Image { path: "/dev/x".into() }, ..new_volume("img2") };
-    let refusal = refused(&mut state, Action::CreateVolume(image));
-    assert_eq!(refusal.kind, ApiErrorKind::InUse, "{refusal:?}");
+    let error = expect_error(&mut state, Action::CreateVolume(image));
+    assert_eq!(error.kind, ApiErrorKind::InUse, "{error:?}");
 }
 
 /// A disk can be used only once, as a device or an image, under any of its names.
@@ -88,12 +88,12 @@ fn a_disk_is_known_by_all_its_names() {
     for [one, other] in names.into_iter().chain(names.map(|[one, other]| [other, one])) {
         let mut state = State::default();
         run(&mut state, [add(one)]);
-        assert_eq!(refused(&mut state, add(other)).kind, ApiErrorKind::Exists, "{one}, {other}");
-        assert_eq!(refused(&mut state, on(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
+        assert_eq!(expect_error(&mut state, add(other)).kind, ApiErrorKind::Exists, "{one}, {other}");
+        assert_eq!(expect_error(&mut state, on(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
         let mut state = State::default();
         run(&mut state, [on(one)]);
-        assert_eq!(refused(&mut state, on(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
-        assert_eq!(refused(&mut state, add(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
+        assert_eq!(expect_error(&mut state, on(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
+        assert_eq!(expect_error(&mut state, add(other)).kind, ApiErrorKind::InUse, "{one}, {other}");
         // Another namespace is another disk.
         run(&mut state, [on("pci:0000:01:00.0/11"), add("pci:0000:01:00.0/2"), on("/dev/nvme0n11")]);
     }
@@ -103,13 +103,13 @@ fn a_disk_is_known_by_all_its_names() {
 fn log_structured_volumes_need_a_device() {
     let mut state = State::default();
     let create = || Action::CreateVolume(log_volume("db"));
-    let refusal = refused(&mut state, create());
-    assert_eq!(refusal.kind, ApiErrorKind::Conflict);
-    assert_eq!(refusal.cause, "this node has no device for log-structured volumes");
-    assert!(refusal.hint.contains("ashlar device add"), "{refusal:?}");
+    let error = expect_error(&mut state, create());
+    assert_eq!(error.kind, ApiErrorKind::Conflict);
+    assert_eq!(error.cause, "this node has no device for log-structured volumes");
+    assert!(error.hint.contains("ashlar device add"), "{error:?}");
     // A device that accepts no new data does not count.
     run(&mut state, [add("/d"), drain("/d")]);
-    refused(&mut state, create());
+    expect_error(&mut state, create());
     run(&mut state, [finish(1, Some("stopped"))]);
     run(&mut state, [create()]);
 }
@@ -118,28 +118,25 @@ fn log_structured_volumes_need_a_device() {
 fn a_device_is_drained_before_it_goes() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);
-    let refusal = refused(&mut state, remove("/a", true));
-    assert!(
-        refusal.kind == ApiErrorKind::InUse && refusal.hint.contains("ashlar device remove"),
-        "{refusal:?}"
-    );
+    let error = expect_error(&mut state, remove("/a", true));
+    assert!(error.kind == ApiErrorKind::InUse && error.hint.contains("ashlar device remove"), "{error:?}");
     let events = run(&mut state, [drain("/a")]);
     assert_eq!(events, [Event::DeviceDraining { device: id_of("/a"), operation: 1 }]);
     assert_eq!(run(&mut state, [drain("/a")]), [], "it is being drained already");
-    let refusal = refused(&mut state, drain("/b"));
-    assert!(refusal.kind == ApiErrorKind::InUse && refusal.cause.contains("no other device"), "{refusal:?}");
-    refused(&mut state, remove("/a", false));
+    let error = expect_error(&mut state, drain("/b"));
+    assert!(error.kind == ApiErrorKind::InUse && error.cause.contains("no other device"), "{error:?}");
+    expect_error(&mut state, remove("/a", false));
 
     let events = run(&mut state, [finish(1, None)]);
     let ended = Event::OperationEnded { operation: 1 };
     assert_eq!(events, [Event::DeviceClosed { device: id_of("/a") }, ended]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Removed));
     assert_eq!(run(&mut state, [finish(1, Some("late"))]), [], "it has ended");
-    refused(&mut state, drain("/a"));
+    expect_error(&mut state, drain("/a"));
     let events = run(&mut state, [remove("/a", false)]);
-    assert_eq!(events, [Event::DeviceForgotten { device: id_of("/a") }]);
-    assert_eq!(refused(&mut state, remove("/a", false)).kind, ApiErrorKind::NotFound);
-    assert_eq!(refused(&mut state, drain("/a")).kind, ApiErrorKind::NotFound);
+    assert_eq!(events, [Event::DeviceRemoved { device: id_of("/a") }]);
+    assert_eq!(expect_error(&mut state, remove("/a", false)).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, drain("/a")).kind, ApiErrorKind::NotFound);
     let operation = &state.operations()[&1];
     assert_eq!((operation.started_ms, operation.ended_ms), (TIME_MS, Some(TIME_MS)));
     assert_eq!(operation.failure, None);
@@ -174,7 +171,7 @@ fn a_device_grows_and_never_shrinks() {
     let mut state = State::default();
     let device = id_of("/a");
     let grow = |size_bytes| Action::GrowDevice { device, size_bytes };
-    assert_eq!(refused(&mut state, grow(2 << 40)).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, grow(2 << 40)).kind, ApiErrorKind::NotFound);
     run(&mut state, [add("/a")]);
     assert_eq!(run(&mut state, [grow(2 << 40)]), [Event::DeviceGrown { device }]);
     assert_eq!(run(&mut state, [grow(2 << 40), grow(1 << 40)]), []);
@@ -188,18 +185,15 @@ fn a_failed_device_is_given_up_only_when_told() {
     assert_eq!(run(&mut state, [fail("/a")]), [Event::DeviceFailed { device: id_of("/a") }]);
     assert_eq!(run(&mut state, [fail("/a")]), []);
     assert_eq!(state.devices()[&id_of("/a")].failure.as_deref(), Some("it burns"));
-    let refusal = refused(&mut state, remove("/a", false));
-    assert!(refusal.kind == ApiErrorKind::InUse && refusal.hint.contains("--force"), "{refusal:?}");
-    assert!(refusal.cause.contains("groups with one copy is nowhere else: db"), "{refusal:?}");
+    let error = expect_error(&mut state, remove("/a", false));
+    assert!(error.kind == ApiErrorKind::InUse && error.hint.contains("--force"), "{error:?}");
+    assert!(error.cause.contains("groups with one copy is nowhere else: db"), "{error:?}");
     let events = run(&mut state, [remove("/a", true)]);
     let (closed, forgotten) = (id_of("/a"), id_of("/a"));
-    assert_eq!(
-        events,
-        [Event::DeviceClosed { device: closed }, Event::DeviceForgotten { device: forgotten }]
-    );
-    assert_eq!(refused(&mut state, fail("/a")).kind, ApiErrorKind::NotFound);
+    assert_eq!(events, [Event::DeviceClosed { device: closed }, Event::DeviceRemoved { device: forgotten }]);
+    assert_eq!(expect_error(&mut state, fail("/a")).kind, ApiErrorKind::NotFound);
 
-    let long = Action::FailDevice { device: id_of("/b"), why: "\u{e4}".repeat(FAILURE_BYTES_MAX) };
+    let long = Action::FailDevice { device: id_of("/b"), cause: "\u{e4}".repeat(FAILURE_BYTES_MAX) };
     run(&mut state, [long]);
     assert_eq!(state.devices()[&id_of("/b")].failure.as_ref().unwrap().len(), FAILURE_BYTES_MAX);
 }
@@ -208,7 +202,7 @@ fn a_failed_device_is_given_up_only_when_told() {
 fn a_failed_device_is_used_again_when_told_and_can_be_emptied() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db")), fail("/a")]);
-    let reopen = |again| Action::ReopenDevice { device: id_of("/a"), again };
+    let reopen = |clear_failure| Action::ReopenDevice { device: id_of("/a"), clear_failure };
     run(&mut state, [reopen(false)]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Failed), "it may only have been away for a moment");
     assert_eq!(run(&mut state, [reopen(true)]), [Event::DeviceReopened { device: id_of("/a") }]);
@@ -219,8 +213,8 @@ fn a_failed_device_is_used_again_when_told_and_can_be_emptied() {
     run(&mut state, [fail("/a"), drain("/a")]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Draining));
     run(&mut state, [finish(1, Some("it cannot be read"))]);
-    let refusal = refused(&mut state, drain("/b"));
-    assert!(refusal.cause.contains("no other device"), "{refusal:?}");
+    let error = expect_error(&mut state, drain("/b"));
+    assert!(error.cause.contains("no other device"), "{error:?}");
 }
 
 #[test]
@@ -234,11 +228,8 @@ fn the_last_operations_are_kept() {
     }
     let kept: Vec<u64> = state.operations().keys().copied().collect();
     assert_eq!((kept[0], kept[1], kept.len()), (1, 7, OPERATIONS_ENDED_MAX + 1), "those that run stay");
-    let refusal = refused(&mut state, finish(3, None));
-    assert!(refusal.cause.contains("ended long ago"), "{refusal:?}");
-    let refusal = refused(&mut state, finish(1000, None));
-    assert!(
-        refusal.kind == ApiErrorKind::NotFound && refusal.cause.contains("no operation 1000"),
-        "{refusal:?}"
-    );
+    let error = expect_error(&mut state, finish(3, None));
+    assert!(error.cause.contains("ended long ago"), "{error:?}");
+    let error = expect_error(&mut state, finish(1000, None));
+    assert!(error.kind == ApiErrorKind::NotFound && error.cause.contains("no operation 1000"), "{error:?}");
 }

@@ -19,9 +19,9 @@ fn a_policy_comes_with_the_first_volume_and_changes_online() {
     run(&mut state, [Action::AddDevice(new_device("/d")), compressed("vm/boot", Compression::Lz4)]);
     let compression = |state: &State, group: &str| state.groups()[&name(group)].policy.compression;
     assert_eq!(compression(&state, "vm"), Compression::Lz4);
-    let refusal = refused(&mut state, compressed("vm/data", Compression::None));
-    assert_eq!(refusal.kind, ApiErrorKind::Conflict);
-    assert_eq!(refusal.hint, "`ashlar group set vm --compress none` changes it");
+    let error = expect_error(&mut state, compressed("vm/data", Compression::None));
+    assert_eq!(error.kind, ApiErrorKind::Conflict);
+    assert_eq!(error.hint, "`ashlar group set vm --compress none` changes it");
     run(&mut state, [compressed("vm/data", Compression::Lz4), Action::CreateVolume(log_volume("vm/more"))]);
 
     assert_eq!(run(&mut state, [set("vm", Some(Compression::Lz4))]), []);
@@ -29,20 +29,17 @@ fn a_policy_comes_with_the_first_volume_and_changes_online() {
     let events = run(&mut state, [set("vm", Some(Compression::None))]);
     assert_eq!(events, [Event::GroupPolicyChanged { group: name("vm") }]);
     assert_eq!(compression(&state, "vm"), Compression::None);
-    assert_eq!(refused(&mut state, set("vn", None)).hint, "did you mean vm?");
+    assert_eq!(expect_error(&mut state, set("vn", None)).hint, "did you mean vm?");
 }
 
 #[test]
 fn only_log_structured_volumes_have_a_policy() {
     let mut state = State::default();
     let memory = NewVolume { compression: Some(Compression::None), ..new_volume("ram") };
-    assert_eq!(refused(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
     run(&mut state, [Action::CreateVolume(new_volume("ram"))]);
-    let refusal = refused(&mut state, set("ram", Some(Compression::Lz4)));
-    assert!(
-        refusal.kind == ApiErrorKind::Conflict && refusal.cause.contains("no log-structured"),
-        "{refusal:?}"
-    );
+    let error = expect_error(&mut state, set("ram", Some(Compression::Lz4)));
+    assert!(error.kind == ApiErrorKind::Conflict && error.cause.contains("no log-structured"), "{error:?}");
 }
 
 #[test]
@@ -64,30 +61,30 @@ fn a_group_has_an_identity_of_its_own() {
 
 #[test]
 fn copies_come_with_the_first_volume_and_need_devices() {
-    let copied = |text: &str, replicas: u8| {
+    let replicated = |text: &str, replicas: u8| {
         Action::CreateVolume(NewVolume { replicas: Some(replicas), ..log_volume(text) })
     };
     let mut state = State::default();
     run(&mut state, [Action::AddDevice(new_device("/d"))]);
-    let refusal = refused(&mut state, copied("vm/boot", 2));
-    assert_eq!(refusal.kind, ApiErrorKind::Conflict);
-    assert!(refusal.cause.contains("2 replicas need as many devices, and 1 can be used"), "{refusal:?}");
-    run(&mut state, [Action::AddDevice(new_device("/e")), copied("vm/boot", 2)]);
+    let error = expect_error(&mut state, replicated("vm/boot", 2));
+    assert_eq!(error.kind, ApiErrorKind::Conflict);
+    assert!(error.cause.contains("2 replicas need as many devices, and 1 can be used"), "{error:?}");
+    run(&mut state, [Action::AddDevice(new_device("/e")), replicated("vm/boot", 2)]);
     assert_eq!(state.groups()[&name("vm")].policy.replicas, 2);
     for replicas in [0, 4] {
-        assert_eq!(refused(&mut state, copied("x", replicas)).kind, ApiErrorKind::Invalid);
+        assert_eq!(expect_error(&mut state, replicated("x", replicas)).kind, ApiErrorKind::Invalid);
     }
-    assert_eq!(refused(&mut state, copied("vm/data", 1)).kind, ApiErrorKind::Conflict);
+    assert_eq!(expect_error(&mut state, replicated("vm/data", 1)).kind, ApiErrorKind::Conflict);
     // A failed device does not prevent new volumes in an existing group.
-    run(&mut state, [Action::FailDevice { device: id_of("/e"), why: "it burns".into() }]);
-    run(&mut state, [copied("vm/data", 2), Action::CreateVolume(log_volume("vm/more"))]);
+    run(&mut state, [Action::FailDevice { device: id_of("/e"), cause: "it burns".into() }]);
+    run(&mut state, [replicated("vm/data", 2), Action::CreateVolume(log_volume("vm/more"))]);
     run(&mut state, [set("vm", Some(Compression::Lz4))]);
     assert_eq!(
         state.groups()[&name("vm")].policy,
         Policy { compression: Compression::Lz4, replicas: 2, lanes: 1 }
     );
     let memory = NewVolume { replicas: Some(1), ..new_volume("ram") };
-    assert_eq!(refused(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
     run(&mut state, [Action::CreateVolume(log_volume("one"))]);
     assert_eq!(state.groups()[&name("one")].policy, Policy::default());
     assert!(!String::from_utf8(serde_json::to_vec(&Policy::default()).unwrap()).unwrap().contains("copies"));
@@ -104,16 +101,16 @@ fn lanes_come_with_the_first_volume_and_each_has_some_of_all() {
     let first = group.id.0;
     assert_eq!(Vec::from_iter(group.lanes()), [first, first + 1, first + 2, first + 3].map(GroupId));
     for lanes in [0, 17] {
-        assert_eq!(refused(&mut state, spread("x", Some(lanes), 1 << 30)).kind, ApiErrorKind::Invalid);
+        assert_eq!(expect_error(&mut state, spread("x", Some(lanes), 1 << 30)).kind, ApiErrorKind::Invalid);
     }
-    assert_eq!(refused(&mut state, spread("vm/data", Some(2), 1 << 30)).kind, ApiErrorKind::Conflict);
-    let small = refused(&mut state, spread("vm/data", None, 1 << 20));
+    assert_eq!(expect_error(&mut state, spread("vm/data", Some(2), 1 << 30)).kind, ApiErrorKind::Conflict);
+    let small = expect_error(&mut state, spread("vm/data", None, 1 << 20));
     assert!(small.cause.contains("at least 8388608 bytes"), "{small:?}");
     let shrunk =
         Action::ResizeVolume { volume: volume_name("vm/boot"), size_bytes: 4 << 20, allow_shrink: true };
-    assert_eq!(refused(&mut state, shrunk).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, shrunk).kind, ApiErrorKind::Invalid);
     let memory = NewVolume { lanes: Some(2), ..new_volume("ram") };
-    assert_eq!(refused(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, Action::CreateVolume(memory)).kind, ApiErrorKind::Invalid);
     // The minimum size applies only to log-structured volumes.
     run(&mut state, [Action::CreateVolume(new_volume("vm/ram"))]);
 }
@@ -122,9 +119,9 @@ fn lanes_come_with_the_first_volume_and_each_has_some_of_all() {
 fn missing_copies_are_made_by_one_operation_at_a_time() {
     let mut state = State::default();
     let began = run(&mut state, [Action::RebuildReplicas]);
-    assert_eq!(began, [Event::RebuildBegan { operation: 1 }]);
+    assert_eq!(began, [Event::RebuildStarted { operation: 1 }]);
     assert_eq!(run(&mut state, [Action::RebuildReplicas]), []);
     let ended = run(&mut state, [Action::FinishOperation { operation: 1, failure: None }]);
     assert_eq!(ended, [Event::OperationEnded { operation: 1 }]);
-    assert_eq!(run(&mut state, [Action::RebuildReplicas]), [Event::RebuildBegan { operation: 2 }]);
+    assert_eq!(run(&mut state, [Action::RebuildReplicas]), [Event::RebuildStarted { operation: 2 }]);
 }

@@ -42,21 +42,21 @@ fn hosts_are_unique_in_every_form() {
         })
     };
     assert_eq!(run(&mut state, [with_iqn("esx3", &iqn)]), [Event::HostCreated { host: name("esx3") }]);
-    assert_eq!(refused(&mut state, create("esx1")).kind, ApiErrorKind::Exists);
-    assert_eq!(refused(&mut state, with_iqn("esx4", &iqn)).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, create("esx1")).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, with_iqn("esx4", &iqn)).kind, ApiErrorKind::Exists);
     let mut same_nqn = new_host("esx1");
     same_nqn.name = name("other");
-    let refusal = refused(&mut state, Action::CreateHost(same_nqn.clone()));
-    assert!(refusal.cause.contains("host esx1 has the NQN"), "{refusal:?}");
+    let error = expect_error(&mut state, Action::CreateHost(same_nqn.clone()));
+    assert!(error.cause.contains("host esx1 has the NQN"), "{error:?}");
     let mut same_id = new_host("esx4");
     same_id.id = id_of("esx1");
-    assert_eq!(refused(&mut state, Action::CreateHost(same_id)).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, Action::CreateHost(same_id)).kind, ApiErrorKind::Exists);
     let mut nameless = new_host("esx4");
     nameless.nqn = None;
-    assert_eq!(refused(&mut state, Action::CreateHost(nameless)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, Action::CreateHost(nameless)).kind, ApiErrorKind::Invalid);
     let mut discovery = new_host("esx4");
     discovery.nqn = Some(Nqn::parse(DISCOVERY_NQN).unwrap());
-    assert_eq!(refused(&mut state, Action::CreateHost(discovery)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, Action::CreateHost(discovery)).kind, ApiErrorKind::Invalid);
 }
 
 #[test]
@@ -73,10 +73,10 @@ fn allowing_and_denying_say_who_may_connect() {
     assert!(!may_connect(&state, "nqn.2014-08.org.example:esx2"));
     run(&mut state, [deny("t", "esx1")]);
     assert!(!may_connect(&state, ESX1));
-    assert_eq!(refused(&mut state, deny("t", "esx1")).kind, ApiErrorKind::NotFound);
-    assert_eq!(refused(&mut state, allow("t", "esx9")).kind, ApiErrorKind::NotFound);
-    assert_eq!(refused(&mut state, allow("u", "esx1")).kind, ApiErrorKind::NotFound);
-    assert_eq!(refused(&mut state, deny("t", "esx9")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, deny("t", "esx1")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, allow("t", "esx9")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, allow("u", "esx1")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, deny("t", "esx9")).kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn any_host_lets_everybody_in_until_it_is_taken_back() {
     run(&mut state, [any(false)]);
     assert!(!may_connect(&state, "nqn.2014-08.org.example:stranger"));
     let missing = Action::SetAnyHost { target: name("u"), any_host: true };
-    assert_eq!(refused(&mut state, missing).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, missing).kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -97,11 +97,11 @@ fn removing_a_host_is_refused_while_it_is_allowed() {
     let mut state = bench();
     run(&mut state, [allow("t", "esx1")]);
     let delete = Action::DeleteHost { host: name("esx1") };
-    let refusal = refused(&mut state, delete.clone());
-    assert_eq!((refusal.kind, refusal.hint.as_str()), (ApiErrorKind::InUse, "ashlar target deny t esx1"));
+    let error = expect_error(&mut state, delete.clone());
+    assert_eq!((error.kind, error.hint.as_str()), (ApiErrorKind::InUse, "ashlar target deny t esx1"));
     run(&mut state, [deny("t", "esx1")]);
     assert_eq!(run(&mut state, [delete.clone()]), [Event::HostDeleted { host: name("esx1") }]);
-    assert_eq!(refused(&mut state, delete).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, delete).kind, ApiErrorKind::NotFound);
 }
 
 fn secret(text: &str) -> Option<ChapSecret> {
@@ -136,30 +136,33 @@ fn chap_is_given_changed_in_parts_and_taken_away() {
     assert_eq!(run(&mut state, [clear.clone()]), changed);
     assert_eq!(chap(&state), None);
     assert_eq!(run(&mut state, [clear]), []);
-    assert_eq!(refused(&mut state, Action::ClearChap { host: name("win2") }).kind, ApiErrorKind::NotFound);
+    assert_eq!(
+        expect_error(&mut state, Action::ClearChap { host: name("win2") }).kind,
+        ApiErrorKind::NotFound
+    );
 }
 
 #[test]
 fn chap_that_would_not_protect_is_refused() {
     let mut state = bench();
     // esx1 has an NQN only.
-    let refusal = refused(&mut state, set("esx1", secret(FIRST), None));
-    assert!(refusal.kind == ApiErrorKind::Invalid && refusal.cause.contains("no IQN"), "{refusal:?}");
+    let error = expect_error(&mut state, set("esx1", secret(FIRST), None));
+    assert!(error.kind == ApiErrorKind::Invalid && error.cause.contains("no IQN"), "{error:?}");
     let mut without_iqn = new_host("esx3");
     without_iqn.chap = chap_host("esx3", FIRST).chap;
-    assert_eq!(refused(&mut state, Action::CreateHost(without_iqn)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, Action::CreateHost(without_iqn)).kind, ApiErrorKind::Invalid);
 
     let mut same = chap_host("win1", FIRST);
     same.chap.as_mut().unwrap().mutual = secret(FIRST);
-    let refusal = refused(&mut state, Action::CreateHost(same));
-    assert!(refusal.cause.contains("the same"), "{refusal:?}");
+    let error = expect_error(&mut state, Action::CreateHost(same));
+    assert!(error.cause.contains("the same"), "{error:?}");
     let mut plain = chap_host("win1", FIRST);
     plain.chap = None;
     run(&mut state, [Action::CreateHost(plain)]);
-    let refusal = refused(&mut state, set("win1", None, secret(SECOND)));
-    assert!(refusal.hint.contains("--chap --mutual"), "{refusal:?}");
+    let error = expect_error(&mut state, set("win1", None, secret(SECOND)));
+    assert!(error.hint.contains("--chap --mutual"), "{error:?}");
     run(&mut state, [set("win1", secret(FIRST), secret(SECOND))]);
-    assert_eq!(refused(&mut state, set("win1", secret(SECOND), None)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, set("win1", secret(SECOND), None)).kind, ApiErrorKind::Invalid);
 }
 
 /// Secrets may appear in the serialized state and commands, but never in human-readable output.
@@ -174,8 +177,8 @@ fn secrets_are_in_no_text_for_people() {
         shown.push_str(&format!("{state:?}"));
         assert!(!shown.contains(FIRST) && !shown.contains(SECOND), "{shown}");
     }
-    let refusal = refused(&mut state, set("win1", secret(SECOND), None));
-    assert!(!format!("{refusal:?}").contains(SECOND));
+    let error = expect_error(&mut state, set("win1", secret(SECOND), None));
+    assert!(!format!("{error:?}").contains(SECOND));
     let stored = String::from_utf8(state.encode()).unwrap();
     assert!(stored.contains(FIRST) && stored.contains(SECOND));
 }
@@ -195,7 +198,7 @@ fn an_initiator_may_log_in_where_it_is_allowed() {
 fn a_host_gets_the_name_that_it_lacks() {
     let mut state = bench();
     let iqn = Iqn::parse("iqn.1998-01.com.vmware:esx1").unwrap();
-    let give = |host: &str, nqn: Option<&str>, iqn: Option<&Iqn>| Action::NameHost {
+    let give = |host: &str, nqn: Option<&str>, iqn: Option<&Iqn>| Action::SetHostNames {
         host: name(host),
         nqn: nqn.map(|nqn| Nqn::parse(nqn).unwrap()),
         iqn: iqn.cloned(),
@@ -204,7 +207,7 @@ fn a_host_gets_the_name_that_it_lacks() {
     assert_eq!(events[0], Event::HostChanged { host: name("esx1") });
     assert_eq!(state.hosts()[&name("esx1")].iqn.as_ref(), Some(&iqn));
     assert_eq!(run(&mut state, [give("esx1", Some(ESX1), Some(&iqn))]), [], "it has both");
-    assert!(refused(&mut state, give("esx2", None, Some(&iqn))).cause.contains("host esx1 has the IQN"));
-    let other = refused(&mut state, give("esx1", Some("nqn.2014-08.org.example:other"), None));
+    assert!(expect_error(&mut state, give("esx2", None, Some(&iqn))).cause.contains("host esx1 has the IQN"));
+    let other = expect_error(&mut state, give("esx1", Some("nqn.2014-08.org.example:other"), None));
     assert!(other.kind == ApiErrorKind::Conflict && other.cause.contains(ESX1), "{other:?}");
 }

@@ -17,22 +17,22 @@ fn create(text: &str, id: Uuid) -> Action {
 /// Returns the action that records addresses that differ in their last octet.
 fn listen(last: &[u8]) -> Action {
     let listen = last.iter().map(|last| SocketAddr::from(([10, 0, 0, *last], 3260))).collect();
-    Action::NotePortals { listen }
+    Action::SetPortals { listen }
 }
 
 /// Returns a target's port identifiers by address, and its port group offset.
 fn numbers(state: &State, text: &str) -> (Vec<(u8, u16)>, u16) {
-    let numbers = state.targets()[&name(text)].numbers.as_ref().unwrap();
+    let numbers = state.targets()[&name(text)].port_ids.as_ref().unwrap();
     let last = |address: &SocketAddr| address.to_string().split(['.', ':']).nth(3).unwrap().parse().unwrap();
     let mut ports: Vec<_> =
         state.portals().iter().map(|(tag, address)| (last(address), numbers.ports[tag])).collect();
     ports.sort_unstable();
-    (ports, numbers.groups_behind)
+    (ports, numbers.port_group_offset)
 }
 
 #[test]
 fn states_of_earlier_releases_get_the_numbers_that_those_used() {
-    for (portals, of_first, of_second) in [
+    for (portals, from_first_volume, of_second) in [
         (&[1, 2][..], &[(1, 37), (2, 38)][..], &[(1, 41), (2, 42)][..]),
         (
             &[1, 2, 3, 4, 5],
@@ -47,8 +47,8 @@ fn states_of_earlier_releases_get_the_numbers_that_those_used() {
         let text = String::from_utf8(state.encode()).unwrap();
         assert!(!text.contains("portals") && !text.contains("numbers"), "{text}");
         let mut state = State::decode(text.as_bytes()).unwrap();
-        assert_eq!(run(&mut state, [listen(portals)]), [Event::PortalsNoted]);
-        assert_eq!(numbers(&state, "z"), (of_first.to_vec(), 9));
+        assert_eq!(run(&mut state, [listen(portals)]), [Event::PortalsChanged]);
+        assert_eq!(numbers(&state, "z"), (from_first_volume.to_vec(), 9));
         assert_eq!(numbers(&state, "a"), (of_second.to_vec(), 10));
         assert_eq!(State::decode(&state.encode()).unwrap(), state);
     }

@@ -65,8 +65,8 @@ fn new_volumes() -> impl Strategy<Value = Action> {
 }
 
 fn limits() -> impl Strategy<Value = QosChange> {
-    let drawn = || prop::sample::select(vec![0u64, 1, 5000, 5000, 1 << 30, 1 << 30, u64::MAX]);
-    let values = || prop_oneof![4 => Just(None), 1 => drawn().prop_map(Some)];
+    let generated = || prop::sample::select(vec![0u64, 1, 5000, 5000, 1 << 30, 1 << 30, u64::MAX]);
+    let values = || prop_oneof![4 => Just(None), 1 => generated().prop_map(Some)];
     let often = prop::option::weighted(0.9, prop::sample::select(vec![1u64, 5000, 100, 0]));
     (often, values(), values(), values()).prop_map(|(iops_max, iops_burst, max, burst)| QosChange {
         iops_max,
@@ -94,14 +94,14 @@ fn new_devices() -> impl Strategy<Value = Action> {
     })
 }
 
-fn lane_notes() -> impl Strategy<Value = LaneNote> {
-    let seal = |epoch| LaneSeal { epoch, length: 4096, without: 1, next: 9, next_shards: 2 };
+fn lane_notes() -> impl Strategy<Value = LaneUpdate> {
+    let seal = |epoch| LaneSeal { epoch, length: 4096, stale_replicas: 1, next: 9, next_replicas: 2 };
     prop_oneof![
         3 => (1u64..5, 1u32..9)
-            .prop_map(move |(epoch, segment)| LaneNote::Seal { segment, seal: seal(epoch) }),
+            .prop_map(move |(epoch, segment)| LaneUpdate::Seal { segment, seal: seal(epoch) }),
         2 => (1u64..5, 1u64..9, 1u32..9)
-            .prop_map(|(epoch, checkpoint, begins)| LaneNote::Checkpoint { epoch, checkpoint, begins }),
-        1 => Just(LaneNote::Forget),
+            .prop_map(|(epoch, checkpoint, start_segment)| LaneUpdate::Checkpoint { epoch, checkpoint, start_segment }),
+        1 => Just(LaneUpdate::Deleted),
     ]
 }
 
@@ -119,15 +119,15 @@ fn storage_actions() -> impl Strategy<Value = Action> {
     prop_oneof![
         4 => new_devices(),
         2 => ids().prop_map(|device| Action::DrainDevice { device }),
-        1 => ids().prop_map(|device| Action::FailDevice { device, why: "it burns".into() }),
+        1 => ids().prop_map(|device| Action::FailDevice { device, cause: "it burns".into() }),
         6 => (ids(), any::<bool>()).prop_map(|(device, force)| Action::RemoveDevice { device, force }),
         2 => ends.prop_map(|(operation, failure)| Action::FinishOperation { operation, failure }),
         1 => Just(Action::RebuildReplicas),
         1 => prop::option::of(groups()).prop_map(|group| Action::CheckGroups { group }),
-        1 => (ids(), any::<bool>()).prop_map(|(device, again)| Action::ReopenDevice { device, again }),
+        1 => (ids(), any::<bool>()).prop_map(|(device, clear_failure)| Action::ReopenDevice { device, clear_failure }),
         1 => ids().prop_map(|device| Action::LoseDevice { device }),
         1 => (0u64..3, lane_notes())
-            .prop_map(|(group, note)| Action::NoteLane { group: GroupId(group), lane: 0, note }),
+            .prop_map(|(group, update)| Action::UpdateLane { group: GroupId(group), lane: 0, update }),
         4 => (snapshots(), 1u64..30)
             .prop_map(|(snapshot, id)| Action::CreateSnapshot { snapshot, id: Some(id) }),
         2 => snapshots().prop_map(|snapshot| Action::DeleteSnapshot { snapshot }),
@@ -170,7 +170,7 @@ fn chap_actions() -> impl Strategy<Value = Action> {
         1 => host_names().prop_map(|host| Action::ClearChap { host }),
         4 => (host_names(), 0..40_u8).prop_map(|(host, number)| {
             let iqn = Iqn::parse(&format!("iqn.2014-08.org.example:named{number}")).ok();
-            Action::NameHost { host, nqn: None, iqn }
+            Action::SetHostNames { host, nqn: None, iqn }
         }),
         3 => (host_names(), limits()).prop_map(|(host, change)| Action::SetHostLimits { host, change }),
         3 => (volume_names(), limits()).prop_map(|(volume, change)| Action::SetVolumeLimits { volume, change }),
@@ -216,7 +216,7 @@ fn actions() -> impl Strategy<Value = Action> {
         }),
         1 => prop::collection::vec(1u16..7, 0..6).prop_map(|ports| {
             let listen = ports.into_iter().map(|port| ([10, 0, 0, 1], port).into()).collect();
-            Action::NotePortals { listen }
+            Action::SetPortals { listen }
         }),
         1 => (target_names(), 0u16..3).prop_map(|(target, port)| {
             let listen = [SocketAddr::from(([10, 0, 0, 1], port))].into();
@@ -236,7 +236,7 @@ fn event_fits(state: &State, event: &Event) -> bool {
             target(name).unwrap().ana_state(group) == *ana
                 && target(name).unwrap().ana_group_id(&state.groups()[group]) == *ana_group_id
         }
-        Event::CaughtUp => state.growth().all > 0,
+        Event::RollbackAccepted => state.generation().current > 0,
         Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,
         Event::DeviceClosed { device } => {
             state.devices().get(device).is_none_or(|device| device.state == DeviceState::Removed)
@@ -251,22 +251,22 @@ fn event_fits(state: &State, event: &Event) -> bool {
         Event::DiskLocated { disk } => {
             state.devices().contains_key(disk) || state.volumes().contains_key(&VolumeId(*disk))
         }
-        Event::DeviceForgotten { device } => !state.devices().contains_key(device),
+        Event::DeviceRemoved { device } => !state.devices().contains_key(device),
         Event::GroupPolicyChanged { group } => state.groups().contains_key(group),
-        Event::LaneNoted { group, lane } => {
+        Event::LaneUpdated { group, lane } => {
             let record = state.lanes().get(group).and_then(|lanes| lanes.get(lane));
             record.is_none_or(|record| record.seals.len() <= LANE_SEALS_MAX && record.epoch > 0)
         }
-        Event::CheckBegan { operation, group } => match &state.operations()[operation].kind {
+        Event::CheckStarted { operation, group } => match &state.operations()[operation].kind {
             OperationKind::CheckGroups { group: name } => {
                 *group == name.as_ref().map(|name| state.groups()[name].id)
             }
             _ => false,
         },
-        Event::RebuildBegan { operation } => {
+        Event::RebuildStarted { operation } => {
             state.operations()[operation].kind == OperationKind::RebuildReplicas {}
         }
-        Event::PortalsNoted => !state.portals().is_empty(),
+        Event::PortalsChanged => !state.portals().is_empty(),
         Event::OperationEnded { operation } => !state.operations()[operation].is_running(),
         Event::SnapshotCreated { group, snapshot } => {
             state.groups()[group].snapshots.last_key_value().unwrap().0 == snapshot
@@ -374,7 +374,7 @@ fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
             let name = some_snapshot(state, pick)?;
             let held = &state.groups()[&name.group].snapshot(&name.snapshot)?.volumes;
             let volume = &state.volumes()[nth(pick / 5, held.keys())?].name;
-            new.from.volume = Some(Name::parse(in_group(volume)).unwrap());
+            new.from.volume = Some(Name::parse(name_in_group(volume)).unwrap());
             new.name = volume_name(&format!("{}/{}", name.group, ["x", "y", "z"][pick / 3 % 3]));
             new.from.snapshot = name;
         }
@@ -385,7 +385,7 @@ fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
         Action::DeleteVolume { volume }
         | Action::ResizeVolume { volume, .. }
         | Action::SetVolumeLimits { volume, .. } => *volume = a_volume()?,
-        Action::SetHostLimits { host, .. } | Action::NameHost { host, .. } => *host = a_host()?,
+        Action::SetHostLimits { host, .. } | Action::SetHostNames { host, .. } => *host = a_host()?,
         Action::RenameVolume { volume, .. } => *volume = a_volume()?,
         Action::AttachVolume { target, volume, nsid } => {
             (*target, *volume, *nsid) = (a_target()?, a_volume()?, None);
@@ -428,18 +428,18 @@ fn steered() -> impl Strategy<Value = Vec<(Action, usize)>> {
 #[test]
 fn sequences_get_somewhere() {
     let mut runner = TestRunner::deterministic();
-    let mut carried_out = BTreeMap::<&str, u32>::new();
+    let mut successes = BTreeMap::<&str, u32>::new();
     for _ in 0..320 {
         let mut state = State::default();
         for (mut action, pick) in steered().new_tree(&mut runner).unwrap().current() {
             steer(&state, &mut action, pick);
             let label = action.label();
             let changed = state.apply(&command(action)).is_ok_and(|events| !events.is_empty());
-            *carried_out.entry(label).or_default() += u32::from(changed);
+            *successes.entry(label).or_default() += u32::from(changed);
         }
     }
-    let rare: Vec<_> = carried_out.iter().filter(|(_, count)| **count < 10).collect();
-    assert!(rare.is_empty() && carried_out.len() == 39, "{rare:?} of {carried_out:?}");
+    let rare: Vec<_> = successes.iter().filter(|(_, count)| **count < 10).collect();
+    assert!(rare.is_empty() && successes.len() == 39, "{rare:?} of {successes:?}");
 }
 
 proptest! {
@@ -448,7 +448,7 @@ proptest! {
     #[test]
     fn invariants_hold_after_every_command(actions in steered()) {
         let mut state = State::default();
-        let mut twin = State::default();
+        let mut second = State::default();
         for (time_ms, (mut action, pick)) in actions.into_iter().enumerate() {
             steer(&state, &mut action, pick);
             let command = Command { time_ms: time_ms as u64, action };
@@ -471,11 +471,11 @@ proptest! {
                 Err(_) => prop_assert_eq!(&state, &before),
             }
             // A second state machine that occasionally restarts from the serialized form must not diverge.
-            let twin_outcome = twin.apply(&command);
-            prop_assert_eq!(twin_outcome, outcome);
+            let second_outcome = second.apply(&command);
+            prop_assert_eq!(second_outcome, outcome);
             if pick.is_multiple_of(8) {
-                twin = State::decode(&twin.encode()).unwrap();
-                prop_assert_eq!(twin.hash(), state.hash());
+                second = State::decode(&second.encode()).unwrap();
+                prop_assert_eq!(second.hash(), state.hash());
             }
         }
     }

@@ -3,11 +3,11 @@
 use crate::state::testing::*;
 use crate::state::*;
 
-fn cut(text: &str, id: u64) -> Action {
+fn create_snapshot(text: &str, id: u64) -> Action {
     Action::CreateSnapshot { snapshot: snapshot_name(text), id: Some(id) }
 }
 
-fn uncut(text: &str) -> Action {
+fn delete_snapshot(text: &str) -> Action {
     Action::DeleteSnapshot { snapshot: snapshot_name(text) }
 }
 
@@ -47,16 +47,16 @@ fn volumes() -> State {
 }
 
 #[track_caller]
-fn assert_refused(state: &mut State, action: Action, kind: ApiErrorKind, why: &str, next: &str) {
-    let refusal = refused(state, action);
-    assert_eq!(refusal.kind, kind, "{refusal:?}");
-    assert!(refusal.cause.contains(why) && refusal.hint.contains(next), "{refusal:?}");
+fn assert_fails(state: &mut State, action: Action, kind: ApiErrorKind, cause: &str, next: &str) {
+    let error = expect_error(state, action);
+    assert_eq!(error.kind, kind, "{error:?}");
+    assert!(error.cause.contains(cause) && error.hint.contains(next), "{error:?}");
 }
 
 #[test]
 fn a_snapshot_holds_the_whole_group() {
     let mut state = volumes();
-    let events = run(&mut state, [resize("vm/data", 2 << 20), cut("vm@a", 5)]);
+    let events = run(&mut state, [resize("vm/data", 2 << 20), create_snapshot("vm@a", 5)]);
     assert_eq!(events, [Event::SnapshotCreated { group: name("vm"), snapshot: 5 }]);
     let snapshot = state.groups()[&name("vm")].snapshot(&name("a")).unwrap();
     let expected = Snapshot {
@@ -72,17 +72,23 @@ fn a_snapshot_holds_the_whole_group() {
 #[test]
 fn creating_is_refused_for_what_is_there_and_what_cannot_be() {
     let mut state = volumes();
-    run(&mut state, [cut("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
+    run(&mut state, [create_snapshot("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
     run(&mut state, [Action::CreateVolume(log_volume("mixed/log"))]);
     use ApiErrorKind::*;
-    assert_refused(&mut state, cut("vm@a", 6), Exists, "of that name exists", "another name");
-    assert_refused(&mut state, cut("vn@a", 6), NotFound, "no group vn", "did you mean vm?");
-    assert_refused(&mut state, cut("mixed@a", 6), Conflict, "volume mixed/ram is served as it is", "");
+    assert_fails(&mut state, create_snapshot("vm@a", 6), Exists, "of that name exists", "another name");
+    assert_fails(&mut state, create_snapshot("vn@a", 6), NotFound, "no group vn", "did you mean vm?");
+    assert_fails(
+        &mut state,
+        create_snapshot("mixed@a", 6),
+        Conflict,
+        "volume mixed/ram is served as it is",
+        "",
+    );
     for number in [Some(5), Some(4), None] {
         let action = Action::CreateSnapshot { snapshot: snapshot_name("vm@b"), id: number };
-        assert_refused(&mut state, action, Failed, "not above 5", "");
+        assert_fails(&mut state, action, Failed, "not above 5", "");
     }
-    run(&mut state, [cut("vm@b", 6)]);
+    run(&mut state, [create_snapshot("vm@b", 6)]);
 }
 
 #[test]
@@ -95,36 +101,61 @@ fn a_group_has_a_limit_of_snapshots() {
         let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };
         group.snapshots.insert(number, snapshot);
     }
-    assert_refused(&mut state, cut("db@last", 1 << 40), ApiErrorKind::Limit, "4096 snapshots", "delete");
+    assert_fails(
+        &mut state,
+        create_snapshot("db@last", 1 << 40),
+        ApiErrorKind::Limit,
+        "4096 snapshots",
+        "delete",
+    );
 }
 
 #[test]
 fn what_a_snapshot_holds_cannot_be_deleted() {
     let mut state = volumes();
-    run(&mut state, [cut("vm@a", 1), cut("vm@b", 2), Action::CreateVolume(log_volume("vm/later"))]);
-    assert_refused(
+    run(
+        &mut state,
+        [
+            create_snapshot("vm@a", 1),
+            create_snapshot("vm@b", 2),
+            Action::CreateVolume(log_volume("vm/later")),
+        ],
+    );
+    assert_fails(
         &mut state,
         delete("vm/boot"),
         ApiErrorKind::InUse,
         "snapshots hold it: vm@a, vm@b",
         "ashlar snapshot delete vm@a",
     );
-    run(&mut state, [delete("vm/later"), uncut("vm@a")]);
-    refused(&mut state, delete("vm/boot"));
-    let events = run(&mut state, [uncut("vm@b")]);
+    run(&mut state, [delete("vm/later"), delete_snapshot("vm@a")]);
+    expect_error(&mut state, delete("vm/boot"));
+    let events = run(&mut state, [delete_snapshot("vm@b")]);
     let group_id = state.groups()[&name("vm")].id;
     assert_eq!(events, [Event::SnapshotDeleted { group: name("vm"), group_id, snapshot: 2 }]);
     run(&mut state, [delete("vm/boot"), delete("vm/data")]);
-    assert_refused(&mut state, uncut("vm@b"), ApiErrorKind::NotFound, "no group vm", "");
-    assert_refused(&mut state, uncut("db@b"), ApiErrorKind::NotFound, "no snapshot db@b", "snapshot list");
-    run(&mut state, [cut("db@before", 3)]);
-    assert_refused(&mut state, uncut("db@befor"), ApiErrorKind::NotFound, "", "did you mean db@before?");
+    assert_fails(&mut state, delete_snapshot("vm@b"), ApiErrorKind::NotFound, "no group vm", "");
+    assert_fails(
+        &mut state,
+        delete_snapshot("db@b"),
+        ApiErrorKind::NotFound,
+        "no snapshot db@b",
+        "snapshot list",
+    );
+    run(&mut state, [create_snapshot("db@before", 3)]);
+    assert_fails(
+        &mut state,
+        delete_snapshot("db@befor"),
+        ApiErrorKind::NotFound,
+        "",
+        "did you mean db@before?",
+    );
 }
 
 #[test]
 fn only_the_latest_snapshot_is_restored() {
     let mut state = volumes();
-    run(&mut state, [cut("vm@a", 1), resize("vm/data", 2 << 20), resize("vm/boot", 4 << 20)]);
+    run(&mut state, [create_snapshot("vm@a", 1), resize("vm/data", 2 << 20), resize("vm/boot", 4 << 20)]);
     run(&mut state, [Action::CreateVolume(log_volume("vm/later")), resize("vm/later", 8 << 20)]);
     let events = run(&mut state, [restore("vm@a", false)]);
     let volumes = vec![id("vm/boot"), id("vm/data")];
@@ -135,16 +166,16 @@ fn only_the_latest_snapshot_is_restored() {
     assert_eq!(state.volumes()[&id("vm/later")].size_bytes, 8 << 20, "it is not in the snapshot");
 
     for (number, text) in (2..).zip(["vm@b", "vm@c", "vm@d", "vm@e", "vm@f", "vm@g"]) {
-        run(&mut state, [cut(text, number)]);
+        run(&mut state, [create_snapshot(text, number)]);
     }
-    assert_refused(
+    assert_fails(
         &mut state,
         restore("vm@a", true),
         ApiErrorKind::Conflict,
         "later snapshots are in the way: vm@b, vm@c, vm@d, vm@e, vm@f and 1 more",
         "ashlar volume clone vm@a/VOLUME",
     );
-    assert_refused(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
+    assert_fails(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
     run(&mut state, [restore("vm@g", false)]);
 }
 
@@ -153,8 +184,11 @@ fn volumes_in_use_are_restored_only_when_told() {
     let mut state = volumes();
     let attach =
         |volume: &str| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
-    run(&mut state, [Action::CreateTarget(new_target("t")), attach("db"), cut("vm@a", 1), attach("vm/data")]);
-    assert_refused(
+    run(
+        &mut state,
+        [Action::CreateTarget(new_target("t")), attach("db"), create_snapshot("vm@a", 1), attach("vm/data")],
+    );
+    assert_fails(
         &mut state,
         restore("vm@a", false),
         ApiErrorKind::InUse,
@@ -167,7 +201,7 @@ fn volumes_in_use_are_restored_only_when_told() {
 #[test]
 fn a_clone_stays_in_its_group_and_holds_its_snapshot() {
     let mut state = volumes();
-    run(&mut state, [cut("vm@a", 1), resize("vm/boot", 4 << 20)]);
+    run(&mut state, [create_snapshot("vm@a", 1), resize("vm/boot", 4 << 20)]);
     let events = run(&mut state, [clone("vm@a/boot", "vm/test")]);
     assert_eq!(events, [Event::VolumeCreated { volume: id("vm/test") }]);
     let made = state.volume(&volume_name("vm/test")).unwrap();
@@ -176,49 +210,49 @@ fn a_clone_stays_in_its_group_and_holds_its_snapshot() {
     assert_eq!(state.clones_of(&name("vm"), 1).count(), 1);
 
     use ApiErrorKind::*;
-    assert_refused(&mut state, clone("vm@a/boot", "test"), Conflict, "stays in group vm", "vm/test");
-    assert_refused(&mut state, clone("vm@a/boot", "vm/data"), Exists, "of that name", "");
-    assert_refused(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it holds ");
-    assert_refused(&mut state, clone("vm@a", "vm/x"), Invalid, "holds 2 volumes", "vm@a/boot");
-    assert_refused(&mut state, clone("vm@b/boot", "vm/x"), NotFound, "no snapshot vm@b", "vm@a");
-    assert_refused(
+    assert_fails(&mut state, clone("vm@a/boot", "test"), Conflict, "stays in group vm", "vm/test");
+    assert_fails(&mut state, clone("vm@a/boot", "vm/data"), Exists, "of that name", "");
+    assert_fails(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it holds ");
+    assert_fails(&mut state, clone("vm@a", "vm/x"), Invalid, "holds 2 volumes", "vm@a/boot");
+    assert_fails(&mut state, clone("vm@b/boot", "vm/x"), NotFound, "no snapshot vm@b", "vm@a");
+    assert_fails(
         &mut state,
-        uncut("vm@a"),
+        delete_snapshot("vm@a"),
         InUse,
         "volumes were cloned from it: vm/test",
         "ashlar volume delete vm/test",
     );
     // A clone is an ordinary volume: it is part of its group's snapshots and can be cloned.
-    run(&mut state, [cut("vm@b", 2), clone("vm@b/test", "vm/again")]);
-    run(&mut state, [delete("vm/again"), uncut("vm@b"), delete("vm/test"), uncut("vm@a")]);
+    run(&mut state, [create_snapshot("vm@b", 2), clone("vm@b/test", "vm/again")]);
+    run(
+        &mut state,
+        [delete("vm/again"), delete_snapshot("vm@b"), delete("vm/test"), delete_snapshot("vm@a")],
+    );
 }
 
 #[test]
 fn a_volume_alone_in_its_group_needs_no_name_in_a_snapshot() {
     let mut state = volumes();
-    run(&mut state, [cut("db@a", 1), clone("db@a", "db/one"), clone("db@a/db", "db/two")]);
+    run(&mut state, [create_snapshot("db@a", 1), clone("db@a", "db/one"), clone("db@a/db", "db/two")]);
     let rename =
         |from: &str, to: &str| Action::RenameVolume { volume: volume_name(from), to: volume_name(to) };
     run(&mut state, [delete("db/one"), delete("db/two")]);
     // It is the only volume again, so the rename also applies to the group and its snapshots.
     run(&mut state, [rename("db", "prod"), clone("prod@a/prod", "prod/one")]);
-    assert_refused(&mut state, cut("db@b", 2), ApiErrorKind::NotFound, "no group db", "");
-    run(&mut state, [cut("prod@b", 2), rename("prod/one", "prod/uno"), clone("prod@b/uno", "prod/due")]);
-    assert_refused(
+    assert_fails(&mut state, create_snapshot("db@b", 2), ApiErrorKind::NotFound, "no group db", "");
+    run(
         &mut state,
-        clone("prod@b/one", "prod/x"),
-        ApiErrorKind::NotFound,
-        "no such volume",
-        "uno",
+        [create_snapshot("prod@b", 2), rename("prod/one", "prod/uno"), clone("prod@b/uno", "prod/due")],
     );
+    assert_fails(&mut state, clone("prod@b/one", "prod/x"), ApiErrorKind::NotFound, "no such volume", "uno");
 }
 
 #[test]
 fn what_snapshots_contradict_is_refused_when_read() {
     let mut state = volumes();
-    run(&mut state, [cut("vm@a", 1), clone("vm@a/boot", "vm/test")]);
+    run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
     let text = String::from_utf8(state.encode()).unwrap();
-    for (from, to, why) in [
+    for (from, to, cause) in [
         ("\"snapshots\":{\"1\":{\"id\":1", "\"snapshots\":{\"1\":{\"id\":2", "is filed under 1"),
         ("\"origin\":{\"snapshot\":1", "\"origin\":{\"snapshot\":2", "cloned from what is not there"),
         ("\"state\":\"active\"", "\"state\":\"draining\"", "drained by another number"),
@@ -228,7 +262,7 @@ fn what_snapshots_contradict_is_refused_when_read() {
         let changed = text.replacen(from, to, 1);
         assert_ne!(changed, text, "{from}");
         match State::decode(changed.as_bytes()) {
-            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(why), "{to}: {found}"),
+            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(cause), "{to}: {found}"),
             other => panic!("{to}: {other:?}"),
         }
     }

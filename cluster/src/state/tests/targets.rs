@@ -76,14 +76,14 @@ fn names_of_targets_are_unique_in_every_form() {
         with("u", |new| new.iqn = Some(iqn.clone())),
         with("u", |new| new.id = id_of("t")),
     ] {
-        assert_eq!(refused(&mut state, action).kind, ApiErrorKind::Exists);
+        assert_eq!(expect_error(&mut state, action).kind, ApiErrorKind::Exists);
     }
     // Names that differ only in case give the same IQN, because IQNs are case-insensitive.
     run(&mut state, [create("Lab")]);
-    assert_eq!(refused(&mut state, create("lab")).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, create("lab")).kind, ApiErrorKind::Exists);
     let discovery = with("d", |new| new.nqn = Some(Nqn::parse(DISCOVERY_NQN).unwrap()));
-    assert_eq!(refused(&mut state, discovery).kind, ApiErrorKind::Invalid);
-    assert_eq!(refused(&mut state, with("d", |new| new.id = Uuid::nil())).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, discovery).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, with("d", |new| new.id = Uuid::nil())).kind, ApiErrorKind::Invalid);
 }
 
 #[test]
@@ -113,7 +113,7 @@ fn numbers_are_the_lowest_free_and_stay() {
 #[test]
 fn a_number_that_was_given_back_is_not_the_next() {
     let mut state = bench();
-    let next = |state: &State| state.targets()[&name("t")].next_number().unwrap();
+    let next = |state: &State| state.targets()[&name("t")].next_nsid().unwrap();
     let mut step = |action, expected| {
         run(&mut state, [action]);
         assert_eq!(next(&state), expected);
@@ -134,29 +134,29 @@ fn who_was_told_of_no_cache_is_never_told_of_one() {
     let mut state = bench();
     let image = NewVolume { backing: Backing::Image { path: "/srv/a.raw".into() }, ..new_volume("image") };
     run(&mut state, [Action::CreateVolume(image), create("other")]);
-    let tells = |state: &State, target: &str| state.has_cache(&state.targets()[&name(target)]);
+    let reports = |state: &State, target: &str| state.has_volatile_cache(&state.targets()[&name(target)]);
     // No host can have seen a volume yet.
-    assert!(tells(&state, "t"));
+    assert!(reports(&state, "t"));
     run(&mut state, [attach("t", "a", None)]);
-    assert!(!tells(&state, "t"));
+    assert!(!reports(&state, "t"));
     run(&mut state, [attach("t", "image", None)]);
-    assert!(!tells(&state, "t"));
+    assert!(!reports(&state, "t"));
     run(&mut state, [detach("t", "a"), detach("t", "image")]);
-    assert!(!tells(&state, "t"));
+    assert!(!reports(&state, "t"));
     // The setting may change from "cache" to "no cache".
     run(&mut state, [attach("other", "image", None), attach("other", "a", None)]);
-    assert!(tells(&state, "other"));
+    assert!(reports(&state, "other"));
     run(&mut state, [detach("other", "image")]);
-    assert!(!tells(&state, "other"));
+    assert!(!reports(&state, "other"));
     run(&mut state, [attach("other", "image", None)]);
-    assert!(!tells(&state, "other"));
+    assert!(!reports(&state, "other"));
 }
 
 #[test]
 fn a_target_made_again_goes_on_behind_its_numbers() {
     let mut state = bench();
     let delete = |text: &str| Action::DeleteTarget { target: name(text), force: true };
-    let next = |state: &State, text: &str| state.targets()[&name(text)].next_number().unwrap();
+    let next = |state: &State, text: &str| state.targets()[&name(text)].next_nsid().unwrap();
     run(&mut state, [attach("t", "a", Some(1)), attach("t", "b", Some(2)), delete("t"), create("t")]);
     assert_eq!(next(&state, "t"), 3);
     // The numbering also survives an incarnation without any attachment.
@@ -164,16 +164,16 @@ fn a_target_made_again_goes_on_behind_its_numbers() {
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     run(&mut state, [create("t"), create("u")]);
     assert_eq!((next(&state, "t"), next(&state, "u")), (3, 1));
-    let tells_of_cache = |text: &str| state.has_cache(&state.targets()[&name(text)]);
-    assert!(!tells_of_cache("t") && tells_of_cache("u"));
+    let reports_cache = |text: &str| state.has_volatile_cache(&state.targets()[&name(text)]);
+    assert!(!reports_cache("t") && reports_cache("u"));
 
     // Only the most recently deleted targets are remembered.
     run(&mut state, [delete("t"), delete("u")]);
-    for number in 0..target::DELETED_TARGETS_MAX {
+    for number in 0..export::target::DELETED_TARGETS_MAX {
         let text = format!("x{number}");
         run(&mut state, [create(&text), attach(&text, "a", Some(7)), delete(&text)]);
     }
-    assert_eq!(state.deleted_targets.len(), target::DELETED_TARGETS_MAX);
+    assert_eq!(state.deleted_targets.len(), export::target::DELETED_TARGETS_MAX);
     run(&mut state, [create("t"), create("x0")]);
     assert_eq!((next(&state, "t"), next(&state, "x0")), (1, 8));
 }
@@ -182,28 +182,28 @@ fn a_target_made_again_goes_on_behind_its_numbers() {
 fn attaching_is_refused_when_it_cannot_be() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", Some(3))]);
-    assert_eq!(refused(&mut state, attach("t", "a", None)).kind, ApiErrorKind::Exists);
-    assert_eq!(refused(&mut state, attach("t", "a", Some(4))).kind, ApiErrorKind::InUse);
-    let taken = refused(&mut state, attach("t", "b", Some(3)));
+    assert_eq!(expect_error(&mut state, attach("t", "a", None)).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, attach("t", "a", Some(4))).kind, ApiErrorKind::InUse);
+    let taken = expect_error(&mut state, attach("t", "b", Some(3)));
     assert_eq!(taken.kind, ApiErrorKind::InUse);
     assert!(taken.cause.contains("number 3 is volume a"), "{taken:?}");
     for nsid in [0, NAMESPACES_PER_TARGET_MAX + 1, u32::MAX] {
-        assert_eq!(refused(&mut state, attach("t", "b", Some(nsid))).kind, ApiErrorKind::Invalid);
+        assert_eq!(expect_error(&mut state, attach("t", "b", Some(nsid))).kind, ApiErrorKind::Invalid);
     }
-    assert_eq!(refused(&mut state, attach("t", "none", None)).kind, ApiErrorKind::NotFound);
-    let typo = refused(&mut state, attach("tt", "b", None));
+    assert_eq!(expect_error(&mut state, attach("t", "none", None)).kind, ApiErrorKind::NotFound);
+    let typo = expect_error(&mut state, attach("tt", "b", None));
     assert_eq!((typo.kind, typo.hint.as_str()), (ApiErrorKind::NotFound, "did you mean t?"));
     run(&mut state, [attach("t", "b", Some(NAMESPACES_PER_TARGET_MAX))]);
-    assert_eq!(refused(&mut state, detach("t", "c")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, detach("t", "c")).kind, ApiErrorKind::NotFound);
 }
 
 #[test]
 fn deleting_a_target_is_refused_while_it_has_volumes() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", None), attach("t", "b", None)]);
-    let refusal = refused(&mut state, Action::DeleteTarget { target: name("t"), force: false });
-    assert_eq!(refusal.kind, ApiErrorKind::InUse);
-    assert!(refusal.cause.contains("volume a and 1 more are"), "{refusal:?}");
+    let error = expect_error(&mut state, Action::DeleteTarget { target: name("t"), force: false });
+    assert_eq!(error.kind, ApiErrorKind::InUse);
+    assert!(error.cause.contains("volume a and 1 more are"), "{error:?}");
     let nqn = state.targets()[&name("t")].nqn.clone();
     let before = state.discovery_generation();
     let events = run(&mut state, [Action::DeleteTarget { target: name("t"), force: true }]);
@@ -216,14 +216,14 @@ fn deleting_a_target_is_refused_while_it_has_volumes() {
             Event::DiscoveryChanged { generation: before + 1 },
         ]
     );
-    let refusal = refused(&mut state, Action::DeleteTarget { target: name("t"), force: true });
-    assert_eq!(refusal.kind, ApiErrorKind::NotFound);
+    let error = expect_error(&mut state, Action::DeleteTarget { target: name("t"), force: true });
+    assert_eq!(error.kind, ApiErrorKind::NotFound);
 }
 
 #[test]
 fn path_states_belong_to_groups_that_are_attached() {
     let mut state = bench();
-    assert_eq!(refused(&mut state, ana("t", "a", AnaState::Inaccessible)).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, ana("t", "a", AnaState::Inaccessible)).kind, ApiErrorKind::NotFound);
     run(&mut state, [attach("t", "a", None)]);
     for ana_state in AnaState::ALL.into_iter().rev() {
         let events = run(&mut state, [ana("t", "a", ana_state)]);
@@ -250,11 +250,11 @@ fn addresses_are_checked_and_change_what_discovery_says() {
     let events = run(&mut state, [listen("t", &["10.0.0.1:4420", "[fd00::1]:4420"])]);
     assert_eq!(events, [Event::TargetMoved { target: name("t") }, Event::DiscoveryChanged { generation: 2 }]);
     assert_eq!(run(&mut state, [listen("t", &["[fd00::1]:4420", "10.0.0.1:4420"])]), []);
-    assert_eq!(refused(&mut state, listen("t", &["10.0.0.1:0"])).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, listen("t", &["10.0.0.1:0"])).kind, ApiErrorKind::Invalid);
     let many: Vec<String> = (0..=LISTEN_PER_TARGET_MAX).map(|i| format!("10.0.0.{i}:4420")).collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
-    assert_eq!(refused(&mut state, listen("t", &many)).kind, ApiErrorKind::Limit);
+    assert_eq!(expect_error(&mut state, listen("t", &many)).kind, ApiErrorKind::Limit);
     run(&mut state, [listen("t", &many[1..])]);
     let bad = with("u", |new| new.listen = ["10.0.0.1:0".parse().unwrap()].into());
-    assert_eq!(refused(&mut state, bad).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, bad).kind, ApiErrorKind::Invalid);
 }

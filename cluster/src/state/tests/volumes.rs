@@ -67,10 +67,10 @@ fn creating_fills_every_field() {
 fn creating_is_refused_for_what_is_there() {
     let mut state = State::default();
     run(&mut state, [create("db"), with("img", |new| new.backing = image("/a.raw"))]);
-    assert_eq!(refused(&mut state, create("db")).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, create("db")).kind, ApiErrorKind::Exists);
     let same_id = with("other", |new| new.id = VolumeId(id_of("db")));
-    assert_eq!(refused(&mut state, same_id).kind, ApiErrorKind::Exists);
-    let same_image = refused(&mut state, with("other", |new| new.backing = image("/a.raw")));
+    assert_eq!(expect_error(&mut state, same_id).kind, ApiErrorKind::Exists);
+    let same_image = expect_error(&mut state, with("other", |new| new.backing = image("/a.raw")));
     assert_eq!(same_image.kind, ApiErrorKind::InUse);
     assert!(same_image.cause.contains("volume img serves /a.raw"), "{same_image:?}");
 }
@@ -84,7 +84,7 @@ fn creating_is_refused_for_impossible_geometry() {
             new.block_size_bytes = block;
         })
     };
-    for (size, block, why) in [
+    for (size, block, cause) in [
         (None, None, "no size was given"),
         (Some(0), None, "must not be zero"),
         (Some(1000), None, "no multiple of the block size, 512"),
@@ -94,9 +94,9 @@ fn creating_is_refused_for_impossible_geometry() {
         (Some(VOLUME_BYTES_MAX + 512), None, "the most is"),
         (Some(u64::MAX), None, "the most is"),
     ] {
-        let refusal = refused(&mut state, sizes(size, block));
-        assert_eq!(refusal.kind, ApiErrorKind::Invalid);
-        assert!(refusal.cause.contains(why), "{size:?} {block:?}: {refusal:?}");
+        let error = expect_error(&mut state, sizes(size, block));
+        assert_eq!(error.kind, ApiErrorKind::Invalid);
+        assert!(error.cause.contains(cause), "{size:?} {block:?}: {error:?}");
     }
     run(&mut state, [sizes(Some(VOLUME_BYTES_MAX), Some(4096))]);
 }
@@ -105,11 +105,12 @@ fn creating_is_refused_for_impossible_geometry() {
 fn creating_is_refused_for_impossible_images() {
     let mut state = State::default();
     let long = format!("/{}", "x".repeat(IMAGE_PATH_BYTES_MAX));
-    for (path, why) in [("disk.raw", "absolute"), ("", "absolute"), (&long, "longer"), ("/a\0b", "zero byte")]
+    for (path, cause) in
+        [("disk.raw", "absolute"), ("", "absolute"), (&long, "longer"), ("/a\0b", "zero byte")]
     {
-        let refusal = refused(&mut state, with("db", |new| new.backing = image(path)));
-        assert_eq!(refusal.kind, ApiErrorKind::Invalid);
-        assert!(refusal.cause.contains(why), "{path:?}: {refusal:?}");
+        let error = expect_error(&mut state, with("db", |new| new.backing = image(path)));
+        assert_eq!(error.kind, ApiErrorKind::Invalid);
+        assert!(error.cause.contains(cause), "{path:?}: {error:?}");
     }
 }
 
@@ -127,13 +128,13 @@ fn a_volume_grows_and_shrinks_only_when_told() {
     };
     assert_eq!(events, [expected]);
     assert_eq!(run(&mut state, [resize("db", 2 << 20, false)]), []);
-    let refusal = refused(&mut state, resize("db", 1 << 20, false));
-    assert_eq!(refusal.kind, ApiErrorKind::Conflict);
-    assert!(refusal.hint.contains("--shrink"), "{refusal:?}");
+    let error = expect_error(&mut state, resize("db", 1 << 20, false));
+    assert_eq!(error.kind, ApiErrorKind::Conflict);
+    assert!(error.hint.contains("--shrink"), "{error:?}");
     run(&mut state, [resize("db", 1 << 20, true)]);
     assert_eq!(state.volumes()[&id].size_bytes, 1 << 20);
-    assert_eq!(refused(&mut state, resize("db", 1000, true)).kind, ApiErrorKind::Invalid);
-    assert_eq!(refused(&mut state, resize("none", 1024, true)).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, resize("db", 1000, true)).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, resize("none", 1024, true)).kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -147,10 +148,10 @@ fn a_volume_is_renamed_within_its_group() {
         events,
         [Event::VolumeRenamed { volume: VolumeId(id_of("shop/a")), from: volume_name("shop/a") }]
     );
-    assert_eq!(refused(&mut state, rename("shop/a", "shop/d")).kind, ApiErrorKind::NotFound);
-    assert_eq!(refused(&mut state, rename("shop/c", "shop/b")).kind, ApiErrorKind::Exists);
-    assert_eq!(refused(&mut state, rename("shop/c", "alone")).kind, ApiErrorKind::Conflict);
-    assert_eq!(refused(&mut state, rename("db", "shop/db")).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, rename("shop/a", "shop/d")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, rename("shop/c", "shop/b")).kind, ApiErrorKind::Exists);
+    assert_eq!(expect_error(&mut state, rename("shop/c", "alone")).kind, ApiErrorKind::Conflict);
+    assert_eq!(expect_error(&mut state, rename("db", "shop/db")).kind, ApiErrorKind::Exists);
     assert_eq!(run(&mut state, [rename("db", "db")]), []);
 
     // Renaming a group's only volume renames the group. Hosts see the same ANA group.
@@ -188,14 +189,14 @@ fn deleting_is_refused_while_attached() {
             Action::AttachVolume { target: name("t"), volume: volume_name("db"), nsid: None },
         ],
     );
-    let refusal = refused(&mut state, delete("db"));
-    assert_eq!(refusal.kind, ApiErrorKind::InUse);
-    assert_eq!(refusal.hint, "ashlar target detach t db");
+    let error = expect_error(&mut state, delete("db"));
+    assert_eq!(error.kind, ApiErrorKind::InUse);
+    assert_eq!(error.hint, "ashlar target detach t db");
     run(&mut state, [Action::DetachVolume { target: name("t"), volume: volume_name("db") }]);
     let events = run(&mut state, [delete("db")]);
     assert!(matches!(&events[..], [Event::VolumeDeleted { volume, .. }] if volume.name == volume_name("db")));
-    let refusal = refused(&mut state, delete("db"));
-    assert_eq!(refusal.kind, ApiErrorKind::NotFound);
+    let error = expect_error(&mut state, delete("db"));
+    assert_eq!(error.kind, ApiErrorKind::NotFound);
 }
 
 #[test]
@@ -222,18 +223,18 @@ fn a_reservation_is_saved_once_per_generation() {
     run(&mut state, [create("db")]);
     let volume = VolumeId(id_of("db"));
     let save = |generation, blob: &[u8]| Action::SetReservation { volume, generation, blob: blob.into() };
-    assert_eq!(refused(&mut state, save(0, b"a")).kind, ApiErrorKind::Invalid);
+    assert_eq!(expect_error(&mut state, save(0, b"a")).kind, ApiErrorKind::Invalid);
     assert_eq!(run(&mut state, [save(1, b"a")]), [Event::ReservationSaved { volume, generation: 1 }]);
     assert_eq!(run(&mut state, [save(1, b"a")]), []);
-    assert_eq!(refused(&mut state, save(1, b"b")).kind, ApiErrorKind::Conflict);
+    assert_eq!(expect_error(&mut state, save(1, b"b")).kind, ApiErrorKind::Conflict);
     run(&mut state, [save(7, b"c")]);
-    assert_eq!(refused(&mut state, save(6, b"d")).kind, ApiErrorKind::Conflict);
+    assert_eq!(expect_error(&mut state, save(6, b"d")).kind, ApiErrorKind::Conflict);
     let too_large = vec![0; RESERVATION_BYTES_MAX + 1];
-    assert_eq!(refused(&mut state, save(8, &too_large)).kind, ApiErrorKind::Limit);
+    assert_eq!(expect_error(&mut state, save(8, &too_large)).kind, ApiErrorKind::Limit);
     run(&mut state, [save(8, &too_large[1..]), rename("db", "prod")]);
     assert_eq!(state.volumes()[&volume].reservation.as_ref().unwrap().generation, 8);
     run(&mut state, [delete("prod")]);
-    assert_eq!(refused(&mut state, save(9, b"e")).kind, ApiErrorKind::NotFound);
+    assert_eq!(expect_error(&mut state, save(9, b"e")).kind, ApiErrorKind::NotFound);
 }
 
 /// The failure is persistent, so that a restarted node does not serve the volume either.
@@ -252,8 +253,8 @@ fn a_disk_that_lost_writes_is_remembered_until_somebody_says_so() {
     let reopened = run(&mut state, [Action::ReopenVolume { volume: img }]);
     assert_eq!((reopened, failure(&state)), (vec![Event::VolumeReopened { volume: img }], None));
     for action in [Action::ReopenVolume { volume: ram }, Action::LoseVolume { volume: ram, failure: None }] {
-        assert_eq!(refused(&mut state, action).kind, ApiErrorKind::Conflict);
+        assert_eq!(expect_error(&mut state, action).kind, ApiErrorKind::Conflict);
     }
-    let nobody = Action::ReopenVolume { volume: VolumeId(id_of("none")) };
-    assert_eq!(refused(&mut state, nobody).kind, ApiErrorKind::NotFound);
+    let unknown = Action::ReopenVolume { volume: VolumeId(id_of("none")) };
+    assert_eq!(expect_error(&mut state, unknown).kind, ApiErrorKind::NotFound);
 }

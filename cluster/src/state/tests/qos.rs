@@ -7,7 +7,7 @@ fn set(volume: &str, change: QosChange) -> Action {
     Action::SetVolumeLimits { volume: volume_name(volume), change }
 }
 
-fn ios(max: u64) -> QosChange {
+fn iops(max: u64) -> QosChange {
     QosChange { iops_max: Some(max), ..QosChange::default() }
 }
 
@@ -26,17 +26,20 @@ fn limits(state: &State) -> QosLimits {
 fn what_is_left_out_stays_and_0_takes_a_limit_away() {
     let mut state = bench();
     let id = state.volume(&volume_name("db")).unwrap().id;
-    let both = QosChange { bandwidth_max_bytes: Some(1 << 20), iops_burst: Some(50), ..ios(10) };
+    let both = QosChange { bandwidth_max_bytes: Some(1 << 20), iops_burst: Some(50), ..iops(10) };
     let events = state.apply(&command(set("db", both))).unwrap();
     assert_eq!(events, [Event::VolumeLimitsChanged { volume: id }]);
-    assert_eq!((limits(&state).ios(), limits(&state).bytes()), (Some((10, 50)), Some((1 << 20, 1 << 20))));
-    assert_eq!(state.apply(&command(set("db", ios(10)))).unwrap(), []);
-    state.apply(&command(set("db", ios(20)))).unwrap();
-    assert_eq!(limits(&state).ios(), Some((20, 50)));
+    assert_eq!(
+        (limits(&state).iops(), limits(&state).bandwidth()),
+        (Some((10, 50)), Some((1 << 20, 1 << 20)))
+    );
+    assert_eq!(state.apply(&command(set("db", iops(10)))).unwrap(), []);
+    state.apply(&command(set("db", iops(20)))).unwrap();
+    assert_eq!(limits(&state).iops(), Some((20, 50)));
     // Removing the limit also removes its burst size.
-    state.apply(&command(set("db", ios(0)))).unwrap();
-    assert_eq!((limits(&state).ios(), limits(&state).iops_burst), (None, None));
-    assert_eq!(limits(&state).bytes(), Some((1 << 20, 1 << 20)));
+    state.apply(&command(set("db", iops(0)))).unwrap();
+    assert_eq!((limits(&state).iops(), limits(&state).iops_burst), (None, None));
+    assert_eq!(limits(&state).bandwidth(), Some((1 << 20, 1 << 20)));
     let again = State::decode(&state.encode()).unwrap();
     assert_eq!(again.hash(), state.hash());
     let none = QosChange { bandwidth_max_bytes: Some(0), ..QosChange::default() };
@@ -51,33 +54,33 @@ fn impossible_limits_are_refused_and_change_nothing() {
     let hash = state.hash();
     let burst = QosChange { iops_burst: Some(5), ..QosChange::default() };
     let slow = QosChange { bandwidth_max_bytes: Some(100), ..QosChange::default() };
-    for (change, says) in [
+    for (change, expected) in [
         (burst, "a burst of IOPS was given, and IOPS is not limited"),
-        (QosChange { iops_burst: Some(5), ..ios(0) }, "a burst of IOPS was given, and IOPS is not limited"),
+        (QosChange { iops_burst: Some(5), ..iops(0) }, "a burst of IOPS was given, and IOPS is not limited"),
         (
-            ios(LIMIT_IOS_MAX + 1),
+            iops(LIMIT_IOPS_MAX + 1),
             "the limit of IOPS is 1000000001: it must be 1 to 1000000000, or 0 for none",
         ),
         (slow, "the limit of bandwidth is 100: it must be 4096 to 1099511627776, or 0 for none"),
     ] {
-        let refusal = state.apply(&command(set("db", change))).unwrap_err();
-        assert_eq!((refusal.kind, refusal.cause.as_str()), (ApiErrorKind::Invalid, says));
+        let error = state.apply(&command(set("db", change))).unwrap_err();
+        assert_eq!((error.kind, error.cause.as_str()), (ApiErrorKind::Invalid, expected));
         let of_host = Action::SetHostLimits { host: name("esx1"), change };
         assert_eq!(state.apply(&command(of_host)).unwrap_err().kind, ApiErrorKind::Invalid);
     }
     let new =
         NewVolume { limits: QosLimits { iops_max: Some(0), ..QosLimits::default() }, ..new_volume("x") };
     assert_eq!(state.apply(&command(Action::CreateVolume(new))).unwrap_err().kind, ApiErrorKind::Invalid);
-    assert_eq!(state.apply(&command(set("dc", ios(1)))).unwrap_err().kind, ApiErrorKind::NotFound);
+    assert_eq!(state.apply(&command(set("dc", iops(1)))).unwrap_err().kind, ApiErrorKind::NotFound);
     assert_eq!(state.hash(), hash);
 }
 
 #[test]
 fn hosts_have_limits_of_their_own() {
     let mut state = bench();
-    let limit = Action::SetHostLimits { host: name("esx1"), change: ios(500) };
+    let limit = Action::SetHostLimits { host: name("esx1"), change: iops(500) };
     let events = state.apply(&command(limit)).unwrap();
     assert_eq!(events, [Event::HostLimitsChanged { host: name("esx1") }]);
-    assert_eq!(state.hosts()[&name("esx1")].limits.ios(), Some((500, 500)));
+    assert_eq!(state.hosts()[&name("esx1")].limits.iops(), Some((500, 500)));
     assert!(limits(&state).is_none());
 }
