@@ -438,7 +438,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn segments_cannot_leave_their_place() {
+    fn path_segments_are_percent_encoded() {
         assert_eq!(segment("shop/db"), "shop%2Fdb");
         assert_eq!(segment("a?b#c d%\u{e4}"), "a%3Fb%23c%20d%25%C3%A4");
         assert_eq!(segment("A-Z.a_z~9"), "A-Z.a_z~9");
@@ -457,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_address_is_explained() {
+    fn invalid_address_is_a_usage_error() {
         let error = Client::new("not an address").status().unwrap_err();
         assert_eq!(error.exit_code, 2, "{error:?}");
     }

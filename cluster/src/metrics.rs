@@ -18,7 +18,7 @@ mod tests {
     use prometheus_client::metrics::counter::Counter;
 
     #[test]
-    fn renders_what_is_registered() {
+    fn renders_registered_metrics() {
         let mut registry = Registry::default();
         let counter = Counter::<u64>::default();
         registry.register("ashlar_test", "A test", counter.clone());

@@ -96,7 +96,7 @@ fn volumes_from_creation_to_deletion() {
 }
 
 #[test]
-fn the_node_completes_and_refuses_images() {
+fn node_probes_and_validates_images() {
     let server = Server::start();
     let client = server.client();
     let lab = client.create_volume(&image("lab", "/srv/disk.raw")).unwrap();
@@ -190,7 +190,7 @@ fn hosts_from_creation_to_removal() {
 }
 
 #[test]
-fn a_host_gets_a_name_and_limits_or_neither() {
+fn host_update_is_all_or_nothing() {
     let server = Server::start();
     let client = server.client();
     client.create_host(&host("esx1")).unwrap();
@@ -208,7 +208,7 @@ fn a_host_gets_a_name_and_limits_or_neither() {
 }
 
 #[test]
-fn chap_secrets_go_in_and_never_come_out() {
+fn chap_secrets_are_write_only() {
     let (first, second) = ("first-secret-1", "second-secret-2");
     let server = Server::start();
     let client = server.client();
@@ -257,7 +257,7 @@ fn chap_secrets_go_in_and_never_come_out() {
 }
 
 #[test]
-fn bad_names_are_explained_wherever_they_stand() {
+fn invalid_names_are_reported_in_every_position() {
     let server = Server::start();
     let client = server.client();
     for name in ["", "a b", "../etc", "x?y", "a/b/c", "\u{e4}"] {
@@ -272,7 +272,7 @@ fn bad_names_are_explained_wherever_they_stand() {
 }
 
 #[test]
-fn status_shows_the_node_and_what_needs_attention() {
+fn status_shows_the_node_and_its_warnings() {
     let server = Server::start();
     let client = server.client();
     client.create_volume(&memory("db")).unwrap();
@@ -300,7 +300,7 @@ fn a_data_path_that_hangs_does_not_hang_the_api() {
 }
 
 #[test]
-fn a_restart_finds_everything() {
+fn state_survives_a_restart() {
     let server = Server::start();
     let client = server.client();
     client.create_volume(&memory("db")).unwrap();
@@ -315,7 +315,7 @@ fn a_restart_finds_everything() {
 }
 
 #[test]
-fn the_node_is_told_in_order_and_before_the_client() {
+fn node_is_notified_in_order_before_the_response() {
     use ashlar_cluster::state::Event;
     let server = Server::start();
     let client = server.client();
@@ -345,7 +345,7 @@ fn the_node_is_told_in_order_and_before_the_client() {
 }
 
 #[test]
-fn a_node_that_starts_or_drains_takes_reservations_only() {
+fn starting_or_draining_node_accepts_only_reservations() {
     let server = Server::start();
     let client = server.client();
     let volume = VolumeId(client.create_volume(&memory("db")).unwrap().id);
@@ -366,7 +366,7 @@ fn a_node_that_starts_or_drains_takes_reservations_only() {
 /// The smallest executor: parks the thread until the future is woken.
 
 #[test]
-fn many_clients_at_once_get_numbers_of_their_own() {
+fn concurrent_attachments_get_distinct_nsids() {
     let server = Server::start();
     let client = server.client();
     client.create_target(&target("t")).unwrap();
@@ -384,7 +384,7 @@ fn many_clients_at_once_get_numbers_of_their_own() {
 }
 
 #[test]
-fn stopping_finishes_what_is_in_flight() {
+fn shutdown_completes_in_flight_requests() {
     let mut server = Server::start();
     server.recorded().prepare_delay = Duration::from_millis(500);
     let client = server.client();
@@ -404,7 +404,7 @@ fn stopping_finishes_what_is_in_flight() {
 }
 
 #[test]
-fn a_port_in_use_is_explained() {
+fn port_in_use_is_reported() {
     let server = Server::start();
     let error = http::bind(server.address).unwrap_err();
     assert_eq!(error.kind.exit_code(), 4);
@@ -485,7 +485,7 @@ fn health_readiness_and_metrics() {
 }
 
 #[test]
-fn the_document_describes_every_request_of_the_client() {
+fn openapi_document_covers_every_client_request() {
     let server = Server::start();
     let document = server.client().openapi().unwrap();
     assert_eq!(document, serde_json::from_str::<serde_json::Value>(&http::openapi_json()).unwrap());

@@ -19,7 +19,7 @@ fn expect_error(reply: &str) -> (u16, ErrorBody) {
 }
 
 #[test]
-fn bad_bodies_are_explained() {
+fn invalid_bodies_are_reported() {
     let server = Server::start();
     for (body, cause) in [
         ("", "no JSON"),
@@ -51,7 +51,7 @@ fn bad_bodies_are_explained() {
 }
 
 #[test]
-fn bodies_of_another_type_are_refused() {
+fn other_content_types_are_rejected() {
     let server = Server::start();
     let body = "{\"name\":\"a\",\"size_bytes\":512,\"backing\":{\"type\":\"memory\"}}";
     // Content types that a web form can send without a CORS preflight.
@@ -73,7 +73,7 @@ fn bodies_of_another_type_are_refused() {
 }
 
 #[test]
-fn large_bodies_are_refused_announced_or_not() {
+fn oversized_bodies_are_rejected_with_or_without_content_length() {
     let server = Server::start();
     let large = format!("{{\"name\":\"{}\"}}", "x".repeat(BODY_BYTES_MAX));
     let (status, error) = expect_error(&server.json("POST", "/v1/hosts", &large));
@@ -100,7 +100,7 @@ fn large_bodies_are_refused_announced_or_not() {
 }
 
 #[test]
-fn heads_are_bounded() {
+fn request_headers_are_bounded() {
     let server = Server::start();
     let long_header =
         format!("GET /healthz HTTP/1.1\r\nhost: localhost\r\nx: {}\r\n\r\n", "x".repeat(20_000));
@@ -117,7 +117,7 @@ fn heads_are_bounded() {
 }
 
 #[test]
-fn nonsense_is_refused_and_the_server_lives() {
+fn server_survives_malformed_requests() {
     let server = Server::start();
     for bytes in [
         &b"\x00\x00\x00\x00"[..],
@@ -136,7 +136,7 @@ fn nonsense_is_refused_and_the_server_lives() {
 }
 
 #[test]
-fn other_paths_and_methods_are_explained() {
+fn unknown_paths_and_methods_are_reported() {
     let server = Server::start();
     for path in
         ["/", "/v1", "/v1/volumes/a/b", "/v1/../v1/status", "//v1/status", "/v1/volumes/%2e%2e/%2e%2e"]
@@ -157,7 +157,7 @@ fn other_paths_and_methods_are_explained() {
 }
 
 #[test]
-fn a_name_that_was_made_to_point_at_the_node_does_not_reach_it() {
+fn dns_rebinding_is_rejected() {
     let server = Server::start();
     let reply =
         server.raw("GET /v1/status HTTP/1.1\r\nhost: rebound.example:7070\r\nconnection: close\r\n\r\n");
@@ -172,7 +172,7 @@ fn a_name_that_was_made_to_point_at_the_node_does_not_reach_it() {
 }
 
 #[test]
-fn slow_clients_are_cut_off_and_hold_nobody_up() {
+fn slow_clients_time_out_without_blocking_others() {
     let server = Server::start();
     let mut silent = server.connect();
     let mut slow_head = server.connect();

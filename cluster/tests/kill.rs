@@ -53,7 +53,7 @@ fn child() {
 }
 
 #[test]
-fn what_was_acknowledged_survives_kills() {
+fn acknowledged_commands_survive_kills() {
     if std::env::var_os(FILE_OF_CHILD).is_some() {
         return;
     }

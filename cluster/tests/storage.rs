@@ -52,7 +52,7 @@ fn start() -> (Server, Client) {
 }
 
 #[test]
-fn a_volume_needs_a_device_and_nothing_else() {
+fn log_volume_requires_only_a_device() {
     let server = Server::start();
     let client = server.client();
     let error = expect_error(client.create_volume(&log("db")), 4, "no device for log-structured volumes");
@@ -118,7 +118,7 @@ fn devices_from_addition_to_removal() {
 }
 
 #[test]
-fn a_failed_device_needs_attention() {
+fn failed_device_raises_a_warning() {
     let (server, client) = start();
     client.create_volume(&log("db")).unwrap();
     let id = client.device(DISK).unwrap().id;
@@ -137,7 +137,7 @@ fn a_failed_device_needs_attention() {
 }
 
 #[test]
-fn low_space_needs_attention() {
+fn low_space_raises_a_warning() {
     let (server, client) = start();
     assert_eq!(client.status().unwrap().warnings, [""; 0]);
     server.engine().low_space_percent = Some(19);
@@ -228,7 +228,7 @@ fn snapshots_from_creation_to_deletion() {
 }
 
 #[test]
-fn others_do_not_wait_while_a_snapshot_is_made_ready_for_a_clone() {
+fn preparing_a_clone_does_not_block_other_requests() {
     let (server, client) = start();
     client.create_volume(&log("vm/boot")).unwrap();
     client.create_snapshot("vm@a").unwrap();
@@ -245,7 +245,7 @@ fn others_do_not_wait_while_a_snapshot_is_made_ready_for_a_clone() {
 }
 
 #[test]
-fn clones_hold_their_snapshot() {
+fn clones_pin_their_snapshot() {
     let (server, client) = start();
     for name in ["vm/boot", "vm/data", "db"] {
         client.create_volume(&log(name)).unwrap();
@@ -269,7 +269,7 @@ fn clones_hold_their_snapshot() {
 }
 
 #[test]
-fn a_difference_comes_in_parts() {
+fn diff_is_paginated() {
     let (server, client) = start();
     for name in ["vm/boot", "vm/data", "db"] {
         client.create_volume(&log(name)).unwrap();
@@ -304,7 +304,7 @@ fn a_difference_comes_in_parts() {
 }
 
 #[test]
-fn a_full_engine_refuses_and_keeps_what_there_is() {
+fn full_pool_rejects_changes_and_preserves_the_state() {
     let (server, client) = start();
     client.create_volume(&log("db")).unwrap();
     server.engine().full = true;

@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_cannot_be_meant() {
+    fn rejects_invalid_lists() {
         let rejected = |text: &str| text.parse::<Cores>().unwrap_err();
         assert_eq!(rejected("3-1"), CoresError::Reversed(3, 1));
         assert_eq!(rejected("0-3,2"), CoresError::Duplicate(2));
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn chooses_from_what_is_there() {
+    fn chooses_from_available_cores() {
         let available = [0, 1, 4];
         assert_eq!(Cores::All.choose(&available), Ok(vec![0, 1, 4]));
         assert_eq!(Cores::Count(2).choose(&available), Ok(vec![0, 1]));
@@ -173,7 +173,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_is_read_or_refused(text in "[-0-9, al]*") {
+        fn parsing_never_panics(text in "[-0-9, al]*") {
             if let Ok(Cores::List(list)) = text.parse() {
                 prop_assert!(!list.is_empty());
                 prop_assert!(list.is_sorted());

@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn products_are_whole_or_refused() {
+    fn inexact_products_are_rejected() {
         assert_eq!(Decimal::split("0.3").unwrap().times(1024), Err(Inexact::Fraction));
         assert_eq!(Decimal::split("16").unwrap().times(1 << 60), Err(Inexact::TooLarge));
         assert_eq!(Decimal::split("99999999999999999999").unwrap().times(1 << 60), Err(Inexact::TooLarge));

@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn many_devices_are_refused() {
+    fn too_many_devices_are_rejected() {
         let text = "[[device]]\npath = \"/dev/x\"\n".repeat(DEVICES_MAX + 1);
         let error = Config::parse("f", &text).unwrap_err().to_string();
         assert!(error.contains("the most is 256"), "{error}");

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_are_cut_around_the_error() {
+    fn long_lines_are_truncated_around_the_error() {
         let text = format!("{}WRONG{}", "x".repeat(500), "y".repeat(500));
         let found = Diagnostic::new(&text, 500..505, String::new(), None);
         assert_eq!((found.column, found.indent, found.width), (501, 40, 5));
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn terminals_are_not_sent_control_characters() {
+    fn excerpts_contain_no_control_characters() {
         let found = Diagnostic::new("a\u{1b}[31mb\tc", 0..1, String::new(), None);
         assert_eq!(found.excerpt, "a [31mb c");
     }

@@ -107,13 +107,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn printed_durations_parse_to_themselves(ns: u64) {
+        fn durations_round_trip(ns: u64) {
             let duration = Duration::from_nanos(ns);
             prop_assert_eq!(parse(&display(duration)), Ok(duration));
         }
 
         #[test]
-        fn any_text_is_read_or_refused(text in "\\PC*") {
+        fn parsing_never_panics(text in "\\PC*") {
             let _ = parse(&text);
         }
     }

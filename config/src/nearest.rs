@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_what_was_meant_and_nothing_far() {
+    fn suggests_only_close_candidates() {
         let keys = ["listen", "discovery", "advertise", "queue_depth"];
         assert_eq!(nearest("lisen", keys), Some("listen"));
         assert_eq!(nearest("LISTEN", keys), Some("listen"));

@@ -377,7 +377,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn embedded_is_reached_from_this_machine_only() {
+    fn embedded_node_listens_on_loopback_only() {
         let config = Config::embedded("ashlar-data");
         assert_eq!(config.node.data, PathBuf::from("ashlar-data"));
         let disk = Device::File { path: "ashlar-data/disk0".into(), size: Bytes::new(64 << 30) };
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_api_is_warned_about() {
+    fn non_loopback_api_raises_a_warning() {
         let mut config = Config::default();
         assert_eq!(config.warnings(), Vec::<String>::new());
         config.api.listen = "0.0.0.0:7070".parse().unwrap();

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn decimal_and_binary_are_kept_apart() {
+    fn parses_decimal_and_binary_units() {
         assert_eq!(size("10GiB"), 10 << 30);
         assert_eq!(size("10GB"), 10_000_000_000);
         assert_eq!(size("10G"), 10 << 30);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_size_says_why() {
+    fn invalid_sizes_report_the_cause() {
         let error = |text: &str| text.parse::<Bytes>().unwrap_err();
         assert_eq!(error("big"), ParseBytesError::Malformed("big".into()));
         assert_eq!(error(""), ParseBytesError::Malformed(String::new()));
@@ -214,24 +214,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn printed_sizes_parse_to_themselves(bytes: u64) {
+        fn sizes_round_trip(bytes: u64) {
             prop_assert_eq!(size(&Bytes::new(bytes).to_string()), bytes);
         }
 
         #[test]
-        fn printed_round_sizes_parse_to_themselves(count in 0u64..2048, unit in 0usize..12) {
+        fn round_sizes_round_trip(count in 0u64..2048, unit in 0usize..12) {
             if let Some(bytes) = count.checked_mul(UNITS[unit].1) {
                 prop_assert_eq!(size(&Bytes::new(bytes).to_string()), bytes);
             }
         }
 
         #[test]
-        fn any_text_is_read_or_refused(text in "\\PC*") {
+        fn parsing_never_panics(text in "\\PC*") {
             let _ = text.parse::<Bytes>();
         }
 
         #[test]
-        fn any_near_miss_is_read_or_refused(text in "[0-9]{0,24}\\.?[0-9]{0,24} ?[a-zA-Z]{0,4}") {
+        fn parsing_near_valid_text_never_panics(text in "[0-9]{0,24}\\.?[0-9]{0,24} ?[a-zA-Z]{0,4}") {
             let _ = text.parse::<Bytes>();
         }
     }

@@ -19,7 +19,7 @@ fn files(folder: &str, extension: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn wrong_files_are_refused_with_the_expected_words() {
+fn invalid_files_produce_the_expected_errors() {
     let update = std::env::var_os("UPDATE_EXPECTED").is_some();
     for path in files("tests/errors", "toml") {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -69,7 +69,7 @@ fn commented_defaults_are_keys() {
 }
 
 #[test]
-fn a_full_file_is_read_into_its_values() {
+fn full_file_is_parsed() {
     let text = r#"
         nvmeof.listen = ["10.0.0.5:4421", "[fd00::5]:4421"]
         nvmeof.discovery = []
@@ -93,7 +93,7 @@ fn a_full_file_is_read_into_its_values() {
 }
 
 #[test]
-fn discovery_opens_only_where_io_does() {
+fn discovery_defaults_to_the_listen_addresses() {
     let discovery = |listen: &str| {
         let text = format!("nvmeof.listen = [{listen}]");
         let config = Config::parse("node.toml", &text).unwrap_or_else(|error| panic!("{error}"));
@@ -106,7 +106,7 @@ fn discovery_opens_only_where_io_does() {
 }
 
 #[test]
-fn files_that_are_no_text_are_refused() {
+fn unreadable_and_non_text_files_are_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("node.toml");
     assert!(matches!(Config::load(&path), Err(LoadError::Unreadable(..))));
@@ -138,12 +138,12 @@ fn near_toml() -> impl Strategy<Value = String> {
 
 proptest! {
     #[test]
-    fn any_text_is_accepted_or_refused(text in "(?s).{0,200}") {
+    fn parsing_never_panics(text in "(?s).{0,200}") {
         let _ = Config::parse("f", &text).map_err(|error| error.to_string());
     }
 
     #[test]
-    fn any_near_configuration_is_accepted_or_refused(text in near_toml()) {
+    fn near_valid_files_report_errors_within_the_file(text in near_toml()) {
         if let Err(error) = Config::parse("f", &text) {
             let lines = text.lines().count().max(1);
             prop_assert!(error.diagnostics.iter().all(|d| (1..=lines + 1).contains(&d.line)), "{error}");

@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_done_with_its_last_lane_and_a_node_has_the_last_of_its_groups() {
+    fn merges_progress_over_lanes_and_groups() {
         let idle = |last_pass_age_ms| ScrubView { last_pass_age_ms, corruptions: 1, ..ScrubView::default() };
         let running = ScrubView { running: true, done_bytes: 3, total_bytes: 9, ..idle(None) };
         let both = ScrubView { corruptions: 2, ..running };

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_own_names_are_answered() {
+    fn host_header_must_be_an_address_or_an_allowed_name() {
         let names = ["rack1".to_owned(), "Store.example.com".to_owned()];
         for (host, expected) in [
             ("127.0.0.1", true),

@@ -278,7 +278,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_reads_nothing_is_given_up() {
+    async fn stalled_reader_times_out() {
         let (local, mut peer) = tokio::io::duplex(64);
         let mut local = WriteTimeout::new(local);
         local.write_all(&[1; 64]).await.unwrap();
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_that_reads_slowly_is_served() {
+    async fn slow_reader_does_not_time_out() {
         let (local, mut peer) = tokio::io::duplex(64);
         let mut local = WriteTimeout::new(local);
         let reader = tokio::spawn(async move {

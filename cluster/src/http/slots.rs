@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_longest_idle_connection_is_evicted_and_never_one_at_work() {
+    async fn evicts_the_longest_idle_connection_and_never_a_busy_one() {
         let slots = Slots::new(3);
         let (working, recent, idle) = (slots.acquire().await, slots.acquire().await, slots.acquire().await);
         working.begin_work("test", "/v1/volumes").unwrap();

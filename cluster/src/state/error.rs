@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_has_a_status_an_exit_code_and_the_name_serde_gives_it() {
+    fn kinds_map_to_status_exit_code_and_json_name() {
         use ApiErrorKind::*;
         let table = [
             (Conflict, 409, 4),

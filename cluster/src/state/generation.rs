@@ -65,7 +65,7 @@ mod tests {
     use crate::state::*;
 
     #[test]
-    fn it_grows_with_what_the_engine_keeps_data_for() {
+    fn generation_advances_only_with_changes_that_the_engine_stores() {
         let mut state = State::default();
         let mut step = |action, current, at_last_device| {
             run(&mut state, [action]);

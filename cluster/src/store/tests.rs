@@ -143,7 +143,7 @@ fn open_bytes(bytes: &[u8]) -> (Result<State, StoreError>, Vec<u8>) {
 }
 
 #[test]
-fn a_restart_finds_what_was_there() {
+fn state_survives_a_restart() {
     let mut bench = Bench::new();
     bench.reopen();
     bench.populate();
@@ -154,7 +154,7 @@ fn a_restart_finds_what_was_there() {
 }
 
 #[test]
-fn every_instant_survives_a_kill() {
+fn state_survives_a_kill_at_any_point() {
     let mut bench = Bench::new();
     for i in 0..20 {
         bench.create(&format!("v{i}")).unwrap();
@@ -181,7 +181,7 @@ fn snapshots_replace_the_log() {
 }
 
 #[test]
-fn only_the_user_of_the_node_may_read_it() {
+fn file_is_readable_only_by_its_owner() {
     use std::os::unix::fs::PermissionsExt;
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(FILE_NAME);
@@ -195,7 +195,7 @@ fn only_the_user_of_the_node_may_read_it() {
 }
 
 #[test]
-fn a_second_process_is_kept_away() {
+fn lock_excludes_a_second_process() {
     let mut bench = Bench::new();
     let error = Store::open(&bench.path()).unwrap_err();
     assert!(matches!(error, StoreError::Locked { .. }), "{error}");
@@ -206,7 +206,7 @@ fn a_second_process_is_kept_away() {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_passes() {
+fn recovers_from_a_full_disk_without_loss() {
     // Fail each write of the two commits in turn.
     for grace in 0..24 {
         let mut bench = Bench::new();
@@ -255,7 +255,7 @@ fn a_crash_on_a_full_disk_keeps_every_acknowledged_command() {
 }
 
 #[test]
-fn a_command_that_was_refused_is_kept_when_it_comes_again_at_the_same_time() {
+fn identical_retry_of_an_aborted_command_is_persisted() {
     // Fail each write of the two commits in turn.
     for grace in 0..24 {
         let mut bench = Bench::new();
@@ -272,7 +272,7 @@ fn a_command_that_was_refused_is_kept_when_it_comes_again_at_the_same_time() {
 }
 
 #[test]
-fn other_versions_are_refused_and_left_alone() {
+fn other_versions_are_rejected_unmodified() {
     let mut bench = Bench::new();
     bench.populate();
     bench.store = None;
@@ -297,7 +297,7 @@ fn other_versions_are_refused_and_left_alone() {
 }
 
 #[test]
-fn what_was_never_a_control_state_is_refused_and_left_alone() {
+fn foreign_files_are_rejected_unmodified() {
     for bytes in [&b""[..], b"x", b"hello, world", &[0; 4096], &[0xff; 100_000]] {
         let (result, after) = open_bytes(bytes);
         assert!(matches!(result, Err(StoreError::Corrupt { .. })), "{result:?}");
@@ -333,7 +333,7 @@ fn check_corrupted(bytes: &[u8], state: &State, what: &str) {
 }
 
 #[test]
-fn any_flipped_bit_of_the_header_is_noticed_or_harmless() {
+fn header_bit_flips_are_detected_or_harmless() {
     const HEADER_BYTES: usize = 320;
     for clean in [true, false] {
         let (bytes, state) = sample(clean);
@@ -353,7 +353,7 @@ fn any_flipped_bit_of_the_header_is_noticed_or_harmless() {
 }
 
 #[test]
-fn any_truncation_is_noticed() {
+fn truncation_is_detected() {
     for clean in [true, false] {
         let (bytes, state) = sample(clean);
         for length in
@@ -368,7 +368,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn damage_anywhere_is_noticed_or_harmless(
+    fn corruption_is_detected_or_harmless(
         clean in any::<bool>(),
         places in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 1usize..600), 1..4),
     ) {
@@ -409,7 +409,7 @@ fn version_1_file(path: &Path) {
 }
 
 #[test]
-fn a_state_of_an_earlier_release_is_opened_and_brought_up_to_date() {
+fn version_1_file_is_upgraded_on_open() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join(FILE_NAME);
     version_1_file(&path);

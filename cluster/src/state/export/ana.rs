@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_of_an_earlier_release_keeps_its_ids_and_gets_the_missing_ones() {
+    fn upgrade_preserves_ids_and_assigns_missing_ones() {
         let mut state = bench(&[7, 2048, 2100]);
         run(&mut state, ["g7/a", "g2048/a", "g2100/a"].map(|it| attach("t", it)));
         state.target_mut(&name("t")).ana_group_ids.clear();

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_checked_and_not_shown() {
+    fn secrets_are_validated_and_redacted() {
         for good in ["abcdefghijkl", "A.b_c-9%!/~xyz", &"x".repeat(255)] {
             let secret = ChapSecret::parse(good).unwrap();
             assert_eq!(secret.expose(), good);

@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_number_is_found_and_then_one_is_shared() {
+    fn ids_are_shared_only_when_exhausted() {
         let mut used = UsedIds::new((1..=u16::MAX).filter(|number| *number != 7));
         let candidates = || candidate_ports(Uuid::from_u128(9), 1, 4);
         assert_eq!(used.take(candidates()), 7);

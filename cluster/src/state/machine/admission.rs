@@ -35,7 +35,7 @@ mod tests {
     use crate::state::testing::*;
 
     #[test]
-    fn a_target_is_refused_once_its_ports_would_share_identifiers() {
+    fn create_target_fails_when_port_ids_are_exhausted() {
         let mut state = State::default();
         // Three targets fill the range exactly.
         let portals = (1..=u16::MAX / 3).map(|tag| (tag, ([127, 0, 0, 1], tag).into())).collect();

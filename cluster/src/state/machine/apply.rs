@@ -143,7 +143,7 @@ mod tests {
     use crate::state::testing::{command, name};
 
     #[test]
-    fn a_node_gets_its_identity_once() {
+    fn node_is_initialized_once() {
         let mut state = State::default();
         let init = command(Action::InitNode { id: uuid::Uuid::from_u128(1), name: name("a") });
         let error = state.apply(&command(Action::RenameNode { name: name("b") })).unwrap_err();
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_names_the_nearest_object() {
+    fn hint_suggests_the_closest_name() {
         assert_eq!(levenshtein("kitten", "sitting"), 3);
         assert_eq!(levenshtein("", "abc"), 3);
         assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));

@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_name_says_its_group() {
+    fn volume_name_determines_the_group() {
         assert_eq!(VolumeName::parse("db").unwrap().group().as_str(), "db");
         assert_eq!(VolumeName::parse("shop/db").unwrap().group().as_str(), "shop");
         for bad in ["a/b/c", "/a", "a/", "/", "a@b", "../a"] {
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn iscsi_names_are_checked_and_lowered() {
+    fn iscsi_names_are_validated_and_lowercased() {
         assert_eq!(
             Iqn::parse("IQN.1998-01.com.vmware:ESX1").unwrap().as_str(),
             "iqn.1998-01.com.vmware:esx1"

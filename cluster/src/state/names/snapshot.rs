@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_read_and_written_alike() {
+    fn names_round_trip() {
         let name = SnapshotName::parse("vm42@before-upgrade").unwrap();
         assert_eq!((name.group.as_str(), name.snapshot.as_str()), ("vm42", "before-upgrade"));
         for text in ["vm42@a", "a.b_c-9@2026-11-20"] {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_names_are_explained() {
+    fn invalid_names_report_the_cause() {
         for (text, cause) in [
             ("vm42", "GROUP@SNAPSHOT"),
             ("", "GROUP@SNAPSHOT"),

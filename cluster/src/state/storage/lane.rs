@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn lanes_are_unwritten_until_noted_and_groups_of_earlier_releases_have_data() {
+    fn only_lazy_lanes_start_unwritten() {
         let mut state = State::default();
         let new = NewVolume { lazy: true, lanes: Some(2), size_bytes: Some(1 << 30), ..log_volume("new") };
         let old = serde_json::to_string(&log_volume("old")).unwrap();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn ends_of_segments_are_kept_until_a_checkpoint_and_survive_encoding() {
+    fn seals_are_retained_until_a_checkpoint_and_round_trip() {
         let mut state = State::default();
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
         assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn disks_exchange_paths_one_after_the_other() {
+    fn disks_can_swap_paths() {
         let mut state = State::default();
         let image = NewVolume { backing: Backing::Image { path: "/c".into() }, ..new_volume("img") };
         let [a, b] = ["/a", "/b"].map(|path| Action::AddDevice(new_device(path)));

@@ -51,7 +51,7 @@ fn sample_with_chap() -> State {
 }
 
 #[test]
-fn decoding_gives_back_what_was_encoded() {
+fn state_round_trips() {
     for state in [State::default(), sample(), sample_with_chap()] {
         let decoded = State::decode(&state.encode()).unwrap();
         assert_eq!(decoded, state);
@@ -62,7 +62,7 @@ fn decoding_gives_back_what_was_encoded() {
 
 /// Golden hashes: the on-disk form must not change without a new format version.
 #[test]
-fn the_hash_of_a_known_state_is_known() {
+fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.hash().to_string()),
         [
@@ -73,7 +73,7 @@ fn the_hash_of_a_known_state_is_known() {
 }
 
 #[test]
-fn another_version_is_refused_as_such() {
+fn decode_rejects_unknown_versions() {
     let text = String::from_utf8(sample().encode()).unwrap();
     let other = text.replacen("\"format_version\":3", "\"format_version\":4", 1);
     // Only the version is read, so the other fields can be anything.
@@ -84,7 +84,7 @@ fn another_version_is_refused_as_such() {
 }
 
 #[test]
-fn what_contradicts_itself_is_refused() {
+fn decode_rejects_inconsistent_states() {
     let text = String::from_utf8(sample_with_chap().encode()).unwrap();
     for (from, to, cause) in [
         ("\"block_size_bytes\":512", "\"block_size_bytes\":513", "block size"),
@@ -108,7 +108,7 @@ fn what_contradicts_itself_is_refused() {
 }
 
 #[test]
-fn what_is_no_state_is_refused() {
+fn decode_rejects_malformed_input() {
     let bytes = sample().encode();
     for length in (0..bytes.len()).step_by(7) {
         assert!(State::decode(&bytes[..length]).is_err(), "{length} bytes");
@@ -127,7 +127,7 @@ fn what_is_no_state_is_refused() {
 }
 
 #[test]
-fn commands_survive_the_log() {
+fn commands_round_trip() {
     let action = Action::SetReservation { volume: VolumeId(id_of("db")), generation: 9, blob: vec![1, 2, 3] };
     for action in [
         action,
@@ -176,7 +176,7 @@ fn reservation_blobs_are_stored_as_lower_case_hex() {
 pub const VERSION_1: &str = include_str!("version1.json");
 
 #[test]
-fn a_volume_of_version_1_under_another_identity_is_refused() {
+fn decode_rejects_a_version_1_volume_with_a_mismatched_key() {
     let id = id_of("shop/db").to_string();
     let other = Uuid::nil().to_string();
     let changed = VERSION_1.replacen(&id, &other, 1);
@@ -185,7 +185,7 @@ fn a_volume_of_version_1_under_another_identity_is_refused() {
 }
 
 #[test]
-fn earlier_versions_are_brought_up_to_date() {
+fn earlier_versions_are_upgraded() {
     let state = State::decode(VERSION_1.as_bytes()).unwrap();
     assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
@@ -206,7 +206,7 @@ fn earlier_versions_are_brought_up_to_date() {
 
 /// The store hashes serialized commands, so old commands must serialize to the same bytes as before.
 #[test]
-fn commands_of_version_1_are_written_as_they_were() {
+fn version_1_commands_encode_unchanged() {
     for text in [
         r#"{"time_ms":1790000000000,"action":{"do":"create_volume","id":"c2e5b92a-5ac4-540e-a804-8109c876bf45","name":"db","backing":{"type":"memory"},"size_bytes":1048576,"block_size_bytes":null,"read_only":false}}"#,
         r#"{"time_ms":1790000000000,"action":{"do":"create_host","id":"89121da0-2e55-5d5f-a79a-2cb81e4676f3","name":"esx1","nqn":"nqn.2014-08.org.example:esx1","iqn":null}}"#,

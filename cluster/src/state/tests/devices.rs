@@ -34,7 +34,7 @@ fn state_of(state: &State, path: &str) -> Option<DeviceState> {
 }
 
 #[test]
-fn adding_fills_every_field() {
+fn add_sets_every_field() {
     let mut state = State::default();
     assert_eq!(run(&mut state, [add("/dev/x")]), [Event::DeviceAdded { device: id_of("/dev/x") }]);
     let expected = Device {
@@ -53,7 +53,7 @@ fn adding_fills_every_field() {
 }
 
 #[test]
-fn adding_is_refused_for_what_is_used_or_impossible() {
+fn add_rejects_used_or_invalid_disks() {
     let mut state = State::default();
     let image = NewVolume { backing: Backing::Image { path: "/srv/a.raw".into() }, ..new_volume("img") };
     run(&mut state, [add("/dev/x"), Action::CreateVolume(image)]);
@@ -79,7 +79,7 @@ fn adding_is_refused_for_what_is_used_or_impossible() {
 
 /// A disk can be used only once, as a device or an image, under any of its names.
 #[test]
-fn a_disk_is_known_by_all_its_names() {
+fn disk_is_recognized_under_path_aliases() {
     let on = |path: &str| {
         let backing = Backing::Image { path: path.into() };
         Action::CreateVolume(NewVolume { backing, ..new_volume(&format!("on-{}", id_of(path))) })
@@ -115,7 +115,7 @@ fn log_structured_volumes_need_a_device() {
 }
 
 #[test]
-fn a_device_is_drained_before_it_goes() {
+fn device_is_drained_before_removal() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);
     let error = expect_error(&mut state, remove("/a", true));
@@ -143,7 +143,7 @@ fn a_device_is_drained_before_it_goes() {
 }
 
 #[test]
-fn a_removed_disk_can_come_back() {
+fn removed_disk_can_be_added_again() {
     let mut state = State::default();
     run(&mut state, [add("/a"), drain("/a"), finish(1, None)]);
     let again = Action::AddDevice(NewDevice { id: id_of("again"), ..new_device("/a") });
@@ -152,7 +152,7 @@ fn a_removed_disk_can_come_back() {
 }
 
 #[test]
-fn a_drain_that_fails_leaves_the_device_as_it_was() {
+fn failed_drain_restores_the_device_state() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db")), drain("/a")]);
     let events = run(&mut state, [finish(1, Some("the others are full"))]);
@@ -179,7 +179,7 @@ fn a_device_grows_and_never_shrinks() {
 }
 
 #[test]
-fn a_failed_device_is_given_up_only_when_told() {
+fn abandoning_a_failed_device_requires_force() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);
     assert_eq!(run(&mut state, [fail("/a")]), [Event::DeviceFailed { device: id_of("/a") }]);
@@ -199,7 +199,7 @@ fn a_failed_device_is_given_up_only_when_told() {
 }
 
 #[test]
-fn a_failed_device_is_used_again_when_told_and_can_be_emptied() {
+fn failed_device_can_be_reactivated_or_drained() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db")), fail("/a")]);
     let reopen = |clear_failure| Action::ReopenDevice { device: id_of("/a"), clear_failure };
@@ -218,7 +218,7 @@ fn a_failed_device_is_used_again_when_told_and_can_be_emptied() {
 }
 
 #[test]
-fn the_last_operations_are_kept() {
+fn recent_operations_are_retained() {
     let mut state = State::default();
     run(&mut state, [add("/a"), add("/b")]);
     let ended = OPERATIONS_ENDED_MAX as u64 + 5;

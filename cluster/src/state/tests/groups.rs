@@ -14,7 +14,7 @@ fn set(group: &str, compression: Option<Compression>) -> Action {
 }
 
 #[test]
-fn a_policy_comes_with_the_first_volume_and_changes_online() {
+fn policy_is_set_by_the_first_volume_and_changes_online() {
     let mut state = State::default();
     run(&mut state, [Action::AddDevice(new_device("/d")), compressed("vm/boot", Compression::Lz4)]);
     let compression = |state: &State, group: &str| state.groups()[&name(group)].policy.compression;
@@ -43,7 +43,7 @@ fn only_log_structured_volumes_have_a_policy() {
 }
 
 #[test]
-fn a_group_has_an_identity_of_its_own() {
+fn group_id_is_unique_and_stable() {
     let mut state = State::default();
     run(&mut state, [Action::CreateVolume(new_volume("a/x")), Action::CreateVolume(new_volume("b"))]);
     let id = |state: &State, group: &str| state.groups()[&name(group)].id;
@@ -60,7 +60,7 @@ fn a_group_has_an_identity_of_its_own() {
 }
 
 #[test]
-fn copies_come_with_the_first_volume_and_need_devices() {
+fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     let replicated = |text: &str, replicas: u8| {
         Action::CreateVolume(NewVolume { replicas: Some(replicas), ..log_volume(text) })
     };
@@ -91,7 +91,7 @@ fn copies_come_with_the_first_volume_and_need_devices() {
 }
 
 #[test]
-fn lanes_come_with_the_first_volume_and_each_has_some_of_all() {
+fn lane_count_is_fixed_at_creation_and_volumes_span_all_lanes() {
     let spread = |text: &str, lanes: Option<u8>, size_bytes: u64| {
         Action::CreateVolume(NewVolume { lanes, size_bytes: Some(size_bytes), ..log_volume(text) })
     };
@@ -116,7 +116,7 @@ fn lanes_come_with_the_first_volume_and_each_has_some_of_all() {
 }
 
 #[test]
-fn missing_copies_are_made_by_one_operation_at_a_time() {
+fn only_one_rebuild_runs_at_a_time() {
     let mut state = State::default();
     let began = run(&mut state, [Action::RebuildReplicas]);
     assert_eq!(began, [Event::RebuildStarted { operation: 1 }]);

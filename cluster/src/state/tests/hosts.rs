@@ -28,7 +28,7 @@ fn may_connect(state: &State, nqn: &str) -> bool {
 }
 
 #[test]
-fn hosts_are_unique_in_every_form() {
+fn host_names_and_ids_are_unique() {
     let mut state = bench();
     let iqn = Iqn::parse("iqn.1998-01.com.vmware:esx3").unwrap();
     let with_iqn = |text: &str, iqn: &Iqn| {
@@ -60,7 +60,7 @@ fn hosts_are_unique_in_every_form() {
 }
 
 #[test]
-fn allowing_and_denying_say_who_may_connect() {
+fn allow_and_deny_control_access() {
     let mut state = bench();
     assert!(!may_connect(&state, ESX1));
     let events = run(&mut state, [allow("t", "esx1")]);
@@ -80,7 +80,7 @@ fn allowing_and_denying_say_who_may_connect() {
 }
 
 #[test]
-fn any_host_lets_everybody_in_until_it_is_taken_back() {
+fn any_host_admits_all_hosts_until_cleared() {
     let mut state = bench();
     let any = |any_host| Action::SetAnyHost { target: name("t"), any_host };
     assert_eq!(run(&mut state, [any(true)]).len(), 2);
@@ -93,7 +93,7 @@ fn any_host_lets_everybody_in_until_it_is_taken_back() {
 }
 
 #[test]
-fn removing_a_host_is_refused_while_it_is_allowed() {
+fn allowed_host_cannot_be_removed() {
     let mut state = bench();
     run(&mut state, [allow("t", "esx1")]);
     let delete = Action::DeleteHost { host: name("esx1") };
@@ -116,7 +116,7 @@ const FIRST: &str = "first-secret-1";
 const SECOND: &str = "second-secret-2";
 
 #[test]
-fn chap_is_given_changed_in_parts_and_taken_away() {
+fn chap_can_be_set_updated_and_cleared() {
     let mut state = bench();
     run(&mut state, [Action::CreateHost(chap_host("win1", FIRST))]);
     let chap = |state: &State| state.hosts()[&name("win1")].chap.clone();
@@ -143,7 +143,7 @@ fn chap_is_given_changed_in_parts_and_taken_away() {
 }
 
 #[test]
-fn chap_that_would_not_protect_is_refused() {
+fn ineffective_chap_settings_are_rejected() {
     let mut state = bench();
     // esx1 has an NQN only.
     let error = expect_error(&mut state, set("esx1", secret(FIRST), None));
@@ -167,7 +167,7 @@ fn chap_that_would_not_protect_is_refused() {
 
 /// Secrets may appear in the serialized state and commands, but never in human-readable output.
 #[test]
-fn secrets_are_in_no_text_for_people() {
+fn secrets_never_appear_in_messages() {
     let mut state = bench();
     let actions = [Action::CreateHost(chap_host("win1", FIRST)), set("win1", None, secret(SECOND))];
     for action in actions {
@@ -184,7 +184,7 @@ fn secrets_are_in_no_text_for_people() {
 }
 
 #[test]
-fn an_initiator_may_log_in_where_it_is_allowed() {
+fn login_follows_the_allow_list() {
     let mut state = bench();
     run(&mut state, [Action::CreateHost(chap_host("win1", FIRST))]);
     let may = |state: &State| state.may_log_in(&state.targets()[&name("t")], "iqn.1998-01.com.vmware:win1");
@@ -195,7 +195,7 @@ fn an_initiator_may_log_in_where_it_is_allowed() {
 }
 
 #[test]
-fn a_host_gets_the_name_that_it_lacks() {
+fn missing_nqn_or_iqn_can_be_added() {
     let mut state = bench();
     let iqn = Iqn::parse("iqn.1998-01.com.vmware:esx1").unwrap();
     let give = |host: &str, nqn: Option<&str>, iqn: Option<&Iqn>| Action::SetHostNames {

@@ -31,7 +31,7 @@ fn numbers(state: &State, text: &str) -> (Vec<(u8, u16)>, u16) {
 }
 
 #[test]
-fn states_of_earlier_releases_get_the_numbers_that_those_used() {
+fn upgrade_assigns_the_port_ids_of_earlier_releases() {
     for (portals, from_first_volume, of_second) in [
         (&[1, 2][..], &[(1, 37), (2, 38)][..], &[(1, 41), (2, 42)][..]),
         (
@@ -55,7 +55,7 @@ fn states_of_earlier_releases_get_the_numbers_that_those_used() {
 }
 
 #[test]
-fn ports_keep_their_numbers_whatever_comes_and_goes() {
+fn port_ids_are_stable_across_target_and_portal_changes() {
     let mut state = State::default();
     run(&mut state, [listen(&[1, 2, 3, 4]), create("old", like_9(0)), create("t", like_9(1))]);
     let (ports, groups) = numbers(&state, "t");
@@ -82,7 +82,7 @@ fn ports_keep_their_numbers_whatever_comes_and_goes() {
 }
 
 #[test]
-fn an_address_in_the_place_of_another_is_the_same_port() {
+fn replacement_address_inherits_the_port_id() {
     let mut state = State::default();
     run(&mut state, [listen(&[1, 2]), create("t", like_9(0))]);
     let before = numbers(&state, "t").0;

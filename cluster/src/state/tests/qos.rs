@@ -23,7 +23,7 @@ fn limits(state: &State) -> QosLimits {
 }
 
 #[test]
-fn what_is_left_out_stays_and_0_takes_a_limit_away() {
+fn omitted_limits_are_unchanged_and_zero_clears() {
     let mut state = bench();
     let id = state.volume(&volume_name("db")).unwrap().id;
     let both = QosChange { bandwidth_max_bytes: Some(1 << 20), iops_burst: Some(50), ..iops(10) };
@@ -49,7 +49,7 @@ fn what_is_left_out_stays_and_0_takes_a_limit_away() {
 }
 
 #[test]
-fn impossible_limits_are_refused_and_change_nothing() {
+fn invalid_limits_are_rejected() {
     let mut state = bench();
     let hash = state.hash();
     let burst = QosChange { iops_burst: Some(5), ..QosChange::default() };
@@ -76,7 +76,7 @@ fn impossible_limits_are_refused_and_change_nothing() {
 }
 
 #[test]
-fn hosts_have_limits_of_their_own() {
+fn hosts_have_separate_limits() {
     let mut state = bench();
     let limit = Action::SetHostLimits { host: name("esx1"), change: iops(500) };
     let events = state.apply(&command(limit)).unwrap();

@@ -426,7 +426,7 @@ fn steered() -> impl Strategy<Value = Vec<(Action, usize)>> {
 
 /// Every action succeeds often enough in the generated sequences.
 #[test]
-fn sequences_get_somewhere() {
+fn generated_sequences_cover_every_action() {
     let mut runner = TestRunner::deterministic();
     let mut successes = BTreeMap::<&str, u32>::new();
     for _ in 0..320 {

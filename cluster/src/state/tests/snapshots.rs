@@ -54,7 +54,7 @@ fn assert_fails(state: &mut State, action: Action, kind: ApiErrorKind, cause: &s
 }
 
 #[test]
-fn a_snapshot_holds_the_whole_group() {
+fn snapshot_contains_all_volumes_of_the_group() {
     let mut state = volumes();
     let events = run(&mut state, [resize("vm/data", 2 << 20), create_snapshot("vm@a", 5)]);
     assert_eq!(events, [Event::SnapshotCreated { group: name("vm"), snapshot: 5 }]);
@@ -70,7 +70,7 @@ fn a_snapshot_holds_the_whole_group() {
 }
 
 #[test]
-fn creating_is_refused_for_what_is_there_and_what_cannot_be() {
+fn create_rejects_duplicate_or_invalid_snapshots() {
     let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
     run(&mut state, [Action::CreateVolume(log_volume("mixed/log"))]);
@@ -92,7 +92,7 @@ fn creating_is_refused_for_what_is_there_and_what_cannot_be() {
 }
 
 #[test]
-fn a_group_has_a_limit_of_snapshots() {
+fn snapshots_per_group_are_limited() {
     let mut state = volumes();
     // Insert them directly, because one command per snapshot would be slow.
     let base = Snapshot { id: 0, name: name("x"), created_ms: 0, volumes: [(id("db"), 1 << 20)].into() };
@@ -111,7 +111,7 @@ fn a_group_has_a_limit_of_snapshots() {
 }
 
 #[test]
-fn what_a_snapshot_holds_cannot_be_deleted() {
+fn volume_in_a_snapshot_cannot_be_deleted() {
     let mut state = volumes();
     run(
         &mut state,
@@ -180,7 +180,7 @@ fn only_the_latest_snapshot_is_restored() {
 }
 
 #[test]
-fn volumes_in_use_are_restored_only_when_told() {
+fn restoring_attached_volumes_requires_force() {
     let mut state = volumes();
     let attach =
         |volume: &str| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
@@ -199,7 +199,7 @@ fn volumes_in_use_are_restored_only_when_told() {
 }
 
 #[test]
-fn a_clone_stays_in_its_group_and_holds_its_snapshot() {
+fn clone_stays_in_its_group_and_pins_its_snapshot() {
     let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 1), resize("vm/boot", 4 << 20)]);
     let events = run(&mut state, [clone("vm@a/boot", "vm/test")]);
@@ -231,7 +231,7 @@ fn a_clone_stays_in_its_group_and_holds_its_snapshot() {
 }
 
 #[test]
-fn a_volume_alone_in_its_group_needs_no_name_in_a_snapshot() {
+fn volume_name_is_optional_in_a_single_volume_snapshot() {
     let mut state = volumes();
     run(&mut state, [create_snapshot("db@a", 1), clone("db@a", "db/one"), clone("db@a/db", "db/two")]);
     let rename =
@@ -248,7 +248,7 @@ fn a_volume_alone_in_its_group_needs_no_name_in_a_snapshot() {
 }
 
 #[test]
-fn what_snapshots_contradict_is_refused_when_read() {
+fn decode_rejects_inconsistent_snapshots() {
     let mut state = volumes();
     run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
     let text = String::from_utf8(state.encode()).unwrap();

@@ -43,7 +43,7 @@ fn bench() -> State {
 }
 
 #[test]
-fn a_fresh_target_has_its_names_and_lets_no_one_in() {
+fn new_target_has_default_names_and_admits_no_host() {
     let mut state = State::default();
     let events = run(&mut state, [create("vmware")]);
     assert_eq!(
@@ -59,7 +59,7 @@ fn a_fresh_target_has_its_names_and_lets_no_one_in() {
 }
 
 #[test]
-fn names_of_targets_are_unique_in_every_form() {
+fn target_names_and_ids_are_unique() {
     let mut state = State::default();
     let nqn = Nqn::parse("nqn.2014-08.org.example:own").unwrap();
     let iqn = Iqn::parse("iqn.2014-08.org.example:own").unwrap();
@@ -96,7 +96,7 @@ fn a_target_of_an_earlier_release_keeps_its_iqn() {
 }
 
 #[test]
-fn numbers_are_the_lowest_free_and_stay() {
+fn nsids_default_to_the_lowest_free_and_are_stable() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", None), attach("t", "b", None), attach("t", "c", Some(7))]);
     let numbers = |state: &State| state.targets()[&name("t")].namespaces.keys().copied().collect::<Vec<_>>();
@@ -111,7 +111,7 @@ fn numbers_are_the_lowest_free_and_stay() {
 }
 
 #[test]
-fn a_number_that_was_given_back_is_not_the_next() {
+fn freed_nsid_is_not_reused_immediately() {
     let mut state = bench();
     let next = |state: &State| state.targets()[&name("t")].next_nsid().unwrap();
     let mut step = |action, expected| {
@@ -130,7 +130,7 @@ fn a_number_that_was_given_back_is_not_the_next() {
 }
 
 #[test]
-fn who_was_told_of_no_cache_is_never_told_of_one() {
+fn volatile_cache_stays_off_once_reported_off() {
     let mut state = bench();
     let image = NewVolume { backing: Backing::Image { path: "/srv/a.raw".into() }, ..new_volume("image") };
     run(&mut state, [Action::CreateVolume(image), create("other")]);
@@ -153,7 +153,7 @@ fn who_was_told_of_no_cache_is_never_told_of_one() {
 }
 
 #[test]
-fn a_target_made_again_goes_on_behind_its_numbers() {
+fn recreated_target_continues_its_nsids() {
     let mut state = bench();
     let delete = |text: &str| Action::DeleteTarget { target: name(text), force: true };
     let next = |state: &State, text: &str| state.targets()[&name(text)].next_nsid().unwrap();
@@ -179,7 +179,7 @@ fn a_target_made_again_goes_on_behind_its_numbers() {
 }
 
 #[test]
-fn attaching_is_refused_when_it_cannot_be() {
+fn invalid_attachments_are_rejected() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", Some(3))]);
     assert_eq!(expect_error(&mut state, attach("t", "a", None)).kind, ApiErrorKind::Exists);
@@ -198,7 +198,7 @@ fn attaching_is_refused_when_it_cannot_be() {
 }
 
 #[test]
-fn deleting_a_target_is_refused_while_it_has_volumes() {
+fn deleting_a_target_with_volumes_requires_force() {
     let mut state = bench();
     run(&mut state, [attach("t", "a", None), attach("t", "b", None)]);
     let error = expect_error(&mut state, Action::DeleteTarget { target: name("t"), force: false });
@@ -221,7 +221,7 @@ fn deleting_a_target_is_refused_while_it_has_volumes() {
 }
 
 #[test]
-fn path_states_belong_to_groups_that_are_attached() {
+fn ana_states_apply_only_to_attached_groups() {
     let mut state = bench();
     assert_eq!(expect_error(&mut state, ana("t", "a", AnaState::Inaccessible)).kind, ApiErrorKind::NotFound);
     run(&mut state, [attach("t", "a", None)]);
@@ -245,7 +245,7 @@ fn path_states_belong_to_groups_that_are_attached() {
 }
 
 #[test]
-fn addresses_are_checked_and_change_what_discovery_says() {
+fn listen_addresses_are_validated_and_update_discovery() {
     let mut state = bench();
     let events = run(&mut state, [listen("t", &["10.0.0.1:4420", "[fd00::1]:4420"])]);
     assert_eq!(events, [Event::TargetMoved { target: name("t") }, Event::DiscoveryChanged { generation: 2 }]);

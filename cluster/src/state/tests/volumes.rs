@@ -30,7 +30,7 @@ fn delete(text: &str) -> Action {
 }
 
 #[test]
-fn creating_fills_every_field() {
+fn create_sets_every_field() {
     let mut state = State::default();
     let events = run(
         &mut state,
@@ -64,7 +64,7 @@ fn creating_fills_every_field() {
 }
 
 #[test]
-fn creating_is_refused_for_what_is_there() {
+fn create_rejects_duplicates() {
     let mut state = State::default();
     run(&mut state, [create("db"), with("img", |new| new.backing = image("/a.raw"))]);
     assert_eq!(expect_error(&mut state, create("db")).kind, ApiErrorKind::Exists);
@@ -76,7 +76,7 @@ fn creating_is_refused_for_what_is_there() {
 }
 
 #[test]
-fn creating_is_refused_for_impossible_geometry() {
+fn create_rejects_invalid_geometry() {
     let mut state = State::default();
     let sizes = |size, block| {
         with("db", |new| {
@@ -102,7 +102,7 @@ fn creating_is_refused_for_impossible_geometry() {
 }
 
 #[test]
-fn creating_is_refused_for_impossible_images() {
+fn create_rejects_invalid_image_paths() {
     let mut state = State::default();
     let long = format!("/{}", "x".repeat(IMAGE_PATH_BYTES_MAX));
     for (path, cause) in
@@ -115,7 +115,7 @@ fn creating_is_refused_for_impossible_images() {
 }
 
 #[test]
-fn a_volume_grows_and_shrinks_only_when_told() {
+fn shrinking_requires_allow_shrink() {
     let mut state = State::default();
     run(&mut state, [create("db")]);
     let events = run(&mut state, [resize("db", 2 << 20, false)]);
@@ -179,7 +179,7 @@ fn renaming_a_group_keeps_its_path_state() {
 }
 
 #[test]
-fn deleting_is_refused_while_attached() {
+fn attached_volume_cannot_be_deleted() {
     let mut state = State::default();
     run(
         &mut state,
@@ -200,7 +200,7 @@ fn deleting_is_refused_while_attached() {
 }
 
 #[test]
-fn a_group_lives_as_long_as_its_volumes_and_numbers_are_reused() {
+fn group_is_deleted_with_its_last_volume_and_its_number_reused() {
     let mut state = State::default();
     // Names that sort next to each other but belong to three groups.
     run(&mut state, [create("db"), create("db-2"), create("db/x"), create("db.3")]);
@@ -239,7 +239,7 @@ fn a_reservation_is_saved_once_per_generation() {
 
 /// The failure is persistent, so that a restarted node does not serve the volume either.
 #[test]
-fn a_disk_that_lost_writes_is_remembered_until_somebody_says_so() {
+fn lost_writes_are_recorded_until_the_volume_is_reopened() {
     let mut state = State::default();
     run(&mut state, [with("img", |new| new.backing = image("/dev/sdb")), create("ram")]);
     let [img, ram] = ["img", "ram"].map(|name| VolumeId(id_of(name)));
