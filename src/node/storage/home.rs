@@ -244,7 +244,7 @@ pub(super) fn reason(error: &LaneError) -> Reason {
     if let LaneError::ReservationRefused { what, bytes, bytes_max } = error {
         let (bytes, most) = (Bytes::new(*bytes).rounded(), Bytes::new(*bytes_max).rounded());
         let message = format!(
-            "{bytes} must be reserved so that {what}, but only {most} is available outside the compaction \
+            "{bytes} must be reserved {what}, but only {most} is available outside the compaction \
              reserve"
         );
         return Reason::new(ApiErrorKind::NoSpace, message)

@@ -128,9 +128,9 @@ fn group_with_corrupt_map_is_reported_and_others_are_served() {
     assert_eq!(host.write(1, 0, &[8; 4096]), Status::SUCCESS);
     cli_ok(&node, &["snapshot", "create", "db@a"]);
     let (code, output) = node.cli(&["volume", "clone", "db@a", "copy"]);
-    assert!(code != 0 && output.contains("stored data is damaged: "), "{code} {output}");
+    assert!(code != 0 && output.contains("stored data is corrupt: "), "{code} {output}");
     let warnings = node.client.status().unwrap().warnings;
-    let is_named = |output: &String| output.starts_with("group db is read-only: stored data is damaged");
+    let is_named = |output: &String| output.starts_with("group db is read-only: stored data is corrupt");
     assert!(warnings.iter().any(is_named), "{warnings:?}");
     assert_ne!(host.write(1, 0, &[9; 4096]), Status::SUCCESS);
     assert_eq!(host.write(2, 8, &[9; 4096]), Status::SUCCESS);
@@ -172,7 +172,7 @@ fn scrub_finds_corruption_and_status_reports_it() {
         assert!(std::time::Instant::now() < deadline, "scrubbing found nothing");
         std::thread::sleep(std::time::Duration::from_millis(50));
     };
-    assert!(output.starts_with("volume db, block 3 of 4 KiB: a block has a wrong checksum"), "{output}");
+    assert!(output.starts_with("volume db, block 3 of 4 KiB: block checksum mismatch"), "{output}");
     loop {
         let metrics = node.metrics();
         if metrics.contains("ashlar_scrub_corruptions 1\n") {

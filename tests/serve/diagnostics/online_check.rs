@@ -86,7 +86,7 @@ fn online_check_reports_corruption_without_disrupting_hosts() {
     assert_eq!(code, 1, "{output}");
     let line =
         output.lines().find(|line| line.starts_with("corrupt: ")).expect("status reports the corruption");
-    assert!(line.contains("volume db, block 256 of 4 KiB: it has a wrong checksum"), "{output}");
+    assert!(line.contains("volume db, block 256 of 4 KiB: checksum mismatch"), "{output}");
     assert!(line.contains(&format!("on {}, slot ", disk.display())), "{output}");
     assert!(output.contains("\n1 corruption found\n"), "{output}");
     let warnings = node.client.status().unwrap().warnings;

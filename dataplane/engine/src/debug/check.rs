@@ -321,7 +321,7 @@ async fn check_lane<E: Env, D: Disk>(
         Ok((volumes, found)) => {
             walk.volumes = volumes;
             walk.complete = !found.is_partial;
-            walk.corrupt_locations = found.corrupt_blocks.iter().filter_map(|block| block.place).collect();
+            walk.corrupt_locations = found.corrupt_blocks.iter().filter_map(|block| block.location).collect();
             add_check(key, &walk, &found, report);
         }
         Err(error) => report.corruptions.push(corruption(format!("the lane cannot be recovered: {error}"))),
@@ -356,7 +356,7 @@ async fn recover_and_walk<E: Env, D: Disk>(
 /// Adds the findings from a lane's maps to `report`.
 fn add_check(key: LaneKey, walk: &LaneWalk, found: &CheckReport, report: &mut StoreCheck) {
     let blank = || Finding { key: Some(key), ..Finding::default() };
-    for &CorruptBlock { volume, snapshot, block, place } in &found.corrupt_blocks {
+    for &CorruptBlock { volume, snapshot, block, location: place } in &found.corrupt_blocks {
         let (volume_id, block) = (walk.volumes.get(&volume).copied(), Some(block));
         let (segment, byte) = (place.map(|(segment, _)| segment.0), place.map(|(_, byte)| byte));
         let description = match place {

@@ -195,7 +195,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_batch_or_none(fixed in proptest::collection::vec(any::<u8>(), 0..70), bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(fixed in proptest::collection::vec(any::<u8>(), 0..70), bytes: Vec<u8>) {
             let _ = decode(&fixed, &bytes);
         }
     }

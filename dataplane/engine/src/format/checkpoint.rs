@@ -66,7 +66,7 @@ pub struct Checkpoint {
     pub is_part: bool,
     /// True if the volume and snapshot lists are stored in the parts.
     pub lists_in_parts: bool,
-    /// True if a duplicate of the record follows it; see `find`.
+    /// True if a duplicate of the record follows it; see `recovery::find_checkpoint`.
     pub has_duplicate: bool,
     /// The number of needed segments that were already lost when the record was written, capped at
     /// [`u16::MAX`].
@@ -293,9 +293,9 @@ impl Checkpoint {
         for volume in &self.thick {
             out.u32(*volume);
         }
-        for places in [&self.open, &self.earlier_deltas, &self.parts] {
-            out.u32(places.len() as u32);
-            places.iter().fold(&mut out, |out, (segment, byte)| out.u32(segment.0).u32(*byte));
+        for addresses in [&self.open, &self.earlier_deltas, &self.parts] {
+            out.u32(addresses.len() as u32);
+            addresses.iter().fold(&mut out, |out, (segment, byte)| out.u32(segment.0).u32(*byte));
         }
         self.removed_segments
             .iter()
@@ -316,9 +316,9 @@ impl Checkpoint {
     #[must_use]
     pub fn length(bytes: &[u8]) -> Option<usize> {
         let mut fields = Reader(bytes.get(..HEADER_BYTES)?);
-        let is_one = fields.array()? == MAGIC && fields.u32()? >= VERSION_FIRST;
+        let is_valid = fields.array()? == MAGIC && fields.u32()? >= VERSION_FIRST;
         let len = fields.u32()? as usize;
-        (is_one && len >= HEADER_BYTES).then_some(len)
+        (is_valid && len >= HEADER_BYTES).then_some(len)
     }
 
     /// Returns true if `bytes` starts with an intact checkpoint in a format newer than this release supports.
@@ -607,7 +607,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_segment_may_be_in_any_number_of_others() {
+    fn any_number_of_relocation_targets_round_trips() {
         for count in [0, 1, 254, 255, 256, 70_000] {
             let mut record = sample();
             record.segments[0].targets = Some((0..count).map(SegmentId).collect());
@@ -627,7 +627,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn any_fields_are_a_state_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = Checkpoint::decode(&bytes);
             let _ = Checkpoint::fields(&mut Reader(&bytes), 1, VERSION);
         }

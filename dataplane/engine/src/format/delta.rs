@@ -78,13 +78,13 @@ impl DeltaEvent {
 #[derive(Default)]
 pub(crate) struct DeltaBuilder {
     out: Writer,
-    gathers: bool,
+    is_recording: bool,
 }
 
 impl DeltaBuilder {
     /// Enables recording, and takes the delta recorded so far.
     pub fn begin(&mut self) -> Vec<u8> {
-        self.gathers = true;
+        self.is_recording = true;
         self.take()
     }
 
@@ -105,7 +105,7 @@ impl DeltaBuilder {
 
     /// Appends `event` to the delta, if recording is enabled.
     pub fn add(&mut self, event: Event<'_>) {
-        if !self.gathers {
+        if !self.is_recording {
             return;
         }
         let out = &mut self.out;
@@ -148,7 +148,7 @@ fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
             let count = fields.count(CHECKSUM_BYTES).filter(|count| *count <= DATA_BLOCKS_MAX)?;
             let sum = |_| Some(BlockChecksum { granules: fields.u8()?, crc: fields.u32()? });
             let checksums = (0..count).map(sum).collect::<Option<SmallVec<_>>>()?;
-            if !is_range(first, count as u64) || !is_place(place, &checksums) {
+            if !is_range(first, count as u64) || !is_valid_location(place, &checksums) {
                 return None;
             }
             DeltaEvent::Data { volume, first, checksums, place }
@@ -168,7 +168,7 @@ fn event(fields: &mut Reader<'_>) -> Option<DeltaEvent> {
 }
 
 /// Returns true if blocks of the sizes in `checksums` can be stored at `place`.
-fn is_place(place: BlockLocation, checksums: &[BlockChecksum]) -> bool {
+fn is_valid_location(place: BlockLocation, checksums: &[BlockChecksum]) -> bool {
     let end = checksums.iter().fold(u64::from(place.granule), |end, sum| end + u64::from(sum.granules));
     let are_blocks = checksums.iter().all(|sum| (1..=BLOCK_GRANULES).contains(&sum.granules));
     place.segment.0 != 0 && are_blocks && end <= u64::from(CHUNK_GRANULES_MAX)
@@ -218,7 +218,7 @@ mod tests {
         let many = [checksums[0]; DATA_BLOCKS_MAX + 1];
         let data = |first, checksums| applied(Applied::Data { volume: 1, first, checksums, place });
         let clear = |first, count| applied(Applied::Unmap { volume: 1, first, count });
-        for (event, is_one) in [
+        for (event, is_valid) in [
             (data(BLOCK_END_MAX - 2, &checksums), true),
             (data(BLOCK_END_MAX - 1, &checksums), false),
             (data(u64::MAX, &checksums), false),
@@ -232,13 +232,13 @@ mod tests {
             let mut delta = DeltaBuilder::default();
             delta.begin();
             delta.add(event);
-            assert_eq!(decode(&delta.take()).is_some(), is_one, "{event:?}");
+            assert_eq!(decode(&delta.take()).is_some(), is_valid, "{event:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_a_digest_or_none(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&bytes);
         }
     }

@@ -21,7 +21,7 @@ const MAGIC: [u8; 8] = *b"ASHLarr\n";
 const END_BYTES: usize = 16;
 
 /// Maximum number of items indexed per segment, which bounds memory use. Beyond it no index is written.
-const NOTED_MAX: usize = 1 << 14;
+const ITEMS_INDEXED_MAX: usize = 1 << 14;
 
 /// Returns the bytes reserved for the index in a segment: 1/512 of `segment_bytes`, rounded up to
 /// `align_bytes`.
@@ -37,7 +37,7 @@ pub struct RelocationIndex(Vec<(SegmentId, Run)>);
 impl RelocationIndex {
     /// Records that `item` is now stored in segment `target`.
     pub fn push(&mut self, target: SegmentId, item: &Item) {
-        if self.0.len() <= NOTED_MAX {
+        if self.0.len() <= ITEMS_INDEXED_MAX {
             self.0.push(relocation_of(target, item));
         }
     }
@@ -52,7 +52,7 @@ impl RelocationIndex {
         bytes_max: usize,
         align_bytes: usize,
     ) -> Option<Vec<u8>> {
-        if self.0.len() > NOTED_MAX {
+        if self.0.len() > ITEMS_INDEXED_MAX {
             return None;
         }
         let sources = by_source(self.0);
@@ -167,7 +167,7 @@ mod tests {
             prop_assert_eq!(batch::peek(&bytes).map(|header| header.bytes()), Some(bytes.len()));
             let mut tail = vec![0xA5; before];
             tail.extend(&bytes);
-            let said = decode(&tail, TARGET).expect("the index is valid");
+            let decoded = decode(&tail, TARGET).expect("the index is valid");
             let mut sources = BTreeMap::<_, Vec<_>>::new();
             for item in &items {
                 let (from, granules) = (item.address.position, u32::from(item.granules));
@@ -175,11 +175,11 @@ mod tests {
                 sources.entry(item.address.segment).or_default().push(run);
             }
             let expected: Vec<_> = sources.into_iter().map(|(source, runs)| (source, Runs::of(runs))).collect();
-            prop_assert_eq!(said, expected);
+            prop_assert_eq!(decoded, expected);
         }
 
         #[test]
-        fn any_bytes_are_arrivals_or_none(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_never_panics(mut bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = decode(&bytes, TARGET);
             // Append a valid trailer, so that the payload gets parsed.
             let payload_bytes = (bytes.len() + END_BYTES) as u32;
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn every_changed_byte_is_noticed() {
+    fn decoding_detects_every_changed_byte() {
         let mut bytes = encoded(&items(&[(1, 0, 64), (1, 1, 64), (2, 5, 3)])).expect("the index fits");
         for at in HEADER_BYTES..bytes.len() {
             bytes[at] ^= 0x20;
@@ -206,7 +206,7 @@ mod tests {
     fn an_oversized_index_is_omitted() {
         let apart: Vec<_> = (0..4000).map(|nth| (nth, 0, 1)).collect();
         assert_eq!(encoded(&items(&apart)), None);
-        let many: Vec<_> = (0..=NOTED_MAX as u32 + 1).map(|nth| (1, nth, 64)).collect();
+        let many: Vec<_> = (0..=ITEMS_INDEXED_MAX as u32 + 1).map(|nth| (1, nth, 64)).collect();
         assert_eq!(encoded(&items(&many)), None);
     }
 }

@@ -31,8 +31,8 @@ pub type Targets = SmallVec<[(SegmentId, u32); 2]>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Runs {
     /// Ascending by `from`, not overlapping.
-    stretches: Box<[RunGroup]>,
-    /// For each stretch, alternating lengths of a run and of the dead gap after it. The last run has no gap.
+    groups: Box<[RunGroup]>,
+    /// For each group, alternating lengths of a run and of the dead gap after it. The last run has no gap.
     steps: Box<[u8]>,
 }
 
@@ -42,14 +42,14 @@ struct RunGroup {
     from: u32,
     target: SegmentId,
     to: u32,
-    /// The index of the stretch's first step.
+    /// The index of the group's first step.
     steps: u32,
 }
 
-/// Maximum bytes of steps per stretch, which bounds the linear search of a lookup.
+/// Maximum bytes of steps per group, which bounds the linear search of a lookup.
 const STEPS_MAX: usize = 64;
 
-/// Upper bound on positions. It exceeds any segment's size, and adding a stretch's length to it cannot
+/// Upper bound on positions. It exceeds any segment's size, and adding a group's length to it cannot
 /// overflow.
 const POSITION_MAX: u32 = 1 << 30;
 
@@ -71,12 +71,12 @@ impl Runs {
             }
             is_same
         });
-        let mut packed = Packed::default();
-        for together in moves.chunk_by(Run::is_before) {
-            let granules = together.iter().map(|run| run.granules).sum();
-            packed.push(Run { granules, ..together[0] });
+        let mut builder = Builder::default();
+        for adjacent in moves.chunk_by(Run::is_before) {
+            let granules = adjacent.iter().map(|run| run.granules).sum();
+            builder.push(Run { granules, ..adjacent[0] });
         }
-        Self { stretches: packed.stretches.into(), steps: packed.steps.into() }
+        Self { groups: builder.groups.into(), steps: builder.steps.into() }
     }
 
     /// Merges the translations in `parts`. Of two runs for the same position, the later wins.
@@ -103,8 +103,8 @@ impl Runs {
     /// Returns the current address of the data at source position `from`, or `None` if it was not relocated.
     #[must_use]
     pub fn translate(&self, from: u32) -> Option<Address> {
-        let nth = self.stretches.partition_point(|stretch| stretch.from <= from).checked_sub(1)?;
-        let run = self.of_stretch(nth).find(|run| from < run.from + run.granules)?;
+        let nth = self.groups.partition_point(|group| group.from <= from).checked_sub(1)?;
+        let run = self.runs_of_group(nth).find(|run| from < run.from + run.granules)?;
         let into = from.checked_sub(run.from)?;
         Some(Address { segment: run.target, position: run.to + into })
     }
@@ -130,9 +130,9 @@ impl Runs {
 
     /// Appends the runs to `out` in their in-memory encoding. All must have the same target.
     pub fn put(&self, out: &mut Writer) {
-        out.u32(self.stretches.len() as u32).u32(self.steps.len() as u32);
-        for stretch in &self.stretches {
-            out.u32(stretch.from).u32(stretch.to).u32(stretch.steps);
+        out.u32(self.groups.len() as u32).u32(self.steps.len() as u32);
+        for group in &self.groups {
+            out.u32(group.from).u32(group.to).u32(group.steps);
         }
         out.bytes(&self.steps);
     }
@@ -141,40 +141,41 @@ impl Runs {
     /// malformed.
     pub fn read(fields: &mut Reader<'_>, target: SegmentId) -> Option<Self> {
         let (count, len) = (fields.count(12)?, fields.u32()? as usize);
-        let mut stretch =
+        let mut group =
             || Some(RunGroup { from: fields.u32()?, target, to: fields.u32()?, steps: fields.u32()? });
-        let stretches: Vec<_> = (0..count).map(|_| stretch()).collect::<Option<_>>()?;
+        let groups: Vec<_> = (0..count).map(|_| group()).collect::<Option<_>>()?;
         let (steps, rest) = fields.0.split_at_checked(len)?;
         fields.0 = rest;
-        let begins = stretches.first().map_or(len == 0, |first| first.steps == 0);
-        let ends = stretches.iter().skip(1).map(|next| next.steps as usize).chain([len]);
-        let is_valid = |(stretch, end): (&RunGroup, usize)| {
-            let steps = end.checked_sub(stretch.steps as usize);
+        let begins = groups.first().map_or(len == 0, |first| first.steps == 0);
+        let ends = groups.iter().skip(1).map(|next| next.steps as usize).chain([len]);
+        let is_valid = |(group, end): (&RunGroup, usize)| {
+            let steps = end.checked_sub(group.steps as usize);
             steps.is_some_and(|steps| (1..=STEPS_MAX).contains(&steps))
-                && stretch.from.max(stretch.to) <= POSITION_MAX
+                && group.from.max(group.to) <= POSITION_MAX
         };
-        let ascend = stretches.is_sorted_by_key(|stretch| stretch.from);
-        let are_valid = begins && ascend && stretches.iter().zip(ends).all(is_valid);
-        let runs = are_valid.then(|| Self { stretches: stretches.into(), steps: steps.into() })?;
-        // Reject overlapping runs, which would send a lookup to the wrong stretch.
+        let ascend = groups.is_sorted_by_key(|group| group.from);
+        let are_valid = begins && ascend && groups.iter().zip(ends).all(is_valid);
+        let runs = are_valid.then(|| Self { groups: groups.into(), steps: steps.into() })?;
+        // Reject overlapping runs, which would send a lookup to the wrong group.
         let mut end = 0;
-        let are_apart = runs.of_all().all(|run| run.from >= std::mem::replace(&mut end, run.end()));
-        are_apart.then_some(runs)
+        let are_disjoint =
+            runs.all_with_empty().all(|run| run.from >= std::mem::replace(&mut end, run.end()));
+        are_disjoint.then_some(runs)
     }
 
     fn all(&self) -> impl Iterator<Item = Run> {
-        self.of_all().filter(|run| run.granules > 0)
+        self.all_with_empty().filter(|run| run.granules > 0)
     }
 
-    /// Returns the runs of all stretches, including empty ones.
-    fn of_all(&self) -> impl Iterator<Item = Run> {
-        (0..self.stretches.len()).flat_map(|nth| self.of_stretch(nth))
+    /// Returns the runs of all groups, including empty ones.
+    fn all_with_empty(&self) -> impl Iterator<Item = Run> {
+        (0..self.groups.len()).flat_map(|nth| self.runs_of_group(nth))
     }
 
-    /// Returns the runs of the `nth` stretch.
-    fn of_stretch(&self, nth: usize) -> impl Iterator<Item = Run> {
-        let RunGroup { mut from, target, mut to, steps } = self.stretches[nth];
-        let end = self.stretches.get(nth + 1).map_or(self.steps.len(), |next| next.steps as usize);
+    /// Returns the runs of the `nth` group.
+    fn runs_of_group(&self, nth: usize) -> impl Iterator<Item = Run> {
+        let RunGroup { mut from, target, mut to, steps } = self.groups[nth];
+        let end = self.groups.get(nth + 1).map_or(self.steps.len(), |next| next.steps as usize);
         self.steps[steps as usize..end].chunks(2).map(move |step| {
             let granules = granules_of(step[0]);
             let run = Run { from, granules, target, to };
@@ -214,14 +215,14 @@ impl Run {
 
 /// A builder for [`Runs`].
 #[derive(Default)]
-struct Packed {
-    stretches: Vec<RunGroup>,
+struct Builder {
+    groups: Vec<RunGroup>,
     steps: Vec<u8>,
     /// The end of the last run, in the source and in the target.
     end: (u32, u32),
 }
 
-impl Packed {
+impl Builder {
     fn push(&mut self, mut run: Run) {
         while run.granules > 0 {
             let granules = run.granules.min(STEP_MAX);
@@ -229,7 +230,7 @@ impl Packed {
                 Some(gap) => self.put(gap),
                 None => {
                     let steps = self.steps.len() as u32;
-                    self.stretches.push(RunGroup { from: run.from, target: run.target, to: run.to, steps });
+                    self.groups.push(RunGroup { from: run.from, target: run.target, to: run.to, steps });
                 }
             }
             self.put(granules);
@@ -243,12 +244,12 @@ impl Packed {
         }
     }
 
-    /// Returns the source gap in granules between the last run and `run`, if `run` can join the same stretch.
+    /// Returns the source gap in granules between the last run and `run`, if `run` can join the same group.
     fn gap_before(&self, run: &Run) -> Option<u32> {
-        let last = self.stretches.last()?;
-        let has_room = self.steps.len() - last.steps as usize + 6 <= STEPS_MAX;
+        let last = self.groups.last()?;
+        let fits = self.steps.len() - last.steps as usize + 6 <= STEPS_MAX;
         let is_next = last.target == run.target && self.end.1 == run.to;
-        run.from.checked_sub(self.end.0).filter(|gap| *gap <= STEP_MAX && has_room && is_next)
+        run.from.checked_sub(self.end.0).filter(|gap| *gap <= STEP_MAX && fits && is_next)
     }
 
     /// Appends a length of `granules`: as 1 step, or as 3 steps of which the middle one is 0.
@@ -316,7 +317,7 @@ mod tests {
     proptest! {
         /// Blocks are relocated in several parts, some of them more than once.
         #[test]
-        fn parts_are_joined_as_if_all_had_come_at_once(
+        fn merging_equals_building_from_all_runs(
             parts in proptest::collection::vec(proptest::collection::vec((0u32..40, 0u32..1000), 0..30), 1..5)
         ) {
             let moves = |(target, part): (u32, &Vec<(u32, u32)>)| -> Vec<Run> {
@@ -325,15 +326,15 @@ mod tests {
             };
             let all: Vec<_> = (1..).zip(&parts).map(moves).collect();
             let merged = Runs::merged(all.iter().cloned().map(Runs::of).collect());
-            let together = Runs::of(all.concat());
+            let adjacent = Runs::of(all.concat());
             for from in (0..40 * 64).step_by(32) {
-                prop_assert_eq!(merged.translate(from), together.translate(from));
+                prop_assert_eq!(merged.translate(from), adjacent.translate(from));
             }
         }
     }
 
     #[test]
-    fn neighbours_are_one_run() {
+    fn adjacent_runs_are_coalesced() {
         let run = |from, granules, to| Run { from, granules, target: SegmentId(7), to };
         let runs = Runs::of(vec![run(8, 64, 100), run(72, 64, 164), run(200, 1, 228)]);
         assert_eq!(runs.all().count(), 2);
@@ -341,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn overlapping_runs_and_empty_stretches_are_rejected() {
+    fn overlapping_runs_and_empty_groups_are_rejected() {
         let read = |second: u32, step: u32| {
             let mut out = Writer::default();
             out.u32(2).u32(2).u32(0).u32(100).u32(0).u32(second).u32(300).u32(step).u8(64).u8(64);
@@ -352,10 +353,10 @@ mod tests {
     }
 
     #[test]
-    fn every_other_block_takes_little_memory() {
+    fn alternating_live_blocks_take_under_3_bytes_each() {
         let run = |nth| Run { from: nth * 128, granules: 64, target: SegmentId(7), to: nth * 64 };
         let runs = Runs::of((0..8192_u32).map(run).collect());
-        let bytes = size_of_val(&*runs.stretches) + runs.steps.len();
+        let bytes = size_of_val(&*runs.groups) + runs.steps.len();
         assert!(bytes < 8192 * 3, "{bytes} bytes for 8192 runs");
     }
 }

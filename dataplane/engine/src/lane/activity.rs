@@ -61,42 +61,42 @@ impl Activity {
     #[must_use]
     pub fn named(&self) -> [(&'static str, u64); 25] {
         [
-            ("checkpoint made", self.checkpoints),
-            ("checkpoint amended", self.incremental_checkpoints),
-            ("checkpoint amended while another was made", self.interim_checkpoints),
-            ("recovery applied a digest", self.deltas),
-            ("checkpoint given up", self.aborted_checkpoints),
-            ("compaction moved", self.victims),
-            ("victim without live", self.empty_victims),
-            ("block moved", self.relocated),
-            ("compaction moved what it had moved before", self.relocated_again),
-            ("snapshot let go", self.snapshots_reclaimed),
-            ("snapshot let go while its blocks were overwritten", self.snapshots_reclaimed_under_writes),
-            ("version let go", self.versions_reclaimed),
-            ("checkpoint made while something was let go", self.checkpoints_during_reclamation),
+            ("full checkpoint written", self.checkpoints),
+            ("incremental checkpoint written", self.incremental_checkpoints),
+            ("interim checkpoint written", self.interim_checkpoints),
+            ("recovery applied a metadata delta", self.deltas),
+            ("full checkpoint aborted", self.aborted_checkpoints),
+            ("victim with live data compacted", self.victims),
+            ("empty victim compacted", self.empty_victims),
+            ("block relocated", self.relocated),
+            ("relocation target compacted", self.relocated_again),
+            ("snapshot reclaimed", self.snapshots_reclaimed),
+            ("snapshot reclaimed while its blocks were overwritten", self.snapshots_reclaimed_under_writes),
+            ("volume version reclaimed", self.versions_reclaimed),
+            ("checkpoint written during reclamation", self.checkpoints_during_reclamation),
             ("segment deleted", self.segments_deleted),
             ("recovery replayed a clone", self.replayed[0]),
             ("recovery replayed a restore", self.replayed[1]),
-            ("recovery replayed the delete of a volume", self.replayed[2]),
-            ("recovery replayed the delete of a snapshot", self.replayed[3]),
-            ("recovery replayed a copy", self.replayed[4]),
-            ("blocks were copied as references", self.reflinks),
-            ("blocks were copied as data: too many had copies", self.reflink_fallbacks),
-            ("compaction moved what copies alone held", self.relocated_for_reflinks),
-            ("a moved block got its present address", self.readdressed),
-            ("recovery found moved blocks by the end of a segment", self.targets_loaded_from_index),
-            ("recovery found moved blocks by the batches of a segment", self.targets_loaded_from_batches),
+            ("recovery replayed a volume deletion", self.replayed[2]),
+            ("recovery replayed a snapshot deletion", self.replayed[3]),
+            ("recovery replayed a reflink", self.replayed[4]),
+            ("blocks reflinked", self.reflinks),
+            ("reflink fell back to a data copy", self.reflink_fallbacks),
+            ("block relocated only for its reflinks", self.relocated_for_reflinks),
+            ("relocated block readdressed", self.readdressed),
+            ("recovery read a relocation index", self.targets_loaded_from_index),
+            ("recovery scanned a relocation target", self.targets_loaded_from_batches),
         ]
     }
 }
 
 /// The lane's activity counters.
 #[derive(Default)]
-pub(super) struct Counts(Cell<Activity>);
+pub(super) struct ActivityCounters(Cell<Activity>);
 
-impl Counts {
+impl ActivityCounters {
     /// Updates the counters with `change`.
-    pub fn note(&self, change: impl FnOnce(&mut Activity)) {
+    pub fn update(&self, change: impl FnOnce(&mut Activity)) {
         let mut activity = self.0.get();
         change(&mut activity);
         self.0.set(activity);

@@ -14,7 +14,7 @@ use super::{Inner, LaneError};
 const FREE_SLOTS_MIN: u32 = 5;
 
 /// Back-off after a round failed for lack of space.
-const FULL_PAUSE: Duration = Duration::from_millis(10);
+const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
 
 /// A request to the background task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,8 +44,8 @@ pub(super) struct Requests {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Submits a request to the background task and waits until a round has served it.
     pub(super) async fn request(&self, want: Request) -> Result<(), LaneError> {
-        let mine = self.submit_request(want);
-        self.progressed.wait_until(|| self.background.get().ended >= mine || self.check().is_err()).await;
+        let ticket = self.submit_request(want);
+        self.progressed.wait_until(|| self.background.get().ended >= ticket || self.check().is_err()).await;
         self.check()
     }
 
@@ -88,7 +88,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.progressed.notify();
             if is_full {
                 // Only other tasks can free space now.
-                self.env.sleep_until(self.env.now().plus(FULL_PAUSE)).await;
+                self.env.sleep_until(self.env.now().plus(OUT_OF_SPACE_BACKOFF)).await;
             }
         }
     }
@@ -98,8 +98,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         requests.asked > requests.ended
             || self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
             || self.state().has_pending_deletions()
-            || self.state().wants_recount()
-            || (self.is_short() && self.segments.next_number() != self.no_progress_segment.get())
+            || self.state().needs_recount()
+            || (self.is_low_on_space() && self.segments.next_number() != self.no_progress_segment.get())
             || self.is_leaf_cache_overfull()
             || self.needs_headroom()
     }
@@ -111,14 +111,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
-        let full = full || self.state().wants_recount() || !self.may_be_incremental();
+        let full = full || self.state().needs_recount() || !self.may_be_incremental();
         if full {
             self.readdress().await?;
             self.checkpoint_and_reclaim().await?;
-        } else if !space && !self.is_short() {
+        } else if !space && !self.is_low_on_space() {
             self.checkpoint_log().await?;
         }
-        if !space && !self.is_short() {
+        if !space && !self.is_low_on_space() {
             return Ok(());
         }
         let before = self.reclaimed_bytes.get();
@@ -162,7 +162,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if so few slots are free that compaction is due. The threshold is low, because space held
     /// free has no other use, but not zero, because writers consume free slots while compaction runs.
-    fn is_short(&self) -> bool {
+    fn is_low_on_space(&self) -> bool {
         let part = self.config.free_share_min;
         part > 0
             && self.segments.stores().iter().any(|store| {

@@ -10,25 +10,25 @@ use crate::segment::ReplicaError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LaneError {
     /// The volume does not exist.
-    #[error("there is no such volume")]
+    #[error("no such volume")]
     NoVolume,
     /// The snapshot does not exist.
-    #[error("there is no such snapshot")]
+    #[error("no such snapshot")]
     NoSnapshot,
     /// A clone or a later snapshot prevents the operation.
     #[error("{0}")]
     InUse(String),
     /// A volume with this UUID already exists.
-    #[error("a volume of this identity exists already")]
+    #[error("a volume with this UUID already exists")]
     Exists,
     /// The range extends beyond the end of the volume.
-    #[error("the range reaches beyond the end of the volume")]
+    #[error("the range extends beyond the end of the volume")]
     OutOfRange,
     /// The stores are out of space.
-    #[error("no space is left; nothing stored was lost. Delete or unmap data, or add a device")]
+    #[error("out of space; no stored data was lost. Delete or unmap data, or add a device")]
     Full,
     /// A space reservation was refused.
-    #[error("{bytes} bytes cannot be reserved, so that {what}, only {bytes_max}; nothing was changed")]
+    #[error("cannot reserve {bytes} bytes {what}: only {bytes_max} are available; nothing was changed")]
     ReservationRefused {
         /// The purpose of the reservation.
         what: &'static str,
@@ -38,7 +38,7 @@ pub enum LaneError {
         bytes_max: u64,
     },
     /// Stored data or metadata is corrupt.
-    #[error("stored data is damaged: {0}; nothing wrong was returned")]
+    #[error("stored data is corrupt: {0}; no corrupt data was returned")]
     Corrupt(String),
     /// Data that the group needs is temporarily unreachable.
     #[error("{0}; no data was lost. The group opens when its devices and the control state are available")]
@@ -57,7 +57,7 @@ pub enum LaneError {
 impl LaneError {
     /// Returns true if the error means that the requested data is missing or corrupt. Other data remains
     /// usable.
-    pub(super) const fn is_of_data(&self) -> bool {
+    pub(super) const fn is_data_error(&self) -> bool {
         matches!(
             self,
             Self::Corrupt(_) | Self::Store(StoreError::NotFound | StoreError::Disk(DiskError::Medium(_)))

@@ -90,7 +90,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     moved: RefCell<compaction::garbage_collection::Streams<C>>,
     /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
     /// bytes.
-    left_open: RefCell<Vec<(SegmentId, u32)>>,
+    unsealed_corrupt: RefCell<Vec<(SegmentId, u32)>>,
     /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
     /// the next checkpoint must be full. `base_bytes` is the size of an incremental checkpoint excluding its
     /// metadata delta; `delta_bytes` is the total size of the deltas written on top of the base.
@@ -98,7 +98,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     base_bytes: Cell<usize>,
     delta_bytes: Cell<usize>,
     /// Dirty map bytes above which a full checkpoint is due. Cached by the last headroom check.
-    unsaved_bytes_max: Cell<u64>,
+    dirty_map_bytes_max: Cell<u64>,
     /// True if the last full checkpoint failed for lack of space.
     is_checkpoint_out_of_space: Cell<bool>,
     /// The incremental checkpoints written while the current full checkpoint is in progress.
@@ -116,7 +116,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     orphans: RefCell<io::range_guard::Orphans>,
     orphaned: WaitList,
     /// Excludes writers during a restore.
-    gate: io::rw_lock::Gate,
+    write_lock: io::rw_lock::RwLock,
     /// Throttles writers to the progress of compaction and full checkpoints.
     throttle: space::write_throttle::WriteThrottle,
     background: Cell<background::Requests>,
@@ -155,7 +155,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     scrub: RefCell<integrity::scrub::Scrub>,
     /// True until the background task exits.
     running: Cell<bool>,
-    activity: activity::Counts,
+    activity: activity::ActivityCounters,
     /// Reusable allocations for reads and writes in flight.
     directs: Rc<io::object_pools::FuturePool>,
     reads: Rc<io::object_pools::FuturePool>,
@@ -197,7 +197,7 @@ impl Sink for Rc<Shared> {
             // Not expected: a volume's inner map pages are loaded before the volume is opened.
             self.failed
                 .borrow_mut()
-                .get_or_insert(LaneError::Corrupt("an inner page is not in memory".into()));
+                .get_or_insert(LaneError::Corrupt("an inner map page is not in memory".into()));
         }
         self.grown.notify();
     }
@@ -223,7 +223,7 @@ impl Sink for Rc<Shared> {
 }
 
 impl Shared {
-    fn of(state: LaneState) -> Self {
+    fn new(state: LaneState) -> Self {
         Self {
             state: RefCell::new(state),
             delta: RefCell::default(),
@@ -257,7 +257,7 @@ impl Shared {
                 state.clear(volume, first, u64::from(count))
             }
             Applied::Control(bytes) => match Control::decode(bytes) {
-                Some(control) => state.control(&control),
+                Some(control) => state.apply_control(&control),
                 None => Ok(()),
             },
         }
@@ -298,7 +298,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn new(env: E, epoch: Epoch, config: LaneConfig, segments: Segments<C>, state: LaneState) -> Rc<Self> {
-        let shared = Shared::of(state);
+        let shared = Shared::new(state);
         let buffers = io::buffer_pools::Buffers::new(&env, config.scratch_bytes);
         let batches = io::batch_stream::batch_pool(
             &env,
@@ -320,11 +320,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             checkpoints: RefCell::default(),
             pages: RefCell::default(),
             moved: RefCell::default(),
-            left_open: RefCell::default(),
+            unsealed_corrupt: RefCell::default(),
             base: RefCell::default(),
             base_bytes: Cell::new(0),
             delta_bytes: Cell::new(0),
-            unsaved_bytes_max: Cell::new(0),
+            dirty_map_bytes_max: Cell::new(0),
             is_checkpoint_out_of_space: Cell::new(false),
             interim: RefCell::default(),
             buffers,
@@ -334,7 +334,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             ranges: RangeLock::default(),
             orphans: RefCell::default(),
             orphaned: WaitList::default(),
-            gate: io::rw_lock::Gate::default(),
+            write_lock: io::rw_lock::RwLock::default(),
             throttle: space::write_throttle::WriteThrottle::default(),
             background: Cell::default(),
             reserved_segments: Cell::new(0),
@@ -354,7 +354,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             immovable: RefCell::default(),
             scrub: RefCell::default(),
             running: Cell::new(false),
-            activity: activity::Counts::default(),
+            activity: activity::ActivityCounters::default(),
             directs: Rc::default(),
             reads: Rc::default(),
             writes: Rc::default(),

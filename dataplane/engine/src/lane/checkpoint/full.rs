@@ -91,17 +91,17 @@ struct Frozen {
     /// reclamation began, generation, volume, map).
     heads: Vec<(Birth, Generation, VolumeNumber, Tree)>,
     logged_bytes: u64,
-    unsaved_bytes: u64,
+    dirty_map_bytes: u64,
 }
 
 impl Frozen {
     /// Returns all maps captured at the barrier.
     fn trees(&self) -> impl Iterator<Item = &Tree> {
-        let held = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes).map(|(.., tree)| tree);
+        let member = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes).map(|(.., tree)| tree);
         let heads = self.heads.iter().map(|(.., tree)| tree);
         let discarded = self.discarded.iter().map(|(.., tree)| tree);
         let volumes = self.volumes.iter().map(|volume| &volume.tree);
-        held.chain(heads).chain(discarded).chain(volumes)
+        member.chain(heads).chain(discarded).chain(volumes)
     }
 
     /// Returns the number of dirty level-1 map nodes, which the write throttle uses as progress steps.
@@ -126,13 +126,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.is_checkpoint_out_of_space.set(written == Err(LaneError::Full));
         match &written {
             Ok(()) => {
-                self.thaw(&frozen);
+                self.complete_checkpoint(&frozen);
                 self.adjust_reservation(false).await;
-                self.activity.note(|activity| activity.checkpoints += 1);
+                self.activity.update(|activity| activity.checkpoints += 1);
             }
             Err(_) => {
-                self.abort(&frozen);
-                self.activity.note(|activity| activity.aborted_checkpoints += 1);
+                self.abort_checkpoint(&frozen);
+                self.activity.update(|activity| activity.aborted_checkpoints += 1);
             }
         }
         if is_standalone {
@@ -140,24 +140,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.progressed.notify();
         self.evict_all_excess().await;
-        let begins = frozen.position.segment;
+        let replay_start = frozen.position.segment;
         drop(frozen);
         written?;
-        self.settle_space(begins).await
+        self.commit_and_free_segments(replay_start).await
     }
 
-    /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `begins` is the
-    /// log segment in which replay starts.
-    pub(crate) async fn settle_space(&self, begins: SegmentId) -> Result<(), LaneError> {
-        if !self.commit_checkpoint(begins).await {
+    /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
+    /// is the log segment in which replay starts.
+    pub(crate) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
+        if !self.commit_checkpoint(replay_start).await {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
         self.state().reclaimed_uncommitted = None;
         self.is_settled.set(true);
         self.is_readdressing.set(false);
-        let mut unneeded = self.take_old();
-        let dead = self.take_dead();
+        let mut unneeded = self.take_obsolete_segments();
+        let dead = self.take_dead_segments();
         let reclaimed_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
         unneeded.extend(dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
@@ -175,7 +175,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         state.frozen_at =
             Address { segment: position.segment, position: position.offset / GRANULE_BYTES as u32 };
         state.generation = state.generation.next();
-        let unsaved_bytes = std::mem::take(&mut state.unsaved_bytes);
+        let dirty_map_bytes = std::mem::take(&mut state.dirty_map_bytes);
         let before = self.shared.delta.borrow_mut().begin();
         *self.interim.borrow_mut() = Interim::after(position, before);
         let state = &*state;
@@ -188,9 +188,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             tree: volume.tree.clone(),
         });
         let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
-            let held =
-                snapshot.volumes.iter().map(|(&volume, held)| (volume, held.size_bytes, held.tree.clone()));
-            FrozenSnapshot { number, deleted: snapshot.is_deleted(), volumes: held.collect() }
+            let member = snapshot
+                .volumes
+                .iter()
+                .map(|(&volume, member)| (volume, member.size_bytes, member.tree.clone()));
+            FrozenSnapshot { number, deleted: snapshot.is_deleted(), volumes: member.collect() }
         });
         let discarded = state
             .discarded
@@ -217,7 +219,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             discarded,
             heads,
             logged_bytes: self.shared.logged_bytes.get(),
-            unsaved_bytes,
+            dirty_map_bytes,
         }
     }
 
@@ -232,9 +234,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             None if !frozen.volumes.is_empty()
                 && frozen.trees().all(|tree| tree.root().saved().is_some()) =>
             {
-                return self.write_full(self.record(frozen)).await;
+                return self.write_full(self.build_record(frozen)).await;
             }
-            None => self.stream(SegmentKind::Map).await?,
+            None => self.open_stream(SegmentKind::Map).await?,
         };
         self.state().volatile_from.get_or_insert(stream.end());
         let saved = self.save_all(frozen, &mut stream).await;
@@ -243,7 +245,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         *self.pages.borrow_mut() = Some(stream);
         saved?;
-        let record = self.record(frozen);
+        let record = self.build_record(frozen);
         self.write_full(record).await
     }
 
@@ -251,16 +253,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn write_full(&self, mut record: Checkpoint) -> Result<(), LaneError> {
         let bytes_max = self.config.table_bytes_max.min(self.segments.segment_bytes() as usize / 4);
         for mut part in record.split_parts(bytes_max) {
-            let (address, _) = self.write_state(&mut part).await?;
+            let (address, _) = self.write_record(&mut part).await?;
             record.parts.push(address);
         }
         let table_bytes: usize = record.segments.iter().map(SegmentRecord::bytes).sum();
-        let (address, bytes) = self.write_state(&mut record).await?;
+        let (address, bytes) = self.write_record(&mut record).await?;
         record.segments = Vec::new();
         record.parts.push(address);
-        if let Some(place) = &mut *self.checkpoints.borrow_mut() {
-            place.parts.clone_from(&record.parts);
-            place.incrementals.clone_from(&record.earlier_deltas);
+        if let Some(segments) = &mut *self.checkpoints.borrow_mut() {
+            segments.parts.clone_from(&record.parts);
+            segments.incrementals.clone_from(&record.earlier_deltas);
         }
         self.base_bytes.set(bytes - table_bytes);
         self.delta_bytes.set(self.interim.borrow().delta_bytes);
@@ -271,10 +273,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Makes the next checkpoint start a new segment. If it is a full one, the older segments are then
     /// deleted.
     pub(crate) fn close_checkpoint_segment(&self) {
-        if let Some(place) = &mut *self.checkpoints.borrow_mut()
-            && let Some(writer) = place.writer.take()
+        if let Some(segments) = &mut *self.checkpoints.borrow_mut()
+            && let Some(writer) = segments.writer.take()
         {
-            place.old.push(writer.segment());
+            segments.old.push(writer.segment());
         }
     }
 
@@ -299,7 +301,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
         let written =
             pages.iter().chain(moved.iter().flatten()).map(crate::lane::io::batch_stream::Stream::durable);
-        written.chain(self.left_open.borrow().iter().copied()).collect()
+        written.chain(self.unsealed_corrupt.borrow().iter().copied()).collect()
     }
 
     async fn save_all(
@@ -313,42 +315,42 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             while let Some((_, _, number, tree)) =
                 heads.next_if(|(birth, ..)| *birth <= snapshot.number.birth())
             {
-                self.save(*number, tree, stream).await?;
+                self.save_map(*number, tree, stream).await?;
             }
             for (number, _, tree) in &snapshot.volumes {
-                self.save(*number, tree, stream).await?;
+                self.save_map(*number, tree, stream).await?;
             }
         }
         for (_, _, number, tree) in heads {
-            self.save(*number, tree, stream).await?;
+            self.save_map(*number, tree, stream).await?;
         }
         for (number, _, _, tree) in &frozen.discarded {
-            self.save(*number, tree, stream).await?;
+            self.save_map(*number, tree, stream).await?;
         }
         for volume in &frozen.volumes {
-            self.save(volume.number, &volume.tree, stream).await?;
+            self.save_map(volume.number, &volume.tree, stream).await?;
         }
         self.finish_stream(stream).await
     }
 
     /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
-    fn record(&self, frozen: &Frozen) -> Checkpoint {
+    fn build_record(&self, frozen: &Frozen) -> Checkpoint {
         self.state().table.save();
-        let lost = self.lost_now();
+        let lost = self.lost_segment_count();
         let interim = self.interim.borrow();
         let state = self.state();
-        let held = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
-            let held = state.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
-            let (mapped, stored) = at_barrier(held.map(|held| held.space));
+        let member = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
+            let member = state.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
+            let (mapped, stored) = at_barrier(member.map(|member| member.space));
             // The snapshot cannot have been reclaimed since the barrier: the same task does both.
-            let origin = held.and_then(|held| held.origin);
+            let origin = member.and_then(|member| member.origin);
             let (volume, size_bytes) = (*volume, *size_bytes);
             SnapshotVolumeRecord { volume, size_bytes, origin, mapped, stored, root: root_of(tree) }
         };
         let snapshots = frozen.snapshots.iter().map(|snapshot| SnapshotRecord {
             number: snapshot.number,
             deleted: snapshot.deleted,
-            volumes: snapshot.volumes.iter().map(|volume| held(snapshot.number, volume)).collect(),
+            volumes: snapshot.volumes.iter().map(|volume| member(snapshot.number, volume)).collect(),
         });
         let volumes = frozen.volumes.iter().map(|volume| {
             let (mapped, stored) = at_barrier(state.volumes.get(&volume.number).map(|volume| volume.space));
@@ -364,7 +366,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         });
         Checkpoint {
             lane: self.id,
-            // Set by `append_state`, which chooses the segment.
+            // Set by `append_record`, which chooses the segment.
             segment: SegmentId(0),
             is_part: false,
             lists_in_parts: false,
@@ -383,7 +385,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: discarded.collect(),
-            segments: state.table.sorted().into_iter().map(segment_state).collect(),
+            segments: state.table.sorted().into_iter().map(segment_record).collect(),
             reflinks: state.table.reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.open_streams(),
@@ -395,7 +397,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Durably writes `record` under the next sequence number. Returns its address and its size in bytes.
-    pub(crate) async fn write_state(
+    pub(crate) async fn write_record(
         &self,
         record: &mut Checkpoint,
     ) -> Result<(CheckpointAddress, usize), LaneError> {
@@ -403,57 +405,59 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if let Some(what) = self.state().table.corruption() {
             return Err(LaneError::Corrupt(what.to_owned()));
         }
-        let mut place =
+        let mut segments =
             self.checkpoints.borrow_mut().take().expect("only one checkpoint is written at a time");
         // Never reuse a sequence number: a failed write may still have reached a device intact.
-        place.sequence += 1;
-        record.sequence = place.sequence;
-        let written = self.append_state(&mut place, record).await;
-        *self.checkpoints.borrow_mut() = Some(place);
+        segments.sequence += 1;
+        record.sequence = segments.sequence;
+        let written = self.append_record(&mut segments, record).await;
+        *self.checkpoints.borrow_mut() = Some(segments);
         written
     }
 
     /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.
-    fn take_old(&self) -> Vec<SegmentId> {
+    fn take_obsolete_segments(&self) -> Vec<SegmentId> {
         let mut checkpoints = self.checkpoints.borrow_mut();
-        let Some(place) = &mut *checkpoints else { return Vec::new() };
-        let needed: BTreeSet<_> = place.needed().collect();
-        place.old.extract_if(.., |old| !needed.contains(old)).collect()
+        let Some(segments) = &mut *checkpoints else { return Vec::new() };
+        let needed: BTreeSet<_> = segments.needed().collect();
+        segments.old.extract_if(.., |old| !needed.contains(old)).collect()
     }
 
     /// Appends `record` to the checkpoint segment, starting a new segment if it does not fit.
-    async fn append_state(
+    async fn append_record(
         &self,
-        place: &mut CheckpointSegments<C>,
+        segments: &mut CheckpointSegments<C>,
         record: &mut Checkpoint,
     ) -> Result<(CheckpointAddress, usize), LaneError> {
-        record.segment = place.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
+        record.segment = segments.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
         let mut bytes = record.encode();
         // Encoding a metadata delta takes milliseconds.
         yield_now().await;
         let len = bytes.len().next_multiple_of(self.segments.align_bytes() as usize);
         if len > self.segments.segment_bytes() as usize {
             return Err(LaneError::Corrupt(format!(
-                "what the lane's state takes beside its lists, {len} bytes, is more than a segment holds"
+                "the checkpoint record takes {len} bytes without its lists, which exceeds the segment size"
             )));
         }
-        // With 1 replica the record is written twice, to survive corruption of one copy: see `find`.
+        // With 1 replica the record is written twice, to survive corruption of one copy: see
+        // `recovery::find_checkpoint`.
         let has_duplicate =
             !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
-        let is_known = std::mem::replace(&mut record.has_duplicate, has_duplicate) == has_duplicate;
-        let room = len * (1 + usize::from(has_duplicate));
-        let fits = place.writer.as_ref().is_some_and(|writer| writer.remaining_bytes() as usize >= room);
+        let is_encoded = std::mem::replace(&mut record.has_duplicate, has_duplicate) == has_duplicate;
+        let needed_bytes = len * (1 + usize::from(has_duplicate));
+        let fits =
+            segments.writer.as_ref().is_some_and(|writer| writer.remaining_bytes() as usize >= needed_bytes);
         if !fits {
             let next = SegmentWriter::create(&self.segments, SegmentKind::Checkpoint, self.epoch).await?;
             record.segment = next.segment();
-            if let Some(full) = place.writer.replace(next) {
-                place.old.push(full.segment());
+            if let Some(full) = segments.writer.replace(next) {
+                segments.old.push(full.segment());
             }
         }
-        if !fits || !is_known {
+        if !fits || !is_encoded {
             bytes = record.encode();
         }
-        let writer = place.writer.as_mut().expect("a checkpoint segment is open");
+        let writer = segments.writer.as_mut().expect("a checkpoint segment is open");
         // Use a dedicated pool: all buffers are needed at once, however many there are.
         let pool = self.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
         let mut pieces = Vec::new();
@@ -474,12 +478,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Updates the in-memory state after the checkpoint has become durable.
-    fn thaw(&self, frozen: &Frozen) {
+    fn complete_checkpoint(&self, frozen: &Frozen) {
         let mut state = self.state();
-        let cut = state.frozen.expect("a checkpoint is running");
+        let barrier = state.frozen.expect("a checkpoint is running");
         let dead: Vec<_> = state.remove_dead_segments(frozen.position.segment);
         state.dead.extend(dead);
-        state.settle(cut);
+        state.finish_checkpoint(barrier);
         drop(state);
         // An interim checkpoint, if there was one, has already subtracted these bytes.
         if self.interim.borrow().since.is_empty() {
@@ -488,18 +492,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Rolls back a failed checkpoint, so that the next one includes its changes.
-    fn abort(&self, frozen: &Frozen) {
+    fn abort_checkpoint(&self, frozen: &Frozen) {
         let mut state = self.state();
         state.frozen = None;
-        state.unsaved_bytes += frozen.unsaved_bytes;
-        state.settle_counts();
+        state.dirty_map_bytes += frozen.dirty_map_bytes;
+        state.fold_counters();
         drop(state);
         // Some pages of the last full checkpoint may already have been superseded.
-        self.forget_base();
+        self.invalidate_base();
     }
 
     /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
-    fn take_dead(&self) -> Vec<SegmentId> {
+    fn take_dead_segments(&self) -> Vec<SegmentId> {
         let mut state = self.state();
         if state.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut state.dead) }
     }
@@ -518,15 +522,15 @@ fn at_barrier(space: Option<Space>) -> (i64, i64) {
 /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
 /// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
 /// checkpoint is durable.
-pub(crate) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentRecord {
-    let is_named = segment.saved > 0 || segment.live.now() > 0;
+pub(crate) fn segment_record((id, segment): (SegmentId, &Segment)) -> SegmentRecord {
+    let is_referenced = segment.saved > 0 || segment.live.now() > 0;
     SegmentRecord {
         id,
         kind: segment.kind,
-        targets: match &segment.place {
-            Location::Here => None,
-            Location::Relocated { parts, .. } if is_named => {
-                Some(parts.iter().map(|(target, _)| *target).collect())
+        targets: match &segment.location {
+            Location::OwnChunks => None,
+            Location::Relocated { targets, .. } if is_referenced => {
+                Some(targets.iter().map(|(target, _)| *target).collect())
             }
             Location::Relocated { .. } => Some(Vec::new()),
         },
@@ -539,9 +543,9 @@ pub(crate) fn segment_state((id, segment): (SegmentId, &Segment)) -> SegmentReco
 /// Returns the relocation targets of all segments that had live data at the last full checkpoint's barrier.
 pub(crate) fn targets_of_live(state: &LaneState) -> BTreeSet<SegmentId> {
     let live = state.table.all().filter(|(_, segment)| segment.saved > 0);
-    let relocated = live.filter_map(|(_, segment)| match &segment.place {
-        Location::Here => None,
-        Location::Relocated { parts, .. } => Some(parts.iter().map(|(target, _)| *target)),
+    let relocated = live.filter_map(|(_, segment)| match &segment.location {
+        Location::OwnChunks => None,
+        Location::Relocated { targets, .. } => Some(targets.iter().map(|(target, _)| *target)),
     });
     relocated.flatten().collect()
 }

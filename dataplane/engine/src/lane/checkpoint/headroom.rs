@@ -18,44 +18,44 @@ use crate::lane::Inner;
 use crate::lane::background::Request;
 
 /// Dirty map bytes may reach the lane's live bytes divided by this value.
-const LIVE_PART: u64 = 200;
+const LIVE_DIVISOR: u64 = 200;
 
 /// Dirty map bytes may also reach the free bytes outside the reserve divided by this value.
-const FREE_PART: u64 = 16;
+const FREE_DIVISOR: u64 = 16;
 
 /// Dirty map bytes that are always allowed. A full checkpoint has a fixed cost of about the same size.
-const UNSAVED_BYTES_MIN: u64 = 64 << 10;
+const DIRTY_MAP_BYTES_MIN: u64 = 64 << 10;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Recomputes the limit on dirty map bytes. Returns true if it is exceeded, so that a full checkpoint
     /// should be written while it still fits.
     pub(crate) fn needs_headroom(&self) -> bool {
         let free_bytes = self.free_bytes() / self.segments.stores().len() as u64;
-        let room_bytes = (self.state().live_bytes() / LIVE_PART).max(free_bytes / FREE_PART);
-        self.unsaved_bytes_max.set(room_bytes.max(UNSAVED_BYTES_MIN));
+        let limit_bytes = (self.state().live_bytes() / LIVE_DIVISOR).max(free_bytes / FREE_DIVISOR);
+        self.dirty_map_bytes_max.set(limit_bytes.max(DIRTY_MAP_BYTES_MIN));
         self.may_need_headroom()
     }
 
     /// Returns true if the dirty map bytes exceed the cached limit. Cheap enough to call for every write.
     pub(crate) fn may_need_headroom(&self) -> bool {
-        self.state().unsaved_bytes > self.unsaved_bytes_max.get()
+        self.state().dirty_map_bytes > self.dirty_map_bytes_max.get()
     }
 
     /// Waits while the dirty map bytes exceed their limit by more than 25 %.
     pub(crate) async fn wait_for_headroom(&self) {
         while self.lacks_headroom() {
             let request = self.submit_request(Request::Log);
-            let is_over = || self.background.get().ended >= request || self.check().is_err();
-            self.progressed.wait_until(|| !self.lacks_headroom() || is_over()).await;
+            let is_done = || self.background.get().ended >= request || self.check().is_err();
+            self.progressed.wait_until(|| !self.lacks_headroom() || is_done()).await;
         }
     }
 
     fn lacks_headroom(&self) -> bool {
-        let lacks = || self.state().unsaved_bytes > self.unsaved_bytes_max.get() / 4 * 5;
+        let is_over_limit = || self.state().dirty_map_bytes > self.dirty_map_bytes_max.get() / 4 * 5;
         // If the checkpoint itself found no space, do not wait: the writer gets the out-of-space error.
-        lacks()
+        is_over_limit()
             && self.needs_headroom()
-            && lacks()
+            && is_over_limit()
             && !self.is_checkpoint_out_of_space.get()
             && self.check().is_ok()
     }

@@ -11,8 +11,8 @@
 //! * *Blocks* overwritten since the base may be reclaimed: recovery applies the deltas before it serves
 //!   reads.
 //! * *Pages* are released only by a durable full checkpoint or by the reclamation of a snapshot or volume.
-//!   Reclamation and a failed full checkpoint invalidate the base ([`Inner::forget_base`]). The base stays
-//!   valid while the next full checkpoint is in progress ([`crate::lane::checkpoint::interim`]).
+//!   Reclamation and a failed full checkpoint invalidate the base ([`Inner::invalidate_base`]). The base
+//!   stays valid while the next full checkpoint is in progress ([`crate::lane::checkpoint::interim`]).
 //! * *Segments* stay in the table until a full checkpoint drops them, but lose their chunks once they have no
 //!   live data.
 
@@ -23,7 +23,7 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::checkpoint::full::{CheckpointSegments, segment_state};
+use crate::lane::checkpoint::full::{CheckpointSegments, segment_record};
 use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
@@ -31,9 +31,10 @@ use crate::map::{Changes, Entry};
 use crate::segment::ReplicaSet;
 
 /// Limit on the segments with incremental checkpoints, excluding the open one. They occupy slots until the
-/// next full checkpoint. The limit is `KEPT_MAX` or 1 per `SLOTS_PER_KEPT` slots, whichever is greater.
-const KEPT_MAX: usize = 2;
-const SLOTS_PER_KEPT: u32 = 256;
+/// next full checkpoint. The limit is `RETAINED_SEGMENTS_MAX` or 1 per `SLOTS_PER_RETAINED_SEGMENT` slots,
+/// whichever is greater.
+const RETAINED_SEGMENTS_MAX: usize = 2;
+const SLOTS_PER_RETAINED_SEGMENT: u32 = 256;
 
 /// Memory overhead of a dirty leaf, excluding its changes, in bytes.
 const CHANGED_LEAF_BYTES: usize = 320;
@@ -42,7 +43,7 @@ const CHANGED_LEAF_BYTES: usize = 320;
 pub(crate) const DELTA_BYTES_PER_WRITE: usize = 28;
 
 /// Metadata deltas may grow to the size of the maps divided by this value.
-const MAP_PART: usize = 32;
+const MAP_DIVISOR: usize = 32;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the next checkpoint may be incremental: there is a valid base, the deltas are within
@@ -65,8 +66,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn snapshots_hold_maps(&self) -> bool {
         let state = self.state();
         let leaves_bytes = self.leaves_max.get() * state.shape.fanout() * size_of::<Entry>();
-        state.unsaved_bytes > leaves_bytes as u64
-            && state.snapshots.values().next_back().is_some_and(|latest| !latest.settled)
+        state.dirty_map_bytes > leaves_bytes as u64
+            && state.snapshots.values().next_back().is_some_and(|latest| !latest.is_checkpointed)
     }
 
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
@@ -77,11 +78,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         // Each record holds the base and the delta, and is written twice with 1 replica. Leave a margin for
         // growth.
-        let twice = 1 + usize::from(!self.segments.is_replicated());
-        let room = self.segments.segment_bytes() as usize / 4 * 3 / twice;
-        let kept = self.checkpoints.borrow().as_ref().map_or(0, |place| place.old.len());
-        let kept_max = KEPT_MAX.max((self.segments.store(0).info().slots / SLOTS_PER_KEPT) as usize);
-        (kept_max + 1).saturating_sub(kept) * (room / (self.base_bytes.get() + delta_bytes).max(1))
+        let record_copies = 1 + usize::from(!self.segments.is_replicated());
+        let usable_bytes = self.segments.segment_bytes() as usize / 4 * 3 / record_copies;
+        let retained = self.checkpoints.borrow().as_ref().map_or(0, |segments| segments.old.len());
+        let retained_max = RETAINED_SEGMENTS_MAX
+            .max((self.segments.store(0).info().slots / SLOTS_PER_RETAINED_SEGMENT) as usize);
+        (retained_max + 1).saturating_sub(retained)
+            * (usable_bytes / (self.base_bytes.get() + delta_bytes).max(1))
     }
 
     /// Returns the limit on the total size of the metadata deltas, in bytes.
@@ -95,10 +98,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mapped: i64 = state.volumes.values().map(|volume| volume.space.mapped.now()).sum();
         let (mapped, fanout) = (mapped.max(0) as usize, state.shape.fanout());
         let memory = self.leaves_max.get() * fanout * size_of::<Entry>() / 2;
-        let apart = memory / (CHANGED_LEAF_BYTES + Changes::CHANGE_BYTES);
-        let together = memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::CHANGE_BYTES;
-        let held = apart.max(together) * DELTA_BYTES_PER_WRITE;
-        self.config.delta_bytes_max.max(held.min(mapped * size_of::<Entry>() / MAP_PART))
+        let sparse_changes = memory / (CHANGED_LEAF_BYTES + Changes::CHANGE_BYTES);
+        let dense_changes =
+            memory.saturating_sub(mapped / fanout * CHANGED_LEAF_BYTES) / Changes::CHANGE_BYTES;
+        let fitting_bytes = sparse_changes.max(dense_changes) * DELTA_BYTES_PER_WRITE;
+        self.config.delta_bytes_max.max(fitting_bytes.min(mapped * size_of::<Entry>() / MAP_DIVISOR))
     }
 
     /// Returns true if a segment that the next incremental checkpoint would depend on has fewer replicas than
@@ -107,14 +111,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !self.segments.is_replicated() {
             return false;
         }
-        let could = self.segments.placeable(ReplicaSet::EMPTY).len();
-        let place = self.checkpoints.borrow();
-        let mut needed = place.iter().flat_map(CheckpointSegments::needed);
-        needed.any(|segment| self.segments.replica_set(segment).len() < could)
+        let placeable = self.segments.placeable(ReplicaSet::EMPTY).len();
+        let segments = self.checkpoints.borrow();
+        let mut needed = segments.iter().flat_map(CheckpointSegments::needed);
+        needed.any(|segment| self.segments.replica_set(segment).len() < placeable)
     }
 
     /// Invalidates the base, which forces the next checkpoint to be a full one.
-    pub(crate) fn forget_base(&self) {
+    pub(crate) fn invalidate_base(&self) {
         *self.base.borrow_mut() = None;
         self.shared.delta.borrow_mut().end();
     }
@@ -132,9 +136,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let delta = self.shared.delta.borrow_mut().take();
         self.write_incremental(position, delta, None).await?;
         self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged_bytes);
-        self.activity.note(|activity| activity.incremental_checkpoints += 1);
+        self.activity.update(|activity| activity.incremental_checkpoints += 1);
         self.adjust_reservation(false).await;
-        self.settle_space(position.segment).await
+        self.commit_and_free_segments(position.segment).await
     }
 
     /// Durably writes an incremental checkpoint whose delta `delta` leads to log position `position`, and
@@ -147,13 +151,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         pages: Option<(SegmentId, u32)>,
     ) -> Result<CheckpointAddress, LaneError> {
         let delta_bytes = delta.len();
-        let mut record = self.incremental_checkpoints(position, delta);
+        let mut record = self.build_incremental(position, delta);
         record.open.extend(pages);
-        let (address, bytes) = match self.write_state(&mut record).await {
+        let (address, bytes) = match self.write_record(&mut record).await {
             Ok(written) => written,
             Err(error) => {
                 // The delta is lost; its operations are now recorded only in the log.
-                self.forget_base();
+                self.invalidate_base();
                 return Err(error);
             }
         };
@@ -171,16 +175,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Builds the record of an incremental checkpoint: the base plus `delta`, which leads to `position`.
-    fn incremental_checkpoints(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
-        let lost = self.lost_now();
+    fn build_incremental(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
+        let lost = self.lost_segment_count();
         let base = self.base.borrow();
-        let place = self.checkpoints.borrow();
+        let written = self.checkpoints.borrow();
         let state = self.state();
         let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
         for (id, segment) in state.table.changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.
-                Some(segment) => segments.push(segment_state((id, segment))),
+                Some(segment) => segments.push(segment_record((id, segment))),
                 None => removed_segments.push(id),
             }
         }
@@ -192,7 +196,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             segments,
             removed_segments,
             open: self.open_streams(),
-            earlier_deltas: place.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
+            earlier_deltas: written.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
             delta,
             ..base.as_ref().expect("an incremental checkpoint has a base").clone()
         }
@@ -205,7 +209,7 @@ impl LaneState {
     fn free_empty_chunks(&mut self, position: SegmentId) {
         let is_empty = |id: SegmentId, segment: &crate::lane::state::segment_table::Segment| {
             let replayed = segment.kind == SegmentKind::Log && id >= position;
-            segment.sealed.is_some() && !replayed && self.table.is_here(id) && self.table.is_empty(id)
+            segment.sealed.is_some() && !replayed && self.table.has_chunks(id) && self.table.is_empty(id)
         };
         let empty = self.table.all().filter(|(id, segment)| is_empty(*id, segment));
         let empty: BTreeSet<_> = empty.map(|(id, _)| id).collect();

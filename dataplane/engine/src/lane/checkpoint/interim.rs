@@ -21,7 +21,7 @@ use crate::log::Position;
 #[derive(Default)]
 pub(crate) struct Interim {
     /// The log position of the barrier, and the delta before it that no checkpoint contains yet.
-    cut: Position,
+    barrier: Position,
     before: Vec<u8>,
     /// The checkpoints with deltas after the barrier, the log position that they lead to, and the total size
     /// of those deltas in bytes.
@@ -31,9 +31,10 @@ pub(crate) struct Interim {
 }
 
 impl Interim {
-    /// Starts tracking at the barrier `cut`. `before` is the delta up to it that has not been checkpointed.
-    pub const fn after(cut: Position, before: Vec<u8>) -> Self {
-        Self { cut, before, since: Vec::new(), position: cut, delta_bytes: 0 }
+    /// Starts tracking at the barrier `barrier`. `before` is the delta up to it that has not been
+    /// checkpointed.
+    pub const fn after(barrier: Position, before: Vec<u8>) -> Self {
+        Self { barrier, before, since: Vec::new(), position: barrier, delta_bytes: 0 }
     }
 }
 
@@ -60,12 +61,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.finish_stream(pages).await?;
         let pages = pages.durable();
-        let (cut, before) = {
+        let (barrier, before) = {
             let mut interim = self.interim.borrow_mut();
-            (interim.cut, std::mem::take(&mut interim.before))
+            (interim.barrier, std::mem::take(&mut interim.before))
         };
         if !before.is_empty() {
-            self.write_incremental(cut, before, Some(pages)).await?;
+            self.write_incremental(barrier, before, Some(pages)).await?;
         }
         let position = self.log().sealed_position().await?;
         // The state read below matches `position` until the next await.
@@ -74,7 +75,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let delta_bytes = delta.len();
         let address = self.write_incremental(position, delta, Some(pages)).await?;
         self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged);
-        self.activity.note(|activity| activity.interim_checkpoints += 1);
+        self.activity.update(|activity| activity.interim_checkpoints += 1);
         let mut interim = self.interim.borrow_mut();
         interim.since.push(address);
         interim.position = position;

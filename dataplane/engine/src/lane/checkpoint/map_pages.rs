@@ -16,14 +16,14 @@ use crate::map::save::{Unsaved, encode, unsaved, unsaved_leaves};
 use crate::map::{Address, Entry, Tree, merge_with};
 
 /// Leaves merged per group; their pages are read concurrently.
-const TOGETHER: usize = 16;
+const MERGED_CONCURRENTLY: usize = 16;
 
 /// Leaves evicted between yields when the cache is over its limit: 1 MiB, which is still in the CPU cache.
 const EVICTED_PER_YIELD: usize = 128;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Saves `tree`, an immutable version of `volume`.
-    pub(crate) async fn save(
+    pub(crate) async fn save_map(
         &self,
         volume: VolumeNumber,
         tree: &Tree,
@@ -56,10 +56,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         stream: &mut Stream<C>,
         bytes: &mut Vec<u8>,
     ) -> Result<(), LaneError> {
-        for (at, group) in nodes.chunks(TOGETHER).enumerate() {
+        for (at, group) in nodes.chunks(MERGED_CONCURRENTLY).enumerate() {
             if level == 0 {
-                self.merge(volume, tree, group).await?;
-                self.throttle.within_step(at * TOGETHER, nodes.len());
+                self.merge_leaves(volume, tree, group).await?;
+                self.throttle.within_step(at * MERGED_CONCURRENTLY, nodes.len());
             }
             for unsaved in group {
                 self.save_node(volume, level as u8, unsaved, stream, bytes).await?;
@@ -85,7 +85,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.state().volatile_from = Some(stream.end());
         for some in saved.chunks(EVICTED_PER_YIELD) {
             some.iter().for_each(|block| tree.release_leaf(*block));
-            self.state().shrink(self.leaves_max.get(), 2 * some.len());
+            self.state().evict_leaves(self.leaves_max.get(), 2 * some.len());
             yield_now().await;
         }
         Ok(())
@@ -93,10 +93,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Evicts saved leaves until the cache is within its limit.
     pub(crate) async fn evict_all_excess(&self) {
-        let tries = 2 * self.state().leaves.len();
-        for _ in 0..=tries / EVICTED_PER_YIELD {
-            self.state().shrink(self.leaves_max.get(), EVICTED_PER_YIELD);
-            if !self.state().is_crowded {
+        let attempts = 2 * self.state().leaves.len();
+        for _ in 0..=attempts / EVICTED_PER_YIELD {
+            self.state().evict_leaves(self.leaves_max.get(), EVICTED_PER_YIELD);
+            if !self.state().is_leaf_cache_over_limit {
                 break;
             }
             yield_now().await;
@@ -104,7 +104,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Merges the pending changes of `leaves` with their on-disk pages.
-    pub(crate) async fn merge(
+    pub(crate) async fn merge_leaves(
         &self,
         volume: VolumeNumber,
         tree: &Tree,
@@ -123,7 +123,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if missing.is_empty() {
                 return Ok(());
             }
-            let pages = join(missing.iter().map(|(_, missing)| self.page(missing.page))).await;
+            let pages = join(missing.iter().map(|(_, missing)| self.read_page(missing.page))).await;
             for ((leaf, missing), page) in missing.iter().zip(pages) {
                 let page = page?;
                 let merged = merge_with(
@@ -133,7 +133,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     &page,
                     &mut self.state().accounting_for(volume),
                 );
-                merged.map_err(|_| LaneError::Corrupt(format!("a page of the map of volume {volume}")))?;
+                merged.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))?;
                 yield_now().await;
             }
         }
@@ -163,7 +163,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 address: Address { segment: SegmentId(0), position: 0 },
                 position: 0,
             };
-            let address = self.push(stream, item, bytes).await?;
+            let address = self.push_item(stream, item, bytes).await?;
             page = Entry::new(address, item.granules, crc, item.birth);
         }
         let old = node.set_saved(page);
@@ -171,7 +171,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if level == 0 && node.list() {
             state.leaves.push_back((volume, unsaved.first));
         }
-        state.table.take(page, true);
+        state.table.add_reference(page, true);
         state.accounting_for(volume).release(old, node.birth(), node.generation());
         Ok(())
     }

@@ -14,8 +14,8 @@ impl Checkpoint {
     /// bytes, and all volumes and snapshots if together they exceed `bytes_max`. Each part's list takes at
     /// most `bytes_max` bytes, unless it has a single element.
     pub fn split_parts(&mut self, bytes_max: usize) -> Vec<Self> {
-        let held: usize = self.snapshots.iter().map(SnapshotRecord::bytes).sum();
-        let lists = self.volumes.len() * VOLUME_BYTES + held;
+        let member: usize = self.snapshots.iter().map(SnapshotRecord::bytes).sum();
+        let lists = self.volumes.len() * VOLUME_BYTES + member;
         let mut parts = if lists > bytes_max { self.take_lists(bytes_max) } else { Vec::new() };
         let mut table = split(std::mem::take(&mut self.segments), bytes_max, SegmentRecord::bytes);
         self.segments = table.pop().unwrap_or_default();
@@ -96,13 +96,13 @@ fn pieces_of(snapshot: SnapshotRecord, volumes_max: usize) -> Vec<SnapshotRecord
 /// size.
 fn split<T>(all: Vec<T>, bytes_max: usize, bytes: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let (mut parts, mut taken) = (Vec::<Vec<T>>::new(), bytes_max);
-    for one in all {
-        taken += bytes(&one);
+    for element in all {
+        taken += bytes(&element);
         match parts.last_mut().filter(|_| taken <= bytes_max) {
-            Some(part) => part.push(one),
+            Some(part) => part.push(element),
             None => {
-                taken = bytes(&one);
-                parts.push(vec![one]);
+                taken = bytes(&element);
+                parts.push(vec![element]);
             }
         }
     }
@@ -118,13 +118,13 @@ mod tests {
     use crate::ids::SnapshotNumber;
 
     /// Builds a state with `snapshots` snapshots, each of all `volumes` volumes.
-    fn crowded(volumes: u32, snapshots: u32) -> Checkpoint {
-        let (volume, held) = (sample().volumes.remove(0), sample().snapshots.remove(0).volumes.remove(0));
+    fn with_snapshots(volumes: u32, snapshots: u32) -> Checkpoint {
+        let (volume, member) = (sample().volumes.remove(0), sample().snapshots.remove(0).volumes.remove(0));
         let all = || 1..=volumes;
         let snapshot = |number| SnapshotRecord {
             number,
             deleted: number == SnapshotNumber(2),
-            volumes: all().map(|volume| SnapshotVolumeRecord { volume, ..held }).collect(),
+            volumes: all().map(|volume| SnapshotVolumeRecord { volume, ..member }).collect(),
         };
         Checkpoint {
             is_part: false,
@@ -148,13 +148,16 @@ mod tests {
             (9, 40, 1000),
             (9, 40, 1 << 20),
         ] {
-            let whole = crowded(volumes, snapshots);
-            let (mut record, case) = (whole.clone(), format!("{volumes} {snapshots} {bytes_max}"));
+            let original = with_snapshots(volumes, snapshots);
+            let (mut record, case) = (original.clone(), format!("{volumes} {snapshots} {bytes_max}"));
             let parts = record.split_parts(bytes_max);
-            let beside = record.part(Vec::new()).encode().len();
+            let overhead = record.part(Vec::new()).encode().len();
             for part in &parts {
-                let things = part.volumes.len() + part.snapshots.len() + part.segments.len();
-                assert!(part.is_part && (things == 1 || part.encode().len() <= beside + bytes_max), "{case}");
+                let elements = part.volumes.len() + part.snapshots.len() + part.segments.len();
+                assert!(
+                    part.is_part && (elements == 1 || part.encode().len() <= overhead + bytes_max),
+                    "{case}"
+                );
             }
             assert_eq!(
                 record.lists_in_parts,
@@ -162,20 +165,20 @@ mod tests {
                 "{case}"
             );
             record.merge_parts(parts);
-            assert_eq!(record, whole, "{case}");
+            assert_eq!(record, original, "{case}");
         }
     }
 
     #[test]
     fn an_incremental_checkpoint_does_not_duplicate_lists() {
         for bytes_max in [300, 1 << 20] {
-            let whole = crowded(3, 5);
-            let mut base = whole.clone();
+            let original = with_snapshots(3, 5);
+            let mut base = original.clone();
             let mut parts = base.split_parts(bytes_max);
             let mut incrementals = Checkpoint { segments: Vec::new(), ..base.clone() };
             parts.push(base);
             incrementals.merge_parts(parts);
-            assert_eq!(incrementals, whole);
+            assert_eq!(incrementals, original);
         }
     }
 

@@ -11,11 +11,11 @@ use crate::ids::SegmentKind;
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane};
 
-/// Delay from the first write not covered by a full checkpoint to the start of the [`QUIET`] period.
-const AFTER: Duration = Duration::from_secs(9);
+/// Delay from the first write not covered by a full checkpoint to the start of the [`IDLE_PERIOD`] period.
+const DELAY: Duration = Duration::from_secs(9);
 
 /// Writers count as idle after this long without a write.
-const QUIET: Duration = Duration::from_secs(1);
+const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a
@@ -42,22 +42,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         loop {
             let is_behind = || self.shared.logged_bytes.get() > 0 || self.delta_bytes.get() > 0;
             self.shared.grown.wait_until(|| is_behind() || self.check().is_err()).await;
-            self.rest(AFTER).await;
+            self.sleep_unless_stopped(DELAY).await;
             let position = self.log().position();
-            self.rest(QUIET).await;
+            self.sleep_unless_stopped(IDLE_PERIOD).await;
             if self.check().is_err() {
                 return;
             }
             if is_behind() {
-                let quiet = self.log().position() == position;
+                let is_idle = self.log().position() == position;
                 // The lane records a failure itself.
-                let _ = self.request(if quiet { Request::Checkpoint } else { Request::Log }).await;
+                let _ = self.request(if is_idle { Request::Checkpoint } else { Request::Log }).await;
             }
         }
     }
 
     /// Sleeps for `time`, or until the lane is closed or has failed.
-    async fn rest(&self, time: Duration) {
-        self.unless_ended(self.env.sleep_until(self.env.now().plus(time))).await;
+    async fn sleep_unless_stopped(&self, time: Duration) {
+        self.unless_stopped(self.env.sleep_until(self.env.now().plus(time))).await;
     }
 }

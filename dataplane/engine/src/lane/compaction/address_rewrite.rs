@@ -20,16 +20,16 @@ use ashlar_env::sync::{LockMode, LockRange, RangeLock};
 
 use crate::chunks::Chunks;
 use crate::ids::Birth;
-use crate::lane::state::map_diff::Seen;
+use crate::lane::state::map_diff::Visit;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Missing, Tree};
 
 /// Leaves scanned before a checkpoint. They cover 4 GiB of a volume; checkpoints are rarer than that.
-const LEAVES: usize = 2048;
+const LEAVES_PER_PASS: usize = 2048;
 
 /// Blocks readdressed between yields.
-const TOGETHER: usize = 64;
+const BLOCKS_PER_YIELD: usize = 64;
 
 /// The volume and block at which the scan resumes.
 pub(crate) type Cursor = (VolumeNumber, u64);
@@ -39,14 +39,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// caller must write a full checkpoint next.
     pub(crate) async fn readdress(&self) -> Result<(), LaneError> {
         // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
-        let is_at_rest = self.shared.logged_bytes.get() == 0;
-        if is_at_rest
-            || !self.is_settled.get()
-            || !self.state().may_readdress(self.config.relocated_ratio_max)
-        {
+        let is_idle = self.shared.logged_bytes.get() == 0;
+        if is_idle || !self.is_settled.get() || !self.state().may_readdress(self.config.relocated_ratio_max) {
             return Ok(());
         }
-        let mut left = LEAVES.min(self.leaves_max.get() / 4).max(1);
+        let mut left = LEAVES_PER_PASS.min(self.leaves_max.get() / 4).max(1);
         let mut wraps = 0;
         while left > 0 && wraps < 2 {
             let (from, first) = self.readdressed.get();
@@ -62,40 +59,44 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 continue;
             };
             let first = if number == from { first } else { 0 };
-            let (moved, end) = self.moved_from(number, &tree, first, &mut left).await;
+            let (relocated, end) = self.find_relocated(number, &tree, first, &mut left).await;
             drop(tree);
             self.readdressed.set(end.map_or((number + 1, 0), |end| (number, end)));
-            self.readdress_all(number, &moved).await?;
+            self.readdress_all(number, &relocated).await?;
         }
         Ok(())
     }
 
     /// Scans from block `first` to the first leaf with relocated blocks, decrementing `left` per leaf.
     /// Returns those blocks, and the block at which to resume (`None` at the end of the map).
-    async fn moved_from(
+    async fn find_relocated(
         &self,
         volume: VolumeNumber,
         tree: &Tree,
         first: u64,
         left: &mut usize,
     ) -> (Vec<(u64, Entry)>, Option<u64>) {
-        let mut moved = Vec::new();
-        let see = |seen: Seen<'_>| {
-            let Seen::Leaf { first, this, .. } = seen else { return ControlFlow::Continue(()) };
+        let mut relocated = Vec::new();
+        let visit = |visited: Visit<'_>| {
+            let Visit::Leaf { first, this, .. } = visited else { return ControlFlow::Continue(()) };
             let state = self.state();
-            let is_moved = |(_, entry): &(u64, Entry)| state.present(volume, *entry).is_some();
-            moved.extend((first..).zip(this.iter().copied()).filter(is_moved));
+            let is_relocated = |(_, entry): &(u64, Entry)| state.current_entry(volume, *entry).is_some();
+            relocated.extend((first..).zip(this.iter().copied()).filter(is_relocated));
             *left -= 1;
-            if *left == 0 || !moved.is_empty() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if *left == 0 || !relocated.is_empty() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
+            }
         };
-        let nothing = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
-        let end = self.walk_from(first, volume, tree, &nothing, Birth::NONE, see).await;
+        let empty = Tree::at_level(tree.shape(), tree.level(), Entry::EMPTY);
+        let end = self.walk_from(first, volume, tree, &empty, Birth::NONE, visit).await;
         // Skip unreadable pages. The error is reported to the operation that needs them.
-        (moved, end.unwrap_or_else(|broken| Some(broken.end)))
+        (relocated, end.unwrap_or_else(|unreadable| Some(unreadable.end)))
     }
 
-    async fn readdress_all(&self, volume: VolumeNumber, moved: &[(u64, Entry)]) -> Result<(), LaneError> {
-        for some in moved.chunks(TOGETHER) {
+    async fn readdress_all(&self, volume: VolumeNumber, relocated: &[(u64, Entry)]) -> Result<(), LaneError> {
+        for some in relocated.chunks(BLOCKS_PER_YIELD) {
             for (block, entry) in some {
                 loop {
                     let done = self.state().readdress(volume, *block, *entry, &self.ranges);
@@ -103,10 +104,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                         Ok(false) => break,
                         Ok(true) => {
                             self.is_readdressing.set(true);
-                            self.activity.note(|activity| activity.readdressed += 1);
+                            self.activity.update(|activity| activity.readdressed += 1);
                             break;
                         }
-                        Err(missing) => self.load(volume, missing).await?,
+                        Err(missing) => self.load_page(volume, missing).await?,
                     }
                 }
             }
@@ -118,18 +119,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
 impl LaneState {
     fn may_readdress(&self, relocated_ratio_max: usize) -> bool {
-        !self.has_pending_deletions() && self.table.is_long(relocated_ratio_max)
+        !self.has_pending_deletions() && self.table.has_excess_relocated(relocated_ratio_max)
     }
 
     /// Returns `entry` with its current address, if it has been relocated and `volume` owns it exclusively.
-    fn present(&self, volume: VolumeNumber, entry: Entry) -> Option<Entry> {
+    fn current_entry(&self, volume: VolumeNumber, entry: Entry) -> Option<Entry> {
         if entry.is_empty() || entry.is_reflink() {
             return None;
         }
         let address = self.table.resolve(entry.address()).filter(|address| *address != entry.address())?;
-        let held = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
+        let latest = self.snapshots.iter().rev().find(|(_, snapshot)| snapshot.volumes.contains_key(&volume));
         let floor = self.origins.get(&volume).map_or(Birth::NONE, |origin| origin.birth());
-        let is_own = entry.birth() > floor.max(held.map_or(Birth::NONE, |(number, _)| number.birth()));
+        let is_own = entry.birth() > floor.max(latest.map_or(Birth::NONE, |(number, _)| number.birth()));
         (is_own && !self.table.reflinks.contains(entry.address()))
             .then(|| Entry::new(address, entry.granules(), entry.crc(), entry.birth()))
     }
@@ -154,9 +155,10 @@ impl LaneState {
         }
         // A reflink in flight refers to the block by its old address.
         let range = LockRange { volume: number, first: block, end: block + 1, mode: LockMode::Shared };
-        let Some(present) = self.present(number, entry).filter(|_| ranges.is_available(range)) else {
+        let Some(current_entry) = self.current_entry(number, entry).filter(|_| ranges.is_available(range))
+        else {
             return Ok(false);
         };
-        self.write(number, block, &[present]).map(|()| true)
+        self.write(number, block, &[current_entry]).map(|()| true)
     }
 }

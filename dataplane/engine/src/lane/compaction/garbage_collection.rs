@@ -28,19 +28,19 @@ use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Missing, Tree};
 
 /// Minimum reclaimable share of a victim, in units of 1/256 of a segment.
-const GAIN_MIN: i64 = 16;
+const RECLAIMABLE_SHARE_MIN: i64 = 16;
 
 /// Lower bound on a round's victim limit when few slots are free.
 const VICTIMS_MIN: usize = 2;
 
 /// Segments scored between yields.
-const SCORED: usize = 1024;
+const SCORED_PER_YIELD: usize = 1024;
 
 /// Number of runner-up segments cached for the following rounds.
-const CANDIDATES: usize = 256;
+const CANDIDATES_MAX: usize = 256;
 
 /// Items processed between yields.
-const TOGETHER: usize = 32;
+const ITEMS_PER_YIELD: usize = 32;
 
 /// Write throttle steps per victim, of about equal cost: read, check liveness, verify, relocate.
 const VICTIM_STEPS: usize = 4;
@@ -69,42 +69,42 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// that free space soonest, regardless of long-term write amplification.
     pub(crate) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
         assert!(!self.state().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
-        let victims = self.victims(urgent).await;
+        let victims = self.choose_victims(urgent).await;
         if victims.is_empty() {
             return Ok(false);
         }
         self.is_settled.set(false);
         self.throttle.begin(self.free_bytes(), victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
         let streams = std::mem::take(&mut *self.moved.borrow_mut());
-        let mut moving = Relocation { streams, bytes: Vec::new() };
-        let moved = self.compact_all(&victims, &mut moving).await;
+        let mut relocation = Relocation { streams, bytes: Vec::new() };
+        let moved = self.compact_all(&victims, &mut relocation).await;
         // Flush even after a victim failed part-way: a checkpoint assumes that all stream data is durable.
         let mut flushed = Ok(());
-        for stream in moving.streams.iter_mut().flatten() {
+        for stream in relocation.streams.iter_mut().flatten() {
             flushed = flushed.and(self.finish_stream(stream).await);
         }
-        *self.moved.borrow_mut() = moving.streams;
+        *self.moved.borrow_mut() = relocation.streams;
         flushed.and(moved)
     }
 
     async fn compact_all(
         &self,
         victims: &[SegmentId],
-        moving: &mut Relocation<C>,
+        relocation: &mut Relocation<C>,
     ) -> Result<bool, LaneError> {
         let mut moved = false;
         for (at, victim) in victims.iter().enumerate() {
             self.throttle.reach(at * VICTIM_STEPS);
-            let live = match self.read_live(*victim, &mut moving.bytes).await {
+            let live = match self.read_live(*victim, &mut relocation.bytes).await {
                 // Unreadable data stays in place and pins its segment. Continue with the other victims.
-                Err(error) if error.is_of_data() => {
+                Err(error) if error.is_data_error() => {
                     self.immovable.borrow_mut().insert(*victim);
                     continue;
                 }
                 live => live?,
             };
             // On failure, the relocations completed so far remain valid.
-            self.relocate(*victim, &live, moving).await?;
+            self.relocate(*victim, &live, relocation).await?;
             moved = true;
         }
         Ok(moved)
@@ -122,8 +122,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
     /// scores all segments, because a recent good candidate is still a good one.
-    async fn victims(&self, urgent: bool) -> Vec<SegmentId> {
-        let is_large = self.segments.store(0).info().slots as usize > SCORED;
+    async fn choose_victims(&self, urgent: bool) -> Vec<SegmentId> {
+        let is_large = self.segments.store(0).info().slots as usize > SCORED_PER_YIELD;
         let known = self.candidates.take();
         if !urgent && known.len() >= 2 * self.config.victims_max {
             let victims = self.best_of(known, urgent, is_large).await;
@@ -135,22 +135,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.best_of(all, urgent, is_large).await
     }
 
-    /// Returns the best of `segments`, as many as one round compacts. With `keeps`, caches the runners-up.
-    async fn best_of(&self, segments: Vec<SegmentId>, urgent: bool, keeps: bool) -> Vec<SegmentId> {
+    /// Returns the best of `segments`, as many as one round compacts. With `cache_candidates`, caches the
+    /// runners-up.
+    async fn best_of(
+        &self,
+        segments: Vec<SegmentId>,
+        urgent: bool,
+        cache_candidates: bool,
+    ) -> Vec<SegmentId> {
         let mut scored = Vec::new();
-        for some in segments.chunks(SCORED) {
-            self.score(some, urgent, &mut scored);
-            if segments.len() > SCORED {
+        for some in segments.chunks(SCORED_PER_YIELD) {
+            self.score_victims(some, urgent, &mut scored);
+            if segments.len() > SCORED_PER_YIELD {
                 yield_now().await;
             }
         }
         scored.sort_unstable_by(|one, other| other.0.total_cmp(&one.0).then(one.1.cmp(&other.1)));
         // Space is freed only at the end of a round, so keep rounds short when few slots are free.
-        let together = self.config.victims_max.min(VICTIMS_MIN.max(self.free_slots() as usize));
+        let victims_max = self.config.victims_max.min(VICTIMS_MIN.max(self.free_slots() as usize));
         let mut best = scored.into_iter().map(|(_, id)| id);
-        let victims = best.by_ref().take(together).collect();
-        if keeps {
-            self.candidates.replace(best.take(CANDIDATES).collect());
+        let victims = best.by_ref().take(victims_max).collect();
+        if cache_candidates {
+            self.candidates.replace(best.take(CANDIDATES_MAX).collect());
         }
         victims
     }
@@ -158,16 +164,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. With
     /// `urgent`, the score is the negated number of granules that the live data would occupy after
     /// relocation.
-    pub(crate) fn score(&self, segments: &[SegmentId], urgent: bool, scored: &mut Vec<(f64, SegmentId)>) {
+    pub(crate) fn score_victims(
+        &self,
+        segments: &[SegmentId],
+        urgent: bool,
+        scored: &mut Vec<(f64, SegmentId)>,
+    ) {
         let state = self.state();
         let position = self.log().position().segment;
         let pages = self.pages.borrow().as_ref().map(Stream::segment);
         let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
-        let (batch, payload) = self.packing();
+        let (batch, payload) = self.batch_capacity();
         for id in segments.iter().copied() {
             let Some(segment) = state.table.get(id) else { continue };
             let replayed = segment.kind == SegmentKind::Log && id >= position;
-            if segment.sealed.is_none() || !state.table.is_here(id) || replayed || pages == Some(id) {
+            if segment.sealed.is_none() || !state.table.has_chunks(id) || replayed || pages == Some(id) {
                 continue;
             }
             if self.immovable.borrow().contains(&id) {
@@ -175,16 +186,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             // The size after relocation, including the overhead of batch headers and items.
             let live = (state.table.live_in(id).max(0) * batch / payload).min(capacity);
-            if (capacity - live) * 256 < capacity * GAIN_MIN {
+            if (capacity - live) * 256 < capacity * RECLAIMABLE_SHARE_MIN {
                 continue;
             }
             let age = self.segments.next_number() - id.0;
-            scored.push((if urgent { -(live as f64) } else { worth(live, capacity, age) }, id));
+            scored.push((if urgent { -(live as f64) } else { cost_benefit(live, capacity, age) }, id));
         }
     }
 
     /// Returns the size of a relocation batch and the size of its block payload, both in bytes.
-    fn packing(&self) -> (i64, i64) {
+    fn batch_capacity(&self) -> (i64, i64) {
         let blocks = (self.config.batch_bytes - self.align_bytes) / (BLOCK_BYTES + ITEM_BYTES);
         (self.config.batch_bytes as i64, (blocks.max(1) * BLOCK_BYTES) as i64)
     }
@@ -204,12 +215,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.state().table.live_in(victim) == 0 {
             return Ok(Vec::new());
         }
-        self.segment_bytes(victim, bytes).await?;
+        self.read_segment(victim, bytes).await?;
         self.throttle.step();
-        let items = self.items(victim, bytes)?;
+        let items = self.parse_items(victim, bytes)?;
         let live = self.live_items(victim, &items).await?;
         self.throttle.step();
-        self.verify(victim, &live, bytes).await?;
+        self.verify_live_items(victim, &live, bytes).await?;
         self.throttle.step();
         Ok(live)
     }
@@ -219,12 +230,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         &self,
         victim: SegmentId,
         live: &[Item],
-        moving: &mut Relocation<C>,
+        relocation: &mut Relocation<C>,
     ) -> Result<(), LaneError> {
-        let Relocation { streams, bytes } = moving;
+        let Relocation { streams, bytes } = relocation;
         let mut moves: BTreeMap<SegmentId, Vec<Run>> = BTreeMap::new();
         for (at, item) in live.iter().enumerate() {
-            if at % TOGETHER == 0 {
+            if at % ITEMS_PER_YIELD == 0 {
                 self.throttle.within_step(at, live.len());
                 yield_now().await;
             }
@@ -232,9 +243,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let stored = &bytes[start..start + usize::from(item.granules) * GRANULE_BYTES];
             let stream = &mut streams[self.stream_for(item)];
             if stream.is_none() {
-                *stream = Some(self.stream(SegmentKind::Relocated).await?);
+                *stream = Some(self.open_stream(SegmentKind::Relocated).await?);
             }
-            let to = self.push(stream.as_mut().expect("the stream is open"), *item, stored).await?;
+            let to = self.push_item(stream.as_mut().expect("the stream is open"), *item, stored).await?;
             let (from, granules) = (item.address.position, u32::from(item.granules));
             let run = Run { from, granules, target: to.segment, to: to.position };
             moves.entry(item.address.segment).or_default().push(run);
@@ -243,7 +254,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             self.finish_stream(stream).await?;
         }
         let relocated = !self.state().table.sources(victim).is_empty();
-        self.activity.note(|activity| {
+        self.activity.update(|activity| {
             activity.relocated += live.len() as u64;
             activity.victims += u64::from(!live.is_empty());
             activity.empty_victims += u64::from(live.is_empty());
@@ -259,9 +270,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Verifies the checksums of the items `live` of `victim`. Runs before any of them is relocated.
-    async fn verify(&self, victim: SegmentId, live: &[Item], bytes: &[u8]) -> Result<(), LaneError> {
+    async fn verify_live_items(
+        &self,
+        victim: SegmentId,
+        live: &[Item],
+        bytes: &[u8],
+    ) -> Result<(), LaneError> {
         for (at, item) in live.iter().enumerate() {
-            if at % TOGETHER == 0 {
+            if at % ITEMS_PER_YIELD == 0 {
                 self.throttle.within_step(at, live.len());
                 yield_now().await;
             }
@@ -269,7 +285,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
             if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
                 return Err(LaneError::Corrupt(format!(
-                    "segment {} at byte {start}, block {} of volume {}: wrong checksum",
+                    "segment {} at byte {start}, block {} of volume {}: checksum mismatch",
                     victim.0, item.block, item.volume
                 )));
             }
@@ -281,13 +297,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn live_items(&self, victim: SegmentId, items: &[Item]) -> Result<Vec<Item>, LaneError> {
         let mut live = Vec::new();
         let mut versions = Versions::new();
-        for (at, some) in items.chunks(TOGETHER).enumerate() {
-            self.throttle.within_step(at * TOGETHER, items.len());
-            let unsure: Vec<_> = {
+        for (at, some) in items.chunks(ITEMS_PER_YIELD).enumerate() {
+            self.throttle.within_step(at * ITEMS_PER_YIELD, items.len());
+            let uncertain: Vec<_> = {
                 let state = self.state();
                 some.iter().filter(|item| !state.is_dead(victim, item)).collect()
             };
-            for item in unsure {
+            for item in uncertain {
                 live.extend(self.live_item(victim, item, &mut versions).await?);
             }
             yield_now().await;
@@ -305,12 +321,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<Option<Item>, LaneError> {
         let here = Address { segment, position: item.position };
         // An aborted relocation leaves stale duplicates of data that is stored elsewhere.
-        let is_here = self.state().table.resolve(item.address) == Some(here);
-        if is_here && self.is_live(item, versions).await? {
+        let has_chunks = self.state().table.resolve(item.address) == Some(here);
+        if has_chunks && self.is_live(item, versions).await? {
             return Ok(Some(*item));
         }
-        let is_named_here = self.state().table.get(segment).is_some_and(|segment| segment.live.now() > 0);
-        if item.address == here || !is_named_here {
+        let is_addressed_directly =
+            self.state().table.get(segment).is_some_and(|segment| segment.live.now() > 0);
+        if item.address == here || !is_addressed_directly {
             return Ok(None);
         }
         let readdressed = Item { address: here, ..*item };
@@ -321,11 +338,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         loop {
             let generation = self.state().generation;
-            if self.is_held(item, versions).await? {
+            if self.is_referenced(item, versions).await? {
                 return Ok(true);
             }
-            if self.state().table.reflinks.has_copies(item.address) && !self.config.planted.ignore_reflinks {
-                self.activity.note(|activity| activity.relocated_for_reflinks += 1);
+            if self.state().table.reflinks.has_reflinks(item.address) && !self.config.planted.ignore_reflinks
+            {
+                self.activity.update(|activity| activity.relocated_for_reflinks += 1);
                 return Ok(true);
             }
             // Retry if, during a page read, a snapshot may have captured the item before the volume overwrote
@@ -337,7 +355,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns true if one of the versions that exist at the time of the call references `item`.
-    async fn is_held(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
+    async fn is_referenced(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         let candidates = self.state().candidates(item, self.config.planted.ignore_snapshots);
         for candidate in candidates {
             match candidate {
@@ -345,18 +363,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     let found = {
                         let state = self.state();
                         let Some(volume) = state.volumes.get(&item.volume) else { break };
-                        look(&volume.tree, item)
+                        references(&volume.tree, item)
                     };
                     match found {
                         Ok(true) => return Ok(true),
                         Ok(false) => break,
-                        Err(missing) => self.load(item.volume, missing).await?,
+                        Err(missing) => self.load_page(item.volume, missing).await?,
                     }
                 },
                 Candidate::Version(key, tree) => {
                     let mut tree = versions.remove(&key).unwrap_or(tree);
                     let found = loop {
-                        match look(&tree, item) {
+                        match references(&tree, item) {
                             Ok(found) => break found,
                             Err(missing) => self.load_version(item.volume, &mut tree, missing).await?,
                         }
@@ -375,7 +393,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 /// Returns the cost-benefit score of compacting a segment that is `age` segments old: space reclaimed per
 /// byte read and written, weighted towards cold data. The weight is the square root of the age; with the age
 /// itself (as in Rosenblum and Ousterhout's LFS), old segments with little garbage are compacted too early.
-fn worth(live: i64, capacity: i64, age: u32) -> f64 {
+fn cost_benefit(live: i64, capacity: i64, age: u32) -> f64 {
     let used = live as f64 / capacity as f64;
     (1.0 - used) / (1.0 + used) * f64::from(age).sqrt()
 }
@@ -389,7 +407,7 @@ pub(crate) enum Candidate {
 }
 
 /// Returns true if `tree` references `item` at the item's address.
-fn look(tree: &Tree, item: &Item) -> Result<bool, Missing> {
+fn references(tree: &Tree, item: &Item) -> Result<bool, Missing> {
     let found = match item.kind {
         ItemKind::Block => {
             if item.block >= tree.shape().span(tree.level()) {
@@ -410,7 +428,7 @@ impl LaneState {
         let is_head_only = matches!(item.kind, ItemKind::Block)
             && self.discarded.is_empty()
             && self.snapshots.range(item.birth.first_snapshot()..).next().is_none()
-            && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_copies(address));
+            && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_reflinks(address));
         let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
         if item.block >= volume.tree.shape().span(volume.tree.level()) {
             return true;
@@ -423,20 +441,20 @@ impl LaneState {
     /// Returns the versions that decide whether `item` is live: if none of them references it, no version
     /// does. Versions discarded by a restore are always included, because they branch off the snapshot chain
     /// and later snapshots say nothing about them.
-    fn candidates(&self, item: &Item, forget: bool) -> Vec<Candidate> {
+    fn candidates(&self, item: &Item, ignore_snapshots: bool) -> Vec<Candidate> {
         let volume = item.volume;
         let first_from = |birth: Birth| {
-            let mut later = self.snapshots.range(birth.first_snapshot()..).filter(|_| !forget);
-            let held = later.find_map(|(number, held)| Some((*number, held.volumes.get(&volume)?)));
-            held.map_or(Candidate::Head, |(number, held)| {
-                Candidate::Version((volume, Some(number), 0), held.tree.clone())
+            let mut later = self.snapshots.range(birth.first_snapshot()..).filter(|_| !ignore_snapshots);
+            let member = later.find_map(|(number, member)| Some((*number, member.volumes.get(&volume)?)));
+            member.map_or(Candidate::Head, |(number, member)| {
+                Candidate::Version((volume, Some(number), 0), member.tree.clone())
             })
         };
         let mut all = vec![first_from(item.birth)];
         if matches!(item.kind, ItemKind::Page(_)) {
-            // After out-of-order snapshots (see `is_late`), earlier releases gave subsequent writes the birth
-            // of a snapshot that does not contain them. The log has the right birth for blocks; pages are
-            // few, so check the next version as well.
+            // After out-of-order snapshots (see `is_out_of_order`), earlier releases gave subsequent writes
+            // the birth of a snapshot that does not contain them. The log has the right birth for blocks;
+            // pages are few, so check the next version as well.
             all.push(first_from(Birth(item.birth.0.saturating_add(1))));
         }
         let discarded = self.discarded.iter().enumerate().filter(|(_, version)| version.volume == volume);
@@ -456,7 +474,7 @@ impl LaneState {
             let mut runs = moves.remove(&source).unwrap_or_default();
             // Data that was not relocated is dead. Data in other relocation targets stays there.
             if let Some(Location::Relocated { runs: before, .. }) =
-                self.table.get(source).map(|segment| &segment.place)
+                self.table.get(source).map(|segment| &segment.location)
             {
                 runs.extend(before.excluding_target(victim));
             }

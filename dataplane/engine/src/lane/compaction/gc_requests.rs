@@ -16,18 +16,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reclaims space at the request of other lanes, until this lane is closed or has failed.
     pub(crate) async fn serve_gc_requests(self: Rc<Self>) {
         let store = self.segments.store(0);
-        let mut help = GcResponse::NoProgress;
+        let mut response = GcResponse::NoProgress;
         // The log position at which GC last made no progress. There is no new garbage until the log advances.
         let mut no_progress_position: Option<Position> = None;
-        while self.unless_ended(store.next_gc_request(self.id, help)).await {
+        while self.unless_stopped(store.next_gc_request(self.id, response)).await {
             let position = self.log().position();
             if no_progress_position != Some(position) {
-                help = if self.try_reclaim_space().await {
+                response = if self.try_reclaim_space().await {
                     GcResponse::Reclaimed
                 } else {
                     GcResponse::NoProgress
                 };
-                no_progress_position = (help == GcResponse::NoProgress).then_some(position);
+                no_progress_position = (response == GcResponse::NoProgress).then_some(position);
             }
         }
         store.next_gc_request(self.id, GcResponse::Closed).await;
@@ -40,7 +40,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Waits for `event`. Returns false if the lane is closed or fails first.
-    pub(crate) async fn unless_ended(&self, event: impl Future<Output = ()>) -> bool {
+    pub(crate) async fn unless_stopped(&self, event: impl Future<Output = ()>) -> bool {
         let mut event = pin!(event);
         let mut ended = pin!(self.progressed.wait_until(|| self.check().is_err()));
         poll_fn(|cx| {

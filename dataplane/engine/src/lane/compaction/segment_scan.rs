@@ -19,15 +19,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads an entire segment into `bytes`; for an unsealed segment, its full capacity.
     ///
     /// The caller reuses `bytes`, because a segment is large and fresh memory is expensive.
-    pub(crate) async fn segment_bytes(
+    pub(crate) async fn read_segment(
         &self,
         segment: SegmentId,
         bytes: &mut Vec<u8>,
     ) -> Result<(), LaneError> {
         let sealed = self.state().table.get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
-        if let Some(whole) = self.read_from_any_replica(segment).await {
-            *bytes = whole;
+        if let Some(assembled) = self.read_from_any_replica(segment).await {
+            *bytes = assembled;
             return Ok(());
         }
         bytes.truncate(len);
@@ -48,7 +48,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Parses `bytes`, the contents of `segment`, into its items in storage order.
-    pub(crate) fn items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
+    pub(crate) fn parse_items(&self, segment: SegmentId, bytes: &[u8]) -> Result<Vec<Item>, LaneError> {
         let found = self.state().table.get(segment).map(|found| (found.kind, found.birth, found.sealed));
         let Some((kind, birth, sealed)) = found else { return Ok(Vec::new()) };
         let (items, end) = match kind {
@@ -57,7 +57,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         match sealed {
             Some(len) if end < len as usize => Err(LaneError::Corrupt(format!(
-                "segment {} has {len} bytes, and what begins at byte {end} is damaged",
+                "invalid record or batch at byte {end} of {len} in segment {}",
                 segment.0
             ))),
             _ => Ok(items),
@@ -72,9 +72,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if record.header.lane != self.id || !own || total > bytes.len() - at {
                 break;
             }
-            record.for_each(&mut checksums, |extent, place| match extent {
+            record.for_each(&mut checksums, |extent, offset| match extent {
                 Extent::Data { volume, first, checksums } => {
-                    let mut position = granules(at + place);
+                    let mut position = granules(at + offset);
                     for (block, sum) in (first..).zip(checksums) {
                         items.push(Item {
                             kind: ItemKind::Block,
@@ -90,10 +90,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     }
                 }
                 Extent::Control { bytes: len, .. } => {
-                    let control = bytes.get(at + place..at + place + len as usize);
+                    let control = bytes.get(at + offset..at + offset + len as usize);
                     if let Some(Control::Snapshot { number }) = control.and_then(Control::decode) {
                         // An out-of-order snapshot has a lower number than its predecessor in the log: see
-                        // `LaneState::is_late`.
+                        // `LaneState::is_out_of_order`.
                         birth = birth.max(number.next().birth());
                     }
                 }

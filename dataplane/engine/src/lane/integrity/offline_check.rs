@@ -11,7 +11,7 @@ use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::{Birth, GRANULE_BYTES, SegmentId, SnapshotNumber};
 use crate::lane::background::Request;
-use crate::lane::state::map_diff::Met;
+use crate::lane::state::map_diff::Difference;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::{Address, Entry, Tree};
@@ -26,11 +26,11 @@ pub struct CorruptBlock {
     /// The block number.
     pub block: u64,
     /// The physical segment and byte offset of the block; `None` if its address does not resolve.
-    pub place: Option<(SegmentId, u32)>,
+    pub location: Option<(SegmentId, u32)>,
 }
 
 /// Maximum checkpoints to wait for pending deletions. They suffice unless the lane cannot checkpoint at all.
-const ROUNDS: usize = 4;
+const CHECKPOINTS_MAX: usize = 4;
 
 /// The references to a stored block: (originals, reflinks).
 pub type ReferenceCounts = (i64, i64);
@@ -89,19 +89,19 @@ struct Version {
 
 /// The references found in all versions.
 #[derive(Default)]
-struct Found {
+struct References {
     /// Granules by segment, counting each stored block once.
     granules: FxHashMap<SegmentId, i64>,
     /// The references to each reflinked block: (originals, reflinks).
     shared: BTreeMap<Address, ReferenceCounts>,
 }
 
-impl Found {
+impl References {
     fn add(&mut self, entry: Entry, state: &LaneState) {
         if entry.is_reflink() || state.table.reflinks.contains(entry.address()) {
-            let (original, copies) = self.shared.entry(entry.address()).or_default();
-            *(if entry.is_reflink() { &mut *copies } else { &mut *original }) += 1;
-            if *original + *copies > 1 {
+            let (original, reflinks) = self.shared.entry(entry.address()).or_default();
+            *(if entry.is_reflink() { &mut *reflinks } else { &mut *original }) += 1;
+            if *original + *reflinks > 1 {
                 return;
             }
         }
@@ -110,10 +110,10 @@ impl Found {
 
     /// Compares the recorded reflink reference counts with the references found.
     fn compare_shared(&mut self, state: &LaneState, report: &mut CheckReport) {
-        for (address, original, copies) in state.table.reflinks.all() {
+        for (address, original, reflinks) in state.table.reflinks.all() {
             let found = self.shared.remove(&address).unwrap_or_default();
-            if found != (original, copies) {
-                report.miscounted_reflinks.push((address, (original, copies), found));
+            if found != (original, reflinks) {
+                report.miscounted_reflinks.push((address, (original, reflinks), found));
             }
         }
         let unknown = std::mem::take(&mut self.shared).into_iter();
@@ -133,13 +133,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let mut rounds = 0;
         while inner.state().has_pending_deletions() {
             rounds += 1;
-            if rounds > ROUNDS {
+            if rounds > CHECKPOINTS_MAX {
                 return Err(LaneError::Full);
             }
             inner.request(Request::Checkpoint).await?;
         }
         let mut report = CheckReport::default();
-        let mut counts = Found::default();
+        let mut counts = References::default();
         for version in inner.versions() {
             inner.check_version(&version, &mut report, &mut counts).await;
         }
@@ -153,9 +153,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             }
         }
         for (id, found) in counts {
-            report
-                .corruptions
-                .push(format!("segment {} is not in the table and holds {found} granules", id.0));
+            report.corruptions.push(format!(
+                "maps refer to {found} granules in segment {}, which is not in the segment table",
+                id.0
+            ));
         }
         report.corruptions.sort();
         Ok(report)
@@ -173,20 +174,20 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let mut maps = MapReport::default();
         for version in inner.versions() {
             let recorded = inner.state().space_of(version.volume, version.snapshot);
-            let nothing = Tree::at_level(version.tree.shape(), 0, Entry::EMPTY);
-            let (mut found, mut sum) = ((0, 0), FxHasher::default());
-            let meet = |met| match met {
-                Met::Block { block, this } if !this.is_empty() => {
+            let empty = Tree::at_level(version.tree.shape(), 0, Entry::EMPTY);
+            let (mut found, mut hasher) = ((0, 0), FxHasher::default());
+            let on_difference = |difference| match difference {
+                Difference::Block { block, this } if !this.is_empty() => {
                     found = (found.0 + 1, found.1 + i64::from(this.granules()));
-                    (block, this.granules(), this.crc(), this.birth()).hash(&mut sum);
+                    (block, this.granules(), this.crc(), this.birth()).hash(&mut hasher);
                 }
                 _ => {}
             };
-            inner.walk(version.volume, &version.tree, &nothing, Birth::NONE, meet).await?;
+            inner.walk(version.volume, &version.tree, &empty, Birth::NONE, on_difference).await?;
             if recorded.is_some_and(|recorded| recorded != found) {
                 maps.miscounted.push((version.name.clone(), recorded.unwrap_or_default(), found));
             }
-            maps.hashes.push((version.name, sum.finish()));
+            maps.hashes.push((version.name, hasher.finish()));
         }
         Ok(maps)
     }
@@ -220,18 +221,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 last.insert(*number, origin.tree.clone());
             }
         }
-        let held = state.snapshots.values().flat_map(|snapshot| &snapshot.volumes);
-        for (number, held) in held {
+        let member = state.snapshots.values().flat_map(|snapshot| &snapshot.volumes);
+        for (number, member) in member {
             let origin =
-                held.origin.and_then(|(snapshot, of)| state.snapshots.get(&snapshot)?.volumes.get(&of));
+                member.origin.and_then(|(snapshot, of)| state.snapshots.get(&snapshot)?.volumes.get(&of));
             if let Some(origin) = origin {
                 last.insert(*number, origin.tree.clone());
             }
         }
         let mut versions = Vec::new();
         let mut add = |volume: VolumeNumber, snapshot: Option<SnapshotNumber>, tree: &Tree| {
-            let nothing = || Tree::at_level(state.shape, 0, Entry::EMPTY);
-            let before = last.insert(volume, tree.clone()).unwrap_or_else(nothing);
+            let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
+            let before = last.insert(volume, tree.clone()).unwrap_or_else(empty);
             let name = match snapshot {
                 Some(snapshot) => format!("volume {volume} in snapshot {snapshot}"),
                 None => format!("volume {volume}"),
@@ -239,8 +240,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             versions.push(Version { volume, snapshot, name, tree: tree.clone(), before });
         };
         for (number, snapshot) in &state.snapshots {
-            for (volume, held) in &snapshot.volumes {
-                add(*volume, Some(*number), &held.tree);
+            for (volume, member) in &snapshot.volumes {
+                add(*volume, Some(*number), &member.tree);
             }
         }
         for (number, volume) in &state.volumes {
@@ -249,34 +250,34 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         versions
     }
 
-    async fn check_version(&self, version: &Version, report: &mut CheckReport, counts: &mut Found) {
+    async fn check_version(&self, version: &Version, report: &mut CheckReport, counts: &mut References) {
         let mut blocks = Vec::new();
         let Version { volume, name, tree, before, snapshot } = version;
         let mut count = |entry: Entry| counts.add(entry, &self.state());
-        let meet = |met| match met {
-            Met::Page(page) => {
+        let on_difference = |difference| match difference {
+            Difference::Page(page) => {
                 report.pages += 1;
                 count(page);
             }
-            Met::Block { block, this } if !this.is_empty() => {
+            Difference::Block { block, this } if !this.is_empty() => {
                 blocks.push((block, this));
                 count(this);
             }
-            Met::Block { .. } => {}
+            Difference::Block { .. } => {}
         };
-        let walked = self.walk(*volume, tree, before, Birth::NONE, meet).await;
+        let walked = self.walk(*volume, tree, before, Birth::NONE, on_difference).await;
         if let Err(error) = walked {
             report.is_partial = true;
-            report.corruptions.push(format!("{name}: the map cannot be read to its end: {error}"));
+            report.corruptions.push(format!("{name}: part of the map is unreadable: {error}"));
         }
         for (block, entry) in blocks {
             report.blocks += 1;
             // `page` reads and verifies any stored bytes, including data blocks.
-            if self.page(entry).await.is_err() {
-                let place = self.state().table.resolve(entry.address());
-                let place = place.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
+            if self.read_page(entry).await.is_err() {
+                let location = self.state().table.resolve(entry.address());
+                let location = location.map(|at| (at.segment, at.position * GRANULE_BYTES as u32));
                 let (volume, snapshot) = (*volume, *snapshot);
-                report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, place });
+                report.corrupt_blocks.push(CorruptBlock { volume, snapshot, block, location });
             }
         }
     }

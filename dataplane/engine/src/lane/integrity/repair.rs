@@ -78,16 +78,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             return status;
         }
         for (segment, _, len) in inner.segments_with_chunks() {
-            if inner.healthy(segment).len() < wanted {
+            if inner.healthy_replicas(segment).len() < wanted {
                 status.degraded_segments += 1;
                 status.degraded_bytes += u64::from(len);
             }
         }
         // Checkpoint segments are not in the segment table.
-        let is_short = |segment: &SegmentId| inner.healthy(*segment).len() < wanted;
-        status.degraded_segments += u64::from(inner.with_checkpoints().iter().any(is_short));
-        let makes: BTreeSet<_> = inner.wanting().iter().map(|wanting| wanting.segment).collect();
-        status.rebuildable_segments = makes.len() as u64 + u64::from(inner.has_under_replicated_stream());
+        let is_degraded = |segment: &SegmentId| inner.healthy_replicas(*segment).len() < wanted;
+        status.degraded_segments += u64::from(inner.checkpoint_segments().iter().any(is_degraded));
+        let rebuildable: BTreeSet<_> =
+            inner.to_rebuild().iter().map(|to_rebuild| to_rebuild.segment).collect();
+        status.rebuildable_segments =
+            rebuildable.len() as u64 + u64::from(inner.has_under_replicated_stream());
         status
     }
 
@@ -96,7 +98,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// a substitute, because it may be unreadable.
     pub async fn has_unreachable_data(&self) -> bool {
         let inner = &*self.0;
-        for segment in inner.segments.ids().into_iter().filter(|segment| inner.healthy(*segment).is_empty()) {
+        for segment in
+            inner.segments.ids().into_iter().filter(|segment| inner.healthy_replicas(*segment).is_empty())
+        {
             for replica in inner.segments.replicas(segment) {
                 if replica.chunk.device_slot().await.is_none() && inner.segments.contains(segment) {
                     return true;
@@ -114,8 +118,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let is_present = |replica_index| {
                 segments.store(replica_index).stat(segments.find(*id, segment.kind, replica_index)).is_some()
             };
-            state.table.is_here(*id)
-                && self.0.healthy(*id).is_empty()
+            state.table.has_chunks(*id)
+                && self.0.healthy_replicas(*id).is_empty()
                 && !segments.replica_set(*id).iter().any(is_present)
                 && !state.table.is_empty(*id)
         };
@@ -134,46 +138,46 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             return Ok(0);
         }
         inner.roll_degraded_streams().await?;
-        let wanting = inner.wanting();
-        let total = wanting.iter().map(|wanting| u64::from(wanting.len)).sum();
-        let (mut done, mut made, mut failed) = (0, 0, Ok(()));
-        for one in wanting {
+        let to_rebuild = inner.to_rebuild();
+        let total = to_rebuild.iter().map(|to_rebuild| u64::from(to_rebuild.len)).sum();
+        let (mut done, mut rebuilt_count, mut failed) = (0, 0, Ok(()));
+        for replica in to_rebuild {
             // Check again: the intended device may have become unresponsive.
-            let rebuilt = match inner.missing(one.segment).contains(one.replica_index) {
-                true => inner.rebuild_replica(one).await,
+            let rebuilt = match inner.missing_replicas(replica.segment).contains(replica.replica_index) {
+                true => inner.rebuild_replica(replica).await,
                 false => Ok(false),
             };
             match rebuilt {
-                Ok(is_made) => made += u64::from(is_made),
+                Ok(is_rebuilt) => rebuilt_count += u64::from(is_rebuilt),
                 // Continue: the remaining replicas may go to other devices.
                 Err(LaneError::Store(error)) if error.is_device_error() => failed = failed.and(Err(error)),
                 Err(error) => return Err(error),
             }
-            done += u64::from(one.len);
+            done += u64::from(replica.len);
             progress(done, total);
             inner.check()?;
             yield_now().await;
         }
         failed?;
-        Ok(made)
+        Ok(rebuilt_count)
     }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Commits the last checkpoint as the oldest that recovery may use. `begins` is the log segment in which
-    /// replay starts. Returns false if the commit failed; the segments of older checkpoints must then be
-    /// retained.
-    pub(crate) async fn commit_checkpoint(&self, begins: SegmentId) -> bool {
+    /// Commits the last checkpoint as the oldest that recovery may use. `replay_start` is the log segment in
+    /// which replay starts. Returns false if the commit failed; the segments of older checkpoints must then
+    /// be retained.
+    pub(crate) async fn commit_checkpoint(&self, replay_start: SegmentId) -> bool {
         let sequence = self.checkpoints.borrow().as_ref().map_or(0, |place| place.sequence);
-        self.commit_checkpoint_of(sequence, begins).await
+        self.commit_checkpoint_of(sequence, replay_start).await
     }
 
-    pub(crate) async fn commit_checkpoint_of(&self, sequence: u64, begins: SegmentId) -> bool {
+    pub(crate) async fn commit_checkpoint_of(&self, sequence: u64, replay_start: SegmentId) -> bool {
         let Some(coordinator) = self.coordinator.get().filter(|_| self.segments.is_replicated()) else {
             return true;
         };
         let (lane, epoch) = (self.id, self.epoch);
-        let checkpoint = CheckpointMin { lane, epoch, sequence, segment: begins };
+        let checkpoint = CheckpointMin { lane, epoch, sequence, segment: replay_start };
         coordinator.commit_checkpoint(checkpoint).await.is_ok()
     }
 
@@ -221,7 +225,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Rebuilds the corrupt replica of `segment` on `replica_index`. Returns true on success.
     pub(crate) async fn repair_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
-        let healthy = self.healthy(segment);
+        let healthy = self.healthy_replicas(segment);
         let has_device =
             healthy.contains(replica_index) || self.segments.placeable(healthy).contains(replica_index);
         self.segments.is_replicated()
@@ -229,20 +233,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && self
                 .rebuild_replica(MissingReplica { segment, kind, len, replica_index })
                 .await
-                .is_ok_and(|made| made)
+                .is_ok_and(|rebuilt_count| rebuilt_count)
     }
 
     fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
         let state = self.state();
-        let found = state.table.get(segment).filter(|_| state.table.is_here(segment))?;
+        let found = state.table.get(segment).filter(|_| state.table.has_chunks(segment))?;
         Some((found.kind, found.sealed?))
     }
 
     /// Returns the sealed segments that have chunks: (number, kind, length in bytes).
-    fn sealed_here(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
+    fn sealed_with_chunks(&self) -> Vec<(SegmentId, SegmentKind, u32)> {
         let state = self.state();
         let sealed = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
-            let len = segment.sealed.filter(|_| state.table.is_here(id) && self.segments.contains(id))?;
+            let len = segment.sealed.filter(|_| state.table.has_chunks(id) && self.segments.contains(id))?;
             Some((id, segment.kind, len))
         };
         state.table.sorted().into_iter().filter_map(sealed).collect()
@@ -253,12 +257,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// need.
     fn segments_with_chunks(&self) -> Vec<(SegmentId, bool, u32)> {
         let state = self.state();
-        let kept = state.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
-        kept.map(|(id, segment)| (id, state.table.is_here(id), segment.sealed.unwrap_or(0))).collect()
+        let known = state.table.sorted().into_iter().filter(|(id, _)| self.segments.contains(*id));
+        known.map(|(id, segment)| (id, state.table.has_chunks(id), segment.sealed.unwrap_or(0))).collect()
     }
 
     /// Returns the stores that have a replica of `segment` on a healthy device.
-    fn healthy(&self, segment: SegmentId) -> ReplicaSet {
+    fn healthy_replicas(&self, segment: SegmentId) -> ReplicaSet {
         let replicas = self.segments.replicas(segment);
         replicas
             .iter()
@@ -270,7 +274,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
     /// recovery no longer needs the degraded ones.
     async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
-        self.widen_log().await;
+        self.add_log_replicas().await;
         if self.has_under_replicated_stream() {
             // The second checkpoint deletes the segments that the first one left behind.
             for _ in 0..2 {
@@ -278,14 +282,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 self.request(Request::Checkpoint).await?;
             }
         }
-        if self.wanting().iter().any(|wanting| wanting.kind == SegmentKind::Log) {
+        if self.to_rebuild().iter().any(|to_rebuild| to_rebuild.kind == SegmentKind::Log) {
             // Log replay trusts only the replicas that a segment was closed with, not rebuilt ones, so move
             // past it.
             self.request(Request::Log).await?;
         }
         let wanted = self.segments.stores().len();
-        let emptied =
-            |(id, is_here, _): &(SegmentId, bool, u32)| !is_here && self.healthy(*id).len() < wanted;
+        let emptied = |(id, has_chunks, _): &(SegmentId, bool, u32)| {
+            !has_chunks && self.healthy_replicas(*id).len() < wanted
+        };
         if self.segments_with_chunks().iter().any(emptied) {
             // Deleting emptied segments with a checkpoint is faster than rebuilding them.
             self.request(Request::Checkpoint).await?;
@@ -294,9 +299,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Tries to continue the log with as many replicas as the devices allow.
-    async fn widen_log(&self) {
+    async fn add_log_replicas(&self) {
         let log = self.log();
-        let healthy = self.healthy(log.segment());
+        let healthy = self.healthy_replicas(log.segment());
         if !healthy.is_empty() && !log.replica_set().without(healthy).is_empty() {
             // A device failed while the log was idle, which the log only notices when it writes. The next
             // call retries a failure here.
@@ -310,8 +315,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the segments that cannot be rebuilt in their current state: open segments and checkpoint
     /// segments.
-    fn unfinished(&self) -> Vec<SegmentId> {
-        let mut all = self.with_checkpoints();
+    fn open_segments(&self) -> Vec<SegmentId> {
+        let mut all = self.checkpoint_segments();
         all.push(self.log().segment());
         all.extend(self.pages.borrow().as_ref().map(crate::lane::io::batch_stream::Stream::segment));
         all.extend(self.moved.borrow().iter().flatten().map(crate::lane::io::batch_stream::Stream::segment));
@@ -320,7 +325,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the checkpoint segments. From recovery until the next checkpoint, these are all that were
     /// found.
-    fn with_checkpoints(&self) -> Vec<SegmentId> {
+    fn checkpoint_segments(&self) -> Vec<SegmentId> {
         let checkpoints = self.checkpoints.borrow();
         let Some(place) = &*checkpoints else { return Vec::new() };
         let written = place.writer.as_ref().map(SegmentWriter::segment);
@@ -329,31 +334,31 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
     fn has_under_replicated_stream(&self) -> bool {
-        let could = self.segments.placeable(ReplicaSet::EMPTY).len();
-        self.unfinished().into_iter().any(|segment| self.healthy(segment).len() < could)
+        let placeable = self.segments.placeable(ReplicaSet::EMPTY).len();
+        self.open_segments().into_iter().any(|segment| self.healthy_replicas(segment).len() < placeable)
     }
 
     /// Returns the missing or failed replicas for which a device is available.
-    fn wanting(&self) -> Vec<MissingReplica> {
-        let mut wanting = Vec::new();
-        for (segment, kind, len) in self.sealed_here() {
-            let missing = self.missing(segment);
-            wanting.extend(missing.iter().map(|replica_index| MissingReplica {
+    fn to_rebuild(&self) -> Vec<MissingReplica> {
+        let mut to_rebuild = Vec::new();
+        for (segment, kind, len) in self.sealed_with_chunks() {
+            let missing = self.missing_replicas(segment);
+            to_rebuild.extend(missing.iter().map(|replica_index| MissingReplica {
                 segment,
                 kind,
                 len,
                 replica_index,
             }));
         }
-        wanting
+        to_rebuild
     }
 
     /// Returns the stores on which a missing or failed replica of `segment` could be rebuilt.
-    fn missing(&self, segment: SegmentId) -> ReplicaSet {
+    fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
         if self.segments.replica_set(segment).is_empty() {
             return ReplicaSet::EMPTY;
         }
-        let healthy = self.healthy(segment);
+        let healthy = self.healthy_replicas(segment);
         self.segments.placeable(healthy).without(healthy)
     }
 
@@ -361,7 +366,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
         let MissingReplica { segment, kind, len, replica_index } = what;
         let count = |counter: &Cell<u64>| counter.set(counter.get() + 1);
-        let Some(bytes) = self.whole(segment, kind, len, false).await else {
+        let Some(bytes) = self.assemble(segment, kind, len, false).await else {
             if self
                 .segments
                 .replica_set(segment)
@@ -452,13 +457,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return None;
         }
         let (kind, len) = self.sealed_at(segment).filter(|(kind, _)| *kind != SegmentKind::Checkpoint)?;
-        self.whole(segment, kind, len, true).await
+        self.assemble(segment, kind, len, true).await
     }
 
     /// Assembles a sealed segment from the intact records or batches of its replicas. Returns `None` if one
     /// is intact in no replica. With `suspects`, marks corrupt replicas as suspect, and waits for a slow
     /// device that has the only intact copy.
-    async fn whole(
+    async fn assemble(
         &self,
         segment: SegmentId,
         kind: SegmentKind,
@@ -469,7 +474,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while bytes.len() < len as usize {
             let mut found = None;
             for (nth, replica_index) in self.segments.read_order(segment).into_iter().enumerate() {
-                let unit = self.unit(segment, kind, replica_index, bytes.len() as u32, len);
+                let unit = self.read_unit(segment, kind, replica_index, bytes.len() as u32, len);
                 found = match suspects {
                     true => unit.await,
                     false => {
@@ -499,7 +504,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> u32 {
         let mut at = 0;
         while at < limit {
-            let Some(unit) = self.unit(segment, kind, replica_index, at, limit).await else { break };
+            let Some(unit) = self.read_unit(segment, kind, replica_index, at, limit).await else { break };
             at += unit.len() as u32;
         }
         at
@@ -507,7 +512,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Reads the record or batch at byte `at` of a replica. Returns `None` unless it is intact and ends
     /// within `limit`.
-    async fn unit(
+    async fn read_unit(
         &self,
         segment: SegmentId,
         kind: SegmentKind,
@@ -522,7 +527,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if need > (limit - at) as usize {
                 return None;
             }
-            self.fill(segment, replica_index, at, need, limit, &mut bytes).await?;
+            self.read_at_least(segment, replica_index, at, need, limit, &mut bytes).await?;
             let total = match kind {
                 SegmentKind::Log => match decode_header(&bytes) {
                     Ok(record) => record.total_bytes(),
@@ -542,19 +547,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 let own = record.header.segment == segment && record.header.lane == self.id;
                 own && verify_payload(&record, &bytes).is_ok()
             }),
-            _ => self.is_sound_batch(segment, at, &bytes),
+            _ => self.is_valid_batch(segment, at, &bytes),
         };
         is_valid.then_some(bytes)
     }
 
-    fn is_sound_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {
+    fn is_valid_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {
         let Some(header) = batch::peek(bytes) else { return false };
         let own = header.segment == segment && header.lane == self.id;
         let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
         own && items.is_some_and(|items| {
             // A batch without items is the relocation index, whose payload has its own checksum.
-            let is_told = !items.is_empty() || relocation_index::sources(bytes, segment).is_some();
-            is_told
+            let has_contents = !items.is_empty() || relocation_index::sources(bytes, segment).is_some();
+            has_contents
                 && items.iter().all(|item| {
                     let start = (item.position as usize * GRANULE_BYTES).checked_sub(at as usize);
                     let end = start.map(|start| start + usize::from(item.granules) * GRANULE_BYTES);
@@ -565,7 +570,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Extends `bytes`, which starts at byte `at` of the replica, to at least `need` bytes.
-    async fn fill(
+    async fn read_at_least(
         &self,
         segment: SegmentId,
         replica_index: u8,

@@ -116,7 +116,7 @@ enum Stop {
     /// The segment is gone, its device is unresponsive, or the lane is closed or has failed.
     Gone,
     /// The segment is corrupt.
-    Flawed,
+    Corrupt,
 }
 
 type Step<T> = Result<T, Stop>;
@@ -152,7 +152,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let _ = inner.request(Request::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
-        scrub.corruptions.retain(|(segment, ..), _| inner.state().table.is_here(*segment));
+        scrub.corruptions.retain(|(segment, ..), _| inner.state().table.has_chunks(*segment));
         scrub.passes += 1;
     }
 
@@ -178,9 +178,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let state = self.state();
         let durable = |(id, segment): (SegmentId, &crate::lane::state::segment_table::Segment)| {
             let len =
-                segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| state.table.is_here(id))?;
-            let copies = self.segments.replica_set(id).len() as u64;
-            Some((id, segment.kind, len as usize, copies * u64::from(len)))
+                segment.sealed.or_else(|| open.get(&id).copied()).filter(|_| state.table.has_chunks(id))?;
+            let replicas = self.segments.replica_set(id).len() as u64;
+            Some((id, segment.kind, len as usize, replicas * u64::from(len)))
         };
         state.table.sorted().into_iter().filter_map(durable).collect()
     }
@@ -195,7 +195,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Records corruption that was found outside a scrub pass.
-    pub(crate) fn note_damage(&self, corruption: ScrubCorruption) {
+    pub(crate) fn record_corruption(&self, corruption: ScrubCorruption) {
         let corruptions = &mut self.scrub.borrow_mut().corruptions;
         if corruptions.len() < CORRUPTIONS_MAX {
             corruptions.insert((corruption.segment, corruption.replica, corruption.byte), corruption);
@@ -203,7 +203,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the locations of the known corrupt data blocks.
-    pub(crate) fn known_damages(&self) -> BTreeSet<CorruptionKey> {
+    pub(crate) fn known_corruptions(&self) -> BTreeSet<CorruptionKey> {
         let scrub = self.scrub.borrow();
         scrub
             .corruptions
@@ -214,7 +214,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Removes the corruption records in `known` that are not in `found`.
-    pub(crate) fn forget_damages(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
+    pub(crate) fn clear_corruptions(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
         self.scrub.borrow_mut().corruptions.retain(|key, _| !known.contains(key) || found.contains(key));
     }
 
@@ -242,27 +242,27 @@ struct Pass<'a, E: Env, C: Chunks> {
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     async fn run(&self) {
-        let sound = match self.kind {
+        let verified = match self.kind {
             SegmentKind::Log => self.records().await,
             SegmentKind::Map | SegmentKind::Relocated => self.batches().await,
             // Checkpoint segments are not in the segment table.
             SegmentKind::Checkpoint => Ok(()),
         };
-        let flaws = match sound {
+        let found = match verified {
             Ok(()) => Vec::new(),
             Err(Stop::Gone) => return,
-            Err(Stop::Flawed) => match self.corruptions().await {
+            Err(Stop::Corrupt) => match self.corruptions().await {
                 Ok(corruptions) => corruptions,
                 Err(_) => return,
             },
         };
         // Repair from other replicas immediately; repaired corruption is not reported.
-        let repaired = !flaws.is_empty() && self.repair_replica().await;
-        let flaws = if repaired { Vec::new() } else { flaws };
+        let repaired = !found.is_empty() && self.repair_replica().await;
+        let found = if repaired { Vec::new() } else { found };
         let mut scrub = self.inner.scrub.borrow_mut();
         let replica = self.replica_index;
         scrub.corruptions.retain(|(segment, other, _), _| (*segment, *other) != (self.segment, replica));
-        for corruption in flaws {
+        for corruption in found {
             if scrub.corruptions.len() < CORRUPTIONS_MAX {
                 scrub.corruptions.insert((corruption.segment, replica, corruption.byte), corruption);
             }
@@ -293,14 +293,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let total = loop {
                 self.fill(at, need, &mut bytes).await?;
                 match decode_header(&bytes) {
-                    Ok(record) if record.header.segment != self.segment => return Err(Stop::Flawed),
+                    Ok(record) if record.header.segment != self.segment => return Err(Stop::Corrupt),
                     Ok(record) if record.total_bytes() > bytes.len() => need = record.total_bytes(),
                     Ok(record) => match verify_payload(&record, &bytes) {
                         Ok(()) => break record.total_bytes(),
-                        Err(_) => return Err(Stop::Flawed),
+                        Err(_) => return Err(Stop::Corrupt),
                     },
                     Err(RecordError::Short { need: more }) => need = more,
-                    Err(_) => return Err(Stop::Flawed),
+                    Err(_) => return Err(Stop::Corrupt),
                 }
             };
             at += total;
@@ -316,14 +316,14 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             bytes.clear();
             self.fill(at, HEADER_BYTES, &mut bytes).await?;
             let header = batch::peek(&bytes).filter(|header| header.segment == self.segment);
-            let header = header.ok_or(Stop::Flawed)?;
+            let header = header.ok_or(Stop::Corrupt)?;
             self.fill(at, header.bytes(), &mut bytes).await?;
             let items = batch::decode(&bytes[..HEADER_BYTES], &bytes[header.items_at()..]);
-            for item in items.ok_or(Stop::Flawed)? {
-                let start = (item.position as usize * GRANULE_BYTES).checked_sub(at).ok_or(Stop::Flawed)?;
+            for item in items.ok_or(Stop::Corrupt)? {
+                let start = (item.position as usize * GRANULE_BYTES).checked_sub(at).ok_or(Stop::Corrupt)?;
                 let stored = bytes.get(start..start + usize::from(item.granules) * GRANULE_BYTES);
                 if stored.is_none_or(|stored| crc32c(stored) != item.crc) {
-                    return Err(Stop::Flawed);
+                    return Err(Stop::Corrupt);
                 }
             }
             at += header.bytes().next_multiple_of(self.align());
@@ -337,12 +337,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         while bytes.len() < need {
             let from = at + bytes.len();
             if at + need > self.len {
-                return Err(Stop::Flawed);
+                return Err(Stop::Corrupt);
             }
             let len =
                 (self.len - from).min(PIECE_BYTES.min((need - bytes.len()).next_multiple_of(self.align())));
             if !self.piece(from, len, bytes).await? {
-                return Err(Stop::Flawed);
+                return Err(Stop::Corrupt);
             }
         }
         Ok(())
@@ -361,7 +361,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         inner.scrub.borrow_mut().bytes += len as u64;
         let nanos = (len as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.max(1))) as u64;
         inner.env.sleep_until(began.plus(Duration::from_nanos(nanos))).await;
-        if inner.check().is_err() || !inner.state().table.is_here(self.segment) {
+        if inner.check().is_err() || !inner.state().table.has_chunks(self.segment) {
             return Err(Stop::Gone);
         }
         match read {
@@ -393,32 +393,33 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
         let id = self.inner.segments.chunk_id(self.segment, self.kind, 0);
         let found = scan(id, true, self.align(), &bytes);
-        let items = self.inner.items(self.segment, &bytes).unwrap_or_default();
+        let items = self.inner.parse_items(self.segment, &bytes).unwrap_or_default();
         let mut versions = BTreeMap::new();
         let mut corruptions = Vec::new();
-        for flaw in found.corrupt {
-            let item = items.iter().find(|item| item.position as usize * GRANULE_BYTES == flaw.byte as usize);
+        for range in found.corrupt {
+            let item =
+                items.iter().find(|item| item.position as usize * GRANULE_BYTES == range.byte as usize);
             if let Some(item) = item
                 && let Ok(None) = self.inner.live_item(self.segment, item, &mut versions).await
             {
                 continue;
             }
-            corruptions.push(self.corruption(flaw));
+            corruptions.push(self.corruption(range));
         }
-        if self.inner.state().table.is_here(self.segment) { Ok(corruptions) } else { Err(Stop::Gone) }
+        if self.inner.state().table.has_chunks(self.segment) { Ok(corruptions) } else { Err(Stop::Gone) }
     }
 
-    fn corruption(&self, flaw: CorruptRange) -> ScrubCorruption {
+    fn corruption(&self, range: CorruptRange) -> ScrubCorruption {
         let state = self.inner.state();
-        let volume = flaw.volume.and_then(|number| state.volumes.get(&number)).map(|volume| volume.id);
+        let volume = range.volume.and_then(|number| state.volumes.get(&number)).map(|volume| volume.id);
         ScrubCorruption {
             volume,
-            number: flaw.volume,
-            block: flaw.block,
+            number: range.volume,
+            block: range.block,
             segment: self.segment,
             replica: self.replica_index,
-            byte: flaw.byte,
-            what: flaw.what,
+            byte: range.byte,
+            what: range.what,
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError};
 
 /// Maximum map lookups per query. They cover 64 MiB of a fully mapped volume, and far more of a sparse one.
-const LOOKS_MAX: usize = 16384;
+const LOOKUPS_MAX: usize = 16384;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the allocation extents of `range`, which must be non-empty and within the volume. The result
@@ -23,7 +23,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<Box<[DiskExtent]>, LaneError> {
         let mut extents = Vec::<DiskExtent>::new();
         let mut at = range.start;
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..LOOKUPS_MAX {
             if at >= range.end() {
                 break;
             }
@@ -50,7 +50,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             };
             match found {
                 Ok(found) => return Ok(found),
-                Err(missing) => self.load(volume, missing).await?,
+                Err(missing) => self.load_page(volume, missing).await?,
             }
         }
     }

@@ -46,7 +46,7 @@ pub(crate) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> 
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Creates a segment of the given `kind`, and a stream that writes to it.
-    pub(crate) async fn stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
+    pub(crate) async fn open_stream(&self, kind: SegmentKind) -> Result<Stream<C>, LaneError> {
         let writer = SegmentWriter::create(&self.segments, kind, self.epoch).await?;
         let mut state = self.state();
         let birth = state.birth;
@@ -83,7 +83,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Appends an item and returns its physical address, which for a newly saved page is also its logical
     /// address. The item is durable after [`Self::finish_stream`].
-    pub(crate) async fn push(
+    pub(crate) async fn push_item(
         &self,
         stream: &mut Stream<C>,
         mut item: Item,
@@ -149,7 +149,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Seals the stream's segment and continues in a new one.
     pub(crate) async fn roll_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         self.finish_stream(stream).await?;
-        let next = self.stream(stream.kind).await?;
+        let next = self.open_stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);
         self.note_reclaimed(-i64::from(full.writer.remaining_bytes()));
         self.seal_stream(full).await
@@ -164,12 +164,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Writes the relocation index, if any, and seals the segment. The stream must have been flushed.
     pub(crate) async fn seal_stream(&self, mut stream: Stream<C>) -> Result<(), LaneError> {
         let index = std::mem::take(&mut stream.index);
-        if let Some(said) =
+        if let Some(decoded) =
             index.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)
         {
             let mut batch = self.batch_memory().await;
-            batch[..said.len()].copy_from_slice(&said);
-            batch.truncate(said.len());
+            batch[..decoded.len()].copy_from_slice(&decoded);
+            batch.truncate(decoded.len());
             stream.writer.append(&[batch.freeze()]).await?;
         }
         let (segment, len) = stream.writer.seal().await?;

@@ -18,15 +18,15 @@ pub(crate) struct Buffers {
     pub blocks: BufPool,
     /// For read-modify-write of partial blocks: held until the log append completes, which may wait for
     /// space.
-    pub parts: BufPool,
+    pub partial_writes: BufPool,
     /// For compressed blocks: held until the log append completes.
-    pub packed: BufPool,
+    pub compressed: BufPool,
     /// For reads of partial blocks: held during the read.
-    pub covers: BufPool,
+    pub partial_reads: BufPool,
     /// For device I/O. The holder waits for nothing else.
     pub device: BufPool,
     /// The total number of buffers in all pools but the last, which only host operations use.
-    hosts: usize,
+    host_buffers: usize,
 }
 
 impl Buffers {
@@ -36,25 +36,25 @@ impl Buffers {
         let mut buffers = Self {
             copies: pool(bytes / RARE_POOL_DIVISOR),
             blocks: pool(bytes / RARE_POOL_DIVISOR),
-            parts: pool(bytes / RARE_POOL_DIVISOR),
-            packed: pool(bytes),
-            covers: pool(bytes / RARE_POOL_DIVISOR),
+            partial_writes: pool(bytes / RARE_POOL_DIVISOR),
+            compressed: pool(bytes),
+            partial_reads: pool(bytes / RARE_POOL_DIVISOR),
             device: pool(bytes),
-            hosts: 0,
+            host_buffers: 0,
         };
-        buffers.hosts = buffers.free_for_hosts();
+        buffers.host_buffers = buffers.free_count();
         buffers
     }
 
-    fn free_for_hosts(&self) -> usize {
-        [&self.copies, &self.blocks, &self.parts, &self.packed, &self.covers]
+    fn free_count(&self) -> usize {
+        [&self.copies, &self.blocks, &self.partial_writes, &self.compressed, &self.partial_reads]
             .map(BufPool::free_count)
             .iter()
             .sum()
     }
 
     /// Returns the number of buffers that host operations hold.
-    pub fn held_by_hosts(&self) -> usize {
-        self.hosts - self.free_for_hosts()
+    pub fn in_use(&self) -> usize {
+        self.host_buffers - self.free_count()
     }
 }

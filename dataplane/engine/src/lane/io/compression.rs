@@ -19,14 +19,14 @@ use crate::log::BlockChecksum;
 const GRANULES_MAX: usize = BLOCK_GRANULES as usize * 7 / 8;
 const PREFIX_BYTES: usize = 2;
 /// Worst-case size of a block after LZ4 compression, in bytes.
-const ROOM_BYTES: usize = lz4_flex::block::get_maximum_output_size(BLOCK_BYTES);
+const LZ4_OUTPUT_BYTES_MAX: usize = lz4_flex::block::get_maximum_output_size(BLOCK_BYTES);
 
 /// The flag in the length prefix that marks a zstd frame. No valid length uses this bit.
 const IS_ZSTD: u16 = 1 << 15;
 
 /// Computes the checksum of each block of `data`, for storing it uncompressed.
 #[must_use]
-pub fn sums_of(data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
+pub fn checksums_of(data: &[u8]) -> SmallVec<[BlockChecksum; 4]> {
     data.chunks_exact(BLOCK_BYTES)
         .map(|block| BlockChecksum { crc: crc32c(block), granules: BLOCK_GRANULES })
         .collect()
@@ -42,7 +42,7 @@ pub fn is_zero(data: &[u8]) -> bool {
 /// Returns the number of all-zero blocks in `data` and the length of their longest run. Stops scanning a
 /// block at its first non-zero word.
 #[must_use]
-pub fn zeros_in(data: &[u8]) -> (usize, usize) {
+pub fn count_zero_blocks(data: &[u8]) -> (usize, usize) {
     let (mut all, mut longest, mut row) = (0, 0, 0);
     for block in data.chunks_exact(BLOCK_BYTES) {
         row = if is_zero(block) { row + 1 } else { 0 };
@@ -53,41 +53,41 @@ pub fn zeros_in(data: &[u8]) -> (usize, usize) {
 }
 
 /// Compresses blocks into a buffer, omitting all-zero blocks.
-pub struct Packing {
+pub struct Compressor {
     out: BufMut,
     end: usize,
     checksums: SmallVec<[BlockChecksum; 4]>,
     /// True if any block was compressed or omitted.
-    is_worth_it: bool,
+    is_smaller: bool,
 }
 
-impl Packing {
+impl Compressor {
     /// Starts writing to `out`, which must be large enough for all non-zero blocks uncompressed.
     #[must_use]
     pub fn new(out: BufMut) -> Self {
-        Self { out, end: 0, checksums: SmallVec::new(), is_worth_it: false }
+        Self { out, end: 0, checksums: SmallVec::new(), is_smaller: false }
     }
 
     /// Compresses and appends the blocks of `data`.
-    pub fn add(&mut self, how: Compression, data: &[u8], zstd: &mut Zstd) {
+    pub fn add(&mut self, method: Compression, data: &[u8], zstd: &mut Zstd) {
         for block in data.chunks_exact(BLOCK_BYTES) {
             if is_zero(block) {
                 self.checksums.push(BlockChecksum::HOLE);
-                self.is_worth_it = true;
+                self.is_smaller = true;
                 continue;
             }
-            let room = &mut self.out[self.end..self.end + BLOCK_BYTES];
-            let granules = match compress_block(how, block, room, zstd) {
+            let output = &mut self.out[self.end..self.end + BLOCK_BYTES];
+            let granules = match compress_block(method, block, output, zstd) {
                 Some(granules) => {
-                    self.is_worth_it = true;
+                    self.is_smaller = true;
                     granules
                 }
                 None => {
-                    memcpy::copy(CopyPath::LogWrite, room, block);
+                    memcpy::copy(CopyPath::LogWrite, output, block);
                     usize::from(BLOCK_GRANULES)
                 }
             };
-            let stored = &room[..granules * GRANULE_BYTES];
+            let stored = &output[..granules * GRANULE_BYTES];
             self.checksums.push(BlockChecksum { crc: crc32c(stored), granules: granules as u8 });
             self.end += stored.len();
         }
@@ -97,34 +97,34 @@ impl Packing {
     /// worth compressing; the caller should then store the original data.
     #[must_use]
     pub fn finish(mut self) -> Option<(Buf, SmallVec<[BlockChecksum; 4]>)> {
-        self.is_worth_it.then(|| {
+        self.is_smaller.then(|| {
             self.out.truncate(self.end);
             (self.out.freeze(), self.checksums)
         })
     }
 }
 
-fn compress_block(how: Compression, block: &[u8], out: &mut [u8], zstd: &mut Zstd) -> Option<usize> {
+fn compress_block(method: Compression, block: &[u8], out: &mut [u8], zstd: &mut Zstd) -> Option<usize> {
     let (prefix, rest) = out.split_first_chunk_mut::<PREFIX_BYTES>()?;
-    let (len, mark) = match how {
+    let (len, flag) = match method {
         Compression::None => return None,
-        Compression::Lz4 => (pack_lz4(block, rest)?, 0),
-        Compression::Zstd => (zstd.pack(block, rest)?, IS_ZSTD),
+        Compression::Lz4 => (compress_lz4(block, rest)?, 0),
+        Compression::Zstd => (zstd.compress(block, rest)?, IS_ZSTD),
     };
     if PREFIX_BYTES + len > GRANULES_MAX * GRANULE_BYTES {
         return None;
     }
-    *prefix = (len as u16 | mark).to_le_bytes();
+    *prefix = (len as u16 | flag).to_le_bytes();
     let granules = (PREFIX_BYTES + len).div_ceil(GRANULE_BYTES);
     out[PREFIX_BYTES + len..granules * GRANULE_BYTES].fill(0);
     Some(granules)
 }
 
-fn pack_lz4(block: &[u8], out: &mut [u8]) -> Option<usize> {
+fn compress_lz4(block: &[u8], out: &mut [u8]) -> Option<usize> {
     // The compressor requires an output buffer of the worst-case size.
-    let mut room = [0; ROOM_BYTES];
-    let len = lz4_flex::block::compress_into(block, &mut room).ok()?;
-    memcpy::copy(CopyPath::LogWrite, out.get_mut(..len)?, &room[..len]);
+    let mut output = [0; LZ4_OUTPUT_BYTES_MAX];
+    let len = lz4_flex::block::compress_into(block, &mut output).ok()?;
+    memcpy::copy(CopyPath::LogWrite, out.get_mut(..len)?, &output[..len]);
     Some(len)
 }
 
@@ -133,11 +133,11 @@ fn pack_lz4(block: &[u8], out: &mut [u8]) -> Option<usize> {
 pub fn decompress(stored: &[u8], out: &mut [u8], zstd: &mut Zstd) -> Option<()> {
     let (prefix, rest) = stored.split_first_chunk::<PREFIX_BYTES>()?;
     let prefix = u16::from_le_bytes(*prefix);
-    let packed = rest.get(..usize::from(prefix & !IS_ZSTD))?;
+    let compressed = rest.get(..usize::from(prefix & !IS_ZSTD))?;
     let len = if prefix & IS_ZSTD == 0 {
-        lz4_flex::block::decompress_into(packed, out).ok()?
+        lz4_flex::block::decompress_into(compressed, out).ok()?
     } else {
-        zstd.unpack(packed, out)?
+        zstd.decompress(compressed, out)?
     };
     (len == out.len()).then_some(())
 }
@@ -147,14 +147,14 @@ mod tests {
     use super::*;
 
     fn compress(
-        how: Compression,
+        method: Compression,
         data: &[u8],
         out: BufMut,
         zstd: &mut Zstd,
     ) -> Option<(Buf, SmallVec<[BlockChecksum; 4]>)> {
-        let mut packing = Packing::new(out);
-        packing.add(how, data, zstd);
-        packing.finish()
+        let mut compressor = Compressor::new(out);
+        compressor.add(method, data, zstd);
+        compressor.finish()
     }
 
     use ashlar_env::buf::{BufPool, PoolPlan};
@@ -163,7 +163,7 @@ mod tests {
     proptest! {
         #[test]
         fn compression_round_trips(
-            how in ways(), seeds in proptest::collection::vec((any::<u8>(), 1usize..4096), 1..9)
+            method in methods(), seeds in proptest::collection::vec((any::<u8>(), 1usize..4096), 1..9)
         ) {
             let mut data = Vec::new();
             for (seed, period) in seeds {
@@ -175,11 +175,11 @@ mod tests {
                 data.extend_from_slice(&block);
             }
             let pool = BufPool::on_heap(PoolPlan::for_bytes(1 << 20));
-            let room = pool.try_alloc(data.len()).unwrap();
-            let Some((packed, checksums)) = compress(how, &data, room, &mut Zstd::default()) else { return Ok(()) };
+            let output = pool.try_alloc(data.len()).unwrap();
+            let Some((compressed, checksums)) = compress(method, &data, output, &mut Zstd::default()) else { return Ok(()) };
             let mut at = 0;
             for (sum, block) in checksums.iter().zip(data.chunks(BLOCK_BYTES)) {
-                let stored = &packed[at..at + usize::from(sum.granules) * GRANULE_BYTES];
+                let stored = &compressed[at..at + usize::from(sum.granules) * GRANULE_BYTES];
                 prop_assert_eq!(crc32c(stored), sum.crc);
                 let mut out = vec![0; BLOCK_BYTES];
                 if sum.granules == BLOCK_GRANULES {
@@ -190,37 +190,37 @@ mod tests {
                 prop_assert_eq!(&out[..], block);
                 at += stored.len();
             }
-            prop_assert_eq!(at, packed.len());
+            prop_assert_eq!(at, compressed.len());
         }
 
         #[test]
-        fn any_bytes_are_a_block_or_none(mut stored in proptest::collection::vec(any::<u8>(), 2..300), how in ways()) {
+        fn decompressing_arbitrary_bytes_never_panics(mut stored in proptest::collection::vec(any::<u8>(), 2..300), method in methods()) {
             // Use a valid length prefix, or almost no input would reach the decompressor.
-            let mark = if how == Compression::Zstd { IS_ZSTD } else { 0 };
-            let prefix = (stored.len() - PREFIX_BYTES) as u16 | mark;
+            let flag = if method == Compression::Zstd { IS_ZSTD } else { 0 };
+            let prefix = (stored.len() - PREFIX_BYTES) as u16 | flag;
             stored[..PREFIX_BYTES].copy_from_slice(&prefix.to_le_bytes());
             let _ = decompress(&stored, &mut [0; BLOCK_BYTES], &mut Zstd::default());
             let _ = decompress(&stored[..1], &mut [0; BLOCK_BYTES], &mut Zstd::default());
         }
 
         #[test]
-        fn damaged_blocks_are_blocks_or_none(
-            how in ways(), text in text(), changes in proptest::collection::vec((any::<u16>(), any::<u8>()), 1..9)
+        fn corrupt_blocks_never_overrun_the_output(
+            method in methods(), text in text(), changes in proptest::collection::vec((any::<u16>(), any::<u8>()), 1..9)
         ) {
             let mut stored = [0; BLOCK_BYTES];
-            let Some(granules) = compress_block(how, &text, &mut stored, &mut Zstd::default()) else { return Ok(()) };
+            let Some(granules) = compress_block(method, &text, &mut stored, &mut Zstd::default()) else { return Ok(()) };
             let stored = &mut stored[..granules * GRANULE_BYTES];
             for (at, byte) in changes {
                 stored[usize::from(at) % (granules * GRANULE_BYTES)] = byte;
             }
             // Decompression must not write outside the block, whatever size the input claims.
-            let mut room = [0x55; 3 * BLOCK_BYTES];
-            let _ = decompress(stored, &mut room[BLOCK_BYTES..2 * BLOCK_BYTES], &mut Zstd::default());
-            prop_assert!(room[..BLOCK_BYTES].iter().chain(&room[2 * BLOCK_BYTES..]).all(|byte| *byte == 0x55));
+            let mut output = [0x55; 3 * BLOCK_BYTES];
+            let _ = decompress(stored, &mut output[BLOCK_BYTES..2 * BLOCK_BYTES], &mut Zstd::default());
+            prop_assert!(output[..BLOCK_BYTES].iter().chain(&output[2 * BLOCK_BYTES..]).all(|byte| *byte == 0x55));
         }
     }
 
-    fn ways() -> impl Strategy<Value = Compression> {
+    fn methods() -> impl Strategy<Value = Compression> {
         prop_oneof![Just(Compression::Lz4), Just(Compression::Zstd)]
     }
 
@@ -232,13 +232,13 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_of_more_than_a_block_is_none() {
+    fn a_frame_of_the_wrong_size_is_rejected() {
         let mut frame = [0; BLOCK_BYTES];
         for (len, fits) in
             [(BLOCK_BYTES, true), (BLOCK_BYTES + 1, false), (1 << 20, false), (BLOCK_BYTES - 1, false)]
         {
-            let packed = Zstd::default().pack(&vec![7; len], &mut frame[PREFIX_BYTES..]).unwrap();
-            frame[..PREFIX_BYTES].copy_from_slice(&(packed as u16 | IS_ZSTD).to_le_bytes());
+            let compressed = Zstd::default().compress(&vec![7; len], &mut frame[PREFIX_BYTES..]).unwrap();
+            frame[..PREFIX_BYTES].copy_from_slice(&(compressed as u16 | IS_ZSTD).to_le_bytes());
             assert_eq!(
                 decompress(&frame, &mut [0; BLOCK_BYTES], &mut Zstd::default()).is_some(),
                 fits,
@@ -253,28 +253,31 @@ mod tests {
         let block: Vec<u8> = (0..BLOCK_BYTES).map(|at| b"ashlar "[at % 7]).collect();
         let lz4 = *b"\x21\x00\x7fashlar \x07\x00\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xef`hlar a";
         let zstd = *b"\x13\x80\x00\x10u\x00\x008ashlar \x01\x00\xf6\x97_\x8c";
-        for (stored, how) in [(&lz4[..], Compression::Lz4), (&zstd[..], Compression::Zstd)] {
+        for (stored, method) in [(&lz4[..], Compression::Lz4), (&zstd[..], Compression::Zstd)] {
             let mut out = vec![0; BLOCK_BYTES];
-            assert!(decompress(stored, &mut out, &mut Zstd::default()).is_some() && out == block, "{how:?}");
+            assert!(
+                decompress(stored, &mut out, &mut Zstd::default()).is_some() && out == block,
+                "{method:?}"
+            );
         }
     }
 
     #[test]
     fn repetitive_data_is_compressed() {
         let pool = BufPool::on_heap(PoolPlan::for_bytes(1 << 20));
-        for how in [Compression::Lz4, Compression::Zstd] {
-            let room = pool.try_alloc(2 * BLOCK_BYTES).unwrap();
-            let (packed, checksums) =
-                compress(how, &[7; 2 * BLOCK_BYTES], room, &mut Zstd::default()).unwrap();
-            assert_eq!((packed.len(), checksums.len(), checksums[0].granules), (128, 2, 1), "{how:?}");
+        for method in [Compression::Lz4, Compression::Zstd] {
+            let output = pool.try_alloc(2 * BLOCK_BYTES).unwrap();
+            let (compressed, checksums) =
+                compress(method, &[7; 2 * BLOCK_BYTES], output, &mut Zstd::default()).unwrap();
+            assert_eq!((compressed.len(), checksums.len(), checksums[0].granules), (128, 2, 1), "{method:?}");
         }
     }
 
     #[test]
-    fn blocks_of_zeros_are_counted() {
+    fn zero_blocks_are_counted() {
         let blocks = |zeros: &[bool]| {
             let block = |&is_zero: &bool| (0..BLOCK_BYTES).map(move |at| u8::from(!is_zero && at == 4095));
-            zeros_in(&zeros.iter().flat_map(block).collect::<Vec<_>>())
+            count_zero_blocks(&zeros.iter().flat_map(block).collect::<Vec<_>>())
         };
         assert_eq!(blocks(&[]), (0, 0));
         assert_eq!(blocks(&[false, false]), (0, 0));
@@ -283,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_seen() {
+    fn is_zero_checks_every_byte() {
         assert!(is_zero(&[0; 4096]) && is_zero(&[]) && is_zero(&[0; 3]));
         for at in [0, 1, 15, 16, 4094, 4095] {
             let mut data = [0; 4096];

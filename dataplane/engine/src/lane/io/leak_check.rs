@@ -13,12 +13,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub fn held_resources(&self) -> Vec<(&'static str, u64)> {
         let inner = &*self.0;
         let all = [
-            ("places among the changes in flight", inner.ranges.in_flight() as u64),
-            ("places of changes that were dropped", inner.orphans.borrow().len() as u64),
-            ("places behind the gate", inner.gate.inside() as u64),
-            ("bytes of promised space", inner.held_bytes.get()),
-            ("operations of the log", inner.log().backlog() as u64),
-            ("buffers", inner.buffers.held_by_hosts() as u64),
+            ("range locks", inner.ranges.in_flight() as u64),
+            ("range locks of cancelled operations", inner.orphans.borrow().len() as u64),
+            ("shared write locks", inner.write_lock.shared_count() as u64),
+            ("reserved bytes", inner.held_bytes.get()),
+            ("log operations", inner.log().backlog() as u64),
+            ("buffers", inner.buffers.in_use() as u64),
         ];
         all.into_iter().filter(|(_, count)| *count > 0).collect()
     }

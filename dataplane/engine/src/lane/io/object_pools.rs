@@ -40,7 +40,7 @@ pub struct PooledFuture<F: Future + 'static> {
 }
 
 impl<F: Future> PooledFuture<F> {
-    fn leave(&mut self) {
+    fn recycle(&mut self) {
         if let Some(mut slot) = self.slot.take() {
             // Drop the future before borrowing the pool: its destructor may request a slot.
             (*slot).as_mut().set(None);
@@ -57,7 +57,7 @@ impl<F: Future> Future for PooledFuture<F> {
         let future = (**slot).as_mut().as_pin_mut().expect("the slot is filled until completion");
         let output = future.poll(cx);
         if output.is_ready() {
-            self.leave();
+            self.recycle();
         }
         output
     }
@@ -65,30 +65,30 @@ impl<F: Future> Future for PooledFuture<F> {
 
 impl<F: Future> Drop for PooledFuture<F> {
     fn drop(&mut self) {
-        self.leave();
+        self.recycle();
     }
 }
 
 /// An operation that may have completed synchronously. Kept small, because it moves with every enclosing
 /// future.
-pub enum Begun<F: Future + 'static> {
+pub enum MaybeReady<F: Future + 'static> {
     /// Completed; `None` once the output has been taken.
-    Done(Option<F::Output>),
+    Ready(Option<F::Output>),
     /// Still in flight.
-    Waits(PooledFuture<F>),
+    Pending(PooledFuture<F>),
 }
 
-impl<F: Future> Unpin for Begun<F> {}
+impl<F: Future> Unpin for MaybeReady<F> {}
 
-impl<F: Future> Future for Begun<F> {
+impl<F: Future> Future for MaybeReady<F> {
     type Output = F::Output;
 
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
         match self.get_mut() {
-            Self::Done(output) => {
+            Self::Ready(output) => {
                 Poll::Ready(output.take().expect("a future is not polled after completion"))
             }
-            Self::Waits(pooled) => Pin::new(pooled).poll(cx),
+            Self::Pending(pooled) => Pin::new(pooled).poll(cx),
         }
     }
 }
@@ -106,19 +106,19 @@ impl<T> Default for VecPool<T> {
 
 impl<T> VecPool<T> {
     /// Takes an empty vector from the pool.
-    pub fn take(self: &Rc<Self>) -> List<T> {
+    pub fn take(self: &Rc<Self>) -> PooledVec<T> {
         let items = self.free.borrow_mut().pop().unwrap_or_default();
-        List { items, home: Rc::clone(self) }
+        PooledVec { items, pool: Rc::clone(self) }
     }
 }
 
 /// A vector that returns its allocation to the pool on drop.
-pub struct List<T> {
+pub struct PooledVec<T> {
     items: Vec<T>,
-    home: Rc<VecPool<T>>,
+    pool: Rc<VecPool<T>>,
 }
 
-impl<T> Deref for List<T> {
+impl<T> Deref for PooledVec<T> {
     type Target = Vec<T>;
 
     fn deref(&self) -> &Vec<T> {
@@ -126,17 +126,17 @@ impl<T> Deref for List<T> {
     }
 }
 
-impl<T> DerefMut for List<T> {
+impl<T> DerefMut for PooledVec<T> {
     fn deref_mut(&mut self) -> &mut Vec<T> {
         &mut self.items
     }
 }
 
-impl<T> Drop for List<T> {
+impl<T> Drop for PooledVec<T> {
     fn drop(&mut self) {
         let mut items = std::mem::take(&mut self.items);
         items.clear();
-        self.home.free.borrow_mut().push(items);
+        self.pool.free.borrow_mut().push(items);
     }
 }
 
@@ -150,24 +150,24 @@ mod tests {
     fn a_slot_is_reused_after_its_future_completes_or_is_dropped() {
         let pool = Rc::new(FuturePool::default());
         let mut cx = Context::from_waker(Waker::noop());
-        let kept = Rc::new(());
+        let tracked = Rc::new(());
         let run = |waits: bool| {
-            let kept = Rc::clone(&kept);
+            let tracked = Rc::clone(&tracked);
             pool.store_future(async move {
                 if waits {
                     std::future::pending::<()>().await;
                 }
-                Rc::strong_count(&kept)
+                Rc::strong_count(&tracked)
             })
         };
         let mut ended = run(false);
         assert_eq!(Pin::new(&mut ended).poll(&mut cx), Poll::Ready(2));
-        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
+        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&tracked)), (1, 1));
         let mut dropped = run(true);
         assert!(Pin::new(&mut dropped).poll(&mut cx).is_pending());
-        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&kept)), (0, 2));
+        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&tracked)), (0, 2));
         drop(dropped);
-        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&kept)), (1, 1));
+        assert_eq!((pool.free.borrow().len(), Rc::strong_count(&tracked)), (1, 1));
         drop(pool.store_future(async { 'o' }));
         assert_eq!(pool.free.borrow().len(), 1, "a slot of another type replaces it");
     }

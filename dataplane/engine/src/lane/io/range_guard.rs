@@ -33,18 +33,18 @@ pub(crate) struct RangeGuard<E: Env, C: Chunks> {
 
 impl<E: Env, C: Chunks> RangeGuard<E, C> {
     /// Locks the blocks `first..end` of `volume`, exclusively or shared.
-    pub async fn of(
+    pub async fn lock(
         inner: &Rc<Inner<E, C>>,
         volume: VolumeNumber,
         (first, end): (u64, u64),
         exclusive: bool,
     ) -> Self {
         let mode = if exclusive { LockMode::Exclusive } else { LockMode::Shared };
-        Self::of_all(inner, &[LockRange { volume, first, end, mode }]).await
+        Self::lock_all(inner, &[LockRange { volume, first, end, mode }]).await
     }
 
     /// Locks several ranges at once.
-    pub async fn of_all(inner: &Rc<Inner<E, C>>, ranges: &[LockRange]) -> Self {
+    pub async fn lock_all(inner: &Rc<Inner<E, C>>, ranges: &[LockRange]) -> Self {
         let ticket = inner.ranges.acquire(ranges, ()).await.into_ticket();
         Self { inner: Rc::clone(inner), ticket, ended: false }
     }
@@ -73,8 +73,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Releases the range locks of dropped operations, until the lane is closed or has failed.
     pub(crate) async fn release_orphaned_locks(self: Rc<Self>) {
         loop {
-            let is_one = || !self.orphans.borrow().is_empty() || self.check().is_err();
-            self.orphaned.wait_until(is_one).await;
+            let has_work = || !self.orphans.borrow().is_empty() || self.check().is_err();
+            self.orphaned.wait_until(has_work).await;
             let next = self.orphans.borrow_mut().pop();
             match next {
                 // Either the records are applied or the log has failed; in both cases nothing is left in

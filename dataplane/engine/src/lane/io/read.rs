@@ -9,21 +9,21 @@ use ashlar_env::memcpy::{self, CopyPath};
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, GRANULE_BYTES, SegmentId};
 use crate::lane::io::compression::decompress;
-use crate::lane::io::object_pools::List;
+use crate::lane::io::object_pools::PooledVec;
 use crate::lane::io::zstd::Zstd;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Entry, Missing, Tree};
 
 /// Leaves examined for eviction each time a page is loaded.
-const EVICTION_TRIES: usize = 64;
+const EVICTION_SCAN_LEAVES: usize = 64;
 
 /// Maximum read attempts before data is reported as corrupt. Compaction may relocate a block and reuse its
 /// old location during a read.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 /// Map pages loaded concurrently.
-const TOGETHER: usize = 16;
+const PAGES_PER_LOAD: usize = 16;
 
 /// Blocks that are contiguous within one segment.
 pub(crate) struct Run {
@@ -50,29 +50,31 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         first: u64,
         mut buf: BufMut,
     ) -> Result<BufMut, LaneError> {
-        let mut tries = 0;
+        let mut attempts = 0;
         loop {
-            let entries = self.find(volume, first, buf.len() / BLOCK_BYTES).await?;
-            let replica = tries % self.segments.all().len().max(1);
-            let (back, fault) = self.fetch(&entries, buf, replica).await;
-            buf = back;
+            let entries = self.lookup(volume, first, buf.len() / BLOCK_BYTES).await?;
+            let replica = attempts % self.segments.all().len().max(1);
+            let (returned, fault) = self.fetch(&entries, buf, replica).await;
+            buf = returned;
             let Some(fault) = fault else { return Ok(buf) };
             self.suspect_all(&entries, replica);
-            tries += 1;
-            let replicas_tried = tries >= self.tries_enough(&fault);
-            let again = self.find(volume, first, entries.len()).await?;
-            if (*again == *entries && replicas_tried && !self.was_moved(&entries)) || tries >= TRIES {
-                return Err(self.describe(&fault, volume, first));
+            attempts += 1;
+            let replicas_tried = attempts >= self.attempts_to_confirm(&fault);
+            let again = self.lookup(volume, first, entries.len()).await?;
+            if (*again == *entries && replicas_tried && !self.was_relocated(&entries))
+                || attempts >= ATTEMPTS_MAX
+            {
+                return Err(self.fault_error(&fault, volume, first));
             }
         }
     }
 
     /// Returns the number of failed attempts that establishes corruption. The replica order may change
     /// between attempts, and a replica that is being rebuilt may disappear during a read.
-    fn tries_enough(&self, fault: &Fault) -> usize {
+    fn attempts_to_confirm(&self, fault: &Fault) -> usize {
         match fault {
             _ if !self.segments.is_replicated() => 1,
-            Fault::Store(StoreError::NotFound) => TRIES,
+            Fault::Store(StoreError::NotFound) => ATTEMPTS_MAX,
             _ => 2 * self.segments.all().len(),
         }
     }
@@ -80,12 +82,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Marks replica `nth` of the segments that store `entries` as suspect, after a failed or corrupt read.
     fn suspect_all(&self, entries: &[Entry], nth: usize) {
         if self.segments.is_replicated() {
-            let runs = self.runs(entries);
+            let runs = self.contiguous_runs(entries);
             runs.iter().flat_map(|runs| runs.iter()).for_each(|run| self.suspect(run.segment, nth));
         }
     }
 
-    fn was_moved(&self, entries: &[Entry]) -> bool {
+    fn was_relocated(&self, entries: &[Entry]) -> bool {
         let state = self.state();
         let here = |entry: &&Entry| {
             entry.is_empty() || state.table.resolve(entry.address()) == Some(entry.address())
@@ -93,22 +95,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         entries.iter().filter(here).count() != entries.len()
     }
 
-    fn describe(&self, fault: &Fault, volume: VolumeNumber, first: u64) -> LaneError {
+    fn fault_error(&self, fault: &Fault, volume: VolumeNumber, first: u64) -> LaneError {
         match fault {
             Fault::Store(error) => LaneError::Store(error.clone()),
             Fault::Checksum => {
-                LaneError::Corrupt(format!("volume {volume}, near block {first}: wrong checksum"))
+                LaneError::Corrupt(format!("volume {volume}, near block {first}: checksum mismatch"))
             }
         }
     }
 
     /// Looks up the map entries of `count` blocks starting at `first`, loading pages as needed.
-    pub(crate) async fn find(
+    pub(crate) async fn lookup(
         &self,
         volume: VolumeNumber,
         first: u64,
         count: usize,
-    ) -> Result<List<Entry>, LaneError> {
+    ) -> Result<PooledVec<Entry>, LaneError> {
         let mut entries = self.entries.take();
         while entries.len() < count {
             let block = first + entries.len() as u64;
@@ -122,15 +124,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             };
             match found {
                 Ok(entry) => entries.push(entry),
-                Err(missing) => self.load(volume, missing).await?,
+                Err(missing) => self.load_page(volume, missing).await?,
             }
         }
         Ok(entries)
     }
 
     /// Loads a missing page into the map of `volume`.
-    pub(crate) async fn load(&self, volume: VolumeNumber, missing: Missing) -> Result<(), LaneError> {
-        let page = match self.page(missing.page).await {
+    pub(crate) async fn load_page(&self, volume: VolumeNumber, missing: Missing) -> Result<(), LaneError> {
+        let page = match self.read_page(missing.page).await {
             Ok(page) => page,
             Err(error) => {
                 // A checkpoint may have rewritten the page and freed its old location.
@@ -143,24 +145,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         let mut state = self.state();
         // Evict first: the new page must stay cached until the caller has repeated its lookup.
-        state.shrink(self.leaves_max.get(), EVICTION_TRIES);
+        state.evict_leaves(self.leaves_max.get(), EVICTION_SCAN_LEAVES);
         if state.install(volume, missing, &page) {
             return Ok(());
         }
-        Err(LaneError::Corrupt(format!("a page of the map of volume {volume}")))
+        Err(LaneError::Corrupt(format!("invalid map page in volume {volume}")))
     }
 
     /// Loads all inner pages of the map of `volume`, so that applying a log operation never waits for one.
-    pub(crate) async fn load_inner(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+    pub(crate) async fn load_inner_pages(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         loop {
             let missing = {
                 let state = self.state();
-                state.volumes.get(&volume).map_or(Vec::new(), |volume| volume.tree.missing_inner(TOGETHER))
+                state
+                    .volumes
+                    .get(&volume)
+                    .map_or(Vec::new(), |volume| volume.tree.missing_inner(PAGES_PER_LOAD))
             };
             if missing.is_empty() {
                 return Ok(());
             }
-            for loaded in join(missing.into_iter().map(|missing| self.load(volume, missing))).await {
+            for loaded in join(missing.into_iter().map(|missing| self.load_page(volume, missing))).await {
                 loaded?;
             }
         }
@@ -168,9 +173,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Reads all inner pages of `tree`, a saved version of `volume`, to check that a volume can be based on
     /// it.
-    pub(crate) async fn try_inner(&self, volume: VolumeNumber, mut tree: Tree) -> Result<(), LaneError> {
+    pub(crate) async fn check_inner_pages(
+        &self,
+        volume: VolumeNumber,
+        mut tree: Tree,
+    ) -> Result<(), LaneError> {
         loop {
-            let missing = tree.missing_inner(TOGETHER);
+            let missing = tree.missing_inner(PAGES_PER_LOAD);
             if missing.is_empty() {
                 return Ok(());
             }
@@ -187,18 +196,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         tree: &mut Tree,
         missing: Missing,
     ) -> Result<(), LaneError> {
-        let page = self.page(missing.page).await?;
+        let page = self.read_page(missing.page).await?;
         let mut state = self.state();
         let installed = tree.install(missing, &page, &mut state.accounting_for(volume));
-        installed.map_err(|_| LaneError::Corrupt(format!("a page of the map of volume {volume}")))
+        installed.map_err(|_| LaneError::Corrupt(format!("invalid map page in volume {volume}")))
     }
 
     /// Reads and verifies a map page, retrying across replicas.
-    pub(crate) async fn page(&self, page: Entry) -> Result<BufMut, LaneError> {
+    pub(crate) async fn read_page(&self, page: Entry) -> Result<BufMut, LaneError> {
         let mut last = Fault::Checksum;
-        for tries in 0..TRIES {
-            let replica = tries % self.segments.all().len().max(1);
-            match self.stored(page, replica).await {
+        for attempts in 0..ATTEMPTS_MAX {
+            let replica = attempts % self.segments.all().len().max(1);
+            match self.read_stored(page, replica).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) => {
                     self.suspect_all(&[page], replica);
@@ -208,18 +217,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         Err(match last {
             Fault::Store(error) => LaneError::Store(error),
-            Fault::Checksum => LaneError::Corrupt("a page of the map has a wrong checksum".into()),
+            Fault::Checksum => LaneError::Corrupt("checksum mismatch in a map page".into()),
         })
     }
 
     /// Reads the stored bytes of `entry` from one replica and verifies their checksum.
-    async fn stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
-        let place = self.state().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
-        let start = place.position as usize * GRANULE_BYTES;
+    async fn read_stored(&self, entry: Entry, replica: usize) -> Result<BufMut, Fault> {
+        let location =
+            self.state().table.resolve(entry.address()).ok_or(Fault::Store(StoreError::NotFound))?;
+        let start = location.position as usize * GRANULE_BYTES;
         let len = usize::from(entry.granules()) * GRANULE_BYTES;
-        let (from, to) = self.cover(start, start + len);
+        let (from, to) = self.aligned_range(start, start + len);
         let cover = self.buffers.device.alloc(to - from).await;
-        let read = self.segments.read_from(place.segment, replica, from as u32, cover).await;
+        let read = self.segments.read_from(location.segment, replica, from as u32, cover).await;
         let mut bytes = read.map_err(Fault::Store)?;
         // law: allows copy_within, because a page of a map is no payload
         bytes.copy_within(start - from..start - from + len, 0);
@@ -228,18 +238,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the smallest aligned byte range that contains `start..end`.
-    pub(crate) fn cover(&self, start: usize, end: usize) -> (usize, usize) {
+    pub(crate) fn aligned_range(&self, start: usize, end: usize) -> (usize, usize) {
         let align = self.align_bytes;
         (start / align * align, end.next_multiple_of(align))
     }
 
     /// Fills `buf` with the blocks of `entries`.
     async fn fetch(&self, entries: &[Entry], mut buf: BufMut, replica: usize) -> (BufMut, Option<Fault>) {
-        let Some(runs) = self.runs(entries) else { return (buf, Some(Fault::Store(StoreError::NotFound))) };
+        let Some(runs) = self.contiguous_runs(entries) else {
+            return (buf, Some(Fault::Store(StoreError::NotFound)));
+        };
         if let [run] = &runs[..]
             && run.count == entries.len()
             && run.end - run.start == buf.len()
-            && self.cover(run.start, run.end) == (run.start, run.end)
+            && self.aligned_range(run.start, run.end) == (run.start, run.end)
         {
             return self.fetch_into(entries, run, buf, replica).await;
         }
@@ -275,12 +287,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         out: &mut [u8],
         replica: usize,
     ) -> Result<(), Fault> {
-        let (from, to) = self.cover(run.start, run.end);
+        let (from, to) = self.aligned_range(run.start, run.end);
         let cover = self.buffers.device.alloc(to - from).await;
         let read = self.segments.read_from(run.segment, replica, from as u32, cover).await;
         let stored = read.map_err(Fault::Store)?;
         let stored = &stored[run.start - from..run.end - from];
-        unpack(entries, stored, out, &mut self.zstd.borrow_mut(), self.skips()).ok_or(Fault::Checksum)
+        decode_blocks(entries, stored, out, &mut self.zstd.borrow_mut(), self.skips_checksums())
+            .ok_or(Fault::Checksum)
     }
 
     /// Reads a single run of uncompressed blocks directly into `buf` (zero-copy).
@@ -294,38 +307,39 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let len = buf.len();
         match self.segments.read_from(run.segment, replica, run.start as u32, buf).await {
             Ok(buf) => {
-                let good = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
-                let all = self.skips() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(good);
+                let is_valid = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
+                let all =
+                    self.skips_checksums() || entries.iter().zip(buf.chunks_exact(BLOCK_BYTES)).all(is_valid);
                 (buf, (!all).then_some(Fault::Checksum))
             }
             Err(error) => (self.env.buffers().alloc(len).await, Some(Fault::Store(error))),
         }
     }
 
-    fn skips(&self) -> bool {
+    fn skips_checksums(&self) -> bool {
         self.config.planted.skip_checksums
     }
 
     /// Groups the mapped `entries` into physically contiguous runs. Returns `None` if an address does not
     /// resolve.
-    fn runs(&self, entries: &[Entry]) -> Option<List<Run>> {
+    fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
         let state = self.state();
         let mut runs = self.runs.take();
         for (at, entry) in entries.iter().enumerate() {
             if entry.is_empty() {
                 continue;
             }
-            let place = state.table.resolve(entry.address())?;
-            let start = place.position as usize * GRANULE_BYTES;
+            let location = state.table.resolve(entry.address())?;
+            let start = location.position as usize * GRANULE_BYTES;
             let end = start + usize::from(entry.granules()) * GRANULE_BYTES;
             match runs.last_mut() {
                 Some(run)
-                    if run.segment == place.segment && run.end == start && run.first + run.count == at =>
+                    if run.segment == location.segment && run.end == start && run.first + run.count == at =>
                 {
                     run.count += 1;
                     run.end = end;
                 }
-                _ => runs.push(Run { first: at, count: 1, segment: place.segment, start, end }),
+                _ => runs.push(Run { first: at, count: 1, segment: location.segment, start, end }),
             }
         }
         Some(runs)
@@ -333,22 +347,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 }
 
 /// Verifies and decompresses the consecutive blocks in `stored` into `out`. Returns `None` on corruption.
-fn unpack(
+fn decode_blocks(
     entries: &[Entry],
     mut stored: &[u8],
     out: &mut [u8],
     zstd: &mut Zstd,
-    trusting: bool,
+    skip_checksums: bool,
 ) -> Option<()> {
     for (entry, block) in entries.iter().zip(out.chunks_exact_mut(BLOCK_BYTES)) {
         let (bytes, rest) = stored.split_at_checked(usize::from(entry.granules()) * GRANULE_BYTES)?;
         stored = rest;
-        if crc32c(bytes) != entry.crc() && !trusting {
+        if crc32c(bytes) != entry.crc() && !skip_checksums {
             return None;
         }
         if entry.granules() == BLOCK_GRANULES {
             memcpy::copy(CopyPath::LogRead, block, bytes);
-        } else if decompress(bytes, block, zstd).is_none() && !trusting {
+        } else if decompress(bytes, block, zstd).is_none() && !skip_checksums {
             return None;
         }
     }

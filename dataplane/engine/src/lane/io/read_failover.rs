@@ -13,9 +13,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Fails slow reads over to other replicas and probes their devices, until the lane is closed or has
     /// failed.
     pub(crate) async fn watch_reads(self: Rc<Self>) {
-        let mut silent = Vec::new();
-        while self.unless_ended(async { silent = self.segments.next_unresponsive().await }).await {
-            for chunk in silent.drain(..) {
+        let mut unresponsive = Vec::new();
+        while self.unless_stopped(async { unresponsive = self.segments.next_unresponsive().await }).await {
+            for chunk in unresponsive.drain(..) {
                 self.env.spawn(Rc::clone(&self).probe_device(chunk));
             }
         }

@@ -10,29 +10,29 @@ use ashlar_env::buf::BufMut;
 use crate::chunks::{Chunk, Chunks};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, BLOCK_SHIFT, GRANULE_BYTES, SegmentId};
 use crate::lane::Inner;
-use crate::lane::io::object_pools::List;
+use crate::lane::io::object_pools::PooledVec;
 use crate::lane::state::VolumeNumber;
 use crate::map::Address;
 
 /// The result of a fast-path lookup.
-pub(crate) enum Found<K> {
+pub(crate) enum FastRead<K> {
     /// The blocks were in memory and have been read.
-    Now,
+    Done,
     /// The blocks are contiguous in one chunk.
-    Together(Direct<K>),
+    Contiguous(DirectRead<K>),
 }
 
 /// A run of contiguous, uncompressed blocks.
-pub(crate) struct Direct<K> {
+pub(crate) struct DirectRead<K> {
     segment: SegmentId,
     chunk: K,
     offset: u32,
     /// The checksum of each block.
-    checksums: List<u32>,
-    trusts: bool,
+    checksums: PooledVec<u32>,
+    skip_checksums: bool,
 }
 
-impl<K: Chunk> Direct<K> {
+impl<K: Chunk> DirectRead<K> {
     /// Reads and verifies the blocks. On an I/O error or a checksum mismatch, returns the buffer if it is
     /// still available.
     async fn read(&self, buf: BufMut) -> Result<BufMut, Option<BufMut>> {
@@ -42,70 +42,70 @@ impl<K: Chunk> Direct<K> {
         };
         let buf = read.map_err(|_| None)?;
         let mut blocks = self.checksums.iter().zip(buf.as_chunks::<BLOCK_BYTES>().0);
-        let is_right = self.trusts || blocks.all(|(sum, block)| crc32c(block) == *sum);
-        if is_right { Ok(buf) } else { Err(Some(buf)) }
+        let is_valid = self.skip_checksums || blocks.all(|(sum, block)| crc32c(block) == *sum);
+        if is_valid { Ok(buf) } else { Err(Some(buf)) }
     }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Looks up the whole blocks at byte `start` that fill `out`, which must lie within the volume, and
     /// copies them if they are in memory. Returns `None` if the general path is needed. The contents of `out`
-    /// are unspecified unless the result is [`Found::Now`].
-    pub(crate) fn read_or_find(
+    /// are unspecified unless the result is [`FastRead::Done`].
+    pub(crate) fn try_fast_read(
         &self,
         volume: VolumeNumber,
         start: u64,
         out: &mut [u8],
-    ) -> Option<Found<C::Chunk>> {
+    ) -> Option<FastRead<C::Chunk>> {
         let state = self.shared.state.borrow();
         let tree = &state.volumes.get(&volume)?.tree;
-        let trusts = self.config.planted.skip_checksums;
+        let skip_checksums = self.config.planted.skip_checksums;
         let first = start >> BLOCK_SHIFT;
-        let mut together = None::<(Address, List<u32>)>;
+        let mut contiguous = None::<(Address, PooledVec<u32>)>;
         for (block, out) in (first..).zip(out.as_chunks_mut::<BLOCK_BYTES>().0) {
             let entry = tree.find(block).ok()?;
-            if entry.is_empty() && together.is_none() {
+            if entry.is_empty() && contiguous.is_none() {
                 out.fill(0);
                 continue;
             }
             if entry.granules() != BLOCK_GRANULES {
                 return None;
             }
-            let place = state.table.resolve(entry.address())?;
-            if let Some((start, checksums)) = &mut together {
+            let location = state.table.resolve(entry.address())?;
+            if let Some((start, checksums)) = &mut contiguous {
                 let before = checksums.len() as u32 * u32::from(BLOCK_GRANULES);
-                if place != (Address { position: start.position + before, ..*start }) {
+                if location != (Address { position: start.position + before, ..*start }) {
                     return None;
                 }
                 checksums.push(entry.crc());
-            } else if self.segments.read_now(place.segment, offset(place), out) {
-                if !trusts && crc32c(out) != entry.crc() {
+            } else if self.segments.read_now(location.segment, offset(location), out) {
+                if !skip_checksums && crc32c(out) != entry.crc() {
                     return None;
                 }
-            } else if block == first && self.is_aligned(place) {
+            } else if block == first && self.is_aligned(location) {
                 let mut checksums = self.checksums.take();
                 checksums.push(entry.crc());
-                together = Some((place, checksums));
+                contiguous = Some((location, checksums));
             } else {
                 return None;
             }
         }
-        let Some((start, checksums)) = together else { return Some(Found::Now) };
+        let Some((start, checksums)) = contiguous else { return Some(FastRead::Done) };
         let chunk = self.segments.first(start.segment)?;
-        Some(Found::Together(Direct {
+        Some(FastRead::Contiguous(DirectRead {
             segment: start.segment,
             chunk,
             offset: offset(start),
             checksums,
-            trusts,
+            skip_checksums,
         }))
     }
 
-    /// Runs [`Direct::read`]. On a replicated lane it also fails on a timeout, so that another replica is
+    /// Runs [`DirectRead::read`]. On a replicated lane it also fails on a timeout, so that another replica is
     /// tried.
     pub(crate) async fn read_direct(
         &self,
-        direct: Direct<C::Chunk>,
+        direct: DirectRead<C::Chunk>,
         buf: BufMut,
     ) -> Result<BufMut, Option<BufMut>> {
         if !self.segments.is_replicated() {
@@ -115,14 +115,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         read.unwrap_or(Err(None))
     }
 
-    /// Returns true if whole blocks at `place` meet the device's read alignment.
-    fn is_aligned(&self, place: Address) -> bool {
-        (offset(place) as usize).is_multiple_of(self.align_bytes)
+    /// Returns true if whole blocks at `location` meet the device's read alignment.
+    fn is_aligned(&self, location: Address) -> bool {
+        (offset(location) as usize).is_multiple_of(self.align_bytes)
             && BLOCK_BYTES.is_multiple_of(self.align_bytes)
     }
 }
 
-/// Returns the byte offset of `place` in its chunk.
-const fn offset(place: Address) -> u32 {
-    place.position * GRANULE_BYTES as u32
+/// Returns the byte offset of `location` in its chunk.
+const fn offset(location: Address) -> u32 {
+    location.position * GRANULE_BYTES as u32
 }

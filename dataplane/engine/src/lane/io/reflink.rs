@@ -2,9 +2,9 @@
 //!
 //! The source's map entries are logged, so the log alone determines what a copy references. Until the record
 //! is applied the source must not release those blocks, so the copy holds an exclusive range lock on them
-//! ([`crate::lane::io::range_lock`]) and the gate that excludes restores. Only blocks visible in a volume are
-//! copied, never those that only a snapshot references, so blocks under reclamation gain no new references.
-//! [`crate::lane::state::reflink_counts`] has the reference counts.
+//! ([`crate::lane::io::range_lock`]) and the write lock that excludes restores. Only blocks visible in a
+//! volume are copied, never those that only a snapshot references, so blocks under reclamation gain no new
+//! references. [`crate::lane::state::reflink_counts`] has the reference counts.
 //!
 //! Partial blocks, and ranges whose source and destination are aligned differently within a block, are copied
 //! as data. So is everything once the limit on reflinked blocks is reached.
@@ -25,7 +25,7 @@ use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
 
 /// Maximum number of blocks reflinked by one log operation.
-const TOGETHER: u64 = 256;
+const REFLINK_BLOCKS_MAX: u64 = 256;
 
 /// Maximum size of one data copy, in bytes.
 const DATA_BYTES_MAX: u64 = 256 << 10;
@@ -84,7 +84,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         this.copy_data(Piece { len: head, ..piece }).await?;
         piece.advance(head);
         while piece.len >= block {
-            let blocks = (piece.len / block).min(TOGETHER);
+            let blocks = (piece.len / block).min(REFLINK_BLOCKS_MAX);
             Self::copy_blocks(this, piece, blocks).await?;
             piece.advance(blocks * block);
         }
@@ -98,23 +98,23 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             LockRange { volume: piece.from, first: source, end: source + blocks, mode: LockMode::Exclusive },
             LockRange { volume: piece.to, first: target, end: target + blocks, mode: LockMode::Shared },
         ];
-        let guard = RangeGuard::of_all(this, &ranges).await;
-        let copied = this.copy_inside(piece, source, target, blocks).await;
+        let guard = RangeGuard::lock_all(this, &ranges).await;
+        let copied = this.copy_locked(piece, source, target, blocks).await;
         guard.end(copied)
     }
 
-    async fn copy_inside(
+    async fn copy_locked(
         &self,
         piece: Piece,
         source: u64,
         target: u64,
         blocks: u64,
     ) -> Result<(), LaneError> {
-        let _admitted = self.admitted().await?;
+        let _admitted = self.admit_write().await?;
         let len = blocks << BLOCK_SHIFT;
-        self.check_inside(piece.from, piece.start, len)?;
-        self.check_inside(piece.to, piece.at, len)?;
-        let entries = self.find(piece.from, source, blocks as usize).await?;
+        self.check_bounds(piece.from, piece.start, len)?;
+        self.check_bounds(piece.to, piece.at, len)?;
+        let entries = self.lookup(piece.from, source, blocks as usize).await?;
         if entries.iter().all(|entry| entry.is_empty()) {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
         }
@@ -124,12 +124,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             || self.is_readdressing.get()
             || self.state().table.reflinks.len() + entries.len() > self.config.shared_blocks_max
         {
-            self.activity.note(|activity| activity.reflink_fallbacks += 1);
+            self.activity.update(|activity| activity.reflink_fallbacks += 1);
             return self.copy_blocks_as_data(piece, source, target, blocks).await;
         }
-        self.activity.note(|activity| activity.reflinks += 1);
+        self.activity.update(|activity| activity.reflinks += 1);
         let entries: Rc<[Entry]> = entries.iter().map(|entry| entry.reflinked(Birth::NONE)).collect();
-        self.log_control_inside(Control::Reflink { volume: piece.to, first: target, entries }).await
+        self.log_control_locked(Control::Reflink { volume: piece.to, first: target, entries }).await
     }
 
     async fn copy_blocks_as_data(
@@ -161,7 +161,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn copy_data(self: &Rc<Self>, mut piece: Piece) -> Result<(), LaneError> {
         while piece.len > 0 {
             let len = piece.len.min(self.data_bytes());
-            self.check_inside(piece.from, piece.start, len)?;
+            self.check_bounds(piece.from, piece.start, len)?;
             let buf = self.buffers.copies.alloc(len as usize).await;
             let data = self.read_bytes(piece.from, piece.start, buf).await?;
             Self::write_bytes(self, piece.to, piece.at, data.freeze()).await?;

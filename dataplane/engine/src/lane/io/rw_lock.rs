@@ -1,67 +1,67 @@
-//! An asynchronous reader-writer lock that blocks a lane's writers during a restore.
+//! An asynchronous reader-writer lock that blocks a lane's writers during a restore or group snapshot.
 
 use std::cell::Cell;
 
 use ashlar_env::sync::WaitList;
 
-/// Writers hold the gate in shared mode. Closing it waits for them to leave and then grants exclusive access.
+/// Writers hold the lock in shared mode. A pending exclusive request blocks new ones, so it cannot starve.
 #[derive(Default)]
-pub struct Gate {
-    inside: Cell<usize>,
-    closed: Cell<bool>,
+pub struct RwLock {
+    shared_count: Cell<usize>,
+    is_exclusive: Cell<bool>,
     changed: WaitList,
 }
 
 /// The shared guard of a writer.
-pub struct SharedGuard<'a>(&'a Gate);
+pub struct SharedGuard<'a>(&'a RwLock);
 
 /// The exclusive guard.
-pub struct ExclusiveGuard<'a>(&'a Gate);
+pub struct ExclusiveGuard<'a>(&'a RwLock);
 
-impl Gate {
-    /// Acquires shared access, waiting until the gate is open.
-    pub async fn enter(&self) -> SharedGuard<'_> {
-        if self.closed.get() {
-            self.changed.wait_until(|| !self.closed.get()).await;
+impl RwLock {
+    /// Acquires shared access, waiting while the lock is held or requested exclusively.
+    pub async fn shared(&self) -> SharedGuard<'_> {
+        if self.is_exclusive.get() {
+            self.changed.wait_until(|| !self.is_exclusive.get()).await;
         }
-        self.inside.set(self.inside.get() + 1);
+        self.shared_count.set(self.shared_count.get() + 1);
         SharedGuard(self)
     }
 
     /// Returns the number of shared guards.
-    pub fn inside(&self) -> usize {
-        self.inside.get()
+    pub fn shared_count(&self) -> usize {
+        self.shared_count.get()
     }
 
-    /// Acquires exclusive access: closes the gate and waits until all shared guards are dropped.
-    pub async fn close(&self) -> ExclusiveGuard<'_> {
-        self.changed.wait_until(|| !self.closed.get()).await;
-        self.closed.set(true);
+    /// Acquires exclusive access: blocks new shared guards and waits until all shared guards are dropped.
+    pub async fn exclusive(&self) -> ExclusiveGuard<'_> {
+        self.changed.wait_until(|| !self.is_exclusive.get()).await;
+        self.is_exclusive.set(true);
         let exclusive = ExclusiveGuard(self);
-        self.changed.wait_until(|| self.inside.get() == 0).await;
+        self.changed.wait_until(|| self.shared_count.get() == 0).await;
         exclusive
     }
 }
 
 impl ExclusiveGuard<'_> {
-    /// Keeps the gate closed until [`Gate::reopen`].
-    pub fn stay(self) {
+    /// Keeps the lock until [`RwLock::unlock_exclusive`].
+    pub fn keep_locked(self) {
         std::mem::forget(self);
     }
 }
 
-impl Gate {
-    /// Opens the gate again.
-    pub fn reopen(&self) {
-        self.closed.set(false);
+impl RwLock {
+    /// Releases exclusive access.
+    pub fn unlock_exclusive(&self) {
+        self.is_exclusive.set(false);
         self.changed.notify();
     }
 }
 
 impl Drop for SharedGuard<'_> {
     fn drop(&mut self) {
-        self.0.inside.set(self.0.inside.get() - 1);
-        if self.0.closed.get() {
+        self.0.shared_count.set(self.0.shared_count.get() - 1);
+        if self.0.is_exclusive.get() {
             self.0.changed.notify();
         }
     }
@@ -69,6 +69,6 @@ impl Drop for SharedGuard<'_> {
 
 impl Drop for ExclusiveGuard<'_> {
     fn drop(&mut self) {
-        self.0.reopen();
+        self.0.unlock_exclusive();
     }
 }

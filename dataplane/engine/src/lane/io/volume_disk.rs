@@ -15,9 +15,9 @@ use ashlar_env::units::ByteRange;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT};
-use crate::lane::io::object_pools::Begun;
+use crate::lane::io::object_pools::MaybeReady;
 use crate::lane::io::range_guard::RangeGuard;
-use crate::lane::io::read_fast_path::Found;
+use crate::lane::io::read_fast_path::FastRead;
 use crate::lane::io::write::Clear;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane, LaneError};
@@ -103,7 +103,7 @@ impl<E: Env, C: Chunks> VolumeDisk<E, C> {
     }
 }
 
-const fn is_whole(start: u64, len: usize) -> bool {
+const fn is_block_aligned(start: u64, len: usize) -> bool {
     start.is_multiple_of(BLOCK_BYTES as u64) && len.is_multiple_of(BLOCK_BYTES)
 }
 
@@ -119,7 +119,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         start: u64,
         mut buf: BufMut,
     ) -> Result<BufMut, LaneError> {
-        if is_whole(start, buf.len()) {
+        if is_block_aligned(start, buf.len()) {
             return self.read_blocks(volume, start >> BLOCK_SHIFT, buf).await;
         }
         let mut done = 0;
@@ -127,7 +127,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let from = start + done as u64;
             let (first, end) = blocks(from, from + (buf.len() - done).min(MAX_BYTES / 2) as u64);
             let len = ((end - first) as usize) << BLOCK_SHIFT;
-            let cover = self.read_blocks(volume, first, self.buffers.covers.alloc(len).await).await?;
+            let cover = self.read_blocks(volume, first, self.buffers.partial_reads.alloc(len).await).await?;
             let skip = (from - (first << BLOCK_SHIFT)) as usize;
             let some = (len - skip).min(buf.len() - done);
             memcpy::copy(CopyPath::PartialBlock, &mut buf[done..done + some], &cover[skip..skip + some]);
@@ -152,29 +152,34 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Box::pin(Self::write_bytes(this, volume, start, head)).await?;
             return Box::pin(Self::write_bytes(this, volume, start + half as u64, tail)).await;
         }
-        let part = !is_whole(start, data.len());
-        let guard = RangeGuard::of(this, volume, (first, end), part).await;
-        let written = this.write_inside(volume, start, data).await;
+        let part = !is_block_aligned(start, data.len());
+        let guard = RangeGuard::lock(this, volume, (first, end), part).await;
+        let written = this.write_locked(volume, start, data).await;
         guard.end(written)
     }
 
     /// Writes at most [`MAX_BYTES`] bytes of blocks. The caller must hold their range lock.
-    async fn write_inside(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
-        let _admitted = self.admitted().await?;
-        self.check_inside(volume, start, data.len() as u64)?;
-        if is_whole(start, data.len()) {
+    async fn write_locked(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
+        let _admitted = self.admit_write().await?;
+        self.check_bounds(volume, start, data.len() as u64)?;
+        if is_block_aligned(start, data.len()) {
             return self.write_blocks(volume, start >> BLOCK_SHIFT, data).await;
         }
         // Boxed because this future is large and rare; it would otherwise enlarge that of every whole-block
         // write.
-        Box::pin(self.write_part(volume, start, &data)).await
+        Box::pin(self.read_modify_write(volume, start, &data)).await
     }
 
     /// Does a read-modify-write for data that starts or ends inside a block. The caller must be admitted and
     /// hold an exclusive range lock.
-    async fn write_part(&self, volume: VolumeNumber, start: u64, data: &[u8]) -> Result<(), LaneError> {
+    async fn read_modify_write(
+        &self,
+        volume: VolumeNumber,
+        start: u64,
+        data: &[u8],
+    ) -> Result<(), LaneError> {
         let (first, end) = blocks(start, start + data.len() as u64);
-        let cover = self.buffers.parts.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
+        let cover = self.buffers.partial_writes.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
         let mut cover = self.read_blocks(volume, first, cover).await?;
         let skip = (start - (first << BLOCK_SHIFT)) as usize;
         memcpy::copy(CopyPath::PartialBlock, &mut cover[skip..skip + data.len()], data);
@@ -182,7 +187,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Checks that the `len` bytes at `start` lie within the current size of `volume`.
-    pub(crate) fn check_inside(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
+    pub(crate) fn check_bounds(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
         let state = self.state();
         let size_bytes = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
         let inside = start.checked_add(len).is_some_and(|end| end <= size_bytes);
@@ -202,7 +207,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (start, end) in [(start, whole), (whole, whole_end), (whole_end, end)] {
             if start < end {
                 let part = (start, end) != (whole, whole_end);
-                let guard = RangeGuard::of(this, volume, blocks(start, end), part).await;
+                let guard = RangeGuard::lock(this, volume, blocks(start, end), part).await;
                 let cleared = this.clear_admitted(volume, start, end, how).await;
                 guard.end(cleared)?;
             }
@@ -217,13 +222,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         end: u64,
         how: Clear,
     ) -> Result<(), LaneError> {
-        let _admitted = self.admitted().await?;
-        self.check_inside(volume, start, end - start)?;
-        self.clear_inside(volume, start, end, how).await
+        let _admitted = self.admit_write().await?;
+        self.check_bounds(volume, start, end - start)?;
+        self.clear_locked(volume, start, end, how).await
     }
 
     /// Zeroes the bytes `start..end`. The caller must be admitted and hold an exclusive range lock.
-    pub(crate) async fn clear_inside(
+    pub(crate) async fn clear_locked(
         &self,
         volume: VolumeNumber,
         start: u64,
@@ -233,7 +238,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (whole, whole_end) = whole_blocks(start, end);
         for (start, end) in [(start, whole), (whole_end, end)] {
             if start < end {
-                self.write_part(volume, start, &Buf::zeroes((end - start) as usize)).await?;
+                self.read_modify_write(volume, start, &Buf::zeroes((end - start) as usize)).await?;
             }
         }
         self.clear_blocks(volume, whole >> BLOCK_SHIFT, whole_end >> BLOCK_SHIFT, how).await
@@ -261,16 +266,17 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     fn read(&self, start: u64, mut buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
         let (inner, volume, len) = (&self.lane.0, self.volume, buf.len());
         if let Err(error) = self.check(start, len as u64) {
-            return Begun::Done(Some(Err(disk_error(error))));
+            return MaybeReady::Ready(Some(Err(disk_error(error))));
         }
-        let found = if is_whole(start, len) { inner.read_or_find(volume, start, &mut buf) } else { None };
+        let found =
+            if is_block_aligned(start, len) { inner.try_fast_read(volume, start, &mut buf) } else { None };
         let direct = match found {
-            Some(Found::Now) => return Begun::Done(Some(Ok(buf))),
-            Some(Found::Together(direct)) => Some(direct),
+            Some(FastRead::Done) => return MaybeReady::Ready(Some(Ok(buf))),
+            Some(FastRead::Contiguous(direct)) => Some(direct),
             None => None,
         };
         let (inner, pool) = (Rc::clone(inner), &inner.directs);
-        Begun::Waits(pool.store_future(async move {
+        MaybeReady::Pending(pool.store_future(async move {
             let buf = match direct {
                 None => buf,
                 Some(direct) => match inner.read_direct(direct, buf).await {

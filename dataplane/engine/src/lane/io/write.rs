@@ -8,7 +8,7 @@ use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::ids::BLOCK_BYTES;
-use crate::lane::io::compression::{Packing, sums_of, zeros_in};
+use crate::lane::io::compression::{Compressor, checksums_of, count_zero_blocks};
 use crate::lane::io::rw_lock::SharedGuard;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, LaneError, OPERATION_BYTES};
@@ -25,7 +25,7 @@ const STALLED_ROUNDS_MAX: u32 = 2;
 const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
 
 /// Bytes compressed between yields.
-const PACKED_TOGETHER: usize = 64 << 10;
+const COMPRESSED_BYTES_PER_YIELD: usize = 64 << 10;
 
 /// Minimum run of zero blocks for which an uncompressed write is split into data and holes. Splitting copies
 /// the data once, and reading the range back takes several device reads; in return the holes are never
@@ -43,7 +43,7 @@ pub(crate) enum Clear {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Atomically writes whole blocks starting at `first`, and returns once they are durable. The caller must
-    /// hold the guard from [`Self::admitted`].
+    /// hold the guard from [`Self::admit_write`].
     pub(crate) async fn write_blocks(
         &self,
         volume: VolumeNumber,
@@ -51,33 +51,33 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         data: Buf,
     ) -> Result<(), LaneError> {
         let count = data.len() / BLOCK_BYTES;
-        let (zeros, in_a_row) = zeros_in(&data);
+        let (zeros, longest_zero_run) = count_zero_blocks(&data);
         if zeros == count {
-            return self.append_inside(|| Op::Zero { volume, first, count: count as u32 }).await;
+            return self.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
         }
         let compression = self.state().compression;
-        let is_packed = compression != Compression::None || in_a_row >= HOLE_BLOCKS_MIN;
-        let data_bytes = if is_packed { (count - zeros) * BLOCK_BYTES } else { data.len() };
+        let should_compress = compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN;
+        let data_bytes = if should_compress { (count - zeros) * BLOCK_BYTES } else { data.len() };
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
         let _thin = self.admit_bytes(volume, data_bytes as u64).await?;
-        let packed = if !is_packed {
+        let compressed = if !should_compress {
             None
         } else {
-            let mut packing = Packing::new(self.buffers.packed.alloc(data_bytes).await);
-            for (nth, piece) in data.chunks(PACKED_TOGETHER).enumerate() {
+            let mut compressor = Compressor::new(self.buffers.compressed.alloc(data_bytes).await);
+            for (nth, piece) in data.chunks(COMPRESSED_BYTES_PER_YIELD).enumerate() {
                 if nth > 0 {
                     // Compressing 1 MiB takes milliseconds, so let other tasks run.
                     yield_now().await;
                 }
-                packing.add(compression, piece, &mut self.zstd.borrow_mut());
+                compressor.add(compression, piece, &mut self.zstd.borrow_mut());
             }
-            packing.finish()
+            compressor.finish()
         };
-        let (payload, checksums) = packed.unwrap_or_else(|| {
-            let checksums = sums_of(&data);
+        let (payload, checksums) = compressed.unwrap_or_else(|| {
+            let checksums = checksums_of(&data);
             (data, checksums)
         });
-        self.append_inside(|| Op::Data {
+        self.append_locked(|| Op::Data {
             volume,
             first,
             payload: payload.clone(),
@@ -87,7 +87,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Deallocates the blocks `first..end`, which then read as zeros. The caller must hold the guard from
-    /// [`Self::admitted`].
+    /// [`Self::admit_write`].
     pub(crate) async fn clear_blocks(
         &self,
         volume: VolumeNumber,
@@ -103,7 +103,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return Ok(());
             }
             let count = (end - first).min(CLEAR_BLOCKS_MAX) as u32;
-            self.append_inside(|| match how {
+            self.append_locked(|| match how {
                 Clear::Zero => Op::Zero { volume, first, count },
                 Clear::Unmap => Op::Unmap { volume, first, count },
             })
@@ -118,28 +118,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.append(|| Op::Control(Buf::from_heap(bytes.clone()))).await
     }
 
-    /// Logs a control operation without entering the gate, for a caller that has closed it.
-    pub(crate) async fn log_control_inside(&self, control: Control) -> Result<(), LaneError> {
+    /// Logs a control operation for a caller that already holds the write lock.
+    pub(crate) async fn log_control_locked(&self, control: Control) -> Result<(), LaneError> {
         let bytes: std::sync::Arc<[u8]> = control.encode().into();
-        self.append_inside(|| Op::Control(Buf::from_heap(bytes.clone()))).await
+        self.append_locked(|| Op::Control(Buf::from_heap(bytes.clone()))).await
     }
 
     async fn append(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let _admitted = self.admitted().await?;
-        self.append_inside(op).await
+        let _admitted = self.admit_write().await?;
+        self.append_locked(op).await
     }
 
     /// Waits until a write is admitted. No restore can run while the returned guard is held.
-    pub(crate) async fn admitted(&self) -> Result<SharedGuard<'_>, LaneError> {
-        self.admit().await?;
-        let inside = self.gate.enter().await;
-        // The lane may have been closed during the wait at the gate.
+    pub(crate) async fn admit_write(&self) -> Result<SharedGuard<'_>, LaneError> {
+        self.wait_for_backpressure().await?;
+        let guard = self.write_lock.shared().await;
+        // The lane may have been closed during the wait for the write lock.
         self.check()?;
-        Ok(inside)
+        Ok(guard)
     }
 
     /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
-    async fn append_inside(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
+    async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
         let mut stalled_rounds = 0;
         loop {
             match self.log().append(op()).await {
@@ -176,12 +176,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
-    async fn admit(&self) -> Result<(), LaneError> {
-        let may =
+    async fn wait_for_backpressure(&self) -> Result<(), LaneError> {
+        let is_admitted =
             || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();
-        if !may() {
+        if !is_admitted() {
             self.shared.work.notify();
-            self.progressed.wait_until(may).await;
+            self.progressed.wait_until(is_admitted).await;
         }
         self.wait_for_headroom().await;
         self.check()

@@ -11,25 +11,25 @@ const LEVEL: i32 = 1;
 /// allocation.
 #[derive(Default)]
 pub struct Zstd {
-    packer: Option<CCtx<'static>>,
-    unpacker: Option<DCtx<'static>>,
+    compressor: Option<CCtx<'static>>,
+    decompressor: Option<DCtx<'static>>,
 }
 
 impl Zstd {
     /// Compresses `block` into `out` and returns the length in bytes, or `None` if it does not fit.
-    pub fn pack(&mut self, block: &[u8], out: &mut [u8]) -> Option<usize> {
-        self.packer.get_or_insert_with(packer).compress2(out, block).ok()
+    pub fn compress(&mut self, block: &[u8], out: &mut [u8]) -> Option<usize> {
+        self.compressor.get_or_insert_with(compressor).compress2(out, block).ok()
     }
 
     /// Decompresses `frame` into `out` and returns the length in bytes, or `None` if it is invalid or does
     /// not fit.
-    pub fn unpack(&mut self, frame: &[u8], out: &mut [u8]) -> Option<usize> {
-        self.unpacker.get_or_insert_with(unpacker).decompress(out, frame).ok()
+    pub fn decompress(&mut self, frame: &[u8], out: &mut [u8]) -> Option<usize> {
+        self.decompressor.get_or_insert_with(decompressor).decompress(out, frame).ok()
     }
 }
 
-fn packer() -> CCtx<'static> {
-    let mut packer = CCtx::create();
+fn compressor() -> CCtx<'static> {
+    let mut compressor = CCtx::create();
     for parameter in [
         CParameter::CompressionLevel(LEVEL),
         CParameter::ContentSizeFlag(false),
@@ -37,13 +37,15 @@ fn packer() -> CCtx<'static> {
         CParameter::DictIdFlag(false),
         CParameter::Format(FrameFormat::Magicless),
     ] {
-        packer.set_parameter(parameter).expect("zstd supports these parameters");
+        compressor.set_parameter(parameter).expect("zstd supports these parameters");
     }
-    packer
+    compressor
 }
 
-fn unpacker() -> DCtx<'static> {
-    let mut unpacker = DCtx::create();
-    unpacker.set_parameter(DParameter::Format(FrameFormat::Magicless)).expect("zstd supports this format");
-    unpacker
+fn decompressor() -> DCtx<'static> {
+    let mut decompressor = DCtx::create();
+    decompressor
+        .set_parameter(DParameter::Format(FrameFormat::Magicless))
+        .expect("zstd supports this format");
+    decompressor
 }

@@ -2,7 +2,7 @@
 //!
 //! A lane with 1 replica writes each checkpoint twice, back to back. Otherwise corruption of the newest
 //! record would look like the end of the list, and recovery would choose an older checkpoint whose segments
-//! are gone. Wherever no checkpoint can be read, recovery therefore searches for its duplicate (*twin*). A
+//! are gone. Wherever no checkpoint can be read, recovery therefore searches for its duplicate. A
 //! record larger than half a segment has no duplicate.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,9 +40,9 @@ impl From<FindError> for LaneError {
     fn from(find_error: FindError) -> Self {
         match find_error {
             FindError::Store(error) => error.into(),
-            FindError::Newer => {
-                Self::Corrupt("a newer version of Ashlar has written its checkpoint; run that one".into())
-            }
+            FindError::Newer => Self::Corrupt(
+                "the checkpoint was written by a newer version of Ashlar; run that version".into(),
+            ),
         }
     }
 }
@@ -54,10 +54,10 @@ pub(crate) struct Found {
     /// True if a newer checkpoint was started but is torn by a crash or corrupt.
     pub is_torn: bool,
     /// All checkpoint segments.
-    pub places: Vec<SegmentId>,
+    pub segments: Vec<SegmentId>,
     /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
     /// crash.
-    pub behind: ReplicaSet,
+    pub lagging: ReplicaSet,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
@@ -76,17 +76,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // targets.
         let live_sources = found.record.segments.iter().filter(|segment| segment.live > 0);
         let targets = live_sources.flat_map(|segment| segment.targets.iter().flatten().copied());
-        let is_whole = || {
-            self.lost(|_| targets.collect()) <= found.record.lost
+        let is_complete = || {
+            self.count_lost(|_| targets.collect()) <= found.record.lost
                 && self.has_log_from(found.record.position.segment)
         };
         match applied {
-            Ok(()) if is_whole() => return Ok(()),
+            Ok(()) if is_complete() => return Ok(()),
             Ok(()) | Err(LaneError::Store(StoreError::NotFound)) => {}
             failed => return failed,
         }
         Err(LaneError::Corrupt(format!(
-            "a checkpoint after number {} cannot be read, and what that one needs is gone. Nothing was changed",
+            "the successor of checkpoint {} is unreadable, and segments needed to fall back have been freed. Nothing was changed",
             found.record.sequence
         )))
     }
@@ -107,35 +107,39 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Counts the segments without a chunk that have live data or are among `targets`, capped at
     /// [`u16::MAX`]. Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
-    fn lost(&self, targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
-        if self.segments.is_replicated() { 0 } else { self.needed(&self.without_chunk(), targets) }
+    fn count_lost(&self, targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
+        if self.segments.is_replicated() { 0 } else { self.count_needed(&self.without_chunk(), targets) }
     }
 
     /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
     /// lane.
-    pub(crate) fn lost_now(&self) -> u16 {
+    pub(crate) fn lost_segment_count(&self) -> u16 {
         if self.segments.is_replicated() {
             return 0;
         }
         let mut lost = self.lost.take().unwrap_or_else(|| self.without_chunk());
-        lost.retain(|id| self.state().table.is_here(*id));
-        let needed = self.needed(&lost, targets_of_live);
+        lost.retain(|id| self.state().table.has_chunks(*id));
+        let needed = self.count_needed(&lost, targets_of_live);
         self.lost.replace(Some(lost));
         needed
     }
 
     fn without_chunk(&self) -> Vec<SegmentId> {
         let state = self.state();
-        let is_there =
+        let exists =
             |id: SegmentId, kind| self.segments.store(0).stat(self.segments.find(id, kind, 0)).is_some();
-        let gone = state
+        let missing = state
             .table
             .all()
-            .filter(|(id, segment)| state.table.is_here(*id) && !is_there(*id, segment.kind));
-        gone.map(|(id, _)| id).collect()
+            .filter(|(id, segment)| state.table.has_chunks(*id) && !exists(*id, segment.kind));
+        missing.map(|(id, _)| id).collect()
     }
 
-    fn needed(&self, lost: &[SegmentId], targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
+    fn count_needed(
+        &self,
+        lost: &[SegmentId],
+        targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>,
+    ) -> u16 {
         if lost.is_empty() {
             return 0;
         }
@@ -150,7 +154,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 #[derive(Default)]
 struct Last {
     record: Option<Checkpoint>,
-    begun: u64,
+    started_sequence: u64,
 }
 
 /// Returns true if `record` was never committed and a later epoch has since recovered from an older
@@ -168,14 +172,14 @@ pub(crate) async fn newest<C: Chunks>(
     committed: Option<CheckpointMin>,
 ) -> Result<Found, LaneError> {
     let mut found = Last::default();
-    let (mut places, mut ends) = (BTreeSet::new(), Vec::new());
+    let (mut ids, mut ends) = (BTreeSet::new(), Vec::new());
     for (replica_index, stat) in segments.list() {
         if stat.id.kind != SegmentKind::Checkpoint {
             continue;
         }
-        places.insert(stat.id.segment);
+        ids.insert(stat.id.segment);
         let Some(chunk) = segments.store(replica_index).open(stat.id) else { continue };
-        let list = List { segments, segment: stat.id.segment, chunk: &chunk };
+        let list = CheckpointList { segments, segment: stat.id.segment, chunk: &chunk };
         let last = match list.last(committed).await {
             Ok(last) => last,
             // Rely on the other replicas.
@@ -186,28 +190,33 @@ pub(crate) async fn newest<C: Chunks>(
         };
         let sequence = |last: &Last| last.record.as_ref().map(|record| record.sequence);
         ends.push((stat.id.segment, replica_index, sequence(&last)));
-        let begun = found.begun.max(last.begun);
+        let started_sequence = found.started_sequence.max(last.started_sequence);
         if sequence(&last) > sequence(&found) {
             found = last;
         }
-        found.begun = begun;
+        found.started_sequence = started_sequence;
     }
-    for &place in &places {
-        segments.open(place, SegmentKind::Checkpoint, segments.all());
+    for &id in &ids {
+        segments.open(id, SegmentKind::Checkpoint, segments.all());
     }
-    let Last { record: Some(mut record), begun } = found else {
-        return Err(LaneError::Corrupt("there is no whole checkpoint of the group on this node".into()));
+    let Last { record: Some(mut record), started_sequence } = found else {
+        return Err(LaneError::Corrupt("the group has no valid checkpoint on this node".into()));
     };
     let mut parts = Vec::new();
     for address in &record.parts {
-        parts.push(state_at(segments, *address).await?);
+        parts.push(record_at(segments, *address).await?);
     }
     record.merge_parts(parts);
-    let is_behind = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
+    let is_lagging = |(segment, _, last): &&(SegmentId, u8, Option<u64>)| {
         *segment == record.segment && *last != Some(record.sequence)
     };
-    let behind = ends.iter().filter(is_behind).map(|(_, replica_index, _)| *replica_index).collect();
-    Ok(Found { is_torn: begun > record.sequence, record, places: places.into_iter().collect(), behind })
+    let lagging = ends.iter().filter(is_lagging).map(|(_, replica_index, _)| *replica_index).collect();
+    Ok(Found {
+        is_torn: started_sequence > record.sequence,
+        record,
+        segments: ids.into_iter().collect(),
+        lagging,
+    })
 }
 
 /// Reads the metadata deltas that `record` depends on, followed by its own, oldest first.
@@ -217,21 +226,21 @@ pub(crate) async fn read_deltas<C: Chunks>(
 ) -> Result<Vec<Vec<u8>>, LaneError> {
     let mut all = Vec::new();
     for address in &record.earlier_deltas {
-        all.push(state_at(segments, *address).await?.delta);
+        all.push(record_at(segments, *address).await?.delta);
     }
     all.push(record.delta.clone());
     Ok(all)
 }
 
 /// Reads the record at `address`, which another checkpoint depends on, from any replica that has it.
-async fn state_at<C: Chunks>(
+async fn record_at<C: Chunks>(
     segments: &Segments<C>,
     address: CheckpointAddress,
 ) -> Result<Checkpoint, LaneError> {
     let (segment, at) = address;
     for Replica { chunk, .. } in segments.replicas(segment) {
-        let list = List { segments, segment, chunk: &chunk };
-        if let Ok(Seen::Whole(record, _)) = list.one_of_two(at as usize, 0).await {
+        let list = CheckpointList { segments, segment, chunk: &chunk };
+        if let Ok(Probe::Valid(record, _)) = list.record_or_duplicate(at as usize, 0).await {
             return Ok(*record);
         }
     }
@@ -239,50 +248,50 @@ async fn state_at<C: Chunks>(
 }
 
 fn part_lost((segment, at): CheckpointAddress) -> LaneError {
-    LaneError::Corrupt(format!("a part of the checkpoint, in segment {} at byte {at}", segment.0))
+    LaneError::Corrupt(format!("unreadable checkpoint part in segment {} at byte {at}", segment.0))
 }
 
 /// The contents of an offset at which a checkpoint may start.
-enum Seen {
+enum Probe {
     /// A valid checkpoint, and the offset at which the next one may start.
-    Whole(Box<Checkpoint>, usize),
+    Valid(Box<Checkpoint>, usize),
     /// An invalid checkpoint with this sequence number, without a valid duplicate.
-    Begun(u64),
-    Nothing,
+    Torn(u64),
+    Empty,
 }
 
 /// The list of checkpoints in one replica of a segment.
-struct List<'a, C: Chunks> {
+struct CheckpointList<'a, C: Chunks> {
     segments: &'a Segments<C>,
     segment: SegmentId,
     chunk: &'a C::Chunk,
 }
 
-impl<C: Chunks> List<'_, C> {
+impl<C: Chunks> CheckpointList<'_, C> {
     async fn last(&self, committed: Option<CheckpointMin>) -> Result<Last, FindError> {
         let mut last = Last::default();
         let (mut at, mut len) = (0, 0);
         loop {
-            match self.one_of_two(at, len).await? {
-                Seen::Whole(record, end) => {
-                    last.begun = last.begun.max(record.sequence);
+            match self.record_or_duplicate(at, len).await? {
+                Probe::Valid(record, end) => {
+                    last.started_sequence = last.started_sequence.max(record.sequence);
                     if !record.is_part && !is_abandoned(&record, committed) {
                         last.record = Some(*record);
                     }
                     (at, len) = (end, end - at);
                 }
-                Seen::Begun(sequence) => {
-                    last.begun = last.begun.max(sequence);
+                Probe::Torn(sequence) => {
+                    last.started_sequence = last.started_sequence.max(sequence);
                     return Ok(last);
                 }
-                Seen::Nothing => return Ok(last),
+                Probe::Empty => return Ok(last),
             }
         }
     }
 
     /// Reads the checkpoint at byte `at`, falling back to its duplicate. `len` is the size of the preceding
     /// checkpoint in bytes, which extends the search distance.
-    async fn one_of_two(&self, at: usize, len: usize) -> Result<Seen, FindError> {
+    async fn record_or_duplicate(&self, at: usize, len: usize) -> Result<Probe, FindError> {
         let mut first = self.checkpoint_at(at).await;
         if !self.segments.is_replicated() && matches!(first, Ok(None) | Err(FindError::Store(_))) {
             // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
@@ -290,26 +299,26 @@ impl<C: Chunks> List<'_, C> {
         }
         if let Ok(Some((record, len))) = first {
             let end = at + len * (1 + usize::from(record.has_duplicate));
-            return Ok(Seen::Whole(Box::new(record), end));
+            return Ok(Probe::Valid(Box::new(record), end));
         }
         if matches!(first, Err(FindError::Newer)) {
             return Err(FindError::Newer);
         }
         if self.segments.is_replicated() {
-            return first.map(|_| Seen::Nothing);
+            return first.map(|_| Probe::Empty);
         }
-        if let Some(twin) = self.twin_behind(at).await {
-            return Ok(twin);
+        if let Some(duplicate) = self.duplicate_after(at).await {
+            return Ok(duplicate);
         }
-        match self.twin_of(at, len).await? {
-            whole @ Seen::Whole(..) => Ok(whole),
+        match self.search_duplicate(at, len).await? {
+            whole @ Probe::Valid(..) => Ok(whole),
             // Keep the read error: the data after an unreadable record does not show what that record was.
-            seen => first.map(|_| seen),
+            probe => first.map(|_| probe),
         }
     }
 
     /// Reads the duplicate of the record at byte `at`, if that record's header still gives its length.
-    async fn twin_behind(&self, at: usize) -> Option<Seen> {
+    async fn duplicate_after(&self, at: usize) -> Option<Probe> {
         let align = self.segments.align_bytes() as usize;
         if at + align > self.segments.segment_bytes() as usize {
             return None;
@@ -317,16 +326,16 @@ impl<C: Chunks> List<'_, C> {
         let page = read(self.chunk, at, align).await.ok()?;
         let start = at + Checkpoint::length(&page)?.next_multiple_of(align);
         let (record, len) = self.checkpoint_at(start).await.ok()??;
-        (record.has_duplicate && start == at + len).then(|| Seen::Whole(Box::new(record), start + len))
+        (record.has_duplicate && start == at + len).then(|| Probe::Valid(Box::new(record), start + len))
     }
 
     /// Searches for the duplicate of the record at byte `at`: a checkpoint whose length equals its distance
     /// from `at`.
-    async fn twin_of(&self, at: usize, len: usize) -> Result<Seen, FindError> {
+    async fn search_duplicate(&self, at: usize, len: usize) -> Result<Probe, FindError> {
         let align = self.segments.align_bytes() as usize;
         let end = (at + SEARCHED_BYTES + 2 * len).min(self.segments.segment_bytes() as usize) / align * align;
         let pool = BufPool::on_heap(PoolPlan { limits: [1; 5] });
-        let (mut from, mut seen) = (at, Seen::Nothing);
+        let (mut from, mut probe) = (at, Probe::Empty);
         while from < end {
             let len = (end - from).min(MAX_BYTES);
             // Skip unreadable sectors.
@@ -338,17 +347,17 @@ impl<C: Chunks> List<'_, C> {
                 let start = from + nth * align;
                 if start > at && start - at == own_len.next_multiple_of(align) {
                     match self.checkpoint_at(start).await {
-                        Ok(Some((record, len))) => return Ok(Seen::Whole(Box::new(record), start + len)),
+                        Ok(Some((record, len))) => return Ok(Probe::Valid(Box::new(record), start + len)),
                         // The record is intact, so an older checkpoint must not be used in its place.
                         Err(FindError::Newer) => return Err(FindError::Newer),
                         _ => {}
                     }
                 }
-                seen = Checkpoint::sequence(page).map_or(seen, Seen::Begun);
+                probe = Checkpoint::sequence(page).map_or(probe, Probe::Torn);
             }
             from += len;
         }
-        Ok(seen)
+        Ok(probe)
     }
 
     /// Reads the checkpoint at byte `at` and returns it with its aligned size in bytes; `None` if there is no

@@ -46,7 +46,7 @@ use crate::segment::{ReplicaSet, Segments};
 use crate::timeout::pause_tolerant_sleep;
 
 /// Relocation targets whose indexes are read concurrently.
-const TOGETHER: usize = 16;
+const INDEXES_READ_CONCURRENTLY: usize = 16;
 
 /// Segment numbers set aside for each epoch since the last checkpoint, when a lane opens while devices are
 /// missing. A writer creates far fewer segments between two checkpoints.
@@ -156,7 +156,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         match Self::recover(env, stores, id, coordinator, config, inventory).await {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
             Err(LaneError::Corrupt(what)) if inventory == Inventory::Partial => Err(LaneError::Unavailable(
-                format!("the devices that are present cannot supply the group ({what})"),
+                format!("the group cannot be recovered from the devices that are present ({what})"),
             )),
             Err(LaneError::Store(StoreError::NotFound)) if inventory == Inventory::Partial => {
                 Err(unreachable_segments(1))
@@ -180,11 +180,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if let Some(known) = known.filter(|known| record.sequence < known.sequence) {
             let (found, wanted) = (record.sequence, known.sequence);
             return Err(LaneError::Unavailable(format!(
-                "checkpoint {found} was found, and {wanted} is the newest"
+                "found checkpoint {found}, but checkpoint {wanted} was committed"
             )));
         }
         let shape = Shape::new(u32::from(record.fanout_bits))
-            .ok_or_else(|| LaneError::Corrupt("the checkpoint has an impossible shape of maps".into()))?;
+            .ok_or_else(|| LaneError::Corrupt("the checkpoint has an invalid map fan-out".into()))?;
         let config = LaneConfig { shape, ..config };
         let newest = segments.list().iter().map(|(_, stat)| stat.epoch).max().unwrap_or(record.epoch);
         let committed = known.map_or(Epoch(0), |known| known.epoch);
@@ -196,11 +196,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state);
         let deltas = read_deltas(&segments, record).await?;
         // Recovery has finished reading this segment, so its lagging replicas can be dropped.
-        segments.drop_replicas(record.segment, found.behind);
+        segments.drop_replicas(record.segment, found.lagging);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
         let sequence = record.sequence.max(epoch.0 << 32);
-        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.places.clone()));
+        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.segments.clone()));
         if inventory != Inventory::Complete {
             // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
             // number would let such a segment pass for one of ours when its device returns.
@@ -217,14 +217,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         if segments.is_replicated() {
             // Must come first: it determines which replicas are read from now on.
-            inner.seal_open(record, inventory).await?;
+            inner.seal_open_segments(record, inventory).await?;
         }
-        let applied = inner.apply(deltas).await;
+        let applied = inner.apply_deltas(deltas).await;
         inner.reject_superseded(&found, applied)?;
         // The deltas have made log segments live that the last full checkpoint did not count.
         inner.check_reachable(record, inventory)?;
         if !segments.is_replicated() {
-            inner.seal_open(record, inventory).await?;
+            inner.seal_open_segments(record, inventory).await?;
         }
         // The replayed deltas are bounded by their own limit and must not count towards throttling writers.
         inner.shared.logged_bytes.set(0);
@@ -293,7 +293,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.repair.wanted.notify();
         self.0.progressed.wait_until(|| !self.0.running.get()).await;
         // Let blocked writers see that the lane is closed.
-        self.0.gate.reopen();
+        self.0.write_lock.unlock_exclusive();
         // Releasing a space reservation is never refused.
         let _ = self.0.segments.store(0).reserve_space(self.0.id, Reservation::default(), false).await;
     }
@@ -331,8 +331,8 @@ fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &
 /// Builds the in-memory state from a checkpoint.
 fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     let mut state = LaneState::new(shape);
-    // The last snapshot taken may not have the highest number (see `LaneState::is_late`). New writes must be
-    // born after all of them.
+    // The last snapshot taken may not have the highest number (see `LaneState::is_out_of_order`). New writes
+    // must be born after all of them.
     state.birth = record
         .snapshots
         .iter()
@@ -353,14 +353,20 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
         state.snapshots.insert(snapshot.number, snapshot_of(shape, snapshot));
     }
     let volumes = record.volumes.iter().map(|volume| (volume.number, volume.origin));
-    let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
-    for (volume, origin) in volumes.chain(held.map(|held| (held.volume, held.origin))) {
+    let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+    for (volume, origin) in volumes.chain(member.map(|member| (member.volume, member.origin))) {
         state.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
     }
     record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
     for version in &record.discarded {
         let (volume, floor, tree) = (version.volume, version.floor, tree_of(shape, version.root));
-        state.discarded.push(DiscardedVersion { volume, floor, birth: version.birth, tree, saved: true });
+        state.discarded.push(DiscardedVersion {
+            volume,
+            floor,
+            birth: version.birth,
+            tree,
+            is_checkpointed: true,
+        });
     }
     state
 }
@@ -382,26 +388,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.segments.skip_to(record.next_segment.saturating_sub(1));
         let mut all_targets = BTreeSet::new();
         for SegmentRecord { id, kind, targets, sealed, birth, live } in record.segments.iter().cloned() {
-            let place = match targets {
+            let location = match targets {
                 None => {
-                    let replica_set = self.complete(id, kind, sealed);
+                    let replica_set = self.usable_replicas(id, kind, sealed);
                     if self.segments.open(id, kind, replica_set) == 0 {
                         // The segment's live data is unreadable, but the rest of the group stays available.
                         self.segments.drop_replicas(id, ReplicaSet::first(crate::segment::REPLICAS_MAX));
                     }
-                    Location::Here
+                    Location::OwnChunks
                 }
                 Some(targets) => {
                     all_targets.extend(targets.iter().copied());
                     // Placeholder sizes; the real ones are read from the targets below.
-                    let parts = targets.into_iter().map(|target| (target, 1)).collect();
-                    Location::Relocated { parts, runs: Rc::default() }
+                    let targets = targets.into_iter().map(|target| (target, 1)).collect();
+                    Location::Relocated { targets, runs: Rc::default() }
                 }
             };
             // A segment with the checkpoint's birth was written after the last snapshot: see
             // `state_from_checkpoint`.
             let birth = if birth == record.birth { self.state().birth } else { birth };
-            let segment = Segment { kind, sealed, birth, live: Counter::of(live), saved: live, place };
+            let segment = Segment { kind, sealed, birth, live: Counter::new(live), saved: live, location };
             self.state().table.restore(id, segment);
         }
         self.check_reachable(record, inventory)?;
@@ -410,7 +416,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let durable =
             |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
         let all_targets: Vec<_> = all_targets.into_iter().collect();
-        for targets in all_targets.chunks(TOGETHER) {
+        for targets in all_targets.chunks(INDEXES_READ_CONCURRENTLY) {
             // Pack the runs in small groups: unpacked they take 5x the memory per block, and a large lane has
             // hundreds of millions of blocks.
             for moved in
@@ -439,7 +445,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
                 None => !self.segments.replica_set(*id).is_empty(),
             };
-            state.table.is_here(*id) && !is_replayed && !has_replica && !state.table.is_empty(*id)
+            state.table.has_chunks(*id) && !is_replayed && !has_replica && !state.table.is_empty(*id)
         };
         match state.table.all().filter(is_unreachable).count() {
             0 => Ok(()),
@@ -448,7 +454,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Seals the batch segments that were open at the checkpoint.
-    async fn seal_open(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+    async fn seal_open_segments(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
         let durable =
             |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
         let open = |segment: &&SegmentRecord| {
@@ -457,19 +463,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         };
         for segment in record.segments.iter().filter(open) {
             let durable = durable(segment.id);
-            let least = durable.unwrap_or(record.pages_bytes);
-            self.seal_batches(segment.id, segment.kind, durable, least, inventory).await?;
+            let length_min = durable.unwrap_or(record.pages_bytes);
+            self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
         }
         Ok(())
     }
 
     /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
     /// all replicas if there are none.
-    fn complete(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ReplicaSet {
+    fn usable_replicas(&self, id: SegmentId, kind: SegmentKind, sealed: Option<u32>) -> ReplicaSet {
         let all = self.segments.all();
         let Some(len) = sealed.filter(|_| self.segments.is_replicated()) else { return all };
-        let whole = self.sealed_replicas(id, kind, len);
-        if whole.is_empty() { all } else { whole }
+        let complete = self.sealed_replicas(id, kind, len);
+        if complete.is_empty() { all } else { complete }
     }
 
     /// Returns the replicas of a segment that are sealed at `length` bytes.
@@ -504,13 +510,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let sources: BTreeSet<SegmentId> = self.state().table.sources(target).iter().copied().collect();
         let end = durable.unwrap_or_else(|| self.length_max(target));
-        let said = if durable.is_none() { self.index(target, end).await } else { None };
-        if let Some(mut moves) = said {
+        let decoded = if durable.is_none() { self.read_index(target, end).await } else { None };
+        if let Some(mut moves) = decoded {
             moves.retain(|(source, _)| sources.contains(source));
-            self.activity.note(|activity| activity.targets_loaded_from_index += 1);
+            self.activity.update(|activity| activity.targets_loaded_from_index += 1);
             return Ok(moves);
         }
-        self.activity.note(|activity| activity.targets_loaded_from_batches += 1);
+        self.activity.update(|activity| activity.targets_loaded_from_batches += 1);
         let mut moved = Vec::new();
         let collect = |items: Vec<Item>| {
             let named = items.iter().filter(|item| sources.contains(&item.address.segment));
@@ -524,13 +530,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Reads the relocation index at the end of `target`, which is `end` bytes long. Returns `None` if no
     /// replica has a valid one.
-    async fn index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
+    async fn read_index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
         let len = self.index_bytes_max().min(end as usize);
         for nth in 0..self.segments.replica_set(target).len() {
             let buf = self.buffers.device.alloc(len).await;
             let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
-            if let Some(said) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
-                return Some(said);
+            if let Some(decoded) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
+                return Some(decoded);
             }
         }
         None
@@ -594,7 +600,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             first[..HEADER_BYTES].try_into().expect("an aligned read covers the header");
         drop(first);
         let start = at + header.items_at();
-        let (from, to) = self.cover(start, start + header.items as usize * ITEM_BYTES);
+        let (from, to) = self.aligned_range(start, start + header.items as usize * ITEM_BYTES);
         let buf = self.buffers.device.alloc(to - from).await;
         let read = self.segments.read_from(segment, nth, from as u32, buf).await?;
         let items = batch::decode(&head, &read[start - from..]);
@@ -617,15 +623,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         stat?.sealed.map(|seal| seal.length)
     }
 
-    /// Seals a batch segment whose writer is gone. At least `least` bytes are durable, and at most `durable`
-    /// bytes count. If the segment is corrupt before `least`, the data after the corruption stays readable by
-    /// address and compaction skips the segment.
+    /// Seals a batch segment whose writer is gone. At least `length_min` bytes are durable, and at most
+    /// `durable` bytes count. If the segment is corrupt before `length_min`, the data after the corruption
+    /// stays readable by address and compaction skips the segment.
     async fn seal_batches(
         &self,
         segment: SegmentId,
         kind: SegmentKind,
         durable: Option<u32>,
-        least: u32,
+        length_min: u32,
         inventory: Inventory,
     ) -> Result<(), LaneError> {
         let replica_set = self.segments.replica_set(segment);
@@ -633,7 +639,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
             let table = &mut self.state().table;
             if table.is_empty(segment) && table.sources(segment).is_empty() {
-                table.get_mut(segment).expect("the checkpoint lists it").sealed = Some(0);
+                table.get_mut(segment).expect("the segment is in the checkpoint's table").sealed = Some(0);
             }
             return Ok(());
         }
@@ -643,21 +649,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             replica_set.iter().filter_map(|replica_index| self.sealed_on(segment, kind, replica_index)).max();
         let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
         let length = match self.segments.is_replicated() {
-            true => self.keep_longest(segment, kind, least, limit).await,
+            true => self.keep_longest(segment, kind, length_min, limit).await,
             false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
         };
-        if length < least {
+        if length < length_min {
             if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
                 return Err(unreachable_segments(1));
             }
             self.immovable.borrow_mut().insert(segment);
             if self.segments.is_replicated() {
                 // A missing device may have an intact replica.
-                self.left_open.borrow_mut().push((segment, least));
+                self.unsealed_corrupt.borrow_mut().push((segment, length_min));
                 return Ok(());
             }
         }
-        let length = sealed.unwrap_or(length.max(least));
+        let length = sealed.unwrap_or(length.max(length_min));
         let (replica_set, mut failed, mut last) =
             (self.segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
         for replica_index in replica_set.iter() {
@@ -685,8 +691,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least
-    /// `least` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
-    async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, least: u32, limit: u32) -> u32 {
+    /// `length_min` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
+    async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, length_min: u32, limit: u32) -> u32 {
         let mut ends = Vec::new();
         for replica_index in self.segments.replica_set(segment).iter() {
             let end = match self.sealed_on(segment, kind, replica_index) {
@@ -696,7 +702,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             ends.push((replica_index, end));
         }
         let longest = ends.iter().map(|(_, end)| *end).max().unwrap_or(0);
-        if longest >= least {
+        if longest >= length_min {
             let shorter =
                 ends.iter().filter(|(_, end)| *end < longest).map(|(replica_index, _)| *replica_index);
             self.segments.drop_replicas(segment, shorter.collect());
@@ -705,12 +711,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.
-    async fn apply(&self, deltas: Vec<Vec<u8>>) -> Result<(), LaneError> {
+    async fn apply_deltas(&self, deltas: Vec<Vec<u8>>) -> Result<(), LaneError> {
         self.load_all().await?;
-        self.activity.note(|activity| activity.deltas += u64::from(deltas.iter().any(|it| !it.is_empty())));
+        self.activity.update(|activity| activity.deltas += u64::from(deltas.iter().any(|it| !it.is_empty())));
         for delta in deltas {
-            let said = decode(&delta).ok_or_else(|| LaneError::Corrupt("a digest of the log".into()))?;
-            for event in said {
+            let decoded =
+                decode(&delta).ok_or_else(|| LaneError::Corrupt("malformed metadata delta".into()))?;
+            for event in decoded {
                 self.replay(event).await?;
             }
         }
@@ -720,7 +727,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn load_all(&self) -> Result<(), LaneError> {
         let volumes: Vec<_> = self.state().volumes.keys().copied().collect();
         for volume in volumes {
-            self.load_inner(volume).await?;
+            self.load_inner_pages(volume).await?;
         }
         Ok(())
     }
@@ -737,7 +744,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             _ => None,
         };
         if let Some(kind) = kind {
-            self.activity.note(|activity| activity.replayed[kind] += 1);
+            self.activity.update(|activity| activity.replayed[kind] += 1);
         }
         if matches!(control, Control::Clone { .. } | Control::Restore { .. }) {
             self.load_all().await?;
@@ -754,7 +761,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let is_unknown = |id: ChunkId| match state.table.get(id.segment) {
                 None => matches!(id.kind, SegmentKind::Map | SegmentKind::Relocated),
                 // With several replicas, a later recovery could still choose an older checkpoint.
-                Some(_) => !self.segments.is_replicated() && !state.table.is_here(id.segment),
+                Some(_) => !self.segments.is_replicated() && !state.table.has_chunks(id.segment),
             };
             self.segments.list().into_iter().filter(|(_, stat)| is_unknown(stat.id)).collect()
         };
@@ -795,7 +802,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     && !self.segments.is_replica(replica_index, id)
             };
             let is_orphan = |replica_index: u8, id: ChunkId| {
-                let is_known = state.table.is_here(id.segment) && !is_stale(replica_index, id);
+                let is_known = state.table.has_chunks(id.segment) && !is_stale(replica_index, id);
                 id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
             };
             let chunks = self.segments.list().into_iter();

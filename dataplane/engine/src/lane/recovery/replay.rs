@@ -22,8 +22,8 @@ use crate::map::{Entry, Shape};
 /// The result of a validation, with a description of the inconsistency on failure.
 type Checked = Result<(), String>;
 
-fn check(can_be: bool, what: impl FnOnce() -> String) -> Checked {
-    if can_be { Ok(()) } else { Err(what()) }
+fn check(is_valid: bool, what: impl FnOnce() -> String) -> Checked {
+    if is_valid { Ok(()) } else { Err(what()) }
 }
 
 impl Shared {
@@ -34,7 +34,7 @@ impl Shared {
         segment_bytes: u32,
     ) -> Result<(), LaneError> {
         let checked = self.state.borrow().check_event(event, segment_bytes);
-        checked.map_err(|what| LaneError::Corrupt(format!("the log says what cannot be: {what}")))?;
+        checked.map_err(|what| LaneError::Corrupt(format!("invalid log operation: {what}")))?;
         let applied = match *event {
             DeltaEvent::Opened(segment) => {
                 self.segment_opened(segment);
@@ -50,13 +50,13 @@ impl Shared {
             DeltaEvent::Clear { volume, first, count } => {
                 self.apply(&AppliedOp { sequence: 0, op: Applied::Unmap { volume, first, count } })
             }
-            DeltaEvent::Control(ref control) => self.state.borrow_mut().control(control),
+            DeltaEvent::Control(ref control) => self.state.borrow_mut().apply_control(control),
             DeltaEvent::Unknown => {
-                let what = "the log has a change that this version of Ashlar does not know. If a newer one has run here, run that one";
+                let what = "the log contains an unknown operation. If a newer version of Ashlar has run here, run that version";
                 return Err(LaneError::Corrupt(what.into()));
             }
         };
-        applied.map_err(|_| LaneError::Corrupt("a page of a map is not where the log needs it".into()))?;
+        applied.map_err(|_| LaneError::Corrupt("log replay needs a map page that is not loaded".into()))?;
         if let DeltaEvent::Control(Control::Snapshot { number }) = event {
             let mut state = self.state.borrow_mut();
             state.next_snapshot = state.next_snapshot.max(number.next());
@@ -71,7 +71,9 @@ impl LaneState {
             DeltaEvent::Opened(segment) => self.check_log(segment, false),
             DeltaEvent::Sealed(segment, length) => {
                 self.check_log(segment, false)?;
-                check(length <= segment_bytes, || format!("segment {} has {length} bytes", segment.0))
+                check(length <= segment_bytes, || {
+                    format!("segment {} is sealed at {length} bytes, beyond its capacity", segment.0)
+                })
             }
             DeltaEvent::Data { volume, place, .. } => {
                 self.check_volume(volume)?;
@@ -83,20 +85,18 @@ impl LaneState {
         }
     }
 
-    /// Checks that `segment` can be a log segment. With `is_there`, it must already be in the table.
-    fn check_log(&self, segment: SegmentId, is_there: bool) -> Checked {
-        let can_be = match self.table.get(segment) {
+    /// Checks that `segment` can be a log segment. With `exists`, it must already be in the table.
+    fn check_log(&self, segment: SegmentId, exists: bool) -> Checked {
+        let is_valid = match self.table.get(segment) {
             Some(known) => known.kind == SegmentKind::Log,
-            None => !is_there && segment.0 != 0,
+            None => !exists && segment.0 != 0,
         };
-        check(can_be, || format!("it is in segment {}", segment.0))
+        check(is_valid, || format!("segment {} is not a log segment", segment.0))
     }
 
     /// Checks that volume `number` exists or once existed.
     fn check_volume(&self, number: VolumeNumber) -> Checked {
-        check((1..self.next_volume).contains(&number), || {
-            format!("volume {number} was changed, and never made")
-        })
+        check((1..self.next_volume).contains(&number), || format!("volume {number} was never created"))
     }
 
     fn check_control(&self, control: &Control) -> Checked {
@@ -106,26 +106,26 @@ impl LaneState {
                 self.check_new_volume(volume)?;
                 self.check_snapshot(snapshot)?;
                 // Cloning an already reclaimed snapshot is a no-op, as it was originally.
-                self.snapshots.get(&snapshot).map_or(Ok(()), |held| check_saved(snapshot, held))
+                self.snapshots.get(&snapshot).map_or(Ok(()), |member| check_saved(snapshot, member))
             }
             Control::Resize { volume, .. } | Control::Delete { volume } => self.check_volume(volume),
             Control::Snapshot { number } => {
                 let is_next = (self.birth..=Birth(NUMBER_MAX)).contains(&number.birth());
-                check(is_next || self.is_late(number), || {
-                    format!("snapshot {number} was cut after later ones, which are gone")
+                check(is_next || self.is_out_of_order(number), || {
+                    format!("snapshot {number} is out of order and has no successor")
                 })
             }
             Control::DeleteSnapshot { number } => self.check_snapshot(number),
             Control::Restore { number } => {
-                let held = self.snapshots.get(&number);
-                let held = held.ok_or_else(|| format!("snapshot {number} was restored, and is not there"))?;
-                check_saved(number, held)
+                let member = self.snapshots.get(&number);
+                let member = member.ok_or_else(|| format!("restore of nonexistent snapshot {number}"))?;
+                check_saved(number, member)
             }
             Control::Reflink { volume, ref entries, .. } => {
                 self.check_volume(volume)?;
-                let is_there =
+                let exists =
                     |entry: &Entry| entry.is_empty() || self.table.get(entry.address().segment).is_some();
-                check(entries.iter().all(is_there), || "a copy is of blocks that are in no segment".into())
+                check(entries.iter().all(exists), || "a reflink refers to an unknown segment".into())
             }
             Control::Compress { .. } | Control::Noop | Control::RestoreIntent => Ok(()),
         }
@@ -133,21 +133,21 @@ impl LaneState {
 
     fn check_new_volume(&self, number: VolumeNumber) -> Checked {
         let is_new = (1..=NUMBER_MAX).contains(&number) && !self.volumes.contains_key(&number);
-        check(is_new, || format!("volume {number} was made again"))
+        check(is_new, || format!("volume number {number} is invalid or in use"))
     }
 
     /// Checks that snapshot `number` exists or once existed.
     fn check_snapshot(&self, number: SnapshotNumber) -> Checked {
         check((Birth::FIRST..self.birth).contains(&number.birth()), || {
-            format!("snapshot {number} was used, and never cut")
+            format!("snapshot {number} was never taken")
         })
     }
 }
 
 /// Checks that a checkpoint has saved the snapshot's maps, which cloning and restoring require.
 fn check_saved(number: SnapshotNumber, snapshot: &Snapshot) -> Checked {
-    let is_saved = snapshot.volumes.values().all(|held| held.tree.root().saved().is_some());
-    check(is_saved, || format!("snapshot {number} was used, and no checkpoint has it"))
+    let is_saved = snapshot.volumes.values().all(|member| member.tree.root().saved().is_some());
+    check(is_saved, || format!("snapshot {number} is cloned or restored but was never checkpointed"))
 }
 
 /// The highest valid number. Unreachable in practice, it leaves headroom so that increments cannot overflow.
@@ -163,36 +163,36 @@ pub(crate) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
     let others = [record.birth.0, record.next_volume, record.next_segment];
     let last = snapshots.chain(segments).chain(others).max().unwrap_or(0);
     let volumes = record.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
-    let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
-    let held = held.flat_map(|held| [held.mapped, held.stored]);
-    let mut counts = volumes.chain(held).chain(record.segments.iter().map(|segment| segment.live));
+    let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+    let member = member.flat_map(|member| [member.mapped, member.stored]);
+    let mut counts = volumes.chain(member).chain(record.segments.iter().map(|segment| segment.live));
     let what = if last > NUMBER_MAX {
         format!("number {last}")
     } else if epoch.0 >= 1 << 31 || record.sequence >= 1 << 63 {
-        format!("epoch {} and number {}", epoch.0, record.sequence)
+        format!("epoch {}, sequence number {}", epoch.0, record.sequence)
     } else if let Some(count) = counts.find(|count| count.unsigned_abs() >= COUNT_END) {
-        format!("a count of {count}")
+        format!("count {count}")
     } else {
         return Ok(());
     };
-    Err(LaneError::Corrupt(format!("the checkpoint has {what}, which nobody can have reached")))
+    Err(LaneError::Corrupt(format!("the checkpoint has an out-of-range value: {what}")))
 }
 
 /// Checks that each map root in a checkpoint has a valid level and covers its volume.
 pub(crate) fn check_maps(record: &Checkpoint, shape: Shape) -> Result<(), LaneError> {
     let volumes = record.volumes.iter().map(|volume| (volume.root, volume.size_bytes));
-    let held = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
-    let held = held.map(|held| (held.root, held.size_bytes));
+    let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+    let member = member.map(|member| (member.root, member.size_bytes));
     let discarded = record.discarded.iter().map(|version| (version.root, 0));
     let level_max = shape.root_level(BLOCK_END_MAX);
-    let mut all = volumes.chain(held).chain(discarded);
-    let can_be = all.all(|(root, size_bytes)| {
+    let mut all = volumes.chain(member).chain(discarded);
+    let is_valid = all.all(|(root, size_bytes)| {
         u32::from(root.level) <= level_max && tree_of(shape, root).covers(blocks_of(size_bytes))
     });
-    if can_be {
+    if is_valid {
         Ok(())
     } else {
-        Err(LaneError::Corrupt("a map in the checkpoint is not as large as its volume".into()))
+        Err(LaneError::Corrupt("a map in the checkpoint does not cover its volume".into()))
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
 
     /// Builds a lane with volume 1, one written block, snapshot 1, and map segment 2.
     fn lane() -> Rc<Shared> {
-        let lane = Rc::new(Shared::of(LaneState::new(Shape::DEFAULT)));
+        let lane = Rc::new(Shared::new(LaneState::new(Shape::DEFAULT)));
         lane.state.borrow_mut().table.add(SegmentId(2), SegmentKind::Map, Birth(1));
         let snapshot = DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(1) });
         for event in [DeltaEvent::Opened(SegmentId(1)), create(1), data(1, 3, 1), snapshot] {
@@ -300,8 +300,10 @@ mod tests {
     #[test]
     fn an_out_of_order_snapshot_aliases_its_successor() {
         let lane = lane();
-        let cut = |number| DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(number) });
-        for event in [data(1, 4, 1), cut(5), data(1, 9, 1), cut(4), cut(2), data(1, 4, 1), cut(7)] {
+        let snapshot = |number| DeltaEvent::Control(Control::Snapshot { number: SnapshotNumber(number) });
+        for event in
+            [data(1, 4, 1), snapshot(5), data(1, 9, 1), snapshot(4), snapshot(2), data(1, 4, 1), snapshot(7)]
+        {
             assert_eq!(lane.replay(&event, SEGMENT_BYTES), Ok(()), "{event:?}");
         }
         let state = lane.state.borrow();
@@ -317,7 +319,7 @@ mod tests {
 
     /// A clear in a metadata delta can cover any range, and a delta can contain millions of them.
     #[test]
-    fn clearing_what_was_never_written_looks_at_no_leaf() {
+    fn clearing_an_unmapped_range_visits_no_leaf() {
         let lane = lane();
         let size = DeltaEvent::Control(Control::Resize { volume: 1, size_bytes: u64::MAX });
         lane.replay(&size, SEGMENT_BYTES).unwrap();

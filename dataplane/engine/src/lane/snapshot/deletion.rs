@@ -14,7 +14,7 @@ use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::ids::{Birth, SnapshotNumber};
-use crate::lane::state::map_diff::{Seen, differing};
+use crate::lane::state::map_diff::{Visit, differing};
 use crate::lane::state::segment_table::Released;
 use crate::lane::state::{LaneState, SnapshotPhase, VolumeNumber};
 use crate::lane::{Inner, LaneError};
@@ -25,7 +25,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if the batch was not empty.
     pub(crate) async fn reclaim_batch(&self) -> Result<bool, LaneError> {
         // Fixed now, because checkpoints during the batch save further deleted volumes.
-        let versions = self.state().discarded.iter().take_while(|version| version.saved).count();
+        let versions = self.state().discarded.iter().take_while(|version| version.is_checkpointed).count();
         let mut any = versions > 0;
         loop {
             let next = self.state().next_to_reclaim();
@@ -43,30 +43,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut released = Released::default();
         let neighbours = self.state().neighbours_of(number).unwrap_or_default();
         for (volume, this, next, floor) in neighbours {
-            self.gather(volume, &this, &next, floor, &mut released).await?;
+            self.collect_unreferenced(volume, &this, &next, floor, &mut released).await?;
         }
         // This releases pages that the last full checkpoint references.
-        self.forget_base();
+        self.invalidate_base();
         let mut state = self.state();
         let phase = state.snapshots.remove(&number).map(|snapshot| snapshot.phase);
         let Some(SnapshotPhase::Reclaiming(reclamation)) = phase else {
             panic!("snapshot {number} left its reclamation batch");
         };
         let under_writes = !reclamation.released.is_empty();
-        self.activity.note(|activity| {
+        self.activity.update(|activity| {
             activity.snapshots_reclaimed += 1;
             activity.snapshots_reclaimed_under_writes += u64::from(under_writes);
         });
-        released.join(reclamation.released);
+        released.merge(reclamation.released);
         state.release_all(&released);
         state.reclaimed_uncommitted = state.reclaimed_uncommitted.max(Some(number));
-        state.want_recount();
+        state.request_recount();
         Ok(())
     }
 
     /// Collects in `released` the entries born after `floor` that `this` references and `next` does not. This
     /// takes minutes on a large volume, so it pauses for checkpoints, which writers would otherwise wait for.
-    async fn gather(
+    async fn collect_unreferenced(
         &self,
         volume: VolumeNumber,
         this: &Tree,
@@ -74,20 +74,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         floor: Birth,
         released: &mut Released,
     ) -> Result<(), LaneError> {
-        let mut note = |entry: Entry| {
+        let mut collect = |entry: Entry| {
             if !entry.is_empty() && entry.birth() > floor {
-                self.state().table.note(released, entry);
+                self.state().table.defer_release(released, entry);
             }
         };
         let mut from = Some(0);
         while let Some(start) = from {
-            let see = |seen: Seen<'_>| {
-                match seen {
+            let visit = |visited: Visit<'_>| {
+                match visited {
                     // After a resume, the pages above the first leaf have already been collected.
-                    Seen::Page { page, saved: true, first, .. } if first >= start => note(page),
-                    Seen::Page { .. } => {}
-                    Seen::Leaf { first, this, other } => {
-                        differing(first, this, other).for_each(|(_, entry)| note(entry));
+                    Visit::Page { page, saved: true, first, .. } if first >= start => collect(page),
+                    Visit::Page { .. } => {}
+                    Visit::Leaf { first, this, other } => {
+                        differing(first, this, other).for_each(|(_, entry)| collect(entry));
                         if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes {
                             return ControlFlow::Break(());
                         }
@@ -95,15 +95,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 }
                 ControlFlow::Continue(())
             };
-            from = match self.walk_from(start, volume, this, next, floor, see).await {
+            from = match self.walk_from(start, volume, this, next, floor, visit).await {
                 // Entries below an unreadable page stay counted as live until compaction checks their
                 // references.
-                Err(broken) if broken.error.is_of_data() => Some(broken.end),
-                walked => walked.map_err(|broken| broken.error)?,
+                Err(unreadable) if unreadable.error.is_data_error() => Some(unreadable.end),
+                walked => walked.map_err(|unreadable| unreadable.error)?,
             };
             if from.is_some() {
                 self.checkpoint().await?;
-                self.activity.note(|activity| activity.checkpoints_during_reclamation += 1);
+                self.activity.update(|activity| activity.checkpoints_during_reclamation += 1);
             }
         }
         Ok(())
@@ -115,12 +115,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             (version.volume, version.floor, version.tree.clone())
         };
         let mut released = Released::default();
-        let nothing = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
-        self.gather(volume, &tree, &nothing, floor, &mut released).await?;
-        self.forget_base();
+        let empty = Tree::at_level(tree.shape(), 0, Entry::EMPTY);
+        self.collect_unreferenced(volume, &tree, &empty, floor, &mut released).await?;
+        self.invalidate_base();
         let mut state = self.state();
         state.discarded.remove(0);
-        self.activity.note(|activity| activity.versions_reclaimed += 1);
+        self.activity.update(|activity| activity.versions_reclaimed += 1);
         state.release_all(&released);
         Ok(())
     }
@@ -138,7 +138,7 @@ impl LaneState {
         let until =
             snapshot.reclamation().map_or(Birth::MAX, |reclamation| reclamation.birth).first_snapshot();
         let mut all = Vec::new();
-        for (volume, held) in &snapshot.volumes {
+        for (volume, member) in &snapshot.volumes {
             let with = |range| {
                 let others = self.snapshots.range::<SnapshotNumber, std::ops::Range<_>>(range);
                 others.filter_map(|(number, other)| Some((*number, other.volumes.get(volume)?)))
@@ -148,13 +148,13 @@ impl LaneState {
                 None => self.volumes.get(volume).map(|volume| volume.tree.clone()),
             };
             let next = with(number.next()..until).next().map(|(_, next)| next.tree.clone()).or(head);
-            let nothing = || Tree::at_level(self.shape, 0, Entry::EMPTY);
+            let empty = || Tree::at_level(self.shape, 0, Entry::EMPTY);
             let before = with(SnapshotNumber::NONE..number)
                 .next_back()
                 .map_or(Birth::NONE, |(number, _)| number.birth());
-            let origin = held.origin;
+            let origin = member.origin;
             let floor = before.max(origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()));
-            all.push((*volume, held.tree.clone(), next.unwrap_or_else(nothing), floor));
+            all.push((*volume, member.tree.clone(), next.unwrap_or_else(empty), floor));
         }
         Some(all)
     }

@@ -66,7 +66,7 @@ pub enum RestoreError {
     #[error("{0}")]
     NotStarted(LaneError),
     /// Some lanes may be restored, and all are paused. Close and reopen them, then call [`finish`].
-    #[error("restoring was begun and did not end: {0}; it goes on when the group can be opened again")]
+    #[error("the restore was interrupted: {0}; it resumes when the group is reopened")]
     Incomplete(LaneError),
 }
 
@@ -110,7 +110,7 @@ pub async fn snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, Lan
             all(lanes, M::reclaim_space).await?;
             try_snapshot(lanes).await
         }
-        made => made,
+        result => result,
     }
 }
 
@@ -165,12 +165,12 @@ pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
 impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
     async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
         self.0.check()?;
-        self.0.gate.close().await.stay();
+        self.0.write_lock.exclusive().await.keep_locked();
         Ok(self.next_snapshot())
     }
 
     async fn resume(&self) {
-        self.0.gate.reopen();
+        self.0.write_lock.unlock_exclusive();
     }
 
     async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
@@ -194,17 +194,17 @@ impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
     }
 
     async fn begin_restore(&self) -> Result<(), LaneError> {
-        self.0.log_control_inside(Control::RestoreIntent).await
+        self.0.log_control_locked(Control::RestoreIntent).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
-        self.restore_inside(number).await
+        self.restore_locked(number).await
     }
 
     async fn pending_restore(&self) -> Result<Option<SnapshotNumber>, LaneError> {
         let state = self.0.state();
-        let there = state.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
-        let latest = there.map(|(number, _)| *number).next();
+        let live = state.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
+        let latest = live.map(|(number, _)| *number).next();
         Ok(latest.filter(|_| state.restoring))
     }
 }

@@ -20,13 +20,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// # Errors
     /// [`LaneError::Exists`] if `id` is in use, or any error from the log.
     pub async fn create_volume(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeNumber, LaneError> {
-        let volume = self.fresh_number(id)?;
+        let volume = self.allocate_volume_number(id)?;
         self.0.log_control(Control::Create { volume, id, size_bytes, thick: false }).await?;
-        self.made(volume)
+        self.check_created(volume)
     }
 
     /// Returns `volume`, or [`LaneError::Exists`] if a concurrent request with the same UUID won the race.
-    fn made(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
+    fn check_created(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
         if self.0.state().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
     }
 
@@ -40,14 +40,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         size_bytes: u64,
     ) -> Result<VolumeNumber, LaneError> {
         let inner = &*self.0;
-        let volume = self.fresh_number(id)?;
-        let what = "the volume could be written in full";
-        let held = inner.reserve_bytes(size_bytes).await;
-        let held = held.map_err(|error| error.unreserved(what, size_bytes))?;
-        let made = inner.log_control(Control::Create { volume, id, size_bytes, thick: true }).await;
-        drop(held);
+        let volume = self.allocate_volume_number(id)?;
+        let what = "for the full size of the thick volume";
+        let reserved = inner.reserve_bytes(size_bytes).await;
+        let reserved = reserved.map_err(|error| error.refused(what, size_bytes))?;
+        let created = inner.log_control(Control::Create { volume, id, size_bytes, thick: true }).await;
+        drop(reserved);
         inner.adjust_reservation(false).await;
-        made.and_then(|()| self.made(volume))
+        created.and_then(|()| self.check_created(volume))
     }
 
     /// Runs compaction to reclaim space, and waits for it to finish.
@@ -59,7 +59,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Allocates a volume number for `id`.
-    fn fresh_number(&self, id: VolumeId) -> Result<VolumeNumber, LaneError> {
+    fn allocate_volume_number(&self, id: VolumeId) -> Result<VolumeNumber, LaneError> {
         let mut state = self.0.state();
         if state.number_of(id).is_some() {
             return Err(LaneError::Exists);
@@ -75,30 +75,30 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn resize_volume(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
         // Lock the tail exclusively: earlier operations complete first, and later ones see the new size.
         let from = size_bytes >> BLOCK_SHIFT;
-        let guard = RangeGuard::of(&self.0, volume, (from, u64::MAX), true).await;
-        let resized = self.resize_inside(volume, size_bytes).await;
+        let guard = RangeGuard::lock(&self.0, volume, (from, u64::MAX), true).await;
+        let resized = self.resize_locked(volume, size_bytes).await;
         guard.end(resized)
     }
 
-    async fn resize_inside(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
+    async fn resize_locked(&self, volume: VolumeNumber, size_bytes: u64) -> Result<(), LaneError> {
         let inner = &*self.0;
-        let _admitted = inner.admitted().await?;
+        let _admitted = inner.admit_write().await?;
         let (before, is_thick) = {
             let state = inner.state();
             let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
             (found.size_bytes, found.thick.is_some())
         };
         let more = if is_thick { size_bytes.saturating_sub(before) } else { 0 };
-        let what = "the volume could be written in full";
-        let _held = match more {
+        let what = "for the full size of the thick volume";
+        let _reserved = match more {
             0 => None,
-            _ => Some(inner.reserve_bytes(more).await.map_err(|error| error.unreserved(what, more))?),
+            _ => Some(inner.reserve_bytes(more).await.map_err(|error| error.refused(what, more))?),
         };
         if size_bytes < before {
             // The range must read as zeros if the volume grows again.
-            inner.clear_inside(volume, size_bytes, before, Clear::Unmap).await?;
+            inner.clear_locked(volume, size_bytes, before, Clear::Unmap).await?;
         }
-        inner.log_control_inside(Control::Resize { volume, size_bytes }).await
+        inner.log_control_locked(Control::Resize { volume, size_bytes }).await
     }
 
     /// Deletes a volume. Its data in snapshots is retained. Space is reclaimed in the background.
@@ -107,12 +107,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// [`LaneError::NoVolume`], or any error from the log.
     pub async fn delete_volume(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         // Wait for reflinks in flight from this volume to take their references.
-        let guard = RangeGuard::of(&self.0, volume, (0, u64::MAX), true).await;
-        let deleted = self.delete_inside(volume).await;
+        let guard = RangeGuard::lock(&self.0, volume, (0, u64::MAX), true).await;
+        let deleted = self.delete_locked(volume).await;
         guard.end(deleted)
     }
 
-    async fn delete_inside(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+    async fn delete_locked(&self, volume: VolumeNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         if !inner.state().volumes.contains_key(&volume) {
             return Err(LaneError::NoVolume);
@@ -132,12 +132,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
         let inner = &*self.0;
         if inner.reserved_segments.get() == 0 {
-            let _admitted = inner.admitted().await?;
-            // Assign the number only now: waiters pass the gate in any order, and numbers must ascend in the
-            // log.
+            let _admitted = inner.admit_write().await?;
+            // Assign the number only now: waiters acquire the write lock in any order, and numbers must
+            // ascend in the log.
             let number = self.next_snapshot();
             inner.state().next_snapshot = number.next();
-            inner.log_control_inside(Control::Snapshot { number }).await?;
+            inner.log_control_locked(Control::Snapshot { number }).await?;
             return Ok(number);
         }
         match self.snapshot_exclusive().await {
@@ -145,13 +145,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 self.reclaim_space_for_snapshot().await?;
                 self.snapshot_exclusive().await
             }
-            made => made,
+            created => created,
         }
     }
 
     async fn snapshot_exclusive(&self) -> Result<SnapshotNumber, LaneError> {
         // Exclude writers between the space reservation and the snapshot record.
-        let _exclusive = self.0.gate.close().await;
+        let _exclusive = self.0.write_lock.exclusive().await;
         let number = self.next_snapshot();
         self.take_snapshot(number).await?;
         Ok(number)
@@ -171,15 +171,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         state.next_snapshot.max(state.birth.first_snapshot())
     }
 
-    /// Takes snapshot `number`. The caller must have closed the gate.
+    /// Takes snapshot `number`. The caller must hold the write lock exclusively.
     pub(crate) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.state().next_snapshot = number.next();
-        let _held = match inner.reserved_segments.get() {
+        let _reserved = match inner.reserved_segments.get() {
             0 => None,
             _ => Some(inner.reserve_for_snapshot().await?),
         };
-        inner.log_control_inside(Control::Snapshot { number }).await
+        inner.log_control_locked(Control::Snapshot { number }).await
     }
 
     /// Deletes a snapshot. Its space is reclaimed in the background.
@@ -193,7 +193,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         // The deletion has no effect if a clone was created concurrently, so check again.
         while self.check_snapshot(number).is_ok() {
             if inner.state().has_clones(number) {
-                return Err(LaneError::InUse(format!("clones hang on snapshot {number}; delete them first")));
+                return Err(LaneError::InUse(format!("snapshot {number} has clones; delete them first")));
             }
             inner.log_control(Control::DeleteSnapshot { number }).await?;
         }
@@ -216,10 +216,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn persist_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         self.check_snapshot(number)?;
-        let is_behind = || inner.state().snapshots.get(&number).is_some_and(|snapshot| !snapshot.settled);
-        while is_behind() {
+        let is_pending =
+            || inner.state().snapshots.get(&number).is_some_and(|snapshot| !snapshot.is_checkpointed);
+        while is_pending() {
             inner.request(Request::Checkpoint).await?;
-            let is_full = is_behind() && inner.background.get().is_full;
+            let is_full = is_pending() && inner.background.get().is_full;
             if is_full && !inner.segments.store(0).request_gc(inner.id).await {
                 return Err(LaneError::Full);
             }
@@ -239,12 +240,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<VolumeNumber, LaneError> {
         let inner = &*self.0;
         self.persist_snapshot(number).await?;
-        self.try_version(of, number).await?;
-        let volume = self.fresh_number(id)?;
+        self.check_version_readable(of, number).await?;
+        let volume = self.allocate_volume_number(id)?;
         inner.log_control(Control::Clone { volume, id, snapshot: number, of }).await?;
         // The snapshot may have been deleted concurrently.
-        self.made(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
-        inner.load_inner(volume).await?;
+        self.check_created(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
+        inner.load_inner_pages(volume).await?;
         Ok(volume)
     }
 
@@ -255,10 +256,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] if a later snapshot exists, or any error from the log.
     pub async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.prepare_restore(number).await?;
-        // Closing the gate also excludes new snapshots.
-        let _exclusive = self.0.gate.close().await;
+        // The exclusive lock also excludes new snapshots.
+        let _exclusive = self.0.write_lock.exclusive().await;
         self.check_restore(number)?;
-        self.restore_inside(number).await
+        self.restore_locked(number).await
     }
 
     /// Does the slow part of a restore to snapshot `number` while hosts keep writing: saves the snapshot's
@@ -281,7 +282,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         let volumes: Vec<_> = self.0.state().volumes.keys().copied().collect();
         for volume in volumes {
-            match self.try_version(volume, number).await {
+            match self.check_version_readable(volume, number).await {
                 // Volumes created after the snapshot are left unchanged.
                 Ok(()) | Err(LaneError::NoVolume) => {}
                 Err(error) => return Err(error),
@@ -293,8 +294,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Checks that the inner map pages of `volume` in snapshot `number` are readable. This must precede
     /// logging a clone or restore: the record cannot be undone, and without those pages the whole group is
     /// unusable.
-    async fn try_version(&self, volume: VolumeNumber, number: SnapshotNumber) -> Result<(), LaneError> {
-        let read = self.0.try_inner(volume, self.version(volume, Some(number))?).await;
+    async fn check_version_readable(
+        &self,
+        volume: VolumeNumber,
+        number: SnapshotNumber,
+    ) -> Result<(), LaneError> {
+        let read = self.0.check_inner_pages(volume, self.version(volume, Some(number))?).await;
         // The read also fails if the snapshot was reclaimed concurrently; report that instead.
         self.check_snapshot(number).and(read)
     }
@@ -317,17 +322,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         let later = self.0.state().snapshots.range(number.next()..).map(|(number, _)| *number).next();
         later.map_or(Ok(()), |later| {
-            Err(LaneError::InUse(format!("snapshot {later} is later; delete it first")))
+            Err(LaneError::InUse(format!("the later snapshot {later} exists; delete it first")))
         })
     }
 
-    /// Rolls the volumes back to snapshot `number`. The caller must have closed the gate.
-    pub(crate) async fn restore_inside(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+    /// Rolls the volumes back to snapshot `number`. The caller must hold the write lock exclusively.
+    pub(crate) async fn restore_locked(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
-        inner.log_control_inside(Control::Restore { number }).await?;
+        inner.log_control_locked(Control::Restore { number }).await?;
         let volumes: Vec<_> = inner.state().volumes.keys().copied().collect();
         for volume in volumes {
-            inner.load_inner(volume).await?;
+            inner.load_inner_pages(volume).await?;
         }
         inner.shared.work.notify();
         Ok(())
@@ -364,7 +369,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let end = one.into_iter().chain(other).min();
         ranges.extend(others);
         ranges.retain(|(first, _)| end.is_none_or(|end| *first < end));
-        Ok((joined(ranges, end.unwrap_or(u64::MAX)), end))
+        Ok((coalesce(ranges, end.unwrap_or(u64::MAX)), end))
     }
 
     /// Returns the map of `volume` in `snapshot`, or its current map if `snapshot` is `None`.
@@ -378,8 +383,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             None => state.volumes.get(&volume).map(|volume| volume.tree.clone()).ok_or(LaneError::NoVolume),
             Some(number) => {
                 let snapshot = state.snapshots.get(&number).ok_or(LaneError::NoSnapshot)?;
-                let held = snapshot.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
-                Ok(held.tree.clone())
+                let member = snapshot.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+                Ok(member.tree.clone())
             }
         }
     }
@@ -398,14 +403,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 /// Returns the union of `ranges`, clipped at block `end`, in ascending order.
-fn joined(mut ranges: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
+fn coalesce(mut ranges: Vec<(u64, u64)>, end: u64) -> Vec<(u64, u64)> {
     ranges.sort_unstable();
     let mut all: Vec<(u64, u64)> = Vec::new();
     for (first, count) in ranges {
-        let behind = (first + count).min(end);
+        let range_end = (first + count).min(end);
         match all.last_mut() {
-            Some((before, count)) if *before + *count >= first => *count = (*count).max(behind - *before),
-            _ => all.push((first, behind - first)),
+            Some((before, count)) if *before + *count >= first => *count = (*count).max(range_end - *before),
+            _ => all.push((first, range_end - first)),
         }
     }
     all

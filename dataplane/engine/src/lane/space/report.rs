@@ -10,7 +10,7 @@ use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SnapshotNumber};
 use crate::lane::integrity::scrub::ScrubReport;
-use crate::lane::state::map_diff::Met;
+use crate::lane::state::map_diff::Difference;
 use crate::lane::state::{LaneState, Space, VolumeNumber, blocks_of};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::node::{Node, Slot};
@@ -130,15 +130,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Sets the leaf cache limit to `leaves`. Dirty leaves cannot be evicted and may exceed it.
     pub fn set_leaves_max(&self, leaves: usize) {
         self.0.leaves_max.set(leaves);
-        self.0.state().shrink(leaves, usize::MAX);
+        self.0.state().evict_leaves(leaves, usize::MAX);
     }
 
     /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
     #[must_use]
     pub fn map_memory(&self) -> MapMemory {
         let state = self.0.state();
-        let held = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
-        let trees = state.volumes.values().map(|volume| &volume.tree).chain(held.map(|held| &held.tree));
+        let member = state.snapshots.values().flat_map(|snapshot| snapshot.volumes.values());
+        let trees =
+            state.volumes.values().map(|volume| &volume.tree).chain(member.map(|member| &member.tree));
         let (mut memory, mut seen) = (MapMemory::default(), BTreeSet::new());
         trees.for_each(|tree| memory.add(tree.root(), tree.level(), &mut seen));
         memory
@@ -154,8 +155,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let volumes = state.volumes.iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = bytes(volume.space);
             let (id, size_bytes, origin) = (volume.id, volume.size_bytes, volume.origin);
-            let held = state.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
-            let may_share = held || origin.is_some() || state.table.reflinks.len() > 0;
+            let in_snapshot = state.snapshots.values().any(|snapshot| snapshot.volumes.contains_key(&number));
+            let may_share = in_snapshot || origin.is_some() || state.table.reflinks.len() > 0;
             let reserved_bytes = volume.thick.map_or(0, |thick| {
                 let exclusive = thick.exclusive.max(0) as u64 * GRANULE_BYTES as u64;
                 (blocks_of(size_bytes) * BLOCK_BYTES as u64).saturating_sub(exclusive)
@@ -173,10 +174,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             }
         });
         let snapshots = state.snapshots.iter().map(|(&number, snapshot)| {
-            let spaces = || snapshot.volumes.values().map(|held| bytes(held.space));
+            let spaces = || snapshot.volumes.values().map(|member| bytes(member.space));
             SnapshotReport {
                 number,
-                volumes: snapshot.volumes.iter().map(|(volume, held)| (*volume, held.size_bytes)).collect(),
+                volumes: snapshot
+                    .volumes
+                    .iter()
+                    .map(|(volume, member)| (*volume, member.size_bytes))
+                    .collect(),
                 mapped_bytes: spaces().map(|(mapped, _)| mapped).sum(),
                 stored_bytes: spaces().map(|(_, stored)| stored).sum(),
                 deleted: snapshot.is_deleted(),
@@ -216,7 +221,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let mut exclusive = ExclusiveSpace::default();
         for (volume, this, next, floor) in neighbours {
             self.0
-                .walk(volume, &this, &next, floor, |met| exclusive.meet(met, floor, &self.0.state()))
+                .walk(volume, &this, &next, floor, |difference| {
+                    exclusive.on_difference(difference, floor, &self.0.state())
+                })
                 .await?;
         }
         Ok(exclusive.bytes(&self.0.state()))
@@ -239,8 +246,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn reclaimable_chunks(&self, chunks: u64) -> u64 {
         let segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
         let mut victims = Vec::new();
-        self.score(&segments, true, &mut victims);
-        let live_bytes = victims.iter().map(|(worth, _)| -worth as u64).sum::<u64>() * GRANULE_BYTES as u64;
+        self.score_victims(&segments, true, &mut victims);
+        let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
         let released = ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed);
         let reserved = u64::from(self.reserved_segments.get()) * self.segments.stores().len() as u64;
@@ -252,21 +259,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let (this, before, floor) = {
             let state = self.state();
             let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
-            let held = state.snapshots.iter().rev().filter_map(|(number, snapshot)| {
-                let held = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_deleted())?;
-                Some((*number, held.tree.clone()))
+            let member = state.snapshots.iter().rev().filter_map(|(number, snapshot)| {
+                let member = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_deleted())?;
+                Some((*number, member.tree.clone()))
             });
             let origin = found.origin.and_then(|(number, of)| {
                 Some((number, state.snapshots.get(&number)?.volumes.get(&of)?.tree.clone()))
             });
-            match held.chain(origin).next() {
+            match member.chain(origin).next() {
                 None if state.table.reflinks.len() == 0 => return Ok(bytes(found.space).1),
                 None => (found.tree.clone(), Tree::at_level(state.shape, 0, Entry::EMPTY), Birth::NONE),
                 Some((floor, before)) => (found.tree.clone(), before, floor.birth()),
             }
         };
         let mut exclusive = ExclusiveSpace::default();
-        self.walk(volume, &this, &before, floor, |met| exclusive.meet(met, floor, &self.state())).await?;
+        self.walk(volume, &this, &before, floor, |difference| {
+            exclusive.on_difference(difference, floor, &self.state())
+        })
+        .await?;
         Ok(exclusive.bytes(&self.state()))
     }
 }
@@ -280,8 +290,8 @@ struct ExclusiveSpace {
 }
 
 impl ExclusiveSpace {
-    fn meet(&mut self, met: Met, floor: Birth, state: &LaneState) {
-        let Met::Block { this, .. } = met else { return };
+    fn on_difference(&mut self, difference: Difference, floor: Birth, state: &LaneState) {
+        let Difference::Block { this, .. } = difference else { return };
         if this.is_empty() || this.birth() <= floor {
             return;
         }
@@ -296,8 +306,9 @@ impl ExclusiveSpace {
     /// Returns the exclusively owned bytes. A reflinked block counts only if the version holds all of its
     /// references.
     fn bytes(self, state: &LaneState) -> u64 {
-        let all =
-            |(address, (met, _)): &(Address, (i64, u64))| state.table.reflinks.holders(*address) <= *met;
+        let all = |(address, (difference, _)): &(Address, (i64, u64))| {
+            state.table.reflinks.reference_count(*address) <= *difference
+        };
         let shared: u64 = self.shared.into_iter().filter(all).map(|(_, (_, granules))| granules).sum();
         (self.granules + shared) * GRANULE_BYTES as u64
     }

@@ -29,7 +29,7 @@ use crate::lane::{Inner, LaneError};
 use crate::map::Entry;
 
 /// The fraction of the reserved segments that data may fill.
-const FILLED: (u64, u64) = (4, 5);
+const UTILISATION_MAX: (u64, u64) = (4, 5);
 
 /// Segments reserved in addition to those for data: the log, map and checkpoint segments that are open or
 /// about to be deleted.
@@ -50,11 +50,11 @@ impl Thick {
     /// The state of a volume whose exclusive space has not been counted.
     pub const UNKNOWN: Self = Self { exclusive: 0, recount: true, since: Generation::LOADED };
     /// The state of a volume that owns nothing exclusively.
-    pub const NOTHING: Self = Self { exclusive: 0, recount: false, since: Generation::LOADED };
+    pub const NONE_EXCLUSIVE: Self = Self { exclusive: 0, recount: false, since: Generation::LOADED };
 
     /// Returns the state of a volume that owns nothing exclusively, ignoring changes up to `generation`.
-    pub const fn nothing_after(generation: Generation) -> Self {
-        Self { since: generation.next(), ..Self::NOTHING }
+    pub const fn none_exclusive_after(generation: Generation) -> Self {
+        Self { since: generation.next(), ..Self::NONE_EXCLUSIVE }
     }
 
     /// Accounts for `new` replacing `old` in `generation`. Entries with a birth up to `floor` are shared with
@@ -84,8 +84,8 @@ pub(crate) enum ReserveError {
 }
 
 impl From<ReserveError> for LaneError {
-    fn from(why: ReserveError) -> Self {
-        match why {
+    fn from(error: ReserveError) -> Self {
+        match error {
             ReserveError::Full(_) => Self::Full,
             ReserveError::Failed(error) => error,
         }
@@ -94,7 +94,7 @@ impl From<ReserveError> for LaneError {
 
 impl ReserveError {
     /// Converts to a lane error that names the purpose `what` and the size `bytes` of the reservation.
-    pub(crate) fn unreserved(self, what: &'static str, bytes: u64) -> LaneError {
+    pub(crate) fn refused(self, what: &'static str, bytes: u64) -> LaneError {
         match self {
             Self::Full(bytes_max) => LaneError::ReservationRefused { what, bytes, bytes_max },
             Self::Failed(error) => error,
@@ -172,13 +172,13 @@ impl LaneState {
     }
 
     /// Returns true if the exclusive space of a thick volume must be recounted.
-    pub fn wants_recount(&self) -> bool {
+    pub fn needs_recount(&self) -> bool {
         self.volumes.values().any(|volume| volume.thick.is_some_and(|thick| thick.recount))
     }
 
     /// Marks all thick volumes for a recount, after the reclamation of a version that they may have shared
     /// blocks with.
-    pub fn want_recount(&mut self) {
+    pub fn request_recount(&mut self) {
         let thick = self.volumes.values_mut().filter_map(|volume| volume.thick.as_mut());
         thick.for_each(|thick| thick.recount = true);
     }
@@ -189,9 +189,9 @@ impl LaneState {
         let Self { volumes, snapshots, table, .. } = self;
         for (number, volume) in volumes.iter_mut() {
             let Some(thick) = volume.thick.as_mut().filter(|thick| thick.recount) else { continue };
-            let held = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(number));
-            if !held && volume.origin.is_none() && table.reflinks.len() == 0 {
-                *thick = Thick { exclusive: volume.space.stored.now(), ..Thick::NOTHING };
+            let in_snapshot = snapshots.values().any(|snapshot| snapshot.volumes.contains_key(number));
+            if !in_snapshot && volume.origin.is_none() && table.reflinks.len() == 0 {
+                *thick = Thick { exclusive: volume.space.stored.now(), ..Thick::NONE_EXCLUSIVE };
             }
         }
     }
@@ -204,7 +204,7 @@ impl LaneState {
         let since = self.generation.next();
         let (number, tree) = self.volumes.iter_mut().find_map(|(number, volume)| {
             let thick = volume.thick.as_mut().filter(|thick| thick.recount)?;
-            *thick = Thick { since, ..Thick::NOTHING };
+            *thick = Thick { since, ..Thick::NONE_EXCLUSIVE };
             Some((*number, volume.tree.clone()))
         })?;
         self.generation = since;
@@ -216,18 +216,23 @@ impl LaneState {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the number of segments to reserve for `bytes` of data.
     fn segments_for(&self, bytes: u64) -> u32 {
-        let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
+        let each = u64::from(self.segments.segment_bytes()) * UTILISATION_MAX.0 / UTILISATION_MAX.1;
         u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(OVERHEAD_SEGMENTS)
     }
 
     /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
     /// only while no request is in flight.
-    async fn reserving(&self) -> ReservationLock<'_> {
+    async fn lock_reservation(&self) -> ReservationLock<'_> {
         self.reservation_unlocked.wait_until(|| !self.reserving.replace(true)).await;
         ReservationLock(&self.reserving, &self.reservation_unlocked)
     }
 
-    async fn promise(&self, segments: u32, force: bool, _lock: &ReservationLock<'_>) -> Result<(), u32> {
+    async fn request_reservation(
+        &self,
+        segments: u32,
+        force: bool,
+        _lock: &ReservationLock<'_>,
+    ) -> Result<(), u32> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
         self.reserved_segments.set(segments.min(self.reserved_segments.get()));
         let copies = self.segments.stores().len() as u8;
@@ -245,17 +250,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the
     /// bytes held by operations in flight.
     fn available_in(&self, segments: u32) -> u64 {
-        let each = u64::from(self.segments.segment_bytes()) * FILLED.0 / FILLED.1;
+        let each = u64::from(self.segments.segment_bytes()) * UTILISATION_MAX.0 / UTILISATION_MAX.1;
         let all = u64::from(segments.saturating_sub(OVERHEAD_SEGMENTS)) * each;
         let state = self.state();
         let taken = state.worst_case_bytes(state.thick_exclusive()).unwrap_or_else(|| state.live_bytes());
-        let room = all.saturating_sub(taken.saturating_add(self.held_bytes.get()));
-        room - room % BLOCK_BYTES as u64
+        let available = all.saturating_sub(taken.saturating_add(self.held_bytes.get()));
+        available - available % BLOCK_BYTES as u64
     }
 
     /// Returns the segments needed for the worst-case usage plus the bytes held by operations in flight; 0 if
     /// nothing needs a reservation.
-    fn wanted(&self) -> u32 {
+    fn needed_segments(&self) -> u32 {
         let more = self.held_bytes.get();
         let state = self.state();
         // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
@@ -267,11 +272,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Adjusts the reservation to the current worst-case usage, if the stores have the space; unconditionally
     /// with `force`.
     pub(crate) async fn adjust_reservation(&self, force: bool) {
-        let lock = self.reserving().await;
-        let wanted = self.wanted();
-        if wanted != self.reserved_segments.get() {
+        let lock = self.lock_reservation().await;
+        let needed_segments = self.needed_segments();
+        if needed_segments != self.reserved_segments.get() {
             // A refused increase is requested again at the next change.
-            let _ = self.promise(wanted, force, &lock).await;
+            let _ = self.request_reservation(needed_segments, force, &lock).await;
         }
     }
 
@@ -280,23 +285,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// # Errors
     /// The number of segments that the stores could reserve.
     async fn reserve_needed(&self, lock: &ReservationLock<'_>) -> Result<(), u32> {
-        let wanted = self.wanted();
-        if wanted <= self.reserved_segments.get() { Ok(()) } else { self.promise(wanted, false, lock).await }
+        let needed_segments = self.needed_segments();
+        if needed_segments <= self.reserved_segments.get() {
+            Ok(())
+        } else {
+            self.request_reservation(needed_segments, false, lock).await
+        }
     }
 
     /// Reserves the space needed once a snapshot shares the exclusive data of thick volumes, until the guard
-    /// is dropped. The caller must have closed the gate, so this reclaims no space: hosts would wait for it.
+    /// is dropped. The caller must hold the write lock exclusively, so this reclaims no space: hosts would
+    /// wait for it.
     ///
     /// # Errors
     /// [`LaneError::ReservationRefused`] if the stores lack the space.
     pub(crate) async fn reserve_for_snapshot(&self) -> Result<SnapshotReservation<'_>, LaneError> {
-        let lock = self.reserving().await;
-        let cutting = SnapshotReservation::new(&self.is_snapshotting);
-        let Err(segments) = self.reserve_needed(&lock).await else { return Ok(cutting) };
-        drop(cutting);
+        let lock = self.lock_reservation().await;
+        let guard = SnapshotReservation::new(&self.is_snapshotting);
+        let Err(segments) = self.reserve_needed(&lock).await else { return Ok(guard) };
+        drop(guard);
         let bytes = self.state().thick_exclusive() * GRANULE_BYTES as u64;
-        let what = "thick volumes could be overwritten while the snapshot keeps what they hold";
-        Err(ReserveError::Full(self.available_in(segments)).unreserved(what, bytes))
+        let what = "for overwriting thick volumes after the snapshot";
+        Err(ReserveError::Full(self.available_in(segments)).refused(what, bytes))
     }
 
     /// Reserves `bytes` in addition to the worst-case usage, until the guard is dropped. Reclaims space and
@@ -310,7 +320,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if again {
                 self.request(Request::Space).await.map_err(ReserveError::Failed)?;
             }
-            let lock = self.reserving().await;
+            let lock = self.lock_reservation().await;
             // Add the bytes only under the lock: earlier requests would otherwise include them and might be
             // refused.
             let held = ReservedBytes::new(&self.held_bytes, bytes);
@@ -345,7 +355,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut counted = false;
         // Versions that await reclamation may still share blocks.
         while !self.state().has_pending_deletions() {
-            counted |= self.state().wants_recount();
+            counted |= self.state().needs_recount();
             let Some((number, generation)) = self.state().begin_recount() else { break };
             // If the map is unreadable, only data written from now on counts as exclusive.
             let exclusive = self.volume_exclusive_bytes(number).await.unwrap_or(0);

@@ -17,11 +17,11 @@ use crate::map::save::Unsaved;
 use crate::map::{Entry, Shape, Tree};
 
 /// Maximum number of leaves whose pages are read concurrently. A walk ramps up to it.
-const TOGETHER_MAX: usize = 16;
+const READ_AHEAD_LEAVES_MAX: usize = 16;
 
 /// A difference that a walk reports.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Met {
+pub(crate) enum Difference {
     /// A block, under a page of the first version, that the two versions map differently or only one of them
     /// maps.
     Block {
@@ -35,7 +35,7 @@ pub(crate) enum Met {
 }
 
 /// A node that a walk visits.
-pub(crate) enum Seen<'a> {
+pub(crate) enum Visit<'a> {
     /// The page of a node of the first version that the other does not have.
     Page {
         /// The node's level; leaves are at 0.
@@ -59,7 +59,7 @@ pub(crate) enum Seen<'a> {
 }
 
 /// A node that cannot be read.
-pub(crate) struct Broken {
+pub(crate) struct UnreadableNode {
     /// The first block that the node covers.
     pub first: u64,
     /// The first block after the node.
@@ -75,27 +75,31 @@ struct Step {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Calls `meet` for every page and block that `this` has and `other`, another version of `volume`, does
-    /// not. Skips the subtrees of `this` with a birth up to `floor`.
+    /// Calls `on_difference` for every page and block that `this` has and `other`, another version of
+    /// `volume`, does not. Skips the subtrees of `this` with a birth up to `floor`.
     pub(crate) async fn walk(
         &self,
         volume: VolumeNumber,
         this: &Tree,
         other: &Tree,
         floor: Birth,
-        mut meet: impl FnMut(Met),
+        mut on_difference: impl FnMut(Difference),
     ) -> Result<(), LaneError> {
-        let see = |seen: Seen<'_>| {
-            match seen {
-                Seen::Page { page, saved: true, .. } => meet(Met::Page(page)),
-                Seen::Page { .. } => {}
-                Seen::Leaf { first, this, other } => {
-                    differing(first, this, other).for_each(|(block, this)| meet(Met::Block { block, this }));
+        let visit = |visited: Visit<'_>| {
+            match visited {
+                Visit::Page { page, saved: true, .. } => on_difference(Difference::Page(page)),
+                Visit::Page { .. } => {}
+                Visit::Leaf { first, this, other } => {
+                    differing(first, this, other)
+                        .for_each(|(block, this)| on_difference(Difference::Block { block, this }));
                 }
             }
             ControlFlow::Continue(())
         };
-        self.walk_from(0, volume, this, other, floor, see).await.map(drop).map_err(|broken| broken.error)
+        self.walk_from(0, volume, this, other, floor, visit)
+            .await
+            .map(drop)
+            .map_err(|unreadable| unreadable.error)
     }
 
     /// Returns the ascending block ranges, from `start` on, in which the non-empty subtrees of `this` differ
@@ -110,8 +114,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         ranges_max: usize,
     ) -> Result<(Vec<(u64, u64)>, Option<u64>), LaneError> {
         let mut ranges: Vec<(u64, u64)> = Vec::new();
-        let see = |seen: Seen<'_>| {
-            let Seen::Leaf { first, this, other } = seen else { return ControlFlow::Continue(()) };
+        let visit = |visited: Visit<'_>| {
+            let Visit::Leaf { first, this, other } = visited else { return ControlFlow::Continue(()) };
             for (block, _) in differing(first, this, other).filter(|(block, _)| *block >= start) {
                 match ranges.last_mut() {
                     Some((first, count)) if *first + *count == block => *count += 1,
@@ -121,15 +125,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if ranges.len() > ranges_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let end = self
-            .walk_from(start, volume, this, other, Birth::NONE, see)
+            .walk_from(start, volume, this, other, Birth::NONE, visit)
             .await
-            .map_err(|broken| broken.error)?;
+            .map_err(|unreadable| unreadable.error)?;
         Ok((ranges, end))
     }
 
-    /// Calls `see` for each node in which `this` differs from `other`, starting at the leaf of block `from`.
-    /// Skips subtrees with a birth up to `floor`. If `see` breaks at a leaf, returns the first block after
-    /// that leaf.
+    /// Calls `visit` for each node in which `this` differs from `other`, starting at the leaf of block
+    /// `from`. Skips subtrees with a birth up to `floor`. If `visit` breaks at a leaf, returns the first
+    /// block after that leaf.
     pub(crate) async fn walk_from(
         &self,
         from: u64,
@@ -137,8 +141,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         this: &Tree,
         other: &Tree,
         floor: Birth,
-        mut see: impl FnMut(Seen<'_>) -> ControlFlow<()>,
-    ) -> Result<Option<u64>, Broken> {
+        mut visit: impl FnMut(Visit<'_>) -> ControlFlow<()>,
+    ) -> Result<Option<u64>, UnreadableNode> {
         let level = this.level().max(other.level());
         let root = |tree: &Tree| {
             let mut tree = tree.clone();
@@ -153,33 +157,34 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let root = Step { level, first: 0, this: root(this), other: root(other) };
         let mut steps: Vec<_> = Some(root).filter(differs).into_iter().collect();
         // Ramp up the read-ahead, so that a walk that stops early wastes few reads.
-        let mut together = 1;
+        let mut read_ahead = 1;
         while let Some(step) = steps.pop() {
             if step.level > 0 {
                 if let Some((page, saved)) = page_of(&step.this) {
-                    let _ = see(Seen::Page { level: step.level, first: step.first, page, saved });
+                    let _ = visit(Visit::Page { level: step.level, first: step.first, page, saved });
                 }
-                let below = self.below(&step, shape).await;
-                let below = below.map_err(|error| Broken { first: step.first, end: end_of(&step), error })?;
+                let below = self.child_steps(&step, shape).await;
+                let below =
+                    below.map_err(|error| UnreadableNode { first: step.first, end: end_of(&step), error })?;
                 steps.extend(below.into_iter().rev().filter(differs));
                 yield_now().await;
                 continue;
             }
             let mut leaves = vec![step];
-            while leaves.len() < together
+            while leaves.len() < read_ahead
                 && let Some(leaf) = steps.pop_if(|step| step.level == 0)
             {
                 leaves.push(leaf);
             }
-            together = TOGETHER_MAX.min(2 * together);
-            let both = join(leaves.iter().map(|leaf| self.both(volume, (this, other), leaf))).await;
+            read_ahead = READ_AHEAD_LEAVES_MAX.min(2 * read_ahead);
+            let both = join(leaves.iter().map(|leaf| self.leaf_pair(volume, (this, other), leaf))).await;
             for (leaf, both) in leaves.iter().zip(both) {
                 if let Some((page, saved)) = page_of(&leaf.this) {
-                    let _ = see(Seen::Page { level: 0, first: leaf.first, page, saved });
+                    let _ = visit(Visit::Page { level: 0, first: leaf.first, page, saved });
                 }
                 let (first, end) = (leaf.first, end_of(leaf));
-                let (this, other) = both.map_err(|error| Broken { first, end, error })?;
-                if see(Seen::Leaf { first, this: &this, other: &other }).is_break() {
+                let (this, other) = both.map_err(|error| UnreadableNode { first, end, error })?;
+                if visit(Visit::Leaf { first, this: &this, other: &other }).is_break() {
                     return Ok(Some(end));
                 }
             }
@@ -188,7 +193,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the steps for the children of an inner node, in block order.
-    async fn below(&self, step: &Step, shape: Shape) -> Result<Vec<Step>, LaneError> {
+    async fn child_steps(&self, step: &Step, shape: Shape) -> Result<Vec<Step>, LaneError> {
         let this = self.children(&step.this, shape.fanout()).await?;
         let other = self.children(&step.other, shape.fanout()).await?;
         let level = step.level - 1;
@@ -198,14 +203,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Loads the entries of a leaf in both versions.
-    async fn both(
+    async fn leaf_pair(
         &self,
         volume: VolumeNumber,
         (this, other): (&Tree, &Tree),
         leaf: &Step,
     ) -> Result<(Vec<Entry>, Vec<Entry>), LaneError> {
-        let this = self.entries(volume, this, &leaf.this, leaf.first).await?;
-        Ok((this, self.entries(volume, other, &leaf.other, leaf.first).await?))
+        let this = self.leaf_entries(volume, this, &leaf.this, leaf.first).await?;
+        Ok((this, self.leaf_entries(volume, other, &leaf.other, leaf.first).await?))
     }
 
     /// Loads the children of an inner node.
@@ -214,14 +219,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Slot::Empty => Ok(vec![Slot::Empty; fanout]),
             Slot::Loaded(node) => Ok(node.children().borrow().to_vec()),
             Slot::Stored(page) => {
-                let entries = self.decode(*page, fanout).await?;
+                let entries = self.read_node(*page, fanout).await?;
                 Ok(entries.iter().map(|entry| Slot::of(*entry)).collect())
             }
         }
     }
 
     /// Loads the entries of a leaf, with its pending changes merged.
-    async fn entries(
+    async fn leaf_entries(
         &self,
         volume: VolumeNumber,
         tree: &Tree,
@@ -231,18 +236,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let fanout = tree.shape().fanout();
         match slot {
             Slot::Empty => Ok(vec![Entry::EMPTY; fanout]),
-            Slot::Stored(page) => Ok(self.decode(*page, fanout).await?.into_vec()),
+            Slot::Stored(page) => Ok(self.read_node(*page, fanout).await?.into_vec()),
             Slot::Loaded(node) => {
                 let leaf = Unsaved { first, node: Rc::clone(node) };
-                self.merge(volume, tree, &[leaf]).await?;
+                self.merge_leaves(volume, tree, &[leaf]).await?;
                 Ok(node.leaf().borrow().full.as_deref().expect("the leaf is merged").to_vec())
             }
         }
     }
 
-    async fn decode(&self, stored: Entry, fanout: usize) -> Result<Box<[Entry]>, LaneError> {
-        let bytes = self.page(stored).await?;
-        map_page::decode(&bytes, fanout).ok_or_else(|| LaneError::Corrupt("a page of the map".into()))
+    async fn read_node(&self, stored: Entry, fanout: usize) -> Result<Box<[Entry]>, LaneError> {
+        let bytes = self.read_page(stored).await?;
+        map_page::decode(&bytes, fanout).ok_or_else(|| LaneError::Corrupt("invalid map page".into()))
     }
 }
 

@@ -52,7 +52,7 @@ pub struct Space {
 
 /// A volume's state within a snapshot.
 #[derive(Clone)]
-pub struct Held {
+pub struct SnapshotVolume {
     /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
     /// Size in bytes.
@@ -66,12 +66,12 @@ pub struct Held {
 /// A snapshot.
 pub struct Snapshot {
     /// The volumes that the snapshot contains.
-    pub volumes: BTreeMap<VolumeNumber, Held>,
+    pub volumes: BTreeMap<VolumeNumber, SnapshotVolume>,
     /// The last generation that the snapshot includes. Changes up to this generation belong to the snapshot
     /// even if they are merged into the map later.
     pub generation: Generation,
     /// True once a full checkpoint has persisted the snapshot.
-    pub settled: bool,
+    pub is_checkpointed: bool,
     /// Whether it was deleted, and how far its reclamation is.
     pub phase: SnapshotPhase,
 }
@@ -113,7 +113,7 @@ pub struct Reclamation {
     /// The maps of the volumes when reclamation began.
     pub heads: BTreeMap<VolumeNumber, Tree>,
     /// True once a checkpoint has saved `heads`.
-    pub saved: bool,
+    pub is_checkpointed: bool,
     /// Entries overwritten since reclamation began, whose release is deferred until it ends.
     pub released: Released,
 }
@@ -129,7 +129,7 @@ pub struct DiscardedVersion {
     /// The block map.
     pub tree: Tree,
     /// True once a checkpoint has saved the map.
-    pub saved: bool,
+    pub is_checkpointed: bool,
 }
 
 /// The in-memory metadata of a lane: volumes, snapshots and the segment table.
@@ -155,7 +155,7 @@ pub struct LaneState {
     /// The lowest snapshot number not yet assigned.
     pub next_snapshot: SnapshotNumber,
     /// Dirty map bytes: what a full checkpoint must write for the changes since the last one's barrier.
-    pub unsaved_bytes: u64,
+    pub dirty_map_bytes: u64,
     /// Incremented at every barrier: checkpoint, snapshot, restore or deletion.
     pub generation: Generation,
     /// The last generation that the running full checkpoint includes; `None` if none is running.
@@ -178,7 +178,7 @@ pub struct LaneState {
     /// Map leaves cached in memory, oldest first.
     pub leaves: VecDeque<(VolumeNumber, u64)>,
     /// True if the last eviction pass left more leaves cached than the limit allows.
-    pub is_crowded: bool,
+    pub is_leaf_cache_over_limit: bool,
 }
 
 /// Space accounting for changes to one volume's map.
@@ -193,18 +193,18 @@ pub struct Accounting<'a> {
     /// The eviction queue for cached leaves; `None` for versions that are only loaded temporarily.
     leaves: Option<&'a mut VecDeque<(VolumeNumber, u64)>>,
     /// Under memory pressure: a leaf whose page lies before this address keeps only its changes in memory.
-    wanted_back: Option<Address>,
+    evictable_before: Option<Address>,
 }
 
 impl Accounting<'_> {
-    fn within(&self, generation: Generation) -> bool {
+    fn is_before_barrier(&self, generation: Generation) -> bool {
         self.frozen.is_none_or(|frozen| generation <= frozen)
     }
 
     /// Returns the highest birth up to which the volume shares its blocks with a snapshot or its origin.
-    fn held_up_to(&self) -> Birth {
-        let mut holding = self.snapshots.iter().rev();
-        let latest = holding.find(|(_, snapshot)| snapshot.volumes.contains_key(&self.number));
+    fn shared_up_to(&self) -> Birth {
+        let mut containing = self.snapshots.iter().rev();
+        let latest = containing.find(|(_, snapshot)| snapshot.volumes.contains_key(&self.number));
         latest.map_or(self.floor, |(number, _)| self.floor.max(number.birth()))
     }
 
@@ -213,7 +213,7 @@ impl Accounting<'_> {
         if old.is_empty() || old.birth() <= self.floor {
             return;
         }
-        let within = self.within(generation);
+        let before_barrier = self.is_before_barrier(generation);
         let number = self.number;
         let mut last = None;
         if old.birth() < birth {
@@ -237,37 +237,37 @@ impl Accounting<'_> {
             }
         }
         match last {
-            Some(reclamation) => self.table.note(&mut reclamation.released, old),
-            None => self.table.release(old, within),
+            Some(reclamation) => self.table.defer_release(&mut reclamation.released, old),
+            None => self.table.release(old, before_barrier),
         }
     }
 }
 
 impl MapAccounting for Accounting<'_> {
     fn replaced(&mut self, old: Entry, new: Entry, generation: Generation) {
-        let within = self.within(generation);
+        let before_barrier = self.is_before_barrier(generation);
         let mapped = i64::from(!new.is_empty()) - i64::from(!old.is_empty());
         let stored = i64::from(new.granules()) - i64::from(old.granules());
         if let Some(space) = &mut self.space {
-            space.add(mapped, stored, generation, within);
+            space.add(mapped, stored, generation, before_barrier);
         }
-        for snapshot in self.snapshots.values_mut().rev().take_while(|snapshot| !snapshot.settled) {
+        for snapshot in self.snapshots.values_mut().rev().take_while(|snapshot| !snapshot.is_checkpointed) {
             if snapshot.generation >= generation
-                && let Some(held) = snapshot.volumes.get_mut(&self.number)
+                && let Some(member) = snapshot.volumes.get_mut(&self.number)
             {
-                held.space.add(mapped, stored, generation, within);
+                member.space.add(mapped, stored, generation, before_barrier);
             }
         }
         if self.thick.is_some() {
-            let floor = self.held_up_to();
+            let floor = self.shared_up_to();
             self.thick.iter_mut().for_each(|thick| thick.replaced(old, new, floor, generation));
         }
         self.release(old, new.birth(), generation);
     }
 
     fn dropped(&mut self, old: Entry, generation: Generation) {
-        let within = self.within(generation);
-        self.table.release(old, within);
+        let before_barrier = self.is_before_barrier(generation);
+        self.table.release(old, before_barrier);
     }
 
     fn leaf_in_memory(&mut self, block: u64) {
@@ -277,7 +277,7 @@ impl MapAccounting for Accounting<'_> {
     }
 
     fn should_evict(&self, page: Entry) -> bool {
-        self.wanted_back.is_some_and(|from| page.address() < from)
+        self.evictable_before.is_some_and(|from| page.address() < from)
     }
 }
 
@@ -301,7 +301,7 @@ impl LaneState {
             origins: BTreeMap::new(),
             birth: Birth::FIRST,
             next_snapshot: Birth::FIRST.first_snapshot(),
-            unsaved_bytes: 0,
+            dirty_map_bytes: 0,
             generation: Generation::FIRST,
             frozen: None,
             frozen_at: Address { segment: SegmentId(0), position: 0 },
@@ -312,7 +312,7 @@ impl LaneState {
             counted: Vec::new(),
             dead: Vec::new(),
             leaves: VecDeque::new(),
-            is_crowded: false,
+            is_leaf_cache_over_limit: false,
         }
     }
 
@@ -332,8 +332,8 @@ impl LaneState {
         let mut done = 0;
         while done < entries.len() {
             let block = first + done as u64;
-            let room = (fanout - block % fanout) as usize;
-            let end = entries.len().min(done + room);
+            let leaf_remaining = (fanout - block % fanout) as usize;
+            let end = entries.len().min(done + leaf_remaining);
             let part = &entries[done..end];
             self.set(volume, block, part.iter().copied())?;
             done = end;
@@ -350,12 +350,12 @@ impl LaneState {
             return Ok(());
         };
         let inside = blocks.saturating_sub(first).min(entries.len() as u64) as usize;
-        let within = self.frozen.is_none_or(|frozen| self.generation <= frozen);
+        let before_barrier = self.frozen.is_none_or(|frozen| self.generation <= frozen);
         let mut copies = Vec::with_capacity(inside);
         for &entry in &entries[..inside] {
             // Take the reference before the old entry is released: both may point to the same block.
-            let written_within = self.frozen.is_none() || self.precedes_barrier(entry.address());
-            self.table.take_copy(entry, within, written_within);
+            let written_before_barrier = self.frozen.is_none() || self.precedes_barrier(entry.address());
+            self.table.add_reflink(entry, before_barrier, written_before_barrier);
             copies.push(entry.reflinked(self.birth));
         }
         self.write(volume, first, &copies)
@@ -383,10 +383,10 @@ impl LaneState {
             if block >= end {
                 break;
             }
-            let some = (fanout - block % fanout).min(end - block);
-            let holes = std::iter::repeat_n(hole, some as usize);
+            let run = (fanout - block % fanout).min(end - block);
+            let holes = std::iter::repeat_n(hole, run as usize);
             self.set(volume, block, holes)?;
-            block += some;
+            block += run;
         }
         Ok(())
     }
@@ -397,10 +397,10 @@ impl LaneState {
         block: u64,
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
     ) -> Result<(), Missing> {
-        let wanted_back = self.is_crowded.then_some(self.durable_before());
-        let Self { volumes, snapshots, table, leaves, generation, frozen, birth, unsaved_bytes, .. } = self;
+        let evictable_before = self.is_leaf_cache_over_limit.then_some(self.durable_before());
+        let Self { volumes, snapshots, table, leaves, generation, frozen, birth, dirty_map_bytes, .. } = self;
         let Some(volume) = volumes.get_mut(&number) else { return Ok(()) };
-        let within = frozen.is_none_or(|frozen| *generation <= frozen);
+        let before_barrier = frozen.is_none_or(|frozen| *generation <= frozen);
         let beyond = blocks_of(volume.size_bytes);
         if block >= beyond {
             return Ok(());
@@ -415,11 +415,11 @@ impl LaneState {
             thick: volume.thick.as_mut(),
             snapshots,
             leaves: Some(leaves),
-            wanted_back,
+            evictable_before,
         };
-        *unsaved_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
+        *dirty_map_bytes += volume.tree.set(block, entries.clone(), *birth, *generation, &mut accounting)?;
         for entry in entries.filter(|entry| !entry.is_reflink()) {
-            table.take(entry, within);
+            table.add_reference(entry, before_barrier);
         }
         Ok(())
     }
@@ -428,7 +428,7 @@ impl LaneState {
     ///
     /// # Errors
     /// [`Missing`] if a copy needs an inner page that is not in memory.
-    pub fn control(&mut self, control: &Control) -> Result<(), Missing> {
+    pub fn apply_control(&mut self, control: &Control) -> Result<(), Missing> {
         match *control {
             // Two concurrent requests used the same UUID; the first one wins.
             Control::Create { volume, id, .. } | Control::Clone { volume, id, .. }
@@ -439,7 +439,7 @@ impl LaneState {
             Control::Create { volume, id, size_bytes, thick } => {
                 let tree = Tree::new(self.shape, blocks_of(size_bytes), Entry::EMPTY);
                 let (origin, space) = (None, Space::default());
-                let thick = thick.then_some(Thick::NOTHING);
+                let thick = thick.then_some(Thick::NONE_EXCLUSIVE);
                 self.add(volume, Volume { id, size_bytes, tree, origin, space, thick });
             }
             Control::Clone { volume, id, snapshot, of } => self.clone_volume(volume, id, snapshot, of),
@@ -451,8 +451,8 @@ impl LaneState {
                 }
             }
             Control::Delete { volume } => {
-                if let Some(gone) = self.volumes.remove(&volume) {
-                    self.leave(volume, gone);
+                if let Some(removed) = self.volumes.remove(&volume) {
+                    self.discard(volume, removed);
                 }
             }
             Control::Snapshot { number } => self.snapshot(number),
@@ -488,15 +488,15 @@ impl LaneState {
         of: VolumeNumber,
     ) {
         // A deleted snapshot cannot be cloned: its reclamation releases blocks that the clone would need.
-        let there = self.snapshots.get(&snapshot).filter(|snapshot| !snapshot.is_deleted());
-        let Some(held) = there.and_then(|snapshot| snapshot.volumes.get(&of)) else { return };
+        let live = self.snapshots.get(&snapshot).filter(|snapshot| !snapshot.is_deleted());
+        let Some(member) = live.and_then(|snapshot| snapshot.volumes.get(&of)) else { return };
         self.origins.insert(number, snapshot);
         let volume = Volume {
             id,
-            size_bytes: held.size_bytes,
-            tree: fresh(self.shape, held),
+            size_bytes: member.size_bytes,
+            tree: unshared_tree(self.shape, member),
             origin: Some((snapshot, of)),
-            space: held.space,
+            space: member.space,
             thick: None,
         };
         self.add(number, volume);
@@ -508,36 +508,41 @@ impl LaneState {
     /// be logged first. Aliasing is correct because the snapshot was requested before its successor, and so
     /// need not contain the writes between the two log records.
     #[must_use]
-    pub fn is_late(&self, number: SnapshotNumber) -> bool {
+    pub fn is_out_of_order(&self, number: SnapshotNumber) -> bool {
         number > SnapshotNumber::NONE
             && self.snapshots.range(number..).next().is_some_and(|(next, _)| *next > number)
     }
 
     /// Creates snapshot `number` with the same contents as its successor.
-    fn snapshot_late(&mut self, number: SnapshotNumber) {
+    fn alias_successor(&mut self, number: SnapshotNumber) {
         let Some((_, next)) = self.snapshots.range(number..).next() else { return };
-        let volumes = next.volumes.iter().map(|(volume, held)| (*volume, held.clone())).collect();
-        let (generation, settled) = (next.generation, next.settled);
-        self.snapshots.insert(number, Snapshot { volumes, generation, settled, phase: SnapshotPhase::Live });
+        let volumes = next.volumes.iter().map(|(volume, member)| (*volume, member.clone())).collect();
+        let (generation, is_checkpointed) = (next.generation, next.is_checkpointed);
+        self.snapshots
+            .insert(number, Snapshot { volumes, generation, is_checkpointed, phase: SnapshotPhase::Live });
     }
 
     fn snapshot(&mut self, number: SnapshotNumber) {
         if number.birth() < self.birth {
-            return self.snapshot_late(number);
+            return self.alias_successor(number);
         }
-        let held = |volume: &Volume| Held {
+        let member = |volume: &Volume| SnapshotVolume {
             origin: volume.origin,
             size_bytes: volume.size_bytes,
             tree: volume.tree.clone(),
             space: volume.space,
         };
-        let volumes = self.volumes.iter().map(|(number, volume)| (*number, held(volume))).collect();
-        let snapshot =
-            Snapshot { volumes, generation: self.generation, settled: false, phase: SnapshotPhase::Live };
+        let volumes = self.volumes.iter().map(|(number, volume)| (*number, member(volume))).collect();
+        let snapshot = Snapshot {
+            volumes,
+            generation: self.generation,
+            is_checkpointed: false,
+            phase: SnapshotPhase::Live,
+        };
         self.snapshots.insert(number, snapshot);
         // Every block is now shared with the snapshot, so overwriting it frees no space.
         for volume in self.volumes.values_mut().filter(|volume| volume.thick.is_some()) {
-            volume.thick = Some(Thick::NOTHING);
+            volume.thick = Some(Thick::NONE_EXCLUSIVE);
         }
         self.birth = number.next().birth();
         self.generation = self.generation.next();
@@ -555,7 +560,7 @@ impl LaneState {
                 generation: *generation,
                 birth: *birth,
                 heads: volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect(),
-                saved: false,
+                is_checkpointed: false,
                 released: Released::default(),
             });
             *generation = generation.next();
@@ -569,32 +574,38 @@ impl LaneState {
             .volumes
             .iter()
             .filter(|(number, _)| self.volumes.contains_key(number))
-            .map(|(number, held)| {
-                let space = Space { since: self.generation, ..held.space };
-                (*number, held.size_bytes, fresh(shape, held), space)
+            .map(|(number, member)| {
+                let space = Space { since: self.generation, ..member.space };
+                (*number, member.size_bytes, unshared_tree(shape, member), space)
             })
             .collect();
         for (number, size_bytes, tree, space) in restored {
             let before = self.volumes.remove(&number).expect("only existing volumes are restored");
             let (id, origin) = (before.id, before.origin);
-            let thick = before.thick.map(|_| Thick::nothing_after(self.generation));
-            self.leave(number, before);
+            let thick = before.thick.map(|_| Thick::none_exclusive_after(self.generation));
+            self.discard(number, before);
             self.volumes.insert(number, Volume { id, size_bytes, tree, origin, space, thick });
         }
         self.generation = self.generation.next();
     }
 
-    /// Queues the version `gone` of volume `number` for reclamation of its exclusive blocks.
-    fn leave(&mut self, number: VolumeNumber, gone: Volume) {
+    /// Queues the version `removed` of volume `number` for reclamation of its exclusive blocks.
+    fn discard(&mut self, number: VolumeNumber, removed: Volume) {
         // Ignore snapshots under reclamation: they are compared with the volume as it was when their
         // reclamation began, which leaves the shared blocks to the volume.
         let holds =
             |snapshot: &Snapshot| snapshot.reclamation().is_none() && snapshot.volumes.contains_key(&number);
         let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
-        let origin = gone.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
+        let origin = removed.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
         let floor = latest.map_or(Birth::NONE, |(number, _)| number.birth()).max(origin);
         let birth = self.birth;
-        self.discarded.push(DiscardedVersion { volume: number, floor, birth, tree: gone.tree, saved: false });
+        self.discarded.push(DiscardedVersion {
+            volume: number,
+            floor,
+            birth,
+            tree: removed.tree,
+            is_checkpointed: false,
+        });
         self.generation = self.generation.next();
     }
 
@@ -611,7 +622,7 @@ impl LaneState {
             thick: volume.thick.as_mut(),
             snapshots,
             leaves: Some(leaves),
-            wanted_back: None,
+            evictable_before: None,
         };
         volume.tree.install(missing, bytes, &mut accounting).is_ok()
     }
@@ -635,7 +646,7 @@ impl LaneState {
             thick,
             snapshots,
             leaves: None,
-            wanted_back: None,
+            evictable_before: None,
         }
     }
 
@@ -644,21 +655,23 @@ impl LaneState {
         self.volatile_from.unwrap_or(Address::LAST)
     }
 
-    /// Evicts saved leaves until at most `leaves_max` are cached or `tries_max` have been examined.
-    pub fn shrink(&mut self, leaves_max: usize, tries_max: usize) {
-        let mut tries = tries_max.min(self.leaves.len() * 2);
-        while self.leaves.len() > leaves_max && tries > 0 {
-            tries -= 1;
+    /// Evicts saved leaves until at most `leaves_max` are cached or `attempts_max` have been examined.
+    pub fn evict_leaves(&mut self, leaves_max: usize, attempts_max: usize) {
+        let mut attempts = attempts_max.min(self.leaves.len() * 2);
+        while self.leaves.len() > leaves_max && attempts > 0 {
+            attempts -= 1;
             let Some((number, block)) = self.leaves.pop_front() else { return };
             let durable = self.durable_before();
-            let may = |page: Entry| page.is_empty() || page.address() < durable;
-            let stays =
-                self.volumes.get_mut(&number).is_some_and(|volume| volume.tree.unload_leaf(block, may));
+            let is_evictable = |page: Entry| page.is_empty() || page.address() < durable;
+            let stays = self
+                .volumes
+                .get_mut(&number)
+                .is_some_and(|volume| volume.tree.unload_leaf(block, is_evictable));
             if stays {
                 self.leaves.push_back((number, block));
             }
         }
-        self.is_crowded = self.leaves.len() > leaves_max;
+        self.is_leaf_cache_over_limit = self.leaves.len() > leaves_max;
     }
 
     /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
@@ -682,8 +695,8 @@ impl LaneState {
         let began = |snapshot: &Snapshot| snapshot.reclamation().map(|reclamation| reclamation.generation);
         let discarded = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
         let (_, (number, snapshot)) = discarded.min_by_key(|(generation, _)| *generation)?;
-        let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.saved);
-        (saved && snapshot.settled).then_some(*number)
+        let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.is_checkpointed);
+        (saved && snapshot.is_checkpointed).then_some(*number)
     }
 
     /// Releases the entries collected in `released`.
@@ -712,7 +725,7 @@ impl LaneState {
         }
         let mut chunks = Vec::new();
         for id in dead {
-            if self.table.is_here(id) {
+            if self.table.has_chunks(id) {
                 chunks.push(id);
             }
             self.table.remove(id);
@@ -720,31 +733,33 @@ impl LaneState {
         chunks
     }
 
-    /// Updates the state after the full checkpoint that includes generation `cut` has become durable.
-    pub fn settle(&mut self, cut: Generation) {
+    /// Updates the state after the full checkpoint that includes generation `barrier` has become durable.
+    pub fn finish_checkpoint(&mut self, barrier: Generation) {
         self.frozen = None;
-        self.settle_counts();
-        self.counted.retain(|(since, _)| *since > cut);
-        self.discarded.iter_mut().for_each(|version| version.saved |= version.tree.root().saved().is_some());
+        self.fold_counters();
+        self.counted.retain(|(since, _)| *since > barrier);
+        self.discarded
+            .iter_mut()
+            .for_each(|version| version.is_checkpointed |= version.tree.root().saved().is_some());
         for snapshot in self.snapshots.values_mut() {
             if let SnapshotPhase::Reclaiming(reclamation) = &mut snapshot.phase {
-                reclamation.saved |= reclamation.generation <= cut;
+                reclamation.is_checkpointed |= reclamation.generation <= barrier;
             }
-            if !snapshot.settled && snapshot.generation <= cut {
-                snapshot.settled = true;
-                for held in snapshot.volumes.values_mut() {
-                    held.tree.unload();
+            if !snapshot.is_checkpointed && snapshot.generation <= barrier {
+                snapshot.is_checkpointed = true;
+                for member in snapshot.volumes.values_mut() {
+                    member.tree.unload();
                 }
             }
         }
     }
 
     /// Folds the changes made after the checkpoint barrier into the base value of every counter.
-    pub fn settle_counts(&mut self) {
-        self.table.settle();
-        self.volumes.values_mut().for_each(|volume| volume.space.settle());
+    pub fn fold_counters(&mut self) {
+        self.table.fold();
+        self.volumes.values_mut().for_each(|volume| volume.space.fold());
         for snapshot in self.snapshots.values_mut() {
-            snapshot.volumes.values_mut().for_each(|held| held.space.settle());
+            snapshot.volumes.values_mut().for_each(|member| member.space.fold());
         }
     }
 
@@ -753,32 +768,33 @@ impl LaneState {
     #[must_use]
     pub fn floor_of(&self, version: &DiscardedVersion) -> Birth {
         let before = self.snapshots.range(..version.birth.first_snapshot()).rev();
-        let mut holding = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
-        holding.next().map_or(version.floor, |(number, _)| version.floor.max(number.birth()))
+        let mut containing = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
+        containing.next().map_or(version.floor, |(number, _)| version.floor.max(number.birth()))
     }
 
     /// Returns true if a clone depends on snapshot `number`.
     #[must_use]
     pub fn has_clones(&self, number: SnapshotNumber) -> bool {
-        let hangs =
+        let depends =
             |origin: Option<(SnapshotNumber, _)>| origin.is_some_and(|(snapshot, _)| snapshot == number);
-        let there = self.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
-        let mut held = there.flat_map(|snapshot| snapshot.volumes.values());
-        self.volumes.values().any(|volume| hangs(volume.origin)) || held.any(|held| hangs(held.origin))
+        let live = self.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
+        let mut member = live.flat_map(|snapshot| snapshot.volumes.values());
+        self.volumes.values().any(|volume| depends(volume.origin))
+            || member.any(|member| depends(member.origin))
     }
 }
 
-/// Returns the map of `held` with no in-memory nodes shared, so that changes do not affect the snapshot.
-fn fresh(shape: Shape, held: &Held) -> Tree {
-    let root = held.tree.root().saved().expect("a checkpointed snapshot has a saved root");
-    Tree::at_level(shape, held.tree.level(), root)
+/// Returns the map of `member` with no in-memory nodes shared, so that changes do not affect the snapshot.
+fn unshared_tree(shape: Shape, member: &SnapshotVolume) -> Tree {
+    let root = member.tree.root().saved().expect("a checkpointed snapshot has a saved root");
+    Tree::at_level(shape, member.tree.level(), root)
 }
 
 impl From<&VolumeRecord> for Space {
     fn from(record: &VolumeRecord) -> Self {
         Self {
-            mapped: Counter::of(record.mapped),
-            stored: Counter::of(record.stored),
+            mapped: Counter::new(record.mapped),
+            stored: Counter::new(record.stored),
             since: Generation::LOADED,
         }
     }
@@ -787,8 +803,8 @@ impl From<&VolumeRecord> for Space {
 impl From<&SnapshotVolumeRecord> for Space {
     fn from(record: &SnapshotVolumeRecord) -> Self {
         Self {
-            mapped: Counter::of(record.mapped),
-            stored: Counter::of(record.stored),
+            mapped: Counter::new(record.mapped),
+            stored: Counter::new(record.stored),
             since: Generation::LOADED,
         }
     }
@@ -796,17 +812,17 @@ impl From<&SnapshotVolumeRecord> for Space {
 
 impl Space {
     /// Accounts for a change made in `generation`, unless it belongs to a version that a restore discarded.
-    fn add(&mut self, mapped: i64, stored: i64, generation: Generation, within: bool) {
+    fn add(&mut self, mapped: i64, stored: i64, generation: Generation, before_barrier: bool) {
         if generation > self.since {
-            self.mapped.add(mapped, within);
-            self.stored.add(stored, within);
+            self.mapped.add(mapped, before_barrier);
+            self.stored.add(stored, before_barrier);
         }
     }
 
     /// Folds the changes made after the checkpoint barrier into the counters' base values.
-    pub const fn settle(&mut self) {
-        self.mapped.settle();
-        self.stored.settle();
+    pub const fn fold(&mut self) {
+        self.mapped.fold();
+        self.stored.fold();
     }
 }
 
@@ -819,14 +835,19 @@ pub fn tree_of(shape: Shape, root: Root) -> Tree {
 /// Builds the in-memory snapshot from its checkpoint record.
 #[must_use]
 pub fn snapshot_of(shape: Shape, record: &SnapshotRecord) -> Snapshot {
-    let held = |held: &SnapshotVolumeRecord| {
-        let tree = tree_of(shape, held.root);
+    let member = |member: &SnapshotVolumeRecord| {
+        let tree = tree_of(shape, member.root);
         (
-            held.volume,
-            Held { origin: held.origin, size_bytes: held.size_bytes, tree, space: Space::from(held) },
+            member.volume,
+            SnapshotVolume {
+                origin: member.origin,
+                size_bytes: member.size_bytes,
+                tree,
+                space: Space::from(member),
+            },
         )
     };
-    let volumes = record.volumes.iter().map(held).collect();
+    let volumes = record.volumes.iter().map(member).collect();
     let phase = if record.deleted { SnapshotPhase::Deleted } else { SnapshotPhase::Live };
-    Snapshot { volumes, generation: Generation::LOADED, settled: true, phase }
+    Snapshot { volumes, generation: Generation::LOADED, is_checkpointed: true, phase }
 }

@@ -20,11 +20,11 @@ use crate::map::{Address, Entry};
 #[derive(Clone, Debug)]
 pub enum Location {
     /// In the segment's own chunks.
-    Here,
+    OwnChunks,
     /// Relocated to other segments.
     Relocated {
         /// The relocation targets and the granules moved to each; empty if no data was live.
-        parts: Targets,
+        targets: Targets,
         /// The mapping from positions in this segment to addresses in the targets.
         runs: Rc<Runs>,
     },
@@ -44,7 +44,7 @@ pub struct Segment {
     /// Live granules at the barrier of the last full checkpoint.
     pub saved: i64,
     /// The physical location of the data.
-    pub place: Location,
+    pub location: Location,
 }
 
 /// All segments of a lane.
@@ -82,7 +82,7 @@ impl Released {
     }
 
     /// Merges `other` into this set.
-    pub fn join(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         for (segment, granules) in other.granules {
             *self.granules.entry(segment).or_default() += granules;
         }
@@ -93,15 +93,15 @@ impl Released {
 impl Table {
     /// Adds an empty, unsealed segment.
     pub fn add(&mut self, id: SegmentId, kind: SegmentKind, birth: Birth) {
-        let (live, place) = (Counter::default(), Location::Here);
-        self.segments.insert(id, Segment { kind, sealed: None, birth, live, saved: 0, place });
+        let (live, location) = (Counter::default(), Location::OwnChunks);
+        self.segments.insert(id, Segment { kind, sealed: None, birth, live, saved: 0, location });
         self.changed.insert(id);
     }
 
     /// Adds a segment loaded from a checkpoint.
     pub fn restore(&mut self, id: SegmentId, segment: Segment) {
-        if let Location::Relocated { parts, .. } = &segment.place {
-            for (target, _) in parts {
+        if let Location::Relocated { targets, .. } = &segment.location {
+            for (target, _) in targets {
                 self.sources.entry(*target).or_default().push(id);
             }
         }
@@ -129,15 +129,16 @@ impl Table {
 
     /// Returns true if the segment's data is in its own chunks.
     #[must_use]
-    pub fn is_here(&self, id: SegmentId) -> bool {
-        self.segments.get(&id).is_some_and(|segment| matches!(segment.place, Location::Here))
+    pub fn has_chunks(&self, id: SegmentId) -> bool {
+        self.segments.get(&id).is_some_and(|segment| matches!(segment.location, Location::OwnChunks))
     }
 
     /// Returns true if there are more than `relocated_ratio_max` relocated segments per segment with chunks.
     #[must_use]
-    pub fn is_long(&self, relocated_ratio_max: usize) -> bool {
-        let here = self.segments.values().filter(|segment| matches!(segment.place, Location::Here)).count();
-        self.segments.len() - here > here * relocated_ratio_max
+    pub fn has_excess_relocated(&self, relocated_ratio_max: usize) -> bool {
+        let own =
+            self.segments.values().filter(|segment| matches!(segment.location, Location::OwnChunks)).count();
+        self.segments.len() - own > own * relocated_ratio_max
     }
 
     /// Marks the table as captured by a full checkpoint: records the live counts and clears the change set.
@@ -169,31 +170,31 @@ impl Table {
     /// Translates a logical address to its physical segment and granule. Returns `None` if it has no mapping.
     #[must_use]
     pub fn resolve(&self, address: Address) -> Option<Address> {
-        match &self.segments.get(&address.segment)?.place {
-            Location::Here => Some(address),
+        match &self.segments.get(&address.segment)?.location {
+            Location::OwnChunks => Some(address),
             Location::Relocated { runs, .. } => runs.translate(address.position),
         }
     }
 
-    /// Counts `entry` as live. `within` is true if the running checkpoint includes the change.
-    pub fn take(&mut self, entry: Entry, within: bool) {
-        self.change(entry, i64::from(entry.granules()), within);
+    /// Counts `entry` as live. `before_barrier` is true if the running checkpoint includes the change.
+    pub fn add_reference(&mut self, entry: Entry, before_barrier: bool) {
+        self.change(entry, i64::from(entry.granules()), before_barrier);
     }
 
-    /// Adds a reflink to the block of `entry`. `within` is true if the running checkpoint includes the
-    /// reflink, and `written_within` if it includes the write of the block.
-    pub fn take_copy(&mut self, entry: Entry, within: bool, written_within: bool) {
+    /// Adds a reflink to the block of `entry`. `before_barrier` is true if the running checkpoint includes
+    /// the reflink, and `written_before_barrier` if it includes the write of the block.
+    pub fn add_reflink(&mut self, entry: Entry, before_barrier: bool, written_before_barrier: bool) {
         if !entry.is_empty() {
-            let change = self.reflinks.take(entry, within, written_within);
+            let change = self.reflinks.add_reflink(entry, before_barrier, written_before_barrier);
             self.change_shared(entry, change);
         }
     }
 
-    /// Drops a reference to `entry`. `within` is true if the running checkpoint includes the change.
-    pub fn release(&mut self, entry: Entry, within: bool) {
-        match self.reflinks.release(entry, within) {
+    /// Drops a reference to `entry`. `before_barrier` is true if the running checkpoint includes the change.
+    pub fn release(&mut self, entry: Entry, before_barrier: bool) {
+        match self.reflinks.release(entry, before_barrier) {
             Some(change) => self.change_shared(entry, change),
-            None => self.change(entry, -i64::from(entry.granules()), within),
+            None => self.change(entry, -i64::from(entry.granules()), before_barrier),
         }
     }
 
@@ -204,7 +205,7 @@ impl Table {
 
     /// Adds `entry` to `released` for later release. An entry that is unshared now stays unshared until then,
     /// because only blocks visible in a volume can be reflinked.
-    pub fn note(&self, released: &mut Released, entry: Entry) {
+    pub fn defer_release(&self, released: &mut Released, entry: Entry) {
         if self.reflinks.contains(entry.address()) {
             released.reflinks.push(entry);
         } else {
@@ -213,31 +214,31 @@ impl Table {
     }
 
     /// Releases all entries collected in `released`.
-    pub fn release_all(&mut self, released: &Released, within: bool) {
+    pub fn release_all(&mut self, released: &Released, before_barrier: bool) {
         for (segment, granules) in &released.granules {
-            self.count(*segment, -granules, within);
+            self.count(*segment, -granules, before_barrier);
         }
         for entry in &released.reflinks {
-            self.release(*entry, within);
+            self.release(*entry, before_barrier);
         }
     }
 
-    fn change(&mut self, entry: Entry, by: i64, within: bool) {
+    fn change(&mut self, entry: Entry, by: i64, before_barrier: bool) {
         if !entry.is_empty() {
-            self.count(entry.address().segment, by, within);
+            self.count(entry.address().segment, by, before_barrier);
         }
     }
 
-    fn count(&mut self, id: SegmentId, by: i64, within: bool) {
+    fn count(&mut self, id: SegmentId, by: i64, before_barrier: bool) {
         let Some(segment) = self.segments.get_mut(&id) else {
-            let what = || format!("a map names segment {}, which is not there", id.0);
+            let what = || format!("a map refers to segment {}, which is not in the segment table", id.0);
             self.corruption.get_or_insert_with(what);
             return;
         };
-        segment.live.add(by, within);
+        segment.live.add(by, before_barrier);
         self.live += by;
         if segment.live.now() < 0 {
-            let what = || format!("maps name more of segment {} than is counted as live", id.0);
+            let what = || format!("maps refer to more data in segment {} than its live count", id.0);
             self.corruption.get_or_insert_with(what);
         }
     }
@@ -250,11 +251,11 @@ impl Table {
     }
 
     /// Folds the changes made after the checkpoint barrier into the base value of every counter.
-    pub fn settle(&mut self) {
+    pub fn fold(&mut self) {
         for segment in self.segments.values_mut() {
-            segment.live.settle();
+            segment.live.fold();
         }
-        self.reflinks.settle();
+        self.reflinks.fold();
     }
 
     /// Returns the source segments whose data has been relocated to `target`.
@@ -274,7 +275,7 @@ impl Table {
     #[must_use]
     pub fn is_empty(&self, id: SegmentId) -> bool {
         let is_live = |segment: &Segment| segment.live.now() > 0;
-        let own = self.segments.get(&id).filter(|segment| matches!(segment.place, Location::Here));
+        let own = self.segments.get(&id).filter(|segment| matches!(segment.location, Location::OwnChunks));
         let mut sources = self.sources(id).iter().filter_map(|source| self.segments.get(source));
         !own.is_some_and(is_live) && !sources.any(is_live)
     }
@@ -286,7 +287,7 @@ impl Table {
     }
 
     fn sum(&self, id: SegmentId, live: impl Fn(&Segment) -> i64) -> i64 {
-        let own = self.segments.get(&id).filter(|segment| matches!(segment.place, Location::Here));
+        let own = self.segments.get(&id).filter(|segment| matches!(segment.location, Location::OwnChunks));
         let sources = self.sources(id).iter().filter_map(|source| self.segments.get(source));
         own.map_or(0, &live) + sources.map(|source| share(source, id, live(source))).sum::<i64>()
     }
@@ -304,23 +305,23 @@ impl Table {
 
     /// Records that the data of segment `source` is now at the locations in `runs`.
     pub fn move_to(&mut self, source: SegmentId, runs: Runs) {
-        let mut parts = runs.targets();
+        let mut targets = runs.targets();
         let unindexed = self.unindexed.iter().filter(|target| self.sources(**target).contains(&source));
-        parts.extend(unindexed.map(|target| (*target, 1)));
+        targets.extend(unindexed.map(|target| (*target, 1)));
         let segment = self.get_mut(source).expect("a relocation source is in the table");
-        let place = Location::Relocated { parts: parts.clone(), runs: Rc::new(runs) };
-        let before = std::mem::replace(&mut segment.place, place);
+        let location = Location::Relocated { targets: targets.clone(), runs: Rc::new(runs) };
+        let before = std::mem::replace(&mut segment.location, location);
         self.unlink_targets(source, &before);
-        for (target, _) in parts {
+        for (target, _) in targets {
             let sources = self.sources.entry(target).or_default();
             sources.push(source);
             sources.sort_unstable();
         }
     }
 
-    fn unlink_targets(&mut self, source: SegmentId, place: &Location) {
-        let Location::Relocated { parts, .. } = place else { return };
-        for (target, _) in parts {
+    fn unlink_targets(&mut self, source: SegmentId, location: &Location) {
+        let Location::Relocated { targets, .. } = location else { return };
+        for (target, _) in targets {
             if let Some(sources) = self.sources.get_mut(target) {
                 sources.retain(|other| *other != source);
             }
@@ -333,16 +334,16 @@ impl Table {
         self.changed.insert(id);
         if let Some(segment) = self.segments.remove(&id) {
             self.live -= segment.live.now();
-            self.unlink_targets(id, &segment.place);
+            self.unlink_targets(id, &segment.location);
         }
     }
 }
 
 /// Estimates how many of the `live` granules of `source` are in `target`: at least 1 while any is live.
 fn share(source: &Segment, target: SegmentId, live: i64) -> i64 {
-    let Location::Relocated { parts, .. } = &source.place else { return live };
-    let total: i64 = parts.iter().map(|(_, granules)| i64::from(*granules)).sum();
-    let here: i64 =
-        parts.iter().filter(|(other, _)| *other == target).map(|(_, granules)| i64::from(*granules)).sum();
-    if parts.len() == 1 || total == 0 || live <= 0 { live } else { (live * here / total).max(1) }
+    let Location::Relocated { targets, .. } = &source.location else { return live };
+    let total: i64 = targets.iter().map(|(_, granules)| i64::from(*granules)).sum();
+    let own: i64 =
+        targets.iter().filter(|(other, _)| *other == target).map(|(_, granules)| i64::from(*granules)).sum();
+    if targets.len() == 1 || total == 0 || live <= 0 { live } else { (live * own / total).max(1) }
 }

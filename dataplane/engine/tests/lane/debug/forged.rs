@@ -114,7 +114,7 @@ fn dangling_segment_reference_affects_only_its_lane() {
         let is_data = |segment: &&mut SegmentRecord| segment.kind == SegmentKind::Log && segment.live > 0;
         state.segments.iter_mut().filter(is_data).for_each(|segment| segment.id.0 += 1000);
         world.put(at, &state).await;
-        let named = "which is not there";
+        let named = "which is not in the segment table";
 
         let lane_set = open(&world).await;
         lane_set.open(OTHER).await.unwrap();

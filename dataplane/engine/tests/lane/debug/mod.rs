@@ -318,7 +318,7 @@ fn lane_with_lost_slots_is_not_treated_as_deleted() {
         let report = world.check().await;
         let text = format!("{report:?}");
         assert!(
-            !report.is_healthy() && text.contains("is lost") && text.contains("no whole checkpoint"),
+            !report.is_healthy() && text.contains("is lost") && text.contains("no valid checkpoint"),
             "{text}"
         );
     });

@@ -152,7 +152,7 @@ fn two_replicas_on_two_devices() {
 
 #[test]
 fn two_replicas_on_four_devices() {
-    campaign(4, 2, &[], &["refused to open", "opened degraded", "compaction moved"]);
+    campaign(4, 2, &[], &["refused to open", "opened degraded", "victim with live data compacted"]);
 }
 
 /// Seed 204: an empty, unsealed segment without replicas stayed in the table, so the lane stayed degraded.

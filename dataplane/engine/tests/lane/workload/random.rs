@@ -355,27 +355,27 @@ const REQUIRED_MARKS: &[&str] = &[
     "a volume was copied to another",
     "a volume was copied to itself",
     "a write was cancelled in flight",
-    "blocks were copied as references",
-    "checkpoint amended",
-    "checkpoint amended while another was made",
-    "checkpoint made while something was let go",
-    "compaction moved",
-    "compaction moved what it had moved before",
+    "blocks reflinked",
+    "incremental checkpoint written",
+    "interim checkpoint written",
+    "checkpoint written during reclamation",
+    "victim with live data compacted",
+    "relocation target compacted",
     "hosts wrote to a clone",
-    "recovery applied a digest",
+    "recovery applied a metadata delta",
     "recovery replayed a clone",
-    "recovery replayed the delete of a volume",
-    "snapshot let go while its blocks were overwritten",
-    "version let go",
-    "victim without live",
+    "recovery replayed a volume deletion",
+    "snapshot reclaimed while its blocks were overwritten",
+    "volume version reclaimed",
+    "empty victim compacted",
     "volumes were restored",
 ];
 
 /// Additional coverage marks that a larger number of seeds must reach.
 const RARE_MARKS: &[&str] = &[
-    "blocks were copied as data: too many had copies",
-    "compaction moved what copies alone held",
-    "recovery replayed a copy",
+    "reflink fell back to a data copy",
+    "block relocated only for its reflinks",
+    "recovery replayed a reflink",
 ];
 
 #[test]

@@ -17,16 +17,16 @@ use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 use crate::map::Entry;
 
-use super::{Held, Pass};
+use super::{Pass, Reference};
 
 /// The live counts at the start of a verification, and the references found since.
-pub(super) struct Counted {
+pub(super) struct CountCheck {
     /// The live granules of each sealed segment, and the versions that existed; `None` if counts cannot be
     /// checked.
     before: Option<(BTreeMap<SegmentId, i64>, Versions)>,
-    met: FxHashMap<SegmentId, i64>,
+    found: FxHashMap<SegmentId, i64>,
     /// Segments whose expected count is uncertain.
-    unsure: BTreeSet<SegmentId>,
+    uncertain: BTreeSet<SegmentId>,
 }
 
 /// The existing volumes and snapshots.
@@ -42,7 +42,7 @@ impl LaneState {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Records the current live counts.
-    pub(super) async fn begin_to_count(&self) -> Result<Counted, LaneError> {
+    pub(super) async fn begin_count_check(&self) -> Result<CountCheck, LaneError> {
         let complete: Vec<_> = {
             let state = self.state();
             let sorted = state.table.sorted().into_iter();
@@ -55,30 +55,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let before = state
             .steady_versions()
             .map(|versions| (complete.into_iter().filter_map(live).collect(), versions));
-        Ok(Counted { before, met: FxHashMap::default(), unsure: BTreeSet::new() })
+        Ok(CountCheck { before, found: FxHashMap::default(), uncertain: BTreeSet::new() })
     }
 }
 
-impl Counted {
-    /// Adds the references of one stretch.
-    pub fn take(&mut self, held: &[Held]) {
+impl CountCheck {
+    /// Adds the references of one window.
+    pub fn add(&mut self, items: &[Reference]) {
         // A reflink created and released during the pass leaves the count unchanged, but its block is found
         // twice.
-        if held.iter().any(|held| held.entry.is_reflink()) {
+        if items.iter().any(|item| item.entry.is_reflink()) {
             self.abort();
         }
         if self.before.is_some() {
-            for held in held.iter().filter(|held| held.saved) {
-                *self.met.entry(held.entry.address().segment).or_default() +=
-                    i64::from(held.entry.granules());
+            for item in items.iter().filter(|item| item.saved) {
+                *self.found.entry(item.entry.address().segment).or_default() +=
+                    i64::from(item.entry.granules());
             }
         }
     }
 
     /// Excludes the segment of a dirty node's page, which is released on the next save unless a snapshot
     /// references it.
-    pub fn leave_out(&mut self, page: Entry) {
-        self.unsure.insert(page.address().segment);
+    pub fn exclude(&mut self, page: Entry) {
+        self.uncertain.insert(page.address().segment);
     }
 
     /// Abandons the count check, because the traversal will not find every reference exactly once.
@@ -89,7 +89,7 @@ impl Counted {
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
     /// Compares the references found with the recorded live counts.
-    pub(super) fn judge_counts(&mut self) {
+    pub(super) fn compare_counts(&mut self) {
         let state = self.inner.state();
         let Some((before, versions)) = self.counted.before.take() else { return };
         if state.steady_versions() != Some(versions) {
@@ -98,13 +98,13 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let mut report = self.report.borrow_mut();
         for (id, counted) in before {
             let now = state.table.get(id).map(|segment| segment.live.now());
-            if now != Some(counted) || self.counted.unsure.contains(&id) {
+            if now != Some(counted) || self.counted.uncertain.contains(&id) {
                 continue;
             }
             report.counted += 1;
-            let met = self.counted.met.get(&id).copied().unwrap_or(0);
-            if met != counted {
-                report.miscounted.push((id, counted, met));
+            let found = self.counted.found.get(&id).copied().unwrap_or(0);
+            if found != counted {
+                report.miscounted.push((id, counted, found));
             }
         }
     }

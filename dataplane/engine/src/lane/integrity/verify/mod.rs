@@ -2,9 +2,9 @@
 //! references from every replica, and compares it with the checksum in the referencing entry.
 //!
 //! Volumes are verified one at a time: first their snapshots in creation order, then the current version.
-//! Blocks shared with the previous version are read once. Maps are walked one *stretch* at a time, each from
+//! Blocks shared with the previous version are read once. Maps are walked one *window* at a time, each from
 //! the then-current version, so that verification pins neither memory nor overwritten space. Unreadable data
-//! may have been overwritten, relocated or reclaimed since its stretch was collected, so the map is consulted
+//! may have been overwritten, relocated or reclaimed since its window was collected, so the map is consulted
 //! again before corruption is reported (`read`). Live counts are checked for the segments in which they did
 //! not change (`counts`).
 //!
@@ -26,20 +26,20 @@ use crate::chunks::Chunks;
 use crate::ids::{Birth, SegmentId, SnapshotNumber};
 use crate::map::{Entry, Tree};
 
-use self::counts::Counted;
+use self::counts::CountCheck;
 use crate::lane::background::Request;
-use crate::lane::state::map_diff::Seen;
+use crate::lane::state::map_diff::Visit;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 
 /// Blocks and pages collected before they are read.
-const STRETCH: usize = 4096;
+const WINDOW_ITEMS: usize = 4096;
 
 /// Maximum attempts on an item that keeps changing, after which the last result is accepted.
-const TRIES: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 /// Delay before a changing item is read again.
-const PAUSE: Duration = Duration::from_millis(1);
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Maximum number of corruptions reported individually.
 const CORRUPTIONS_MAX: usize = 1000;
@@ -118,7 +118,7 @@ struct Version {
 
 /// A block or map page that a version references.
 #[derive(Clone, Copy)]
-struct Held {
+struct Reference {
     entry: Entry,
     first: u64,
     /// The level of a map page; `None` for a block.
@@ -133,12 +133,12 @@ struct Pass<'a, E: Env, C: Chunks> {
     report: &'a RefCell<VerifyReport>,
     bytes_per_second: u64,
     /// Accumulated rate-limit delay that has not been slept yet.
-    owed: Duration,
+    pending_delay: Duration,
     /// Versions that have been fully verified.
     done: BTreeSet<(VolumeNumber, SnapshotNumber)>,
-    counted: Counted,
+    counted: CountCheck,
     /// The locations of the corruption found: (segment, replica, byte offset).
-    places: BTreeSet<(SegmentId, u8, u32)>,
+    locations: BTreeSet<(SegmentId, u8, u32)>,
     /// Replicas whose repair failed, so that it is not retried for each of their blocks.
     unrepairable: BTreeSet<(SegmentId, u8)>,
 }
@@ -158,16 +158,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         report: &RefCell<VerifyReport>,
     ) -> Result<(), LaneError> {
         let inner = &*self.0;
-        let known = inner.known_damages();
-        let counted = inner.begin_to_count().await?;
+        let known = inner.known_corruptions();
+        let counted = inner.begin_count_check().await?;
         let mut pass = Pass {
             inner,
             report,
             bytes_per_second: bytes_per_second.max(1),
-            owed: Duration::ZERO,
+            pending_delay: Duration::ZERO,
             done: BTreeSet::new(),
             counted,
-            places: BTreeSet::new(),
+            locations: BTreeSet::new(),
             unrepairable: BTreeSet::new(),
         };
         // Ignore volumes and snapshots created from now on, so that the pass terminates.
@@ -181,8 +181,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         for volume in volumes {
             pass.volume(volume, newest).await?;
         }
-        pass.judge_counts();
-        inner.forget_damages(&known, &pass.places);
+        pass.compare_counts();
+        inner.clear_corruptions(&known, &pass.locations);
         Ok(())
     }
 }
@@ -190,8 +190,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 impl LaneState {
     /// Returns all volumes, including those that exist only in snapshots.
     fn all_volumes(&self) -> BTreeSet<VolumeNumber> {
-        let held = self.snapshots.values().flat_map(|snapshot| snapshot.volumes.keys());
-        held.chain(self.volumes.keys()).copied().collect()
+        let in_snapshots = self.snapshots.values().flat_map(|snapshot| snapshot.volumes.keys());
+        in_snapshots.chain(self.volumes.keys()).copied().collect()
     }
 
     /// Returns the map of `version`, or `None` if it has been deleted.
@@ -255,54 +255,54 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Verifies one version. Returns false if it was deleted during the verification.
     async fn version(&mut self, version: Version) -> Result<bool, LaneError> {
-        let (mut from, mut tries, mut alone) = (0, 0, false);
+        let (mut from, mut attempts, mut ignore_predecessor) = (0, 0, false);
         loop {
             self.inner.check()?;
             let trees = {
                 let state = self.inner.state();
-                let before = state.tree_before(version, &self.done).filter(|_| !alone).cloned();
-                let nothing = || Tree::at_level(state.shape, 0, Entry::EMPTY);
-                state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(nothing)))
+                let before = state.tree_before(version, &self.done).filter(|_| !ignore_predecessor).cloned();
+                let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
+                state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(empty)))
             };
             let Some((this, before)) = trees else { return Ok(false) };
-            let mut held = Vec::new();
-            let see = |seen: Seen<'_>| self.counted.see(seen, from, &mut held);
-            let walked = self.inner.walk_from(from, version.volume, &this, &before, Birth::NONE, see).await;
+            let mut items = Vec::new();
+            let visit = |visited: Visit<'_>| self.counted.visit(visited, from, &mut items);
+            let walked = self.inner.walk_from(from, version.volume, &this, &before, Birth::NONE, visit).await;
             // Drop the references, so that writers need not preserve these versions.
             drop((this, before));
             let next = match walked {
                 Ok(next) => next,
                 // The page may have been rewritten or reclaimed.
-                Err(_) if tries < TRIES => {
-                    tries += 1;
-                    if tries > TRIES / 2 {
+                Err(_) if attempts < ATTEMPTS_MAX => {
+                    attempts += 1;
+                    if attempts > ATTEMPTS_MAX / 2 {
                         // The corruption may be in the predecessor, and already reported. Walk without it,
                         // which visits the shared blocks again.
-                        alone = true;
+                        ignore_predecessor = true;
                         self.counted.abort();
                     }
                     self.wait_before_retry().await?;
                     continue;
                 }
-                Err(broken) => {
+                Err(unreadable) => {
                     self.counted.abort();
-                    let reported = self.places.len();
-                    self.verify_held(version, &held).await?;
-                    held.clear();
-                    if self.places.len() == reported {
+                    let reported = self.locations.len();
+                    self.verify_items(version, &items).await?;
+                    items.clear();
+                    if self.locations.len() == reported {
                         self.report_unreadable(
                             version,
-                            broken.first.max(from)..=broken.end - 1,
-                            &broken.error,
+                            unreadable.first.max(from)..=unreadable.end - 1,
+                            &unreadable.error,
                         );
                     }
-                    Some(broken.end)
+                    Some(unreadable.end)
                 }
             };
-            self.verify_held(version, &held).await?;
-            self.counted.take(&held);
+            self.verify_items(version, &items).await?;
+            self.counted.add(&items);
             match next {
-                Some(next) if next < u64::MAX => (from, tries, alone) = (next, 0, false),
+                Some(next) if next < u64::MAX => (from, attempts, ignore_predecessor) = (next, 0, false),
                 _ => return Ok(true),
             }
         }
@@ -316,33 +316,33 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             // A checkpoint is writing pages, which are not readable until it completes.
             return self.inner.request(Request::Checkpoint).await;
         }
-        self.inner.env.sleep_until(self.inner.env.now().plus(PAUSE)).await;
+        self.inner.env.sleep_until(self.inner.env.now().plus(RETRY_DELAY)).await;
         Ok(())
     }
 }
 
-impl Counted {
-    /// Collects in `held` the items to read for the stretch that starts at block `from`.
-    fn see(&mut self, seen: Seen<'_>, from: u64, held: &mut Vec<Held>) -> ControlFlow<()> {
-        match seen {
-            // Earlier stretches have already visited these ancestors.
-            Seen::Page { first, .. } if first < from => {}
-            Seen::Page { level, first, page, saved } => {
+impl CountCheck {
+    /// Collects in `items` the items to read for the window that starts at block `from`.
+    fn visit(&mut self, visited: Visit<'_>, from: u64, items: &mut Vec<Reference>) -> ControlFlow<()> {
+        match visited {
+            // Earlier windows have already visited these ancestors.
+            Visit::Page { first, .. } if first < from => {}
+            Visit::Page { level, first, page, saved } => {
                 if !saved {
-                    self.leave_out(page);
+                    self.exclude(page);
                 }
-                held.push(Held { entry: page, first, level: Some(level), saved });
+                items.push(Reference { entry: page, first, level: Some(level), saved });
             }
-            Seen::Leaf { first, this, other } => {
+            Visit::Leaf { first, this, other } => {
                 let differing = (first..).zip(this.iter().zip(other));
                 let differing = differing.filter(|(_, (this, other))| this != other && !this.is_empty());
-                held.extend(differing.map(|(first, (&entry, _))| Held {
+                items.extend(differing.map(|(first, (&entry, _))| Reference {
                     entry,
                     first,
                     level: None,
                     saved: true,
                 }));
-                if held.len() >= STRETCH {
+                if items.len() >= WINDOW_ITEMS {
                     return ControlFlow::Break(());
                 }
             }

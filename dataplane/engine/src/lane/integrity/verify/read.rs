@@ -16,19 +16,19 @@ use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
 use crate::segment::ReplicaSet;
 
-use super::{CORRUPTIONS_MAX, Corruption, CorruptionLocation, Held, Pass, TRIES, Version};
+use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 
 /// Maximum size of one read from a replica, in bytes.
 const PIECE_BYTES: usize = 128 << 10;
 
 /// Pieces read concurrently. Randomly written blocks are scattered, so each is a piece of its own.
-const TOGETHER: usize = 8;
+const PIECES_READ_CONCURRENTLY: usize = 8;
 
 /// Ratio of sleep time to read time, which leaves the devices and the reactor mostly to hosts.
-const REST: u32 = 3;
+const SLEEP_RATIO: u32 = 3;
 
 /// Shorter delays are accumulated instead of slept.
-const REST_MIN: Duration = Duration::from_micros(200);
+const SLEEP_MIN: Duration = Duration::from_micros(200);
 
 /// Failed reads at an unchanged location that confirm corruption.
 const CONFIRMATIONS: usize = 2;
@@ -39,14 +39,14 @@ struct Piece {
     /// The start and end offsets in the segment, in bytes.
     start: usize,
     end: usize,
-    /// For each item, its index in the stretch and its byte offset in the segment.
-    held: SmallVec<[(usize, usize); 8]>,
+    /// For each item, its index in the window and its byte offset in the segment.
+    items: SmallVec<[(usize, usize); 8]>,
 }
 
 /// The result of reading an item from one replica.
 enum ReadOutcome {
-    Sound,
-    Wrong,
+    Valid,
+    Mismatch,
     Unreadable(StoreError),
 }
 
@@ -55,83 +55,87 @@ const fn bytes_of(entry: Entry) -> usize {
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
-    /// Verifies `held`, the items of one stretch of `version`.
-    pub(super) async fn verify_held(&mut self, version: Version, held: &[Held]) -> Result<(), LaneError> {
-        let (pieces, lost) = self.pieces(version, held);
+    /// Verifies `items`, the items of one window of `version`.
+    pub(super) async fn verify_items(
+        &mut self,
+        version: Version,
+        items: &[Reference],
+    ) -> Result<(), LaneError> {
+        let (pieces, lost) = self.pieces(version, items);
         let mut suspects: Vec<(usize, u8)> = lost.into_iter().map(|at| (at, 0)).collect();
-        for together in pieces.chunks(TOGETHER) {
+        for group in pieces.chunks(PIECES_READ_CONCURRENTLY) {
             let began = self.inner.env.now();
             let inner = self.inner;
-            let reads = together.iter().flat_map(|piece| {
+            let reads = group.iter().flat_map(|piece| {
                 let replica_set = inner.segments.read_order(piece.segment);
                 replica_set.into_iter().map(move |replica_index| async move {
-                    (replica_index, inner.read_piece(piece, replica_index, held).await)
+                    (replica_index, inner.read_piece(piece, replica_index, items).await)
                 })
             });
             for (replica_index, wrong) in join(reads).await {
                 suspects.extend(wrong.into_iter().map(|at| (at, replica_index)));
             }
-            let bytes = together.iter().map(|piece| {
+            let bytes = group.iter().map(|piece| {
                 (piece.end - piece.start) as u64 * inner.segments.replica_set(piece.segment).len() as u64
             });
-            self.rest(began, bytes.sum()).await;
+            self.throttle(began, bytes.sum()).await;
             self.inner.check()?;
         }
         for (at, replica_index) in suspects {
-            self.recheck(version, held[at], replica_index).await?;
+            self.recheck(version, items[at], replica_index).await?;
         }
         let mut report = self.report.borrow_mut();
-        let pages = held.iter().filter(|held| held.level.is_some()).count() as u64;
+        let pages = items.iter().filter(|item| item.level.is_some()).count() as u64;
         report.pages += pages;
-        report.blocks += held.len() as u64 - pages;
+        report.blocks += items.len() as u64 - pages;
         Ok(())
     }
 
-    /// Groups `held` into contiguous pieces, sorted by address. Also returns the items whose address does not
-    /// resolve.
-    fn pieces(&self, version: Version, held: &[Held]) -> (Vec<Piece>, Vec<usize>) {
+    /// Groups `items` into contiguous pieces, sorted by address. Also returns the items whose address does
+    /// not resolve.
+    fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
         let state = self.inner.state();
-        let (mut places, mut lost) = (Vec::with_capacity(held.len()), Vec::new());
-        for (at, held) in held.iter().enumerate() {
+        let (mut locations, mut lost) = (Vec::with_capacity(items.len()), Vec::new());
+        for (at, item) in items.iter().enumerate() {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
             // save.
-            let is_coming = state.volatile_from.is_some_and(|from| held.entry.address() >= from);
-            if held.level.is_some() && (is_coming || !(held.saved || version.snapshot.is_none())) {
+            let is_coming = state.volatile_from.is_some_and(|from| item.entry.address() >= from);
+            if item.level.is_some() && (is_coming || !(item.saved || version.snapshot.is_none())) {
                 continue;
             }
-            match state.table.resolve(held.entry.address()) {
-                Some(place) => places.push((place, at)),
+            match state.table.resolve(item.entry.address()) {
+                Some(place) => locations.push((place, at)),
                 None => lost.push(at),
             }
         }
-        places.sort_unstable();
+        locations.sort_unstable();
         let mut pieces: Vec<Piece> = Vec::new();
-        for (Address { segment, position }, at) in places {
+        for (Address { segment, position }, at) in locations {
             let start = position as usize * GRANULE_BYTES;
-            let end = start + bytes_of(held[at].entry);
+            let end = start + bytes_of(items[at].entry);
             match pieces.last_mut() {
                 Some(piece)
                     if piece.segment == segment && piece.end == start && end - piece.start <= PIECE_BYTES =>
                 {
                     piece.end = end;
-                    piece.held.push((at, start));
+                    piece.items.push((at, start));
                 }
-                _ => pieces.push(Piece { segment, start, end, held: SmallVec::from_slice(&[(at, start)]) }),
+                _ => pieces.push(Piece { segment, start, end, items: SmallVec::from_slice(&[(at, start)]) }),
             }
         }
         (pieces, lost)
     }
 
     /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
-    async fn rest(&mut self, began: ashlar_env::Instant, bytes: u64) {
+    async fn throttle(&mut self, began: ashlar_env::Instant, bytes: u64) {
         self.report.borrow_mut().bytes += bytes;
         let env = &self.inner.env;
         let took = env.now().since(began);
         let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
         let least = Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX)).saturating_sub(took);
-        self.owed += least.max(took * REST);
-        if self.owed >= REST_MIN {
-            env.sleep_until(env.now().plus(std::mem::take(&mut self.owed))).await;
+        self.pending_delay += least.max(took * SLEEP_RATIO);
+        if self.pending_delay >= SLEEP_MIN {
+            env.sleep_until(env.now().plus(std::mem::take(&mut self.pending_delay))).await;
         } else {
             yield_now().await;
         }
@@ -139,26 +143,31 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
     /// Rechecks an item that failed verification on one replica. It may have been released or relocated
     /// since.
-    async fn recheck(&mut self, version: Version, held: Held, replica_index: u8) -> Result<(), LaneError> {
-        let mut sure = 0;
-        let mut last = (None, ReadOutcome::Wrong);
-        for _ in 0..TRIES {
+    async fn recheck(
+        &mut self,
+        version: Version,
+        item: Reference,
+        replica_index: u8,
+    ) -> Result<(), LaneError> {
+        let mut confirmations = 0;
+        let mut last = (None, ReadOutcome::Mismatch);
+        for _ in 0..ATTEMPTS_MAX {
             self.inner.check()?;
-            let place = self.inner.state().table.resolve(held.entry.address());
+            let place = self.inner.state().table.resolve(item.entry.address());
             let outcome = match place {
-                Some(place) => self.inner.look(held.entry, place, replica_index).await,
+                Some(place) => self.inner.read_and_verify(item.entry, place, replica_index).await,
                 None => ReadOutcome::Unreadable(StoreError::NotFound),
             };
-            if matches!(outcome, ReadOutcome::Sound) || !self.inner.still_holds(version, held).await? {
+            if matches!(outcome, ReadOutcome::Valid) || !self.inner.still_references(version, item).await? {
                 return Ok(());
             }
-            let stayed = place.is_some() && self.inner.state().table.resolve(held.entry.address()) == place;
+            let stayed = place.is_some() && self.inner.state().table.resolve(item.entry.address()) == place;
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
-            let is_there = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
+            let exists = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
             last = (place, outcome);
-            if stayed && is_there {
-                sure += 1;
-                if sure == CONFIRMATIONS {
+            if stayed && exists {
+                confirmations += 1;
+                if confirmations == CONFIRMATIONS {
                     break;
                 }
             } else {
@@ -172,15 +181,15 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         {
             return Ok(());
         }
-        self.found(version, held, replica_index, place, &outcome).await;
+        self.repair_and_report(version, item, replica_index, place, &outcome).await;
         Ok(())
     }
 
     /// Repairs confirmed corruption if possible, and reports it.
-    async fn found(
+    async fn repair_and_report(
         &mut self,
         version: Version,
-        held: Held,
+        item: Reference,
         replica_index: u8,
         place: Option<Address>,
         outcome: &ReadOutcome,
@@ -205,7 +214,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             }
             None => None,
         };
-        if place.is_some_and(|place| !self.places.insert((place.segment, replica_index, place.byte))) {
+        if place.is_some_and(|place| !self.locations.insert((place.segment, replica_index, place.byte))) {
             return;
         }
         let repaired = match replica {
@@ -222,50 +231,50 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if let Some(place) = place.filter(|_| !repaired) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
             for other in others.iter() {
-                elsewhere |= matches!(inner.look(held.entry, at, other).await, ReadOutcome::Sound);
+                elsewhere |= matches!(inner.read_and_verify(item.entry, at, other).await, ReadOutcome::Valid);
             }
         }
         let mut what = match outcome {
-            ReadOutcome::Unreadable(StoreError::NotFound) => "it is on no device".to_owned(),
-            ReadOutcome::Unreadable(error) => format!("it cannot be read: {error}"),
-            ReadOutcome::Wrong | ReadOutcome::Sound => "it has a wrong checksum".to_owned(),
+            ReadOutcome::Unreadable(StoreError::NotFound) => "no replica on any device".to_owned(),
+            ReadOutcome::Unreadable(error) => format!("read failed: {error}"),
+            ReadOutcome::Mismatch | ReadOutcome::Valid => "checksum mismatch".to_owned(),
         };
         if elsewhere {
-            what += ", and another copy serves it,";
+            what += " (another replica is intact)";
         }
-        let span = held.level.map_or(1, |level| inner.state().shape.span(level));
+        let span = item.level.map_or(1, |level| inner.state().shape.span(level));
         let in_volume = version.snapshot.is_none()
-            || matches!(inner.still_holds(Version { snapshot: None, ..version }, held).await, Ok(true));
-        let blocks = held.first..=held.first.saturating_add(span - 1);
-        let is_page = held.level.is_some();
-        self.tell(Corruption {
+            || matches!(inner.still_references(Version { snapshot: None, ..version }, item).await, Ok(true));
+        let blocks = item.first..=item.first.saturating_add(span - 1);
+        let is_page = item.level.is_some();
+        self.record(Corruption {
             in_volume,
             blocks,
             is_page,
             location: place,
             repaired,
             what,
-            ..inner.damage_of(version)
+            ..inner.corruption_of(version)
         });
     }
 
     /// Reports `blocks` as unreachable because a map page above them is unreadable.
     pub(super) fn report_unreadable(&self, version: Version, blocks: RangeInclusive<u64>, error: &LaneError) {
-        let is_told = self.report.borrow().corruptions.iter().any(|corruption| {
+        let is_reported = self.report.borrow().corruptions.iter().any(|corruption| {
             corruption.is_page
                 && corruption.number == version.volume
                 && corruption.blocks.end() >= blocks.start()
                 && corruption.blocks.start() <= blocks.end()
         });
-        if !is_told {
-            let what = format!("it cannot be read: {error}");
-            self.tell(Corruption { blocks, is_page: true, what, ..self.inner.damage_of(version) });
+        if !is_reported {
+            let what = format!("read failed: {error}");
+            self.record(Corruption { blocks, is_page: true, what, ..self.inner.corruption_of(version) });
         }
     }
 
-    fn tell(&self, corruption: Corruption) {
+    fn record(&self, corruption: Corruption) {
         if let Some(place) = corruption.location.filter(|_| !corruption.repaired) {
-            self.inner.note_damage(ScrubCorruption {
+            self.inner.record_corruption(ScrubCorruption {
                 volume: corruption.volume,
                 number: Some(corruption.number),
                 block: (!corruption.is_page).then_some(*corruption.blocks.start()),
@@ -286,47 +295,47 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
-    async fn read_piece(&self, piece: &Piece, replica_index: u8, held: &[Held]) -> Vec<usize> {
-        let (from, to) = self.cover(piece.start, piece.end);
+    async fn read_piece(&self, piece: &Piece, replica_index: u8, items: &[Reference]) -> Vec<usize> {
+        let (from, to) = self.aligned_range(piece.start, piece.end);
         let buf = self.buffers.device.alloc(to - from).await;
         let Ok(bytes) = self.segments.read_replica(piece.segment, replica_index, from as u32, buf).await
         else {
-            return piece.held.iter().map(|(at, _)| *at).collect();
+            return piece.items.iter().map(|(at, _)| *at).collect();
         };
         let is_wrong = |(at, start): &&(usize, usize)| {
-            let entry = held[*at].entry;
+            let entry = items[*at].entry;
             crc32c(&bytes[start - from..][..bytes_of(entry)]) != entry.crc()
         };
-        piece.held.iter().filter(is_wrong).map(|(at, _)| *at).collect()
+        piece.items.iter().filter(is_wrong).map(|(at, _)| *at).collect()
     }
 
     /// Reads and verifies `entry` at `place` on one replica.
-    async fn look(&self, entry: Entry, place: Address, replica_index: u8) -> ReadOutcome {
+    async fn read_and_verify(&self, entry: Entry, place: Address, replica_index: u8) -> ReadOutcome {
         let start = place.position as usize * GRANULE_BYTES;
-        let (from, to) = self.cover(start, start + bytes_of(entry));
+        let (from, to) = self.aligned_range(start, start + bytes_of(entry));
         let buf = self.buffers.device.alloc(to - from).await;
         match self.segments.read_replica(place.segment, replica_index, from as u32, buf).await {
             Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
-                ReadOutcome::Sound
+                ReadOutcome::Valid
             }
-            Ok(_) => ReadOutcome::Wrong,
+            Ok(_) => ReadOutcome::Mismatch,
             Err(error) => ReadOutcome::Unreadable(error),
         }
     }
 
-    /// Returns true if `version` still references `held`. An existing snapshot always does.
-    async fn still_holds(&self, version: Version, held: Held) -> Result<bool, LaneError> {
+    /// Returns true if `version` still references `items`. An existing snapshot always does.
+    async fn still_references(&self, version: Version, item: Reference) -> Result<bool, LaneError> {
         let Version { volume, snapshot } = version;
         let page = {
             let state = self.state();
             let Some(tree) = state.tree_of(version) else { return Ok(false) };
-            held.level.map(|level| tree.page_at(level, held.first))
+            item.level.map(|level| tree.page_at(level, item.first))
         };
         match page {
             _ if snapshot.is_some() => Ok(true),
-            Some(page) => Ok(page == Ok(held.entry)),
-            None => match self.find(volume, held.first, 1).await {
-                Ok(entries) => Ok(entries[0] == held.entry),
+            Some(page) => Ok(page == Ok(item.entry)),
+            None => match self.lookup(volume, item.first, 1).await {
+                Ok(entries) => Ok(entries[0] == item.entry),
                 Err(LaneError::NoVolume | LaneError::OutOfRange) => Ok(false),
                 // The lookup is inconclusive, so assume that it does, unless the lane has failed.
                 Err(_) => self.check().map(|()| true),
@@ -335,7 +344,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns a corruption record for `version`, with the details left at their defaults.
-    fn damage_of(&self, Version { volume, snapshot }: Version) -> Corruption {
+    fn corruption_of(&self, Version { volume, snapshot }: Version) -> Corruption {
         Corruption {
             volume: self.state().volumes.get(&volume).map(|volume| volume.id),
             number: volume,
