@@ -1,7 +1,7 @@
 //! The checkpoint record: all metadata other than map pages that recovery needs before it replays the log.
 //! `FORMATS.md` specifies its fields and version history.
 //!
-//! Lists that are too long for one record are first written as parts (`lane::checkpoint::multipart`). An
+//! Lists that are too long for one record are first written as parts (`checkpoint_parts`). An
 //! incremental checkpoint lists only the segments that changed since its base, which is one of its parts.
 //!
 //! In a record with metadata deltas ([`crate::format::delta`]), the other fields are those of the last full

@@ -2,6 +2,7 @@
 
 pub mod batch;
 pub mod checkpoint;
+mod checkpoint_parts;
 pub mod compression;
 pub mod control;
 pub mod delta;

@@ -5,5 +5,4 @@ pub(super) mod headroom;
 pub(super) mod incremental;
 pub(super) mod interim;
 pub(super) mod map_pages;
-pub(super) mod multipart;
 pub(super) mod timer;
