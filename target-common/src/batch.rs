@@ -68,7 +68,7 @@ impl Batch {
             return;
         }
         let start = self.arena.len();
-        // law: allows extend_from_slice, because I/O data never takes this path
+        // architecture: allows extend_from_slice, because I/O data never takes this path
         self.arena.extend_from_slice(bytes);
         self.bytes_left += bytes.len();
         match self.slices.last_mut() {

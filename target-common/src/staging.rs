@@ -22,7 +22,7 @@ impl Staging {
     pub fn grow(&mut self, capacity: usize) {
         if capacity > self.bytes.len() {
             let mut bytes = vec![0; capacity].into_boxed_slice();
-            // law: allows copy_from_slice, because no I/O data arrives before Connect or login
+            // architecture: allows copy_from_slice, because no I/O data arrives before Connect or login
             bytes[..self.len()].copy_from_slice(self.staged());
             *self = Self { bytes, start: 0, end: self.len(), copy_path: self.copy_path };
         }
@@ -62,7 +62,7 @@ impl Staging {
         if self.is_empty() {
             self.clear();
         } else if self.start > self.bytes.len() / 2 || self.end == self.bytes.len() {
-            // law: allows copy_within, because it is counted
+            // architecture: allows copy_within, because it is counted
             self.bytes.copy_within(self.start..self.end, 0);
             memcpy::count(self.copy_path, self.len());
             (self.start, self.end) = (0, self.end - self.start);

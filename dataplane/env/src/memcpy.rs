@@ -62,7 +62,7 @@ type Counts = [AtomicU64; CopyPath::ALL.len()];
 /// The counters of every thread that has copied payload.
 static THREADS: Mutex<Vec<Arc<Counts>>> = Mutex::new(Vec::new());
 
-// law: allows thread_local, because nothing is decided by what was counted
+// architecture: allows thread_local, because nothing is decided by what was counted
 thread_local! {
     static LOCAL: Arc<Counts> = {
         let counts = Arc::<Counts>::default();
@@ -73,7 +73,7 @@ thread_local! {
 
 /// Copies payload and counts it. Both slices must have the same length.
 pub fn copy(path: CopyPath, to: &mut [u8], from: &[u8]) {
-    // law: allows copy_from_slice, because it is counted here
+    // architecture: allows copy_from_slice, because it is counted here
     to.copy_from_slice(from);
     count(path, from.len());
 }

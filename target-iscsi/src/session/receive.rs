@@ -187,7 +187,7 @@ impl Session {
         let (data, crc) = (self.staging.front(n), self.has_data_digest());
         if let Sink::Collect { keep } = sink {
             let free = (keep as usize).saturating_sub(self.collected.len());
-            // law: allows extend_from_slice, because this is text or ping data
+            // architecture: allows extend_from_slice, because this is text or ping data
             self.collected.extend_from_slice(&data[..free.min(n)]);
         }
         if let Receive::Payload { crc: sum, .. } = &mut self.receive
@@ -286,7 +286,7 @@ impl Session {
             self.close(Closed::ProtocolError, now);
             return true;
         }
-        // law: allows to_vec, because these are headers
+        // architecture: allows to_vec, because these are headers
         let segments = if head > BHS_BYTES { staged[BHS_BYTES..head].to_vec() } else { Vec::new() };
         self.staging.consume(head + digest);
         self.current = header;

@@ -417,7 +417,7 @@ impl<V: Volume> IoQueue<V> {
                 link.transport.complete(slot, completion(Status::SUCCESS), Some(data), link.now);
             }
             Ok(Outcome::Reservation { report, notices }) => {
-                // law: allows extend_from_slice, because these are notices
+                // architecture: allows extend_from_slice, because these are notices
                 self.notices.extend_from_slice(&notices);
                 let len = link.transport.sqe(slot).sgl.length.get() as usize;
                 let data =

@@ -421,7 +421,7 @@ impl Transport {
     /// Terminates the connection with a C2HTermReq (TCP, section 3.5).
     fn terminate(&mut self, fatal: FatalError, fei: u32, now: Instant) {
         if self.closed.is_none() {
-            // law: allows to_vec, because the connection ends
+            // architecture: allows to_vec, because the connection ends
             let offending = self.staging.front(128).to_vec();
             self.push(Reply::Terminate { fatal, fei, offending }, now);
             self.close(Closed::ProtocolError(fatal), now);

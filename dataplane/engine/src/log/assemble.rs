@@ -138,7 +138,7 @@ impl Assembler {
             }
             let buffer = self.buffer.as_mut().expect("the buffer was allocated above");
             let part = bytes.len().min(buffer.len() - self.filled);
-            // law: allows copy_from_slice, because headers are copied here too; `push` counts payloads
+            // architecture: allows copy_from_slice, because this also copies headers; `push` counts data
             buffer[self.filled..self.filled + part].copy_from_slice(&bytes[..part]);
             self.filled += part;
             bytes = &bytes[part..];

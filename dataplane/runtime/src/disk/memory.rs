@@ -165,7 +165,7 @@ impl MemoryDisk {
         for (chunk, offset, len) in parts(start, rest.len() as u64) {
             let (part, tail) = rest.split_at_mut(len);
             match chunks.get(chunk) {
-                // law: allows copy_from_slice, because this memory is the device
+                // architecture: allows copy_from_slice, because this memory is the device
                 Some(bytes) => part.copy_from_slice(&bytes[offset..offset + len]),
                 None => part.fill(0),
             }
@@ -180,7 +180,7 @@ impl MemoryDisk {
         let mut rest = data;
         for (chunk, offset, len) in parts(start, data.len() as u64) {
             let (part, tail) = rest.split_at(len);
-            // law: allows copy_from_slice, because this memory is the device
+            // architecture: allows copy_from_slice, because this memory is the device
             chunks.get_or_allocate(chunk, offset)?[offset..offset + len].copy_from_slice(part);
             rest = tail;
         }

@@ -142,7 +142,7 @@ impl DiskProbe {
             let aligned = memory.as_ptr().addr().wrapping_neg() % PAGE_BYTES;
             let page = &mut memory[aligned..aligned + PAGE_BYTES];
             let len = self.size_bytes.min(PAGE_BYTES as u64) as usize;
-            // law: allows to_vec, because a probe reads no data for hosts
+            // architecture: allows to_vec, because a probe reads no data for hosts
             file.read_exact_at(&mut page[..len], offset).map(|()| page.to_vec())
         };
         let last = (self.size_bytes / PAGE_BYTES as u64).saturating_sub(1) * PAGE_BYTES as u64;

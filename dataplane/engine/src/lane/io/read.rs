@@ -231,7 +231,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let cover = self.buffers.device.alloc(to - from).await;
         let read = self.segments.read_from(location.segment, replica, from as u32, cover).await;
         let mut bytes = read.map_err(Fault::Store)?;
-        // law: allows copy_within, because a page of a map is no payload
+        // architecture: allows copy_within, because a page of a map is no payload
         bytes.copy_within(start - from..start - from + len, 0);
         bytes.truncate(len);
         if crc32c(&bytes) == entry.crc() { Ok(bytes) } else { Err(Fault::Checksum) }

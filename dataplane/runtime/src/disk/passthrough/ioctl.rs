@@ -24,7 +24,7 @@ pub(super) fn entry(
     user_data: u64,
 ) -> squeue::Entry128 {
     let mut bytes = [0; 80];
-    // law: allows copy_from_slice, because it is a command without its data
+    // architecture: allows copy_from_slice, because it is a command without its data
     bytes[..PASSTHROUGH_BYTES].copy_from_slice(&command.bytes());
     let fd = types::Fd(generic.as_raw_fd());
     opcode::UringCmd80::new(fd, NVME_URING_CMD_IO).cmd(bytes).buf_index(slab).build().user_data(user_data)

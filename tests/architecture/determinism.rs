@@ -214,7 +214,7 @@ mod tests {
             "let env = self.env.clone(); thread::x",
             "use std::future::{Future, poll_fn};",
             "#[cfg(test)]\nmod tests { fn f() { std::thread::spawn(g) } }",
-            "// law: allows HashMap, because it is never iterated\nlet m: HashMap<u8, u8>;",
+            "// architecture: allows HashMap, because it is never iterated\nlet m: HashMap<u8, u8>;",
         ] {
             assert_eq!(names(text), [""; 0], "{text}");
         }

@@ -70,7 +70,8 @@ mod tests {
     fn copies_are_reported_unless_justified() {
         let lines = |text| check("a.rs", text).iter().map(|found| found.line).collect::<Vec<_>>();
         assert_eq!(lines("a;\nto.copy_from_slice(from);\nlet b = from.to_vec();"), [2, 3]);
-        let justified = "// law: allows copy_from_slice, because it is a header\nto.copy_from_slice(from);";
+        let justified =
+            "// architecture: allows copy_from_slice, because it is a header\nto.copy_from_slice(from);";
         assert_eq!(lines(justified), [0; 0]);
         assert_eq!(lines("memcpy::copy(path, to, from);\n#[cfg(test)]\nmod tests { a.to_vec() }"), [0; 0]);
         assert!(is_covered("target-nvmeof/src/transport/send.rs"));

@@ -137,7 +137,7 @@ pub fn line_of(text: &str, at: usize) -> usize {
 
 /// Returns true if a comment on `line` or the line above allows `what`.
 pub fn is_allowed(comments: &str, line: usize, what: &str) -> bool {
-    let marker = format!("law: allows {what}, because ");
+    let marker = format!("architecture: allows {what}, because ");
     let mut lines = comments.lines().skip(line.saturating_sub(2)).take(if line > 1 { 2 } else { 1 });
     lines.any(|comment| comment.contains(&marker))
 }
@@ -209,9 +209,9 @@ mod tests {
 
     #[test]
     fn an_exception_names_what_it_allows_and_why() {
-        let comments = "\n// law: allows HashMap, because it is never iterated\n\n";
+        let comments = "\n// architecture: allows HashMap, because it is never iterated\n\n";
         assert!(is_allowed(comments, 3, "HashMap") && is_allowed(comments, 2, "HashMap"));
         assert!(!is_allowed(comments, 3, "HashSet") && !is_allowed(comments, 4, "HashMap"));
-        assert!(!is_allowed("// law: allows HashMap\n", 1, "HashMap"));
+        assert!(!is_allowed("// architecture: allows HashMap\n", 1, "HashMap"));
     }
 }

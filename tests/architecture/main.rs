@@ -2,20 +2,20 @@
 //! source conventions. Each rule is a function from text to violations, with unit tests that show on small
 //! synthetic inputs that it can fail.
 //!
-//! An exception is a comment `law: allows WHAT, because WHY` on the line or the line above, WHAT being the
-//! word or path that the violation names.
+//! An exception is a comment `architecture: allows WHAT, because WHY` on the line or the line above,
+//! WHAT being the word or path that the violation names.
 
-mod copies;
 mod dependencies;
+mod determinism;
 mod documents;
 mod fuzzing;
-mod paths;
-mod reach;
+mod memcpy;
+mod modules;
 mod scan;
 mod text;
-mod tree;
+mod workspace;
 
-use tree::Workspace;
+use workspace::Workspace;
 
 /// A violation of a rule, and its location.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,22 +55,22 @@ fn every_crate_has_the_lints_of_the_workspace() {
 #[test]
 fn deterministic_crates_touch_no_clock_socket_file_thread_or_hash_map() {
     let workspace = Workspace::load();
-    let sources = workspace.sources().filter(|source| paths::is_deterministic(&source.path));
-    assert_no_violations(sources.flat_map(|source| paths::check(&source.path, &source.text)).collect());
+    let sources = workspace.sources().filter(|source| determinism::is_deterministic(&source.path));
+    assert_no_violations(sources.flat_map(|source| determinism::check(&source.path, &source.text)).collect());
 }
 
 #[test]
 fn host_data_copies_are_counted() {
     let workspace = Workspace::load();
-    let covered: Vec<_> = workspace.sources().filter(|source| copies::is_covered(&source.path)).collect();
-    for prefix in copies::DATA_PATH {
+    let covered: Vec<_> = workspace.sources().filter(|source| memcpy::is_covered(&source.path)).collect();
+    for prefix in memcpy::DATA_PATH {
         assert!(
             covered.iter().any(|source| source.path.starts_with(prefix)),
             "no file matches the prefix {prefix}"
         );
     }
     assert_no_violations(
-        covered.iter().flat_map(|source| copies::check(&source.path, &source.text)).collect(),
+        covered.iter().flat_map(|source| memcpy::check(&source.path, &source.text)).collect(),
     );
 }
 
@@ -84,7 +84,7 @@ fn unsafe_code_is_in_the_runtime_only() {
 #[test]
 fn sources_are_ascii_short_and_finished() {
     let workspace = Workspace::load();
-    let check = |file: &tree::File| {
+    let check = |file: &workspace::File| {
         let mut found = text::check_ascii(&file.path, &file.text);
         if file.is_rust() {
             found.extend(text::check_length(&file.path, &file.text));
@@ -98,7 +98,7 @@ fn sources_are_ascii_short_and_finished() {
 #[test]
 fn every_source_file_is_reached_from_a_target() {
     let workspace = Workspace::load();
-    assert_no_violations(reach::check(&workspace.targets, &workspace.rust_texts()));
+    assert_no_violations(modules::check(&workspace.targets, &workspace.rust_texts()));
 }
 
 #[test]
