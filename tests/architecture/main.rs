@@ -96,6 +96,11 @@ fn sources_are_ascii_short_and_finished() {
 }
 
 #[test]
+fn source_folders_have_at_most_25_files() {
+    assert_no_violations(text::check_folder_sizes(&Workspace::load().names_under("")));
+}
+
+#[test]
 fn every_source_file_is_reached_from_a_target() {
     let workspace = Workspace::load();
     assert_no_violations(modules::check(&workspace.targets, &workspace.rust_texts()));

@@ -1,10 +1,14 @@
-//! Rules for source text: `unsafe`, ASCII only, file length, and no markers of unfinished work.
+//! Rules for source text: `unsafe`, ASCII only, file length, folder size, and no markers of unfinished work.
+
+use std::collections::BTreeMap;
 
 use crate::Violation;
 use crate::scan::{is_allowed, line_of, scan, words};
 
 /// Maximum number of lines per source file.
 const LINES_MAX: usize = 900;
+/// Maximum number of files in a source folder, not counting subfolders.
+const FILES_MAX: usize = 25;
 /// Files exempt from the length limit, each with the reason.
 const LENGTH_EXEMPTIONS: [(&str, &str); 0] = [];
 
@@ -33,6 +37,22 @@ pub fn check_length(path: &str, text: &str) -> Vec<Violation> {
         return Vec::new();
     }
     vec![Violation::new(path, 0, format!("{lines} lines, more than {LINES_MAX}"))]
+}
+
+/// Reports oversized folders that contain Rust source. `paths` lists all files of the repository.
+pub fn check_folder_sizes(paths: &[String]) -> Vec<Violation> {
+    let mut folders = BTreeMap::<&str, Vec<&str>>::new();
+    for path in paths {
+        let (folder, name) = path.rsplit_once('/').unwrap_or((".", path));
+        folders.entry(folder).or_default().push(name);
+    }
+    folders
+        .into_iter()
+        .filter(|(_, names)| names.len() > FILES_MAX && names.iter().any(|name| name.ends_with(".rs")))
+        .map(|(folder, names)| {
+            Violation::new(folder, 0, format!("{} files, more than {FILES_MAX}", names.len()))
+        })
+        .collect()
 }
 
 /// Reports `todo!`, `unimplemented!` and comments that mark unfinished work.
@@ -82,6 +102,17 @@ mod tests {
     fn long_files_are_reported() {
         assert!(check_length("a.rs", &"x\n".repeat(LINES_MAX)).is_empty());
         assert_eq!(check_length("a.rs", &"x\n".repeat(LINES_MAX + 1)).len(), 1);
+    }
+
+    #[test]
+    fn large_source_folders_are_reported() {
+        let files = |folder: &str, count: usize, extension: &str| -> Vec<String> {
+            (0..count).map(|index| format!("{folder}/{index}.{extension}")).collect()
+        };
+        assert_eq!(check_folder_sizes(&files("a", FILES_MAX + 1, "rs")).len(), 1);
+        let nested = [files("a", FILES_MAX, "rs"), files("a/b", FILES_MAX, "rs")].concat();
+        assert!(check_folder_sizes(&nested).is_empty());
+        assert!(check_folder_sizes(&files("fixtures", FILES_MAX + 1, "toml")).is_empty());
     }
 
     #[test]
