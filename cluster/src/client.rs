@@ -357,7 +357,7 @@ impl Client {
         let request = builder.body(body).map_err(|e| {
             ClientError::from(
                 ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), e.to_string())
-                    .hint("give the node's address as HOST:PORT"),
+                    .hint("specify the node's address as HOST:PORT"),
             )
         })?;
         let request =
@@ -375,16 +375,14 @@ impl Client {
         }
         match serde_json::from_slice::<ErrorBody>(&bytes) {
             Ok(body) => Err(body.error.into()),
-            Err(_) => {
-                Err(self
-                    .invalid_response(path, &format!("it answered with status {status} and no explanation")))
-            }
+            Err(_) => Err(self
+                .invalid_response(path, &format!("the response has status {status} and no error details"))),
         }
     }
 
     fn parse<T: DeserializeOwned>(&self, path: &str, bytes: &[u8]) -> Reply<T> {
         serde_json::from_slice(bytes)
-            .map_err(|e| self.invalid_response(path, &format!("its answer cannot be read: {e}")))
+            .map_err(|e| self.invalid_response(path, &format!("the response cannot be parsed: {e}")))
     }
 
     /// Builds the error for a missing response. If the request was sent, the outcome of a change is unknown.
@@ -398,23 +396,23 @@ impl Client {
         ) || matches!(error, ureq::Error::Io(e) if e.kind() == std::io::ErrorKind::ConnectionRefused);
         let impact = match (changes, never_sent) {
             (false, _) | (true, true) => ApiError::NOTHING_CHANGED,
-            (true, false) => "whether the change was made is not known; what was there before is kept",
+            (true, false) => "the change may or may not have been applied; earlier changes are intact",
         };
         let error = ApiError::new(
             ApiErrorKind::Unavailable,
-            format!("ask the node at {}", self.base),
+            format!("reach the node at {}", self.base),
             error.to_string(),
         )
         .impact(impact)
-        .hint("start one with `ashlar serve`, or give the right address");
+        .hint("start a node with `ashlar serve`, or specify its address with --api");
         let outcome_unknown = changes && !never_sent;
         ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error), outcome_unknown }
     }
 
     fn invalid_response(&self, path: &str, cause: &str) -> ClientError {
-        let error = ApiError::new(ApiErrorKind::Failed, format!("ask {}{path}", self.base), cause)
-            .impact("whether a change was made is not known; what was there before is kept")
-            .hint("check that the address is that of an Ashlar node of the same release");
+        let error = ApiError::new(ApiErrorKind::Failed, format!("request {}{path}", self.base), cause)
+            .impact("a requested change may or may not have been applied; earlier changes are intact")
+            .hint("check that the address belongs to an Ashlar node of the same release");
         ClientError { outcome_unknown: true, ..error.into() }
     }
 }

@@ -49,7 +49,7 @@ fn expect_error<T: std::fmt::Debug>(
     exit_code: u8,
     kind: ApiErrorKind,
 ) -> ClientError {
-    let error = reply.expect_err("must be refused");
+    let error = reply.expect_err("the request must fail");
     assert_eq!((error.exit_code, error.detail.kind), (exit_code, kind), "{error:?}");
     assert!(!error.detail.request.is_empty() && !error.detail.cause.is_empty(), "{error:?}");
     error
@@ -184,7 +184,7 @@ fn hosts_from_creation_to_removal() {
     expect_error(client.create_host(&nameless), 2, ApiErrorKind::Invalid);
     let bad = CreateHostRequest { nqn: Some("esx2".into()), ..nameless };
     let error = expect_error(client.create_host(&bad), 2, ApiErrorKind::Invalid);
-    assert!(error.detail.cause.contains("\"esx2\" is no valid NQN"), "{error:?}");
+    assert!(error.detail.cause.contains("\"esx2\" is not a valid NQN"), "{error:?}");
     client.delete_host("esx1").unwrap();
     expect_error(client.host("esx1"), 3, ApiErrorKind::NotFound);
 }
@@ -284,7 +284,7 @@ fn status_shows_the_node_and_its_warnings() {
     assert_eq!((status.counts.connections, status.counts.controllers), (5, 1));
     assert_eq!(status.capacity.provisioned_bytes, 1 << 20);
     assert_eq!(status.node.state_hash, server.control.state().hash().to_string());
-    assert!(status.warnings[0].contains("target t lets no host in"), "{:?}", status.warnings);
+    assert!(status.warnings[0].contains("target t allows no hosts"), "{:?}", status.warnings);
     client.set_any_host("t", true).unwrap();
     assert_eq!(client.status().unwrap().warnings, Vec::<String>::new());
 }

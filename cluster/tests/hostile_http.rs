@@ -22,10 +22,10 @@ fn expect_error(reply: &str) -> (u16, ErrorBody) {
 fn invalid_bodies_are_reported() {
     let server = Server::start();
     for (body, cause) in [
-        ("", "no JSON"),
-        ("{", "no JSON"),
+        ("", "not valid JSON"),
+        ("{", "not valid JSON"),
         ("[1,2", "invalid type"),
-        ("[\"a\"", "no JSON"),
+        ("[\"a\"", "not valid JSON"),
         ("null", "invalid type"),
         ("{\"backing\":{\"type\":\"memory\"}}", "missing field `name`"),
         ("{\"name\":1,\"backing\":{\"type\":\"memory\"}}", "invalid type: integer"),
@@ -37,7 +37,7 @@ fn invalid_bodies_are_reported() {
             "invalid type",
         ),
         ("{\"name\":\"a\",\"name\":\"b\",\"backing\":{\"type\":\"memory\"}}", "duplicate field"),
-        ("{\"name\":\"\\ud800\"}", "no JSON"),
+        ("{\"name\":\"\\ud800\"}", "not valid JSON"),
     ] {
         let (status, error) = expect_error(&server.json("POST", "/v1/volumes", body));
         assert_eq!(status, 400, "{body}");

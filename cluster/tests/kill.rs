@@ -72,7 +72,7 @@ fn acknowledged_commands_survive_kills() {
         let parse = |line: String| line.rsplit_once("acknowledged ").and_then(|(_, n)| n.parse::<u64>().ok());
         // Let the child run for a different time in each round, then kill it at an arbitrary point.
         while acknowledged < total + 5 {
-            let line = lines.next().expect("the child lives").unwrap();
+            let line = lines.next().expect("the child is running").unwrap();
             acknowledged = parse(line).unwrap_or(acknowledged);
         }
         std::thread::sleep(Duration::from_millis(7 * round));

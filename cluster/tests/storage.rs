@@ -34,7 +34,7 @@ fn expect_error<T: std::fmt::Debug>(
     exit_code: u8,
     cause: &str,
 ) -> ClientError {
-    let error = reply.expect_err("must be refused");
+    let error = reply.expect_err("the request must fail");
     assert_eq!(error.exit_code, exit_code, "{error:?}");
     assert!(error.detail.cause.contains(cause), "{error:?}");
     error
@@ -96,7 +96,7 @@ fn devices_from_addition_to_removal() {
     let operation = client.remove_device(DISK, false).unwrap().unwrap();
     assert_eq!((operation.id, operation.description.as_str()), (1, "drain device /dev/nvme1n1"));
     assert_eq!((operation.state, operation.done_bytes), (OperationState::Running, Some(1)));
-    assert_eq!(client.remove_device(DISK, false).unwrap().unwrap(), operation, "it goes on");
+    assert_eq!(client.remove_device(DISK, false).unwrap().unwrap(), operation, "the same drain continues");
     let draining = client.device(DISK).unwrap();
     assert_eq!((draining.state, draining.operation), (DeviceState::Draining, Some(1)));
     assert_eq!(client.operation(1).unwrap(), operation);
@@ -107,7 +107,7 @@ fn devices_from_addition_to_removal() {
     let ended = client.operations().unwrap().operations;
     assert_eq!((ended.len(), ended[0].state), (1, OperationState::Done));
     assert_eq!(client.device(DISK).unwrap().state, DeviceState::Removed);
-    assert_eq!(client.status().unwrap().counts.devices, 1, "without the one that is removed");
+    assert_eq!(client.status().unwrap().counts.devices, 1, "removed devices do not count");
     assert_eq!(server.engine().devices.len(), 1);
     assert_eq!(client.remove_device(DISK, false).unwrap(), None);
     let paths: Vec<_> = client.devices().unwrap().devices.into_iter().map(|device| device.path).collect();
@@ -131,7 +131,7 @@ fn failed_device_raises_a_warning() {
         warnings.iter().any(|line| line.contains(DISK) && line.contains("a write failed")),
         "{warnings:?}"
     );
-    expect_error(client.remove_device(DISK, false), 4, "is nowhere else: db");
+    expect_error(client.remove_device(DISK, false), 4, "only replica of data of these groups: db");
     assert_eq!(client.remove_device(DISK, true).unwrap(), None);
     assert!(client.devices().unwrap().devices.is_empty() && server.engine().devices.is_empty());
 }
@@ -142,7 +142,7 @@ fn low_space_raises_a_warning() {
     assert_eq!(client.status().unwrap().warnings, [""; 0]);
     server.engine().low_space_percent = Some(19);
     let warnings = client.status().unwrap().warnings;
-    assert!(warnings.len() == 1 && warnings[0].contains("19 % of the devices is free"), "{warnings:?}");
+    assert!(warnings.len() == 1 && warnings[0].contains("19 % of the capacity is free"), "{warnings:?}");
 }
 
 #[test]
@@ -185,10 +185,10 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!(held, [("vm/boot", 1 << 20), ("vm/data", 1 << 20)]);
     assert_eq!((made.exclusive_bytes, made.shared_bytes), (Some(1), Some(2)));
     assert_eq!(client.snapshot("vm@a").unwrap(), made);
-    expect_error(client.create_snapshot("vm@a"), 4, "of that name");
+    expect_error(client.create_snapshot("vm@a"), 4, "with that name");
     expect_error(client.create_snapshot("vm"), 2, "GROUP@SNAPSHOT");
     expect_error(client.create_snapshot("none@a"), 3, "no group none");
-    expect_error(client.delete_volume("vm/boot"), 4, "snapshots hold it: vm@a");
+    expect_error(client.delete_volume("vm/boot"), 4, "it is part of these snapshots: vm@a");
     client.create_snapshot("db@x").unwrap();
     client.create_snapshot("vm@b").unwrap();
     let names = |group| {
@@ -205,8 +205,7 @@ fn snapshots_from_creation_to_deletion() {
     // A slow space query times out, blocks no other request, and does not hide the values that are known.
     {
         let mut engine = server.engine();
-        let db =
-            *engine.snapshots.iter().find(|(_, id)| *id == 14).expect("db@x is the second that was made");
+        let db = *engine.snapshots.iter().find(|(_, id)| *id == 14).expect("db@x is the second snapshot");
         engine.slow.insert(db.0);
     }
     client.volumes().unwrap();
@@ -215,7 +214,7 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!(known, [("db@x", None), ("vm@a", Some(1)), ("vm@b", Some(1))]);
     server.engine().slow.clear();
 
-    expect_error(client.restore_snapshot("vm@a", false), 4, "in the way: vm@b");
+    expect_error(client.restore_snapshot("vm@a", false), 4, "newer snapshots exist: vm@b");
     let larger = UpdateVolumeRequest { size_bytes: Some(2 << 20), ..Default::default() };
     client.update_volume("vm/data", &larger).unwrap();
     assert_eq!(client.restore_snapshot("vm@b", false).unwrap().name, "vm@b");
@@ -224,7 +223,7 @@ fn snapshots_from_creation_to_deletion() {
 
     let server = server.restart();
     let client = server.client();
-    assert_eq!(client.snapshots(None).unwrap().snapshots.len(), 3, "they are kept");
+    assert_eq!(client.snapshots(None).unwrap().snapshots.len(), 3, "the snapshots are retained");
 }
 
 #[test]
@@ -256,11 +255,11 @@ fn clones_pin_their_snapshot() {
     assert_eq!((clone.name.as_str(), clone.origin.as_deref()), ("vm/test", Some("vm@a")));
     assert_eq!(client.clone_volume("db@a", "db/test").unwrap().name, "db/test");
     assert_eq!(client.snapshot("vm@a").unwrap().clones, ["vm/test"]);
-    expect_error(client.clone_volume("vm@a", "x"), 2, "holds 2 volumes");
-    expect_error(client.clone_volume("vm@a/boot", "other/x"), 4, "stays in group vm");
+    expect_error(client.clone_volume("vm@a", "x"), 2, "contains 2 volumes");
+    expect_error(client.clone_volume("vm@a/boot", "other/x"), 4, "must be in group vm");
     expect_error(client.clone_volume("vm/boot", "x"), 2, "GROUP@SNAPSHOT/VOLUME");
     expect_error(client.clone_volume("vm@a/boot", "x y"), 2, "' '");
-    expect_error(client.delete_snapshot("vm@a"), 4, "cloned from it: vm/test");
+    expect_error(client.delete_snapshot("vm@a"), 4, "it has clones: vm/test");
     client.delete_volume("vm/test").unwrap();
     client.delete_snapshot("vm@a").unwrap();
     expect_error(client.delete_snapshot("vm@a"), 3, "no snapshot vm@a");
@@ -291,9 +290,9 @@ fn diff_is_paginated() {
     assert_ne!(query.group, GroupId(0));
     assert_eq!((query.from, query.to, query.offset_bytes), (7, Some(14), 0));
     assert_eq!(client.diff("db@a", None, None, 0).unwrap().to, None);
-    expect_error(client.diff("vm@a", None, None, 0), 2, "holds 2 volumes");
-    expect_error(client.diff("vm@b", Some("vm@a"), Some("data"), 0), 2, "no later snapshot");
-    expect_error(client.diff("vm@a", Some("db@a"), Some("data"), 0), 2, "of another group");
+    expect_error(client.diff("vm@a", None, None, 0), 2, "contains 2 volumes");
+    expect_error(client.diff("vm@b", Some("vm@a"), Some("data"), 0), 2, "not a later snapshot");
+    expect_error(client.diff("vm@a", Some("db@a"), Some("data"), 0), 2, "belongs to another group");
     expect_error(client.diff("vm@a", Some("vm@c"), Some("data"), 0), 3, "no snapshot vm@c");
     expect_error(client.diff("vm@a", None, Some("none"), 0), 3, "no such volume");
     let get = |path: &str| {

@@ -43,21 +43,24 @@ impl fmt::Display for CoresError {
             Self::Malformed(text) => {
                 write!(
                     f,
-                    "`{text}` does not name cores; write \"all\", a count such as 4, or a list such as \"0-3,8\""
+                    "`{text}` is not a valid core list; write \"all\", a count such as 4, or a list such as \"0-3,8\""
                 )
             }
             Self::Reversed(from, to) => write!(f, "the range {from}-{to} ends before it starts"),
-            Self::Duplicate(core) => write!(f, "core {core} is named twice; a core runs one reactor"),
+            Self::Duplicate(core) => write!(f, "core {core} is listed twice; each core runs one reactor"),
             Self::TooHigh(text) => write!(f, "core {text} is above {CORE_MAX}, the highest core number"),
             Self::Zero => write!(f, "a node needs at least one reactor"),
             Self::Unavailable(core) => {
                 write!(
                     f,
-                    "core {core} does not exist here or is not allowed to this process (see `taskset -p`)"
+                    "core {core} does not exist or is not in this process's CPU affinity mask (see `taskset -p`)"
                 )
             }
             Self::TooMany(requested, available) => {
-                write!(f, "{requested} cores are asked for and {available} are available to this process")
+                write!(
+                    f,
+                    "{requested} cores were requested, but only {available} are available to this process"
+                )
             }
         }
     }

@@ -61,25 +61,25 @@ pub(crate) fn read_all<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Vec<Devic
     let Some((key, value)) = root.get_key_value("device") else { return Vec::new() };
     let form = || Some("write [[device]] on a line of its own for each disk, and its keys below".to_owned());
     let Some(array) = value.get_ref().as_array() else {
-        let message = "`device` is a list of tables, one for each disk";
+        let message = "`device` must be a list of tables, one for each disk";
         errors.add(key.span(), message.to_owned(), form());
         return Vec::new();
     };
     if array.len() > DEVICES_MAX {
-        let message = format!("there are {} devices, the most is {DEVICES_MAX}", array.len());
+        let message = format!("there are {} devices; the maximum is {DEVICES_MAX}", array.len());
         errors.add(key.span(), message, None);
         return Vec::new();
     }
     let mut devices: Vec<(Device, Range<usize>)> = Vec::new();
     for element in array.iter() {
         let Some(table) = element.get_ref().as_table() else {
-            errors.add(element.span(), "a device is a table of keys, not a value".to_owned(), form());
+            errors.add(element.span(), "a device must be a table, not a value".to_owned(), form());
             continue;
         };
         let Some((device, span)) = read(table, element, errors) else { continue };
         if devices.iter().any(|(other, _)| other.path() == device.path()) {
-            let message = format!("{} is a device already", device.path().display());
-            errors.add(span.clone(), message, Some("name each disk once".to_owned()));
+            let message = format!("{} is listed twice", device.path().display());
+            errors.add(span.clone(), message, Some("list each disk once".to_owned()));
         }
         devices.push((device, span));
     }
@@ -107,7 +107,7 @@ fn read<'a>(
         let pci = section.read("pci", None, |value| value::pci(value).map(Some));
         for other in ["path", "file", "size", "backend"] {
             if let Some(span) = section.span(other) {
-                let message = format!("a device with a `pci` address has no `{other}`");
+                let message = format!("a device with a `pci` address cannot have `{other}`");
                 errors.add(span, message, Some("remove one of them".to_owned()));
             }
         }
@@ -120,7 +120,8 @@ fn read<'a>(
     let (has_path, has_file) = (section.span("path"), section.span("file"));
     match (has_path, has_file) {
         (Some(_), Some(span)) => {
-            let message = "a device is either a `path` that is there or a `file` that is made, not both";
+            let message =
+                "a device has either a `path` (an existing disk) or a `file` (to be created), not both";
             let help = "remove one of them, or write another [[device]]";
             errors.add(span, message.to_owned(), Some(help.to_owned()));
             None
@@ -128,24 +129,24 @@ fn read<'a>(
         // The unknown key is probably a misspelling of the missing one.
         (None, None) if !unknown.is_empty() => None,
         (None, None) => {
-            let help = "name it: path = \"/dev/nvme1n1\", or file = \"/var/lib/ashlar/disk0\" with a size";
+            let help = "add path = \"/dev/nvme1n1\", or file = \"/var/lib/ashlar/disk0\" with a size";
             errors.add(element.span(), "this device has no `path`".to_owned(), Some(help.to_owned()));
             None
         }
         (Some(span), None) => {
             if let Some(span) = section.span("size") {
-                let message = "`device.size` is for a `file` that is made; of a `path` all is used";
+                let message = "`device.size` applies only to a `file`; a `path` is used in full";
                 errors.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
             Some((Device::Path { path: path?, backend }, span))
         }
         (None, Some(span)) => {
             if section.span("size").is_none() {
-                let message = "`device.file` needs a size, in which the file is made";
+                let message = "`device.file` needs the `size` of the file to create";
                 errors.add(span.clone(), message.to_owned(), Some("write size = \"100GiB\"".to_owned()));
             }
             if let Some(span) = section.span("backend") {
-                let message = "`device.backend` is for a `path` that is an NVMe disk";
+                let message = "`device.backend` applies only to the `path` of an NVMe disk";
                 errors.add(span, message.to_owned(), Some("remove it".to_owned()));
             }
             Some((Device::File { path: file?, size: size? }, span))
@@ -190,6 +191,6 @@ mod tests {
     fn too_many_devices_are_rejected() {
         let text = "[[device]]\npath = \"/dev/x\"\n".repeat(DEVICES_MAX + 1);
         let error = Config::parse("f", &text).unwrap_err().to_string();
-        assert!(error.contains("the most is 256"), "{error}");
+        assert!(error.contains("the maximum is 256"), "{error}");
     }
 }

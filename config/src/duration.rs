@@ -26,7 +26,7 @@ impl fmt::Display for ParseDurationError {
                 )
             }
             Self::Fraction(text) => write!(f, "`{text}` is finer than a nanosecond"),
-            Self::TooLarge(text) => write!(f, "`{text}` is longer than 64 bits of nanoseconds"),
+            Self::TooLarge(text) => write!(f, "`{text}` is too long; the maximum is about 584 years"),
         }
     }
 }

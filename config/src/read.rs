@@ -46,7 +46,7 @@ fn check_size(text: &str) -> Result<(), String> {
         return Ok(());
     }
     let (found, limit) = (Bytes::new(text.len() as u64), Bytes::new(TEXT_LEN_MAX as u64));
-    Err(format!("the file is {found} long and a configuration is at most {limit}; is it the right file?"))
+    Err(format!("the file has {found}, but the maximum is {limit}; is it the right file?"))
 }
 
 fn read_all<'a>(text: &'a str, errors: &Errors<'a>) -> Config {

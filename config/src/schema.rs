@@ -280,9 +280,9 @@ impl Config {
         let mut warnings = Vec::new();
         if !self.api.listen.ip().is_loopback() {
             warnings.push(format!(
-                "the API on {} can be reached from the network and asks nobody for a password: whoever reaches \
-                 it can delete volumes, and read and write every disk of this machine; listen on 127.0.0.1 or keep \
-                 the port behind a firewall",
+                "the API on {} is reachable from the network and has no authentication: any client can delete \
+                 volumes, and read and write every disk of this machine; listen on 127.0.0.1 or protect the \
+                 port with a firewall",
                 self.api.listen
             ));
         }

@@ -60,7 +60,7 @@ impl<'a> Errors<'a> {
 
 /// Error for an invalid value: the message text after the key's name, and a suggested fix.
 pub(crate) struct ValueError {
-    /// Starts with a space (`" must be text"`) or a colon (`": ... is not a size"`).
+    /// Starts with a space (`" must be a string"`) or a colon (`": ... is not a size"`).
     pub(crate) message: String,
     pub(crate) help: Option<String>,
     /// The invalid part of the value, if the error does not apply to all of it.
@@ -110,12 +110,12 @@ impl<'s, 'a> Section<'s, 'a> {
                 DeValue::Table(_) => {}
                 DeValue::Array(_) => errors.add(
                     name.span(),
-                    format!("`{path}` is one table, not a list"),
+                    format!("`{path}` must be a single table, not a list"),
                     Some(format!("write [{path}] once")),
                 ),
                 _ => {
                     let help = Some(format!("write [{path}] on a line of its own and its keys below"));
-                    errors.add(name.span(), format!("`{path}` is a table of keys, not a value"), help);
+                    errors.add(name.span(), format!("`{path}` must be a table, not a value"), help);
                 }
             }
         }

@@ -112,7 +112,7 @@ impl fmt::Display for ParseBytesError {
                 "`{unit}` is not a unit of size; use KiB, MiB, GiB, TiB, PiB (binary; K, M, G, T, P for short) \
                  or kB, MB, GB, TB, PB (decimal)"
             ),
-            Self::TooLarge(text) => write!(f, "`{text}` is more than 64 bits can count"),
+            Self::TooLarge(text) => write!(f, "`{text}` is too large; sizes must be less than 16 EiB"),
             Self::Fraction(text) => write!(f, "`{text}` is not a whole number of bytes"),
         }
     }

@@ -36,8 +36,7 @@ fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, errors: &Erro
         errors.add(
             first_set(&[(section, "max_sessions_per_host"), (section, "max_sessions")]),
             format!(
-                "one host may have {max_sessions_per_host} sessions (`max_sessions_per_host`) and all hosts together \
-                 {max_sessions} (`max_sessions`)"
+                "`max_sessions_per_host` ({max_sessions_per_host}) exceeds `max_sessions` ({max_sessions})"
             ),
             Some("raise `max_sessions` or lower `max_sessions_per_host`".to_owned()),
         );
@@ -45,9 +44,7 @@ fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, errors: &Erro
     if u32::from(*max_sessions) > *max_connections {
         errors.add(
             first_set(&[(section, "max_sessions"), (section, "max_connections")]),
-            format!(
-                "{max_sessions} sessions (`max_sessions`) need as many connections, not {max_connections}"
-            ),
+            format!("`max_sessions` ({max_sessions}) exceeds `max_connections` ({max_connections})"),
             Some("raise `max_connections` or lower `max_sessions`".to_owned()),
         );
     }
@@ -59,8 +56,7 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, errors: &Errors<'_>)
         errors.add(
             first_set(&[(section, "max_connections_per_host"), (section, "max_connections")]),
             format!(
-                "one host may have {max_connections_per_host} connections (`max_connections_per_host`) and all \
-                 hosts together {max_connections} (`max_connections`)"
+                "`max_connections_per_host` ({max_connections_per_host}) exceeds `max_connections` ({max_connections})"
             ),
             Some("raise `max_connections` or lower `max_connections_per_host`".to_owned()),
         );
@@ -71,7 +67,7 @@ fn check_limits(limits: &Limits, section: &Section<'_, '_>, errors: &Errors<'_>)
         errors.add(
             first_set(&[(section, "io_queues"), (section, "max_connections_per_host")]),
             format!(
-                "a controller with {io_queues} I/O queues needs {per_controller} connections and a host may have \
+                "a controller with {io_queues} I/O queues needs {per_controller} connections, but the per-host limit is \
                  {max_connections_per_host}"
             ),
             Some("lower `io_queues` or raise `max_connections_per_host`".to_owned()),
@@ -91,17 +87,17 @@ fn check_buffers(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'
     if let Some(buffers) = config.memory.buffers.filter(|buffers| *buffers < min_size) {
         errors.add(
             first_set(&[(&sections.memory, "buffers"), (&sections.limits, "max_transfer")]),
-            format!("`memory.buffers` of {buffers} is too little for transfers of {transfer}"),
-            Some(format!("give at least {min_size}, or lower `nvmeof.limits.max_transfer`")),
+            format!("`memory.buffers` of {buffers} is too small for transfers of {transfer}"),
+            Some(format!("set it to at least {min_size}, or lower `nvmeof.limits.max_transfer`")),
         );
     }
 }
 
 fn check_listeners(config: &Config, sections: &Sections<'_, '_>, errors: &Errors<'_>) {
     if config.nvmeof.listen.is_empty() {
-        let help = "name an address, or remove the key for the default".to_owned();
+        let help = "specify an address, or remove the key to use the default".to_owned();
         let span = first_set(&[(&sections.nvmeof, "listen")]);
-        errors.add(span, "`nvmeof.listen` names no address, so no host could connect".to_owned(), Some(help));
+        errors.add(span, "`nvmeof.listen` is empty, so no host could connect".to_owned(), Some(help));
     }
     let keyed = |name, section, key, addresses: &[SocketAddr]| {
         addresses.iter().map(|address| (name, section, key, *address)).collect::<Vec<_>>()
@@ -117,11 +113,11 @@ fn check_listeners(config: &Config, sections: &Sections<'_, '_>, errors: &Errors
             errors.add(
                 first_set(&[(section, key), (other_section, other_key)]),
                 format!(
-                    "`{name}` {address}{} and `{other_name}` {other}{} are the same port",
+                    "`{name}` {address}{} and `{other_name}` {other}{} use the same port",
                     by_default(section, key),
                     by_default(other_section, other_key)
                 ),
-                Some("give each its own port or its own address".to_owned()),
+                Some("use a different port or address for each".to_owned()),
             );
         }
     }

@@ -28,17 +28,17 @@ const WORD_CHARS_MAX: usize = 63;
 /// Returns the name of a value's type, for messages.
 fn type_name(value: &DeValue<'_>) -> &'static str {
     match value {
-        DeValue::String(_) => "text",
-        DeValue::Integer(_) => "a whole number",
-        DeValue::Float(_) => "a fraction",
-        DeValue::Boolean(_) => "true or false",
+        DeValue::String(_) => "a string",
+        DeValue::Integer(_) => "an integer",
+        DeValue::Float(_) => "a float",
+        DeValue::Boolean(_) => "a boolean",
         DeValue::Datetime(_) => "a date",
         DeValue::Array(_) => "a list",
         DeValue::Table(_) => "a table",
     }
 }
 
-/// `must be <wanted>, not <what it is>`
+/// Builds the error `must be <expected>, not <actual type>`.
 fn wrong_type(expected: &str, value: &Value<'_>) -> ValueError {
     ValueError::must(format!("be {expected}, not {}", type_name(value.get_ref())))
 }
@@ -59,7 +59,7 @@ where
     T: TryFrom<i64> + PartialOrd + std::fmt::Display + Copy,
 {
     move |value| {
-        let number = integer(value).ok_or_else(|| wrong_type("a whole number", value))?;
+        let number = integer(value).ok_or_else(|| wrong_type("an integer", value))?;
         number
             .and_then(|number| T::try_from(number).ok())
             .filter(|number| range.contains(number))
@@ -70,7 +70,7 @@ where
 /// Returns a parser for a size within `range`.
 pub(crate) fn size(range: RangeInclusive<Bytes>) -> impl FnOnce(&Value<'_>) -> Result<Bytes, ValueError> {
     move |value| {
-        let help = || "write sizes as text with a unit, such as \"512MiB\"";
+        let help = || "write sizes as strings with a unit, such as \"512MiB\"";
         let text = text("a size", value).map_err(|error| error.help(help()))?;
         let size: Bytes = text.parse().map_err(ValueError::because)?;
         if !range.contains(&size) {
@@ -94,15 +94,16 @@ pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, ValueError> {
     if text("a size", value).is_ok_and(|text| text == "0") {
         return Ok(Bytes::new(0));
     }
-    size(Bytes::new(64 << 10)..=Bytes::from_mib(1 << 20))(value)
-        .map_err(|error| error.help("write a size for each second, such as \"16MiB\", or \"0\" for none"))
+    size(Bytes::new(64 << 10)..=Bytes::from_mib(1 << 20))(value).map_err(|error| {
+        error.help("write a size per second, such as \"16MiB\", or \"0\" to disable scrubbing")
+    })
 }
 
 /// Returns a parser for a whole percentage within `range`.
 pub(crate) fn percent(range: RangeInclusive<u8>) -> impl FnOnce(&Value<'_>) -> Result<u8, ValueError> {
     move |value| {
-        let help = "write a part as text in whole percent, such as \"20%\"";
-        let text = text("a part in percent", value).map_err(|error| error.help(help))?;
+        let help = "write a whole percentage as a string, such as \"20%\"";
+        let text = text("a percentage", value).map_err(|error| error.help(help))?;
         let number = Decimal::split(text).filter(|number| number.unit == "%");
         let number = number.and_then(|number| u8::try_from(number.times(1).ok()?).ok());
         number.filter(|number| range.contains(number)).ok_or_else(|| {
@@ -116,7 +117,7 @@ pub(crate) fn time(
     range: RangeInclusive<Duration>,
 ) -> impl FnOnce(&Value<'_>) -> Result<Duration, ValueError> {
     move |value| {
-        let help = || "write durations as text with a unit, such as \"10s\"";
+        let help = || "write durations as strings with a unit, such as \"10s\"";
         let text = text("a duration", value).map_err(|error| error.help(help()))?;
         let time = duration::parse(text).map_err(ValueError::because)?;
         if !range.contains(&time) {
@@ -145,7 +146,7 @@ pub(crate) fn cores(value: &Value<'_>) -> Result<Cores, ValueError> {
         return match count {
             Some(0) => Err(ValueError::because(CoresError::Zero)),
             Some(count) => Ok(Cores::Count(count)),
-            None => Err(ValueError::must("be a count of cores that a machine can have")),
+            None => Err(ValueError::must("be a valid core count")),
         };
     }
     text("\"all\", a count, or a list such as \"0-3,8\"", value)?.parse().map_err(ValueError::because)
@@ -155,9 +156,9 @@ pub(crate) fn numa_node(value: &Value<'_>) -> Result<NumaNode, ValueError> {
     match value.get_ref().as_str() {
         Some("auto") => Ok(NumaNode::Auto),
         Some("any") => Ok(NumaNode::Any),
-        _ => number(0..=1023)(value).map(NumaNode::Number).map_err(|error| {
-            error.help("write \"auto\", \"any\", or the number of a node as `lscpu` shows it")
-        }),
+        _ => number(0..=1023)(value)
+            .map(NumaNode::Number)
+            .map_err(|error| error.help("write \"auto\", \"any\", or a NUMA node number from `lscpu`")),
     }
 }
 
@@ -191,7 +192,7 @@ fn one_of<T: Copy>(value: &Value<'_>, words: &[(&str, T)]) -> Result<T, ValueErr
 
 /// Parses a node name: letters, digits, `-`, `_` and `.`, beginning with a letter or digit.
 pub(crate) fn name(value: &Value<'_>) -> Result<Option<String>, ValueError> {
-    let text = text("text", value)?;
+    let text = text("a string", value)?;
     if !is_word(text) {
         return Err(ValueError::must(format!(
             "be 1 to {WORD_CHARS_MAX} letters, digits, `-`, `_` or `.`, beginning with a letter or digit"
@@ -253,7 +254,7 @@ fn path(what: &str, value: &Value<'_>) -> Result<PathBuf, ValueError> {
         return Err(ValueError::must(format!("name {what}; it is empty")));
     }
     if text.contains('\0') {
-        return Err(ValueError::must("be a path; it contains a zero byte"));
+        return Err(ValueError::must("be a path; it contains a NUL byte"));
     }
     Ok(PathBuf::from(text))
 }
@@ -262,7 +263,7 @@ fn path(what: &str, value: &Value<'_>) -> Result<PathBuf, ValueError> {
 pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, ValueError> {
     let help = "write labels as { rack = \"1\", zone = \"a\" }";
     let Some(table) = value.get_ref().as_table() else {
-        return Err(wrong_type("a table of texts", value).help(help));
+        return Err(wrong_type("a table of strings", value).help(help));
     };
     if table.len() > LABELS_MAX {
         return Err(ValueError::must(format!("have {LABELS_MAX} labels at most; it has {}", table.len())));
@@ -272,14 +273,14 @@ pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, Valu
         let name: &str = key.get_ref().as_ref();
         let legal = |what: &str| {
             ValueError::because(format!(
-                "a label's {what} is 1 to {WORD_CHARS_MAX} letters, digits, `-`, `_` or `.`, beginning with a \
+                "a label's {what} must be 1 to {WORD_CHARS_MAX} letters, digits, `-`, `_` or `.`, beginning with a \
                  letter or digit"
             ))
         };
         if !is_word(name) {
             return Err(legal("name").at(key.span()));
         }
-        let text = text("a table of texts", value).map_err(|error| error.help(help).at(value.span()))?;
+        let text = text("a table of strings", value).map_err(|error| error.help(help).at(value.span()))?;
         if !is_word(text) {
             return Err(legal("value").at(value.span()));
         }
@@ -297,7 +298,7 @@ pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, ValueError> {
     let name = |element: &Value<'_>| {
         let text = text("a list of names", element).map_err(|error| error.help(help).at(element.span()))?;
         if text.len() > HOST_NAME_CHARS_MAX || !text.split('.').all(is_word) {
-            let cause = format!("`{}` is no name of a machine", keys::shown(text));
+            let cause = format!("`{}` is not a valid host name", keys::shown(text));
             return Err(ValueError::because(cause).help(help).at(element.span()));
         }
         Ok(text.to_owned())
@@ -336,7 +337,7 @@ pub(crate) fn referrals(port: u16) -> ListParser<SocketAddr> {
         let address = address(port)(value)?;
         if address.ip().is_unspecified() || address.port() == 0 {
             return Err(ValueError::because(format!("hosts cannot connect to {address}"))
-                .help("name the address and port of a discovery service, as hosts reach it"));
+                .help("specify the address and port at which hosts can reach the discovery service"));
         }
         Ok(address)
     };
@@ -352,7 +353,7 @@ fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u1
     };
     if ip.is_unspecified() || port == Some(0) {
         return Err(ValueError::because(format!("hosts cannot connect to {text}"))
-            .help("name an address and port at which hosts reach this node"));
+            .help("specify an address and port at which hosts can reach this node"));
     }
     Ok((ip, port))
 }
@@ -392,9 +393,8 @@ fn bad_address(text: &str, port: u16) -> ValueError {
         Some((ip, _)) if ip.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() => {
             error("has no valid port; ports are 0 to 65535").help(numeric)
         }
-        Some(("localhost", port)) => {
-            error("is not numeric, and names are not looked up").help(format!("write \"127.0.0.1:{port}\""))
-        }
-        _ => error("is not a numeric address with a port; names are not looked up").help(numeric),
+        Some(("localhost", port)) => error("is not numeric, and host names are not resolved")
+            .help(format!("write \"127.0.0.1:{port}\"")),
+        _ => error("is not a numeric address with a port; host names are not resolved").help(numeric),
     }
 }

@@ -1,6 +1,6 @@
-//! Whole files: the defaults, the examples, and what is said about wrong ones.
+//! Tests with complete files: the defaults, the examples, and the error messages for invalid files.
 //!
-//! Each `tests/errors/NAME.toml` is refused with exactly the text in `NAME.expected`. To accept a changed
+//! Each `tests/errors/NAME.toml` is rejected with exactly the text in `NAME.expected`. To accept a changed
 //! wording, run with `UPDATE_EXPECTED=1` and read the difference before committing it.
 
 use std::fs;
@@ -50,7 +50,7 @@ fn printed_defaults_are_the_defaults() {
     assert_eq!(Config::parse("empty.toml", "").unwrap(), Config::default());
 }
 
-/// What stands in the defaults as a comment is valid too.
+/// The commented-out keys in the defaults are valid too.
 #[test]
 fn commented_defaults_are_keys() {
     let uncommented: String = DEFAULTS

@@ -173,7 +173,7 @@ fn requests() -> Seeds {
         Action::SetGroupPolicy { group: name("vm"), compression: Some(Compression::None) },
         Action::DeleteSnapshot { snapshot: "vm@b".parse().expect("a name") },
         Action::DrainDevice { device: uuid(10) },
-        Action::FailDevice { device: uuid(11), cause: "it burns".into() },
+        Action::FailDevice { device: uuid(11), cause: "write error".into() },
         Action::FinishOperation { operation: 1, failure: None },
         Action::RemoveDevice { device: uuid(10), force: false },
     ];
@@ -181,7 +181,7 @@ fn requests() -> Seeds {
     let mut lines = vec![9];
     for action in commands {
         let command = Command { time_ms: 1_767_225_600_000, action };
-        state.apply(&command).expect("a sound command");
+        state.apply(&command).expect("a valid command");
         lines.extend(serde_json::to_vec(&command).expect("JSON"));
         lines.push(b'\n');
     }

@@ -49,14 +49,14 @@ pub fn reservation_record(data: &[u8]) {
         let before = state.clone();
         let host = HostId([action[0] & 7; 16]);
         let acted = state.apply(host, self::action(action[1], u64::from(action[2]), action[3]));
-        assert!(acted.is_ok() || state == before, "what fails changes nothing");
+        assert!(acted.is_ok() || state == before, "a failed action leaves the state unchanged");
         read_back(&state);
     }
 }
 
 fn read_back(state: &Reservations) {
     let text = serde_json::to_vec(state).expect("a record is JSON");
-    assert_eq!(&serde_json::from_slice::<Reservations>(&text).expect("what was written is read"), state);
+    assert_eq!(&serde_json::from_slice::<Reservations>(&text).expect("serialized values deserialize"), state);
 }
 
 fn action(which: u8, key: u64, more: u8) -> ReservationAction {
@@ -131,7 +131,7 @@ where
 {
     if let Ok(request) = serde_json::from_slice::<T>(body) {
         let value: Value = serde_json::to_value(&request).expect("a request is JSON");
-        assert_eq!(serde_json::from_value::<T>(value).expect("what was written is read"), request);
+        assert_eq!(serde_json::from_value::<T>(value).expect("serialized values deserialize"), request);
     }
 }
 
@@ -141,7 +141,7 @@ fn commands(body: &[u8]) {
         let Ok(command) = serde_json::from_slice::<Command>(line) else { continue };
         let before = state.clone();
         if state.apply(&command).is_err() {
-            assert_eq!(state, before, "what is refused changes nothing");
+            assert_eq!(state, before, "a failed command leaves the state unchanged");
         } else {
             assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&state), "{command:?}");
         }

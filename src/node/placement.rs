@@ -89,6 +89,6 @@ mod tests {
         let none = placed(Cores::All, NumaNode::Number(2), &machine).unwrap_err();
         assert!(none.contains("numa_node is 2") && none.contains("lscpu"), "{none}");
         let few = placed(Cores::Count(5), NumaNode::Number(0), &machine).unwrap_err();
-        assert!(few.contains("5 cores are asked for and 4 are available"), "{few}");
+        assert!(few.contains("5 cores were requested, but only 4 are available"), "{few}");
     }
 }

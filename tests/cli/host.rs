@@ -71,8 +71,8 @@ fn secret_is_hidden_if_the_request_was_rejected() {
 #[test]
 fn secret_is_shown_if_the_outcome_is_unknown() {
     let timeout = json!({ "error": {
-        "kind": "unavailable", "request": "POST /v1/hosts", "cause": "there was no answer within 30 s",
-        "impact": "a change that was asked for may still be made", "hint": "",
+        "kind": "unavailable", "request": "POST /v1/hosts", "cause": "the request timed out after 30 s",
+        "impact": "the requested change may still be applied", "hint": "",
     }});
     let add = ["host", "add", "esx1", "--iqn", IQN, "--chap", "--mutual"];
     let rotate = ["host", "rotate", "esx1", "--chap", "--mutual"];

@@ -77,7 +77,7 @@ pub struct StatusView {
 /// A node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
-    /// Identity.
+    /// UUID.
     pub id: Uuid,
     /// Name.
     pub name: String,
@@ -251,7 +251,7 @@ pub struct VolumeList {
 /// A target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TargetView {
-    /// Identity.
+    /// UUID.
     pub id: Uuid,
     /// Name.
     pub name: String,
@@ -297,7 +297,7 @@ pub struct NamespaceView {
     pub nsid: u32,
     /// Name of the volume.
     pub volume: String,
-    /// The volume's identity.
+    /// The volume's UUID.
     pub volume_id: Uuid,
     /// Size in bytes.
     pub size_bytes: u64,
@@ -382,7 +382,7 @@ impl ChapMode {
 /// A host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostView {
-    /// Identity.
+    /// UUID.
     pub id: Uuid,
     /// Name.
     pub name: String,

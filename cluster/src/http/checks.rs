@@ -40,7 +40,7 @@ async fn start(
     let kind = OperationKind::CheckGroups { group };
     let is_this_check = |operation: &&Operation| operation.kind == kind;
     let operation = done.state.operations().values().rev().find(is_this_check);
-    let operation = operation.expect("the state that was answered with holds the operation");
+    let operation = operation.expect("the command's resulting state contains the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }
 
@@ -48,26 +48,26 @@ async fn start(
 #[utoipa::path(
     get, path = "/v1/checks/{number}", operation_id = "show_check",
     tag = "operations",
-    params(("number" = u64, Path, description = "Number of the operation that verifies")),
+    params(("number" = u64, Path, description = "Number of the check's operation")),
     responses((status = 200, body = CheckView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
 )]
 async fn show(
     State(control): State<ControlHandle>,
     ApiPath(number): ApiPath<u64>,
 ) -> Result<Json<CheckView>, HttpError> {
-    let what = format!("show what operation {number} found");
+    let what = format!("show the results of operation {number}");
     // Read the state before the results, so that a check reported as ended has complete results.
     let state = control.state();
     let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
     let Some(found) = control.node().storage().checked(number).await else {
         let cause = match operation.kind {
             OperationKind::CheckGroups { .. } => {
-                "the node has forgotten it: it keeps the last few until it stops"
+                "the results have expired; the node retains only the most recent ones, until it restarts"
             }
-            _ => "it does not verify anything",
+            _ => "it is not a check",
         };
         return Err(ApiError::new(ApiErrorKind::NotFound, what, cause)
-            .hint("`ashlar debug check` verifies anew")
+            .hint("run `ashlar debug check` to start a new check")
             .into());
     };
     Ok(Json(check_view(&state, operation, &found)))

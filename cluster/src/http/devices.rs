@@ -29,7 +29,7 @@ fn find<'a>(state: &'a state::State, text: &str, what: &str) -> Result<&'a state
         Ok(id) => state.find_device(id).map_err(|reason| reason.into_error(what))?,
         Err(_) => state.device_at(text).ok_or_else(|| {
             ApiError::new(ApiErrorKind::NotFound, what, format!("this node has no device {text}"))
-                .hint("`ashlar device list` shows what there is")
+                .hint("run `ashlar device list` to see the existing devices")
         })?,
     };
     Ok(found)
@@ -52,7 +52,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
 #[utoipa::path(
     get, path = "/v1/devices/{device}", operation_id = "show_device",
     tag = "devices",
-    params(("device" = String, Path, description = "Identity or path of the device; `/` is written `%2F`")),
+    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
     responses((status = 200, body = DeviceView), (status = 404, body = ErrorBody))
 )]
 async fn show(
@@ -81,7 +81,7 @@ async fn add(
     let AddDeviceRequest { path, size_bytes, force } = request;
     let (id, done) = control.add_device(path, size_bytes, force).await?;
     let live = control.live(&done.state).await;
-    let device = done.state.devices().get(&id).expect("the state that was answered with holds the device");
+    let device = done.state.devices().get(&id).expect("the command's resulting state contains the device");
     Ok((StatusCode::CREATED, Json(device_view(&done.state, &live, device))))
 }
 
@@ -103,7 +103,7 @@ struct RemoveParams {
     delete, path = "/v1/devices/{device}", operation_id = "remove_device",
     tag = "devices",
     params(
-        ("device" = String, Path, description = "Identity or path of the device; `/` is written `%2F`"),
+        ("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`"),
         RemoveParams
     ),
     responses(
@@ -138,7 +138,7 @@ async fn remove(
     // The operation may have ended already.
     let drains = |operation: &&state::Operation| operation.kind.drained_device() == Some(id);
     let operation = done.state.operations().values().rev().find(drains);
-    let operation = operation.expect("the state that was answered with holds the operation");
+    let operation = operation.expect("the command's resulting state contains the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))).into_response())
 }
 
@@ -188,7 +188,7 @@ async fn stop_operation(
     let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
     if operation.is_running() {
         if !operation.kind.is_cancellable() {
-            let cause = "what it has begun has to be brought to its end";
+            let cause = "only checks can be cancelled; drains and rebuilds run to completion";
             return Err(ApiError::new(ApiErrorKind::Conflict, what, cause).into());
         }
         control.node().storage().stop_check(number).await;

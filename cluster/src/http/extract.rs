@@ -70,7 +70,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
         match axum::Json::<T>::from_bytes(&bytes) {
             Ok(axum::Json(value)) => Ok(ApiJson(value)),
             Err(JsonRejection::JsonDataError(e)) => bad(StatusCode::BAD_REQUEST, cause(&e)),
-            Err(e) => bad(StatusCode::BAD_REQUEST, format!("the body is no JSON: {}", cause(&e))),
+            Err(e) => bad(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {}", cause(&e))),
         }
     }
 }

@@ -30,9 +30,9 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
     let mut response = if let Some(host) =
         host_header(request.headers()).filter(|host| !is_allowed_host(host, &names))
     {
-        let cause = format!("the request is addressed to {host:?}, which is no name of this node");
-        let hint = "ask by the node's address; or, if that is a name of it, add it to `names` in [api] of the \
-                    configuration and restart the node";
+        let cause = format!("the request is addressed to {host:?}, which is not a known name of this node");
+        let hint = "use the node's IP address, or add the name to `names` in [api] of the configuration and \
+                    restart the node";
         let error = ApiError::new(ApiErrorKind::Invalid, what, cause).hint(hint);
         HttpError::with_status(StatusCode::MISDIRECTED_REQUEST, error).into_response()
     } else if let Some(Err(overloaded)) =
@@ -44,13 +44,11 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
         match tokio::time::timeout(timeout, next.run(request)).await {
             Ok(response) => response,
             Err(_) => {
-                let cause = format!("there was no answer within {} s", timeout.as_secs());
+                let cause = format!("the request timed out after {} s", timeout.as_secs());
                 HttpError::from(
                     ApiError::new(ApiErrorKind::Unavailable, what, cause)
-                        .impact(
-                            "a change that was asked for may still be made; what was there before is kept",
-                        )
-                        .hint("look at what is there before asking again"),
+                        .impact("the requested change may still be applied; earlier changes are intact")
+                        .hint("check the current state before you retry"),
                 )
                 .into_response()
             }

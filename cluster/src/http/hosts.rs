@@ -73,7 +73,7 @@ async fn create(
         (None, mutual) => {
             let field = if mutual.is_some() { "mutual_chap_secret" } else { "chap_user" };
             let cause = format!("`{field}` was given without `chap_secret`");
-            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("give both").into());
+            return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("specify both").into());
         }
     };
     let new = NewHost {
@@ -169,7 +169,7 @@ async fn clear_chap(
     State(control): State<ControlHandle>,
     ApiPath(name): ApiPath<String>,
 ) -> Result<StatusCode, HttpError> {
-    let host = parse(Name::parse(&name), &format!("turn CHAP off for host {name}"))?;
+    let host = parse(Name::parse(&name), &format!("disable CHAP for host {name}"))?;
     control.submit(Action::ClearChap { host }).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -51,20 +51,20 @@ pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdo
 #[openapi(
     info(
         title = "Ashlar",
-        description = "The control API of an Ashlar node. Sizes are bytes, times milliseconds since 1970 UTC. \
-                       Every reply that is not a success has a body that says what was asked, why it was not done, \
-                       what was not lost, and what to do next.",
+        description = "The control API of an Ashlar node. Sizes are in bytes, and times in milliseconds since 1970 UTC. \
+                       Every error response under /v1 has a JSON body with the failed request, its cause, its \
+                       impact on the data, and a hint on how to proceed.",
         license(name = "Apache-2.0", identifier = "Apache-2.0")
     ),
     tags(
-        (name = "status", description = "How the node is"),
+        (name = "status", description = "Health, load and metrics of the node"),
         (name = "volumes", description = "Virtual disks"),
-        (name = "groups", description = "Volumes that are cut together, and how they are stored"),
-        (name = "snapshots", description = "Cuts of groups, and clones"),
-        (name = "devices", description = "Disks of the node"),
-        (name = "operations", description = "Long work with progress"),
-        (name = "targets", description = "What hosts connect to"),
-        (name = "hosts", description = "Who may connect")
+        (name = "groups", description = "Volume groups: the unit of snapshots and storage policy"),
+        (name = "snapshots", description = "Crash-consistent snapshots of volume groups, and clones"),
+        (name = "devices", description = "Disks that store log-structured volumes"),
+        (name = "operations", description = "Long-running operations: drains, rebuilds and checks"),
+        (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
+        (name = "hosts", description = "Initiators and their credentials")
     )
 )]
 struct Document;
@@ -130,7 +130,7 @@ async fn no_such_path(method: Method, uri: Uri) -> HttpError {
 }
 
 async fn no_such_method(method: Method, uri: Uri) -> HttpError {
-    let cause = "that path does not take this method";
+    let cause = "the path does not support this method";
     let error = ApiError::new(ApiErrorKind::Invalid, format!("{method} {}", uri.path()), cause);
     HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, error.hint("see /v1/openapi.json"))
 }

@@ -81,14 +81,13 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
         let what = format!("serve the API on {address}");
         match e.kind() {
             io::ErrorKind::AddrInUse => {
-                ApiError::new(ApiErrorKind::InUse, what, "another program listens there").hint(format!(
-                    "stop it (`ss -ltnp sport = :{}` shows it), or set [api] listen",
-                    address.port()
-                ))
+                ApiError::new(ApiErrorKind::InUse, what, "another process is listening on that address").hint(
+                    format!("stop it (`ss -ltnp sport = :{}` shows it), or set [api] listen", address.port()),
+                )
             }
             io::ErrorKind::AddrNotAvailable => {
                 ApiError::new(ApiErrorKind::Invalid, what, "this machine has no such address")
-                    .hint("`ip address` shows those it has; set [api] listen to one of them")
+                    .hint("set [api] listen to an address that `ip address` shows")
             }
             io::ErrorKind::PermissionDenied => ApiError::new(ApiErrorKind::Failed, what, "permission denied")
                 .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),

@@ -208,7 +208,7 @@ struct DiffParams {
 #[utoipa::path(
     get, path = "/v1/snapshots/{name}/diff", operation_id = "diff_snapshot",
     tag = "snapshots",
-    params(("name" = String, Path, description = "The earlier moment, `group@snapshot`"), DiffParams),
+    params(("name" = String, Path, description = "The earlier snapshot, `group@snapshot`"), DiffParams),
     responses(
         (status = 200, body = DiffView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody)
@@ -228,7 +228,7 @@ async fn diff(
     let to = optional(params.to.as_deref(), SnapshotName::parse, &what)?;
     let extents_max = params.extents_max.unwrap_or(EXTENTS_MAX);
     if !(1..=EXTENTS_MAX).contains(&extents_max) {
-        return Err(invalid(format!("extents_max is 1 to {EXTENTS_MAX}, not {extents_max}")).into());
+        return Err(invalid(format!("extents_max must be 1 to {EXTENTS_MAX}, not {extents_max}")).into());
     }
     let state = control.state();
     let to_error = |reason: crate::state::Reason| reason.into_error(what.clone());
@@ -236,16 +236,18 @@ async fn diff(
     let later = match &to {
         None => None,
         Some(to) if to.group != from.snapshot.group => {
-            return Err(invalid(format!("{to} is of another group")).into());
+            return Err(invalid(format!("{to} belongs to another group")).into());
         }
         Some(to) => Some(state.find_snapshot(to).map_err(to_error)?.1),
     };
     if let Some(later) = later
         && (later.id <= earlier.id || !later.volumes.contains_key(&volume.id))
     {
-        let cause =
-            format!("{}@{} is no later snapshot that holds {}", from.snapshot.group, later.name, volume.name);
-        return Err(invalid(cause).hint("name the earlier snapshot first").into());
+        let cause = format!(
+            "{}@{} is not a later snapshot that contains {}",
+            from.snapshot.group, later.name, volume.name
+        );
+        return Err(invalid(cause).hint("specify the earlier snapshot first").into());
     }
     let query = DiffQuery {
         group: state.groups()[&from.snapshot.group].id,
@@ -293,6 +295,6 @@ async fn clone(
     let id = VolumeId(Uuid::new_v4());
     let Done { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
     let live = control.live(&state).await;
-    let volume = state.volumes().get(&id).expect("the state that was answered with holds the volume");
+    let volume = state.volumes().get(&id).expect("the command's resulting state contains the volume");
     Ok((StatusCode::CREATED, Json(volume_view(&state, &live, volume))))
 }

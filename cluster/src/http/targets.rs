@@ -181,7 +181,7 @@ async fn attach(
     tag = "targets",
     params(
         ("name" = String, Path, description = "Name of the target"),
-        ("volume" = String, Path, description = "Name of the volume; `/` is written `%2F`")
+        ("volume" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")
     ),
     responses((status = 204), (status = 404, body = ErrorBody))
 )]

@@ -27,7 +27,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 
 async fn view(control: &ControlHandle, done: &Done, id: VolumeId) -> Result<Json<VolumeView>, HttpError> {
     let live = control.live(&done.state).await;
-    let volume = done.state.volumes().get(&id).expect("the state that was answered with holds the volume");
+    let volume = done.state.volumes().get(&id).expect("the command's resulting state contains the volume");
     Ok(Json(volume_view(&done.state, &live, volume)))
 }
 
@@ -53,7 +53,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
 #[utoipa::path(
     get, path = "/v1/volumes/{name}", operation_id = "show_volume",
     tag = "volumes",
-    params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
     responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody))
 )]
 async fn show(
@@ -111,7 +111,7 @@ async fn create(
 #[utoipa::path(
     patch, path = "/v1/volumes/{name}", operation_id = "update_volume",
     tag = "volumes", request_body = UpdateVolumeRequest,
-    params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
     responses(
         (status = 200, body = VolumeView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
         (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
@@ -139,7 +139,7 @@ async fn update(
             Action::SetVolumeLimits { volume: volume.clone(), change }
         }
         _ => {
-            let cause = "a request changes one of the size, the name and the limits of a volume";
+            let cause = "a request must change exactly one of the volume's size, name and limits";
             return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).into());
         }
     };
@@ -154,7 +154,7 @@ async fn update(
 #[utoipa::path(
     post, path = "/v1/volumes/{name}/reopen", operation_id = "reopen_volume",
     tag = "volumes", request_body = ReopenVolumeRequest,
-    params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
     responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn reopen(
@@ -162,12 +162,12 @@ async fn reopen(
     ApiPath(name): ApiPath<String>,
     ApiJson(ReopenVolumeRequest { image }): ApiJson<ReopenVolumeRequest>,
 ) -> Result<Json<VolumeView>, HttpError> {
-    let what = format!("serve volume {name} again");
+    let what = format!("reopen volume {name}");
     let name = parse(VolumeName::parse(&name), &what)?;
     let id = control.state().find_volume(&name).map_err(|reason| reason.into_error(what))?.id;
     if let Some(path) = image {
         let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
-        located.map_err(|error| ApiError { request: format!("serve volume {name} again"), ..error })?;
+        located.map_err(|error| ApiError { request: format!("reopen volume {name}"), ..error })?;
     }
     let done = control.submit(Action::ReopenVolume { volume: id }).await?;
     view(&control, &done, id).await
@@ -177,7 +177,7 @@ async fn reopen(
 #[utoipa::path(
     delete, path = "/v1/volumes/{name}", operation_id = "delete_volume",
     tag = "volumes",
-    params(("name" = String, Path, description = "Name of the volume; `/` is written `%2F`")),
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
     responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
 )]
 async fn delete(

@@ -124,9 +124,11 @@ fn sentence(state: &State, view: &CorruptionView, what: &str) -> String {
         text += &format!(" (segment {segment}, byte {byte})");
     }
     text += match (view.repaired, view.first_block.is_some(), view.in_volume) {
-        (true, ..) => "; it was made again from another copy",
-        (_, true, true) => ". Write it again, or restore it from a snapshot or a copy; the rest is served",
-        (_, true, false) => ". The volume as it is does not have it",
+        (true, ..) => "; repaired from another replica",
+        (_, true, true) => {
+            ". Overwrite it, or restore it from a snapshot or a backup; other data is unaffected"
+        }
+        (_, true, false) => ". The live volume is not affected",
         _ => "",
     };
     text

@@ -182,7 +182,7 @@ impl ControlHandle {
 
 fn stopped(what: String) -> ApiError {
     ApiError::new(ApiErrorKind::Unavailable, what, "the node is stopping")
-        .hint("ask again when the node is back, or ask another node")
+        .hint("retry after the node has restarted")
 }
 
 /// The control task, before it runs.
@@ -256,14 +256,21 @@ impl ControlPlane {
     fn answer(&self, what: &str, label: &'static str, reply: Reply, result: Result<Done, ApiError>) {
         self.handle.metrics.count_action(label, result.as_ref().err().map(|refusal| refusal.kind));
         match &result {
-            Ok(done) if done.events.is_empty() => tracing::debug!(what, "nothing to change"),
+            Ok(done) if done.events.is_empty() => tracing::debug!(request = what, "nothing to change"),
             // The engine says such things with every checkpoint.
             Ok(done) if label == "update_lane" => {
-                tracing::debug!(what, change = done.state.applied(), "control state changed");
+                tracing::debug!(request = what, change = done.state.applied(), "control state changed");
             }
-            Ok(done) => tracing::info!(what, change = done.state.applied(), "control state changed"),
+            Ok(done) => {
+                tracing::info!(request = what, change = done.state.applied(), "control state changed")
+            }
             Err(refusal) => {
-                tracing::warn!(what, kind = refusal.kind.as_str(), why = refusal.cause, "refused")
+                tracing::warn!(
+                    request = what,
+                    kind = refusal.kind.as_str(),
+                    cause = refusal.cause,
+                    "request failed"
+                )
             }
         }
         // Whoever asked may have gone away; the action stands all the same.
@@ -357,7 +364,7 @@ impl ControlPlane {
             Phase::Draining => "the node is stopping",
         };
         Err(ApiError::new(ApiErrorKind::Unavailable, action.describe(), why)
-            .hint("ask again when `ashlar status` says ready"))
+            .hint("retry when `ashlar status` reports that the node is ready"))
     }
 
     /// Applies `command` to a copy of the state, makes it durable, and puts the copy in force.
@@ -388,8 +395,8 @@ impl ControlPlane {
             (store, result)
         });
         let Ok((store, result)) = acted.await else {
-            return Err(ApiError::new(ApiErrorKind::Failed, what, "the store has failed")
-                .hint("restart the node: it checks the control state when it starts"));
+            return Err(ApiError::new(ApiErrorKind::Failed, what, "the control state store has failed")
+                .hint("restart the node; it verifies the control state at startup"));
         };
         self.store = Some(store);
         result.map_err(|e| e.to_api_error(what, false))

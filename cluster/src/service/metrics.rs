@@ -33,7 +33,7 @@ impl ControlMetrics {
         let actions = metrics.actions.clone();
         registry.register(
             "ashlar_control_actions",
-            "Changes asked of the control state, by outcome",
+            "Commands submitted to the control state, by action and outcome",
             actions,
         );
         let requests = metrics.requests.clone();

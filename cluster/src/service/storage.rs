@@ -38,7 +38,7 @@ use crate::state::{
 /// A log-structured volume to be made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogVolume {
-    /// Identity.
+    /// UUID.
     pub volume: VolumeId,
     /// The group; it is made with its first volume.
     pub group: GroupId,
@@ -377,9 +377,9 @@ pub(super) fn tell(refusal: ApiError, action: &Action) -> ApiError {
     match action {
         Action::RestoreSnapshot { snapshot, .. } => refusal
             .impact(format!(
-                "the volumes hold what {snapshot} does; what was written to them since is gone, but their sizes are not known yet"
+                "the volumes were restored to {snapshot} and later writes are lost, but the restored sizes are not recorded yet"
             ))
-            .hint("see to it that the node can write its data directory, then ask for the same again"),
+            .hint("make the node's data directory writable, then repeat the restore"),
         _ => refusal,
     }
 }

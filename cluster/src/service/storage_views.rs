@@ -71,7 +71,7 @@ pub fn snapshot_view(
 pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
     let description = match &operation.kind {
         OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),
-        OperationKind::RebuildReplicas {} => "make missing copies".to_owned(),
+        OperationKind::RebuildReplicas {} => "rebuild missing replicas".to_owned(),
         OperationKind::CheckGroups { group: Some(group) } => format!("verify group {group}"),
         OperationKind::CheckGroups { group: None } => "verify all groups".to_owned(),
     };

@@ -226,8 +226,8 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     }
     if let Some(percent) = live.storage.low_space_percent {
         warnings.push(format!(
-            "space is low: {percent} % of the devices is free, and writes to thin volumes fail when nothing is. Add a device: \
-             `ashlar device add PATH`; or delete snapshots and volumes that nobody needs"
+            "space is low: {percent} % of the capacity is free. Writes to thin volumes fail when the pool is full. Add \
+             a device with `ashlar device add PATH`, or delete unused snapshots and volumes"
         ));
     }
     warnings.extend(group_warnings(state, live));
@@ -236,7 +236,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
         if !target.namespaces.is_empty() && !lets_in {
             let name = &target.name;
             warnings.push(format!(
-                "target {name} lets no host in; `ashlar target allow {name} HOST` changes that"
+                "target {name} allows no hosts; add one with `ashlar target allow {name} HOST`"
             ));
         }
     }

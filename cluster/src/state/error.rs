@@ -77,7 +77,7 @@ pub struct ApiError {
     pub kind: ApiErrorKind,
     /// The request, e.g. `create volume db`.
     pub request: String,
-    /// The cause, e.g. `a volume of that name exists`.
+    /// The cause, e.g. `a volume with that name already exists`.
     pub cause: String,
     /// The data or state that was preserved; empty if nothing was at risk.
     #[serde(default)]

@@ -5,8 +5,8 @@
 //! I/O or unordered map, so the same command sequence gives the same state on every machine. [`State::hash`]
 //! can verify that.
 //!
-//! The serialized forms of [`State`] and [`Command`] are stored and hashed. A `#[serde(rename)]` in this module
-//! preserves a stored name and must not be removed.
+//! The serialized forms of [`State`] and [`Command`] are stored and hashed. A `#[serde(rename)]` in this
+//! module preserves a stored name and must not be removed.
 
 mod error;
 mod export;
@@ -139,17 +139,17 @@ impl Default for State {
 pub enum DecodeError {
     /// It was written by another release.
     #[error(
-        "it has format version {found}, and this release reads versions {FORMAT_VERSION_MIN} to {FORMAT_VERSION}"
+        "it has format version {found}, but this release reads versions {FORMAT_VERSION_MIN} to {FORMAT_VERSION}"
     )]
     Version {
         /// The version found.
         found: u64,
     },
     /// The bytes are corrupt or are not a serialized state.
-    #[error("it cannot be read: {0}")]
+    #[error("it cannot be parsed: {0}")]
     Malformed(String),
     /// The state can be parsed but violates an invariant.
-    #[error("it contradicts itself: {0}")]
+    #[error("it is inconsistent: {0}")]
     Inconsistent(String),
 }
 

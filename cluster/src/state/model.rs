@@ -169,7 +169,7 @@ pub struct Reservation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Volume {
-    /// Identity.
+    /// UUID.
     pub id: VolumeId,
     /// Current name.
     pub name: VolumeName,
@@ -225,7 +225,7 @@ pub struct Access {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Target {
-    /// Identity.
+    /// UUID.
     pub id: Uuid,
     /// Name.
     pub name: Name,
@@ -277,7 +277,7 @@ impl Target {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Host {
-    /// Identity.
+    /// UUID.
     pub id: Uuid,
     /// Name.
     pub name: Name,

@@ -105,13 +105,13 @@ pub(super) fn check_limits(limits: &QosLimits) -> Result<(), Reason> {
     for (what, option, max, burst, lowest, highest) in pairs {
         let invalid = |cause| Reason::new(ApiErrorKind::Invalid, cause);
         if burst.is_some() && max.is_none() {
-            return Err(invalid(format!("a burst of {what} was given, and {what} is not limited"))
-                .hint(format!("give {option}, too")));
+            return Err(invalid(format!("the {what} burst size requires a limit on {what}"))
+                .hint(format!("also specify {option}")));
         }
         for (value, of) in [(max, "limit"), (burst, "burst")] {
             if let Some(value) = value.filter(|value| !(lowest..=highest).contains(value)) {
                 return Err(invalid(format!(
-                    "the {of} of {what} is {value}: it must be {lowest} to {highest}, or 0 for none"
+                    "the {what} {of} must be {lowest} to {highest}, or 0 for none, not {value}"
                 )));
             }
         }

@@ -106,8 +106,8 @@ pub fn run(state: &mut State, actions: impl IntoIterator<Item = Action>) -> Vec<
 /// Applies an action that must be refused, and checks that the state is untouched.
 pub fn expect_error(state: &mut State, action: Action) -> ApiError {
     let before = state.clone();
-    let error = state.apply(&command(action.clone())).expect_err("must be refused");
-    assert_eq!(*state, before, "{action:?} was refused and changed the state");
+    let error = state.apply(&command(action.clone())).expect_err("the request must fail");
+    assert_eq!(*state, before, "{action:?} failed but changed the state");
     assert_eq!(error.request, action.describe());
     assert!(!error.cause.is_empty());
     error

@@ -32,7 +32,7 @@ impl AbortMarker {
             && let Err(error) = this.set(Chain::default())
         {
             // A full disk must not prevent startup.
-            tracing::warn!(%error, "no room to note a change that is refused");
+            tracing::warn!(%error, "cannot preallocate the marker file for aborted changes");
         }
         Ok(this)
     }

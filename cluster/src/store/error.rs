@@ -9,7 +9,7 @@ use crate::state::{ApiError, ApiErrorKind};
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// The file is corrupt or is not a control state.
-    #[error("the control state in {} is damaged: {cause}", path.display())]
+    #[error("the control state in {} is corrupt: {cause}", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -41,7 +41,7 @@ pub enum StoreError {
         path: PathBuf,
     },
     /// The file was written by a release with another format.
-    #[error("the control state in {} is of another release: {cause}", path.display())]
+    #[error("the control state in {} was written by an incompatible release: {cause}", path.display())]
     Version {
         /// The file.
         path: PathBuf,
@@ -74,7 +74,7 @@ impl StoreError {
             redb::Error::DatabaseAlreadyOpen => StoreError::Locked { path: owned, holder: String::new() },
             redb::Error::UpgradeRequired(version) => StoreError::Version {
                 path: owned,
-                cause: format!("its file format is version {version} of redb's"),
+                cause: format!("it has redb file format version {version}"),
             },
             redb::Error::PreviousIo => {
                 StoreError::Io { path: owned, operation, source: io::Error::other("an earlier write failed") }
@@ -93,19 +93,19 @@ impl StoreError {
             }
         };
         let impact = if opening {
-            "the file was not written to; it is as it was found"
+            "the file was not modified"
         } else {
-            "the change was not made, and everything before it is kept"
+            "the change was not applied; all earlier changes are intact"
         };
         let hint = match self {
-            StoreError::NoSpace { .. } => "free some space, then ask again",
+            StoreError::NoSpace { .. } => "free some space, then retry",
             StoreError::Locked { .. } => {
                 "stop the other node, or start this one with another --data directory"
             }
             StoreError::Corrupt { .. } => {
-                "restore the file from a backup: volumes and snapshots that are newer stay on the devices, and `ashlar \
-                 status` says what to do. Keep this file and do not format the devices: their volumes cannot be \
-                 served without a control state. Images are not touched"
+                "restore the file from a backup. Newer volumes and snapshots remain on the devices, and `ashlar \
+                 status` then shows how to proceed. Keep this file and do not format the devices, because their \
+                 volumes cannot be served without a control state. Pass-through volumes' disks are unaffected"
             }
             StoreError::Version { .. } => {
                 "start the release that wrote it, or a later one; the volumes on the devices depend on this file"

@@ -29,7 +29,7 @@ impl FileOpener {
         if file.metadata()?.permissions().mode() & 0o077 != 0
             && let Err(error) = file.set_permissions(Permissions::from_mode(MODE))
         {
-            tracing::warn!(file = %path.display(), %error, "other users can read secrets of hosts here");
+            tracing::warn!(file = %path.display(), %error, "cannot restrict the file's permissions; other users can read the CHAP secrets in it");
         }
         let backend = FileBackend::new(file)?;
         #[cfg(test)]

@@ -28,7 +28,7 @@ impl Lock {
             .create(true)
             .truncate(false)
             .open(&lock_path)
-            .map_err(io("create the lock of"))?;
+            .map_err(io("create the lock file for"))?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {

@@ -150,7 +150,7 @@ impl Store {
             create(path, &opener)?;
         }
         let abort_marker =
-            AbortMarker::open(path).map_err(|e| StoreError::io(path, "note what was refused beside", e))?;
+            AbortMarker::open(path).map_err(|e| StoreError::io(path, "open the abort marker of", e))?;
         let (database, mut loaded) = verify::open(path, &opener, &abort_marker)?;
         let (index, chain) = (loaded.state.applied(), loaded.chain);
         let write = |snapshot| {
@@ -198,8 +198,8 @@ impl Store {
     /// On [`StoreError::NoSpace`] and [`StoreError::Io`], the command is not persisted and earlier commands
     /// are intact. The store remains usable and recovers automatically once the cause is resolved.
     pub fn append(&mut self, command: &Command, before: &State, after: &State) -> Result<(), StoreError> {
-        assert_eq!(before.applied(), self.index, "the store and the state agree on what has happened");
-        assert_eq!(after.applied(), self.index + 1, "a command is one step");
+        assert_eq!(before.applied(), self.index, "the store is in sync with the state");
+        assert_eq!(after.applied(), self.index + 1, "a command advances the index by 1");
         if self.database.is_none() {
             self.reopen(before)?;
         }
@@ -215,7 +215,7 @@ impl Store {
         if let Err(error) = persisted {
             if let Err(error) = self.abort_marker.set(chain) {
                 let what = command.action.describe();
-                tracing::error!(what, %error, "refused, but a start before the next change may find it made");
+                tracing::error!(request = what, %error, "cannot mark a failed change as aborted; a restart before the next change may apply it");
             }
             return Err(StoreError::redb(&self.path, "write to", error));
         }
@@ -224,7 +224,7 @@ impl Store {
         // The command is already durable, even if this snapshot fails.
         if index - self.snapshot_index >= LOG_ENTRIES_MAX {
             if let Err(error) = seal(&database, index, chain, Some(after)) {
-                tracing::warn!(%error, "the log of the control state was not replaced by a snapshot");
+                tracing::warn!(%error, "cannot compact the log of the control state");
                 return Ok(());
             }
             self.snapshot_index = index;
@@ -238,7 +238,7 @@ impl Store {
     /// millisecond have the same chain value. Any remains of the failed one have been removed from disk by
     /// now.
     fn clear_abort_marker(&self, chain: Chain) -> Result<(), StoreError> {
-        let io = |e| StoreError::io(&self.path, "note what is kept beside", e);
+        let io = |e| StoreError::io(&self.path, "clear the abort marker of", e);
         if self.abort_marker.chain().map_err(io)? == chain {
             self.abort_marker.set(Chain::default()).map_err(io)?;
         }

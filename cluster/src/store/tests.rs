@@ -293,7 +293,7 @@ fn other_versions_are_rejected_unmodified() {
     let error = set("format", b"7");
     assert!(error.to_string().contains("version 7"), "{error}");
     let error = error.to_api_error("start the node", true);
-    assert!(error.impact.contains("not written to"), "{error:?}");
+    assert!(error.impact.contains("not modified"), "{error:?}");
 }
 
 #[test]
@@ -326,7 +326,7 @@ fn check_corrupted(bytes: &[u8], state: &State, what: &str) {
     match result {
         Ok(found) => assert_eq!(found, *state, "{what}"),
         Err(StoreError::Corrupt { .. } | StoreError::Version { .. }) => {
-            assert_eq!(after, bytes, "{what}: the damaged file was written to")
+            assert_eq!(after, bytes, "{what}: the corrupt file was modified")
         }
         Err(other) => panic!("{what}: {other:?}"),
     }

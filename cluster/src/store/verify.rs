@@ -17,8 +17,7 @@ pub fn open(
     opener: &FileOpener,
     abort_marker: &AbortMarker,
 ) -> Result<(Database, Loaded), StoreError> {
-    let aborted =
-        abort_marker.chain().map_err(|e| StoreError::io(path, "read what was refused beside", e))?;
+    let aborted = abort_marker.chain().map_err(|e| StoreError::io(path, "read the abort marker of", e))?;
     let bytes = fs::read(path).map_err(|e| StoreError::io(path, "read", e))?;
     let on_copy = check_copy(path, &bytes, &aborted)?;
     drop(bytes);
@@ -44,7 +43,7 @@ fn check_copy(path: &Path, bytes: &[u8], aborted: &Chain) -> Result<Loaded, Stor
         // The copy is in memory, so an I/O error means an invalid offset.
         Some(Err(StoreError::Io { source, .. })) => Err(corrupt(path, source.to_string())),
         Some(outcome) => outcome,
-        None => Err(corrupt(path, "its structure contradicts itself")),
+        None => Err(corrupt(path, "its database structure is inconsistent")),
     }
 }
 
@@ -64,17 +63,17 @@ fn load(path: &Path, database: &mut Database, aborted: &Chain) -> Result<Loaded,
     let log = transaction.open_table(LOG).map_err(|e| redb(e.into()))?;
     let value = |key: &str| -> Result<Vec<u8>, StoreError> {
         let guard = meta.get(key).map_err(|e| redb(e.into()))?;
-        Ok(guard.ok_or_else(|| corrupt(path, format!("it has no {key}")))?.value().to_vec())
+        Ok(guard.ok_or_else(|| corrupt(path, format!("the key `{key}` is missing")))?.value().to_vec())
     };
 
     let layout = number(path, "format", &value("format")?)?;
     if layout != u64::from(LAYOUT_VERSION) {
         let cause =
-            format!("its layout is version {layout}, and this release reads version {LAYOUT_VERSION} only");
+            format!("it has layout version {layout}, but this release reads only version {LAYOUT_VERSION}");
         return Err(StoreError::Version { path: path.to_owned(), cause });
     }
     let head: Head = serde_json::from_slice(&value("head")?)
-        .map_err(|e| corrupt(path, format!("its head cannot be read: {e}")))?;
+        .map_err(|e| corrupt(path, format!("the snapshot header cannot be parsed: {e}")))?;
     let snapshot = value("snapshot")?;
     let mut state = load_snapshot(path, &head, &snapshot)?;
     let mut chain = head.chain;
@@ -95,7 +94,10 @@ fn load(path: &Path, database: &mut Database, aborted: &Chain) -> Result<Loaded,
     // The failed command's second commit may also have reached the disk.
     let seal_matches = sealed == end || sealed + 1 == end || (skipped_aborted && sealed == end + 1);
     if !seal_matches {
-        return Err(corrupt(path, format!("it ends at change {end}, and change {sealed} was kept")));
+        return Err(corrupt(
+            path,
+            format!("the log ends at change {end}, but change {sealed} was committed"),
+        ));
     }
     let sealed = sealed == end;
     let outdated = State::is_outdated(&snapshot);
@@ -104,20 +106,21 @@ fn load(path: &Path, database: &mut Database, aborted: &Chain) -> Result<Loaded,
 
 fn number(path: &Path, key: &str, bytes: &[u8]) -> Result<u64, StoreError> {
     let text = std::str::from_utf8(bytes).ok();
-    text.and_then(|text| text.parse().ok()).ok_or_else(|| corrupt(path, format!("its {key} is no number")))
+    text.and_then(|text| text.parse().ok())
+        .ok_or_else(|| corrupt(path, format!("the value of `{key}` is not a number")))
 }
 
 fn load_snapshot(path: &Path, head: &Head, bytes: &[u8]) -> Result<State, StoreError> {
     // Check the version first, because a later release may also use a different hash.
     let state = State::decode(bytes).map_err(|e| match e {
         DecodeError::Version { .. } => StoreError::Version { path: path.to_owned(), cause: e.to_string() },
-        other => corrupt(path, format!("its snapshot: {other}")),
+        other => corrupt(path, format!("the snapshot is invalid: {other}")),
     })?;
     if <[u8; 32]>::from(Sha256::digest(bytes)) != head.sha256 {
-        return Err(corrupt(path, "its snapshot does not have the hash that was recorded"));
+        return Err(corrupt(path, "the snapshot does not match its recorded hash"));
     }
     if state.applied() != head.index {
-        return Err(corrupt(path, "its snapshot is not the one that was recorded"));
+        return Err(corrupt(path, "the snapshot does not match its recorded index"));
     }
     Ok(state)
 }
@@ -139,7 +142,7 @@ fn decode_entry(
     let command =
         serde_json::to_vec(&entry.command).expect("commands have string keys and no fallible values");
     if next_chain(chain, index, &command) != entry.chain {
-        return Err(corrupt(path, format!("change {index} is not the one that was made")));
+        return Err(corrupt(path, format!("change {index} does not match the hash chain")));
     }
     Ok(entry)
 }
@@ -147,5 +150,5 @@ fn decode_entry(
 fn apply(path: &Path, state: &mut State, entry: &Entry) -> Result<(), StoreError> {
     let index = state.applied() + 1;
     let applied = state.apply(&entry.command);
-    applied.map(drop).map_err(|cause| corrupt(path, format!("change {index} cannot be made again: {cause}")))
+    applied.map(drop).map_err(|cause| corrupt(path, format!("change {index} cannot be replayed: {cause}")))
 }

@@ -66,8 +66,10 @@ fn wait_until_rebuilt(node: &Node) {
     until(node, "the replicas were not rebuilt", || !is_degraded(node));
     until(node, "the operation did not finish", || {
         let operations = node.client.operations().unwrap().operations;
-        let rebuilds: Vec<_> =
-            operations.iter().filter(|operation| operation.description == "make missing copies").collect();
+        let rebuilds: Vec<_> = operations
+            .iter()
+            .filter(|operation| operation.description == "rebuild missing replicas")
+            .collect();
         !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::LoadResult)
     });
 }
@@ -144,7 +146,7 @@ fn missing_replica_is_tolerated_and_its_stale_data_is_ignored() {
     assert!(status.warnings.iter().any(|line| line.starts_with("group db is unavailable")), "{status:?}");
     node.stop();
     let (code, output) = offline_check(&fixture, &[&first]);
-    assert!(code == 1 && output.contains("is the newest"), "{code} {output}");
+    assert!(code == 1 && output.contains("was committed"), "{code} {output}");
     fs::rename(&moved, &second).unwrap();
     let node = fixture.start();
     fixture.verify(&node);
@@ -373,12 +375,12 @@ fn replica_count_requires_as_many_devices() {
     let node = fixture.start();
     wait_for_devices(&node, 1);
     let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "2"]);
-    assert!(code == 4 && output.contains("2 replicas need as many devices, and 1 can be used"), "{output}");
+    assert!(code == 4 && output.contains("2 requested, 1 available"), "{output}");
     let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "4"]);
     assert_eq!(code, 2, "{output}");
     let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
     assert_eq!(code, 0, "{output}");
     let (code, output) = node.cli(&["volume", "create", "db/more", "--size", "1GiB", "--replicas", "2"]);
-    assert!(code == 4 && output.contains("group db is there with 1 replicas"), "{output}");
+    assert!(code == 4 && output.contains("group db has a replica count of 1"), "{output}");
     node.stop();
 }

@@ -79,7 +79,7 @@ fn image_that_appears_after_startup_is_served() {
     assert!(code == 0 && output.contains("reopened late"), "{output}");
     node.client.create_volume(&volume("ram", Backing::Memory, Some(MIB))).unwrap();
     let (code, output) = node.cli(&["volume", "reopen", "ram"]);
-    assert!(code == 4 && output.contains("serves no disk or file as it is"), "{output}");
+    assert!(code == 4 && output.contains("not a pass-through volume"), "{output}");
     node.stop();
 }
 

@@ -29,7 +29,7 @@ fn snapshots_require_log_structured_volumes() {
     let image = dir.image("disk.raw", 1 << 20);
     node.image("disk", &image);
     let (code, output) = node.cli(&["snapshot", "create", "disk@a"]);
-    assert!(code == 4 && output.contains("volume disk is served as it is"), "{output}");
+    assert!(code == 4 && output.contains("volume disk is not log-structured"), "{output}");
     let (code, output) = node.cli(&["volume", "clone", "disk@a", "copy"]);
     assert!(code == 3 && output.contains("no snapshot disk@a"), "{output}");
     let (code, output) = node.cli(&["group", "set", "disk", "--compress", "lz4"]);
@@ -38,7 +38,7 @@ fn snapshots_require_log_structured_volumes() {
     assert!(code == 0 && output.contains("Volumes      disk\n"), "{output}");
     // A volume's image cannot be added as a device.
     let (code, output) = node.cli(&["device", "add", image.to_str().unwrap()]);
-    assert!(code == 4 && output.contains("volume disk serves"), "{output}");
+    assert!(code == 4 && output.contains("pass-through volume disk uses"), "{output}");
 }
 
 #[test]

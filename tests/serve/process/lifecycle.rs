@@ -163,7 +163,7 @@ fn default_access_applies_only_without_a_configuration() {
     let Some(output) = run_in_network_namespace(&dir, script) else { return };
     assert!(output.lines().any(|line| line.starts_with("Hosts") && line.ends_with("any host")), "{output}");
     assert!(
-        output.contains("vm still allows any local host") && !output.contains("lets no host in"),
+        output.contains("vm still allows any local host") && !output.contains("allows no hosts"),
         "{output}"
     );
 

@@ -94,7 +94,7 @@ fn unwritable_data_directory_exits_1() {
     fs::create_dir(dir.data()).unwrap();
     fs::set_permissions(dir.data(), Permissions::from_mode(0o555)).unwrap();
     let output = expect_startup_error(unprivileged(&dir), 1);
-    assert_contains(&output, &["data", "ermission", "not written to", "permissions"]);
+    assert_contains(&output, &["data", "ermission", "not modified", "permissions"]);
     assert_eq!(fs::read_dir(dir.data()).unwrap().count(), 0);
 }
 
@@ -250,7 +250,7 @@ fn corrupt_control_state_exits_1_and_is_not_modified() {
         flip(&mut bad);
         fs::write(&file, &bad).unwrap();
         let output = dir.expect_startup_error(1);
-        assert_contains(&output, &["control.redb", "damaged", "the file is unchanged", "backup"]);
+        assert_contains(&output, &["control.redb", "corrupt", "the file was not modified", "backup"]);
         assert_eq!(fs::read(&file).unwrap(), bad, "corruption {number}: the file was modified");
     }
     fs::write(&file, &good).unwrap();

@@ -195,7 +195,7 @@ fn secrets_persist_and_never_appear_in_output() {
         seen.push_str(&output);
     }
     seen.push_str(&std::fs::read_to_string(dir.path("log")).unwrap());
-    assert!(seen.contains("give host win1 CHAP secrets") && seen.contains("HOST-SECRET"), "{seen}");
+    assert!(seen.contains("set the CHAP secrets of host win1") && seen.contains("HOST-SECRET"), "{seen}");
     for word in ["first-secret-1", "second-secret-2", "wrong-secret-1"] {
         assert!(!seen.contains(word), "{word} in {seen}");
     }

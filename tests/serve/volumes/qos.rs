@@ -84,7 +84,7 @@ fn volume_and_host_limits_are_enforced() {
     expect_cli(&node, "host set host --bandwidth-max none", "limits of host: -");
     let (code, text) = node.cli(&["volume", "set", "db", "--iops-burst", "5"]);
     assert_eq!(code, 2, "{text}");
-    assert!(text.contains("IOPS is not limited"), "{text}");
+    assert!(text.contains("requires a limit on IOPS"), "{text}");
     node.stop();
 }
 

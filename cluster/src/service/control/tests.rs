@@ -189,7 +189,7 @@ async fn a_full_disk_refuses_changes_and_keeps_the_rest() {
         let refusal = bench.create("b").await.unwrap_err();
         assert_eq!((refusal.kind, refusal.kind.http_status()), (ApiErrorKind::NoSpace, 507));
         assert_eq!(refusal.request, "create volume b");
-        assert!(refusal.impact.contains("everything before it is kept"), "{refusal:?}");
+        assert!(refusal.impact.contains("all earlier changes are intact"), "{refusal:?}");
         assert_eq!(bench.node.take(), ["prepare", "abandoned"]);
         assert_eq!(bench.control.state(), before);
     }
@@ -330,7 +330,7 @@ async fn the_engine_goes_first_and_takes_back_what_is_not_kept() {
         let refusal = bench.control.submit(action.clone()).await.unwrap_err();
         assert_eq!(refusal.kind, ApiErrorKind::NoSpace, "{refusal:?}");
         // A restore cannot be taken back.
-        let says_so = refusal.impact.contains("what was written to them since is gone");
+        let says_so = refusal.impact.contains("later writes are lost");
         assert_eq!(says_so, taken_back.is_none(), "{refusal:?}");
         let mut notes = vec!["prepare", done];
         notes.extend(taken_back);

@@ -29,12 +29,12 @@ pub struct ChapSecret(String);
 pub enum ChapSecretError {
     /// The length is out of range.
     #[error(
-        "a CHAP secret has {CHAP_SECRET_CHARS_MIN} to {CHAP_SECRET_CHARS_MAX} characters \
-         ({CHAP_SECRET_CHARS_USUAL_MAX} at most for Windows and ESXi), and this one has {0}"
+        "a CHAP secret must have {CHAP_SECRET_CHARS_MIN} to {CHAP_SECRET_CHARS_MAX} characters \
+         ({CHAP_SECRET_CHARS_USUAL_MAX} at most for Windows and ESXi), but this one has {0}"
     )]
     Length(usize),
     /// The secret contains a character that cannot be configured on some initiators.
-    #[error("a CHAP secret has visible ASCII characters only, without spaces")]
+    #[error("a CHAP secret may contain only visible ASCII characters, and no spaces")]
     Character,
 }
 
@@ -94,7 +94,7 @@ impl ChapUser {
             return Ok(Self(text.into()));
         }
         Err(NameError::new(format!(
-            "{} is no valid CHAP user name: it must have 1 to {IQN_BYTES_MAX} letters, digits or {PUNCTUATION}",
+            "{} is not a valid CHAP user name: it must have 1 to {IQN_BYTES_MAX} letters, digits or {PUNCTUATION}",
             quoted(text)
         )))
     }
@@ -125,15 +125,17 @@ impl Host {
 /// Checks that `chap` is a valid configuration for a host.
 pub(in crate::state) fn check_chap(has_iqn: bool, chap: &Chap) -> Result<(), Reason> {
     if !has_iqn {
-        let cause = "CHAP belongs to iSCSI, and the host has no IQN";
+        let cause = "CHAP applies only to iSCSI, and the host has no IQN";
         return Err(Reason::new(ApiErrorKind::Invalid, cause).hint(
-            "give the initiator's name: ashlar host set NAME --iqn IQN; on Linux, /etc/iscsi/initiatorname.iscsi holds it",
+            "set it with `ashlar host set NAME --iqn IQN`; on Linux, it is in /etc/iscsi/initiatorname.iscsi",
         ));
     }
     // One secret for both directions would allow a reflection attack.
     if chap.mutual.as_ref() == Some(&chap.secret) {
-        let cause = "the secrets of the two directions are the same";
-        return Err(Reason::new(ApiErrorKind::Invalid, cause).hint("give each direction a secret of its own"));
+        let cause = "the host secret and the mutual secret are the same";
+        return Err(
+            Reason::new(ApiErrorKind::Invalid, cause).hint("use a different secret for each direction")
+        );
     }
     Ok(())
 }
@@ -175,7 +177,7 @@ impl State {
     }
 
     fn store_chap(&mut self, name: &Name, chap: Option<Chap>) -> Vec<Event> {
-        let host: &mut Host = self.hosts.get_mut(name).expect("the caller has looked it up");
+        let host: &mut Host = self.hosts.get_mut(name).expect("the caller checked that it exists");
         host.chap = chap;
         vec![Event::HostChanged { host: name.clone() }]
     }

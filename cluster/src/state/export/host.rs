@@ -17,10 +17,7 @@ impl State {
     /// Checks that `nqn` and `iqn` are valid for a host and that no other host uses them.
     fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
         if nqn.is_some_and(|nqn| nqn.as_str() == DISCOVERY_NQN) {
-            return Err(Reason::new(
-                ApiErrorKind::Invalid,
-                "that NQN belongs to every discovery subsystem, not to a host",
-            ));
+            return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }
         let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         for other in self.hosts.values() {
@@ -51,8 +48,11 @@ impl State {
         let has = host.nqn.as_ref().filter(|_| nqn.is_some()).map(ToString::to_string);
         let has = has.or_else(|| host.iqn.as_ref().filter(|_| iqn.is_some()).map(ToString::to_string));
         if let Some(has) = has {
-            return Err(Reason::new(ApiErrorKind::Conflict, format!("its name is {has}"))
-                .hint("add the other one as a host of its own: ashlar host add"));
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("the host already has the name {has}, which cannot be changed"),
+            )
+            .hint("add a separate host for the new name with `ashlar host add`"));
         }
         self.check_names(nqn, iqn)?;
         let host = self.hosts.get_mut(name).expect("found above");
@@ -64,20 +64,17 @@ impl State {
     pub(in crate::state) fn create_host(&mut self, new: &NewHost, time_ms: u64) -> Outcome {
         let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         if self.hosts.contains_key(&new.name) {
-            return exists("a host of that name exists".into());
+            return exists("a host with that name already exists".into());
         }
         if self.hosts.len() >= HOSTS_MAX {
             return Err(Reason::new(
                 ApiErrorKind::Limit,
-                format!("there are {HOSTS_MAX} hosts, the most there can be"),
+                format!("the limit of {HOSTS_MAX} hosts has been reached"),
             ));
         }
         if new.nqn.is_none() && new.iqn.is_none() {
-            return Err(Reason::new(
-                ApiErrorKind::Invalid,
-                "neither an NQN nor an IQN was given, so it could not be told apart",
-            )
-            .hint("on Linux, /etc/nvme/hostnqn and /etc/iscsi/initiatorname.iscsi hold them"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "a host needs an NQN or an IQN to identify it")
+                .hint("on Linux, they are in /etc/nvme/hostnqn and /etc/iscsi/initiatorname.iscsi"));
         }
         self.check_names(new.nqn.as_ref(), new.iqn.as_ref())?;
         if let Some(chap) = &new.chap {
@@ -85,7 +82,7 @@ impl State {
         }
         check_limits(&new.limits)?;
         if let Some(other) = self.hosts.values().find(|other| other.id == new.id) {
-            return exists(format!("host {} has that identity", other.name));
+            return exists(format!("host {} has the same UUID", other.name));
         }
         self.hosts.insert(
             new.name.clone(),
@@ -105,8 +102,11 @@ impl State {
     pub(in crate::state) fn delete_host(&mut self, name: &Name) -> Outcome {
         self.find_host(name)?;
         if let Some(target) = self.targets.values().find(|target| target.access.hosts.contains(name)) {
-            return Err(Reason::new(ApiErrorKind::InUse, format!("target {} allows it", target.name))
-                .hint(format!("ashlar target deny {} {name}", target.name)));
+            return Err(Reason::new(
+                ApiErrorKind::InUse,
+                format!("it is on the allow list of target {}", target.name),
+            )
+            .hint(format!("ashlar target deny {} {name}", target.name)));
         }
         self.hosts.remove(name);
         Ok(vec![Event::HostDeleted { host: name.clone() }])
@@ -127,7 +127,7 @@ impl State {
         if !self.target_mut(target).access.hosts.remove(host) {
             return Err(Reason::new(
                 ApiErrorKind::NotFound,
-                format!("host {host} is not on the target's list"),
+                format!("host {host} is not on the target's allow list"),
             )
             .hint(format!("ashlar target show {target}")));
         }

@@ -155,13 +155,13 @@ impl State {
 
     pub(in crate::state) fn check_port_ids(&self, target: &Target) -> Result<(), String> {
         let Some(numbers) = &target.port_ids else {
-            return ensure(self.portals.is_empty(), || "its ports have no numbers".into());
+            return ensure(self.portals.is_empty(), || "its ports have no identifiers".into());
         };
         ensure(numbers.ports.keys().eq(self.portals.keys()), || {
-            "its ports are not those of the node".into()
+            "its ports do not match the node's portals".into()
         })?;
         let zero = numbers.port_group_offset == 0 || numbers.ports.values().any(|port| *port == 0);
-        ensure(!zero, || "a port has number 0".into())
+        ensure(!zero, || "a port has identifier 0".into())
     }
 }
 

@@ -43,12 +43,12 @@ fn check_listen(listen: &BTreeSet<SocketAddr>) -> Result<(), Reason> {
     if listen.len() > LISTEN_PER_TARGET_MAX {
         return Err(Reason::new(
             ApiErrorKind::Limit,
-            format!("{} listen addresses were given, the most is {LISTEN_PER_TARGET_MAX}", listen.len()),
+            format!("{} listen addresses were given; the maximum is {LISTEN_PER_TARGET_MAX}", listen.len()),
         ));
     }
     if let Some(bad) = listen.iter().find(|addr| addr.port() == 0) {
         return Err(Reason::new(ApiErrorKind::Invalid, format!("listen address {bad} has no port"))
-            .hint("NVMe/TCP's port is 4420, iSCSI's 3260"));
+            .hint("the standard ports are 4420 for NVMe/TCP and 3260 for iSCSI"));
     }
     Ok(())
 }
@@ -62,27 +62,27 @@ impl State {
 
     /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
     pub(in crate::state) fn target_mut(&mut self, name: &Name) -> &mut Target {
-        self.targets.get_mut(name).expect("the caller has looked it up")
+        self.targets.get_mut(name).expect("the caller checked that it exists")
     }
 
     pub(in crate::state) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
         let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
         if self.targets.contains_key(&new.name) {
-            return exists("a target of that name exists".into());
+            return exists("a target with that name already exists".into());
         }
         if self.targets.len() >= TARGETS_MAX {
             return Err(Reason::new(
                 ApiErrorKind::Limit,
-                format!("there are {TARGETS_MAX} targets, the most there can be"),
+                format!("the limit of {TARGETS_MAX} targets has been reached"),
             ));
         }
         let nqn = new.nqn.clone().unwrap_or_else(|| Nqn::of_target(&new.name));
         let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::legacy_of_target(&new.name));
         if nqn.as_str() == DISCOVERY_NQN {
-            return Err(Reason::new(ApiErrorKind::Invalid, "that NQN belongs to every discovery subsystem"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }
         if new.id.is_nil() {
-            return Err(Reason::new(ApiErrorKind::Invalid, "the nil UUID is no identity"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "the UUID must not be nil"));
         }
         let serial = serial(new.id);
         for other in self.targets.values() {
@@ -94,7 +94,7 @@ impl State {
                 return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another IQN with --iqn"));
             }
             if other.id == new.id || other.serial == serial {
-                return exists(format!("target {} has that identity", other.name));
+                return exists(format!("target {} has the same UUID", other.name));
             }
         }
         check_listen(&new.listen)?;
@@ -163,7 +163,7 @@ impl State {
         self.deleted_targets.insert(target.name.clone(), deleted);
         if self.deleted_targets.len() > DELETED_TARGETS_MAX {
             let oldest = self.deleted_targets.iter().min_by_key(|(_, deleted)| deleted.applied);
-            let oldest = oldest.map(|(name, _)| name.clone()).expect("there are some");
+            let oldest = oldest.map(|(name, _)| name.clone()).expect("the map is not empty");
             self.deleted_targets.remove(&oldest);
         }
     }
@@ -178,17 +178,23 @@ impl State {
         let target = self.find_target(target_name)?;
         if let Some(present) = target.nsid_of(volume) {
             return if nsid.is_none_or(|wanted| wanted == present) {
-                Err(Reason::new(ApiErrorKind::Exists, format!("it is attached already, as number {present}")))
+                Err(Reason::new(
+                    ApiErrorKind::Exists,
+                    format!("it is already attached as namespace {present}"),
+                ))
             } else {
-                Err(Reason::new(ApiErrorKind::InUse, format!("it is attached already, as number {present}"))
-                    .hint("detach it first to give it another number"))
+                Err(Reason::new(
+                    ApiErrorKind::InUse,
+                    format!("it is already attached as namespace {present}"),
+                )
+                .hint("detach it first to change its namespace ID"))
             };
         }
         let nsid = match nsid {
             Some(wanted) if !(1..=NAMESPACES_PER_TARGET_MAX).contains(&wanted) => {
                 return Err(Reason::new(
                     ApiErrorKind::Invalid,
-                    format!("the number must be from 1 to {NAMESPACES_PER_TARGET_MAX}, not {wanted}"),
+                    format!("the namespace ID must be from 1 to {NAMESPACES_PER_TARGET_MAX}, not {wanted}"),
                 ));
             }
             Some(wanted) => {
@@ -196,16 +202,16 @@ impl State {
                     let other = &self.volumes[other].name;
                     return Err(Reason::new(
                         ApiErrorKind::InUse,
-                        format!("number {wanted} is volume {other}"),
+                        format!("namespace ID {wanted} is used by volume {other}"),
                     )
-                    .hint("choose another number, or leave it out for one that is free"));
+                    .hint("choose another ID, or omit it to get a free one"));
                 }
                 wanted
             }
             None => target.free_nsid(0).ok_or_else(|| {
                 Reason::new(
                     ApiErrorKind::Limit,
-                    format!("the target has {NAMESPACES_PER_TARGET_MAX} volumes, the most there can be"),
+                    format!("the target has reached the limit of {NAMESPACES_PER_TARGET_MAX} volumes"),
                 )
             })?,
         };

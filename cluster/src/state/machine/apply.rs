@@ -53,7 +53,7 @@ impl State {
                 if let Some(node) = &self.node {
                     return Err(Reason::new(
                         ApiErrorKind::Exists,
-                        format!("the node has an identity: {}", node.name),
+                        format!("the node is already initialized as {}", node.name),
                     ));
                 }
                 self.node = Some(NodeIdentity { id: *id, name: name.clone(), created_ms: time_ms });
@@ -92,7 +92,7 @@ impl State {
 
     fn rename_node(&mut self, name: &Name) -> Outcome {
         let Some(node) = &mut self.node else {
-            return Err(Reason::new(ApiErrorKind::NotFound, "the node has no identity yet"));
+            return Err(Reason::new(ApiErrorKind::NotFound, "the node is not initialized yet"));
         };
         if node.name == *name {
             return Ok(Vec::new());
@@ -117,7 +117,7 @@ pub(in crate::state) fn not_found<'a>(
     let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
     match nearest(name, existing) {
         Some(near) => reason.hint(format!("did you mean {near}?")),
-        None => reason.hint(format!("`ashlar {what} list` shows what there is")),
+        None => reason.hint(format!("run `ashlar {what} list` to see the existing {what}s")),
     }
 }
 

@@ -459,8 +459,8 @@ impl Action {
             Action::AttachVolume { target, volume, .. } => {
                 format!("attach volume {volume} to target {target}")
             }
-            Action::AcceptRollback { .. } => "give up what is newer than the control state".to_owned(),
-            Action::ClearChap { host } => format!("turn CHAP off for host {host}"),
+            Action::AcceptRollback { .. } => "discard data that is newer than the control state".to_owned(),
+            Action::ClearChap { host } => format!("disable CHAP for host {host}"),
             Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
             Action::CheckGroups { group: None } => "verify all groups".to_owned(),
             Action::CloneVolume(new) => format!("clone {} to volume {}", new.from, new.name),
@@ -483,17 +483,17 @@ impl Action {
             Action::GrowDevice { device, size_bytes } => {
                 format!("grow device {device} to {size_bytes} bytes")
             }
-            Action::LoseDevice { device } => format!("go on without device {device}"),
-            Action::LoseVolume { volume, .. } => format!("let go of the disk of volume {volume}"),
-            Action::SetHostNames { host, .. } => format!("give host {host} another name"),
+            Action::LoseDevice { device } => format!("mark device {device} as missing"),
+            Action::LoseVolume { volume, .. } => format!("take volume {volume} offline"),
+            Action::SetHostNames { host, .. } => format!("set the NQN or IQN of host {host}"),
             Action::UpdateLane { group, .. } => {
-                format!("keep the state of the log of group {:016x}", group.0)
+                format!("persist the recovery metadata of group {:016x}", group.0)
             }
-            Action::SetPortals { .. } => "keep where the node listens for iSCSI hosts".to_owned(),
-            Action::RebuildReplicas => "make the replicas that are missing".to_owned(),
+            Action::SetPortals { .. } => "record the iSCSI listen addresses".to_owned(),
+            Action::RebuildReplicas => "rebuild missing replicas".to_owned(),
             Action::RemoveDevice { device, .. } => format!("remove device {device}"),
-            Action::ReopenDevice { device, .. } => format!("take device {device} back"),
-            Action::ReopenVolume { volume } => format!("serve volume {volume} again"),
+            Action::ReopenDevice { device, .. } => format!("bring device {device} back online"),
+            Action::ReopenVolume { volume } => format!("reopen volume {volume}"),
             Action::RenameNode { name } => format!("rename the node to {name}"),
             Action::RenameVolume { volume, to } => format!("rename volume {volume} to {to}"),
             Action::ResizeVolume { volume, size_bytes, .. } => {
@@ -510,10 +510,10 @@ impl Action {
             Action::SetChap { host, secret: None, mutual: None, .. } => {
                 format!("set the CHAP user name of host {host}")
             }
-            Action::SetChap { host, .. } => format!("give host {host} CHAP secrets"),
+            Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
             Action::SetHostLimits { host, .. } => format!("change the limits of host {host}"),
-            Action::SetListen { target, .. } => format!("change where target {target} listens"),
+            Action::SetListen { target, .. } => format!("change the listen addresses of target {target}"),
             Action::SetReservation { volume, .. } => format!("save the reservation state of volume {volume}"),
             Action::SetVolumeLimits { volume, .. } => format!("change the limits of volume {volume}"),
         }

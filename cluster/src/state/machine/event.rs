@@ -30,17 +30,17 @@ pub enum Event {
     RollbackAccepted,
     /// A disk was added, and is open.
     DeviceAdded {
-        /// Its identity.
+        /// Its UUID.
         device: Uuid,
     },
     /// A device no longer holds live data and must be closed.
     DeviceClosed {
-        /// Its identity.
+        /// Its UUID.
         device: Uuid,
     },
     /// A device's data must be migrated to other devices.
     DeviceDraining {
-        /// Its identity.
+        /// Its UUID.
         device: Uuid,
         /// The drain operation.
         operation: u64,
@@ -52,17 +52,17 @@ pub enum Event {
     },
     /// A device has failed.
     DeviceFailed {
-        /// Its identity.
+        /// Its UUID.
         device: Uuid,
     },
     /// A device has grown.
     DeviceGrown {
-        /// Its identity.
+        /// Its UUID.
         device: Uuid,
     },
     /// The record of a closed device was removed.
     DeviceRemoved {
-        /// The identity it had.
+        /// Its UUID.
         device: Uuid,
     },
     /// Recovery metadata of a lane was persisted.
@@ -136,7 +136,7 @@ pub enum Event {
     },
     /// A volume's QoS limits changed.
     VolumeLimitsChanged {
-        /// Its identity.
+        /// Its UUID.
         volume: VolumeId,
     },
     /// A volume is now exported through a target.
@@ -220,7 +220,7 @@ pub enum Event {
     },
     /// A volume was created.
     VolumeCreated {
-        /// Its identity.
+        /// Its UUID.
         volume: VolumeId,
     },
     /// A volume was deleted.
@@ -232,14 +232,14 @@ pub enum Event {
     },
     /// A volume was renamed. Its UUID is unchanged, so hosts see no difference.
     VolumeRenamed {
-        /// Its identity.
+        /// Its UUID.
         volume: VolumeId,
         /// The name it had.
         from: VolumeName,
     },
     /// A volume was resized.
     VolumeResized {
-        /// Its identity.
+        /// Its UUID.
         volume: VolumeId,
         /// Its backing store.
         backing: Backing,

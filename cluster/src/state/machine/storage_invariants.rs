@@ -15,8 +15,8 @@ impl State {
         self.check_operations()?;
         let mut ids = BTreeSet::new();
         for (name, group) in &self.groups {
-            ensure(group.id.0 != 0, || format!("group {name} has no identity"))?;
-            ensure(ids.insert(group.id), || format!("group {name} shares its identity"))?;
+            ensure(group.id.0 != 0, || format!("group {name} has no id"))?;
+            ensure(ids.insert(group.id), || format!("group {name} has a duplicate id"))?;
             ensure((1..=REPLICAS_MAX).contains(&group.policy.replicas), || {
                 format!("group {name} has {} replicas", group.policy.replicas)
             })?;
@@ -39,12 +39,12 @@ impl State {
         let mut paths = BTreeSet::new();
         for (id, device) in &self.devices {
             let path = &device.path;
-            ensure(*id == device.id, || format!("device {path} is filed under another identity"))?;
+            ensure(*id == device.id, || format!("device {path} is stored under another UUID"))?;
             check_device(path, device.size_bytes)
                 .map_err(|reason| format!("device {path}: {}", reason.cause))?;
-            ensure(device.displaced || paths.insert(path), || format!("two devices are {path}"))?;
+            ensure(device.displaced || paths.insert(path), || format!("two devices have the path {path}"))?;
             ensure(!device.claims_path() || self.image_at(path).is_none(), || {
-                format!("device {path} is served as an image, too")
+                format!("device {path} is also used by a pass-through volume")
             })?;
             let failed = device.failure.is_some();
             ensure(
@@ -53,41 +53,48 @@ impl State {
                     DeviceState::Failed => failed,
                     DeviceState::Draining | DeviceState::Removed => true,
                 },
-                || format!("device {path} is {} and has a failure: {failed}", device.state.as_str()),
+                || {
+                    format!(
+                        "device {path} has the state {}, but failure recorded: {failed}",
+                        device.state.as_str()
+                    )
+                },
             )?;
             let drains = self
                 .operations
                 .values()
                 .filter(|operation| operation.is_running() && operation.kind.drained_device() == Some(*id));
             let draining = usize::from(device.state == DeviceState::Draining);
-            ensure(drains.count() == draining, || format!("device {path} is drained by another number"))?;
+            ensure(drains.count() == draining, || {
+                format!("device {path} has the wrong number of drain operations")
+            })?;
         }
         Ok(())
     }
 
     fn check_operations(&self) -> Result<(), String> {
         for (id, operation) in &self.operations {
-            ensure(*id == operation.id, || format!("operation {id} is filed under another number"))?;
-            ensure((1..=self.last_operation).contains(id), || format!("operation {id} never began"))?;
+            ensure(*id == operation.id, || format!("operation {id} is stored under another number"))?;
+            ensure((1..=self.last_operation).contains(id), || format!("operation {id} was never started"))?;
             ensure(operation.failure.is_none() || !operation.is_running(), || {
-                format!("operation {id} runs and has failed")
+                format!("operation {id} is both running and failed")
             })?;
             let OperationKind::DrainDevice { device, path } = &operation.kind else { continue };
             ensure(!operation.is_running() || self.devices.contains_key(device), || {
-                format!("operation {id} drains {path}, which is no device")
+                format!("operation {id} drains the unknown device {path}")
             })?;
         }
         let ended = self.operations.values().filter(|operation| !operation.is_running()).count();
-        ensure(ended <= OPERATIONS_ENDED_MAX, || format!("{ended} operations that ended are kept"))
+        ensure(ended <= OPERATIONS_ENDED_MAX, || format!("too many ended operations are retained: {ended}"))
     }
 
     fn check_snapshots(&self, name: &Name, group: &Group) -> Result<(), String> {
         let mut names = BTreeSet::new();
         for (id, snapshot) in &group.snapshots {
             let what = || format!("snapshot {name}@{}", snapshot.name);
-            ensure(*id == snapshot.id && *id > 0, || format!("{} is filed under {id}", what()))?;
-            ensure(names.insert(&snapshot.name), || format!("{} is there twice", what()))?;
-            ensure(!snapshot.volumes.is_empty(), || format!("{} holds no volume", what()))?;
+            ensure(*id == snapshot.id && *id > 0, || format!("{} is stored under the key {id}", what()))?;
+            ensure(names.insert(&snapshot.name), || format!("{} exists twice", what()))?;
+            ensure(!snapshot.volumes.is_empty(), || format!("{} contains no volume", what()))?;
             self.check_snapshot_volumes(name, snapshot).map_err(|rule| format!("{}: {rule}", what()))?;
         }
         Ok(())
@@ -95,9 +102,9 @@ impl State {
 
     fn check_snapshot_volumes(&self, group: &Name, snapshot: &Snapshot) -> Result<(), String> {
         for (id, size_bytes) in &snapshot.volumes {
-            let Some(volume) = self.volumes.get(id) else { return Err(format!("{id} is no volume")) };
+            let Some(volume) = self.volumes.get(id) else { return Err(format!("unknown volume {id}")) };
             ensure(volume.group() == *group && volume.backing.is_log(), || {
-                format!("volume {} is no log-structured volume of the group", volume.name)
+                format!("volume {} is not a log-structured volume of the group", volume.name)
             })?;
             check_geometry(*size_bytes, volume.block_size_bytes).map_err(|reason| reason.cause)?;
         }
@@ -110,7 +117,7 @@ impl State {
             let snapshot = self.groups[&volume.group()].snapshots.get(&origin.snapshot);
             let held = snapshot.is_some_and(|snapshot| snapshot.volumes.contains_key(&origin.volume));
             ensure(held && volume.backing.is_log(), || {
-                format!("volume {} was cloned from what is not there", volume.name)
+                format!("volume {} is a clone whose origin does not exist", volume.name)
             })?;
         }
         Ok(())

@@ -111,7 +111,7 @@ pub(in crate::state) fn quoted(text: &str) -> String {
 }
 
 fn check_simple(text: &str, whole: &str) -> Result<(), NameError> {
-    let fail = |cause: String| Err(NameError(format!("{} is no valid name: {cause}", quoted(whole))));
+    let fail = |cause: String| Err(NameError(format!("{} is not a valid name: {cause}", quoted(whole))));
     if text.is_empty() {
         return fail("it is empty".into());
     }
@@ -119,7 +119,7 @@ fn check_simple(text: &str, whole: &str) -> Result<(), NameError> {
         return fail(format!("it contains {bad:?}; letters, digits, '.', '_' and '-' may be used"));
     }
     if text.len() > NAME_CHARS_MAX {
-        return fail(format!("it has {} characters, the most is {NAME_CHARS_MAX}", text.len()));
+        return fail(format!("it has {} characters; the maximum is {NAME_CHARS_MAX}", text.len()));
     }
     if !text.starts_with(|c: char| c.is_ascii_alphanumeric()) {
         return fail("it must begin with a letter or a digit".into());
@@ -166,9 +166,9 @@ fn has_date(text: &str) -> bool {
 }
 
 fn check_qualified(text: &str, what: &str, bytes_max: usize) -> Result<(), NameError> {
-    let fail = |cause: String| Err(NameError(format!("{} is no valid {what}: {cause}", quoted(text))));
+    let fail = |cause: String| Err(NameError(format!("{} is not a valid {what}: {cause}", quoted(text))));
     if text.len() > bytes_max {
-        return fail(format!("it has {} bytes, the most is {bytes_max}", text.len()));
+        return fail(format!("it has {} bytes; the maximum is {bytes_max}", text.len()));
     }
     if let Some(bad) = text.chars().find(|c| !c.is_ascii_graphic()) {
         return fail(format!("it contains {bad:?}; only visible ASCII characters may be used"));
@@ -182,7 +182,7 @@ impl Nqn {
         check_qualified(text, "NQN", NQN_BYTES_MAX)?;
         if !text.strip_prefix("nqn.").is_some_and(has_date) {
             return Err(NameError(format!(
-                "{} is no valid NQN: it must look like nqn.2014-08.org.example:name",
+                "{} is not a valid NQN: it must look like nqn.2014-08.org.example:name",
                 quoted(text)
             )));
         }
@@ -217,7 +217,7 @@ impl Iqn {
         };
         if !valid {
             return Err(NameError(format!(
-                "{} is no valid iSCSI name: it must look like iqn.2014-08.org.example:name, with letters, digits, \
+                "{} is not a valid iSCSI name: it must look like iqn.2014-08.org.example:name, with letters, digits, \
                  '.', '-', '_' and ':'",
                 quoted(text)
             )));

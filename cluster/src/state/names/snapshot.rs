@@ -27,7 +27,7 @@ pub struct SnapshotVolumeName {
 }
 
 fn invalid(text: &str, what: &str, cause: impl fmt::Display) -> NameError {
-    NameError::new(format!("{} is no valid name of a {what}: {cause}", quoted(text)))
+    NameError::new(format!("{} is not a valid name for a {what}: {cause}", quoted(text)))
 }
 
 impl SnapshotName {
@@ -40,10 +40,10 @@ impl SnapshotName {
         if let Some((group, _)) = group.split_once('/')
             && Name::parse(group).is_ok()
         {
-            return Err(fail(format!("a snapshot is of a whole group; write {group}@SNAPSHOT")));
+            return Err(fail(format!("a snapshot covers a whole group; write {group}@SNAPSHOT")));
         }
         if snapshot.contains('/') {
-            return Err(fail("it names a volume in a snapshot; the snapshot ends before the `/`".into()));
+            return Err(fail("it names a volume in a snapshot; omit the `/` and the volume".into()));
         }
         let part = |part: &str| Name::parse(part).map_err(|error| fail(error.to_string()));
         Ok(SnapshotName { group: part(group)?, snapshot: part(snapshot)? })

@@ -112,11 +112,12 @@ pub(in crate::state) fn check_device(path: &str, size_bytes: u64) -> Result<(), 
     let invalid = |cause: String| Err(Reason::new(ApiErrorKind::Invalid, cause));
     if !is_absolute(path) || path.len() > IMAGE_PATH_BYTES_MAX || path.contains('\0') {
         return invalid(
-            "the path of a device must be absolute or a PCI address, of at most 4096 bytes, and without a zero byte".into(),
+            "the device path must be absolute or a PCI address, and have at most 4096 bytes and no NUL byte"
+                .into(),
         );
     }
     if size_bytes < DEVICE_BYTES_MIN {
-        return invalid(format!("the device has {size_bytes} bytes, the least is {DEVICE_BYTES_MIN}"));
+        return invalid(format!("the device has {size_bytes} bytes; the minimum is {DEVICE_BYTES_MIN}"));
     }
     Ok(())
 }
@@ -131,7 +132,7 @@ impl State {
     pub(crate) fn find_device(&self, id: Uuid) -> Result<&Device, Reason> {
         self.devices.get(&id).ok_or_else(|| {
             Reason::new(ApiErrorKind::NotFound, format!("there is no device {id}"))
-                .hint("`ashlar device list` shows what there is")
+                .hint("run `ashlar device list` to see the existing devices")
         })
     }
 
@@ -155,14 +156,14 @@ impl State {
     pub fn check_unused(&self, path: &str) -> Result<(), Reason> {
         if self.device_at(path).is_some_and(Device::claims_path) {
             return Err(Reason::new(ApiErrorKind::InUse, format!("{path} is a device of this node"))
-                .hint("leave --image out: the volume is then kept on the devices"));
+                .hint("omit --image to store the volume on the node's devices"));
         }
         if let Some(volume) = self.image_at(path) {
             return Err(Reason::new(
                 ApiErrorKind::InUse,
-                format!("volume {} serves {path} already", volume.name),
+                format!("volume {} already uses {path}", volume.name),
             )
-            .hint("two users of one disk would overwrite each other; attach that volume, or choose another disk"));
+            .hint("two volumes on one disk would overwrite each other's data; attach that volume, or choose another disk"));
         }
         Ok(())
     }
@@ -188,16 +189,16 @@ impl State {
 
     pub(in crate::state) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
         if self.devices.contains_key(&new.id) {
-            let cause = format!("a device with the identity {} exists", new.id);
+            let cause = format!("a device with the UUID {} already exists", new.id);
             return Err(Reason::new(ApiErrorKind::Exists, cause));
         }
         if self.devices.len() >= DEVICES_MAX {
-            let cause = format!("there are {DEVICES_MAX} devices, the most there can be");
+            let cause = format!("the limit of {DEVICES_MAX} devices has been reached");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
         }
         let Some(size_bytes) = new.size_bytes else {
             return Err(Reason::new(ApiErrorKind::Invalid, "no size was given")
-                .hint("say how large the file is to be, e.g. --size 100GiB"));
+                .hint("specify the size of the file to create, e.g. --size 100GiB"));
         };
         check_device(&new.path, size_bytes)?;
         let before = self.device_at(&new.path).filter(|device| !device.displaced);
@@ -205,15 +206,15 @@ impl State {
         if let Some((_, true)) = before {
             return Err(Reason::new(
                 ApiErrorKind::Exists,
-                format!("{} is a device of this node already", new.path),
+                format!("{} is already a device of this node", new.path),
             ));
         }
         if let Some(volume) = self.image_at(&new.path) {
             return Err(Reason::new(
                 ApiErrorKind::InUse,
-                format!("volume {} serves {} as it is", volume.name, new.path),
+                format!("pass-through volume {} uses {}", volume.name, new.path),
             )
-            .hint("a disk is either a device or an image; choose another one"));
+            .hint("a disk cannot be both a device and a pass-through volume; choose another disk"));
         }
         if let Some((removed, false)) = before {
             self.devices.remove(&removed);
@@ -247,14 +248,15 @@ impl State {
         match device.state {
             DeviceState::Draining => return Ok(Vec::new()),
             DeviceState::Removed => {
-                return Err(Reason::new(ApiErrorKind::Conflict, "it holds nothing any more"));
+                return Err(Reason::new(ApiErrorKind::Conflict, "it has already been drained"));
             }
             DeviceState::Active | DeviceState::Failed => {}
         }
         let others = self.active_devices().filter(|other| other.id != id).count();
         let volumes = self.log_volumes().count();
         if others == 0 && volumes > 0 {
-            let cause = format!("no other device could take what it holds of {volumes} volumes");
+            let cause =
+                format!("there is no other device to move its data to (log-structured volumes: {volumes})");
             let hint = "add another device first: ashlar device add PATH";
             return Err(if device.state == DeviceState::Failed {
                 let cause = format!("{cause}, and {}", self.describe_data_at_risk());
@@ -313,7 +315,7 @@ impl State {
     /// Brings a device back online. With `clear_failure`, a failed device becomes active.
     pub(in crate::state) fn reopen_device(&mut self, id: Uuid, clear_failure: bool) -> Outcome {
         if !self.find_device(id)?.is_open() {
-            return Err(Reason::new(ApiErrorKind::Conflict, "it was removed, and holds nothing"));
+            return Err(Reason::new(ApiErrorKind::Conflict, "it was removed and contains no data"));
         }
         let device = self.devices.get_mut(&id).expect("found above");
         if clear_failure && device.state == DeviceState::Failed {
@@ -328,14 +330,14 @@ impl State {
         let groups: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
         let single: Vec<_> = groups.iter().filter(|group| self.groups[*group].policy.replicas == 1).collect();
         if single.is_empty() {
-            return "what its groups have on it may not have been made again elsewhere yet".to_owned();
+            return "its replicas may not have been rebuilt on other devices yet".to_owned();
         }
         let named: Vec<_> = single.iter().take(LISTED_MAX).map(|group| group.as_str()).collect();
         let more = match single.len().saturating_sub(LISTED_MAX) {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        format!("what it held of groups with one copy is nowhere else: {}{more}", named.join(", "))
+        format!("it has the only replica of data of these groups: {}{more}", named.join(", "))
     }
 
     pub(in crate::state) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
@@ -359,9 +361,9 @@ impl State {
             }
             DeviceState::Active | DeviceState::Draining => Err(Reason::new(
                 ApiErrorKind::InUse,
-                format!("it is {}, and what it holds must be moved first", state.as_str()),
+                format!("it is {}, and its data must be migrated first", state.as_str()),
             )
-            .hint("`ashlar device remove` moves it; `ashlar operation list` shows how far it is")),
+            .hint("`ashlar device remove` drains it, and `ashlar operation list` shows the progress")),
         }
     }
 }

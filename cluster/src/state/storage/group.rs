@@ -92,7 +92,7 @@ fn one() -> u8 {
     1
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde asks for a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 fn is_one(number: &u8) -> bool {
     *number == 1
 }
@@ -107,7 +107,7 @@ impl Default for Policy {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Group {
-    /// Identity.
+    /// The id of the group in the storage engine.
     #[serde(default = "placeholder_id")]
     pub id: GroupId,
     /// Its node-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
@@ -183,18 +183,18 @@ impl State {
         let Some(compression) = new.compression else { return Ok(()) };
         if !new.backing.is_log() {
             return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be compressed")
-                .hint("leave the compression out"));
+                .hint("omit --compress"));
         }
         let name = new.name.group();
         match self.groups.get(&name) {
             Some(group) if group.policy.compression != compression => Err(Reason::new(
                 ApiErrorKind::Conflict,
                 format!(
-                    "group {name} is there, and its compression is {}",
+                    "group {name} already exists, and its compression is {}",
                     group.policy.compression.as_str()
                 ),
             )
-            .hint(format!("`ashlar group set {name} --compress {}` changes it", compression.as_str()))),
+            .hint(format!("change it with `ashlar group set {name} --compress {}`", compression.as_str()))),
             _ => Ok(()),
         }
     }
@@ -203,14 +203,11 @@ impl State {
     fn check_replicas(&self, new: &NewVolume) -> Result<(), Reason> {
         let Some(replicas) = new.replicas else { return Ok(()) };
         if !new.backing.is_log() {
-            return Err(Reason::new(
-                ApiErrorKind::Invalid,
-                "only log-structured volumes are kept in replicas",
-            )
-            .hint("leave the number of replicas out"));
+            return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be replicated")
+                .hint("omit --replicas"));
         }
         if !(1..=REPLICAS_MAX).contains(&replicas) {
-            let cause = format!("there can be 1 to {REPLICAS_MAX} replicas, not {replicas}");
+            let cause = format!("the replica count must be 1 to {REPLICAS_MAX}, not {replicas}");
             return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }
         let name = new.name.group();
@@ -218,17 +215,19 @@ impl State {
         if let Some(existing) = existing.filter(|existing| *existing != replicas) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("group {name} is there with {existing} replicas, and their number is fixed"),
+                format!("group {name} has a replica count of {existing}, which cannot be changed"),
             )
-            .hint("leave the number of replicas out, or choose another group"));
+            .hint("omit --replicas, or choose another group"));
         }
         let devices = self.active_devices().count();
         if existing.is_none() && devices < usize::from(replicas) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("{replicas} replicas need as many devices, and {devices} can be used"),
+                format!(
+                    "each replica needs its own active device: {replicas} requested, {devices} available"
+                ),
             )
-            .hint("add devices with `ashlar device add PATH`, or ask for fewer replicas"));
+            .hint("add devices with `ashlar device add PATH`, or request fewer replicas"));
         }
         Ok(())
     }
@@ -242,18 +241,19 @@ impl State {
             if !new.backing.is_log() {
                 return Err(Reason::new(
                     ApiErrorKind::Invalid,
-                    "only log-structured volumes are spread over lanes",
+                    "only log-structured volumes can be striped over lanes",
                 )
-                .hint("leave the number of lanes out"));
+                .hint("omit --lanes"));
             }
             if !(1..=LANES_MAX).contains(&lanes) {
-                let cause = format!("there can be 1 to {LANES_MAX} lanes, not {lanes}");
+                let cause = format!("the lane count must be 1 to {LANES_MAX}, not {lanes}");
                 return Err(Reason::new(ApiErrorKind::Invalid, cause));
             }
             if let Some(existing) = existing.filter(|existing| *existing != lanes) {
-                let cause = format!("group {name} is there with {existing} lanes, and their number is fixed");
-                return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                    .hint("leave the number of lanes out, or choose another group"));
+                let cause = format!("group {name} has a lane count of {existing}, which cannot be changed");
+                return Err(
+                    Reason::new(ApiErrorKind::Conflict, cause).hint("omit --lanes, or choose another group")
+                );
             }
         }
         let lanes = existing.or(new.lanes).unwrap_or(1);
@@ -315,14 +315,13 @@ pub(in crate::state) fn check_stripes(backing: &Backing, size_bytes: u64, lanes:
     if !backing.is_log() || lanes == 1 || size_bytes >= min_bytes {
         return Ok(());
     }
-    let cause = format!(
-        "its group is spread over {lanes} lanes, and each volume has at least {min_bytes} bytes then"
-    );
-    Err(Reason::new(ApiErrorKind::Invalid, cause).hint("make it larger, or put it into another group"))
+    let cause =
+        format!("its group is striped over {lanes} lanes, so each volume needs at least {min_bytes} bytes");
+    Err(Reason::new(ApiErrorKind::Invalid, cause).hint("choose a larger size or another group"))
 }
 
 /// Builds the error for an operation that requires a group with a log-structured volume.
 fn no_log_volume(group: &Name) -> Reason {
     Reason::new(ApiErrorKind::Conflict, format!("group {group} has no log-structured volume"))
-        .hint("images, memory and null volumes are served as they are; `ashlar volume create NAME --size SIZE` makes a log-structured one")
+        .hint("a storage policy applies only to log-structured volumes; create one with `ashlar volume create NAME --size SIZE`")
 }

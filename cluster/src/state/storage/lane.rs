@@ -89,7 +89,7 @@ impl State {
         let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
         let mut record = before.clone().unwrap_or_default();
         let fenced = |epoch: u64| {
-            let cause = format!("epoch {epoch} has taken over from {}", record.epoch);
+            let cause = format!("the writer with epoch {epoch} is fenced by epoch {}", record.epoch);
             Err(Reason::new(ApiErrorKind::Conflict, cause))
         };
         match update {
@@ -112,7 +112,9 @@ impl State {
             LaneUpdate::Checkpoint { epoch, .. } if *epoch < record.epoch => return fenced(*epoch),
             LaneUpdate::Seal { segment, seal } => {
                 if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
-                    let cause = format!("{LANE_SEALS_MAX} ends of segments wait for a checkpoint");
+                    let cause = format!(
+                        "the limit of {LANE_SEALS_MAX} seal records between checkpoints has been reached"
+                    );
                     return Err(Reason::new(ApiErrorKind::Limit, cause));
                 }
                 record.epoch = seal.epoch;

@@ -90,10 +90,7 @@ impl State {
             self.image_volume(VolumeId(disk))?;
         }
         self.locations().find(|location| location.disk == disk).ok_or_else(|| {
-            Reason::new(
-                ApiErrorKind::NotFound,
-                format!("there is no device or volume with the identity {disk}"),
-            )
+            Reason::new(ApiErrorKind::NotFound, format!("there is no device or volume with the UUID {disk}"))
         })
     }
 

@@ -75,11 +75,12 @@ impl State {
     pub(crate) fn find_operation(&self, id: u64) -> Result<&Operation, Reason> {
         self.operations.get(&id).ok_or_else(|| {
             let cause = if (1..=self.last_operation).contains(&id) {
-                format!("operation {id} ended long ago, and only the last {OPERATIONS_ENDED_MAX} are kept")
+                format!("operation {id} has expired; only the last {OPERATIONS_ENDED_MAX} are retained")
             } else {
                 format!("there is no operation {id}")
             };
-            Reason::new(ApiErrorKind::NotFound, cause).hint("`ashlar operation list` shows what there is")
+            Reason::new(ApiErrorKind::NotFound, cause)
+                .hint("run `ashlar operation list` to see the recent operations")
         })
     }
 
@@ -114,7 +115,7 @@ impl State {
         if let Some(name) = group
             && !self.volumes_of(name).any(|volume| volume.backing.is_log())
         {
-            let cause = "it has no log-structured volume: only these have checksums";
+            let cause = "it has no log-structured volume, and other volumes have no checksums";
             return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }
         let kind = OperationKind::CheckGroups { group: group.cloned() };
@@ -122,10 +123,11 @@ impl State {
         if let Some(other) =
             running.find(|operation| matches!(operation.kind, OperationKind::CheckGroups { .. }))
         {
-            let hint = format!("wait for its end, or end it: `ashlar operation stop {}`", other.id);
+            let hint =
+                format!("wait for it to finish, or cancel it with `ashlar operation stop {}`", other.id);
             return match other.kind == kind {
                 true => Ok(Vec::new()),
-                false => Err(Reason::new(ApiErrorKind::Conflict, "another check goes on").hint(hint)),
+                false => Err(Reason::new(ApiErrorKind::Conflict, "another check is running").hint(hint)),
             };
         }
         let operation = self.start_operation(kind, time_ms);

@@ -93,15 +93,15 @@ impl State {
                 let names = held().map(|volume| format!("{}/{}", from.snapshot, name_in_group(&volume.name)));
                 return Err(Reason::new(
                     ApiErrorKind::Invalid,
-                    format!("the snapshot holds {} volumes", snapshot.volumes.len()),
+                    format!("the snapshot contains {} volumes", snapshot.volumes.len()),
                 )
-                .hint(format!("name one of them: {}", list_names(names.collect()))));
+                .hint(format!("specify one of them: {}", list_names(names.collect()))));
             }
         };
         let volume = found.ok_or_else(|| {
             let names = held().map(|volume| name_in_group(&volume.name).to_owned()).collect();
-            Reason::new(ApiErrorKind::NotFound, format!("{} holds no such volume", from.snapshot))
-                .hint(format!("it holds {}", list_names(names)))
+            Reason::new(ApiErrorKind::NotFound, format!("{} contains no such volume", from.snapshot))
+                .hint(format!("it contains {}", list_names(names)))
         })?;
         Ok((snapshot, volume))
     }
@@ -121,31 +121,28 @@ impl State {
     ) -> Outcome {
         let group = self.find_group(&name.group)?;
         if group.snapshot(&name.snapshot).is_some() {
-            return Err(Reason::new(ApiErrorKind::Exists, "a snapshot of that name exists")
+            return Err(Reason::new(ApiErrorKind::Exists, "a snapshot with that name already exists")
                 .hint("choose another name, or delete the snapshot first"));
         }
         if group.snapshots.len() >= SNAPSHOTS_PER_GROUP_MAX {
             return Err(Reason::new(
                 ApiErrorKind::Limit,
-                format!("the group has {SNAPSHOTS_PER_GROUP_MAX} snapshots, the most there can be"),
+                format!("the group has reached the limit of {SNAPSHOTS_PER_GROUP_MAX} snapshots"),
             )
-            .hint("delete some that are no longer needed"));
+            .hint("delete snapshots that are no longer needed"));
         }
         if let Some(other) = self.volumes_of(&name.group).find(|volume| !volume.backing.is_log()) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!(
-                    "volume {} is served as it is, and only log-structured volumes have snapshots",
-                    other.name
-                ),
+                format!("volume {} is not log-structured, so it does not support snapshots", other.name),
             )
-            .hint("keep such volumes in a group of their own"));
+            .hint("put pass-through, memory and null volumes in a separate group"));
         }
         let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
         let Some(id) = id.filter(|id| *id > last) else {
             return Err(Reason::new(
                 ApiErrorKind::Failed,
-                format!("the engine numbered it {id:?}, which is not above {last}"),
+                format!("the engine assigned the snapshot number {id:?}, which is not above {last}"),
             ));
         };
         let volumes = self.volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
@@ -161,11 +158,9 @@ impl State {
             self.clones_of(&name.group, id).map(|volume| volume.name.to_string()).collect();
         if let Some(first) = clones.first() {
             let hint = format!("delete the clones first: ashlar volume delete {first}");
-            return Err(Reason::new(
-                ApiErrorKind::InUse,
-                format!("volumes were cloned from it: {}", list_names(clones)),
-            )
-            .hint(hint));
+            return Err(
+                Reason::new(ApiErrorKind::InUse, format!("it has clones: {}", list_names(clones))).hint(hint)
+            );
         }
         self.groups.get_mut(&name.group).expect("found above").snapshots.remove(&id);
         Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
@@ -182,7 +177,7 @@ impl State {
         if !later.is_empty() {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("later snapshots are in the way: {}", list_names(later)),
+                format!("newer snapshots exist: {}", list_names(later)),
             )
             .hint(format!("delete them first, or clone volumes: ashlar volume clone {name}/VOLUME NAME")));
         }
@@ -195,10 +190,10 @@ impl State {
         {
             return Err(Reason::new(
                 ApiErrorKind::InUse,
-                format!("volume {volume} is attached to target {target}, and hosts would see it change under them"),
+                format!("volume {volume} is attached to target {target}, and its contents would change while hosts use it"),
             )
             .hint(format!(
-                "ashlar target detach {target} {volume}; or unmount it on every host and ask again with --force"
+                "ashlar target detach {target} {volume}; or unmount it on every host and retry with --force"
             )));
         }
         for (volume, size_bytes) in &volumes {
@@ -214,9 +209,9 @@ impl State {
         if new.name.group() != *group {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("a clone shares blocks with its snapshot, so it stays in group {group}"),
+                format!("a clone shares blocks with its snapshot, so it must be in group {group}"),
             )
-            .hint(format!("call it {group}/{}", name_in_group(&new.name))));
+            .hint(format!("name it {group}/{}", name_in_group(&new.name))));
         }
         self.check_new(new.id, &new.name)?;
         let clone = Volume {
@@ -247,7 +242,8 @@ impl State {
         let names: Vec<String> = snapshots.map(|snapshot| format!("{group}@{}", snapshot.name)).collect();
         let Some(first) = names.first() else { return Ok(()) };
         let hint = format!("delete them first: ashlar snapshot delete {first}");
-        Err(Reason::new(ApiErrorKind::InUse, format!("snapshots hold it: {}", list_names(names))).hint(hint))
+        Err(Reason::new(ApiErrorKind::InUse, format!("it is part of these snapshots: {}", list_names(names)))
+            .hint(hint))
     }
 }
 

@@ -17,7 +17,7 @@ pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
 /// Builds the error for creating a log-structured volume on a node without devices.
 pub fn no_device() -> Reason {
     Reason::new(ApiErrorKind::Conflict, "this node has no device for log-structured volumes")
-        .hint("add one with `ashlar device add PATH`, or serve an existing disk as it is with --image")
+        .hint("add one with `ashlar device add PATH`, or create a pass-through volume with --image")
 }
 
 /// Rounds `size_bytes` up to a multiple of the block size (by default 512 bytes). Returns it unchanged if the
@@ -37,11 +37,11 @@ pub(in crate::state) fn check_geometry(size_bytes: u64, block_size_bytes: u32) -
         return invalid("the size must not be zero".into());
     }
     if size_bytes > VOLUME_BYTES_MAX {
-        return invalid(format!("the size is {size_bytes} bytes, the most is {VOLUME_BYTES_MAX}"));
+        return invalid(format!("the size is {size_bytes} bytes; the maximum is {VOLUME_BYTES_MAX}"));
     }
     if !size_bytes.is_multiple_of(u64::from(block_size_bytes)) {
         return invalid(format!(
-            "the size of {size_bytes} bytes is no multiple of the block size, {block_size_bytes}"
+            "the size of {size_bytes} bytes is not a multiple of the block size, {block_size_bytes}"
         ));
     }
     Ok(())
@@ -52,15 +52,13 @@ pub(in crate::state) fn check_backing(backing: &Backing) -> Result<(), Reason> {
     let Backing::Image { path } = backing else { return Ok(()) };
     let invalid = |cause: &str| Err(Reason::new(ApiErrorKind::Invalid, cause));
     if !is_absolute(path) {
-        return invalid(
-            "the path of the image must be absolute, or a PCI address behind `pci:`: it is the node that opens it",
-        );
+        return invalid("the image path must be absolute or `pci:ADDRESS`, because the node opens it");
     }
     if path.len() > IMAGE_PATH_BYTES_MAX {
         return invalid("the path of the image is longer than 4096 bytes");
     }
     if path.contains('\0') {
-        return invalid("the path of the image contains a zero byte");
+        return invalid("the path of the image contains a NUL byte");
     }
     Ok(())
 }
@@ -77,8 +75,9 @@ impl State {
         check_backing(&new.backing)?;
         self.check_backing_available(&new.backing)?;
         let Some(size_bytes) = new.size_bytes else {
-            return Err(Reason::new(ApiErrorKind::Invalid, "no size was given")
-                .hint("say how large, e.g. --size 1GiB"));
+            return Err(
+                Reason::new(ApiErrorKind::Invalid, "no size was given").hint("specify one, e.g. --size 1GiB")
+            );
         };
         let block_size_bytes = new.block_size_bytes.unwrap_or(BLOCK_SIZES_BYTES[0]);
         check_geometry(size_bytes, block_size_bytes)?;
@@ -117,16 +116,19 @@ impl State {
     /// Checks that a volume of this name and identity can be added.
     pub(in crate::state) fn check_new(&self, id: VolumeId, name: &VolumeName) -> Result<(), Reason> {
         if self.volume_names.contains_key(name) {
-            return Err(Reason::new(ApiErrorKind::Exists, "a volume of that name exists")
-                .hint("choose another name, or use the volume that is there"));
+            return Err(Reason::new(ApiErrorKind::Exists, "a volume with that name already exists")
+                .hint("choose another name, or use the existing volume"));
         }
         if self.volumes.contains_key(&id) {
-            return Err(Reason::new(ApiErrorKind::Exists, format!("a volume with the identity {id} exists")));
+            return Err(Reason::new(
+                ApiErrorKind::Exists,
+                format!("a volume with the UUID {id} already exists"),
+            ));
         }
         if self.volumes.len() >= VOLUMES_MAX {
             return Err(Reason::new(
                 ApiErrorKind::Limit,
-                format!("there are {VOLUMES_MAX} volumes, the most there can be"),
+                format!("the limit of {VOLUMES_MAX} volumes has been reached"),
             ));
         }
         Ok(())
@@ -157,9 +159,9 @@ impl State {
         if size_bytes < size_bytes_before && !allow_shrink {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
-                format!("the volume has {size_bytes_before} bytes, and making it smaller would lose what is beyond the new end"),
+                format!("the volume has {size_bytes_before} bytes, and shrinking it would discard the data beyond the new end"),
             )
-            .hint("shrink the file system first, then ask again with --shrink"));
+            .hint("shrink the file system first, then retry with --shrink"));
         }
         self.volumes.get_mut(&id).expect("found above").size_bytes = size_bytes;
         Ok(vec![Event::VolumeResized { volume: id, backing, size_bytes_before, size_bytes }])
@@ -171,9 +173,8 @@ impl State {
             return Ok(Vec::new());
         }
         if self.volume_names.contains_key(to) {
-            return Err(
-                Reason::new(ApiErrorKind::Exists, "a volume of that name exists").hint("choose another name")
-            );
+            return Err(Reason::new(ApiErrorKind::Exists, "a volume with that name already exists")
+                .hint("choose another name"));
         }
         let (group, group_to) = (name.group(), to.group());
         if group != group_to {
@@ -187,7 +188,7 @@ impl State {
             if self.groups.contains_key(&group_to) {
                 return Err(Reason::new(
                     ApiErrorKind::Exists,
-                    format!("there is a group {group_to}, and a volume cannot join another group"),
+                    format!("group {group_to} already exists, and a volume cannot join another group"),
                 )
                 .hint("choose another name"));
             }
@@ -222,12 +223,13 @@ impl State {
     /// Returns the pass-through volume `id`. Fails if it does not exist or has another backing store.
     pub(in crate::state) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
         let volume = self.volumes.get_mut(&id).ok_or_else(|| {
-            Reason::new(ApiErrorKind::NotFound, format!("there is no volume with the identity {id}"))
+            Reason::new(ApiErrorKind::NotFound, format!("there is no volume with the UUID {id}"))
         })?;
         match volume.backing {
             Backing::Image { .. } => Ok(volume),
-            _ => Err(Reason::new(ApiErrorKind::Conflict, "it serves no disk or file as it is")
-                .hint("`ashlar device add PATH` takes a device back that its data are on")),
+            _ => Err(Reason::new(ApiErrorKind::Conflict, "it is not a pass-through volume").hint(
+                "if a device with its data is missing, bring it back online with `ashlar device add PATH`",
+            )),
         }
     }
 
@@ -255,14 +257,14 @@ impl State {
         let Some(volume) = self.volumes.get_mut(&id) else {
             return Err(Reason::new(
                 ApiErrorKind::NotFound,
-                format!("there is no volume with the identity {id}"),
+                format!("there is no volume with the UUID {id}"),
             ));
         };
         if blob.len() > RESERVATION_BYTES_MAX {
             return Err(Reason::new(
                 ApiErrorKind::Limit,
                 format!(
-                    "the reservation state has {} bytes, the most is {RESERVATION_BYTES_MAX}",
+                    "the reservation state has {} bytes; the maximum is {RESERVATION_BYTES_MAX}",
                     blob.len()
                 ),
             ));
@@ -270,7 +272,7 @@ impl State {
         if generation == 0 {
             return Err(Reason::new(
                 ApiErrorKind::Invalid,
-                "generations of the reservation state count from 1",
+                "the generation of the reservation state must be at least 1",
             ));
         }
         if let Some(saved) = &volume.reservation {
@@ -280,7 +282,7 @@ impl State {
             if saved.generation >= generation {
                 return Err(Reason::new(
                     ApiErrorKind::Conflict,
-                    format!("generation {} is saved, and {generation} is not later", saved.generation),
+                    format!("the saved generation is {}, and {generation} is not newer", saved.generation),
                 ));
             }
         }

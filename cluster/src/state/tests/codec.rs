@@ -90,13 +90,13 @@ fn decode_rejects_inconsistent_states() {
         ("\"block_size_bytes\":512", "\"block_size_bytes\":513", "block size"),
         ("\"ana_group_id\":1", "\"ana_group_id\":0", "ANA group id 0"),
         ("\"groups\":{\"shop\"", "\"groups\":{\"shap\"", "has no group"),
-        ("\"namespaces\":{\"5\"", "\"namespaces\":{\"0\"", "number 0"),
-        ("\"hosts\":[\"esx1\"]", "\"hosts\":[\"esx2\"]", "no host"),
+        ("\"namespaces\":{\"5\"", "\"namespaces\":{\"0\"", "NSID 0"),
+        ("\"hosts\":[\"esx1\"]", "\"hosts\":[\"esx2\"]", "unknown host"),
         ("\"non-optimized\"", "\"optimized\"", "optimized"),
         ("\"serial\":\"", "\"serial\":\"x", "serial number"),
         ("\"the-other-way\"", "\"twelve-chars\"", "the same"),
         ("\"iqn\":\"iqn.1998-01.com.vmware:win1\"", "\"nqn\":\"nqn.1998-01.com.vmware:win1\"", "no IQN"),
-        ("\"name\":\"vmware\"", "\"name\":\"vmwarf\"", "is filed as vmware"),
+        ("\"name\":\"vmware\"", "\"name\":\"vmwarf\"", "is stored under the key vmware"),
     ] {
         let changed = text.replacen(from, to, 1);
         assert_ne!(changed, text, "{from}");

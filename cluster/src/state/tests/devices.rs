@@ -22,7 +22,7 @@ fn remove(path: &str, force: bool) -> Action {
 }
 
 fn fail(path: &str) -> Action {
-    Action::FailDevice { device: id_of(path), cause: "it burns".into() }
+    Action::FailDevice { device: id_of(path), cause: "write error".into() }
 }
 
 fn finish(operation: u64, failure: Option<&str>) -> Action {
@@ -60,13 +60,13 @@ fn add_rejects_used_or_invalid_disks() {
     let same_id = Action::AddDevice(NewDevice { path: "/dev/y".into(), ..new_device("/dev/x") });
     let same_path = Action::AddDevice(NewDevice { id: id_of("other"), ..new_device("/dev/x") });
     for (action, kind, cause) in [
-        (same_id, ApiErrorKind::Exists, "identity"),
-        (same_path, ApiErrorKind::Exists, "/dev/x is a device of this node already"),
-        (add("/srv/a.raw"), ApiErrorKind::InUse, "volume img serves /srv/a.raw"),
+        (same_id, ApiErrorKind::Exists, "UUID"),
+        (same_path, ApiErrorKind::Exists, "/dev/x is already a device of this node"),
+        (add("/srv/a.raw"), ApiErrorKind::InUse, "pass-through volume img uses /srv/a.raw"),
         (add("dev/y"), ApiErrorKind::Invalid, "absolute"),
-        (add("/dev/\0"), ApiErrorKind::Invalid, "zero byte"),
+        (add("/dev/\0"), ApiErrorKind::Invalid, "NUL byte"),
         (sized("/dev/y", None), ApiErrorKind::Invalid, "no size"),
-        (sized("/dev/y", Some(DEVICE_BYTES_MIN - 1)), ApiErrorKind::Invalid, "the least is"),
+        (sized("/dev/y", Some(DEVICE_BYTES_MIN - 1)), ApiErrorKind::Invalid, "the minimum is"),
     ] {
         let error = expect_error(&mut state, action);
         assert_eq!(error.kind, kind, "{error:?}");
@@ -122,7 +122,7 @@ fn device_is_drained_before_removal() {
     assert!(error.kind == ApiErrorKind::InUse && error.hint.contains("ashlar device remove"), "{error:?}");
     let events = run(&mut state, [drain("/a")]);
     assert_eq!(events, [Event::DeviceDraining { device: id_of("/a"), operation: 1 }]);
-    assert_eq!(run(&mut state, [drain("/a")]), [], "it is being drained already");
+    assert_eq!(run(&mut state, [drain("/a")]), [], "the drain is already running");
     let error = expect_error(&mut state, drain("/b"));
     assert!(error.kind == ApiErrorKind::InUse && error.cause.contains("no other device"), "{error:?}");
     expect_error(&mut state, remove("/a", false));
@@ -162,7 +162,7 @@ fn failed_drain_restores_the_device_state() {
     // A device that fails during a drain is in the failed state afterwards.
     run(&mut state, [drain("/a"), fail("/a")]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Draining));
-    run(&mut state, [finish(2, Some("it burns"))]);
+    run(&mut state, [finish(2, Some("write error"))]);
     assert_eq!(state_of(&state, "/a"), Some(DeviceState::Failed));
 }
 
@@ -184,10 +184,10 @@ fn abandoning_a_failed_device_requires_force() {
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db"))]);
     assert_eq!(run(&mut state, [fail("/a")]), [Event::DeviceFailed { device: id_of("/a") }]);
     assert_eq!(run(&mut state, [fail("/a")]), []);
-    assert_eq!(state.devices()[&id_of("/a")].failure.as_deref(), Some("it burns"));
+    assert_eq!(state.devices()[&id_of("/a")].failure.as_deref(), Some("write error"));
     let error = expect_error(&mut state, remove("/a", false));
     assert!(error.kind == ApiErrorKind::InUse && error.hint.contains("--force"), "{error:?}");
-    assert!(error.cause.contains("groups with one copy is nowhere else: db"), "{error:?}");
+    assert!(error.cause.contains("only replica of data of these groups: db"), "{error:?}");
     let events = run(&mut state, [remove("/a", true)]);
     let (closed, forgotten) = (id_of("/a"), id_of("/a"));
     assert_eq!(events, [Event::DeviceClosed { device: closed }, Event::DeviceRemoved { device: forgotten }]);
@@ -204,7 +204,11 @@ fn failed_device_can_be_reactivated_or_drained() {
     run(&mut state, [add("/a"), add("/b"), Action::CreateVolume(log_volume("db")), fail("/a")]);
     let reopen = |clear_failure| Action::ReopenDevice { device: id_of("/a"), clear_failure };
     run(&mut state, [reopen(false)]);
-    assert_eq!(state_of(&state, "/a"), Some(DeviceState::Failed), "it may only have been away for a moment");
+    assert_eq!(
+        state_of(&state, "/a"),
+        Some(DeviceState::Failed),
+        "reopening does not clear the failure by default"
+    );
     assert_eq!(run(&mut state, [reopen(true)]), [Event::DeviceReopened { device: id_of("/a") }]);
     assert_eq!(
         (state_of(&state, "/a"), &state.devices()[&id_of("/a")].failure),
@@ -227,9 +231,13 @@ fn recent_operations_are_retained() {
         run(&mut state, [drain("/a"), finish(operation, Some("stopped"))]);
     }
     let kept: Vec<u64> = state.operations().keys().copied().collect();
-    assert_eq!((kept[0], kept[1], kept.len()), (1, 7, OPERATIONS_ENDED_MAX + 1), "those that run stay");
+    assert_eq!(
+        (kept[0], kept[1], kept.len()),
+        (1, 7, OPERATIONS_ENDED_MAX + 1),
+        "running operations are retained"
+    );
     let error = expect_error(&mut state, finish(3, None));
-    assert!(error.cause.contains("ended long ago"), "{error:?}");
+    assert!(error.cause.contains("has expired"), "{error:?}");
     let error = expect_error(&mut state, finish(1000, None));
     assert!(error.kind == ApiErrorKind::NotFound && error.cause.contains("no operation 1000"), "{error:?}");
 }

@@ -21,7 +21,7 @@ fn policy_is_set_by_the_first_volume_and_changes_online() {
     assert_eq!(compression(&state, "vm"), Compression::Lz4);
     let error = expect_error(&mut state, compressed("vm/data", Compression::None));
     assert_eq!(error.kind, ApiErrorKind::Conflict);
-    assert_eq!(error.hint, "`ashlar group set vm --compress none` changes it");
+    assert_eq!(error.hint, "change it with `ashlar group set vm --compress none`");
     run(&mut state, [compressed("vm/data", Compression::Lz4), Action::CreateVolume(log_volume("vm/more"))]);
 
     assert_eq!(run(&mut state, [set("vm", Some(Compression::Lz4))]), []);
@@ -52,7 +52,11 @@ fn group_id_is_unique_and_stable() {
     let rename =
         |from: &str, to: &str| Action::RenameVolume { volume: volume_name(from), to: volume_name(to) };
     run(&mut state, [rename("b", "c"), Action::CreateVolume(new_volume("a/y"))]);
-    assert_eq!((id(&state, "a"), id(&state, "c")), (a, b), "it outlives names and first volumes");
+    assert_eq!(
+        (id(&state, "a"), id(&state, "c")),
+        (a, b),
+        "the id survives renames and the deletion of the first volume"
+    );
     let delete = |text: &str| Action::DeleteVolume { volume: volume_name(text) };
     run(&mut state, [delete("a/x"), delete("c"), Action::CreateVolume(new_volume("b2/x"))]);
     let ids: BTreeSet<GroupId> = [a, b, id(&state, "b2")].into();
@@ -68,7 +72,7 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     run(&mut state, [Action::AddDevice(new_device("/d"))]);
     let error = expect_error(&mut state, replicated("vm/boot", 2));
     assert_eq!(error.kind, ApiErrorKind::Conflict);
-    assert!(error.cause.contains("2 replicas need as many devices, and 1 can be used"), "{error:?}");
+    assert!(error.cause.contains("2 requested, 1 available"), "{error:?}");
     run(&mut state, [Action::AddDevice(new_device("/e")), replicated("vm/boot", 2)]);
     assert_eq!(state.groups()[&name("vm")].policy.replicas, 2);
     for replicas in [0, 4] {
@@ -76,7 +80,7 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     }
     assert_eq!(expect_error(&mut state, replicated("vm/data", 1)).kind, ApiErrorKind::Conflict);
     // A failed device does not prevent new volumes in an existing group.
-    run(&mut state, [Action::FailDevice { device: id_of("/e"), cause: "it burns".into() }]);
+    run(&mut state, [Action::FailDevice { device: id_of("/e"), cause: "write error".into() }]);
     run(&mut state, [replicated("vm/data", 2), Action::CreateVolume(log_volume("vm/more"))]);
     run(&mut state, [set("vm", Some(Compression::Lz4))]);
     assert_eq!(

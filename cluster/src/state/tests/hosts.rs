@@ -206,7 +206,7 @@ fn missing_nqn_or_iqn_can_be_added() {
     let events = run(&mut state, [give("esx1", None, Some(&iqn))]);
     assert_eq!(events[0], Event::HostChanged { host: name("esx1") });
     assert_eq!(state.hosts()[&name("esx1")].iqn.as_ref(), Some(&iqn));
-    assert_eq!(run(&mut state, [give("esx1", Some(ESX1), Some(&iqn))]), [], "it has both");
+    assert_eq!(run(&mut state, [give("esx1", Some(ESX1), Some(&iqn))]), [], "both names are already set");
     assert!(expect_error(&mut state, give("esx2", None, Some(&iqn))).cause.contains("host esx1 has the IQN"));
     let other = expect_error(&mut state, give("esx1", Some("nqn.2014-08.org.example:other"), None));
     assert!(other.kind == ApiErrorKind::Conflict && other.cause.contains(ESX1), "{other:?}");

@@ -55,13 +55,10 @@ fn invalid_limits_are_rejected() {
     let burst = QosChange { iops_burst: Some(5), ..QosChange::default() };
     let slow = QosChange { bandwidth_max_bytes: Some(100), ..QosChange::default() };
     for (change, expected) in [
-        (burst, "a burst of IOPS was given, and IOPS is not limited"),
-        (QosChange { iops_burst: Some(5), ..iops(0) }, "a burst of IOPS was given, and IOPS is not limited"),
-        (
-            iops(LIMIT_IOPS_MAX + 1),
-            "the limit of IOPS is 1000000001: it must be 1 to 1000000000, or 0 for none",
-        ),
-        (slow, "the limit of bandwidth is 100: it must be 4096 to 1099511627776, or 0 for none"),
+        (burst, "the IOPS burst size requires a limit on IOPS"),
+        (QosChange { iops_burst: Some(5), ..iops(0) }, "the IOPS burst size requires a limit on IOPS"),
+        (iops(LIMIT_IOPS_MAX + 1), "the IOPS limit must be 1 to 1000000000, or 0 for none, not 1000000001"),
+        (slow, "the bandwidth limit must be 4096 to 1099511627776, or 0 for none, not 100"),
     ] {
         let error = state.apply(&command(set("db", change))).unwrap_err();
         assert_eq!((error.kind, error.cause.as_str()), (ApiErrorKind::Invalid, expected));

@@ -119,7 +119,7 @@ fn storage_actions() -> impl Strategy<Value = Action> {
     prop_oneof![
         4 => new_devices(),
         2 => ids().prop_map(|device| Action::DrainDevice { device }),
-        1 => ids().prop_map(|device| Action::FailDevice { device, cause: "it burns".into() }),
+        1 => ids().prop_map(|device| Action::FailDevice { device, cause: "write error".into() }),
         6 => (ids(), any::<bool>()).prop_map(|(device, force)| Action::RemoveDevice { device, force }),
         2 => ends.prop_map(|(operation, failure)| Action::FinishOperation { operation, failure }),
         1 => Just(Action::RebuildReplicas),
@@ -208,7 +208,7 @@ fn actions() -> impl Strategy<Value = Action> {
         1 => (volume_names(), prop::sample::select(vec![0u64, 512, 4096, 8192, 1000]), any::<bool>()).prop_map(
             |(volume, size_bytes, allow_shrink)| Action::ResizeVolume { volume, size_bytes, allow_shrink }
         ),
-        1 => (ids(), prop::option::of(Just("it burns".to_owned())))
+        1 => (ids(), prop::option::of(Just("write error".to_owned())))
             .prop_map(|(id, failure)| Action::LoseVolume { volume: VolumeId(id), failure }),
         1 => ids().prop_map(|id| Action::ReopenVolume { volume: VolumeId(id) }),
         1 => (ids(), 0u64..4, prop::collection::vec(any::<u8>(), 0..4)).prop_map(|(id, generation, blob)| {

@@ -75,13 +75,19 @@ fn create_rejects_duplicate_or_invalid_snapshots() {
     run(&mut state, [create_snapshot("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
     run(&mut state, [Action::CreateVolume(log_volume("mixed/log"))]);
     use ApiErrorKind::*;
-    assert_fails(&mut state, create_snapshot("vm@a", 6), Exists, "of that name exists", "another name");
+    assert_fails(
+        &mut state,
+        create_snapshot("vm@a", 6),
+        Exists,
+        "with that name already exists",
+        "another name",
+    );
     assert_fails(&mut state, create_snapshot("vn@a", 6), NotFound, "no group vn", "did you mean vm?");
     assert_fails(
         &mut state,
         create_snapshot("mixed@a", 6),
         Conflict,
-        "volume mixed/ram is served as it is",
+        "volume mixed/ram is not log-structured",
         "",
     );
     for number in [Some(5), Some(4), None] {
@@ -125,7 +131,7 @@ fn volume_in_a_snapshot_cannot_be_deleted() {
         &mut state,
         delete("vm/boot"),
         ApiErrorKind::InUse,
-        "snapshots hold it: vm@a, vm@b",
+        "it is part of these snapshots: vm@a, vm@b",
         "ashlar snapshot delete vm@a",
     );
     run(&mut state, [delete("vm/later"), delete_snapshot("vm@a")]);
@@ -172,7 +178,7 @@ fn only_the_latest_snapshot_is_restored() {
         &mut state,
         restore("vm@a", true),
         ApiErrorKind::Conflict,
-        "later snapshots are in the way: vm@b, vm@c, vm@d, vm@e, vm@f and 1 more",
+        "newer snapshots exist: vm@b, vm@c, vm@d, vm@e, vm@f and 1 more",
         "ashlar volume clone vm@a/VOLUME",
     );
     assert_fails(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
@@ -210,16 +216,16 @@ fn clone_stays_in_its_group_and_pins_its_snapshot() {
     assert_eq!(state.clones_of(&name("vm"), 1).count(), 1);
 
     use ApiErrorKind::*;
-    assert_fails(&mut state, clone("vm@a/boot", "test"), Conflict, "stays in group vm", "vm/test");
-    assert_fails(&mut state, clone("vm@a/boot", "vm/data"), Exists, "of that name", "");
-    assert_fails(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it holds ");
-    assert_fails(&mut state, clone("vm@a", "vm/x"), Invalid, "holds 2 volumes", "vm@a/boot");
+    assert_fails(&mut state, clone("vm@a/boot", "test"), Conflict, "must be in group vm", "vm/test");
+    assert_fails(&mut state, clone("vm@a/boot", "vm/data"), Exists, "with that name", "");
+    assert_fails(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it contains ");
+    assert_fails(&mut state, clone("vm@a", "vm/x"), Invalid, "contains 2 volumes", "vm@a/boot");
     assert_fails(&mut state, clone("vm@b/boot", "vm/x"), NotFound, "no snapshot vm@b", "vm@a");
     assert_fails(
         &mut state,
         delete_snapshot("vm@a"),
         InUse,
-        "volumes were cloned from it: vm/test",
+        "it has clones: vm/test",
         "ashlar volume delete vm/test",
     );
     // A clone is an ordinary volume: it is part of its group's snapshots and can be cloned.
@@ -253,10 +259,10 @@ fn decode_rejects_inconsistent_snapshots() {
     run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
     let text = String::from_utf8(state.encode()).unwrap();
     for (from, to, cause) in [
-        ("\"snapshots\":{\"1\":{\"id\":1", "\"snapshots\":{\"1\":{\"id\":2", "is filed under 1"),
-        ("\"origin\":{\"snapshot\":1", "\"origin\":{\"snapshot\":2", "cloned from what is not there"),
-        ("\"state\":\"active\"", "\"state\":\"draining\"", "drained by another number"),
-        ("\"state\":\"active\"", "\"state\":\"failed\"", "has a failure: false"),
+        ("\"snapshots\":{\"1\":{\"id\":1", "\"snapshots\":{\"1\":{\"id\":2", "is stored under the key 1"),
+        ("\"origin\":{\"snapshot\":1", "\"origin\":{\"snapshot\":2", "origin does not exist"),
+        ("\"state\":\"active\"", "\"state\":\"draining\"", "wrong number of drain operations"),
+        ("\"state\":\"active\"", "\"state\":\"failed\"", "failure recorded: false"),
         ("\"path\":\"/d\"", "\"path\":\"d\"", "absolute"),
     ] {
         let changed = text.replacen(from, to, 1);

@@ -186,7 +186,7 @@ fn invalid_attachments_are_rejected() {
     assert_eq!(expect_error(&mut state, attach("t", "a", Some(4))).kind, ApiErrorKind::InUse);
     let taken = expect_error(&mut state, attach("t", "b", Some(3)));
     assert_eq!(taken.kind, ApiErrorKind::InUse);
-    assert!(taken.cause.contains("number 3 is volume a"), "{taken:?}");
+    assert!(taken.cause.contains("namespace ID 3 is used by volume a"), "{taken:?}");
     for nsid in [0, NAMESPACES_PER_TARGET_MAX + 1, u32::MAX] {
         assert_eq!(expect_error(&mut state, attach("t", "b", Some(nsid))).kind, ApiErrorKind::Invalid);
     }

@@ -72,7 +72,7 @@ fn create_rejects_duplicates() {
     assert_eq!(expect_error(&mut state, same_id).kind, ApiErrorKind::Exists);
     let same_image = expect_error(&mut state, with("other", |new| new.backing = image("/a.raw")));
     assert_eq!(same_image.kind, ApiErrorKind::InUse);
-    assert!(same_image.cause.contains("volume img serves /a.raw"), "{same_image:?}");
+    assert!(same_image.cause.contains("volume img already uses /a.raw"), "{same_image:?}");
 }
 
 #[test]
@@ -87,12 +87,12 @@ fn create_rejects_invalid_geometry() {
     for (size, block, cause) in [
         (None, None, "no size was given"),
         (Some(0), None, "must not be zero"),
-        (Some(1000), None, "no multiple of the block size, 512"),
-        (Some(512), Some(4096), "no multiple of the block size, 4096"),
+        (Some(1000), None, "not a multiple of the block size, 512"),
+        (Some(512), Some(4096), "not a multiple of the block size, 4096"),
         (Some(4096), Some(1024), "512 or 4096 bytes, not 1024"),
         (Some(4096), Some(0), "512 or 4096"),
-        (Some(VOLUME_BYTES_MAX + 512), None, "the most is"),
-        (Some(u64::MAX), None, "the most is"),
+        (Some(VOLUME_BYTES_MAX + 512), None, "the maximum is"),
+        (Some(u64::MAX), None, "the maximum is"),
     ] {
         let error = expect_error(&mut state, sizes(size, block));
         assert_eq!(error.kind, ApiErrorKind::Invalid);
@@ -106,7 +106,7 @@ fn create_rejects_invalid_image_paths() {
     let mut state = State::default();
     let long = format!("/{}", "x".repeat(IMAGE_PATH_BYTES_MAX));
     for (path, cause) in
-        [("disk.raw", "absolute"), ("", "absolute"), (&long, "longer"), ("/a\0b", "zero byte")]
+        [("disk.raw", "absolute"), ("", "absolute"), (&long, "longer"), ("/a\0b", "NUL byte")]
     {
         let error = expect_error(&mut state, with("db", |new| new.backing = image(path)));
         assert_eq!(error.kind, ApiErrorKind::Invalid);
