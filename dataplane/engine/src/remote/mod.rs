@@ -102,11 +102,11 @@ enum Request {
         force: bool,
     },
     /// See [`Chunks::request_gc`](crate::chunks::Chunks::request_gc).
-    RequestGc {
+    ReclaimSpace {
         lane: LaneId,
     },
     /// See [`Chunks::next_gc_request`](crate::chunks::Chunks::next_gc_request).
-    NextGcRequest {
+    ListenForGc {
         lane: LaneId,
         gc_response: GcResponse,
     },

@@ -103,8 +103,8 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
             unreachable!("the pool receives only requests")
         };
         let request = match request {
-            Request::RequestGc { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
-            Request::NextGcRequest { lane, gc_response } => {
+            Request::ReclaimSpace { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
+            Request::ListenForGc { lane, gc_response } => {
                 let request = self.0.pool.next_gc_request(lane, gc_response);
                 return self.wait(from, call, async move {
                     request.await;
@@ -225,7 +225,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             Request::ReserveSpace { lane, reservation, force } => {
                 Response::Reserved(self.pool.reserve_space(lane, reservation, force).await)
             }
-            Request::RequestGc { .. } | Request::NextGcRequest { .. } => {
+            Request::ReclaimSpace { .. } | Request::ListenForGc { .. } => {
                 unreachable!("GC requests bypass the queue")
             }
             Request::Register { lane, replicas } => self.register_lane(from, lane, replicas),

@@ -82,12 +82,12 @@ impl Chunks for RemoteStore {
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        let call = self.client.request(Request::RequestGc { lane });
+        let call = self.client.request(Request::ReclaimSpace { lane });
         async move { matches!(call.await, Response::Gc(true)) }
     }
 
     fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
-        let call = self.client.request(Request::NextGcRequest { lane, gc_response });
+        let call = self.client.request(Request::ListenForGc { lane, gc_response });
         async move { drop(call.await) }
     }
 
