@@ -1,14 +1,19 @@
 //! The lane's background task, which schedules checkpoints, reclamation and compaction and runs them one at a
-//! time.
+//! time. Also starts and stops all tasks of the lane.
 
+use std::cell::Cell;
+use std::future::{Future, poll_fn};
+use std::pin::pin;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_env::sync::WaitList;
 
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, Reservation};
 
-use super::{Inner, LaneError};
+use super::{Inner, Lane, LaneError};
 
 /// Compaction starts below this many free slots, or below 1/16 of all slots on a small store.
 const FREE_SLOTS_MIN: u32 = 5;
@@ -27,66 +32,182 @@ pub(super) enum Request {
     Space,
 }
 
-/// The request state of the background task.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Requests {
-    /// The number of requests made.
-    asked: u64,
-    /// The number of requests completed.
-    pub ended: u64,
+/// The state of the background task.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum TaskState {
+    /// Not started yet, or exited because the lane failed.
+    #[default]
+    Inactive,
+    Running,
+    /// The lane is closed, and the task is finishing its round.
+    Closing,
+    /// The lane is closed, and the task has exited.
+    Closed,
+}
+
+/// The requests to the background task, and the lane's life cycle.
+#[derive(Default)]
+pub(super) struct Scheduler {
+    task: Cell<TaskState>,
+    /// The number of requests submitted, and the number served.
+    submitted: Cell<u64>,
+    served: Cell<u64>,
     /// Whether a pending request wants a full checkpoint, and whether one wants space.
-    full: bool,
-    space: bool,
+    wants_full_checkpoint: Cell<bool>,
+    wants_space: Cell<bool>,
     /// True if the last round failed for lack of space.
-    pub is_full: bool,
+    is_out_of_space: Cell<bool>,
+    /// Wakes the tasks that wait for progress of the background task.
+    progressed: WaitList,
+}
+
+impl Scheduler {
+    /// Returns true once a round has served the request with the number `ticket`.
+    pub(super) fn is_served(&self, ticket: u64) -> bool {
+        self.served.get() >= ticket
+    }
+
+    /// Returns true if the last round failed for lack of space.
+    pub(super) fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space.get()
+    }
+
+    /// Returns true once the lane has been closed, even if the background task is still running.
+    pub(super) fn is_closed(&self) -> bool {
+        matches!(self.task.get(), TaskState::Closing | TaskState::Closed)
+    }
+
+    /// Waits until `condition` holds. It is evaluated whenever the background task makes progress, and when
+    /// the lane stops.
+    pub(super) fn wait_until(&self, condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
+        self.progressed.wait_until(condition)
+    }
+
+    /// Wakes the tasks in [`Self::wait_until`].
+    pub(super) fn notify_progress(&self) {
+        self.progressed.notify();
+    }
+
+    fn is_running(&self) -> bool {
+        matches!(self.task.get(), TaskState::Running | TaskState::Closing)
+    }
+
+    fn close(&self) {
+        self.task.set(if self.is_running() { TaskState::Closing } else { TaskState::Closed });
+    }
+
+    fn task_exited(&self) {
+        self.task.set(if self.is_closed() { TaskState::Closed } else { TaskState::Inactive });
+        self.notify_progress();
+    }
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Spawns the lane's tasks.
+    pub(super) fn start(inner: Rc<Inner<E, C>>) -> Self {
+        inner.scheduler.task.set(TaskState::Running);
+        inner.env.spawn(Rc::clone(&inner).run());
+        inner.env.spawn(Rc::clone(&inner).run_timed_checkpoints());
+        inner.env.spawn(Rc::clone(&inner).release_orphaned_locks());
+        inner.env.spawn(Rc::clone(&inner).serve_gc_requests());
+        if inner.segments.is_replicated() {
+            inner.env.spawn(Rc::clone(&inner).run_repairs());
+            inner.env.spawn(Rc::clone(&inner).watch_reads());
+        }
+        Self(inner)
+    }
+
+    /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
+    ///
+    /// # Errors
+    /// The checkpoint's error. No acknowledged write is lost.
+    pub async fn close(&self) -> Result<(), LaneError> {
+        let saved = self.0.request(Request::Checkpoint).await;
+        self.abandon().await;
+        saved
+    }
+
+    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted.
+    pub async fn abandon(&self) {
+        let scheduler = &self.0.scheduler;
+        scheduler.close();
+        self.0.wake_all_tasks();
+        scheduler.wait_until(|| !scheduler.is_running()).await;
+        // Let blocked writers see that the lane is closed.
+        self.0.write_lock.unlock_exclusive();
+        // Releasing a space reservation is never refused.
+        let _ = self.0.segments.store(0).reserve_space(self.0.id, Reservation::default(), false).await;
+    }
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Submits a request to the background task and waits until a round has served it.
     pub(super) async fn request(&self, want: Request) -> Result<(), LaneError> {
         let ticket = self.submit_request(want);
-        self.progressed.wait_until(|| self.background.get().ended >= ticket || self.check().is_err()).await;
+        self.scheduler.wait_until(|| self.scheduler.is_served(ticket) || self.check().is_err()).await;
         self.check()
     }
 
     /// Submits a request to the background task and returns its number.
     pub(super) fn submit_request(&self, want: Request) -> u64 {
-        let mut requests = self.background.get();
-        requests.asked += 1;
-        requests.full |= want == Request::Checkpoint;
-        requests.space |= want == Request::Space;
-        self.background.set(requests);
+        let scheduler = &self.scheduler;
+        let ticket = scheduler.submitted.get() + 1;
+        scheduler.submitted.set(ticket);
+        match want {
+            Request::Checkpoint => scheduler.wants_full_checkpoint.set(true),
+            Request::Space => scheduler.wants_space.set(true),
+            Request::Log => {}
+        }
         self.shared.work.notify();
-        requests.asked
+        ticket
+    }
+
+    /// Waits for `event`. Returns false if the lane is closed or fails first.
+    pub(crate) async fn unless_stopped(&self, event: impl Future<Output = ()>) -> bool {
+        let mut event = pin!(event);
+        let mut stopped = pin!(self.scheduler.wait_until(|| self.check().is_err()));
+        poll_fn(|cx| {
+            if stopped.as_mut().poll(cx).is_ready() {
+                return Poll::Ready(false);
+            }
+            event.as_mut().poll(cx).map(|()| true)
+        })
+        .await
+    }
+
+    /// Wakes every task of the lane, so that it sees that the lane is closed or has failed.
+    pub(super) fn wake_all_tasks(&self) {
+        self.shared.work.notify();
+        self.scheduler.notify_progress();
+        self.shared.log_advanced.notify();
+        self.range_locks.wake();
+        self.repair.wake();
     }
 
     /// Runs the background task until the lane is closed or has failed.
-    pub(super) async fn run(self: Rc<Self>) {
+    async fn run(self: Rc<Self>) {
         loop {
             self.shared.work.wait_until(|| self.is_due() || self.check().is_err()).await;
             if self.check().is_err() {
-                self.running.set(false);
-                self.progressed.notify();
+                self.scheduler.task_exited();
                 return;
             }
-            let mut requests = self.background.get();
-            let (asked, full, space) = (requests.asked, requests.full, requests.space);
-            (requests.full, requests.space) = (false, false);
-            self.background.set(requests);
-            let ended = self.round(full, space).await;
-            let is_full = ended == Err(LaneError::Full);
-            match ended {
+            let scheduler = &self.scheduler;
+            let submitted = scheduler.submitted.get();
+            let (full, space) = (scheduler.wants_full_checkpoint.take(), scheduler.wants_space.take());
+            let result = self.round(full, space).await;
+            let is_out_of_space = result == Err(LaneError::Full);
+            match result {
                 // Out of space is not fatal; the waiters detect it themselves.
                 Ok(()) | Err(LaneError::Full | LaneError::Closed) => {}
                 Err(error) => {
                     self.fail(error);
                 }
             }
-            let mut requests = self.background.get();
-            (requests.ended, requests.is_full) = (asked, is_full);
-            self.background.set(requests);
-            self.progressed.notify();
-            if is_full {
+            scheduler.served.set(submitted);
+            scheduler.is_out_of_space.set(is_out_of_space);
+            scheduler.notify_progress();
+            if is_out_of_space {
                 // Only other tasks can free space now.
                 self.env.sleep_until(self.env.now().plus(OUT_OF_SPACE_BACKOFF)).await;
             }
@@ -94,12 +215,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     fn is_due(&self) -> bool {
-        let requests = self.background.get();
-        requests.asked > requests.ended
+        !self.scheduler.is_served(self.scheduler.submitted.get())
             || self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
             || self.state().has_pending_deletions()
             || self.state().needs_recount()
-            || (self.is_low_on_space() && self.segments.next_number() != self.no_progress_segment.get())
+            || (self.is_low_on_space() && !self.compactor.is_stalled(self.segments.next_number()))
             || self.is_leaf_cache_overfull()
             || self.needs_headroom()
     }
@@ -121,20 +241,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if !space && !self.is_low_on_space() {
             return Ok(());
         }
-        let before = self.reclaimed_bytes.get();
+        let before = self.compactor.reclaimed_bytes();
         let made = self.compact_and_checkpoint(false).await;
         if made == Err(LaneError::Full) {
             // A retry would fail in the same way until something changes.
-            self.no_progress_segment.set(self.segments.next_number());
+            self.compactor.mark_stalled(self.segments.next_number());
         }
         made?;
-        if space && self.reclaimed_bytes.get() <= before {
+        if space && self.compactor.reclaimed_bytes() <= before {
             // Overwritten blocks are only fully accounted for once a full checkpoint has merged the maps.
             self.checkpoint_and_reclaim().await?;
             self.compact_and_checkpoint(true).await?;
         }
-        if self.reclaimed_bytes.get() <= before {
-            self.no_progress_segment.set(self.segments.next_number());
+        if self.compactor.reclaimed_bytes() <= before {
+            self.compactor.mark_stalled(self.segments.next_number());
         }
         Ok(())
     }

@@ -11,6 +11,8 @@
 //! If slots are free outside the reserve, a lane may use 1/16 of them for its checkpoint. Other writers would
 //! have to consume 15x as much during the checkpoint to exhaust them.
 
+use std::cell::Cell;
+
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
@@ -26,37 +28,54 @@ const FREE_DIVISOR: u64 = 16;
 /// Dirty map bytes that are always allowed. A full checkpoint has a fixed cost of about the same size.
 const DIRTY_MAP_BYTES_MIN: u64 = 64 << 10;
 
+/// The limit on a lane's dirty map pages.
+#[derive(Default)]
+pub(super) struct Headroom {
+    /// Dirty map bytes above which a full checkpoint is due. Cached by the last headroom check.
+    dirty_map_bytes_max: Cell<u64>,
+    /// True if the last full checkpoint failed for lack of space.
+    is_out_of_space: Cell<bool>,
+}
+
+impl Headroom {
+    /// Records whether the last full checkpoint failed for lack of space.
+    pub(super) fn set_out_of_space(&self, is_out_of_space: bool) {
+        self.is_out_of_space.set(is_out_of_space);
+    }
+}
+
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Recomputes the limit on dirty map bytes. Returns true if it is exceeded, so that a full checkpoint
     /// should be written while it still fits.
     pub(crate) fn needs_headroom(&self) -> bool {
         let free_bytes = self.free_bytes() / self.segments.stores().len() as u64;
         let limit_bytes = (self.state().live_bytes() / LIVE_DIVISOR).max(free_bytes / FREE_DIVISOR);
-        self.dirty_map_bytes_max.set(limit_bytes.max(DIRTY_MAP_BYTES_MIN));
+        self.checkpointer.headroom.dirty_map_bytes_max.set(limit_bytes.max(DIRTY_MAP_BYTES_MIN));
         self.may_need_headroom()
     }
 
     /// Returns true if the dirty map bytes exceed the cached limit. Cheap enough to call for every write.
     pub(crate) fn may_need_headroom(&self) -> bool {
-        self.state().dirty_map_bytes > self.dirty_map_bytes_max.get()
+        self.state().dirty_map_bytes > self.checkpointer.headroom.dirty_map_bytes_max.get()
     }
 
     /// Waits while the dirty map bytes exceed their limit by more than 25 %.
     pub(crate) async fn wait_for_headroom(&self) {
         while self.lacks_headroom() {
             let request = self.submit_request(Request::Log);
-            let is_done = || self.background.get().ended >= request || self.check().is_err();
-            self.progressed.wait_until(|| !self.lacks_headroom() || is_done()).await;
+            let is_done = || self.scheduler.is_served(request) || self.check().is_err();
+            self.scheduler.wait_until(|| !self.lacks_headroom() || is_done()).await;
         }
     }
 
     fn lacks_headroom(&self) -> bool {
-        let is_over_limit = || self.state().dirty_map_bytes > self.dirty_map_bytes_max.get() / 4 * 5;
+        let is_over_limit =
+            || self.state().dirty_map_bytes > self.checkpointer.headroom.dirty_map_bytes_max.get() / 4 * 5;
         // If the checkpoint itself found no space, do not wait: the writer gets the out-of-space error.
         is_over_limit()
             && self.needs_headroom()
             && is_over_limit()
-            && !self.is_checkpoint_out_of_space.get()
+            && !self.checkpointer.headroom.is_out_of_space.get()
             && self.check().is_ok()
     }
 }

@@ -18,12 +18,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::CheckpointSegments;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::checkpoint::full::{CheckpointSegments, segment_record};
+use crate::lane::checkpoint::full::segment_record;
 use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
@@ -50,10 +51,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// their limits, and nothing else requires a full checkpoint.
     pub(crate) fn may_be_incremental(&self) -> bool {
         let pending = self.shared.delta.borrow().len();
-        self.delta_bytes.get() + pending <= self.delta_bytes_max()
+        self.checkpointer.delta_bytes.get() + pending <= self.delta_bytes_max()
             && self.incrementals_left(pending) > 0
-            && !self.renew.get()
-            && !self.is_readdressing.get()
+            && !self.checkpointer.must_roll.get()
+            && !self.compactor.has_uncommitted_addresses()
             && !self.is_leaf_cache_overfull()
             && !self.snapshots_hold_maps()
             && !self.needs_headroom()
@@ -73,18 +74,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
     /// each has a delta of `delta_bytes` bytes.
     pub(crate) fn incrementals_left(&self, delta_bytes: usize) -> usize {
-        if self.base.borrow().is_none() || self.state().has_pending_deletions() {
+        if self.checkpointer.base.borrow().is_none() || self.state().has_pending_deletions() {
             return 0;
         }
         // Each record holds the base and the delta, and is written twice with 1 replica. Leave a margin for
         // growth.
         let record_copies = 1 + usize::from(!self.segments.is_replicated());
         let usable_bytes = self.segments.segment_bytes() as usize / 4 * 3 / record_copies;
-        let retained = self.checkpoints.borrow().as_ref().map_or(0, |segments| segments.old.len());
+        let retained = self.checkpointer.records.borrow().as_ref().map_or(0, |segments| segments.old.len());
         let retained_max = RETAINED_SEGMENTS_MAX
             .max((self.segments.store(0).info().slots / SLOTS_PER_RETAINED_SEGMENT) as usize);
         (retained_max + 1).saturating_sub(retained)
-            * (usable_bytes / (self.base_bytes.get() + delta_bytes).max(1))
+            * (usable_bytes / (self.checkpointer.base_bytes.get() + delta_bytes).max(1))
     }
 
     /// Returns the limit on the total size of the metadata deltas, in bytes.
@@ -112,14 +113,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return false;
         }
         let placeable = self.segments.placeable(ReplicaSet::EMPTY).len();
-        let segments = self.checkpoints.borrow();
+        let segments = self.checkpointer.records.borrow();
         let mut needed = segments.iter().flat_map(CheckpointSegments::needed);
         needed.any(|segment| self.segments.replica_set(segment).len() < placeable)
     }
 
     /// Invalidates the base, which forces the next checkpoint to be a full one.
     pub(crate) fn invalidate_base(&self) {
-        *self.base.borrow_mut() = None;
+        *self.checkpointer.base.borrow_mut() = None;
         self.shared.delta.borrow_mut().end();
     }
 
@@ -162,23 +163,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         };
         if delta_bytes > 0 {
-            self.checkpoints
+            self.checkpointer
+                .records
                 .borrow_mut()
                 .as_mut()
                 .expect("no checkpoint write is in flight")
                 .incrementals
                 .push(address);
         }
-        self.base_bytes.set(bytes - delta_bytes);
-        self.delta_bytes.set(self.delta_bytes.get() + delta_bytes);
+        self.checkpointer.base_bytes.set(bytes - delta_bytes);
+        self.checkpointer.delta_bytes.set(self.checkpointer.delta_bytes.get() + delta_bytes);
         Ok(address)
     }
 
     /// Builds the record of an incremental checkpoint: the base plus `delta`, which leads to `position`.
     fn build_incremental(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
         let lost = self.lost_segment_count();
-        let base = self.base.borrow();
-        let written = self.checkpoints.borrow();
+        let base = self.checkpointer.base.borrow();
+        let written = self.checkpointer.records.borrow();
         let state = self.state();
         let (mut segments, mut removed_segments) = (Vec::new(), Vec::new());
         for (id, segment) in state.table.changed() {
@@ -195,7 +197,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             next_segment: self.segments.next_number(),
             segments,
             removed_segments,
-            open: self.open_streams(),
+            open: self.unsealed_segments(),
             earlier_deltas: written.as_ref().expect("no checkpoint write is in flight").incrementals.clone(),
             delta,
             ..base.as_ref().expect("an incremental checkpoint has a base").clone()

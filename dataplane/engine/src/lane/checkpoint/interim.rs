@@ -54,7 +54,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Writes an interim checkpoint if enough has been logged to make one due. `pages` is the stream that the
     /// running full checkpoint writes its map pages to.
     pub(crate) async fn write_interim_if_due(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
-        let pending = self.shared.delta.borrow().len().max(self.interim.borrow().before.len());
+        let pending = self.shared.delta.borrow().len().max(self.checkpointer.interim.borrow().before.len());
         let is_due = self.shared.logged_bytes.get() >= self.config.checkpoint_bytes;
         if !is_due || self.incrementals_left(pending) == 0 {
             return Ok(());
@@ -62,7 +62,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(pages).await?;
         let pages = pages.durable();
         let (barrier, before) = {
-            let mut interim = self.interim.borrow_mut();
+            let mut interim = self.checkpointer.interim.borrow_mut();
             (interim.barrier, std::mem::take(&mut interim.before))
         };
         if !before.is_empty() {
@@ -76,7 +76,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let address = self.write_incremental(position, delta, Some(pages)).await?;
         self.shared.logged_bytes.set(self.shared.logged_bytes.get() - logged);
         self.activity.update(|activity| activity.interim_checkpoints += 1);
-        let mut interim = self.interim.borrow_mut();
+        let mut interim = self.checkpointer.interim.borrow_mut();
         interim.since.push(address);
         interim.position = position;
         interim.delta_bytes += delta_bytes;

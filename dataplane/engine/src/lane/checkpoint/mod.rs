@@ -1,8 +1,141 @@
 //! Checkpoints, which bound the log that recovery must replay.
+//!
+//! A `full` checkpoint saves the dirty `map_pages`. An `incremental` one adds a metadata delta to the last
+//! full one, also while the next is in progress (`interim`). Both end with a `commit`. They are due after
+//! enough writes, after a delay (`timer`), or before the dirty pages outgrow the free space (`headroom`).
 
-pub(super) mod full;
-pub(super) mod headroom;
-pub(super) mod incremental;
-pub(super) mod interim;
-pub(super) mod map_pages;
-pub(super) mod timer;
+mod commit;
+mod full;
+mod headroom;
+mod incremental;
+mod interim;
+mod lost_segments;
+mod map_pages;
+mod timer;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use self::headroom::Headroom;
+use self::interim::Interim;
+use crate::chunks::Chunks;
+use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
+use crate::ids::SegmentId;
+use crate::lane::io::batch_stream::{Stream, StreamStatus};
+use crate::log::Coordinator;
+use crate::segment::SegmentWriter;
+
+/// The checkpointing state of a lane.
+pub(crate) struct Checkpointer<C: Chunks> {
+    /// Commits the decision that recovery may no longer use an older checkpoint.
+    coordinator: Rc<dyn Coordinator>,
+    /// The segments with checkpoint records; `None` while a record is being written.
+    records: RefCell<Option<CheckpointSegments<C>>>,
+    /// The stream that map pages are written to.
+    pages: RefCell<Option<Stream<C>>>,
+    /// True if the next full checkpoint must start new segments.
+    must_roll: Cell<bool>,
+    /// The base of incremental checkpoints: the last full checkpoint without its segment table, or `None` if
+    /// the next checkpoint must be full.
+    base: RefCell<Option<Checkpoint>>,
+    /// The size of an incremental checkpoint excluding its metadata delta, in bytes.
+    base_bytes: Cell<usize>,
+    /// The total size of the deltas written on top of the base, in bytes.
+    delta_bytes: Cell<usize>,
+    interim: RefCell<Interim>,
+    headroom: Headroom,
+    /// Batch segments that recovery found corrupt and left unsealed, with the durable length of each in
+    /// bytes.
+    unsealed_corrupt: RefCell<Vec<(SegmentId, u32)>>,
+    /// Segments that have no chunk. Computed once, by the first checkpoint that needs it, because the lane's
+    /// chunks do not disappear on their own.
+    lost: RefCell<Option<Vec<SegmentId>>>,
+}
+
+impl<C: Chunks> Checkpointer<C> {
+    /// Creates the state for a lane whose checkpoints are all in the segments `old` and are numbered up to
+    /// `sequence`. The first checkpoint will be a full one.
+    pub(crate) fn new(coordinator: Rc<dyn Coordinator>, sequence: u64, old: Vec<SegmentId>) -> Self {
+        let records =
+            CheckpointSegments { writer: None, old, sequence, parts: Vec::new(), incrementals: Vec::new() };
+        Self {
+            coordinator,
+            records: RefCell::new(Some(records)),
+            pages: RefCell::default(),
+            must_roll: Cell::new(false),
+            base: RefCell::default(),
+            base_bytes: Cell::new(0),
+            delta_bytes: Cell::new(0),
+            interim: RefCell::default(),
+            headroom: Headroom::default(),
+            unsealed_corrupt: RefCell::default(),
+            lost: RefCell::default(),
+        }
+    }
+
+    /// Makes the next checkpoint a full one that leaves all open checkpoint, map and relocation segments.
+    pub(crate) fn request_roll(&self) {
+        self.must_roll.set(true);
+    }
+
+    /// Makes the next checkpoint record start a new segment. If it is a full one, the older segments are then
+    /// deleted.
+    pub(crate) fn close_record_segment(&self) {
+        if let Some(segments) = &mut *self.records.borrow_mut()
+            && let Some(writer) = segments.writer.take()
+        {
+            segments.old.push(writer.segment());
+        }
+    }
+
+    /// Returns the segments with checkpoint records; none while a record is being written. From recovery
+    /// until the next checkpoint, these are all that were found.
+    pub(crate) fn record_segments(&self) -> Vec<SegmentId> {
+        let Some(segments) = &*self.records.borrow() else { return Vec::new() };
+        let open = segments.writer.as_ref().map(SegmentWriter::segment);
+        segments.old.iter().copied().chain(open).collect()
+    }
+
+    /// Returns the status of the map page stream, unless there is none or a checkpoint is writing to it.
+    pub(crate) fn page_stream(&self) -> Option<StreamStatus> {
+        self.pages.borrow().as_ref().map(Stream::status)
+    }
+
+    /// Lists a corrupt batch segment as open in all future checkpoints, with a durable length of `bytes`.
+    pub(crate) fn keep_unsealed(&self, segment: SegmentId, bytes: u32) {
+        self.unsealed_corrupt.borrow_mut().push((segment, bytes));
+    }
+
+    /// Returns the sequence number of the last record written.
+    fn sequence(&self) -> u64 {
+        self.records.borrow().as_ref().expect("no checkpoint write is in flight").sequence
+    }
+
+    /// Takes the checkpoint segments that the last checkpoint does not need, for deletion.
+    fn take_obsolete_segments(&self) -> Vec<SegmentId> {
+        let Some(segments) = &mut *self.records.borrow_mut() else { return Vec::new() };
+        let needed: BTreeSet<_> = segments.needed().collect();
+        segments.old.extract_if(.., |old| !needed.contains(old)).collect()
+    }
+}
+
+/// The checkpoint segments of a lane: the one being appended to, and the older ones.
+struct CheckpointSegments<C: Chunks> {
+    writer: Option<SegmentWriter<C>>,
+    /// Segments with older checkpoints. Each is deleted once the latest checkpoint no longer needs it.
+    old: Vec<SegmentId>,
+    /// The sequence number of the last checkpoint write that was started.
+    sequence: u64,
+    /// The addresses of the last full checkpoint and of its parts.
+    parts: Vec<CheckpointAddress>,
+    /// The addresses of the incremental checkpoints that carry metadata deltas on top of it.
+    incrementals: Vec<CheckpointAddress>,
+}
+
+impl<C: Chunks> CheckpointSegments<C> {
+    /// Returns the segments that the next incremental checkpoint would depend on.
+    fn needed(&self) -> impl Iterator<Item = SegmentId> {
+        self.parts.iter().chain(&self.incrementals).map(|(segment, _)| *segment)
+    }
+}

@@ -40,8 +40,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// written.
     pub(crate) async fn run_timed_checkpoints(self: Rc<Self>) {
         loop {
-            let is_behind = || self.shared.logged_bytes.get() > 0 || self.delta_bytes.get() > 0;
-            self.shared.grown.wait_until(|| is_behind() || self.check().is_err()).await;
+            let is_behind = || self.shared.logged_bytes.get() > 0 || self.checkpointer.delta_bytes.get() > 0;
+            self.shared.log_advanced.wait_until(|| is_behind() || self.check().is_err()).await;
             self.sleep_unless_stopped(DELAY).await;
             let position = self.log().position();
             self.sleep_unless_stopped(IDLE_PERIOD).await;

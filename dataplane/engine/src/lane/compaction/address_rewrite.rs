@@ -9,17 +9,18 @@
 //! equally valid provided that:
 //!
 //! * only blocks with a single reference, from one volume, are readdressed;
-//! * the last checkpoint records every relocation (`is_settled`);
-//! * nothing is relocated or reflinked until the next checkpoint is durable (`is_readdressing`).
+//! * the last checkpoint records every relocation (`are_relocations_committed`);
+//! * nothing is relocated or reflinked until the next checkpoint is durable (`has_uncommitted_addresses`).
 
 use std::ops::ControlFlow;
 
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
-use ashlar_env::sync::{LockMode, LockRange, RangeLock};
+use ashlar_env::sync::{LockMode, LockRange};
 
 use crate::chunks::Chunks;
 use crate::ids::Birth;
+use crate::lane::io::range_guard::RangeLocks;
 use crate::lane::state::map_diff::Visit;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
 use crate::lane::{Inner, LaneError};
@@ -40,13 +41,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn readdress(&self) -> Result<(), LaneError> {
         // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
         let is_idle = self.shared.logged_bytes.get() == 0;
-        if is_idle || !self.is_settled.get() || !self.state().may_readdress(self.config.relocated_ratio_max) {
+        if is_idle
+            || !self.compactor.are_relocations_committed.get()
+            || !self.state().may_readdress(self.config.relocated_ratio_max)
+        {
             return Ok(());
         }
         let mut left = LEAVES_PER_PASS.min(self.leaves_max.get() / 4).max(1);
         let mut wraps = 0;
         while left > 0 && wraps < 2 {
-            let (from, first) = self.readdressed.get();
+            let (from, first) = self.compactor.readdress_cursor.get();
             let next = self
                 .state()
                 .volumes
@@ -54,14 +58,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 .next()
                 .map(|(number, volume)| (*number, volume.tree.clone()));
             let Some((number, tree)) = next else {
-                self.readdressed.set((0, 0));
+                self.compactor.readdress_cursor.set((0, 0));
                 wraps += 1;
                 continue;
             };
             let first = if number == from { first } else { 0 };
             let (relocated, end) = self.find_relocated(number, &tree, first, &mut left).await;
             drop(tree);
-            self.readdressed.set(end.map_or((number + 1, 0), |end| (number, end)));
+            self.compactor.readdress_cursor.set(end.map_or((number + 1, 0), |end| (number, end)));
             self.readdress_all(number, &relocated).await?;
         }
         Ok(())
@@ -99,11 +103,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for some in relocated.chunks(BLOCKS_PER_YIELD) {
             for (block, entry) in some {
                 loop {
-                    let done = self.state().readdress(volume, *block, *entry, &self.ranges);
+                    let done = self.state().readdress(volume, *block, *entry, &self.range_locks);
                     match done {
                         Ok(false) => break,
                         Ok(true) => {
-                            self.is_readdressing.set(true);
+                            self.compactor.has_uncommitted_addresses.set(true);
                             self.activity.update(|activity| activity.readdressed += 1);
                             break;
                         }
@@ -144,7 +148,7 @@ impl LaneState {
         number: VolumeNumber,
         block: u64,
         entry: Entry,
-        ranges: &RangeLock,
+        ranges: &RangeLocks,
     ) -> Result<bool, Missing> {
         let Some(volume) = self.volumes.get(&number) else { return Ok(false) };
         if block >= blocks_of(volume.size_bytes)

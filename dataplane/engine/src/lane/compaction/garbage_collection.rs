@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use super::{STREAMS_MAX, Streams};
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
 use ashlar_env::spawn::yield_now;
@@ -21,7 +22,6 @@ use crate::chunks::Chunks;
 use crate::format::batch::{ITEM_BYTES, Item, ItemKind};
 use crate::format::translation::{Run, Runs};
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
-use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::segment_table::Location;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};
@@ -48,14 +48,8 @@ const VICTIM_STEPS: usize = 4;
 /// Write throttle steps for the checkpoint that ends a round.
 const CHECKPOINT_STEPS: usize = 2;
 
-/// Maximum number of relocation streams.
-pub(crate) const STREAMS_MAX: usize = 3;
-
 /// Cache of the map versions consulted so far, so that their pages are read only once per victim.
 pub(crate) type Versions = BTreeMap<(VolumeNumber, Option<SnapshotNumber>, usize), Tree>;
-
-/// The relocation streams, one per age class, which keep hot data apart from cold data.
-pub(crate) type Streams<C> = [Option<Stream<C>>; STREAMS_MAX];
 
 /// The working state of a compaction round.
 struct Relocation<C: Chunks> {
@@ -73,9 +67,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if victims.is_empty() {
             return Ok(false);
         }
-        self.is_settled.set(false);
+        self.compactor.are_relocations_committed.set(false);
         self.throttle.begin(self.free_bytes(), victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
-        let streams = std::mem::take(&mut *self.moved.borrow_mut());
+        let streams = self.compactor.streams.take();
         let mut relocation = Relocation { streams, bytes: Vec::new() };
         let moved = self.compact_all(&victims, &mut relocation).await;
         // Flush even after a victim failed part-way: a checkpoint assumes that all stream data is durable.
@@ -83,8 +77,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for stream in relocation.streams.iter_mut().flatten() {
             flushed = flushed.and(self.finish_stream(stream).await);
         }
-        *self.moved.borrow_mut() = relocation.streams;
+        *self.compactor.streams.borrow_mut() = relocation.streams;
         flushed.and(moved)
+    }
+
+    /// Seals the relocation targets that are open. The next round starts new ones.
+    pub(crate) async fn seal_relocation_streams(&self) -> Result<(), LaneError> {
+        for stream in self.compactor.streams.take().into_iter().flatten() {
+            self.seal_stream(stream).await?;
+        }
+        Ok(())
     }
 
     async fn compact_all(
@@ -98,7 +100,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let live = match self.read_live(*victim, &mut relocation.bytes).await {
                 // Unreadable data stays in place and pins its segment. Continue with the other victims.
                 Err(error) if error.is_data_error() => {
-                    self.immovable.borrow_mut().insert(*victim);
+                    self.compactor.exclude(*victim);
                     continue;
                 }
                 live => live?,
@@ -124,7 +126,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// scores all segments, because a recent good candidate is still a good one.
     async fn choose_victims(&self, urgent: bool) -> Vec<SegmentId> {
         let is_large = self.segments.store(0).info().slots as usize > SCORED_PER_YIELD;
-        let known = self.candidates.take();
+        let known = self.compactor.candidates.take();
         if !urgent && known.len() >= 2 * self.config.victims_max {
             let victims = self.best_of(known, urgent, is_large).await;
             if !victims.is_empty() {
@@ -156,7 +158,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut best = scored.into_iter().map(|(_, id)| id);
         let victims = best.by_ref().take(victims_max).collect();
         if cache_candidates {
-            self.candidates.replace(best.take(CANDIDATES_MAX).collect());
+            self.compactor.candidates.replace(best.take(CANDIDATES_MAX).collect());
         }
         victims
     }
@@ -172,7 +174,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) {
         let state = self.state();
         let position = self.log().position().segment;
-        let pages = self.pages.borrow().as_ref().map(Stream::segment);
+        let pages = self.checkpointer.page_stream().map(|stream| stream.segment);
         let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
         let (batch, payload) = self.batch_capacity();
         for id in segments.iter().copied() {
@@ -181,7 +183,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if segment.sealed.is_none() || !state.table.has_chunks(id) || replayed || pages == Some(id) {
                 continue;
             }
-            if self.immovable.borrow().contains(&id) {
+            if self.compactor.excluded.borrow().contains(&id) {
                 continue;
             }
             // The size after relocation, including the overhead of batch headers and items.
@@ -426,7 +428,7 @@ impl LaneState {
     fn is_dead(&self, segment: SegmentId, item: &Item) -> bool {
         let here = Address { segment, position: item.position };
         let is_head_only = matches!(item.kind, ItemKind::Block)
-            && self.discarded.is_empty()
+            && self.reclaimer.versions().next().is_none()
             && self.snapshots.range(item.birth.first_snapshot()..).next().is_none()
             && ![item.address, here].into_iter().any(|address| self.table.reflinks.has_reflinks(address));
         let Some(volume) = self.volumes.get(&item.volume).filter(|_| is_head_only) else { return false };
@@ -457,9 +459,8 @@ impl LaneState {
             // pages are few, so check the next version as well.
             all.push(first_from(Birth(item.birth.0.saturating_add(1))));
         }
-        let discarded = self.discarded.iter().enumerate().filter(|(_, version)| version.volume == volume);
-        let discarded =
-            discarded.map(|(at, version)| Candidate::Version((volume, None, at), version.tree.clone()));
+        let discarded = self.reclaimer.versions().enumerate().filter(|(_, (of, _))| *of == volume);
+        let discarded = discarded.map(|(at, (_, tree))| Candidate::Version((volume, None, at), tree.clone()));
         all.extend(discarded);
         all
     }

@@ -1,9 +1,6 @@
 //! Cross-lane GC requests between lanes that share stores: see [`Chunks::request_gc`].
 
-use std::future::{Future, poll_fn};
-use std::pin::pin;
 use std::rc::Rc;
-use std::task::Poll;
 
 use ashlar_env::Env;
 
@@ -35,20 +32,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Asks the background task to reclaim as much space as possible. Returns true if it reclaimed any.
     pub(crate) async fn try_reclaim_space(&self) -> bool {
-        let before = self.reclaimed_bytes.get();
-        self.request(Request::Space).await.is_ok() && self.reclaimed_bytes.get() > before
-    }
-
-    /// Waits for `event`. Returns false if the lane is closed or fails first.
-    pub(crate) async fn unless_stopped(&self, event: impl Future<Output = ()>) -> bool {
-        let mut event = pin!(event);
-        let mut ended = pin!(self.progressed.wait_until(|| self.check().is_err()));
-        poll_fn(|cx| {
-            if ended.as_mut().poll(cx).is_ready() {
-                return Poll::Ready(false);
-            }
-            event.as_mut().poll(cx).map(|()| true)
-        })
-        .await
+        let before = self.compactor.reclaimed_bytes();
+        self.request(Request::Space).await.is_ok() && self.compactor.reclaimed_bytes() > before
     }
 }

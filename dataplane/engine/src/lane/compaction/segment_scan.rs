@@ -38,7 +38,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             bytes.resize(bytes.len().max(end), 0);
             let out = &mut bytes[start..end];
             if !self.segments.read_now(segment, start as u32, out) {
-                let piece = self.buffers.device.alloc(out.len()).await;
+                let piece = self.pools.device().alloc(out.len()).await;
                 out.copy_from_slice(&self.segments.read(segment, start as u32, piece).await?);
             }
             self.throttle.within_step(end, len);

@@ -24,8 +24,7 @@ use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
-use crate::log::CheckpointMin;
-use crate::segment::{Replica, ReplicaSet, SegmentWriter, timeout_error};
+use crate::segment::{Replica, ReplicaSet, timeout_error};
 
 /// Size of each read and write during a rebuild, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
@@ -52,9 +51,17 @@ pub struct ReplicationStatus {
 pub(crate) struct Repair {
     /// Replicas that returned corrupt data or a read error, and await verification.
     suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
-    pub wanted: WaitList,
+    /// Wakes the repair task.
+    work: WaitList,
     repaired: Cell<u64>,
     unrepaired: Cell<u64>,
+}
+
+impl Repair {
+    /// Wakes the repair task, so that it sees that the lane has stopped.
+    pub(crate) fn wake(&self) {
+        self.work.notify();
+    }
 }
 
 /// A replica to rebuild.
@@ -85,7 +92,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
         // Checkpoint segments are not in the segment table.
         let is_degraded = |segment: &SegmentId| inner.healthy_replicas(*segment).len() < wanted;
-        status.degraded_segments += u64::from(inner.checkpoint_segments().iter().any(is_degraded));
+        status.degraded_segments += u64::from(inner.checkpointer.record_segments().iter().any(is_degraded));
         let rebuildable: BTreeSet<_> =
             inner.to_rebuild().iter().map(|to_rebuild| to_rebuild.segment).collect();
         status.rebuildable_segments =
@@ -164,23 +171,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Commits the last checkpoint as the oldest that recovery may use. `replay_start` is the log segment in
-    /// which replay starts. Returns false if the commit failed; the segments of older checkpoints must then
-    /// be retained.
-    pub(crate) async fn commit_checkpoint(&self, replay_start: SegmentId) -> bool {
-        let sequence = self.checkpoints.borrow().as_ref().map_or(0, |place| place.sequence);
-        self.commit_checkpoint_of(sequence, replay_start).await
-    }
-
-    pub(crate) async fn commit_checkpoint_of(&self, sequence: u64, replay_start: SegmentId) -> bool {
-        let Some(coordinator) = self.coordinator.get().filter(|_| self.segments.is_replicated()) else {
-            return true;
-        };
-        let (lane, epoch) = (self.id, self.epoch);
-        let checkpoint = CheckpointMin { lane, epoch, sequence, segment: replay_start };
-        coordinator.commit_checkpoint(checkpoint).await.is_ok()
-    }
-
     /// Queues for verification and repair the replica that [`crate::segment::Segments::read_from`] reads as
     /// `nth`, after a failed or corrupt read.
     pub(crate) fn suspect(&self, segment: SegmentId, nth: usize) {
@@ -188,7 +178,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && let Some(replica_index) = self.segments.replica_index_of(segment, nth)
         {
             self.repair.suspects.borrow_mut().insert((segment, replica_index));
-            self.repair.wanted.notify();
+            self.repair.work.notify();
         }
     }
 
@@ -196,7 +186,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(crate) async fn run_repairs(self: Rc<Self>) {
         loop {
             let any = || !self.repair.suspects.borrow().is_empty();
-            self.repair.wanted.wait_until(|| any() || self.check().is_err()).await;
+            self.repair.work.wait_until(|| any() || self.check().is_err()).await;
             if self.check().is_err() {
                 return;
             }
@@ -278,7 +268,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.has_under_replicated_stream() {
             // The second checkpoint deletes the segments that the first one left behind.
             for _ in 0..2 {
-                self.renew.set(true);
+                self.checkpointer.request_roll();
                 self.request(Request::Checkpoint).await?;
             }
         }
@@ -316,20 +306,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the segments that cannot be rebuilt in their current state: open segments and checkpoint
     /// segments.
     fn open_segments(&self) -> Vec<SegmentId> {
-        let mut all = self.checkpoint_segments();
+        let mut all = self.checkpointer.record_segments();
         all.push(self.log().segment());
-        all.extend(self.pages.borrow().as_ref().map(crate::lane::io::batch_stream::Stream::segment));
-        all.extend(self.moved.borrow().iter().flatten().map(crate::lane::io::batch_stream::Stream::segment));
+        all.extend(self.open_streams().iter().map(|stream| stream.segment));
         all
-    }
-
-    /// Returns the checkpoint segments. From recovery until the next checkpoint, these are all that were
-    /// found.
-    fn checkpoint_segments(&self) -> Vec<SegmentId> {
-        let checkpoints = self.checkpoints.borrow();
-        let Some(place) = &*checkpoints else { return Vec::new() };
-        let written = place.writer.as_ref().map(SegmentWriter::segment);
-        place.old.iter().copied().chain(written).collect()
     }
 
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
@@ -401,7 +381,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(false);
         }
         self.segments.replace(segment, Replica { replica_index, chunk });
-        self.immovable.borrow_mut().remove(&segment);
+        self.compactor.include(segment);
         count(&self.repair.repaired);
         if old != name {
             // On a failed device the old chunk remains, and is recognised as stale when the device returns.
@@ -439,7 +419,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let align = self.segments.align_bytes() as usize;
         let mut offset = 0;
         for part in bytes.chunks(PIECE_BYTES) {
-            let mut buf = self.buffers.device.alloc(part.len().next_multiple_of(align)).await;
+            let mut buf = self.pools.device().alloc(part.len().next_multiple_of(align)).await;
             buf[..part.len()].copy_from_slice(part);
             buf[part.len()..].fill(0);
             self.segments.with_timeout(chunk.append(self.epoch, offset, &[buf.freeze()])).await?;
@@ -584,7 +564,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let from = at as usize + bytes.len();
             let left = (limit as usize - from).next_multiple_of(align);
             let len = (need - bytes.len()).next_multiple_of(align).min(PIECE_BYTES).min(left);
-            let buf = self.buffers.device.alloc(len).await;
+            let buf = self.pools.device().alloc(len).await;
             let read =
                 self.segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await;
             bytes.extend_from_slice(&read.ok()?);

@@ -28,7 +28,6 @@ use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
-use crate::lane::io::batch_stream::Stream;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane};
 use crate::segment::timeout_error;
@@ -147,7 +146,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.scrub.borrow_mut().segment_done(bytes);
             yield_now().await;
         }
-        inner.close_checkpoint_segment();
+        inner.checkpointer.close_record_segment();
         // A failure means that the lane has failed or is out of space. The next pass retries.
         let _ = inner.request(Request::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
@@ -188,10 +187,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the durable length of each open segment, in bytes. Segments that are being sealed, or that a
     /// writer is using right now, are left to the next pass.
     fn durable(&self) -> BTreeMap<SegmentId, u32> {
-        let (pages, moved) = (self.pages.borrow(), self.moved.borrow());
-        let streams = pages.iter().chain(moved.iter().flatten()).filter(|stream| stream.is_idle());
+        let streams = self.open_streams().into_iter().filter(|stream| stream.is_idle);
         let log = self.log().position();
-        streams.map(Stream::durable).chain([(log.segment, log.offset)]).collect()
+        streams.map(|stream| (stream.segment, stream.bytes)).chain([(log.segment, log.offset)]).collect()
     }
 
     /// Records corruption that was found outside a scrub pass.
@@ -353,7 +351,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     async fn piece(&self, from: usize, len: usize, bytes: &mut Vec<u8>) -> Step<bool> {
         let inner = self.inner;
         let began = inner.env.now();
-        let buf = inner.buffers.device.alloc(len).await;
+        let buf = inner.pools.device().alloc(len).await;
         let read = inner
             .segments
             .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)

@@ -11,7 +11,7 @@ use crate::chunks::Chunks;
 use crate::format::batch::{self, Header, ITEM_BYTES, ITEMS_MAX, Item};
 use crate::format::relocation_index::RelocationIndex;
 use crate::format::translation::granules;
-use crate::ids::SegmentKind;
+use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
 use crate::map::Address;
 use crate::segment::{ReplicaError, SegmentWriter, heap_buffer};
@@ -33,6 +33,17 @@ pub struct Stream<C: Chunks> {
     index_reserve_bytes: usize,
     /// The append of the previous batch.
     in_flight: Option<Append>,
+}
+
+/// The write position of a [`Stream`].
+#[derive(Clone, Copy)]
+pub struct StreamStatus {
+    /// The segment being written.
+    pub segment: SegmentId,
+    /// The bytes submitted to the segment.
+    pub bytes: u32,
+    /// True if no append is in flight, so that all `bytes` are durable.
+    pub is_idle: bool,
 }
 
 /// Creates the batch buffer pool for `streams` streams, each of which fills one batch while the previous one
@@ -73,9 +84,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         })
     }
 
+    /// Returns the map page and relocation streams, except those that a checkpoint or compaction round is
+    /// writing to right now.
+    pub(crate) fn open_streams(&self) -> Vec<StreamStatus> {
+        self.checkpointer.page_stream().into_iter().chain(self.compactor.streams()).collect()
+    }
+
     /// Returns a batch buffer. Allocates outside the pool if a hung device holds all pooled buffers.
     async fn batch_memory(&self) -> BufMut {
-        match self.batches.try_alloc(self.config.batch_bytes) {
+        match self.pools.batches.try_alloc(self.config.batch_bytes) {
             Some(batch) => batch,
             None => heap_buffer(self.config.batch_bytes).await,
         }
@@ -133,7 +150,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let len = header.bytes().next_multiple_of(self.align_bytes);
         batch[header.bytes()..len].fill(0);
         batch.truncate(len);
-        self.note_reclaimed(-(len as i64));
+        self.compactor.add_reclaimed(-(len as i64));
         stream.wait_in_flight().await?;
         stream.items.clear();
         stream.payload_bytes = 0;
@@ -151,7 +168,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.finish_stream(stream).await?;
         let next = self.open_stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);
-        self.note_reclaimed(-i64::from(full.writer.remaining_bytes()));
+        self.compactor.add_reclaimed(-i64::from(full.writer.remaining_bytes()));
         self.seal_stream(full).await
     }
 
@@ -182,8 +199,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
 impl<C: Chunks> Stream<C> {
     /// Returns the segment being written.
-    pub fn segment(&self) -> crate::ids::SegmentId {
+    pub fn segment(&self) -> SegmentId {
         self.writer.segment()
+    }
+
+    /// Returns the stream's segment and length.
+    pub fn status(&self) -> StreamStatus {
+        StreamStatus { segment: self.segment(), bytes: self.writer.len(), is_idle: self.in_flight.is_none() }
     }
 
     /// Returns a lower bound on the address of the next item.
@@ -192,7 +214,7 @@ impl<C: Chunks> Stream<C> {
     }
 
     /// Returns the segment and its length in bytes, all of which is durable once the stream has been flushed.
-    pub fn durable(&self) -> (crate::ids::SegmentId, u32) {
+    pub fn durable(&self) -> (SegmentId, u32) {
         (self.writer.segment(), self.writer.len())
     }
 
@@ -200,11 +222,6 @@ impl<C: Chunks> Stream<C> {
     fn bytes_with(&self, bytes: usize, align: usize) -> usize {
         let len = self.lead + self.payload_bytes + bytes + (self.items.len() + 1) * ITEM_BYTES;
         len.next_multiple_of(align)
-    }
-
-    /// Returns true if no append is in flight.
-    pub fn is_idle(&self) -> bool {
-        self.in_flight.is_none()
     }
 
     async fn wait_in_flight(&mut self) -> Result<(), LaneError> {

@@ -12,13 +12,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     #[must_use]
     pub fn held_resources(&self) -> Vec<(&'static str, u64)> {
         let inner = &*self.0;
+        let (locks, orphans) = inner.range_locks.counts();
         let all = [
-            ("range locks", inner.ranges.in_flight() as u64),
-            ("range locks of cancelled operations", inner.orphans.borrow().len() as u64),
+            ("range locks", locks as u64),
+            ("range locks of cancelled operations", orphans as u64),
             ("shared write locks", inner.write_lock.shared_count() as u64),
-            ("reserved bytes", inner.held_bytes.get()),
+            ("reserved bytes", inner.reservation.claimed_bytes()),
             ("log operations", inner.log().backlog() as u64),
-            ("buffers", inner.buffers.in_use() as u64),
+            ("buffers", inner.pools.buffers.in_use() as u64),
         ];
         all.into_iter().filter(|(_, count)| *count > 0).collect()
     }

@@ -1,17 +1,68 @@
 //! The data path: reads, writes and reflink copies, with their locks, pools and compression.
 
-pub(super) mod allocation_query;
+mod allocation_query;
 pub(super) mod batch_stream;
-pub(super) mod buffer_pools;
-pub(super) mod compression;
-pub(super) mod leak_check;
-pub(super) mod object_pools;
+mod buffer_pools;
+mod compression;
+mod leak_check;
+mod object_pools;
 pub(super) mod range_guard;
-pub(super) mod read;
-pub(super) mod read_failover;
-pub(super) mod read_fast_path;
-pub(super) mod reflink;
+mod read;
+mod read_failover;
+mod read_fast_path;
+mod reflink;
 pub(super) mod rw_lock;
 pub(super) mod volume_disk;
 pub(super) mod write;
-pub(super) mod zstd;
+mod zstd;
+
+use std::cell::RefCell;
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::buf::BufPool;
+
+use self::batch_stream::batch_pool;
+use self::buffer_pools::Buffers;
+use self::object_pools::{FuturePool, VecPool};
+use self::zstd::Zstd;
+use crate::lane::LaneConfig;
+use crate::lane::compaction::STREAMS_MAX;
+use crate::map::Entry;
+
+/// The memory that a lane reuses for I/O. It is private to the lane, so that the lane never waits for buffers
+/// that its callers hold.
+pub(crate) struct Pools {
+    buffers: Buffers,
+    batches: BufPool,
+    zstd: RefCell<Zstd>,
+    direct_reads: Rc<FuturePool>,
+    reads: Rc<FuturePool>,
+    writes: Rc<FuturePool>,
+    checksums: Rc<VecPool<u32>>,
+    entries: Rc<VecPool<Entry>>,
+    runs: Rc<VecPool<read::Run>>,
+}
+
+impl Pools {
+    /// Creates the pools, which allocate their memory on demand.
+    pub(crate) fn new(env: &impl Env, config: &LaneConfig) -> Self {
+        Self {
+            buffers: Buffers::new(env, config.scratch_bytes),
+            // The extra stream is for map pages.
+            batches: batch_pool(env, config.batch_bytes, STREAMS_MAX + 1),
+            zstd: RefCell::default(),
+            direct_reads: Rc::default(),
+            reads: Rc::default(),
+            writes: Rc::default(),
+            checksums: Rc::default(),
+            entries: Rc::default(),
+            runs: Rc::default(),
+        }
+    }
+
+    /// Returns the pool for device I/O. A task that holds one of its buffers must wait for nothing else.
+    pub(crate) const fn device(&self) -> &BufPool {
+        &self.buffers.device
+    }
+}

@@ -7,11 +7,12 @@
 //!
 //! A guard stays locked until the operation's log records are applied, even if its future is dropped.
 
+use std::cell::RefCell;
 use std::rc::Rc;
 
 use ashlar_env::Env;
 use ashlar_env::buf::Buf;
-use ashlar_env::sync::{LockMode, LockRange, LockTicket};
+use ashlar_env::sync::{LockMode, LockRange, LockTicket, RangeLock, WaitList};
 
 use crate::chunks::Chunks;
 use crate::format::control::Control;
@@ -19,9 +20,33 @@ use crate::lane::Inner;
 use crate::lane::state::VolumeNumber;
 use crate::log::{Append, Op};
 
-/// The locks of operations dropped in flight, each with a log append that completes once all earlier ones are
-/// applied.
-pub(crate) type Orphans = Vec<(LockTicket, Append)>;
+/// The range locks of a lane.
+#[derive(Default)]
+pub(crate) struct RangeLocks {
+    table: RangeLock,
+    /// The locks of operations dropped in flight, each with a log append that completes once all earlier ones
+    /// are applied.
+    orphans: RefCell<Vec<(LockTicket, Append)>>,
+    /// Wakes the task that releases them.
+    orphaned: WaitList,
+}
+
+impl RangeLocks {
+    /// Returns true if no held or awaited lock conflicts with `range`.
+    pub(crate) fn is_available(&self, range: LockRange) -> bool {
+        self.table.is_available(range)
+    }
+
+    /// Returns the number of locks held or awaited, and how many of them belong to dropped operations.
+    pub(super) fn counts(&self) -> (usize, usize) {
+        (self.table.in_flight(), self.orphans.borrow().len())
+    }
+
+    /// Wakes the task that releases orphaned locks, so that it sees that the lane has stopped.
+    pub(crate) fn wake(&self) {
+        self.orphaned.notify();
+    }
+}
 
 /// A range lock guard. An operation that runs to completion must call [`Self::end`].
 #[must_use = "the range lock is released when this is dropped"]
@@ -45,7 +70,7 @@ impl<E: Env, C: Chunks> RangeGuard<E, C> {
 
     /// Locks several ranges at once.
     pub async fn lock_all(inner: &Rc<Inner<E, C>>, ranges: &[LockRange]) -> Self {
-        let ticket = inner.ranges.acquire(ranges, ()).await.into_ticket();
+        let ticket = inner.range_locks.table.acquire(ranges, ()).await.into_ticket();
         Self { inner: Rc::clone(inner), ticket, ended: false }
     }
 
@@ -60,12 +85,12 @@ impl<E: Env, C: Chunks> Drop for RangeGuard<E, C> {
     fn drop(&mut self) {
         let inner = &self.inner;
         if self.ended || inner.check().is_err() || inner.config.planted.unlock_early {
-            return inner.ranges.release(self.ticket);
+            return inner.range_locks.table.release(self.ticket);
         }
         // The operation's log records may still be applied, and a later read-modify-write must see them.
         let after = inner.log().append(Op::Control(Buf::from_heap(Control::Noop.encode().into())));
-        inner.orphans.borrow_mut().push((self.ticket, after));
-        inner.orphaned.notify();
+        inner.range_locks.orphans.borrow_mut().push((self.ticket, after));
+        inner.range_locks.orphaned.notify();
     }
 }
 
@@ -73,15 +98,15 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Releases the range locks of dropped operations, until the lane is closed or has failed.
     pub(crate) async fn release_orphaned_locks(self: Rc<Self>) {
         loop {
-            let has_work = || !self.orphans.borrow().is_empty() || self.check().is_err();
-            self.orphaned.wait_until(has_work).await;
-            let next = self.orphans.borrow_mut().pop();
+            let has_work = || !self.range_locks.orphans.borrow().is_empty() || self.check().is_err();
+            self.range_locks.orphaned.wait_until(has_work).await;
+            let next = self.range_locks.orphans.borrow_mut().pop();
             match next {
                 // Either the records are applied or the log has failed; in both cases nothing is left in
                 // flight.
                 Some((ticket, after)) => {
                     let _ = after.await;
-                    self.ranges.release(ticket);
+                    self.range_locks.table.release(ticket);
                 }
                 None => return,
             }

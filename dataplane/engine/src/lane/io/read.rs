@@ -111,7 +111,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         first: u64,
         count: usize,
     ) -> Result<PooledVec<Entry>, LaneError> {
-        let mut entries = self.entries.take();
+        let mut entries = self.pools.entries.take();
         while entries.len() < count {
             let block = first + entries.len() as u64;
             let found = {
@@ -228,7 +228,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let start = location.position as usize * GRANULE_BYTES;
         let len = usize::from(entry.granules()) * GRANULE_BYTES;
         let (from, to) = self.aligned_range(start, start + len);
-        let cover = self.buffers.device.alloc(to - from).await;
+        let cover = self.pools.buffers.device.alloc(to - from).await;
         let read = self.segments.read_from(location.segment, replica, from as u32, cover).await;
         let mut bytes = read.map_err(Fault::Store)?;
         // architecture: allows copy_within, because a page of a map is no payload
@@ -288,11 +288,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         replica: usize,
     ) -> Result<(), Fault> {
         let (from, to) = self.aligned_range(run.start, run.end);
-        let cover = self.buffers.device.alloc(to - from).await;
+        let cover = self.pools.buffers.device.alloc(to - from).await;
         let read = self.segments.read_from(run.segment, replica, from as u32, cover).await;
         let stored = read.map_err(Fault::Store)?;
         let stored = &stored[run.start - from..run.end - from];
-        decode_blocks(entries, stored, out, &mut self.zstd.borrow_mut(), self.skips_checksums())
+        decode_blocks(entries, stored, out, &mut self.pools.zstd.borrow_mut(), self.skips_checksums())
             .ok_or(Fault::Checksum)
     }
 
@@ -324,7 +324,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// resolve.
     fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
         let state = self.state();
-        let mut runs = self.runs.take();
+        let mut runs = self.pools.runs.take();
         for (at, entry) in entries.iter().enumerate() {
             if entry.is_empty() {
                 continue;

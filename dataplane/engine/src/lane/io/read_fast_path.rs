@@ -83,7 +83,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     return None;
                 }
             } else if block == first && self.is_aligned(location) {
-                let mut checksums = self.checksums.take();
+                let mut checksums = self.pools.checksums.take();
                 checksums.push(entry.crc());
                 contiguous = Some((location, checksums));
             } else {

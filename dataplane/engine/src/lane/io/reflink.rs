@@ -121,7 +121,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let thick = self.state().is_thick(piece.from) || self.state().is_thick(piece.to);
         // A readdressed block's new address is not yet durable, so the log must not refer to it.
         if thick
-            || self.is_readdressing.get()
+            || self.compactor.has_uncommitted_addresses()
             || self.state().table.reflinks.len() + entries.len() > self.config.shared_blocks_max
         {
             self.activity.update(|activity| activity.reflink_fallbacks += 1);
@@ -142,7 +142,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut done = 0;
         while done < blocks {
             let some = (self.data_bytes() >> BLOCK_SHIFT).min(blocks - done);
-            let buf = self.buffers.blocks.alloc((some << BLOCK_SHIFT) as usize).await;
+            let buf = self.pools.buffers.blocks.alloc((some << BLOCK_SHIFT) as usize).await;
             let data = self.read_blocks(piece.from, source + done, buf).await?;
             self.write_blocks(piece.to, target + done, data.freeze()).await?;
             done += some;
@@ -162,7 +162,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while piece.len > 0 {
             let len = piece.len.min(self.data_bytes());
             self.check_bounds(piece.from, piece.start, len)?;
-            let buf = self.buffers.copies.alloc(len as usize).await;
+            let buf = self.pools.buffers.copies.alloc(len as usize).await;
             let data = self.read_bytes(piece.from, piece.start, buf).await?;
             Self::write_bytes(self, piece.to, piece.at, data.freeze()).await?;
             piece.advance(len);

@@ -127,7 +127,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let from = start + done as u64;
             let (first, end) = blocks(from, from + (buf.len() - done).min(MAX_BYTES / 2) as u64);
             let len = ((end - first) as usize) << BLOCK_SHIFT;
-            let cover = self.read_blocks(volume, first, self.buffers.partial_reads.alloc(len).await).await?;
+            let cover =
+                self.read_blocks(volume, first, self.pools.buffers.partial_reads.alloc(len).await).await?;
             let skip = (from - (first << BLOCK_SHIFT)) as usize;
             let some = (len - skip).min(buf.len() - done);
             memcpy::copy(CopyPath::PartialBlock, &mut buf[done..done + some], &cover[skip..skip + some]);
@@ -179,7 +180,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         data: &[u8],
     ) -> Result<(), LaneError> {
         let (first, end) = blocks(start, start + data.len() as u64);
-        let cover = self.buffers.partial_writes.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
+        let cover = self.pools.buffers.partial_writes.alloc(((end - first) as usize) << BLOCK_SHIFT).await;
         let mut cover = self.read_blocks(volume, first, cover).await?;
         let skip = (start - (first << BLOCK_SHIFT)) as usize;
         memcpy::copy(CopyPath::PartialBlock, &mut cover[skip..skip + data.len()], data);
@@ -275,7 +276,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             Some(FastRead::Contiguous(direct)) => Some(direct),
             None => None,
         };
-        let (inner, pool) = (Rc::clone(inner), &inner.directs);
+        let (inner, pool) = (Rc::clone(inner), &inner.pools.direct_reads);
         MaybeReady::Pending(pool.store_future(async move {
             let buf = match direct {
                 None => buf,
@@ -285,7 +286,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
                     Err(None) => inner.env.buffers().alloc(len).await,
                 },
             };
-            let pool = Rc::clone(&inner.reads);
+            let pool = Rc::clone(&inner.pools.reads);
             let read = async move { inner.read_bytes(volume, start, buf).await };
             pool.store_future(read).await.map_err(disk_error)
         }))
@@ -303,7 +304,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             checked.map_err(disk_error)?;
             Inner::write_bytes(&inner, volume, start, data).await.map_err(disk_error)
         };
-        self.lane.0.writes.store_future(write)
+        self.lane.0.pools.writes.store_future(write)
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {

@@ -63,13 +63,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let compressed = if !should_compress {
             None
         } else {
-            let mut compressor = Compressor::new(self.buffers.compressed.alloc(data_bytes).await);
+            let mut compressor = Compressor::new(self.pools.buffers.compressed.alloc(data_bytes).await);
             for (nth, piece) in data.chunks(COMPRESSED_BYTES_PER_YIELD).enumerate() {
                 if nth > 0 {
                     // Compressing 1 MiB takes milliseconds, so let other tasks run.
                     yield_now().await;
                 }
-                compressor.add(compression, piece, &mut self.zstd.borrow_mut());
+                compressor.add(compression, piece, &mut self.pools.zstd.borrow_mut());
             }
             compressor.finish()
         };
@@ -172,7 +172,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the limit on GC rounds without progress. Reserved space is guaranteed to exist, but may take
     /// more rounds to reclaim.
     fn stalled_rounds_max(&self) -> u32 {
-        if self.reserved_segments.get() > 0 { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
+        if self.reservation.is_active() { STALLED_ROUNDS_MAX_RESERVED } else { STALLED_ROUNDS_MAX }
     }
 
     /// Applies backpressure: waits while the log to replay or the dirty map pages exceed their limits.
@@ -181,7 +181,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();
         if !is_admitted() {
             self.shared.work.notify();
-            self.progressed.wait_until(is_admitted).await;
+            self.scheduler.wait_until(is_admitted).await;
         }
         self.wait_for_headroom().await;
         self.check()

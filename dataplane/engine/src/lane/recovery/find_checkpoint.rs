@@ -13,8 +13,6 @@ use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::checkpoint::full::targets_of_live;
-use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::CheckpointMin;
 use crate::salvage::read_skipping_bad_sectors;
@@ -103,50 +101,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         false
-    }
-
-    /// Counts the segments without a chunk that have live data or are among `targets`, capped at
-    /// [`u16::MAX`]. Returns 0 for a replicated lane, which identifies the valid checkpoint by other means.
-    fn count_lost(&self, targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>) -> u16 {
-        if self.segments.is_replicated() { 0 } else { self.count_needed(&self.without_chunk(), targets) }
-    }
-
-    /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
-    /// lane.
-    pub(crate) fn lost_segment_count(&self) -> u16 {
-        if self.segments.is_replicated() {
-            return 0;
-        }
-        let mut lost = self.lost.take().unwrap_or_else(|| self.without_chunk());
-        lost.retain(|id| self.state().table.has_chunks(*id));
-        let needed = self.count_needed(&lost, targets_of_live);
-        self.lost.replace(Some(lost));
-        needed
-    }
-
-    fn without_chunk(&self) -> Vec<SegmentId> {
-        let state = self.state();
-        let exists =
-            |id: SegmentId, kind| self.segments.store(0).stat(self.segments.find(id, kind, 0)).is_some();
-        let missing = state
-            .table
-            .all()
-            .filter(|(id, segment)| state.table.has_chunks(*id) && !exists(*id, segment.kind));
-        missing.map(|(id, _)| id).collect()
-    }
-
-    fn count_needed(
-        &self,
-        lost: &[SegmentId],
-        targets: impl FnOnce(&LaneState) -> BTreeSet<SegmentId>,
-    ) -> u16 {
-        if lost.is_empty() {
-            return 0;
-        }
-        let state = self.state();
-        let targets = targets(&state);
-        let is_needed = |id: &&SegmentId| !state.table.is_empty(**id) || targets.contains(id);
-        lost.iter().filter(is_needed).count().try_into().unwrap_or(u16::MAX)
     }
 }
 

@@ -23,7 +23,7 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, Reservation, Seal, StoreError};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::format::control::Control;
@@ -32,12 +32,13 @@ use crate::format::relocation_index;
 use crate::format::translation::Runs;
 use crate::ids::{ChunkId, Epoch, Generation, LaneId, SegmentId, SegmentKind};
 use crate::lane::background::Request;
-use crate::lane::checkpoint::full::CheckpointSegments;
+use crate::lane::checkpoint::Checkpointer;
 use crate::lane::recovery::find_checkpoint::{newest, read_deltas};
+use crate::lane::snapshot::deletion::Reclaimer;
 use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::segment_table::{Location, Segment};
-use crate::lane::state::{DiscardedVersion, LaneState, Volume, snapshot_of, tree_of};
+use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
@@ -112,9 +113,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         for store in segments.stores() {
             store.fence(id.key, epoch).await?;
         }
-        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), LaneState::new(config.shape));
-        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(0, Vec::new()));
-        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
+        let (state, checkpointer) =
+            (LaneState::new(config.shape), Checkpointer::new(Rc::clone(&coordinator), 0, Vec::new()));
+        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state, checkpointer);
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&inner.shared)).await?;
         assert!(inner.log.set(log).is_ok(), "the log is set once");
@@ -193,14 +194,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         replay::check_maps(record, shape)?;
         let epoch = Epoch(before.0 + 1);
         let state = state_from_checkpoint(record, shape);
-        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state);
-        let deltas = read_deltas(&segments, record).await?;
-        // Recovery has finished reading this segment, so its lagging replicas can be dropped.
-        segments.drop_replicas(record.segment, found.lagging);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
         let sequence = record.sequence.max(epoch.0 << 32);
-        *inner.checkpoints.borrow_mut() = Some(CheckpointSegments::after(sequence, found.segments.clone()));
+        let checkpointer = Checkpointer::new(Rc::clone(&coordinator), sequence, found.segments.clone());
+        let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state, checkpointer);
+        let deltas = read_deltas(&segments, record).await?;
+        // Recovery has finished reading this segment, so its lagging replicas can be dropped.
+        segments.drop_replicas(record.segment, found.lagging);
         if inventory != Inventory::Complete {
             // Missing devices may hold segments that earlier epochs created after this checkpoint. A reused
             // number would let such a segment pass for one of ours when its device returns.
@@ -211,8 +212,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
-        assert!(inner.coordinator.set(Rc::clone(&coordinator)).is_ok(), "the coordinator is set once");
-        if !inner.commit_checkpoint_of(record.sequence, record.position.segment).await {
+        if !inner.commit_checkpoint(record.sequence, record.position.segment).await {
             return Err(LaneError::Unavailable("the control state cannot be written".into()));
         }
         if segments.is_replicated() {
@@ -249,19 +249,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok((Self::start(inner), recovery))
     }
 
-    fn start(inner: Rc<Inner<E, C>>) -> Self {
-        inner.running.set(true);
-        inner.env.spawn(Rc::clone(&inner).run());
-        inner.env.spawn(Rc::clone(&inner).run_timed_checkpoints());
-        inner.env.spawn(Rc::clone(&inner).release_orphaned_locks());
-        inner.env.spawn(Rc::clone(&inner).serve_gc_requests());
-        if inner.segments.is_replicated() {
-            inner.env.spawn(Rc::clone(&inner).run_repairs());
-            inner.env.spawn(Rc::clone(&inner).watch_reads());
-        }
-        Self(inner)
-    }
-
     /// Deletes all chunks of a lane that is not open.
     ///
     /// # Errors
@@ -281,31 +268,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Any error from the log or from a checkpoint.
     pub async fn roll(&self) -> Result<(), LaneError> {
         self.0.roll().await
-    }
-
-    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted.
-    pub async fn abandon(&self) {
-        self.0.closed.set(true);
-        self.0.shared.work.notify();
-        self.0.progressed.notify();
-        self.0.shared.grown.notify();
-        self.0.orphaned.notify();
-        self.0.repair.wanted.notify();
-        self.0.progressed.wait_until(|| !self.0.running.get()).await;
-        // Let blocked writers see that the lane is closed.
-        self.0.write_lock.unlock_exclusive();
-        // Releasing a space reservation is never refused.
-        let _ = self.0.segments.store(0).reserve_space(self.0.id, Reservation::default(), false).await;
-    }
-
-    /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
-    ///
-    /// # Errors
-    /// The checkpoint's error. No acknowledged write is lost.
-    pub async fn close(&self) -> Result<(), LaneError> {
-        let saved = self.0.request(Request::Checkpoint).await;
-        self.abandon().await;
-        saved
     }
 }
 
@@ -358,16 +320,7 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
         state.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
     }
     record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
-    for version in &record.discarded {
-        let (volume, floor, tree) = (version.volume, version.floor, tree_of(shape, version.root));
-        state.discarded.push(DiscardedVersion {
-            volume,
-            floor,
-            birth: version.birth,
-            tree,
-            is_checkpointed: true,
-        });
-    }
+    state.reclaimer = Reclaimer::load(shape, &record.discarded);
     state
 }
 
@@ -377,7 +330,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // Roll twice: the preallocated next segment is on the old device too.
         self.log().roll().await?;
         self.log().roll().await?;
-        self.renew.set(true);
+        self.checkpointer.request_roll();
         self.request(Request::Checkpoint).await?;
         // The second checkpoint deletes the previous checkpoint segment.
         self.request(Request::Checkpoint).await
@@ -533,7 +486,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn read_index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
         let len = self.index_bytes_max().min(end as usize);
         for nth in 0..self.segments.replica_set(target).len() {
-            let buf = self.buffers.device.alloc(len).await;
+            let buf = self.pools.device().alloc(len).await;
             let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
             if let Some(decoded) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
                 return Some(decoded);
@@ -589,7 +542,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         limit: usize,
     ) -> Result<Option<(batch::Header, Vec<Item>)>, LaneError> {
         let align = self.segments.align_bytes() as usize;
-        let buf = self.buffers.device.alloc(align).await;
+        let buf = self.pools.device().alloc(align).await;
         let first = self.segments.read_from(segment, nth, at as u32, buf).await?;
         let header = batch::peek(&first).filter(|header| {
             let own = header.lane == self.id && header.segment == segment;
@@ -601,7 +554,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         drop(first);
         let start = at + header.items_at();
         let (from, to) = self.aligned_range(start, start + header.items as usize * ITEM_BYTES);
-        let buf = self.buffers.device.alloc(to - from).await;
+        let buf = self.pools.device().alloc(to - from).await;
         let read = self.segments.read_from(segment, nth, from as u32, buf).await?;
         let items = batch::decode(&head, &read[start - from..]);
         Ok(items.map(|items| (header, items)))
@@ -656,10 +609,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
                 return Err(unreachable_segments(1));
             }
-            self.immovable.borrow_mut().insert(segment);
+            self.compactor.exclude(segment);
             if self.segments.is_replicated() {
                 // A missing device may have an intact replica.
-                self.unsealed_corrupt.borrow_mut().push((segment, length_min));
+                self.checkpointer.keep_unsealed(segment, length_min);
                 return Ok(());
             }
         }

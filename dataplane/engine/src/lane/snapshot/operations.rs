@@ -131,7 +131,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// afterwards, or any error from the log.
     pub async fn snapshot(&self) -> Result<SnapshotNumber, LaneError> {
         let inner = &*self.0;
-        if inner.reserved_segments.get() == 0 {
+        if !inner.reservation.is_active() {
             let _admitted = inner.admit_write().await?;
             // Assign the number only now: waiters acquire the write lock in any order, and numbers must
             // ascend in the log.
@@ -175,9 +175,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub(crate) async fn take_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.state().next_snapshot = number.next();
-        let _reserved = match inner.reserved_segments.get() {
-            0 => None,
-            _ => Some(inner.reserve_for_snapshot().await?),
+        let _reserved = match inner.reservation.is_active() {
+            true => Some(inner.reserve_for_snapshot().await?),
+            false => None,
         };
         inner.log_control_locked(Control::Snapshot { number }).await
     }
@@ -220,7 +220,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             || inner.state().snapshots.get(&number).is_some_and(|snapshot| !snapshot.is_checkpointed);
         while is_pending() {
             inner.request(Request::Checkpoint).await?;
-            let is_full = is_pending() && inner.background.get().is_full;
+            let is_full = is_pending() && inner.scheduler.is_out_of_space();
             if is_full && !inner.segments.store(0).request_gc(inner.id).await {
                 return Err(LaneError::Full);
             }
@@ -269,11 +269,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// The errors of [`Self::persist_snapshot`], and read errors of the snapshot's maps.
     pub async fn prepare_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.persist_snapshot(number).await?;
-        while self.deletion_in_progress_after(number).is_some() {
+        while self.0.state().deletion_in_progress_after(number).is_some() {
             self.0.request(Request::Checkpoint).await?;
             // If the round had enough space, only a refused commit or a new deletion can still block the
             // restore. `check_restore` reports those.
-            if !self.0.background.get().is_full {
+            if !self.0.scheduler.is_out_of_space() {
                 break;
             }
             if !self.0.segments.store(0).request_gc(self.0.id).await {
@@ -304,18 +304,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_snapshot(number).and(read)
     }
 
-    /// Returns a deleted snapshot later than `number` that a recovery would still find.
-    fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
-        let state = self.0.state();
-        let deleted = state.snapshots.range(number.next()..).find(|(_, snapshot)| snapshot.is_deleted());
-        deleted.map(|(later, _)| *later).or(state.reclaimed_uncommitted.filter(|later| *later > number))
-    }
-
     /// Checks that no later snapshot than `number` exists, in memory or in the last committed checkpoint.
     /// Reclamation and compaction rely on snapshots forming one line of descent.
     pub(crate) fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
-        if let Some(later) = self.deletion_in_progress_after(number) {
+        let deleted = self.0.state().deletion_in_progress_after(number);
+        if let Some(later) = deleted {
             return Err(LaneError::InUse(format!(
                 "the later snapshot {later} is still being deleted; try again"
             )));

@@ -194,7 +194,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
             reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
             replicas: self.0.segments.stores().len() as u8,
-            reserved_segments: self.0.reserved_segments.get(),
+            reserved_segments: self.0.reservation.segments(),
             known_segments: state.table.all().count(),
             logged_bytes: self.0.shared.logged_bytes.get(),
             backlog: self.0.log().backlog(),
@@ -250,7 +250,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
         let released = ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed);
-        let reserved = u64::from(self.reserved_segments.get()) * self.segments.stores().len() as u64;
+        let reserved = u64::from(self.reservation.segments()) * self.segments.stores().len() as u64;
         (released * self.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }
 

@@ -35,6 +35,44 @@ const UTILISATION_MAX: (u64, u64) = (4, 5);
 /// about to be deleted.
 const OVERHEAD_SEGMENTS: u32 = 8;
 
+/// The space that a lane has reserved on its stores.
+#[derive(Default)]
+pub(crate) struct SpaceReservation {
+    /// Segments reserved on the stores.
+    segments: Cell<u32>,
+    /// Bytes of the reservation claimed by operations in flight.
+    claimed_bytes: Cell<u64>,
+    /// True while a snapshot is being taken. It will share the blocks that thick volumes now own exclusively.
+    is_snapshotting: Cell<bool>,
+    /// True while a task holds the [`ReservationLock`].
+    is_locked: Cell<bool>,
+    unlocked: WaitList,
+}
+
+impl SpaceReservation {
+    /// Returns true if any space is reserved, which means that the lane has or is creating a thick volume.
+    pub(crate) fn is_active(&self) -> bool {
+        self.segments.get() > 0
+    }
+
+    /// Returns the number of segments reserved.
+    pub(crate) fn segments(&self) -> u32 {
+        self.segments.get()
+    }
+
+    /// Returns the bytes of the reservation that operations in flight have claimed.
+    pub(crate) fn claimed_bytes(&self) -> u64 {
+        self.claimed_bytes.get()
+    }
+
+    /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
+    /// only while no request is in flight.
+    async fn lock(&self) -> ReservationLock<'_> {
+        self.unlocked.wait_until(|| !self.is_locked.replace(true)).await;
+        ReservationLock(self)
+    }
+}
+
 /// The space reservation state of a thick volume.
 #[derive(Clone, Copy, Debug)]
 pub struct Thick {
@@ -116,12 +154,12 @@ impl Drop for ReservedBytes<'_> {
 }
 
 /// The lock guard that serialises reservation requests to the stores.
-struct ReservationLock<'a>(&'a Cell<bool>, &'a WaitList);
+struct ReservationLock<'a>(&'a SpaceReservation);
 
 impl Drop for ReservationLock<'_> {
     fn drop(&mut self) {
-        self.0.set(false);
-        self.1.notify();
+        self.0.is_locked.set(false);
+        self.0.unlocked.notify();
     }
 }
 
@@ -220,13 +258,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         u32::try_from(bytes.div_ceil(each)).unwrap_or(u32::MAX / 8).saturating_add(OVERHEAD_SEGMENTS)
     }
 
-    /// Acquires the reservation lock. The stores may be on another reactor, so the reserved amount is known
-    /// only while no request is in flight.
-    async fn lock_reservation(&self) -> ReservationLock<'_> {
-        self.reservation_unlocked.wait_until(|| !self.reserving.replace(true)).await;
-        ReservationLock(&self.reserving, &self.reservation_unlocked)
-    }
-
     async fn request_reservation(
         &self,
         segments: u32,
@@ -234,7 +265,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         _lock: &ReservationLock<'_>,
     ) -> Result<(), u32> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
-        self.reserved_segments.set(segments.min(self.reserved_segments.get()));
+        self.reservation.segments.set(segments.min(self.reservation.segments()));
         let copies = self.segments.stores().len() as u8;
         let granted = self
             .segments
@@ -242,7 +273,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             .reserve_space(self.id, Reservation { segments, replicas: copies }, force)
             .await;
         if granted.is_ok() {
-            self.reserved_segments.set(segments);
+            self.reservation.segments.set(segments);
         }
         granted
     }
@@ -254,17 +285,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let all = u64::from(segments.saturating_sub(OVERHEAD_SEGMENTS)) * each;
         let state = self.state();
         let taken = state.worst_case_bytes(state.thick_exclusive()).unwrap_or_else(|| state.live_bytes());
-        let available = all.saturating_sub(taken.saturating_add(self.held_bytes.get()));
+        let available = all.saturating_sub(taken.saturating_add(self.reservation.claimed_bytes()));
         available - available % BLOCK_BYTES as u64
     }
 
     /// Returns the segments needed for the worst-case usage plus the bytes held by operations in flight; 0 if
     /// nothing needs a reservation.
     fn needed_segments(&self) -> u32 {
-        let more = self.held_bytes.get();
+        let more = self.reservation.claimed_bytes();
         let state = self.state();
         // The snapshot also shares any data that a recount or merge finds to be exclusive before it is taken.
-        let exclusive = if self.is_snapshotting.get() { 0 } else { state.thick_exclusive() };
+        let exclusive = if self.reservation.is_snapshotting.get() { 0 } else { state.thick_exclusive() };
         let bytes = state.worst_case_bytes(exclusive).or_else(|| (more > 0).then(|| state.live_bytes()));
         bytes.map_or(0, |bytes| self.segments_for(bytes.saturating_add(more)))
     }
@@ -272,9 +303,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Adjusts the reservation to the current worst-case usage, if the stores have the space; unconditionally
     /// with `force`.
     pub(crate) async fn adjust_reservation(&self, force: bool) {
-        let lock = self.lock_reservation().await;
+        let lock = self.reservation.lock().await;
         let needed_segments = self.needed_segments();
-        if needed_segments != self.reserved_segments.get() {
+        if needed_segments != self.reservation.segments() {
             // A refused increase is requested again at the next change.
             let _ = self.request_reservation(needed_segments, force, &lock).await;
         }
@@ -286,7 +317,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// The number of segments that the stores could reserve.
     async fn reserve_needed(&self, lock: &ReservationLock<'_>) -> Result<(), u32> {
         let needed_segments = self.needed_segments();
-        if needed_segments <= self.reserved_segments.get() {
+        if needed_segments <= self.reservation.segments() {
             Ok(())
         } else {
             self.request_reservation(needed_segments, false, lock).await
@@ -300,8 +331,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// # Errors
     /// [`LaneError::ReservationRefused`] if the stores lack the space.
     pub(crate) async fn reserve_for_snapshot(&self) -> Result<SnapshotReservation<'_>, LaneError> {
-        let lock = self.lock_reservation().await;
-        let guard = SnapshotReservation::new(&self.is_snapshotting);
+        let lock = self.reservation.lock().await;
+        let guard = SnapshotReservation::new(&self.reservation.is_snapshotting);
         let Err(segments) = self.reserve_needed(&lock).await else { return Ok(guard) };
         drop(guard);
         let bytes = self.state().thick_exclusive() * GRANULE_BYTES as u64;
@@ -320,10 +351,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if again {
                 self.request(Request::Space).await.map_err(ReserveError::Failed)?;
             }
-            let lock = self.lock_reservation().await;
+            let lock = self.reservation.lock().await;
             // Add the bytes only under the lock: earlier requests would otherwise include them and might be
             // refused.
-            let held = ReservedBytes::new(&self.held_bytes, bytes);
+            let held = ReservedBytes::new(&self.reservation.claimed_bytes, bytes);
             match self.reserve_needed(&lock).await {
                 Ok(()) => return Ok(held),
                 Err(segments) => {
@@ -344,7 +375,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         volume: VolumeNumber,
         bytes: u64,
     ) -> Result<Option<ReservedBytes<'_>>, LaneError> {
-        if self.reserved_segments.get() == 0 || self.state().is_thick(volume) {
+        if !self.reservation.is_active() || self.state().is_thick(volume) {
             return Ok(None);
         }
         Ok(Some(self.reserve_bytes(bytes).await?))

@@ -14,6 +14,7 @@ use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, Volu
 use crate::format::compression::Compression;
 use crate::format::control::Control;
 use crate::ids::{BLOCK_BYTES, Birth, Generation, SegmentId, SegmentKind, SnapshotNumber};
+use crate::lane::snapshot::deletion::{Reclaimer, Reclamation};
 use crate::lane::space::reservation::Thick;
 use crate::lane::state::barrier_counter::Counter;
 use crate::lane::state::segment_table::{Released, Table};
@@ -103,35 +104,6 @@ impl Snapshot {
     }
 }
 
-/// The state of a snapshot's reclamation. The snapshot's exclusive blocks are released in one step at the
-/// end, so a crash part-way through changes nothing.
-pub struct Reclamation {
-    /// The last generation in which the snapshot still counts as existing.
-    pub generation: Generation,
-    /// The lane's birth when reclamation began. Only snapshots with lower numbers existed then.
-    pub birth: Birth,
-    /// The maps of the volumes when reclamation began.
-    pub heads: BTreeMap<VolumeNumber, Tree>,
-    /// True once a checkpoint has saved `heads`.
-    pub is_checkpointed: bool,
-    /// Entries overwritten since reclamation began, whose release is deferred until it ends.
-    pub released: Released,
-}
-
-/// A volume version that awaits reclamation: a deleted volume, or the version that a restore replaced.
-pub struct DiscardedVersion {
-    /// The volume's number.
-    pub volume: VolumeNumber,
-    /// Blocks and pages with a birth up to this value belong to other versions.
-    pub floor: Birth,
-    /// The lane's birth when the version was discarded. Only snapshots with lower numbers existed then.
-    pub birth: Birth,
-    /// The block map.
-    pub tree: Tree,
-    /// True once a checkpoint has saved the map.
-    pub is_checkpointed: bool,
-}
-
 /// The in-memory metadata of a lane: volumes, snapshots and the segment table.
 pub struct LaneState {
     /// The shape of all maps.
@@ -140,11 +112,8 @@ pub struct LaneState {
     pub volumes: BTreeMap<VolumeNumber, Volume>,
     /// The snapshots by number.
     pub snapshots: BTreeMap<SnapshotNumber, Snapshot>,
-    /// The highest snapshot that has been reclaimed in memory but that recovery would still find in the
-    /// last committed checkpoint.
-    pub reclaimed_uncommitted: Option<SnapshotNumber>,
-    /// Volume versions that await reclamation.
-    pub discarded: Vec<DiscardedVersion>,
+    /// The state of snapshot and volume deletion.
+    pub reclaimer: Reclaimer,
     /// The segment table.
     pub table: Table,
     /// The origin snapshot of each clone, including deleted clones. A clone does not own blocks with a birth
@@ -158,10 +127,8 @@ pub struct LaneState {
     pub dirty_map_bytes: u64,
     /// Incremented at every barrier: checkpoint, snapshot, restore or deletion.
     pub generation: Generation,
-    /// The last generation that the running full checkpoint includes; `None` if none is running.
-    pub frozen: Option<Generation>,
-    /// The log address of that checkpoint's barrier. The checkpoint includes the writes at lower addresses.
-    pub frozen_at: Address,
+    /// The barrier of the running full checkpoint; `None` if none is running.
+    barrier: Option<Barrier>,
     /// The number of the next volume.
     pub next_volume: VolumeNumber,
     /// The compression method for new blocks.
@@ -181,11 +148,20 @@ pub struct LaneState {
     pub is_leaf_cache_over_limit: bool,
 }
 
+/// The point up to which a full checkpoint includes changes.
+#[derive(Clone, Copy)]
+struct Barrier {
+    /// The last generation that the checkpoint includes.
+    generation: Generation,
+    /// The checkpoint includes the writes at lower log addresses.
+    address: Address,
+}
+
 /// Space accounting for changes to one volume's map.
 pub struct Accounting<'a> {
     number: VolumeNumber,
     floor: Birth,
-    frozen: Option<Generation>,
+    barrier: Option<Barrier>,
     table: &'a mut Table,
     space: Option<&'a mut Space>,
     thick: Option<&'a mut Thick>,
@@ -198,7 +174,7 @@ pub struct Accounting<'a> {
 
 impl Accounting<'_> {
     fn is_before_barrier(&self, generation: Generation) -> bool {
-        self.frozen.is_none_or(|frozen| generation <= frozen)
+        self.barrier.is_none_or(|barrier| generation <= barrier.generation)
     }
 
     /// Returns the highest birth up to which the volume shares its blocks with a snapshot or its origin.
@@ -226,8 +202,8 @@ impl Accounting<'_> {
                 match &mut snapshot.phase {
                     // Defer to the snapshot that is reclaimed last: crash recovery needs the entry until
                     // then.
-                    SnapshotPhase::Reclaiming(reclamation) if generation > reclamation.generation => {
-                        let later = |last: &&mut Reclamation| last.generation > reclamation.generation;
+                    SnapshotPhase::Reclaiming(reclamation) if generation > reclamation.generation() => {
+                        let later = |last: &&mut Reclamation| last.generation() > reclamation.generation();
                         if !last.as_ref().is_some_and(later) {
                             last = Some(reclamation);
                         }
@@ -237,7 +213,7 @@ impl Accounting<'_> {
             }
         }
         match last {
-            Some(reclamation) => self.table.defer_release(&mut reclamation.released, old),
+            Some(reclamation) => reclamation.defer_release(self.table, old),
             None => self.table.release(old, before_barrier),
         }
     }
@@ -295,16 +271,14 @@ impl LaneState {
             shape,
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
-            reclaimed_uncommitted: None,
-            discarded: Vec::new(),
+            reclaimer: Reclaimer::default(),
             table: Table::default(),
             origins: BTreeMap::new(),
             birth: Birth::FIRST,
             next_snapshot: Birth::FIRST.first_snapshot(),
             dirty_map_bytes: 0,
             generation: Generation::FIRST,
-            frozen: None,
-            frozen_at: Address { segment: SegmentId(0), position: 0 },
+            barrier: None,
             next_volume: 1,
             compression: Compression::None,
             restoring: false,
@@ -350,22 +324,23 @@ impl LaneState {
             return Ok(());
         };
         let inside = blocks.saturating_sub(first).min(entries.len() as u64) as usize;
-        let before_barrier = self.frozen.is_none_or(|frozen| self.generation <= frozen);
+        let before_barrier = self.barrier.is_none_or(|barrier| self.generation <= barrier.generation);
         let mut copies = Vec::with_capacity(inside);
         for &entry in &entries[..inside] {
             // Take the reference before the old entry is released: both may point to the same block.
-            let written_before_barrier = self.frozen.is_none() || self.precedes_barrier(entry.address());
+            let written_before_barrier = self.precedes_barrier(entry.address());
             self.table.add_reflink(entry, before_barrier, written_before_barrier);
             copies.push(entry.reflinked(self.birth));
         }
         self.write(volume, first, &copies)
     }
 
-    /// Returns true if the data at `address` was written before the running checkpoint's barrier. Blocks are
-    /// never readdressed while a checkpoint runs.
+    /// Returns true if the data at `address` was written before the running checkpoint's barrier, or if none
+    /// is running. Blocks are never readdressed while a checkpoint runs.
     fn precedes_barrier(&self, address: Address) -> bool {
+        let Some(barrier) = self.barrier else { return true };
         let is_log = self.table.get(address.segment).is_none_or(|segment| segment.kind == SegmentKind::Log);
-        !is_log || address < self.frozen_at
+        !is_log || address < barrier.address
     }
 
     /// Turns `count` blocks of `volume`, starting at `first`, into holes.
@@ -398,9 +373,10 @@ impl LaneState {
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
     ) -> Result<(), Missing> {
         let evictable_before = self.is_leaf_cache_over_limit.then_some(self.durable_before());
-        let Self { volumes, snapshots, table, leaves, generation, frozen, birth, dirty_map_bytes, .. } = self;
+        let Self { volumes, snapshots, table, leaves, generation, barrier, birth, dirty_map_bytes, .. } =
+            self;
         let Some(volume) = volumes.get_mut(&number) else { return Ok(()) };
-        let before_barrier = frozen.is_none_or(|frozen| *generation <= frozen);
+        let before_barrier = barrier.is_none_or(|barrier| *generation <= barrier.generation);
         let beyond = blocks_of(volume.size_bytes);
         if block >= beyond {
             return Ok(());
@@ -409,7 +385,7 @@ impl LaneState {
         let mut accounting = Accounting {
             number,
             floor: volume.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()),
-            frozen: *frozen,
+            barrier: *barrier,
             table,
             space: Some(&mut volume.space),
             thick: volume.thick.as_mut(),
@@ -548,25 +524,6 @@ impl LaneState {
         self.generation = self.generation.next();
     }
 
-    /// Starts a reclamation batch with all snapshots that are queued for deletion.
-    ///
-    /// The newest goes first. A snapshot is compared with its successor, and after a restore the successor
-    /// may belong to the abandoned branch, which says nothing about the blocks that the volume still uses.
-    pub fn begin_reclamation(&mut self) {
-        let Self { volumes, snapshots, generation, birth, .. } = self;
-        let is_queued = |snapshot: &&mut Snapshot| matches!(snapshot.phase, SnapshotPhase::Deleted);
-        for snapshot in snapshots.values_mut().rev().filter(is_queued) {
-            snapshot.phase = SnapshotPhase::Reclaiming(Reclamation {
-                generation: *generation,
-                birth: *birth,
-                heads: volumes.iter().map(|(number, volume)| (*number, volume.tree.clone())).collect(),
-                is_checkpointed: false,
-                released: Released::default(),
-            });
-            *generation = generation.next();
-        }
-    }
-
     fn restore(&mut self, number: SnapshotNumber) {
         let Some(snapshot) = self.snapshots.get(&number) else { return };
         let shape = self.shape;
@@ -589,34 +546,14 @@ impl LaneState {
         self.generation = self.generation.next();
     }
 
-    /// Queues the version `removed` of volume `number` for reclamation of its exclusive blocks.
-    fn discard(&mut self, number: VolumeNumber, removed: Volume) {
-        // Ignore snapshots under reclamation: they are compared with the volume as it was when their
-        // reclamation began, which leaves the shared blocks to the volume.
-        let holds =
-            |snapshot: &Snapshot| snapshot.reclamation().is_none() && snapshot.volumes.contains_key(&number);
-        let latest = self.snapshots.iter().rev().find(|(_, snapshot)| holds(snapshot));
-        let origin = removed.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
-        let floor = latest.map_or(Birth::NONE, |(number, _)| number.birth()).max(origin);
-        let birth = self.birth;
-        self.discarded.push(DiscardedVersion {
-            volume: number,
-            floor,
-            birth,
-            tree: removed.tree,
-            is_checkpointed: false,
-        });
-        self.generation = self.generation.next();
-    }
-
     /// Installs a page that the map of volume `number` was missing. Returns false if the page is invalid.
     pub fn install(&mut self, number: VolumeNumber, missing: Missing, bytes: &[u8]) -> bool {
-        let Self { volumes, snapshots, table, leaves, frozen, .. } = self;
+        let Self { volumes, snapshots, table, leaves, barrier, .. } = self;
         let Some(volume) = volumes.get_mut(&number) else { return true };
         let mut accounting = Accounting {
             number,
             floor: volume.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()),
-            frozen: *frozen,
+            barrier: *barrier,
             table,
             space: Some(&mut volume.space),
             thick: volume.thick.as_mut(),
@@ -630,7 +567,7 @@ impl LaneState {
     /// Returns the space accounting for a temporarily loaded version of volume `number`, whose leaves are not
     /// queued for eviction. The volume may already be deleted.
     pub fn accounting_for(&mut self, number: VolumeNumber) -> Accounting<'_> {
-        let Self { volumes, snapshots, table, frozen, .. } = self;
+        let Self { volumes, snapshots, table, barrier, .. } = self;
         let volume = volumes.get_mut(&number);
         let floor = self.origins.get(&number).map_or(Birth::NONE, |origin| origin.birth());
         let (space, thick) = match volume {
@@ -640,7 +577,7 @@ impl LaneState {
         Accounting {
             number,
             floor,
-            frozen: *frozen,
+            barrier: *barrier,
             table,
             space,
             thick,
@@ -674,41 +611,16 @@ impl LaneState {
         self.is_leaf_cache_over_limit = self.leaves.len() > leaves_max;
     }
 
-    /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
-    #[must_use]
-    pub fn has_pending_deletions(&self) -> bool {
-        !self.discarded.is_empty() || self.snapshots.values().any(Snapshot::is_deleted)
-    }
-
-    /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
-    /// longer counted as live, so segments must be neither freed nor compacted.
-    #[must_use]
-    pub fn is_reclaiming_snapshots(&self) -> bool {
-        self.snapshots.values().any(|snapshot| snapshot.reclamation().is_some())
-    }
-
-    /// Returns the next snapshot of the reclamation batch, if it is ready to be reclaimed.
-    #[must_use]
-    pub fn next_to_reclaim(&self) -> Option<SnapshotNumber> {
-        // Keep the order in which they joined the batch: each is compared with the snapshots that existed
-        // then.
-        let began = |snapshot: &Snapshot| snapshot.reclamation().map(|reclamation| reclamation.generation);
-        let discarded = self.snapshots.iter().filter_map(|found| Some((began(found.1)?, found)));
-        let (_, (number, snapshot)) = discarded.min_by_key(|(generation, _)| *generation)?;
-        let saved = snapshot.reclamation().is_some_and(|reclamation| reclamation.is_checkpointed);
-        (saved && snapshot.is_checkpointed).then_some(*number)
-    }
-
     /// Releases the entries collected in `released`.
     pub fn release_all(&mut self, released: &Released) {
-        self.table.release_all(released, self.frozen.is_none());
+        self.table.release_all(released, self.barrier.is_none());
     }
 
     /// Removes dead segments from the table and returns those that have chunks to delete.
     ///
     /// A segment is dead if it is sealed and has no live data, neither now nor at the checkpoint barrier. Log
     /// segments from `position` on, where replay starts, are retained.
-    pub fn remove_dead_segments(&mut self, position: SegmentId) -> Vec<SegmentId> {
+    fn remove_dead_segments(&mut self, position: SegmentId) -> Vec<SegmentId> {
         if self.is_reclaiming_snapshots() {
             return Vec::new();
         }
@@ -733,18 +645,24 @@ impl LaneState {
         chunks
     }
 
-    /// Updates the state after the full checkpoint that includes generation `barrier` has become durable.
-    pub fn finish_checkpoint(&mut self, barrier: Generation) {
-        self.frozen = None;
+    /// Sets the barrier of a full checkpoint at log address `address` and starts a new generation. Returns
+    /// the dirty map bytes that the checkpoint takes over.
+    pub fn begin_checkpoint(&mut self, address: Address) -> u64 {
+        self.barrier = Some(Barrier { generation: self.generation, address });
+        self.generation = self.generation.next();
+        std::mem::take(&mut self.dirty_map_bytes)
+    }
+
+    /// Updates the state after the running full checkpoint has become durable, and queues the segments that
+    /// it does not need for deletion. `replay_start` is the log segment of its barrier.
+    pub fn finish_checkpoint(&mut self, replay_start: SegmentId) {
+        let barrier = self.barrier.take().expect("a checkpoint is running").generation;
+        let dead = self.remove_dead_segments(replay_start);
+        self.dead.extend(dead);
         self.fold_counters();
         self.counted.retain(|(since, _)| *since > barrier);
-        self.discarded
-            .iter_mut()
-            .for_each(|version| version.is_checkpointed |= version.tree.root().saved().is_some());
+        self.mark_deletions_checkpointed(barrier);
         for snapshot in self.snapshots.values_mut() {
-            if let SnapshotPhase::Reclaiming(reclamation) = &mut snapshot.phase {
-                reclamation.is_checkpointed |= reclamation.generation <= barrier;
-            }
             if !snapshot.is_checkpointed && snapshot.generation <= barrier {
                 snapshot.is_checkpointed = true;
                 for member in snapshot.volumes.values_mut() {
@@ -754,22 +672,21 @@ impl LaneState {
         }
     }
 
+    /// Removes the barrier of a failed checkpoint, so that the next one includes its changes.
+    /// `dirty_map_bytes` is the result of [`Self::begin_checkpoint`].
+    pub fn abort_checkpoint(&mut self, dirty_map_bytes: u64) {
+        self.barrier = None;
+        self.dirty_map_bytes += dirty_map_bytes;
+        self.fold_counters();
+    }
+
     /// Folds the changes made after the checkpoint barrier into the base value of every counter.
-    pub fn fold_counters(&mut self) {
+    fn fold_counters(&mut self) {
         self.table.fold();
         self.volumes.values_mut().for_each(|volume| volume.space.fold());
         for snapshot in self.snapshots.values_mut() {
             snapshot.volumes.values_mut().for_each(|member| member.space.fold());
         }
-    }
-
-    /// Returns the floor to persist for `version`: the birth up to which its blocks belong to other versions.
-    /// Snapshots under reclamation count as owners, because recovery restarts their deletion.
-    #[must_use]
-    pub fn floor_of(&self, version: &DiscardedVersion) -> Birth {
-        let before = self.snapshots.range(..version.birth.first_snapshot()).rev();
-        let mut containing = before.filter(|(_, snapshot)| snapshot.volumes.contains_key(&version.volume));
-        containing.next().map_or(version.floor, |(number, _)| version.floor.max(number.birth()))
     }
 
     /// Returns true if a clone depends on snapshot `number`.

@@ -297,7 +297,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
     async fn read_piece(&self, piece: &Piece, replica_index: u8, items: &[Reference]) -> Vec<usize> {
         let (from, to) = self.aligned_range(piece.start, piece.end);
-        let buf = self.buffers.device.alloc(to - from).await;
+        let buf = self.pools.device().alloc(to - from).await;
         let Ok(bytes) = self.segments.read_replica(piece.segment, replica_index, from as u32, buf).await
         else {
             return piece.items.iter().map(|(at, _)| *at).collect();
@@ -313,7 +313,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn read_and_verify(&self, entry: Entry, place: Address, replica_index: u8) -> ReadOutcome {
         let start = place.position as usize * GRANULE_BYTES;
         let (from, to) = self.aligned_range(start, start + bytes_of(entry));
-        let buf = self.buffers.device.alloc(to - from).await;
+        let buf = self.pools.device().alloc(to - from).await;
         match self.segments.read_replica(place.segment, replica_index, from as u32, buf).await {
             Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
                 ReadOutcome::Valid

@@ -1,0 +1,125 @@
+//! The last steps of every checkpoint: write the record, commit it, and free the segments that only older
+//! checkpoints need.
+
+use ashlar_env::Env;
+use ashlar_env::buf::{CLASS_BYTES, MAX_BYTES, PoolPlan};
+use ashlar_env::spawn::yield_now;
+
+use super::CheckpointSegments;
+use crate::chunks::Chunks;
+use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::{Inner, LaneError};
+use crate::log::CheckpointMin;
+use crate::segment::SegmentWriter;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Durably writes `record` under the next sequence number. Returns its address and its size in bytes.
+    pub(crate) async fn write_record(
+        &self,
+        record: &mut Checkpoint,
+    ) -> Result<(CheckpointAddress, usize), LaneError> {
+        // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
+        if let Some(what) = self.state().table.corruption() {
+            return Err(LaneError::Corrupt(what.to_owned()));
+        }
+        let mut segments =
+            self.checkpointer.records.borrow_mut().take().expect("only one checkpoint is written at a time");
+        // Never reuse a sequence number: a failed write may still have reached a device intact.
+        segments.sequence += 1;
+        record.sequence = segments.sequence;
+        let written = self.append_record(&mut segments, record).await;
+        *self.checkpointer.records.borrow_mut() = Some(segments);
+        written
+    }
+
+    /// Appends `record` to the checkpoint segment, starting a new segment if it does not fit.
+    async fn append_record(
+        &self,
+        segments: &mut CheckpointSegments<C>,
+        record: &mut Checkpoint,
+    ) -> Result<(CheckpointAddress, usize), LaneError> {
+        record.segment = segments.writer.as_ref().map_or(SegmentId(0), SegmentWriter::segment);
+        let mut bytes = record.encode();
+        // Encoding a metadata delta takes milliseconds.
+        yield_now().await;
+        let len = bytes.len().next_multiple_of(self.segments.align_bytes() as usize);
+        if len > self.segments.segment_bytes() as usize {
+            return Err(LaneError::Corrupt(format!(
+                "the checkpoint record takes {len} bytes without its lists, which exceeds the segment size"
+            )));
+        }
+        // With 1 replica the record is written twice, to survive corruption of one copy: see
+        // `recovery::find_checkpoint`.
+        let has_duplicate =
+            !self.segments.is_replicated() && 2 * len <= self.segments.segment_bytes() as usize;
+        let is_encoded = std::mem::replace(&mut record.has_duplicate, has_duplicate) == has_duplicate;
+        let needed_bytes = len * (1 + usize::from(has_duplicate));
+        let fits =
+            segments.writer.as_ref().is_some_and(|writer| writer.remaining_bytes() as usize >= needed_bytes);
+        if !fits {
+            let next = SegmentWriter::create(&self.segments, SegmentKind::Checkpoint, self.epoch).await?;
+            record.segment = next.segment();
+            if let Some(full) = segments.writer.replace(next) {
+                segments.old.push(full.segment());
+            }
+        }
+        if !fits || !is_encoded {
+            bytes = record.encode();
+        }
+        let writer = segments.writer.as_mut().expect("a checkpoint segment is open");
+        // Use a dedicated pool: all buffers are needed at once, however many there are.
+        let pool = self.env.pool(PoolPlan { limits: [len.div_ceil(MAX_BYTES); CLASS_BYTES.len()] });
+        let mut pieces = Vec::new();
+        for start in (0..len).step_by(MAX_BYTES) {
+            let piece_len = (len - start).min(MAX_BYTES);
+            let mut piece = pool.alloc(piece_len).await;
+            let some = &bytes[start.min(bytes.len())..(start + piece_len).min(bytes.len())];
+            piece[..some.len()].copy_from_slice(some);
+            piece[some.len()..].fill(0);
+            pieces.push(piece.freeze());
+            yield_now().await;
+        }
+        if has_duplicate {
+            pieces.extend_from_within(..);
+        }
+        let offset = writer.append(&pieces).await?;
+        Ok(((record.segment, offset), len))
+    }
+
+    /// Commits checkpoint `sequence` as the oldest that recovery may use. `replay_start` is the log segment
+    /// in which replay starts. Returns false if the commit failed; the segments of older checkpoints must
+    /// then be retained.
+    pub(crate) async fn commit_checkpoint(&self, sequence: u64, replay_start: SegmentId) -> bool {
+        if !self.segments.is_replicated() {
+            return true;
+        }
+        let checkpoint = CheckpointMin { lane: self.id, epoch: self.epoch, sequence, segment: replay_start };
+        self.checkpointer.coordinator.commit_checkpoint(checkpoint).await.is_ok()
+    }
+
+    /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
+    /// is the log segment in which replay starts.
+    pub(crate) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
+        if !self.commit_checkpoint(self.checkpointer.sequence(), replay_start).await {
+            // Recovery could still choose an older checkpoint, so retain the segments that it needs.
+            return Ok(());
+        }
+        self.state().reclaimer.checkpoint_committed();
+        self.compactor.checkpoint_committed();
+        let mut unneeded = self.checkpointer.take_obsolete_segments();
+        let dead = self.take_dead_segments();
+        let reclaimed_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
+        unneeded.extend(dead);
+        // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
+        self.segments.delete_all(unneeded, self.epoch).await?;
+        self.compactor.add_reclaimed(reclaimed_bytes);
+        Ok(())
+    }
+
+    /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.
+    fn take_dead_segments(&self) -> Vec<SegmentId> {
+        let mut state = self.state();
+        if state.is_reclaiming_snapshots() { Vec::new() } else { std::mem::take(&mut state.dead) }
+    }
+}
