@@ -91,6 +91,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// in which replay starts. Returns false if the commit failed; the segments of older checkpoints must
     /// then be retained.
     pub(crate) async fn commit_checkpoint(&self, sequence: u64, replay_start: SegmentId) -> bool {
+        let previous = self.checkpointer.committed.replace(Some(sequence));
+        assert!(previous < Some(sequence), "checkpoint {sequence} is committed after {previous:?}");
         if !self.segments.is_replicated() {
             return true;
         }
@@ -101,6 +103,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
     /// is the log segment in which replay starts.
     pub(crate) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
+        // A running checkpoint may refer to segments that are dead by now.
+        assert!(!self.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
         if !self.commit_checkpoint(self.checkpointer.sequence(), replay_start).await {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());

@@ -30,6 +30,8 @@ use crate::segment::SegmentWriter;
 pub(crate) struct Checkpointer<C: Chunks> {
     /// Commits the decision that recovery may no longer use an older checkpoint.
     coordinator: Rc<dyn Coordinator>,
+    /// The sequence number of the last checkpoint whose commit was attempted.
+    committed: Cell<Option<u64>>,
     /// The segments with checkpoint records; `None` while a record is being written.
     records: RefCell<Option<CheckpointSegments<C>>>,
     /// The stream that map pages are written to.
@@ -61,6 +63,7 @@ impl<C: Chunks> Checkpointer<C> {
             CheckpointSegments { writer: None, old, sequence, parts: Vec::new(), incrementals: Vec::new() };
         Self {
             coordinator,
+            committed: Cell::new(None),
             records: RefCell::new(Some(records)),
             pages: RefCell::default(),
             must_roll: Cell::new(false),
@@ -116,7 +119,10 @@ impl<C: Chunks> Checkpointer<C> {
     fn take_obsolete_segments(&self) -> Vec<SegmentId> {
         let Some(segments) = &mut *self.records.borrow_mut() else { return Vec::new() };
         let needed: BTreeSet<_> = segments.needed().collect();
-        segments.old.extract_if(.., |old| !needed.contains(old)).collect()
+        let obsolete: Vec<_> = segments.old.extract_if(.., |old| !needed.contains(old)).collect();
+        let open = segments.writer.as_ref().map(SegmentWriter::segment);
+        assert!(open.is_none_or(|open| !obsolete.contains(&open)), "the last checkpoint's segment is freed");
+        obsolete
     }
 }
 

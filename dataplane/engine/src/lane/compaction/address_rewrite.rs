@@ -39,6 +39,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Readdresses the relocated blocks in the next leaves, if the segment table has grown too large. The
     /// caller must write a full checkpoint next.
     pub(crate) async fn readdress(&self) -> Result<(), LaneError> {
+        assert!(!self.state().is_checkpoint_running(), "blocks are readdressed during a full checkpoint");
         // Leave an idle lane unchanged, so that a check of all its versions sees stable maps.
         let is_idle = self.shared.logged_bytes.get() == 0;
         if is_idle

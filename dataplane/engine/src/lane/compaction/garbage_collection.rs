@@ -62,7 +62,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Runs one compaction round and returns true if it emptied a victim. With `urgent`, chooses the victims
     /// that free space soonest, regardless of long-term write amplification.
     pub(crate) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
-        assert!(!self.state().is_reclaiming_snapshots(), "compaction runs between reclamation batches");
+        assert!(!self.state().is_reclaiming_snapshots(), "compaction runs during snapshot reclamation");
+        assert!(!self.state().is_checkpoint_running(), "compaction runs during a full checkpoint");
         let victims = self.choose_victims(urgent).await;
         if victims.is_empty() {
             return Ok(false);
@@ -481,7 +482,7 @@ impl LaneState {
             }
             self.table.move_to(source, Runs::of(runs));
         }
-        debug_assert!(moves.is_empty(), "all relocated data came from the victim");
+        assert!(moves.is_empty(), "segment {} is freed without recording all of its relocations", victim.0);
         self.dead.push(victim);
     }
 }

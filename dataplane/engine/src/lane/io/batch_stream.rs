@@ -180,6 +180,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Writes the relocation index, if any, and seals the segment. The stream must have been flushed.
     pub(crate) async fn seal_stream(&self, mut stream: Stream<C>) -> Result<(), LaneError> {
+        assert!(
+            stream.batch.is_none() && stream.in_flight.is_none(),
+            "a stream is sealed before it is flushed"
+        );
         let index = std::mem::take(&mut stream.index);
         if let Some(decoded) =
             index.encode(self.id, stream.segment(), stream.index_reserve_bytes, self.align_bytes)

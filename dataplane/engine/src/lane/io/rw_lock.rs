@@ -60,7 +60,7 @@ impl RwLock {
 
 impl Drop for SharedGuard<'_> {
     fn drop(&mut self) {
-        self.0.shared_count.set(self.0.shared_count.get() - 1);
+        self.0.shared_count.set(self.0.shared_count.get().checked_sub(1).expect("each guard is counted"));
         if self.0.is_exclusive.get() {
             self.0.changed.notify();
         }

@@ -131,6 +131,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let Some(SnapshotPhase::Reclaiming(reclamation)) = phase else {
             panic!("snapshot {number} left its reclamation batch");
         };
+        assert!(
+            reclamation.is_checkpointed,
+            "snapshot {number} is reclaimed before its deletion is checkpointed"
+        );
         let under_writes = !reclamation.released.is_empty();
         self.activity.update(|activity| {
             activity.snapshots_reclaimed += 1;
@@ -191,6 +195,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn reclaim_oldest_version(&self) -> Result<(), LaneError> {
         let (volume, floor, tree) = {
             let version = &self.state().reclaimer.discarded[0];
+            assert!(version.is_checkpointed, "a volume version is reclaimed before it is checkpointed");
             (version.volume, version.floor, version.tree.clone())
         };
         let mut released = Released::default();

@@ -149,7 +149,7 @@ impl<'a> ReservedBytes<'a> {
 
 impl Drop for ReservedBytes<'_> {
     fn drop(&mut self) {
-        self.0.set(self.0.get() - self.1);
+        self.0.set(self.0.get().checked_sub(self.1).expect("no more bytes are released than were claimed"));
     }
 }
 

@@ -129,6 +129,8 @@ pub struct LaneState {
     pub generation: Generation,
     /// The barrier of the running full checkpoint; `None` if none is running.
     barrier: Option<Barrier>,
+    /// The last generation that a durable full checkpoint includes.
+    checkpointed: Generation,
     /// The number of the next volume.
     pub next_volume: VolumeNumber,
     /// The compression method for new blocks.
@@ -279,6 +281,7 @@ impl LaneState {
             dirty_map_bytes: 0,
             generation: Generation::FIRST,
             barrier: None,
+            checkpointed: Generation::LOADED,
             next_volume: 1,
             compression: Compression::None,
             restoring: false,
@@ -502,6 +505,13 @@ impl LaneState {
         if number.birth() < self.birth {
             return self.alias_successor(number);
         }
+        // Liveness checks find the snapshots that can share a block by its birth.
+        assert!(
+            self.snapshots
+                .last_key_value()
+                .is_none_or(|(latest, snapshot)| *latest < number && snapshot.generation < self.generation),
+            "snapshot {number} must follow all others in birth and generation"
+        );
         let member = |volume: &Volume| SnapshotVolume {
             origin: volume.origin,
             size_bytes: volume.size_bytes,
@@ -613,7 +623,8 @@ impl LaneState {
 
     /// Releases the entries collected in `released`.
     pub fn release_all(&mut self, released: &Released) {
-        self.table.release_all(released, self.barrier.is_none());
+        assert!(self.barrier.is_none(), "reclamation releases blocks during a full checkpoint");
+        self.table.release_all(released, true);
     }
 
     /// Removes dead segments from the table and returns those that have chunks to delete.
@@ -645,9 +656,16 @@ impl LaneState {
         chunks
     }
 
+    /// Returns true from the barrier of a full checkpoint until it is durable or aborted.
+    #[must_use]
+    pub const fn is_checkpoint_running(&self) -> bool {
+        self.barrier.is_some()
+    }
+
     /// Sets the barrier of a full checkpoint at log address `address` and starts a new generation. Returns
     /// the dirty map bytes that the checkpoint takes over.
     pub fn begin_checkpoint(&mut self, address: Address) -> u64 {
+        assert!(self.barrier.is_none(), "a full checkpoint began while another was running");
         self.barrier = Some(Barrier { generation: self.generation, address });
         self.generation = self.generation.next();
         std::mem::take(&mut self.dirty_map_bytes)
@@ -657,6 +675,8 @@ impl LaneState {
     /// it does not need for deletion. `replay_start` is the log segment of its barrier.
     pub fn finish_checkpoint(&mut self, replay_start: SegmentId) {
         let barrier = self.barrier.take().expect("a checkpoint is running").generation;
+        assert!(barrier > self.checkpointed, "the generations of full checkpoints must increase");
+        self.checkpointed = barrier;
         let dead = self.remove_dead_segments(replay_start);
         self.dead.extend(dead);
         self.fold_counters();

@@ -330,6 +330,9 @@ impl Table {
 
     /// Removes a segment that has no live data and no chunks left.
     pub fn remove(&mut self, id: SegmentId) {
+        let live = self.get(id).map_or((0, 0), |segment| (segment.live.now(), segment.live.at_barrier()));
+        assert!(live.0 == 0 && self.is_empty(id), "segment {} is removed while it has live data", id.0);
+        assert!(live.1 == 0, "segment {} is removed while the last checkpoint needs it", id.0);
         self.sources.remove(&id);
         self.changed.insert(id);
         if let Some(segment) = self.segments.remove(&id) {
