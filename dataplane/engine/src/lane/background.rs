@@ -117,6 +117,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Self(inner)
     }
 
+    /// Runs compaction to reclaim space, and waits for it to finish.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint.
+    pub async fn reclaim_space(&self) -> Result<(), LaneError> {
+        self.0.request(Request::Space).await
+    }
+
     /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
     ///
     /// # Errors
@@ -163,7 +171,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Waits for `event`. Returns false if the lane is closed or fails first.
-    pub(crate) async fn unless_stopped(&self, event: impl Future<Output = ()>) -> bool {
+    pub(super) async fn unless_stopped(&self, event: impl Future<Output = ()>) -> bool {
         let mut event = pin!(event);
         let mut stopped = pin!(self.scheduler.wait_until(|| self.check().is_err()));
         poll_fn(|cx| {

@@ -4,7 +4,8 @@
 //! * `io`: reads, writes, reflink copies and compression.
 //! * `checkpoint`, `recovery`: saving the state, and loading it after a restart or crash.
 //! * `compaction`: garbage collection.
-//! * `snapshot`: snapshots, clones, restores and deletion.
+//! * `volumes`: creating, resizing and deleting volumes.
+//! * `snapshot`: snapshots, clones, restores, and the reclamation of deleted versions.
 //! * `space`: space reservation, write throttling and usage reports.
 //! * `integrity`: scrubbing, verification and replica repair.
 //! * `background`: the task that schedules checkpoints, reclamation and compaction.
@@ -21,6 +22,7 @@ mod recovery;
 mod snapshot;
 mod space;
 mod state;
+mod volumes;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;

@@ -15,7 +15,7 @@ use crate::segment::SegmentWriter;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Durably writes `record` under the next sequence number. Returns its address and its size in bytes.
-    pub(crate) async fn write_record(
+    pub(super) async fn write_record(
         &self,
         record: &mut Checkpoint,
     ) -> Result<(CheckpointAddress, usize), LaneError> {
@@ -102,7 +102,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
     /// is the log segment in which replay starts.
-    pub(crate) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
+    pub(super) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
         // A running checkpoint may refer to segments that are dead by now.
         assert!(!self.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
         if !self.commit_checkpoint(self.checkpointer.sequence(), replay_start).await {

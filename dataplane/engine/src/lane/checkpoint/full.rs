@@ -8,7 +8,7 @@
 //! 4. *Space.* Delete the segments that had no live data at the barrier.
 //!
 //! Most checkpoints are incremental on top of the last full one: see
-//! [`crate::lane::checkpoint::incremental`].
+//! [`super::incremental`].
 
 use ashlar_env::Env;
 use ashlar_env::units::VolumeId;
@@ -340,7 +340,7 @@ fn at_barrier(space: Option<Space>) -> (i64, i64) {
 /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
 /// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
 /// checkpoint is durable.
-pub(crate) fn segment_record((id, segment): (SegmentId, &Segment)) -> SegmentRecord {
+pub(super) fn segment_record((id, segment): (SegmentId, &Segment)) -> SegmentRecord {
     let is_referenced = segment.saved > 0 || segment.live.now() > 0;
     SegmentRecord {
         id,

@@ -12,7 +12,7 @@
 //!   reads.
 //! * *Pages* are released only by a durable full checkpoint or by the reclamation of a snapshot or volume.
 //!   Reclamation and a failed full checkpoint invalidate the base ([`Inner::invalidate_base`]). The base
-//!   stays valid while the next full checkpoint is in progress ([`crate::lane::checkpoint::interim`]).
+//!   stays valid while the next full checkpoint is in progress ([`super::interim`]).
 //! * *Segments* stay in the table until a full checkpoint drops them, but lose their chunks once they have no
 //!   live data.
 
@@ -41,7 +41,7 @@ const SLOTS_PER_RETAINED_SEGMENT: u32 = 256;
 const CHANGED_LEAF_BYTES: usize = 320;
 
 /// Size of a single-block write in a metadata delta, in bytes.
-pub(crate) const DELTA_BYTES_PER_WRITE: usize = 28;
+pub(super) const DELTA_BYTES_PER_WRITE: usize = 28;
 
 /// Metadata deltas may grow to the size of the maps divided by this value.
 const MAP_DIVISOR: usize = 32;
@@ -73,7 +73,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns a conservative estimate of how many more incremental checkpoints fit on the current base, if
     /// each has a delta of `delta_bytes` bytes.
-    pub(crate) fn incrementals_left(&self, delta_bytes: usize) -> usize {
+    pub(super) fn incrementals_left(&self, delta_bytes: usize) -> usize {
         if self.checkpointer.base.borrow().is_none() || self.state().has_pending_deletions() {
             return 0;
         }
@@ -94,7 +94,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// nearly every random write dirties another leaf. It then pays to wait until leaves have several changes
     /// each, provided that the changes fit in half of the leaf cache and that recovery reads fewer bytes of
     /// deltas than of maps.
-    pub(crate) fn delta_bytes_max(&self) -> usize {
+    pub(super) fn delta_bytes_max(&self) -> usize {
         let state = self.state();
         let mapped: i64 = state.volumes.values().map(|volume| volume.space.mapped.now()).sum();
         let (mapped, fanout) = (mapped.max(0) as usize, state.shape.fanout());
@@ -145,7 +145,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Durably writes an incremental checkpoint whose delta `delta` leads to log position `position`, and
     /// returns its address. `pages` is the map segment that a concurrent full checkpoint is writing, with its
     /// durable length in bytes.
-    pub(crate) async fn write_incremental(
+    pub(super) async fn write_incremental(
         &self,
         position: Position,
         delta: Vec<u8>,

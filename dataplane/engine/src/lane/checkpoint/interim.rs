@@ -19,7 +19,7 @@ use crate::log::Position;
 
 /// Tracks the interim checkpoints written since the barrier of the running full checkpoint.
 #[derive(Default)]
-pub(crate) struct Interim {
+pub(super) struct Interim {
     /// The log position of the barrier, and the delta before it that no checkpoint contains yet.
     barrier: Position,
     before: Vec<u8>,
@@ -40,7 +40,7 @@ impl Interim {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns how many bytes may be logged during a full checkpoint, given `logged` bytes awaiting it.
-    pub(crate) fn log_budget_during_checkpoint(&self, logged: u64) -> u64 {
+    pub(super) fn log_budget_during_checkpoint(&self, logged: u64) -> u64 {
         // Stay below the limit that stalls writers, so that they continue while the checkpoint finishes.
         let unsaved = self.config.checkpoint_bytes_max.saturating_sub(logged) / 8 * 7;
         let delta_bytes = (self.config.checkpoint_bytes as usize / BLOCK_BYTES * DELTA_BYTES_PER_WRITE)
@@ -53,7 +53,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Writes an interim checkpoint if enough has been logged to make one due. `pages` is the stream that the
     /// running full checkpoint writes its map pages to.
-    pub(crate) async fn write_interim_if_due(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
+    pub(super) async fn write_interim_if_due(&self, pages: &mut Stream<C>) -> Result<(), LaneError> {
         let pending = self.shared.delta.borrow().len().max(self.checkpointer.interim.borrow().before.len());
         let is_due = self.shared.logged_bytes.get() >= self.config.checkpoint_bytes;
         if !is_due || self.incrementals_left(pending) == 0 {

@@ -20,7 +20,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the number of needed but lost segments to record in the next checkpoint; 0 for a replicated
     /// lane.
-    pub(crate) fn lost_segment_count(&self) -> u16 {
+    pub(super) fn lost_segment_count(&self) -> u16 {
         if self.segments.is_replicated() {
             return 0;
         }

@@ -23,7 +23,7 @@ const EVICTED_PER_YIELD: usize = 128;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Saves `tree`, an immutable version of `volume`.
-    pub(crate) async fn save_map(
+    pub(super) async fn save_map(
         &self,
         volume: VolumeNumber,
         tree: &Tree,
@@ -92,7 +92,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Evicts saved leaves until the cache is within its limit.
-    pub(crate) async fn evict_all_excess(&self) {
+    pub(super) async fn evict_all_excess(&self) {
         let attempts = 2 * self.state().leaves.len();
         for _ in 0..=attempts / EVICTED_PER_YIELD {
             self.state().evict_leaves(self.leaves_max.get(), EVICTED_PER_YIELD);

@@ -33,7 +33,7 @@ const LEAVES_PER_PASS: usize = 2048;
 const BLOCKS_PER_YIELD: usize = 64;
 
 /// The volume and block at which the scan resumes.
-pub(crate) type Cursor = (VolumeNumber, u64);
+pub(super) type Cursor = (VolumeNumber, u64);
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Readdresses the relocated blocks in the next leaves, if the segment table has grown too large. The

@@ -338,7 +338,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns true if a version or a reflink still references `item`.
-    pub(crate) async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
+    async fn is_live(&self, item: &Item, versions: &mut Versions) -> Result<bool, LaneError> {
         loop {
             let generation = self.state().generation;
             if self.is_referenced(item, versions).await? {
@@ -402,7 +402,7 @@ fn cost_benefit(live: i64, capacity: i64, age: u32) -> f64 {
 }
 
 /// A version that could reference an item.
-pub(crate) enum Candidate {
+enum Candidate {
     /// The current version of the volume.
     Head,
     /// A version in a snapshot or awaiting reclamation, with its key in [`Versions`].

@@ -213,7 +213,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Rebuilds the corrupt replica of `segment` on `replica_index`. Returns true on success.
-    pub(crate) async fn repair_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
+    pub(super) async fn repair_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
         let healthy = self.healthy_replicas(segment);
         let has_device =

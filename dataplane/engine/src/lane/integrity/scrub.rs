@@ -108,7 +108,7 @@ impl Scrub {
 }
 
 /// Segment, replica index and byte offset.
-pub(crate) type CorruptionKey = (SegmentId, u8, u32);
+type CorruptionKey = (SegmentId, u8, u32);
 
 /// Why the verification of a segment stopped early.
 enum Stop {
@@ -193,7 +193,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Records corruption that was found outside a scrub pass.
-    pub(crate) fn record_corruption(&self, corruption: ScrubCorruption) {
+    pub(super) fn record_corruption(&self, corruption: ScrubCorruption) {
         let corruptions = &mut self.scrub.borrow_mut().corruptions;
         if corruptions.len() < CORRUPTIONS_MAX {
             corruptions.insert((corruption.segment, corruption.replica, corruption.byte), corruption);
@@ -201,7 +201,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the locations of the known corrupt data blocks.
-    pub(crate) fn known_corruptions(&self) -> BTreeSet<CorruptionKey> {
+    pub(super) fn known_corruptions(&self) -> BTreeSet<CorruptionKey> {
         let scrub = self.scrub.borrow();
         scrub
             .corruptions
@@ -212,7 +212,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Removes the corruption records in `known` that are not in `found`.
-    pub(crate) fn clear_corruptions(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
+    pub(super) fn clear_corruptions(&self, known: &BTreeSet<CorruptionKey>, found: &BTreeSet<CorruptionKey>) {
         self.scrub.borrow_mut().corruptions.retain(|key, _| !known.contains(key) || found.contains(key));
     }
 

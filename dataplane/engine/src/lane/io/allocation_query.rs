@@ -16,7 +16,7 @@ const LOOKUPS_MAX: usize = 16384;
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the allocation extents of `range`, which must be non-empty and within the volume. The result
     /// covers only a prefix of the range if the limit on lookups or extents is reached.
-    pub(crate) async fn extents(
+    pub(super) async fn extents(
         &self,
         volume: VolumeNumber,
         range: ByteRange,

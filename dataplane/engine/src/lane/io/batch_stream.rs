@@ -48,7 +48,7 @@ pub struct StreamStatus {
 
 /// Creates the batch buffer pool for `streams` streams, each of which fills one batch while the previous one
 /// is in flight. The pool is separate because writers that wait for space may hold all other buffers.
-pub(crate) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> BufPool {
+pub(super) fn batch_pool(env: &impl Env, batch_bytes: usize, streams: usize) -> BufPool {
     let class = CLASS_BYTES.iter().position(|bytes| batch_bytes <= *bytes);
     let mut limits = [0; CLASS_BYTES.len()];
     limits[class.expect("a batch fits in a buffer")] = streams * 2;
@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Seals the stream's segment and continues in a new one.
-    pub(crate) async fn roll_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
+    async fn roll_stream(&self, stream: &mut Stream<C>) -> Result<(), LaneError> {
         self.finish_stream(stream).await?;
         let next = self.open_stream(stream.kind).await?;
         let full = std::mem::replace(stream, next);

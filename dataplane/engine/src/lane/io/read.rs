@@ -44,7 +44,7 @@ enum Fault {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Fills `buf`, whose length is a multiple of the block size, from `volume` starting at block `first`.
-    pub(crate) async fn read_blocks(
+    pub(super) async fn read_blocks(
         &self,
         volume: VolumeNumber,
         first: u64,
@@ -231,7 +231,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let cover = self.pools.buffers.device.alloc(to - from).await;
         let read = self.segments.read_from(location.segment, replica, from as u32, cover).await;
         let mut bytes = read.map_err(Fault::Store)?;
-        // architecture: allows copy_within, because a page of a map is no payload
+        // architecture: allows copy_within, because a map page is not host data
         bytes.copy_within(start - from..start - from + len, 0);
         bytes.truncate(len);
         if crc32c(&bytes) == entry.crc() { Ok(bytes) } else { Err(Fault::Checksum) }

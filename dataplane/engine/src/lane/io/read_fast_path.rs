@@ -1,7 +1,7 @@
 //! The read fast paths, for uncompressed blocks whose map entries are in memory. Data that the device holds
 //! in memory is copied synchronously and verified while it is still in the CPU cache. Other contiguous data
 //! is read from the device directly into the caller's buffer. All other reads, and any that fail, take the
-//! general path ([`crate::lane::io::read`]).
+//! general path ([`super::read`]).
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
@@ -15,7 +15,7 @@ use crate::lane::state::VolumeNumber;
 use crate::map::Address;
 
 /// The result of a fast-path lookup.
-pub(crate) enum FastRead<K> {
+pub(super) enum FastRead<K> {
     /// The blocks were in memory and have been read.
     Done,
     /// The blocks are contiguous in one chunk.
@@ -23,7 +23,7 @@ pub(crate) enum FastRead<K> {
 }
 
 /// A run of contiguous, uncompressed blocks.
-pub(crate) struct DirectRead<K> {
+pub(super) struct DirectRead<K> {
     segment: SegmentId,
     chunk: K,
     offset: u32,
@@ -51,7 +51,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Looks up the whole blocks at byte `start` that fill `out`, which must lie within the volume, and
     /// copies them if they are in memory. Returns `None` if the general path is needed. The contents of `out`
     /// are unspecified unless the result is [`FastRead::Done`].
-    pub(crate) fn try_fast_read(
+    pub(super) fn try_fast_read(
         &self,
         volume: VolumeNumber,
         start: u64,
@@ -103,7 +103,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Runs [`DirectRead::read`]. On a replicated lane it also fails on a timeout, so that another replica is
     /// tried.
-    pub(crate) async fn read_direct(
+    pub(super) async fn read_direct(
         &self,
         direct: DirectRead<C::Chunk>,
         buf: BufMut,

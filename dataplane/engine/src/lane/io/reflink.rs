@@ -2,9 +2,9 @@
 //!
 //! The source's map entries are logged, so the log alone determines what a copy references. Until the record
 //! is applied the source must not release those blocks, so the copy holds an exclusive range lock on them
-//! ([`crate::lane::io::range_lock`]) and the write lock that excludes restores. Only blocks visible in a
+//! ([`super::range_guard`]) and the write lock that excludes restores. Only blocks visible in a
 //! volume are copied, never those that only a snapshot references, so blocks under reclamation gain no new
-//! references. [`crate::lane::state::reflink_counts`] has the reference counts.
+//! references. `state::reflink_counts` has the reference counts.
 //!
 //! Partial blocks, and ranges whose source and destination are aligned differently within a block, are copied
 //! as data. So is everything once the limit on reflinked blocks is reached.

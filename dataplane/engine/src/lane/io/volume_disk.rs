@@ -113,7 +113,7 @@ const fn blocks(start: u64, end: u64) -> (u64, u64) {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    pub(crate) async fn read_bytes(
+    pub(super) async fn read_bytes(
         &self,
         volume: VolumeNumber,
         start: u64,
@@ -139,7 +139,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Writes `data` at byte `start`. Takes a shared range lock for whole blocks, and an exclusive one
     /// otherwise.
-    pub(crate) async fn write_bytes(
+    pub(super) async fn write_bytes(
         this: &Rc<Self>,
         volume: VolumeNumber,
         start: u64,
@@ -188,7 +188,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Checks that the `len` bytes at `start` lie within the current size of `volume`.
-    pub(crate) fn check_bounds(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
+    pub(super) fn check_bounds(&self, volume: VolumeNumber, start: u64, len: u64) -> Result<(), LaneError> {
         let state = self.state();
         let size_bytes = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?.size_bytes;
         let inside = start.checked_add(len).is_some_and(|end| end <= size_bytes);

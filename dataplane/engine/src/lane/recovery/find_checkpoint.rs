@@ -46,7 +46,7 @@ impl From<FindError> for LaneError {
 }
 
 /// The result of scanning the checkpoint segments.
-pub(crate) struct Found {
+pub(super) struct Found {
     /// The newest valid checkpoint.
     pub record: Checkpoint,
     /// True if a newer checkpoint was started but is torn by a crash or corrupt.
@@ -62,7 +62,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Rejects a superseded checkpoint: a newer one is unreadable, and segments that this one needs are gone.
     /// `applied` is the result of loading its maps. With 1 replica, a segment is deleted only after a
     /// checkpoint that does not need it is durable, so the unreadable one must have been committed.
-    pub(crate) fn reject_superseded(
+    pub(super) fn reject_superseded(
         &self,
         found: &Found,
         applied: Result<(), LaneError>,
@@ -121,7 +121,7 @@ fn is_abandoned(record: &Checkpoint, committed: Option<CheckpointMin>) -> bool {
 ///
 /// # Errors
 /// [`LaneError::Corrupt`] if there is none, or the error of a store that might hold the newest one.
-pub(crate) async fn newest<C: Chunks>(
+pub(super) async fn newest<C: Chunks>(
     segments: &Segments<C>,
     committed: Option<CheckpointMin>,
 ) -> Result<Found, LaneError> {
@@ -174,7 +174,7 @@ pub(crate) async fn newest<C: Chunks>(
 }
 
 /// Reads the metadata deltas that `record` depends on, followed by its own, oldest first.
-pub(crate) async fn read_deltas<C: Chunks>(
+pub(super) async fn read_deltas<C: Chunks>(
     segments: &Segments<C>,
     record: &Checkpoint,
 ) -> Result<Vec<Vec<u8>>, LaneError> {

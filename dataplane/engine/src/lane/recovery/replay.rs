@@ -28,7 +28,7 @@ fn check(is_valid: bool, what: impl FnOnce() -> String) -> Checked {
 
 impl Shared {
     /// Validates and applies one event. `segment_bytes` is the capacity of a segment.
-    pub(crate) fn replay(
+    pub(super) fn replay(
         self: &std::rc::Rc<Self>,
         event: &DeltaEvent,
         segment_bytes: u32,
@@ -157,7 +157,7 @@ const NUMBER_MAX: u32 = u32::MAX - (1 << 16);
 const COUNT_END: u64 = 1 << 51;
 
 /// Checks that the numbers and counters in a checkpoint are plausible. `epoch` is the highest known epoch.
-pub(crate) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), LaneError> {
+pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), LaneError> {
     let snapshots = record.snapshots.iter().map(|snapshot| snapshot.number.0);
     let segments = record.segments.iter().map(|segment| segment.id.0);
     let others = [record.birth.0, record.next_volume, record.next_segment];
@@ -179,7 +179,7 @@ pub(crate) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
 }
 
 /// Checks that each map root in a checkpoint has a valid level and covers its volume.
-pub(crate) fn check_maps(record: &Checkpoint, shape: Shape) -> Result<(), LaneError> {
+pub(super) fn check_maps(record: &Checkpoint, shape: Shape) -> Result<(), LaneError> {
     let volumes = record.volumes.iter().map(|volume| (volume.root, volume.size_bytes));
     let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
     let member = member.map(|member| (member.root, member.size_bytes));

@@ -1,5 +1,6 @@
-//! Snapshots, clones and restores, and the deletion of snapshots and volumes.
+//! Snapshots, clones and restores, and the reclamation of deleted snapshots and volumes.
 
 pub(super) mod deletion;
 pub mod multi_lane;
-pub(super) mod operations;
+mod operations;
+mod restore;

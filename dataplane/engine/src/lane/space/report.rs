@@ -255,7 +255,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// See [`Lane::exclusive_bytes_of`].
-    pub(crate) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
+    pub(super) async fn volume_exclusive_bytes(&self, volume: VolumeNumber) -> Result<u64, LaneError> {
         let (this, before, floor) = {
             let state = self.state();
             let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;

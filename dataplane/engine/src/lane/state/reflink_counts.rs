@@ -2,7 +2,7 @@
 //! references it.
 //!
 //! A segment's live count includes each stored block once, however many references it has
-//! ([`crate::lane::state::segment_table`]). A block without reflinks has no entry here and is live while its
+//! ([`super::segment_table`]). A block without reflinks has no entry here and is live while its
 //! original references it. A reflinked block has an entry until its last reflink is released. The
 //! configuration limits the number of entries; beyond it, copies fall back to copying data.
 //!
