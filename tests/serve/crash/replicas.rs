@@ -70,7 +70,7 @@ fn wait_until_rebuilt(node: &Node) {
             .iter()
             .filter(|operation| operation.description == "rebuild missing replicas")
             .collect();
-        !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::LoadResult)
+        !rebuilds.is_empty() && rebuilds.iter().all(|rebuild| rebuild.state == OperationState::Done)
     });
 }
 

@@ -151,7 +151,7 @@ fn check_runs_concurrently_with_writers_and_can_be_cancelled() {
     node.wait_until("the check finishes", || state(whole.id) != OperationState::Running);
     let found = node.client.check(whole.id).unwrap();
     assert!(
-        found.state == OperationState::LoadResult && found.healthy && found.corruptions.is_empty(),
+        found.state == OperationState::Done && found.healthy && found.corruptions.is_empty(),
         "{found:?}"
     );
     let db = found.groups.iter().find(|group| group.group == "db").unwrap();

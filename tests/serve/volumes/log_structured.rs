@@ -218,10 +218,7 @@ fn device_is_drained_and_removed_while_in_use() {
     let output = cli_ok(&node, &["device", "remove", first, "--yes", "--watch"]);
     assert!(output.contains("done, after"), "{output}");
     let operations = node.client.operations().unwrap().operations;
-    assert!(
-        operations.iter().all(|operation| operation.state == OperationState::LoadResult),
-        "{operations:?}"
-    );
+    assert!(operations.iter().all(|operation| operation.state == OperationState::Done), "{operations:?}");
     assert_eq!(node.client.device(first).unwrap().state, DeviceState::Removed);
     for lba in 0..256 {
         host.assert_has(1, lba, lba as u8);
