@@ -1,12 +1,12 @@
 //! Generates the manual's reference pages from the built binary, and fails if the committed ones are stale.
-//! `ASHLAR_UPDATE_SNAPSHOTS=1` rewrites them.
+//! `UPDATE_EXPECTED=1` rewrites them.
 
 use std::collections::BTreeMap;
 
 use super::{ashlar, docs, start_node};
 use crate::harness::node::{NodeDir, cli_ok};
 
-const UPDATE: &str = "ASHLAR_UPDATE_SNAPSHOTS";
+const UPDATE: &str = "UPDATE_EXPECTED";
 
 /// Compares the page `docs/reference/{name}` with `body`, or rewrites it.
 fn check_page(name: &str, body: &str) {
