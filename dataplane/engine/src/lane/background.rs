@@ -250,12 +250,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return Ok(());
         }
         let before = self.compactor.reclaimed_bytes();
-        let made = self.compact_and_checkpoint(false).await;
-        if made == Err(LaneError::Full) {
+        let compacted = self.compact_and_checkpoint(false).await;
+        if compacted == Err(LaneError::Full) {
             // A retry would fail in the same way until something changes.
             self.compactor.mark_stalled(self.segments.next_number());
         }
-        made?;
+        compacted?;
         if space && self.compactor.reclaimed_bytes() <= before {
             // Overwritten blocks are only fully accounted for once a full checkpoint has merged the maps.
             self.checkpoint_and_reclaim().await?;
@@ -280,23 +280,23 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Runs a compaction round, then checkpoints to delete the emptied segments.
     async fn compact_and_checkpoint(&self, urgent: bool) -> Result<(), LaneError> {
-        let moved = self.compact(urgent).await;
+        let relocated = self.compact(urgent).await;
         // Checkpoint the completed relocations even if compaction failed later.
         let saved = self.checkpoint_log().await;
         // Throttle writers only for this part, not for the rest of the background round.
         self.throttle.end();
-        saved.and(moved.map(drop))
+        saved.and(relocated.map(drop))
     }
 
     /// Returns true if so few slots are free that compaction is due. The threshold is low, because space held
     /// free has no other use, but not zero, because writers consume free slots while compaction runs.
     fn is_low_on_space(&self) -> bool {
-        let part = self.config.free_share_min;
-        part > 0
+        let share = self.config.free_share_min;
+        share > 0
             && self.segments.stores().iter().any(|store| {
                 let info = store.info();
-                let some = (info.slots / 16).min(FREE_SLOTS_MIN);
-                info.free < some || u64::from(info.free) * 256 < u64::from(info.slots) * u64::from(part)
+                let free_min = (info.slots / 16).min(FREE_SLOTS_MIN);
+                info.free < free_min || u64::from(info.free) * 256 < u64::from(info.slots) * u64::from(share)
             })
     }
 }

@@ -74,9 +74,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for start in (0..len).step_by(MAX_BYTES) {
             let piece_len = (len - start).min(MAX_BYTES);
             let mut piece = pool.alloc(piece_len).await;
-            let some = &bytes[start.min(bytes.len())..(start + piece_len).min(bytes.len())];
-            piece[..some.len()].copy_from_slice(some);
-            piece[some.len()..].fill(0);
+            let encoded = &bytes[start.min(bytes.len())..(start + piece_len).min(bytes.len())];
+            piece[..encoded.len()].copy_from_slice(encoded);
+            piece[encoded.len()..].fill(0);
             pieces.push(piece.freeze());
             yield_now().await;
         }

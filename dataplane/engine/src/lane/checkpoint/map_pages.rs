@@ -83,9 +83,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.finish_stream(stream).await?;
         self.state().volatile_from = Some(stream.end());
-        for some in saved.chunks(EVICTED_PER_YIELD) {
-            some.iter().for_each(|block| tree.release_leaf(*block));
-            self.state().evict_leaves(self.leaves_max.get(), 2 * some.len());
+        for group in saved.chunks(EVICTED_PER_YIELD) {
+            group.iter().for_each(|block| tree.release_leaf(*block));
+            self.state().evict_leaves(self.leaves_max.get(), 2 * group.len());
             yield_now().await;
         }
         Ok(())

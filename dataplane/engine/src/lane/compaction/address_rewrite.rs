@@ -101,8 +101,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn readdress_all(&self, volume: VolumeNumber, relocated: &[(u64, Entry)]) -> Result<(), LaneError> {
-        for some in relocated.chunks(BLOCKS_PER_YIELD) {
-            for (block, entry) in some {
+        for group in relocated.chunks(BLOCKS_PER_YIELD) {
+            for (block, entry) in group {
                 loop {
                     let done = self.state().readdress(volume, *block, *entry, &self.range_locks);
                     match done {

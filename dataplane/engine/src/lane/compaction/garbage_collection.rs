@@ -147,8 +147,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         cache_candidates: bool,
     ) -> Vec<SegmentId> {
         let mut scored = Vec::new();
-        for some in segments.chunks(SCORED_PER_YIELD) {
-            self.score_victims(some, urgent, &mut scored);
+        for group in segments.chunks(SCORED_PER_YIELD) {
+            self.score_victims(group, urgent, &mut scored);
             if segments.len() > SCORED_PER_YIELD {
                 yield_now().await;
             }
@@ -300,11 +300,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn live_items(&self, victim: SegmentId, items: &[Item]) -> Result<Vec<Item>, LaneError> {
         let mut live = Vec::new();
         let mut versions = Versions::new();
-        for (at, some) in items.chunks(ITEMS_PER_YIELD).enumerate() {
+        for (at, group) in items.chunks(ITEMS_PER_YIELD).enumerate() {
             self.throttle.within_step(at * ITEMS_PER_YIELD, items.len());
             let uncertain: Vec<_> = {
                 let state = self.state();
-                some.iter().filter(|item| !state.is_dead(victim, item)).collect()
+                group.iter().filter(|item| !state.is_dead(victim, item)).collect()
             };
             for item in uncertain {
                 live.extend(self.live_item(victim, item, &mut versions).await?);

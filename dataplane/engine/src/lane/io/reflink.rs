@@ -141,11 +141,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let mut done = 0;
         while done < blocks {
-            let some = (self.data_bytes() >> BLOCK_SHIFT).min(blocks - done);
-            let buf = self.pools.buffers.blocks.alloc((some << BLOCK_SHIFT) as usize).await;
+            let count = (self.data_bytes() >> BLOCK_SHIFT).min(blocks - done);
+            let buf = self.pools.buffers.blocks.alloc((count << BLOCK_SHIFT) as usize).await;
             let data = self.read_blocks(piece.from, source + done, buf).await?;
             self.write_blocks(piece.to, target + done, data.freeze()).await?;
-            done += some;
+            done += count;
         }
         Ok(())
     }

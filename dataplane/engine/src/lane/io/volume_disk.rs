@@ -130,9 +130,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let cover =
                 self.read_blocks(volume, first, self.pools.buffers.partial_reads.alloc(len).await).await?;
             let skip = (from - (first << BLOCK_SHIFT)) as usize;
-            let some = (len - skip).min(buf.len() - done);
-            memcpy::copy(CopyPath::PartialBlock, &mut buf[done..done + some], &cover[skip..skip + some]);
-            done += some;
+            let piece_bytes = (len - skip).min(buf.len() - done);
+            memcpy::copy(
+                CopyPath::PartialBlock,
+                &mut buf[done..done + piece_bytes],
+                &cover[skip..skip + piece_bytes],
+            );
+            done += piece_bytes;
         }
         Ok(buf)
     }

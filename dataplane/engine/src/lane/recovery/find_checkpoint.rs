@@ -265,7 +265,7 @@ impl<C: Chunks> CheckpointList<'_, C> {
             return Ok(duplicate);
         }
         match self.search_duplicate(at, len).await? {
-            whole @ Probe::Valid(..) => Ok(whole),
+            valid @ Probe::Valid(..) => Ok(valid),
             // Keep the read error: the data after an unreadable record does not show what that record was.
             probe => first.map(|_| probe),
         }

@@ -354,11 +354,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let lock = self.reservation.lock().await;
             // Add the bytes only under the lock: earlier requests would otherwise include them and might be
             // refused.
-            let held = ReservedBytes::new(&self.reservation.claimed_bytes, bytes);
+            let claim = ReservedBytes::new(&self.reservation.claimed_bytes, bytes);
             match self.reserve_needed(&lock).await {
-                Ok(()) => return Ok(held),
+                Ok(()) => return Ok(claim),
                 Err(segments) => {
-                    drop(held);
+                    drop(claim);
                     bytes_max = self.available_in(segments);
                 }
             }

@@ -328,14 +328,14 @@ impl LaneState {
         };
         let inside = blocks.saturating_sub(first).min(entries.len() as u64) as usize;
         let before_barrier = self.barrier.is_none_or(|barrier| self.generation <= barrier.generation);
-        let mut copies = Vec::with_capacity(inside);
+        let mut reflinks = Vec::with_capacity(inside);
         for &entry in &entries[..inside] {
             // Take the reference before the old entry is released: both may point to the same block.
             let written_before_barrier = self.precedes_barrier(entry.address());
             self.table.add_reflink(entry, before_barrier, written_before_barrier);
-            copies.push(entry.reflinked(self.birth));
+            reflinks.push(entry.reflinked(self.birth));
         }
-        self.write(volume, first, &copies)
+        self.write(volume, first, &reflinks)
     }
 
     /// Returns true if the data at `address` was written before the running checkpoint's barrier, or if none
@@ -610,11 +610,11 @@ impl LaneState {
             let Some((number, block)) = self.leaves.pop_front() else { return };
             let durable = self.durable_before();
             let is_evictable = |page: Entry| page.is_empty() || page.address() < durable;
-            let stays = self
+            let is_retained = self
                 .volumes
                 .get_mut(&number)
                 .is_some_and(|volume| volume.tree.unload_leaf(block, is_evictable));
-            if stays {
+            if is_retained {
                 self.leaves.push_back((number, block));
             }
         }

@@ -161,11 +161,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             if matches!(outcome, ReadOutcome::Valid) || !self.inner.still_references(version, item).await? {
                 return Ok(());
             }
-            let stayed = place.is_some() && self.inner.state().table.resolve(item.entry.address()) == place;
+            let is_unmoved =
+                place.is_some() && self.inner.state().table.resolve(item.entry.address()) == place;
             // A replica is briefly missing while it is rebuilt, and permanently once it is dropped.
             let exists = !matches!(outcome, ReadOutcome::Unreadable(StoreError::NotFound));
             last = (place, outcome);
-            if stayed && exists {
+            if is_unmoved && exists {
                 confirmations += 1;
                 if confirmations == CONFIRMATIONS {
                     break;
@@ -227,11 +228,12 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             self.unrepairable.extend(replica);
         }
         let others = inner.segments.all().without(ReplicaSet::of(replica_index));
-        let mut elsewhere = false;
+        let mut has_intact_replica = false;
         if let Some(place) = place.filter(|_| !repaired) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
             for other in others.iter() {
-                elsewhere |= matches!(inner.read_and_verify(item.entry, at, other).await, ReadOutcome::Valid);
+                has_intact_replica |=
+                    matches!(inner.read_and_verify(item.entry, at, other).await, ReadOutcome::Valid);
             }
         }
         let mut what = match outcome {
@@ -239,7 +241,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             ReadOutcome::Unreadable(error) => format!("read failed: {error}"),
             ReadOutcome::Mismatch | ReadOutcome::Valid => "checksum mismatch".to_owned(),
         };
-        if elsewhere {
+        if has_intact_replica {
             what += " (another replica is intact)";
         }
         let span = item.level.map_or(1, |level| inner.state().shape.span(level));
