@@ -5,4 +5,4 @@ mod fake;
 mod initiator;
 mod load;
 mod portal;
-mod wires;
+mod wire_formats;

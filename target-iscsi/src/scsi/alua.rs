@@ -7,7 +7,7 @@ use ashlar_env::Volume;
 use ashlar_env::reservation::Access;
 
 use super::block::good;
-use super::long::{self, Io};
+use super::multi_step::{self, Io};
 use super::sense::{Asc, Failure, Key, Sense};
 use super::units::{Context, GroupChange, MappedUnit};
 use super::{Data, Status, Step};
@@ -128,7 +128,7 @@ pub(super) fn set<V: Volume>(
     let callback = command.units.change_group();
     let (io, nexus) = (Io::new(command, unit), Arc::clone(command.nexus.state()));
     let shared = Arc::clone(command.nexus.shared());
-    Ok(long::step(unit, async move {
+    Ok(multi_step::step(unit, async move {
         io.permit(Access::Write).await?;
         for (group, state) in wanted {
             let PortGroup { target, number, .. } = &groups[group];

@@ -7,7 +7,7 @@ use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{Operation, VolumeInfo};
 
 use super::finish::Kind;
-use super::long::{self, Io, LongReadPermit, Repeat};
+use super::multi_step::{self, Io, LongReadPermit, Repeat};
 use super::sense::{Asc, Failure, Sense};
 use super::table::{Code, Entry};
 use super::units::{Context, MappedUnit, TRANSFER_BYTES_MAX};
@@ -189,7 +189,7 @@ impl<V: Volume> Block<'_, V> {
             return Ok(self.operate(Operation::Read { range }));
         }
         let permit = LongReadPermit::take(&self.command.units.long_reads)?;
-        Ok(long::step(self.unit, self.io().read(range, permit)))
+        Ok(multi_step::step(self.unit, self.io().read(range, permit)))
     }
 
     fn write(&self, data: Data) -> Result<Step<V>, Failure> {
@@ -202,7 +202,7 @@ impl<V: Volume> Block<'_, V> {
             return Ok(self.operate(Operation::Write { range, data: data.gather(), durability }));
         }
         let io = self.io();
-        Ok(long::step(self.unit, async move {
+        Ok(multi_step::step(self.unit, async move {
             io.write(range, &data, durability).await?;
             Ok(Data::None)
         }))
@@ -225,12 +225,12 @@ impl<V: Volume> Block<'_, V> {
         let range = self.range;
         match byte_check(self.cdb()) {
             0 if range.blocks() == 0 => Ok(good()),
-            0 if self.bytes() <= long::VERIFY_BYTES_MAX as u64 => {
+            0 if self.bytes() <= multi_step::VERIFY_BYTES_MAX as u64 => {
                 Ok(self.operate(Operation::Verify { range }))
             }
             0 => {
                 let io = self.io();
-                Ok(long::step(self.unit, async move {
+                Ok(multi_step::step(self.unit, async move {
                     io.verify(range).await?;
                     Ok(Data::None)
                 }))
@@ -251,7 +251,7 @@ impl<V: Volume> Block<'_, V> {
             return Ok(self.operate(Operation::Compare { range, expected: data.gather() }));
         }
         let io = self.io();
-        Ok(long::step(self.unit, async move {
+        Ok(multi_step::step(self.unit, async move {
             io.compare(range, &data).await?;
             Ok(Data::None)
         }))
@@ -275,7 +275,7 @@ impl<V: Volume> Block<'_, V> {
 
     fn repeat(&self, data: &Data, how: Repeat) -> Step<V> {
         let (io, range, block) = (self.io(), self.range, data.gather());
-        long::step(self.unit, async move {
+        multi_step::step(self.unit, async move {
             io.repeat(range, &block, how).await?;
             Ok(Data::None)
         })
@@ -292,7 +292,7 @@ impl<V: Volume> Block<'_, V> {
         if range.blocks() == 0 {
             return Ok(good());
         }
-        Ok(long::step(self.unit, async move {
+        Ok(multi_step::step(self.unit, async move {
             // Write with FUA, because verification applies to the medium.
             io.write(range, &data, Durability::Fua).await?;
             if compares {
@@ -332,7 +332,7 @@ impl<V: Volume> Block<'_, V> {
         if range.blocks() == 0 {
             return Ok(good());
         }
-        Ok(long::step(self.unit, async move {
+        Ok(multi_step::step(self.unit, async move {
             io.or(range, &data, durability).await?;
             Ok(Data::None)
         }))

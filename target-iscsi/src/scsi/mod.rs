@@ -27,10 +27,10 @@ mod finish;
 #[cfg(test)]
 mod hostile;
 mod inquiry;
-mod long;
 pub mod lun;
 mod mode;
 mod mode_select;
+mod multi_step;
 pub mod nexus;
 mod opcodes;
 mod report;

@@ -7,8 +7,8 @@ use ashlar_env::Volume;
 use ashlar_env::reservation::Access;
 use ashlar_env::volume::VolumeInfo;
 
-use super::long::{self, Io};
 use super::mode::{D_SENSE, PageInputs, SWP, Values, block_descriptor, page};
+use super::multi_step::{self, Io};
 use super::sense::{Asc, Failure, Sense};
 use super::shared::UnitState;
 use super::table::Code;
@@ -45,7 +45,7 @@ pub(super) fn start<V: Volume>(
     let control = parse(command, unit, info, data)?;
     let (io, state, id) = (Io::new(command, unit), Arc::clone(&unit.state), info.id);
     let (shared, session) = (Arc::clone(command.units.shared()), command.issuer().session);
-    Ok(long::step(unit, async move {
+    Ok(multi_step::step(unit, async move {
         io.permit(Access::Write).await?;
         if let Some(control) = control
             && apply(&state, &control)

@@ -34,18 +34,18 @@
 //! separate pool. Conversely, a write that has buffers for its whole transfer never queues for its R2T.
 //! Otherwise waiting writes could hold all the buffers that they are waiting for.
 
-mod admit;
+mod admission;
 mod command;
 mod data_out;
 mod data_out_buffer;
 mod incoming;
 mod login_phase;
-mod manage;
 mod order;
 mod receive;
 mod reply;
 mod request;
 mod send;
+mod task_management;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -70,14 +70,14 @@ use crate::scsi::{Completion, Data, Request};
 use crate::view::Targets;
 use crate::wire::Bhs;
 use crate::wire::response::RejectReason;
-pub use admit::Admission;
+pub use admission::Admission;
 use login_phase::LoginState;
-use manage::Drain;
 pub use order::TaskOrder;
 use receive::Receive;
 use reply::{Done, Reply, Residual};
 pub use send::BATCH_SLICES as SEND_SLICES_MAX;
 use send::{CommandNumbers, Sender};
+use task_management::Drain;
 use tasks::{State, Tasks};
 use text::Texts;
 use timers::Timeouts;

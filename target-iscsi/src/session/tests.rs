@@ -3,7 +3,7 @@
 
 mod host;
 mod hostile;
-mod manage;
+mod task_management;
 mod text;
 
 use ashlar_env::memcpy::{CopyPath, thread_copied_bytes};

@@ -1,12 +1,12 @@
 //! Reservations: PERSISTENT RESERVE IN and OUT (SPC-4), RESERVE and RELEASE (SPC-2).
 //!
 //! The volume owns the reservation state, which all nexuses and NVMe hosts share. This module handles the
-//! CDBs and parameter data. [`notices`] raises the unit attentions for changes.
+//! CDBs and parameter data. [`notifications`] raises the unit attentions for changes.
 
 pub mod allowed;
 pub mod input;
 pub mod kind;
-mod notices;
+mod notifications;
 pub mod output;
 #[cfg(test)]
 mod tests;
@@ -25,7 +25,7 @@ use super::units::{Context, MappedUnit};
 use super::{Cdb, Completion, Data, Status, Step, Units, finish};
 use output::{Action, Requester};
 
-pub use notices::NoticeForwarder;
+pub use notifications::NoticeForwarder;
 
 /// Executes PERSISTENT RESERVE IN.
 pub(super) fn persistent_in<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Step<V> {
