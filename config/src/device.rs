@@ -102,7 +102,7 @@ fn read<'a>(
         let message = format!("unknown key `{}` in [[device]]", crate::keys::shown(name));
         errors.add(key.span(), message, Some(help));
     }
-    let section = Section::of(table, "device", errors);
+    let section = Section::from_table(table, "device", errors);
     if let Some(span) = section.span("pci") {
         let pci = section.read("pci", None, |value| value::pci(value).map(Some));
         for other in ["path", "file", "size", "backend"] {

@@ -123,7 +123,7 @@ impl<'s, 'a> Section<'s, 'a> {
     }
 
     /// Wraps one table of an array of tables.
-    pub(crate) fn of(table: &'s DeTable<'a>, path: &'static str, errors: &'s Errors<'a>) -> Self {
+    pub(crate) fn from_table(table: &'s DeTable<'a>, path: &'static str, errors: &'s Errors<'a>) -> Self {
         Self { path, table: Some(table), errors }
     }
 

@@ -36,7 +36,7 @@ pub(super) fn limits(state: &State, before: &Limits, now: Instant) -> (Limits, V
     for host in state.hosts().values() {
         let Some(rates) = rates(&host.limits) else { continue };
         let names = [host.nqn.as_ref().map(|nqn| nqn.as_str()), host.iqn.as_ref().map(|iqn| iqn.as_str())];
-        let keys: Vec<_> = names.into_iter().flatten().map(InitiatorKey::of).collect();
+        let keys: Vec<_> = names.into_iter().flatten().map(InitiatorKey::from_name).collect();
         let account = Limiter::updated(rates, keys.iter().find_map(|key| before.hosts.get(key)), now);
         waits.push(("host", host.name.to_string(), Arc::clone(&account.waits)));
         limits.hosts.extend(keys.into_iter().map(|key| (key, Arc::clone(&account))));

@@ -175,7 +175,7 @@ impl Access {
     /// Returns the authentication required of the initiator with this lower-case name, or `None` if it may
     /// not log in.
     #[must_use]
-    pub fn of(&self, initiator: &str) -> Option<Host> {
+    pub fn allowed_host(&self, initiator: &str) -> Option<Host> {
         match self {
             Self::AnyHost(_) => Some(Host::default()),
             Self::Hosts(hosts) => hosts.get(initiator).cloned(),

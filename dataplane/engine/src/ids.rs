@@ -144,7 +144,7 @@ pub enum SegmentKind {
 impl SegmentKind {
     /// Returns the kind with the on-disk code `code`, if there is one.
     #[must_use]
-    pub const fn of(code: u8) -> Option<Self> {
+    pub const fn from_code(code: u8) -> Option<Self> {
         match code {
             1 => Some(Self::Log),
             2 => Some(Self::Map),

@@ -68,7 +68,7 @@ impl InitiatorKey {
     /// Returns the key for an NQN or a lower-case iSCSI name. A hash collision only makes two hosts share a
     /// limit, which an attacker could also achieve by claiming the other's name.
     #[must_use]
-    pub fn of(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         // FNV-1a.
         let fold = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         Self(name.bytes().fold(0xcbf2_9ce4_8422_2325, fold).max(1))

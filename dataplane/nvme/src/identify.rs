@@ -222,7 +222,7 @@ fn best_format(page: &[u8; PAGE_BYTES], count: usize) -> Option<u8> {
 impl NamespaceInfo {
     /// Returns an empty placeholder for a namespace that has not been identified yet.
     pub(crate) fn unknown() -> Self {
-        Self::of(&[0; PAGE_BYTES], 0, 9, false)
+        Self::from_page(&[0; PAGE_BYTES], 0, 9, false)
     }
 
     /// Parses Identify Namespace (CNS 00h).
@@ -255,10 +255,10 @@ impl NamespaceInfo {
         if blocks > u64::MAX >> (block_shift + 1) {
             return Err(IdentifyError::TooLarge(blocks));
         }
-        Ok(Self::of(page, blocks, block_shift, protected))
+        Ok(Self::from_page(page, blocks, block_shift, protected))
     }
 
-    fn of(page: &[u8; PAGE_BYTES], blocks: u64, block_shift: u8, protected: bool) -> Self {
+    fn from_page(page: &[u8; PAGE_BYTES], blocks: u64, block_shift: u8, protected: bool) -> Self {
         let features = page[24];
         let block = 1_u32 << block_shift;
         let hints = features & (1 << 4) != 0;

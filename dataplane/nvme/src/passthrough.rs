@@ -20,17 +20,17 @@ impl PassthroughCommand {
     /// Builds `operation` on `blocks` blocks starting at `lba`. A deallocation's data is a [`Self::range`].
     #[must_use]
     pub fn new(info: &NamespaceInfo, nsid: u32, operation: Operation, lba: u64, blocks: u32) -> Self {
-        Self::of(io_command(info, nsid, operation, lba, blocks))
+        Self::from_entry(io_command(info, nsid, operation, lba, blocks))
     }
 
     /// Builds an Identify command for a namespace, or for the controller if `nsid` is 0. Its data is one
     /// page.
     #[must_use]
     pub fn identify(nsid: u32, cns: u8) -> Self {
-        Self::of(Entry::new(admin::IDENTIFY).namespace(nsid).dword(10, u32::from(cns)))
+        Self::from_entry(Entry::new(admin::IDENTIFY).namespace(nsid).dword(10, u32::from(cns)))
     }
 
-    fn of(entry: Entry) -> Self {
+    fn from_entry(entry: Entry) -> Self {
         let mut bytes = [0; PASSTHROUGH_BYTES];
         bytes[..64].copy_from_slice(&entry.0);
         Self(bytes)

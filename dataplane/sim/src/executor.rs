@@ -341,7 +341,7 @@ impl Control {
     /// If the node is down or has no such reactor.
     #[must_use]
     pub fn env(&self, node: NodeId, reactor: u16) -> SimEnv {
-        SimEnv::of(&self.world, node, reactor)
+        SimEnv::for_reactor(&self.world, node, reactor)
     }
 
     /// Starts a task on a reactor. The run does not wait for it.

@@ -32,7 +32,7 @@ impl NodeId {
     }
 
     /// Returns the node and network that `ip` belongs to. A loopback address belongs to `here`.
-    pub(crate) fn of(ip: IpAddr, here: Self) -> Option<(Self, u8)> {
+    pub(crate) fn from_ip(ip: IpAddr, here: Self) -> Option<(Self, u8)> {
         match ip {
             IpAddr::V4(v4) if v4.is_loopback() => Some((here, 0)),
             IpAddr::V4(v4) => match v4.octets() {
@@ -149,7 +149,7 @@ struct EnvInner {
 
 impl SimEnv {
     /// Returns the shared environment of `reactor` in the current incarnation of `node`.
-    pub(crate) fn of(world: &Rc<World>, node: NodeId, reactor: u16) -> Self {
+    pub(crate) fn for_reactor(world: &Rc<World>, node: NodeId, reactor: u16) -> Self {
         let mut nodes = world.nodes.borrow_mut();
         let it = nodes.get_mut(node);
         assert!(it.alive, "node {} is down", it.name);

@@ -19,7 +19,7 @@ pub enum Failure {
 
 impl Failure {
     /// Converts the failure of the command `what` into a client error.
-    pub(super) fn of(self, what: &'static str) -> ClientError {
+    pub(super) fn into_client_error(self, what: &'static str) -> ClientError {
         match self {
             Self::Nvme(status) => ClientError::Status { what, status, dw0: 0 },
             Self::Scsi(outcome) => ClientError::Scsi { what, outcome },

@@ -463,7 +463,7 @@ impl<'a> RunState<'a> {
             Kind::Zero => "Write Zeroes",
             Kind::Flush => "Flush",
         };
-        if failure.of(kind).is_path_failure() && self.options.survive_reconnect > 0.0 {
+        if failure.into_client_error(kind).is_path_failure() && self.options.survive_reconnect > 0.0 {
             // Back off, so that a persistent rejection does not cause a busy loop.
             std::thread::sleep(Duration::from_millis(1));
             self.repeat.push(op);

@@ -75,7 +75,7 @@ fn case(samples: &[&Sample], name: &str, targets: &[&String]) -> Case {
     };
     let measured = targets.iter().enumerate().filter_map(|(at, &target)| {
         let ours = of(target);
-        let ratio = |&other: &&String| Some((other.clone(), Spread::of(ratios(&ours, &of(other)))?));
+        let ratio = |&other: &&String| Some((other.clone(), Spread::from_values(ratios(&ours, &of(other)))?));
         Some((target.clone(), measured(&ours, targets[at + 1..].iter().filter_map(ratio).collect())?))
     });
     Case { name: name.into(), targets: measured.collect() }
@@ -83,8 +83,9 @@ fn case(samples: &[&Sample], name: &str, targets: &[&String]) -> Case {
 
 /// Aggregates one target's samples. Returns `None` if they are only instruction counts.
 fn measured(samples: &[&Sample], ratios: BTreeMap<String, Spread>) -> Option<Measured> {
-    let spread =
-        |part: fn(&Sample) -> Option<f64>| Spread::of(samples.iter().filter_map(|sample| part(sample)));
+    let spread = |part: fn(&Sample) -> Option<f64>| {
+        Spread::from_values(samples.iter().filter_map(|sample| part(sample)))
+    };
     Some(Measured {
         iops: spread(|sample| sample.iops)?,
         p50_us: spread(|sample| Some(sample.latency()?.p50_us)),

@@ -25,7 +25,7 @@ fn the_target_reads_what_the_initiator_writes() {
     let read = ScsiCommand::read_from_bytes(made.as_bytes()).unwrap();
     assert_eq!(
         (read.opcode, read.length),
-        (opcode::SCSI_COMMAND | opcode::IMMEDIATE, Length::of_data(0x01_02_03))
+        (opcode::SCSI_COMMAND | opcode::IMMEDIATE, Length::for_data(0x01_02_03))
     );
     assert_eq!((read.lun.get(), read.itt.get()), (0x0102_0304_0506_0708, 0x1111));
     assert_eq!((read.expected_bytes.get(), read.cmd_sn.get()), (0x2222, 0x3333));
@@ -77,7 +77,7 @@ fn the_initiator_reads_what_the_target_writes() {
     let numbers = Numbers { stat_sn: U32::new(1), exp_cmd_sn: U32::new(2), max_cmd_sn: U32::new(3) };
 
     let mut data = DataIn::new_zeroed();
-    (data.numbers, data.length, data.status) = (numbers, Length::of_data(0x01_02_03), 9);
+    (data.numbers, data.length, data.status) = (numbers, Length::for_data(0x01_02_03), 9);
     (data.itt, data.ttt, data.data_sn) = (U32::new(4), U32::new(5), U32::new(6));
     (data.offset, data.residual) = (U32::new(7), U32::new(8));
     let seen = read(data.as_bytes());

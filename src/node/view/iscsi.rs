@@ -358,7 +358,7 @@ mod tests {
         let view = targets(&state, &BTreeMap::new(), &BTreeSet::new(), false, &[]);
         let target = &view.targets["iqn.2026-11.io.ashlar:vm"];
         assert!(matches!(target.access, Access::AnyHost(_)));
-        assert_eq!(target.access.of("iqn.2014-08.org.example:two"), Some(Host::default()));
+        assert_eq!(target.access.allowed_host("iqn.2014-08.org.example:two"), Some(Host::default()));
         let two = target.credentials_of("iqn.2014-08.org.example:two").unwrap();
         assert_eq!(two.chap.unwrap().secret.bytes(), b"of-the-host-1");
         assert_eq!(two.mutual.unwrap().user, "iqn.2026-11.io.ashlar:vm");

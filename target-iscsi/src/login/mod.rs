@@ -43,7 +43,7 @@ enum Stage {
 }
 
 impl Stage {
-    fn of(code: u8) -> Option<Self> {
+    fn from_code(code: u8) -> Option<Self> {
         [Self::Security, Self::Operational, Self::FullFeature]
             .into_iter()
             .find(|stage| *stage as u8 == code & 3)
@@ -104,7 +104,7 @@ impl Established {
     pub fn is_admitted_by(&self, targets: &Targets) -> bool {
         let Some(name) = &self.target else { return true };
         let rule = |targets: &Targets| {
-            targets.targets.get(name).and_then(|target| target.access.of(&self.initiator))
+            targets.targets.get(name).and_then(|target| target.access.allowed_host(&self.initiator))
         };
         rule(targets).is_some_and(|now| rule(&self.admitted_by) == Some(now))
     }
@@ -220,7 +220,7 @@ impl Login {
             version_max: header.version_max,
             version_min: header.version_min,
         };
-        let stage = Stage::of(header.flags >> 2).ok_or(LoginStatus::InitiatorError)?;
+        let stage = Stage::from_code(header.flags >> 2).ok_or(LoginStatus::InitiatorError)?;
         if self.fixed.is_none() {
             if header.version_min != 0 {
                 return Err(LoginStatus::UnsupportedVersion);
@@ -236,7 +236,7 @@ impl Login {
         if bad {
             return Err(LoginStatus::InitiatorError);
         }
-        let next = Stage::of(header.flags).filter(|next| *next > stage);
+        let next = Stage::from_code(header.flags).filter(|next| *next > stage);
         match (transit, next) {
             (false, _) => Ok(None),
             (true, Some(next)) => Ok(Some(next)),

@@ -67,7 +67,7 @@ pub(super) fn identify(
         "Normal" => {
             let name = get("TargetName").ok_or(LoginStatus::MissingParameter)?;
             let (name, target) = targets.find(name).ok_or(LoginStatus::TargetNotFound)?;
-            let rule = target.access.of(&initiator);
+            let rule = target.access.allowed_host(&initiator);
             if !target.is_reached_at(local) {
                 // Do not reveal the target's address to an unauthorised initiator.
                 let redirect = rule.and_then(|_| targets.redirect_address(target, local));

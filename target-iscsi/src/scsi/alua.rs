@@ -48,7 +48,7 @@ impl PortGroup {
     }
 
     /// Builds port group `number` of `target`, whose iSCSI name is `name`.
-    pub(super) fn of(name: &str, target: &Target, portals: &[Portal], number: u16) -> Self {
+    pub(super) fn new(name: &str, target: &Target, portals: &[Portal], number: u16) -> Self {
         let state = target.port_groups.get(&number).copied().unwrap_or_default();
         let ports = ports(target, portals).map(|portal| target.port_at(portal.tag));
         // TARGET PORT COUNT is a 1-byte field.
@@ -61,7 +61,7 @@ impl PortGroup {
 fn groups<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Vec<PortGroup> {
     let name = command.nexus.name();
     let (target, portals) = (command.units.target(), command.units.portals());
-    let mut groups = vec![PortGroup::of(&name.target, target, portals, unit.unit.port_group)];
+    let mut groups = vec![PortGroup::new(&name.target, target, portals, unit.unit.port_group)];
     groups.extend(command.nexus.shared().other_port_groups(unit.unit.volume.id, name));
     groups.sort_by_key(|group| group.number);
     groups

@@ -150,7 +150,7 @@ fn i22_copies_with_unreachable_units() {
     let segment = || block_segment(0, 1, 8, 0, 0);
     // A logical unit of another target.
     let foreign = TestVolume::new(77, BlockSize::B512, 8192);
-    let _tenant = TestBed::of(std::sync::Arc::clone(&fixture.bed.shared), vec![foreign.clone()]);
+    let _tenant = TestBed::with_shared(std::sync::Arc::clone(&fixture.bed.shared), vec![foreign.clone()]);
     let foreign_cscd = naa_cscd(&vpd::naa(foreign.info().id));
     assert_eq!(copy(&list(1, 0, &[foreign_cscd.clone(), own.clone()], &[segment()])), Some((0xA, 0x0D, 2)));
     assert_eq!(copy(&list(1, 0, &[own.clone(), foreign_cscd], &[segment()])), Some((0xA, 0x0D, 2)));
@@ -317,7 +317,7 @@ fn i27_invalid_tokens_and_list_identifiers() {
     };
     assert_eq!(write(&changed(100)), Some((5, 0x23, 5)), "forged");
     assert_eq!(write(&changed(7)), Some((5, 0x23, 0x0A)), "wrong token length");
-    let tenant = TestBed::of(
+    let tenant = TestBed::with_shared(
         std::sync::Arc::clone(&fixture.bed.shared),
         vec![TestVolume::new(77, BlockSize::B512, 8192)],
     );

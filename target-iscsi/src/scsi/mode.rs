@@ -38,8 +38,8 @@ pub(super) struct PageInputs<'a> {
 }
 
 impl<'a> PageInputs<'a> {
-    pub fn of<V: Volume>(command: &Context<'_, V>, unit: &'a MappedUnit<V>, info: &'a VolumeInfo) -> Self {
-        Self { state: &unit.state, info, space: space::of(command, unit, info) }
+    pub fn new<V: Volume>(command: &Context<'_, V>, unit: &'a MappedUnit<V>, info: &'a VolumeInfo) -> Self {
+        Self { state: &unit.state, info, space: space::for_unit(command, unit, info) }
     }
 
     /// Returns the entries of [`PAGES`] that this unit supports.
@@ -98,7 +98,7 @@ pub(super) fn sense<V: Volume>(
         2 => Values::Default,
         _ => return Err(Sense::illegal(Asc::NO_SAVING).into()),
     };
-    let inputs = PageInputs::of(command, unit, info);
+    let inputs = PageInputs::new(command, unit, info);
     let pages = chosen(cdb.head[2] & 0x3F, cdb.head[3], inputs)?;
     let long_lba = long && cdb.head[1] & 0x10 != 0;
     let descriptor = if cdb.head[1] & 0x08 != 0 { Vec::new() } else { block_descriptor(info, long_lba) };

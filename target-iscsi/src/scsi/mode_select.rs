@@ -85,7 +85,7 @@ fn parse<V: Volume>(
     header(&mut list, long, info)?;
     let mut control = None;
     while list.at < len {
-        control = next_page(&mut list, PageInputs::of(command, unit, info))?.or(control);
+        control = next_page(&mut list, PageInputs::new(command, unit, info))?.or(control);
     }
     Ok(control)
 }

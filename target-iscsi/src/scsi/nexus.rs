@@ -49,7 +49,7 @@ impl NexusState {
     /// invalid.
     pub(super) fn new(name: NexusName, port: u16, session: u64) -> Option<Self> {
         let reservation = reservation::Nexus::new(&name.initiator, name.isid, port)?;
-        let initiator = InitiatorKey::of(reservation.initiator());
+        let initiator = InitiatorKey::from_name(reservation.initiator());
         let issuer = Issuer { initiator, ..Issuer::new(reservation.host(), session) };
         Some(Self {
             name,

@@ -156,8 +156,8 @@ impl Shared {
         let others = others.filter(|(name, _)| *name != nexus.target).filter_map(|(name, number)| {
             let target = &targets[name];
             // An initiator must not see, let alone change, the groups of a target that it cannot access.
-            target.access.of(&nexus.initiator)?;
-            Some(PortGroup::of(name, target, portals, *number))
+            target.access.allowed_host(&nexus.initiator)?;
+            Some(PortGroup::new(name, target, portals, *number))
         });
         others.filter(PortGroup::is_reached).collect()
     }

@@ -24,7 +24,7 @@ pub struct Space {
 }
 
 /// Returns the usage of the space that this unit shares, or `None` if it shares none or the usage is unknown.
-pub(super) fn of<V: Volume>(
+pub(super) fn for_unit<V: Volume>(
     command: &Context<'_, V>,
     unit: &MappedUnit<V>,
     info: &VolumeInfo,

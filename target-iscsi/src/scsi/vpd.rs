@@ -57,7 +57,9 @@ pub(super) fn page<V: Volume>(
         0x8F => third_party::page(info, command.units.copy_env().is_some()),
         0xB0 => limits(info),
         0xB1 => characteristics(),
-        _ => provisioning(space::of(command, unit, info).map_or(0, |_| space::exponent(info.block_size))),
+        _ => {
+            provisioning(space::for_unit(command, unit, info).map_or(0, |_| space::exponent(info.block_size)))
+        }
     };
     let mut data = vec![0, page];
     data.extend((body.len() as u16).to_be_bytes());

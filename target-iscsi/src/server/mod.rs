@@ -87,7 +87,7 @@ where
         let dispatcher = Dispatcher::new(env.clone(), mesh, limiter);
         let is_local = dispatcher.local_id() == registry_reactor;
         let registry = is_local.then(|| RefCell::new(Registry::new(&limits, first_session)));
-        let exports = Exports::new(shared, CopyEnv::of(&env));
+        let exports = Exports::new(shared, CopyEnv::from_env(&env));
         Self {
             inner: Rc::new(Inner {
                 first_bursts: env.pool(limits.first_burst_plan()),

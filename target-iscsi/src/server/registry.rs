@@ -114,7 +114,7 @@ impl Registry {
             let report = &entry.report;
             let Some(name) = &report.target else { continue };
             let admits = |target: &Target| {
-                target.access.of(&report.initiator).is_some() && target.is_reached_at(entry.local)
+                target.access.allowed_host(&report.initiator).is_some() && target.is_reached_at(entry.local)
             };
             if !targets.targets.get(name).is_some_and(admits) && !entry.ending {
                 entry.ending = true;

@@ -338,7 +338,7 @@ impl Session {
         };
         self.release(id);
         if !aborted && self.closed.is_none() {
-            let residual = Residual::of(needed, expected);
+            let residual = Residual::from_lengths(needed, expected);
             let Completion { status, sense, data } = completion;
             self.push(Reply::Done(Done { tag, status, sense, data, in_bytes, residual, r2ts }), now);
         }

@@ -29,7 +29,7 @@ pub(super) enum Residual {
 
 impl Residual {
     /// Returns the residual of a command that needed `needed` bytes when the initiator expected `expected`.
-    pub fn of(needed: u32, expected: u32) -> Self {
+    pub fn from_lengths(needed: u32, expected: u32) -> Self {
         match needed.cmp(&expected) {
             std::cmp::Ordering::Equal => Self::None,
             std::cmp::Ordering::Greater => Self::Overflow(needed - expected),

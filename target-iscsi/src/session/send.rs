@@ -169,7 +169,7 @@ impl Sender {
             }
             Reply::Login { mut header, text } => {
                 header.numbers = self.numbers(at, true);
-                header.length = Length::of_data(text.len() as u32);
+                header.length = Length::for_data(text.len() as u32);
                 self.pdus += 1;
                 // Negotiated digests apply only after the final Login Response.
                 self.batch.push_header(header.as_bytes(), false);
@@ -179,7 +179,7 @@ impl Sender {
                 let mut header = NopIn::new_zeroed();
                 (header.opcode, header.flags) = (opcode::NOP_IN, FINAL);
                 (header.itt, header.ttt) = (U32::new(tag), U32::new(ttt));
-                header.length = Length::of_data(data.len() as u32);
+                header.length = Length::for_data(data.len() as u32);
                 header.numbers = self.numbers(at, tag != NO_TAG);
                 self.pdu(&header, &data);
             }
@@ -201,7 +201,7 @@ impl Sender {
                 let mut header = TextResponse { flags, numbers, ..FromZeros::new_zeroed() };
                 (header.opcode, header.itt, header.ttt) =
                     (opcode::TEXT_RESPONSE, U32::new(tag), U32::new(ttt));
-                header.length = Length::of_data(text.len() as u32);
+                header.length = Length::for_data(text.len() as u32);
                 self.pdu(&header, &text);
             }
             Reply::Logout { tag, response, wait, retain } => {
@@ -219,7 +219,7 @@ impl Sender {
             Reply::Reject { reason, header: rejected } => {
                 let mut header = Reject { reason: reason as u8, numbers, ..FromZeros::new_zeroed() };
                 (header.opcode, header.flags, header.itt) = (opcode::REJECT, FINAL, U32::new(NO_TAG));
-                header.length = Length::of_data(BHS_BYTES as u32);
+                header.length = Length::for_data(BHS_BYTES as u32);
                 self.pdu(&header, rejected.as_bytes());
             }
             Reply::Done(_) | Reply::R2t { .. } | Reply::Login { .. } | Reply::Nop { .. } => {
@@ -256,7 +256,7 @@ impl Sender {
             flags,
             reserved: 0,
             status: 0,
-            length: Length::of_data(len),
+            length: Length::for_data(len),
             lun: U64::ZERO,
             itt: U32::new(done.tag),
             ttt: U32::new(NO_TAG),
@@ -317,7 +317,7 @@ impl Sender {
         let len = sense.len().min(SENSE_BYTES_MAX);
         data[..2].copy_from_slice(&(len as u16).to_be_bytes());
         data[2..2 + len].copy_from_slice(&sense[..len]);
-        header.length = Length::of_data(2 + len as u32);
+        header.length = Length::for_data(2 + len as u32);
         self.pdu(&header, &data[..2 + len]);
     }
 }

@@ -95,7 +95,7 @@ fn large_data_is_received_in_place_and_only_headers_are_staged() {
     // The second write arrives except for 48 bytes. Only one header may be staged after them.
     let copied = thread_copied_bytes(CopyPath::IscsiReceive);
     let mut bytes = host.command_header(2, ScsiCommand::WRITE, data.len() as u32, data.len() as u32);
-    bytes.length = crate::wire::bhs::Length::of_data(data.len() as u32);
+    bytes.length = crate::wire::bhs::Length::for_data(data.len() as u32);
     let bytes = host::bytes::pdu(Digests::default(), &bytes, &data);
     let (limit, rest) = bytes.split_at(bytes.len() - 48);
     host.feed(limit);

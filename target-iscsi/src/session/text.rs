@@ -144,7 +144,7 @@ impl Texts {
         };
         let after = last.clone().map_or(Bound::Unbounded, Bound::Excluded);
         for (name, target) in self.targets.targets.range((after, Bound::Unbounded)) {
-            if !wanted(name) || target.access.of(&self.initiator).is_none() {
+            if !wanted(name) || target.access.allowed_host(&self.initiator).is_none() {
                 continue;
             }
             if out.len() > TEXT_BYTES_MAX {

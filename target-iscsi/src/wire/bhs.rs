@@ -68,7 +68,7 @@ pub struct Length {
 impl Length {
     /// Creates the lengths for `data` bytes of data (below 2^24) and no additional header segments.
     #[must_use]
-    pub const fn of_data(data: u32) -> Self {
+    pub const fn for_data(data: u32) -> Self {
         let [_, a, b, c] = data.to_be_bytes();
         Self { ahs_words: 0, data: [a, b, c] }
     }
@@ -139,7 +139,7 @@ mod tests {
 
     #[test]
     fn lengths_are_24_bits_big_endian() {
-        let length = Length::of_data(0x01_2345).with_ahs_words(3);
+        let length = Length::for_data(0x01_2345).with_ahs_words(3);
         assert_eq!(length.as_bytes(), [3, 1, 0x23, 0x45]);
         assert_eq!((length.ahs_bytes(), length.data_bytes()), (12, 0x01_2345));
     }

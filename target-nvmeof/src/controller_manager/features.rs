@@ -126,7 +126,7 @@ impl ControllerManager {
     pub(super) fn get_features(&mut self, cntlid: u16, sqe: &Sqe, now: Instant) -> Outcome {
         let feature = sqe.cdw10.get() as u8;
         let capabilities = self.feature_capabilities(cntlid, feature)?;
-        match Select::of(sqe.cdw10.get()).ok_or(Status::INVALID_FIELD)? {
+        match Select::from_cdw10(sqe.cdw10.get()).ok_or(Status::INVALID_FIELD)? {
             Select::Current if feature == fid::RESERVATION_PERSISTENCE => {
                 self.reservation_persistence(cntlid, sqe, Persistence::Get)
             }

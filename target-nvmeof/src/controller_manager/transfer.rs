@@ -94,7 +94,8 @@ fn feature_bytes(sqe: &Sqe) -> u32 {
 fn get_features(sqe: &Sqe) -> Transfer {
     let bytes = feature_bytes(sqe);
     // Supported capabilities are returned in DW0 only, but the host may still supply a buffer.
-    let no_buffer = Select::of(sqe.cdw10.get()) == Some(Select::Capabilities) && sqe.sgl.length.get() == 0;
+    let no_buffer =
+        Select::from_cdw10(sqe.cdw10.get()) == Some(Select::Capabilities) && sqe.sgl.length.get() == 0;
     if bytes == 0 || no_buffer { Transfer::None } else { Transfer::ToHost(bytes) }
 }
 

@@ -95,7 +95,7 @@ impl<V: Volume> IoQueue<V> {
         owner: BufOwner,
     ) -> Self {
         let entries = usize::from(connected.queue_entries);
-        let initiator = InitiatorKey::of(&connected.host_nqn);
+        let initiator = InitiatorKey::from_name(&connected.host_nqn);
         let (host, session, queue) = (connected.host, connected.session, connected.qid);
         let issuer = Issuer { host, session, queue, initiator, owner };
         liveness.queue.get_or_init(|| Arc::clone(&connected));

@@ -71,7 +71,7 @@ pub enum Select {
 impl Select {
     /// Parses SEL from CDW10. Returns `None` for a reserved value.
     #[must_use]
-    pub const fn of(cdw10: u32) -> Option<Self> {
+    pub const fn from_cdw10(cdw10: u32) -> Option<Self> {
         Some(match cdw10 >> 8 & 7 {
             0 => Self::Current,
             1 => Self::Default,

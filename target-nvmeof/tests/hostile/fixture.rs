@@ -411,7 +411,7 @@ impl Fixture {
     pub fn limit(&self, host: Option<&Identity>) {
         let rates = RateLimits { ios: Some(RateLimit { rate: 1, burst: 1 }), bytes: None };
         let account = |host: &Identity| {
-            (InitiatorKey::of(&host.host_nqn), Limiter::updated(rates, None, self.env.now()))
+            (InitiatorKey::from_name(&host.host_nqn), Limiter::updated(rates, None, self.env.now()))
         };
         let hosts = host.into_iter().map(account).collect();
         self.throttle.set(Arc::new(qos::Limits { hosts, ..qos::Limits::default() }));
@@ -421,7 +421,7 @@ impl Fixture {
     async fn warm_up_throttle(&self) {
         let host_identity = identity(0xC3);
         self.limit(Some(&host_identity));
-        let initiator = InitiatorKey::of(&host_identity.host_nqn);
+        let initiator = InitiatorKey::from_name(&host_identity.host_nqn);
         let issuer = Issuer { initiator, ..Issuer::new(HostId(host_identity.host_id), 0) };
         let range = BlockRange::new(Lba(0), 1).expect("a block");
         for _ in 0..2 {

@@ -33,10 +33,10 @@ pub(super) struct Writer {
 
 impl Writer {
     pub fn new(node: &Node) -> Self {
-        Self::of(node, 1)
+        Self::for_namespace(node, 1)
     }
 
-    fn of(node: &Node, nsid: u32) -> Self {
+    fn for_namespace(node: &Node, nsid: u32) -> Self {
         let mut controller = Controller::connect(&node.host(TARGET)).unwrap();
         controller.request_io_queues(1).unwrap();
         let queue = controller.io_queue(1, 4, MIB as usize, true).unwrap();
@@ -217,7 +217,7 @@ fn thick_reservation_holds_when_a_thin_volume_fills_the_pool() {
         .unwrap();
     node.target(TARGET, &["thick", "thin"]);
     let fill = |node: &Node| {
-        let mut thin = Writer::of(node, 2);
+        let mut thin = Writer::for_namespace(node, 2);
         (0..).find(|&mib| !matches!(thin.write(mib, 1), Status::SUCCESS)).expect("the device is full")
     };
     assert!(fill(&node) > 64, "the thin volume can use the unreserved space");
@@ -232,7 +232,7 @@ fn thick_reservation_holds_when_a_thin_volume_fills_the_pool() {
     refused(&["volume", "resize", "thick", "--size", "1GiB"]);
     assert_eq!(node.client.volume("thick").unwrap().size_bytes, thick_mib * MIB);
     for round in 1..3 {
-        let mut writer = Writer::of(&node, 1);
+        let mut writer = Writer::for_namespace(&node, 1);
         for mib in 0..thick_mib {
             assert_eq!(
                 writer.write(mib, round),
@@ -250,7 +250,7 @@ fn thick_reservation_holds_when_a_thin_volume_fills_the_pool() {
     node.crash();
     let node = fixture.start();
     fill(&node);
-    let mut writer = Writer::of(&node, 1);
+    let mut writer = Writer::for_namespace(&node, 1);
     (0..thick_mib).rev().for_each(|mib| assert_eq!(writer.write(mib, 3), Status::SUCCESS, "MiB {mib}"));
     (0..thick_mib).step_by(17).for_each(|mib| writer.verify(mib, 3));
     drop(writer);
@@ -268,11 +268,11 @@ fn deletion_reclaims_space_on_a_full_device() {
     node.client.create_volume(&volume("other", log(), Some(other_mib * MIB))).unwrap();
     node.client.create_volume(&volume("big", log(), Some(4 * DEVICE_BYTES))).unwrap();
     node.target(TARGET, &["other", "big"]);
-    let mut other = Writer::of(&node, 1);
+    let mut other = Writer::for_namespace(&node, 1);
     (0..other_mib).for_each(|mib| assert_eq!(other.write(mib, 1), Status::SUCCESS));
     node.client.create_snapshot("other@before").unwrap();
     (0..other_mib).for_each(|mib| assert_eq!(other.write(mib, 2), Status::SUCCESS));
-    let mut big = Writer::of(&node, 2);
+    let mut big = Writer::for_namespace(&node, 2);
     let mut end = 0;
     let mut fill = |big: &mut Writer, least: u64| {
         let (begun, deadline) = (end, Instant::now() + TIMEOUT);

@@ -27,7 +27,7 @@ struct PersistedState {
 }
 
 impl PersistedState {
-    fn of(node: &Node) -> Self {
+    fn from_node(node: &Node) -> Self {
         let status = node.client.status().unwrap();
         let mut volumes = node.client.volumes().unwrap().volumes;
         for volume in &mut volumes {
@@ -81,12 +81,12 @@ fn state_persists_across_shutdown_and_crash() {
     while node.client.status().unwrap().counts.connections > 0 {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    let before = PersistedState::of(&node);
+    let before = PersistedState::from_node(&node);
     assert_eq!((before.volumes.len(), before.targets.len(), before.hosts.hosts.len()), (3, 1, 1));
     node.stop();
 
     let node = dir.start();
-    assert_eq!(PersistedState::of(&node), before);
+    assert_eq!(PersistedState::from_node(&node), before);
     let mut host = node.connect("vm");
     assert_eq!([1, 2, 3].map(|nsid| host.controller.identify(3, nsid).unwrap()), uuids);
     assert_eq!(host.read(1, 5, block), vec![0xA1; block as usize]);
@@ -104,7 +104,7 @@ fn state_persists_across_shutdown_and_crash() {
     while node.client.status().unwrap().counts.connections > 0 {
         std::thread::sleep(std::time::Duration::from_millis(5));
     }
-    assert_eq!(PersistedState::of(&node), before);
+    assert_eq!(PersistedState::from_node(&node), before);
     node.stop();
 }
 

@@ -32,7 +32,7 @@ const FANOUT: usize = 512;
 /// that byte's highest bit is set.
 pub fn segment_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
-    let kind = SegmentKind::of(which % 4 + 1).expect("there are four");
+    let kind = SegmentKind::from_code(which % 4 + 1).expect("there are four");
     let mut bytes = rest.to_vec();
     bytes.resize(rest.len().next_multiple_of(ALIGN), 0);
     if which & 0x80 == 0 && !bytes.is_empty() {

@@ -267,7 +267,7 @@ mod tests {
             if begins && bytes.len() >= 8 {
                 bytes[..8].copy_from_slice(&MAGIC);
             }
-            let kind = SegmentKind::of(kind).unwrap();
+            let kind = SegmentKind::from_code(kind).unwrap();
             let lane = LaneId { key: LaneKey(1), index: 0 };
             let id = ChunkId { lane, segment: SegmentId(1), kind, replica_index: 0 };
             let found = scan(id, sealed, 512, &bytes);

@@ -398,7 +398,7 @@ impl Checkpoint {
             next_segment: fields.u32()?,
             pages_bytes: fields.u32()?,
             next_volume: fields.u32()?,
-            compression: Compression::of(fields.u8()?)?,
+            compression: Compression::from_code(fields.u8()?)?,
             restoring: false,
             fanout_bits: fields.u8()?,
             volumes: list(fields, VOLUME_BYTES, volume)?,
@@ -472,7 +472,7 @@ fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
 
 fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentRecord> {
     let id = SegmentId(fields.u32()?);
-    let kind = SegmentKind::of(fields.u8()?)?;
+    let kind = SegmentKind::from_code(fields.u8()?)?;
     let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
     let targets = match fields.u8()? {
         0 => None,

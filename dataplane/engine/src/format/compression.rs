@@ -24,7 +24,7 @@ impl Compression {
 
     /// Returns the method with the given code, if there is one.
     #[must_use]
-    pub fn of(code: u8) -> Option<Self> {
+    pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.get(usize::from(code)).copied()
     }
 

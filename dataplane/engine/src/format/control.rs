@@ -140,7 +140,7 @@ impl Control {
             5 => Self::Snapshot { number: SnapshotNumber(fields.u32()?) },
             6 => Self::DeleteSnapshot { number: SnapshotNumber(fields.u32()?) },
             7 => Self::Restore { number: SnapshotNumber(fields.u32()?) },
-            8 | 12 => Self::Compress { method: Compression::of(fields.u8()?)? },
+            8 | 12 => Self::Compress { method: Compression::from_code(fields.u8()?)? },
             9 => {
                 let (volume, first) = (fields.u32()?, fields.u64()?);
                 let count = fields.count(ENTRY_BYTES).filter(|count| is_range(first, *count as u64))?;

@@ -53,7 +53,7 @@ pub enum DeltaEvent {
 
 impl DeltaEvent {
     /// Converts an event from log recovery into its owned form.
-    pub fn of(event: Event<'_>) -> Self {
+    pub fn from_event(event: Event<'_>) -> Self {
         match event {
             Event::Opened(segment) => Self::Opened(segment),
             Event::Sealed(segment, length) => Self::Sealed(segment, length),
@@ -205,7 +205,7 @@ mod tests {
         delta.begin();
         events.iter().for_each(|event| delta.add(*event));
         let bytes = delta.take();
-        let event: Vec<_> = events.into_iter().map(|event| DeltaEvent::of(event)).collect();
+        let event: Vec<_> = events.into_iter().map(|event| DeltaEvent::from_event(event)).collect();
         assert_eq!(decode(&bytes), Some(event));
         assert_eq!((delta.len(), decode(&[])), (0, Some(Vec::new())));
         assert!((1..bytes.len()).any(|end| decode(&bytes[..end]).is_none()));

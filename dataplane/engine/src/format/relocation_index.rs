@@ -89,7 +89,7 @@ pub fn relocation_of(target: SegmentId, item: &Item) -> (SegmentId, Run) {
 pub fn by_source(moved: Vec<(SegmentId, Run)>) -> Vec<(SegmentId, Runs)> {
     let mut sources = BTreeMap::<_, Vec<_>>::new();
     moved.into_iter().for_each(|(source, run)| sources.entry(source).or_default().push(run));
-    sources.into_iter().map(|(source, runs)| (source, Runs::of(runs))).collect()
+    sources.into_iter().map(|(source, runs)| (source, Runs::new(runs))).collect()
 }
 
 /// Decodes the index in `tail`, the last bytes of segment `target`, into the runs of each source segment.
@@ -174,7 +174,7 @@ mod tests {
                 let run = Run { from, granules, target: TARGET, to: item.position };
                 sources.entry(item.address.segment).or_default().push(run);
             }
-            let expected: Vec<_> = sources.into_iter().map(|(source, runs)| (source, Runs::of(runs))).collect();
+            let expected: Vec<_> = sources.into_iter().map(|(source, runs)| (source, Runs::new(runs))).collect();
             prop_assert_eq!(decoded, expected);
         }
 

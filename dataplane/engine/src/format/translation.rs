@@ -62,7 +62,7 @@ impl Runs {
     /// Builds the translation from `moves`, which need not be sorted. Of two for the same position, the later
     /// wins.
     #[must_use]
-    pub fn of(mut moves: Vec<Run>) -> Self {
+    pub fn new(mut moves: Vec<Run>) -> Self {
         moves.sort_by_key(|run| run.from);
         moves.dedup_by(|next, last| {
             let is_same = next.from == last.from;
@@ -97,7 +97,7 @@ impl Runs {
             };
             all = all.into_iter().fold(Vec::new(), over);
         }
-        Self::of(all)
+        Self::new(all)
     }
 
     /// Returns the current address of the data at source position `from`, or `None` if it was not relocated.
@@ -297,7 +297,7 @@ mod tests {
                 }
                 from += granules;
             }
-            let runs = Runs::of(moves.iter().rev().copied().collect());
+            let runs = Runs::new(moves.iter().rev().copied().collect());
             for run in &moves {
                 let last = run.granules - 1;
                 prop_assert_eq!(runs.translate(run.from), Some(Address { segment: run.target, position: run.to }));
@@ -309,7 +309,7 @@ mod tests {
             prop_assert_eq!(runs.translate(2), None);
             let total: u32 = runs.targets().iter().map(|(_, granules)| granules).sum();
             prop_assert_eq!(total, moves.iter().map(|run| run.granules).sum::<u32>());
-            let rest = Runs::of(runs.excluding_target(SegmentId(1)).collect());
+            let rest = Runs::new(runs.excluding_target(SegmentId(1)).collect());
             prop_assert!(rest.targets().iter().all(|(target, _)| target.0 != 1));
         }
     }
@@ -325,8 +325,8 @@ mod tests {
                 part.iter().map(|(block, to)| Run { from: block * 64, granules: 64, target, to: to * 64 }).collect()
             };
             let all: Vec<_> = (1..).zip(&parts).map(moves).collect();
-            let merged = Runs::merged(all.iter().cloned().map(Runs::of).collect());
-            let adjacent = Runs::of(all.concat());
+            let merged = Runs::merged(all.iter().cloned().map(Runs::new).collect());
+            let adjacent = Runs::new(all.concat());
             for from in (0..40 * 64).step_by(32) {
                 prop_assert_eq!(merged.translate(from), adjacent.translate(from));
             }
@@ -336,7 +336,7 @@ mod tests {
     #[test]
     fn adjacent_runs_are_coalesced() {
         let run = |from, granules, to| Run { from, granules, target: SegmentId(7), to };
-        let runs = Runs::of(vec![run(8, 64, 100), run(72, 64, 164), run(200, 1, 228)]);
+        let runs = Runs::new(vec![run(8, 64, 100), run(72, 64, 164), run(200, 1, 228)]);
         assert_eq!(runs.all().count(), 2);
         assert_eq!(runs.targets().as_slice(), [(SegmentId(7), 129)]);
     }
@@ -355,7 +355,7 @@ mod tests {
     #[test]
     fn alternating_live_blocks_take_under_3_bytes_each() {
         let run = |nth| Run { from: nth * 128, granules: 64, target: SegmentId(7), to: nth * 64 };
-        let runs = Runs::of((0..8192_u32).map(run).collect());
+        let runs = Runs::new((0..8192_u32).map(run).collect());
         let bytes = size_of_val(&*runs.groups) + runs.steps.len();
         assert!(bytes < 8192 * 3, "{bytes} bytes for 8192 runs");
     }

@@ -26,7 +26,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 state.latency[usize::from(done.replica_index)].add(took);
                 let record = state.in_flight.iter_mut().find(|record| record.sequence == done.sequence);
                 if let Some(record) = record {
-                    record.pending = record.pending.without(ReplicaSet::of(done.replica_index));
+                    record.pending = record.pending.without(ReplicaSet::single(done.replica_index));
                 }
             }
             Err(StoreError::Fenced { fence }) => {
@@ -126,7 +126,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         }
         let old = self.segments.replicas(segment);
         for failed in failures {
-            self.segments.drop_replicas(segment, ReplicaSet::of(failed.replica_index));
+            self.segments.drop_replicas(segment, ReplicaSet::single(failed.replica_index));
             let fails = |replica: &Replica<C::Chunk>| {
                 replica.replica_index == failed.replica_index && replica.chunk.is_failing()
             };

@@ -79,7 +79,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         for record in &state.in_flight {
             for replica_index in record.pending.and(healthy).iter() {
                 if now >= record.started.plus(self.timeout(&state.latency[usize::from(replica_index)])) {
-                    timed_out = timed_out.with(ReplicaSet::of(replica_index));
+                    timed_out = timed_out.with(ReplicaSet::single(replica_index));
                 }
             }
         }

@@ -134,9 +134,9 @@ impl<K> State<K> {
         // Ignore errors from a replica that has already been dropped.
         let is_member = self.current.replica_set().with(wider).contains(failed.replica_index);
         // The last healthy replica never times out.
-        let is_last = self.healthy().without(ReplicaSet::of(failed.replica_index)).is_empty();
+        let is_last = self.healthy().without(ReplicaSet::single(failed.replica_index)).is_empty();
         if is_member && !(is_last && failed.error == timeout_error()) {
-            self.broken = self.broken.with(ReplicaSet::of(failed.replica_index));
+            self.broken = self.broken.with(ReplicaSet::single(failed.replica_index));
             self.last_error = Some(failed);
         }
     }

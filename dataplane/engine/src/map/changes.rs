@@ -74,8 +74,8 @@ impl Changes {
             if !change.entry.is_empty() {
                 on_replaced(change.entry);
             }
-            let before = Change::of(old.start, first, change.entry);
-            let after = Change::of(end, old.end, change.entry);
+            let before = Change::non_empty(old.start, first, change.entry);
+            let after = Change::non_empty(end, old.end, change.entry);
             match (before, after) {
                 (Some(before), after) => {
                     *change = before;
@@ -92,7 +92,7 @@ impl Changes {
 
 impl Change {
     /// Returns a change that sets `first..end` to `entry`, or `None` if the range is empty.
-    fn of(first: usize, end: usize, entry: Entry) -> Option<Self> {
+    fn non_empty(first: usize, end: usize, entry: Entry) -> Option<Self> {
         (first < end).then(|| Self { first: first as u16, count: (end - first) as u16, entry })
     }
 

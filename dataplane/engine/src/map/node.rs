@@ -30,7 +30,7 @@ pub enum Slot {
 impl Slot {
     /// Returns a slot for the page at `entry`, or an empty slot if `entry` is empty.
     #[must_use]
-    pub fn of(entry: Entry) -> Self {
+    pub fn from_entry(entry: Entry) -> Self {
         if entry.is_empty() { Self::Empty } else { Self::Stored(entry) }
     }
 

@@ -111,7 +111,7 @@ impl Tree {
     /// Creates a map with its root page at `root` and at the given `level`.
     #[must_use]
     pub fn at_level(shape: Shape, level: u32, root: Entry) -> Self {
-        Self { shape, level, root: Slot::of(root) }
+        Self { shape, level, root: Slot::from_entry(root) }
     }
 
     /// Returns the level of the root.
@@ -387,7 +387,7 @@ impl Tree {
         let Some(parent) = self.node_at(1, block) else { return };
         let slot = &mut parent.children().borrow_mut()[self.shape.index(1, block)];
         if let Some(page) = slot.saved() {
-            *slot = Slot::of(page);
+            *slot = Slot::from_entry(page);
         }
     }
 
@@ -405,7 +405,7 @@ impl Tree {
     /// Replaces the root of a clean tree with a reference to its page, so that its nodes can be freed.
     pub fn unload(&mut self) {
         if let Some(page) = self.root.saved() {
-            self.root = Slot::of(page);
+            self.root = Slot::from_entry(page);
         }
     }
 }
@@ -421,7 +421,7 @@ fn empty_children(shape: Shape) -> Box<[Slot]> {
 
 fn load(missing: Missing, entries: Box<[Entry]>, accounting: &mut impl MapAccounting) -> Node {
     if missing.level > 0 {
-        let children = entries.iter().map(|entry| Slot::of(*entry)).collect();
+        let children = entries.iter().map(|entry| Slot::from_entry(*entry)).collect();
         return Node::loaded(missing.page, Body::Inner(RefCell::new(children)));
     }
     let leaf = Node::loaded(missing.page, Body::Leaf(RefCell::new(Leaf::merged(entries))));
@@ -456,7 +456,7 @@ fn unload(slot: &mut Slot, is_readable: impl Fn(Entry) -> bool) -> bool {
     }
     leaf.unlist();
     if let Some(page) = page {
-        *slot = Slot::of(page);
+        *slot = Slot::from_entry(page);
     }
     false
 }

@@ -179,7 +179,7 @@ impl<C: Chunks> Segments<C> {
         let mut found = ReplicaSet::EMPTY;
         for replica_index in first.iter().chain(self.all().without(first).iter()) {
             if self.store(replica_index).can_hold(found.len()) {
-                found = found.with(ReplicaSet::of(replica_index));
+                found = found.with(ReplicaSet::single(replica_index));
             }
         }
         found
@@ -306,7 +306,7 @@ impl<C: Chunks> Segments<C> {
         loop {
             match self.create_until(self.timer(), reserved, kind, epoch, left).await {
                 Err(failed) if failed.error.is_device_error() && left.len() > 1 => {
-                    left = left.without(ReplicaSet::of(failed.replica_index));
+                    left = left.without(ReplicaSet::single(failed.replica_index));
                 }
                 created => return created,
             }

@@ -20,7 +20,7 @@ impl ReplicaSet {
 
     /// Returns the set that contains only `replica_index`.
     #[must_use]
-    pub const fn of(replica_index: u8) -> Self {
+    pub const fn single(replica_index: u8) -> Self {
         assert!((replica_index as usize) < REPLICAS_MAX);
         Self(1 << replica_index)
     }
@@ -69,6 +69,6 @@ impl ReplicaSet {
 
 impl FromIterator<u8> for ReplicaSet {
     fn from_iter<I: IntoIterator<Item = u8>>(replica_set: I) -> Self {
-        replica_set.into_iter().fold(Self::EMPTY, |set, replica_index| set.with(Self::of(replica_index)))
+        replica_set.into_iter().fold(Self::EMPTY, |set, replica_index| set.with(Self::single(replica_index)))
     }
 }

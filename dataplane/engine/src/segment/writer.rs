@@ -50,7 +50,7 @@ fn merge_results<C: Chunks>(
             Ok(()) => {}
             // A chunk that is being written disappears only when its device leaves the pool.
             Err(error) if error.is_device_error() || error == StoreError::NotFound => {
-                failed = failed.with(ReplicaSet::of(replica_index));
+                failed = failed.with(ReplicaSet::single(replica_index));
                 first.get_or_insert(ReplicaError { replica_index, error });
             }
             Err(error) => return Err(ReplicaError { replica_index, error }),

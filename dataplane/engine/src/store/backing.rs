@@ -109,7 +109,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         // Recovery may have rebuilt replicas before, but it has sealed those.
         let is_writing =
             |stat: ChunkStat| stat.id.lane == id.lane && stat.epoch == epoch && stat.sealed.is_none();
-        let is_running = || self.table.borrow().of(Some(id.lane.key)).any(|entry| is_writing(entry.stat()));
+        let is_running =
+            || self.table.borrow().lane_chunks(Some(id.lane.key)).any(|entry| is_writing(entry.stat()));
         match id.kind {
             SegmentKind::Log if !is_running() => Priority::Recovery,
             SegmentKind::Log | SegmentKind::Relocated => Priority::Reclaim,

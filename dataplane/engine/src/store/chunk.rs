@@ -233,7 +233,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     where
         E: Clone,
     {
-        ChunkStore::of(Rc::clone(&self.store))
+        ChunkStore::from_inner(Rc::clone(&self.store))
     }
 
     /// Returns the chunk's length in bytes, including appends in flight. Returns `None` for an unsealed chunk

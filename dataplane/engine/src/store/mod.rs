@@ -166,7 +166,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
 }
 
 impl<E: Env, D: Disk> ChunkStore<E, D> {
-    pub(crate) fn of(inner: Rc<Inner<E, D>>) -> Self {
+    pub(crate) fn from_inner(inner: Rc<Inner<E, D>>) -> Self {
         Self { inner }
     }
 
@@ -276,7 +276,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// the store has chunks of the lane.
     pub fn forget_fence(&self, key: LaneKey) -> impl Future<Output = Result<bool, StoreError>> + 'static {
         let table = self.inner.table.borrow();
-        let used = table.of(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX));
+        let used = table.lane_chunks(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX));
         let none = self.inner.fences.get(key) == Epoch(0);
         let entry = if used || none { None } else { self.inner.fences.set(key, None) };
         let inner = Rc::clone(&self.inner);
@@ -322,7 +322,9 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Returns true if the writer of `lane` with `epoch` has a chunk in this store.
     fn has_chunks_of(&self, lane: LaneId, epoch: Epoch) -> bool {
         let table = self.inner.table.borrow();
-        table.of(Some(lane.key)).any(|entry| entry.label.id.lane == lane && entry.label.epoch == epoch)
+        table
+            .lane_chunks(Some(lane.key))
+            .any(|entry| entry.label.id.lane == lane && entry.label.epoch == epoch)
     }
 
     fn begin(
@@ -447,7 +449,8 @@ async fn fence<E: Env, D: Disk>(
     inner.write_fence(at).await?;
     inner.detacher.wait_until(&inner.released, || !inner.table.borrow().is_creating(key, epoch)).await;
     let older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && entry.is_appending();
-    let busy: Vec<Rc<ChunkEntry>> = inner.table.borrow().of(Some(key)).filter(older).map(Rc::clone).collect();
+    let busy: Vec<Rc<ChunkEntry>> =
+        inner.table.borrow().lane_chunks(Some(key)).filter(older).map(Rc::clone).collect();
     for entry in busy.iter().filter(|entry| entry.state.get() != State::Copying) {
         inner.detacher.wait_until(&entry.changed, || !entry.is_appending()).await;
     }
@@ -503,7 +506,7 @@ impl<E: Env, D: Disk> Chunks for ChunkStore<E, D> {
 
     fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
         let table = self.inner.table.borrow();
-        table.of(key).filter(|entry| entry.is_visible()).map(|entry| entry.stat()).collect()
+        table.lane_chunks(key).filter(|entry| entry.is_visible()).map(|entry| entry.stat()).collect()
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -551,7 +554,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             return Ok(None);
         }
         let at = self.inner.fences.set(key, Some(epoch)).ok_or(StoreError::Full)?;
-        for entry in self.inner.table.borrow().of(Some(key)) {
+        for entry in self.inner.table.borrow().lane_chunks(Some(key)) {
             if entry.state.get() != State::Copying {
                 entry.fence.set(epoch);
             }

@@ -96,7 +96,7 @@ struct Pair<T> {
 }
 
 impl<T> Pair<T> {
-    fn of([a, b]: [Read<T>; 2], sequence: impl Fn(&T) -> u64) -> Self {
+    fn from_reads([a, b]: [Read<T>; 2], sequence: impl Fn(&T) -> u64) -> Self {
         match (a, b) {
             (Ok(a), Ok(b)) if sequence(&b) > sequence(&a) => {
                 Self { newest: Some(b), first: Side::A, defect: None }
@@ -307,7 +307,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             released: WaitList::default(),
         };
         inner.probe().await;
-        Ok(Self::of(Rc::new(inner)))
+        Ok(Self::from_inner(Rc::new(inner)))
     }
 }
 
@@ -319,7 +319,7 @@ async fn read_fences<D: Disk>(reader: &Reader<'_, D>, it: &Superblock, report: &
             check_identity(page.device == it.device && page.page == number).map(|()| page)
         };
         let copies = reader.pair(it.geometry.fence_page_start(number), decode).await;
-        let pair = Pair::of(copies, |page| page.sequence);
+        let pair = Pair::from_reads(copies, |page| page.sequence);
         match pair.newest {
             Some(page) => {
                 if pair.defect.is_some() {
@@ -348,7 +348,7 @@ async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<P
             }
         };
         let copies = reader.pair(it.geometry.slot_start(slot), decode).await;
-        (slot, Pair::of(copies, |header| header.sequence))
+        (slot, Pair::from_reads(copies, |header| header.sequence))
     };
     let mut pairs: Vec<_> = (0..it.geometry.slots).map(|_| None).collect();
     let mut in_flight = Slots::new(READS_MAX);
@@ -448,7 +448,7 @@ mod tests {
             (bad(), bad(), None, Side::A, true),
         ];
         for (a, b, newest, first, defect) in rows {
-            let pair = Pair::of([a.clone(), b.clone()], |&sequence: &u64| sequence);
+            let pair = Pair::from_reads([a.clone(), b.clone()], |&sequence: &u64| sequence);
             assert_eq!(
                 (pair.newest, pair.first, pair.defect.is_some()),
                 (newest, first, defect),

@@ -52,7 +52,7 @@ impl Table {
     }
 
     /// Returns the chunks of lane `key`, or of all lanes, ordered by ID.
-    pub fn of(&self, key: Option<LaneKey>) -> impl Iterator<Item = &Rc<ChunkEntry>> {
+    pub fn lane_chunks(&self, key: Option<LaneKey>) -> impl Iterator<Item = &Rc<ChunkEntry>> {
         let from = first_of(key.unwrap_or(LaneKey(0)));
         let all = self.chunks.range(from..).map(|(_, entry)| entry);
         all.take_while(move |entry| key.is_none_or(|key| entry.label.id.lane.key == key))

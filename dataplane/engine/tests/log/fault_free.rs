@@ -114,7 +114,7 @@ async fn create_with(
 async fn drop_second_replica(log: &TestLog, media: &[Medium]) {
     media[1].set_faults(|faults| faults.failed = true);
     log.append(control("on one")).await.unwrap();
-    assert_eq!(log.replica_set(), ReplicaSet::of(0));
+    assert_eq!(log.replica_set(), ReplicaSet::single(0));
     media[1].set_faults(|faults| faults.failed = false);
 }
 

@@ -388,7 +388,7 @@ fn open_sealed(segments: &Segments<Store>) {
         let counts = segments.find(stat.id.segment, SegmentKind::Log, replica_index) == stat.id;
         if counts && stat.sealed.is_some() && !segments.contains(stat.id.segment) {
             let set = replica_set.entry(stat.id.segment).or_default();
-            *set = set.with(ReplicaSet::of(replica_index));
+            *set = set.with(ReplicaSet::single(replica_index));
         }
     }
     for (segment, replica_set) in replica_set {

@@ -29,7 +29,7 @@ struct SysfsDisk {
 }
 
 impl SysfsDisk {
-    fn of(dir: PathBuf) -> Self {
+    fn from_sysfs(dir: PathBuf) -> Self {
         let name = dir.file_name().map_or_else(String::new, |name| name.to_string_lossy().into_owned());
         let number = fs::read_to_string(dir.join("dev")).unwrap_or_default().trim().to_owned();
         Self { dir, device: format!("/dev/{name}"), number }
@@ -45,7 +45,7 @@ impl Sysfs {
     /// Fails if any of the disks and partitions, given as sysfs directories, is mounted, used as swap, a
     /// member of another device, or open.
     pub(super) fn check_unused(&self, dirs: Vec<PathBuf>) -> Result<(), BindError> {
-        let disks: Vec<SysfsDisk> = dirs.into_iter().map(SysfsDisk::of).collect();
+        let disks: Vec<SysfsDisk> = dirs.into_iter().map(SysfsDisk::from_sysfs).collect();
         let until = Instant::now() + BRIEF_OPEN_MAX;
         loop {
             let opener = self.opener(&disks);

@@ -166,7 +166,7 @@ impl VfioError {
     }
 
     /// Maps the error from opening an IOMMU group. `missing` is returned if the group does not exist.
-    fn of_group(error: io::Error, missing: Self) -> Self {
+    fn from_group_open(error: io::Error, missing: Self) -> Self {
         match error.raw_os_error() {
             Some(libc::EBUSY) => Self::InUse,
             Some(libc::ENOENT) => missing,

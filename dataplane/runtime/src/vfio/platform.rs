@@ -300,9 +300,9 @@ fn open_group(address: PciAddress, allow_no_iommu: bool) -> Result<(File, File, 
                 return Err(VfioError::NoIommu);
             }
             let group = open(&path);
-            (group.map_err(|error| VfioError::of_group(error, VfioError::NotBound))?, false)
+            (group.map_err(|error| VfioError::from_group_open(error, VfioError::NotBound))?, false)
         }
-        Err(error) => return Err(VfioError::of_group(error, VfioError::InUse)),
+        Err(error) => return Err(VfioError::from_group_open(error, VfioError::InUse)),
     };
     if !ioctl::is_viable(&group).map_err(VfioError::io("query the IOMMU group"))? {
         return Err(VfioError::Unusable(format!(

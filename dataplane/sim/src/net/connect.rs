@@ -20,7 +20,7 @@ const ATTEMPTS_MAX: u32 = 5;
 
 /// Connects to `address` from the node of `env`.
 pub(crate) async fn connect(env: SimEnv, address: SocketAddr) -> Result<SimStream, NetError> {
-    let Some((to, path)) = NodeId::of(address.ip(), env.node()) else {
+    let Some((to, path)) = NodeId::from_ip(address.ip(), env.node()) else {
         return Err(NetError::Unreachable(format!("no route to {address}")));
     };
     let id = request(&env, to, path, address);

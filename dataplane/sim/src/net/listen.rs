@@ -35,7 +35,8 @@ impl SimListener {
             return Err(NetError::CannotListen("the node is down".into()));
         }
         let ip = address.ip();
-        let ours = ip.is_unspecified() || NodeId::of(ip, env.node()).is_some_and(|(n, _)| n == env.node());
+        let ours =
+            ip.is_unspecified() || NodeId::from_ip(ip, env.node()).is_some_and(|(n, _)| n == env.node());
         if !ours {
             return Err(NetError::CannotListen(format!("{ip} is not an address of this node")));
         }

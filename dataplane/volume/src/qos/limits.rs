@@ -136,7 +136,7 @@ pub(super) struct Cost {
 impl Cost {
     /// Returns the cost of `operation`, or `None` if it is never throttled (flushes, reservations and
     /// queries).
-    pub(super) fn of(operation: &Operation, block: BlockSize) -> Option<Self> {
+    pub(super) fn for_operation(operation: &Operation, block: BlockSize) -> Option<Self> {
         data_bytes(operation, block).map(|bytes| Self { bytes })
     }
 }

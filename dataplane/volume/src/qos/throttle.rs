@@ -99,7 +99,7 @@ impl<E: Env> Throttle<E> {
         issuer: Issuer,
         operation: &Operation,
     ) -> Option<Wait<E>> {
-        let cost = Cost::of(operation, block)?;
+        let cost = Cost::for_operation(operation, block)?;
         let now = self.inner.env.now();
         let origin = Origin { volume, issuer, is_write: operation.is_write() };
         let ticket = self.inner.queues.borrow_mut().enter(origin, cost, now)?;

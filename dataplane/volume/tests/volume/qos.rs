@@ -127,7 +127,7 @@ fn serve(
 }
 
 fn host(name: &str, queue: u16) -> Issuer {
-    Issuer { initiator: InitiatorKey::of(name), queue, ..Issuer::new(HostId([1; 16]), 1) }
+    Issuer { initiator: InitiatorKey::from_name(name), queue, ..Issuer::new(HostId([1; 16]), 1) }
 }
 
 fn read_at(block: u64) -> Operation {
@@ -222,7 +222,7 @@ fn a_host_limit_spans_all_volumes_and_counts_bytes() {
         let of_volume = limiter(ios(300, 1), &env);
         throttle.set(Arc::new(Limits {
             volumes: [(id(2), of_volume)].into(),
-            hosts: [(InitiatorKey::of("esx"), of_host)].into(),
+            hosts: [(InitiatorKey::from_name("esx"), of_host)].into(),
         }));
         let end = env.now().plus(seconds(2));
         let first = load(&env, &one, host("esx", 1), 16, end);

@@ -27,7 +27,7 @@ impl fmt::Debug for CopyEnv {
 impl CopyEnv {
     /// Wraps `env`.
     #[must_use]
-    pub fn of<E: Env>(env: &E) -> Self {
+    pub fn from_env<E: Env>(env: &E) -> Self {
         let (clock, rng, tasks) = (env.clone(), env.clone(), env.clone());
         Self::new(move || clock.now(), move || rng.random_u64(), move |task| tasks.spawn(task))
     }

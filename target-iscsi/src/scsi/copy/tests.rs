@@ -142,7 +142,7 @@ fn units_of_other_targets_are_unreachable() {
     let bed = TestBed::new();
     let foreign = crate::scsi::testing::TestVolume::new(77, ashlar_env::units::BlockSize::B512, 8192);
     foreign.fill(|_| 0x55);
-    let other = TestBed::of(Arc::clone(&bed.shared), vec![foreign.clone()]);
+    let other = TestBed::with_shared(Arc::clone(&bed.shared), vec![foreign.clone()]);
     let host = bed.login("a");
     let by_name = naa_cscd(&vpd::naa(foreign.info().id));
     let steal = list(1, 0, &[by_name, cscd(&bed, 1)], &[block_segment(0, 1, 8, 0, 0)]);

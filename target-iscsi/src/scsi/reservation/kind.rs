@@ -4,7 +4,7 @@ use ashlar_env::reservation::ReservationType as Type;
 
 /// Decodes the TYPE field. Returns `None` for obsolete and reserved codes.
 #[must_use]
-pub fn of_code(code: u8) -> Option<Type> {
+pub fn from_code(code: u8) -> Option<Type> {
     Some(match code {
         0x1 => Type::WriteExclusive,
         0x3 => Type::ExclusiveAccess,
@@ -41,10 +41,10 @@ mod tests {
 
     #[test]
     fn six_codes_have_a_type_each() {
-        let known: Vec<u8> = (0..=255).filter(|&code| of_code(code).is_some()).collect();
+        let known: Vec<u8> = (0..=255).filter(|&code| from_code(code).is_some()).collect();
         assert_eq!(known, [1, 3, 5, 6, 7, 8]);
-        assert!(known.iter().all(|&code| of_code(code).map(code_of) == Some(code)));
-        let nvme: Vec<u8> = known.iter().map(|&code| of_code(code).unwrap() as u8).collect();
+        assert!(known.iter().all(|&code| from_code(code).map(code_of) == Some(code)));
+        let nvme: Vec<u8> = known.iter().map(|&code| from_code(code).unwrap() as u8).collect();
         assert_eq!(nvme, [1, 2, 3, 4, 5, 6]);
     }
 }

@@ -61,7 +61,7 @@ pub(super) fn persistent_out<V: Volume>(
     data: &Data,
 ) -> Result<Step<V>, Failure> {
     let cdb = &command.request.cdb;
-    let action = Action::of(cdb).ok_or_else(|| Sense::cdb_bit(1, 4))?;
+    let action = Action::from_cdb(cdb).ok_or_else(|| Sense::cdb_bit(1, 4))?;
     let (target, portals) = (command.units.target(), command.units.portals());
     let requester = Requester {
         nexus: Arc::clone(&command.nexus.state().reservation),
@@ -83,7 +83,10 @@ pub(super) fn persistent_out<V: Volume>(
 }
 
 /// Executes RESERVE or RELEASE, (6) or (10), for the whole logical unit and the requesting nexus.
-pub(super) fn of_unit<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Result<Step<V>, Failure> {
+pub(super) fn reserve_or_release<V: Volume>(
+    command: &Context<'_, V>,
+    unit: &MappedUnit<V>,
+) -> Result<Step<V>, Failure> {
     // Third-party and extent reservations are obsolete.
     if command.request.cdb.head[1] & 0x1F != 0 {
         return Err(Sense::cdb_bit(1, 4).into());

@@ -55,7 +55,7 @@ pub enum Action {
 impl Action {
     /// Decodes the service action of a CDB. Returns `None` if it is unknown.
     #[must_use]
-    pub fn of(cdb: &Cdb) -> Option<Self> {
+    pub fn from_cdb(cdb: &Cdb) -> Option<Self> {
         Some(match cdb.head[1] & 0x1F {
             0x00 => Self::Register,
             0x01 => Self::Reserve,
@@ -156,7 +156,7 @@ fn held(cdb: &Cdb) -> Result<ReservationType, Failure> {
     if byte >> 4 != 0 {
         return Err(Sense::cdb_bit(SCOPE_AND_TYPE, 7).into());
     }
-    kind::of_code(byte & 0x0F).ok_or_else(|| Sense::cdb_bit(SCOPE_AND_TYPE, 3).into())
+    kind::from_code(byte & 0x0F).ok_or_else(|| Sense::cdb_bit(SCOPE_AND_TYPE, 3).into())
 }
 
 fn move_to(list: &[u8], requester: &Requester<'_>) -> Result<Operation, Failure> {
@@ -204,7 +204,7 @@ mod tests {
 
     fn request(cdb: &Cdb, list: &[u8]) -> Result<Operation, Failure> {
         let requester = Requester { nexus: own_nexus(), has_port: &|port| port < 3 };
-        operation(Action::of(cdb).unwrap(), cdb, list, &requester)
+        operation(Action::from_cdb(cdb).unwrap(), cdb, list, &requester)
     }
 
     fn common(cdb: &Cdb, list: &[u8]) -> ReservationAction {
@@ -248,7 +248,7 @@ mod tests {
             let preempt = ReservationAction::Preempt { key: 0xA, victim: 0xB, kind, abort };
             assert_eq!(common(&cdb(action, 5, 24), &list), preempt);
         }
-        assert_eq!(Action::of(&cdb(8, 0, 24)), None);
+        assert_eq!(Action::from_cdb(&cdb(8, 0, 24)), None);
     }
 
     #[test]

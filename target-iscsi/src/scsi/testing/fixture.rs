@@ -65,11 +65,11 @@ impl TestBed {
         let stores = [(1, BlockSize::B512), (2, BlockSize::B512), (3, BlockSize::B4096)];
         let stores = stores.map(|(id, size)| TestVolume::new(id, size, BLOCKS)).to_vec();
         let shared = Arc::new(Shared::default());
-        Self::of(shared, stores)
+        Self::with_shared(shared, stores)
     }
 
     /// Creates a target that exports `stores` on the node of `shared`.
-    pub fn of(shared: Arc<Shared>, stores: Vec<TestVolume>) -> Self {
+    pub fn with_shared(shared: Arc<Shared>, stores: Vec<TestVolume>) -> Self {
         stores.iter().for_each(|store| store.set_watch(shared.tokens.watch()));
         let target = Arc::new(target(&stores));
         let listen: SocketAddr = "127.0.0.1:3260".parse().unwrap();

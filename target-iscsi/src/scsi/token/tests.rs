@@ -213,7 +213,8 @@ fn a_token_may_be_copied_over_its_source_once() {
 #[test]
 fn a_token_requires_access_to_its_source() {
     let bed = TestBed::new();
-    let tenant = TestBed::of(Arc::clone(&bed.shared), vec![TestVolume::new(77, BlockSize::B512, 8192)]);
+    let tenant =
+        TestBed::with_shared(Arc::clone(&bed.shared), vec![TestVolume::new(77, BlockSize::B512, 8192)]);
     let (owner, stranger) = (bed.login("a"), tenant.login("b"));
     let token = token(&bed, &owner, 1, &[(0, 64)]);
     let list = write_list(0, 0, &token, &[(0, 64)]);

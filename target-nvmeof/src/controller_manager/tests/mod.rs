@@ -99,7 +99,7 @@ pub struct Completion {
 }
 
 impl Completion {
-    pub fn of(connection: ConnectionId, cqe: &Cqe, data: Option<Box<[u8]>>) -> Self {
+    pub fn from_cqe(connection: ConnectionId, cqe: &Cqe, data: Option<Box<[u8]>>) -> Self {
         Self {
             connection,
             cid: cqe.cid.get(),
@@ -183,7 +183,7 @@ impl Fixture {
         match self.manager.poll_effect()? {
             Effect::Complete { connection, cid, cqe, data } => {
                 assert_eq!(cid, cqe.cid.get());
-                Some(Completion::of(connection, &cqe, data))
+                Some(Completion::from_cqe(connection, &cqe, data))
             }
             other => panic!("expected a completion: {other:?}"),
         }

@@ -159,7 +159,7 @@ impl Model {
                     assert!(!self.closed.contains(&connection), "effect for a closed connection");
                     let peer = self.peers.get_mut(&connection).expect("the peer exists");
                     assert!(peer.outstanding.remove(&cid).is_some(), "completed twice or never sent");
-                    seen.push(Some(Completion::of(connection, &cqe, data)));
+                    seen.push(Some(Completion::from_cqe(connection, &cqe, data)));
                 }
                 Effect::Close { connection } => {
                     assert!(self.closed.insert(connection), "closed twice");

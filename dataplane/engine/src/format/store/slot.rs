@@ -122,7 +122,7 @@ fn put_label(bytes: &mut [u8], state: u8, Label { id, epoch }: Label) {
 }
 
 fn label(bytes: &[u8]) -> Result<Label, DecodeError> {
-    let kind = SegmentKind::of(u8_at(bytes, 13)).ok_or(DecodeError::Field("kind"))?;
+    let kind = SegmentKind::from_code(u8_at(bytes, 13)).ok_or(DecodeError::Field("kind"))?;
     let lane = LaneId { key: LaneKey(u64_at(bytes, 48)), index: u16_at(bytes, 44) };
     let id = ChunkId { lane, segment: SegmentId(u32_at(bytes, 56)), kind, replica_index: u8_at(bytes, 14) };
     Ok(Label { id, epoch: Epoch(u64_at(bytes, 64)) })
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     fn labels() -> impl Strategy<Value = Label> {
-        let kind = (1_u8..=4).prop_map(|code| SegmentKind::of(code).unwrap());
+        let kind = (1_u8..=4).prop_map(|code| SegmentKind::from_code(code).unwrap());
         (any::<(u64, u16, u32, u8, u64)>(), kind).prop_map(
             |((key, lane, segment, replica_index, epoch), kind)| {
                 let lane = LaneId { key: LaneKey(key), index: lane };

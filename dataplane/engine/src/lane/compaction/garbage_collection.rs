@@ -480,7 +480,7 @@ impl LaneState {
             {
                 runs.extend(before.excluding_target(victim));
             }
-            self.table.move_to(source, Runs::of(runs));
+            self.table.move_to(source, Runs::new(runs));
         }
         assert!(moves.is_empty(), "segment {} is freed without recording all of its relocations", victim.0);
         self.dead.push(victim);

@@ -231,7 +231,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
         let unfinished = inner.delete_unfinished().await?;
         let mut events = Vec::new();
-        let each = |event: Event<'_>| events.push(DeltaEvent::of(event));
+        let each = |event: Event<'_>| events.push(DeltaEvent::from_event(event));
         let from = record.position;
         let recovered = recover(&env, &segments, &*coordinator, epoch, from, &config.log, each).await?;
         let mut recovery = Recovery { checkpoint: record.sequence, ..Recovery::default() };
@@ -627,7 +627,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             match chunk.seal(self.epoch, Seal { length, next: None }).await {
                 // This device rejects writes. Drop its replica, provided that another one remains.
                 Err(error) if self.segments.is_replicated() && error.is_device_error() => {
-                    failed = failed.with(ReplicaSet::of(replica_index));
+                    failed = failed.with(ReplicaSet::single(replica_index));
                     last = Err(error);
                 }
                 sealed => sealed?,

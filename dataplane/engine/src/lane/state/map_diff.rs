@@ -220,7 +220,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Slot::Loaded(node) => Ok(node.children().borrow().to_vec()),
             Slot::Stored(page) => {
                 let entries = self.read_node(*page, fanout).await?;
-                Ok(entries.iter().map(|entry| Slot::of(*entry)).collect())
+                Ok(entries.iter().map(|entry| Slot::from_entry(*entry)).collect())
             }
         }
     }

@@ -203,7 +203,7 @@ async fn fence<C: Chunks>(
     let mut failed = None;
     for (replica_index, fenced) in (0..).zip(join_until(deadline, fences).await) {
         match fenced {
-            Some(Ok(())) => reachable = reachable.with(ReplicaSet::of(replica_index)),
+            Some(Ok(())) => reachable = reachable.with(ReplicaSet::single(replica_index)),
             Some(Err(StoreError::Fenced { fence })) => return Err(RecoverError::Fenced { fence }),
             None => {}
             Some(Err(error)) => failed = Some(ReplicaError { replica_index, error }),
@@ -262,9 +262,9 @@ impl<C: Chunks> Recovery<'_, C> {
         for replica_index in visited.members.without(unreachable).iter() {
             let id = self.segments.find(visited.segment, SegmentKind::Log, replica_index);
             match self.segments.store(replica_index).open(id) {
-                Some(chunk) if chunk.is_failing() => lost = lost.with(ReplicaSet::of(replica_index)),
+                Some(chunk) if chunk.is_failing() => lost = lost.with(ReplicaSet::single(replica_index)),
                 Some(_) => kept += 1,
-                None => missing = missing.with(ReplicaSet::of(replica_index)),
+                None => missing = missing.with(ReplicaSet::single(replica_index)),
             }
         }
         if kept == 0 {
@@ -273,7 +273,7 @@ impl<C: Chunks> Recovery<'_, C> {
         for replica_index in missing.iter() {
             match self.segments.store(replica_index).can_hold(kept) {
                 true => kept += 1,
-                false => lost = lost.with(ReplicaSet::of(replica_index)),
+                false => lost = lost.with(ReplicaSet::single(replica_index)),
             }
         }
         lost

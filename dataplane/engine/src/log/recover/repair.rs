@@ -32,8 +32,8 @@ impl<C: Chunks> Recovery<'_, C> {
         for replica_index in visited.members.without(visited.lost).iter() {
             match action(&self.replica_state(visited, replica_index, &seal).await) {
                 Action::Ignore | Action::Keep => {}
-                Action::Seal => plan.seal = plan.seal.with(ReplicaSet::of(replica_index)),
-                Action::Rebuild => plan.rebuild = plan.rebuild.with(ReplicaSet::of(replica_index)),
+                Action::Seal => plan.seal = plan.seal.with(ReplicaSet::single(replica_index)),
+                Action::Rebuild => plan.rebuild = plan.rebuild.with(ReplicaSet::single(replica_index)),
                 Action::Yield => return Err(RecoverError::Fenced { fence: self.epoch.0 + 1 }),
                 Action::Conflict => return Err(RecoverError::Conflict { segment: visited.segment }),
             }
@@ -54,12 +54,12 @@ impl<C: Chunks> Recovery<'_, C> {
         for replica_index in plan.rebuild.iter() {
             match self.rebuild(visited, replica_index, &contents).await {
                 Err(RecoverError::Full) if !healthy.is_empty() => {
-                    visited.lost = visited.lost.with(ReplicaSet::of(replica_index));
+                    visited.lost = visited.lost.with(ReplicaSet::single(replica_index));
                     self.commit_segment(visited).await?;
                 }
                 created => {
                     created?;
-                    healthy = healthy.with(ReplicaSet::of(replica_index));
+                    healthy = healthy.with(ReplicaSet::single(replica_index));
                 }
             }
         }

@@ -203,7 +203,7 @@ fn mutate(rng: &mut Prng, state: &mut Checkpoint) {
             }
         }
         19 => mutate_u32(rng, &mut segment.id.0),
-        20 => segment.kind = SegmentKind::of(1 + rng.below(4) as u8).unwrap(),
+        20 => segment.kind = SegmentKind::from_code(1 + rng.below(4) as u8).unwrap(),
         21 => {
             segment.targets = Some((0..rng.below(3)).map(|_| SegmentId(edge_value(rng, 3) as u32)).collect())
         }

@@ -22,7 +22,7 @@ struct Entry {
 
 impl Entry {
     /// Converts decoded fields to an entry. Returns `None` for an unmapped entry.
-    fn of(values: &Values) -> Option<Self> {
+    fn from_values(values: &Values) -> Option<Self> {
         let (segment, place, crc) = (values.get("segment"), values.get("location"), values.get("crc"));
         let (position, granules) = (place & 0x3FFFF, (place >> 18 & 0xFF) as usize);
         (segment != 0).then_some(Self { segment, position, granules, crc })
@@ -177,7 +177,7 @@ impl<'a> Reader<'a> {
             segments.extend(part.list("segments").iter().map(|segment| (segment.get("number"), segment)));
             let root = |of: &Values| {
                 let entry = of.wide("root").to_le_bytes();
-                Entry::of(&self.document.read("entry", &mut &entry[..]).expect("an entry"))
+                Entry::from_values(&self.document.read("entry", &mut &entry[..]).expect("an entry"))
             };
             let version = |of: &Values, id| {
                 let (size, level) = (of.get("size") as usize, of.get("level"));
@@ -275,7 +275,7 @@ impl<'a> Reader<'a> {
                 }
             }
             9 => {
-                let blocks = (event.get("first")..).zip(event.list("blocks").iter().map(Entry::of));
+                let blocks = (event.get("first")..).zip(event.list("blocks").iter().map(Entry::from_values));
                 self.volumes.get_mut(&number()).expect("a volume").changes.extend(blocks);
             }
             _ => {}
@@ -401,7 +401,7 @@ impl<'a> Reader<'a> {
         for level in (0..=version.level).rev() {
             self.cover("page");
             let number = (block >> (self.fanout_bits * level)) as usize % fanout;
-            entry = Entry::of(entries(self.document, self.stored(entry), fanout).get(&number)?)?;
+            entry = Entry::from_values(entries(self.document, self.stored(entry), fanout).get(&number)?)?;
         }
         Some(entry)
     }

@@ -75,7 +75,8 @@ pub(in crate::disk) fn find(block: &Arc<Shared>) -> Result<OpenGeneric, Unsuitab
     let metadata = block.file.metadata().map_err(|error| error.to_string())?;
     let number = |rdev: u64| format!("{}:{}", libc::major(rdev), libc::minor(rdev));
     let dir = Path::new("/sys/dev/block").join(number(metadata.rdev()));
-    let namespace = SysfsNamespace::of(&std::fs::canonicalize(dir).map_err(|error| error.to_string())?)?;
+    let namespace =
+        SysfsNamespace::from_sysfs(&std::fs::canonicalize(dir).map_err(|error| error.to_string())?)?;
     let path = Path::new("/dev").join(&namespace.generic);
     let with_path = |error: std::io::Error| format!("{}: {error}", path.display());
     let generic = OpenOptions::new().read(true).write(true).open(&path).map_err(with_path)?;
@@ -160,7 +161,7 @@ fn text(path: PathBuf) -> Option<String> {
 
 impl SysfsNamespace {
     /// Reads a block device's sysfs directory and checks that it qualifies for passthrough.
-    fn of(disk: &Path) -> Result<Self, String> {
+    fn from_sysfs(disk: &Path) -> Result<Self, String> {
         if disk.join("partition").exists() {
             return Err("the device is a partition, and passthrough would bypass its bounds".into());
         }
@@ -269,16 +270,17 @@ mod tests {
     fn only_a_whole_namespace_of_one_local_controller_is_used() {
         let local = ("nvme0n1/device/transport", "pcie\n");
         let generic = ("nvme0n1/device/ng0n1/dev", "244:1\n");
-        let reason =
-            |files: &[(&str, &str)]| SysfsNamespace::of(&dir(files).path().join("nvme0n1")).unwrap_err();
+        let reason = |files: &[(&str, &str)]| {
+            SysfsNamespace::from_sysfs(&dir(files).path().join("nvme0n1")).unwrap_err()
+        };
         assert!(reason(&[local, generic, ("nvme0n1/partition", "1")]).contains("partition"));
         assert!(reason(&[local]).contains("no generic device"));
         assert!(reason(&[generic, ("nvme0n1/device/transport", "tcp\n")]).contains("over tcp"));
         assert!(reason(&[generic]).contains("multipath"));
         assert!(reason(&[local, generic, ("nvme0n1/queue/zoned", "host-managed\n")]).contains("zoned"));
-        assert!(SysfsNamespace::of(Path::new("/sys/block/sda")).unwrap_err().contains("not an NVMe"));
+        assert!(SysfsNamespace::from_sysfs(Path::new("/sys/block/sda")).unwrap_err().contains("not an NVMe"));
         let root = dir(&[local, generic, ("nvme0n1/queue/zoned", "none\n")]);
-        let namespace = SysfsNamespace::of(&root.path().join("nvme0n1")).unwrap();
+        let namespace = SysfsNamespace::from_sysfs(&root.path().join("nvme0n1")).unwrap();
         assert_eq!(
             (namespace.generic.as_str(), namespace.generic_number().as_deref()),
             ("ng0n1", Some("244:1"))

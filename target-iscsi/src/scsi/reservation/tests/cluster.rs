@@ -72,7 +72,7 @@ fn preempting_a_key_removes_all_its_paths() {
 #[test]
 fn paths_through_two_targets_register_separately() {
     let bed = TestBed::new();
-    let mut second_target = TestBed::of(Arc::clone(&bed.shared), bed.stores.clone());
+    let mut second_target = TestBed::with_shared(Arc::clone(&bed.shared), bed.stores.clone());
     second_target.target =
         Arc::new(Target { ports: [(1, 5), (2, 6)].into(), ..Target::clone(&second_target.target) });
     let (one, other) = (bed.login("node1"), second_target.login("node1"));

@@ -227,7 +227,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         if !repaired {
             self.unrepairable.extend(replica);
         }
-        let others = inner.segments.all().without(ReplicaSet::of(replica_index));
+        let others = inner.segments.all().without(ReplicaSet::single(replica_index));
         let mut has_intact_replica = false;
         if let Some(place) = place.filter(|_| !repaired) {
             let at = Address { segment: place.segment, position: place.byte / GRANULE_BYTES as u32 };
