@@ -212,9 +212,9 @@ mod tests {
 
     #[test]
     fn lints_must_be_inherited() {
-        let mut it = package("ashlar-env", &[]);
-        assert_eq!(check_lints(&it).len(), 1);
-        it.text = "[lints]\nworkspace = true\n".into();
-        assert!(check_lints(&it).is_empty());
+        let mut env = package("ashlar-env", &[]);
+        assert_eq!(check_lints(&env).len(), 1);
+        env.text = "[lints]\nworkspace = true\n".into();
+        assert!(check_lints(&env).is_empty());
     }
 }

@@ -55,7 +55,7 @@ fn check_link(from: &str, link: &str, pages: &BTreeMap<&str, &str>, names: &[Str
         return Err(format!("the link {link} would be broken in the built manual"));
     }
     let has_heading =
-        |text: &&str| prose(text).any(|(_, line)| anchor(line).is_some_and(|it| it == fragment));
+        |text: &&str| prose(text).any(|(_, line)| anchor(line).is_some_and(|found| found == fragment));
     if !fragment.is_empty() && !pages.get(to.as_str()).is_some_and(has_heading) {
         return Err(format!("the link {link} leads to no heading"));
     }

@@ -87,8 +87,8 @@ fn routes() -> OpenApiRouter<ControlHandle> {
 /// Gives each response without a description the reason phrase of its status. OpenAPI 3.1 requires one.
 fn describe_responses(document: &mut utoipa::openapi::OpenApi) {
     let items = document.paths.paths.values_mut();
-    let operations =
-        items.flat_map(|it| [&mut it.get, &mut it.put, &mut it.post, &mut it.delete, &mut it.patch]);
+    let operations = items
+        .flat_map(|item| [&mut item.get, &mut item.put, &mut item.post, &mut item.delete, &mut item.patch]);
     for (status, response) in operations.flatten().flat_map(|operation| &mut operation.responses.responses) {
         if let RefOr::T(response) = response
             && response.description.is_empty()

@@ -88,7 +88,7 @@ mod tests {
     }
 
     fn blocks(info: &ControllerInfo) -> [u32; 4] {
-        [Operation::Read, Operation::Verify, ZEROES, Operation::Deallocate].map(|it| info.blocks_max(it, 9))
+        [Operation::Read, Operation::Verify, ZEROES, Operation::Deallocate].map(|op| info.blocks_max(op, 9))
     }
 
     #[test]

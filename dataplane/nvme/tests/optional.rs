@@ -103,7 +103,7 @@ fn a_timed_out_mandatory_command_is_retried() {
 fn a_command_above_the_controller_limit_is_rejected() {
     let mut fixture = Fixture::unresponsive();
     let info = fixture.driver.info().unwrap();
-    let limits = [Operation::Deallocate, ZEROES, Operation::Verify].map(|it| (it, info.blocks_max(it, 9)));
+    let limits = [Operation::Deallocate, ZEROES, Operation::Verify].map(|op| (op, info.blocks_max(op, 9)));
     assert_eq!(limits.map(|(_, max)| max), [10, 16, 16]);
     for (operation, max) in limits {
         let request = Request { token: 1, nsid: 1, operation, lba: 0, blocks: max + 1, runs: &[] };

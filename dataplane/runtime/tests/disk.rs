@@ -357,7 +357,8 @@ fn only_written_ranges_of_a_file_are_allocated() {
     with(device, async |env: ReactorEnv, disk: Device| {
         write(&env, &disk, 4 << 20, 64 << 10, 7).await.unwrap();
         let found = disk.allocation(ByteRange { start: 1 << 20, len: 15 << 20 }).await.unwrap();
-        let found: Vec<_> = found.iter().map(|it| (it.range.start, it.range.len, it.allocated)).collect();
+        let found: Vec<_> =
+            found.iter().map(|extent| (extent.range.start, extent.range.len, extent.allocated)).collect();
         // File systems that do not report holes show everything as data.
         let holes = [
             (1 << 20, 3 << 20, false),

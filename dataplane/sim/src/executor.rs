@@ -446,11 +446,11 @@ impl Control {
     pub fn restart(&self, node: NodeId) {
         let incarnation = {
             let mut nodes = self.world.nodes.borrow_mut();
-            let it = nodes.get_mut(node);
-            assert!(!it.alive, "node {} is alive", it.name);
-            it.alive = true;
-            it.paused_until = 0;
-            it.incarnation
+            let node_state = nodes.get_mut(node);
+            assert!(!node_state.alive, "node {} is alive", node_state.name);
+            node_state.alive = true;
+            node_state.paused_until = 0;
+            node_state.incarnation
         };
         self.world.log(Kind::Restart, u64::from(node.0), u64::from(incarnation), 0);
     }

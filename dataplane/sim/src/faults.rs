@@ -167,35 +167,35 @@ impl Profile {
     #[must_use]
     pub fn swarm(seed: u64) -> Self {
         let mut rng = Prng::split(seed, "profile", 0);
-        let mut it = Self::fault_free();
-        it.schedule.policy = match rng.below(10) {
+        let mut profile = Self::fault_free();
+        profile.schedule.policy = match rng.below(10) {
             0..6 => Policy::Uniform,
             6..8 => Policy::Oldest,
             _ => Policy::Newest,
         };
-        it.schedule.spurious_poll = random_rate(&mut rng, 10);
-        it.schedule.clock_drift_ppm_max = if rng.hits(Rate::percent(50)) { 200 } else { 0 };
-        it.net.swarm(&mut rng);
-        it.disk.latency_mean = Duration::from_nanos(rng.between(1_000, 2_000_000));
-        it.disk.slow = random_rate(&mut rng, 5);
-        it.disk.drop_at_crash = Rate::percent(rng.between(20, 100) as u32);
-        it.mesh_delay_mean = Duration::from_nanos(rng.between(0, 100_000));
+        profile.schedule.spurious_poll = random_rate(&mut rng, 10);
+        profile.schedule.clock_drift_ppm_max = if rng.hits(Rate::percent(50)) { 200 } else { 0 };
+        profile.net.swarm(&mut rng);
+        profile.disk.latency_mean = Duration::from_nanos(rng.between(1_000, 2_000_000));
+        profile.disk.slow = random_rate(&mut rng, 5);
+        profile.disk.drop_at_crash = Rate::percent(rng.between(20, 100) as u32);
+        profile.mesh_delay_mean = Duration::from_nanos(rng.between(0, 100_000));
         if rng.hits(Rate::percent(40)) {
-            it.tiny(&mut rng);
+            profile.tiny(&mut rng);
         }
-        it
+        profile
     }
 
     /// Returns [`Self::swarm`] plus reported disk errors: unreadable sectors, and failed writes and flushes.
     #[must_use]
     pub fn swarm_with_disk_errors(seed: u64) -> Self {
-        let mut it = Self::swarm(seed);
+        let mut profile = Self::swarm(seed);
         let mut rng = Prng::split(seed, "profile", 1);
-        it.disk.latent_read_error = random_rate(&mut rng, 5);
-        it.disk.write_error = random_rate(&mut rng, 2);
-        it.disk.write_error_persists = rng.hits(Rate::percent(50));
-        it.disk.flush_error = random_rate(&mut rng, 5);
-        it
+        profile.disk.latent_read_error = random_rate(&mut rng, 5);
+        profile.disk.write_error = random_rate(&mut rng, 2);
+        profile.disk.write_error_persists = rng.hits(Rate::percent(50));
+        profile.disk.flush_error = random_rate(&mut rng, 5);
+        profile
     }
 
     /// Shrinks windows, queues and pools to reach edge cases quickly. Every buffer class keeps at least 1

@@ -151,25 +151,30 @@ impl SimEnv {
     /// Returns the shared environment of `reactor` in the current incarnation of `node`.
     pub(crate) fn for_reactor(world: &Rc<World>, node: NodeId, reactor: u16) -> Self {
         let mut nodes = world.nodes.borrow_mut();
-        let it = nodes.get_mut(node);
-        assert!(it.alive, "node {} is down", it.name);
-        assert!(reactor < it.reactors, "node {} has {} reactors", it.name, it.reactors);
-        if let Some(env) = it.envs.iter().find(|env| env.inner.reactor == reactor) {
+        let node_state = nodes.get_mut(node);
+        assert!(node_state.alive, "node {} is down", node_state.name);
+        assert!(
+            reactor < node_state.reactors,
+            "node {} has {} reactors",
+            node_state.name,
+            node_state.reactors
+        );
+        if let Some(env) = node_state.envs.iter().find(|env| env.inner.reactor == reactor) {
             return env.clone();
         }
         let number = u64::from(node.0) << 32 | u64::from(reactor);
-        let label = format!("reactor {}", it.incarnation);
+        let label = format!("reactor {}", node_state.incarnation);
         let env = Self {
             inner: Rc::new(EnvInner {
                 world: Rc::clone(world),
                 node,
                 reactor,
-                incarnation: it.incarnation,
+                incarnation: node_state.incarnation,
                 pool: BufPool::on_heap(world.profile.pool),
                 rng: RefCell::new(Prng::split(world.seed, &label, number)),
             }),
         };
-        it.envs.push(env.clone());
+        node_state.envs.push(env.clone());
         env
     }
 

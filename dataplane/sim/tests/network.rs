@@ -77,30 +77,30 @@ async fn send_until_error(stream: &SimStream) -> (NetError, usize) {
 #[test]
 fn resets_occur_in_mid_stream() {
     for seed in 0..20 {
-        let it = fixture(seed, |profile| profile.net.reset = Rate::percent(1));
-        let to = address(it.server);
-        it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
-        it.sim.goal_on(it.host, 0, move |env| async move {
+        let bed = fixture(seed, |profile| profile.net.reset = Rate::percent(1));
+        let to = address(bed.server);
+        bed.sim.spawn_on(bed.server, 0, |env| serve_each(env, drain));
+        bed.sim.goal_on(bed.host, 0, move |env| async move {
             let stream = env.connect(to).await.expect("a connection");
             assert_eq!(send_until_error(&stream).await.0, NetError::Reset);
         });
-        run(&it.sim);
-        assert!(it.sim.marks().count("net: reset in mid-stream") > 0);
+        run(&bed.sim);
+        assert!(bed.sim.marks().count("net: reset in mid-stream") > 0);
     }
 }
 
 #[test]
 fn packet_loss_delays_but_does_not_corrupt_data() {
     for seed in 0..10 {
-        let it = fixture(seed, |profile| {
+        let bed = fixture(seed, |profile| {
             profile.net.loss = Rate::percent(20);
             profile.net.split = Rate::percent(50);
             profile.net.partial = Rate::percent(50);
         });
-        let to = address(it.server);
+        let to = address(bed.server);
         let done = Signal::default();
         let signal = done.clone();
-        it.sim.spawn_on(it.server, 0, |env| {
+        bed.sim.spawn_on(bed.server, 0, |env| {
             serve_each(env, move |_, stream| {
                 let signal = signal.clone();
                 async move {
@@ -111,7 +111,7 @@ fn packet_loss_delays_but_does_not_corrupt_data() {
                 }
             })
         });
-        it.sim.goal_on(it.host, 0, move |env| async move {
+        bed.sim.goal_on(bed.host, 0, move |env| async move {
             let stream = loop {
                 match env.connect(to).await {
                     Ok(stream) => break stream,
@@ -125,31 +125,31 @@ fn packet_loss_delays_but_does_not_corrupt_data() {
             }
             done.wait().await;
         });
-        run(&it.sim);
-        assert!(it.sim.time().0 > 200_000_000, "seed {seed}: nothing was retransmitted");
+        run(&bed.sim);
+        assert!(bed.sim.time().0 > 200_000_000, "seed {seed}: nothing was retransmitted");
     }
 }
 
 #[test]
 fn a_refused_connection_reports_the_reason() {
-    let it = fixture(1, |profile| profile.net.refuse = Rate::ALWAYS);
-    let to = address(it.server);
-    it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
-    it.sim.goal_on(it.host, 0, move |env| async move {
+    let bed = fixture(1, |profile| profile.net.refuse = Rate::ALWAYS);
+    let to = address(bed.server);
+    bed.sim.spawn_on(bed.server, 0, |env| serve_each(env, drain));
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
         assert!(matches!(env.connect(to).await, Err(NetError::Unreachable(why)) if why.contains("refused")));
         let nowhere = env.connect(([203, 0, 113, 1], 1).into()).await;
         assert!(matches!(nowhere, Err(NetError::Unreachable(why)) if why.contains("route")));
     });
-    run(&it.sim);
+    run(&bed.sim);
 }
 
 #[test]
 fn a_partition_blocks_all_traffic_until_a_timeout() {
-    let it = fixture(2, |_| ());
-    let (to, control) = (address(it.server), it.control.clone());
-    let (server, host) = (it.server, it.host);
-    it.sim.spawn_on(it.server, 0, |env| serve_each(env, drain));
-    it.sim.goal_on(it.host, 0, move |env| async move {
+    let bed = fixture(2, |_| ());
+    let (to, control) = (address(bed.server), bed.control.clone());
+    let (server, host) = (bed.server, bed.host);
+    bed.sim.spawn_on(bed.server, 0, |env| serve_each(env, drain));
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
         let stream = env.connect(to).await.expect("a connection");
         control.set_partition(host, server, true);
         let start = env.true_time();
@@ -162,17 +162,17 @@ fn a_partition_blocks_all_traffic_until_a_timeout() {
         control.set_partition(host, server, false);
         env.connect(to).await.expect("a connection after the partition");
     });
-    run(&it.sim);
+    run(&bed.sim);
 }
 
 #[test]
 fn a_healed_partition_loses_nothing() {
-    let it = fixture(3, |_| ());
-    let (to, control) = (address(it.server), it.control.clone());
-    let (server, host) = (it.server, it.host);
+    let bed = fixture(3, |_| ());
+    let (to, control) = (address(bed.server), bed.control.clone());
+    let (server, host) = (bed.server, bed.host);
     let got = Rc::new(Cell::new(0));
     let seen = Rc::clone(&got);
-    it.sim.spawn_on(it.server, 0, |env| {
+    bed.sim.spawn_on(bed.server, 0, |env| {
         serve_each(env, move |_, stream| {
             let seen = Rc::clone(&seen);
             async move {
@@ -183,7 +183,7 @@ fn a_healed_partition_loses_nothing() {
             }
         })
     });
-    it.sim.goal_on(it.host, 0, move |env| async move {
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
         let stream = env.connect(to).await.expect("a connection");
         let mut bytes = [0; 1000];
         fill(4, 0, &mut bytes);
@@ -196,16 +196,16 @@ fn a_healed_partition_loses_nothing() {
         sleep(&env, Duration::from_secs(20)).await;
         assert_eq!(got.get(), 1);
     });
-    run(&it.sim);
+    run(&bed.sim);
 }
 
 #[test]
 fn a_powered_off_host_is_unresponsive_until_it_restarts() {
     for (how, silent) in [(Crash::Power, true), (Crash::Process, false)] {
-        let it = fixture(4, |_| ());
-        let (to, control, server) = (address(it.server), it.control.clone(), it.server);
-        it.sim.spawn_on(it.server, 0, |env| serve_each(env, ignore));
-        it.sim.goal_on(it.host, 0, move |env| async move {
+        let bed = fixture(4, |_| ());
+        let (to, control, server) = (address(bed.server), bed.control.clone(), bed.server);
+        bed.sim.spawn_on(bed.server, 0, |env| serve_each(env, ignore));
+        bed.sim.goal_on(bed.host, 0, move |env| async move {
             let stream = env.connect(to).await.expect("a connection");
             sleep(&env, Duration::from_millis(10)).await;
             control.crash(server, how);
@@ -220,23 +220,23 @@ fn a_powered_off_host_is_unresponsive_until_it_restarts() {
             let refused = env.connect(to).await;
             assert!(refused.is_err(), "no listener exists after a restart");
         });
-        run(&it.sim);
-        assert_eq!(it.sim.connection_count(it.server), 0);
+        run(&bed.sim);
+        assert_eq!(bed.sim.connection_count(bed.server), 0);
     }
 }
 
 #[test]
 fn a_half_closed_connection_works_in_the_other_direction() {
-    let it = fixture(5, |_| ());
-    let to = address(it.server);
-    it.sim.spawn_on(it.server, 0, |env| {
+    let bed = fixture(5, |_| ());
+    let to = address(bed.server);
+    bed.sim.spawn_on(bed.server, 0, |env| {
         serve_each(env, |_, stream| async move {
             let mut buf = [0; 64];
             let count = receive(&stream, &mut buf).await.expect("a request");
             send_all(&stream, &buf[..count]).await.expect("a response after the half-close");
         })
     });
-    it.sim.goal_on(it.host, 0, move |env| async move {
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
         let stream = env.connect(to).await.expect("a connection");
         send_all(&stream, b"question").await.expect("a send");
         stream.finish_sending();
@@ -244,16 +244,16 @@ fn a_half_closed_connection_works_in_the_other_direction() {
         assert_eq!(receive(&stream, &mut buf).await, Ok(8));
         assert_eq!(&buf[..8], b"question");
     });
-    run(&it.sim);
+    run(&bed.sim);
 }
 
 #[test]
 fn a_full_backlog_makes_hosts_wait() {
-    let it = fixture(6, |profile| profile.net.backlog = 1);
-    let to = address(it.server);
+    let bed = fixture(6, |profile| profile.net.backlog = 1);
+    let to = address(bed.server);
     let open = Signal::default();
     let gate = open.clone();
-    it.sim.spawn_on(it.server, 0, |env| async move {
+    bed.sim.spawn_on(bed.server, 0, |env| async move {
         let listener = env.listen(to).expect("the port is free");
         gate.wait().await;
         loop {
@@ -263,35 +263,35 @@ fn a_full_backlog_makes_hosts_wait() {
     let connected = Rc::new(Cell::new(0));
     for _ in 0..4 {
         let count = Rc::clone(&connected);
-        it.sim.goal_on(it.host, 0, move |env| async move {
+        bed.sim.goal_on(bed.host, 0, move |env| async move {
             env.connect(to).await.expect("the connection eventually succeeds");
             count.set(count.get() + 1);
         });
     }
-    it.sim.goal_on(it.host, 0, move |env| async move {
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
         sleep(&env, Duration::from_millis(500)).await;
         assert_eq!(connected.get(), 1, "more connections than the backlog holds");
         open.set();
     });
-    run(&it.sim);
-    assert!(it.sim.marks().count("net: backlog full") >= 3);
+    run(&bed.sim);
+    assert!(bed.sim.marks().count("net: backlog full") >= 3);
 }
 
 #[test]
 fn a_stall_delays_one_direction() {
-    let it = fixture(7, |profile| {
+    let bed = fixture(7, |profile| {
         profile.net.stall = Rate::ALWAYS;
         profile.net.stall_max = Duration::from_secs(10);
     });
-    let (to, control) = (address(it.server), it.control.clone());
-    it.sim.spawn_on(it.server, 0, |env| {
+    let (to, control) = (address(bed.server), bed.control.clone());
+    bed.sim.spawn_on(bed.server, 0, |env| {
         serve_each(env, |_, stream| async move {
             let mut byte = [0];
             let _ = receive(&stream, &mut byte).await;
             let _ = send_all(&stream, &byte).await;
         })
     });
-    it.sim.goal_on(it.host, 0, move |env| async move {
+    bed.sim.goal_on(bed.host, 0, move |env| async move {
         let stream = env.connect(to).await.expect("a connection");
         let start = env.now();
         send_all(&stream, b"x").await.expect("a send");
@@ -305,5 +305,5 @@ fn a_stall_delays_one_direction() {
         assert_eq!(receive(&stream, &mut byte).await, Ok(1));
         assert!(env.now().since(start) < Duration::from_millis(100), "a healed network stalls");
     });
-    run(&it.sim);
+    run(&bed.sim);
 }

@@ -74,12 +74,12 @@ impl Model {
             }
             Action::Verify(lba, blocks, byte) => match self.range(lba, blocks.into()) {
                 None => 5,
-                Some(range) if self.bytes[range.clone()].iter().all(|it| *it == byte) => 0,
+                Some(range) if self.bytes[range.clone()].iter().all(|stored| *stored == byte) => 0,
                 Some(_) => 0xE,
             },
             Action::CompareAndWrite(lba, blocks, old, new) => match self.range(lba, blocks.into()) {
                 None => 5,
-                Some(range) if self.bytes[range.clone()].iter().all(|it| *it == old) => {
+                Some(range) if self.bytes[range.clone()].iter().all(|stored| *stored == old) => {
                     self.bytes[range].fill(new);
                     0
                 }

@@ -118,7 +118,7 @@ const fn queues(granted: u16) -> u32 {
 impl ControllerManager {
     fn feature_capabilities(&self, cntlid: u16, feature: u8) -> Result<u32, Status> {
         let controller = self.controller(cntlid);
-        let volatile_cache = self.subsystem_of(cntlid).is_some_and(|it| it.volatile_cache);
+        let volatile_cache = self.subsystem_of(cntlid).is_some_and(|subsystem| subsystem.volatile_cache);
         capabilities(feature, controller.discovery, volatile_cache).ok_or(Status::INVALID_FIELD)
     }
 

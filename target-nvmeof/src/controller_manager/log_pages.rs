@@ -116,7 +116,9 @@ impl ControllerManager {
                 let state = self.subsystems.get(&controller.subsystem).ok_or(Status::INTERNAL_ERROR)?;
                 ana::page(subsystem, state, command.specific & ANA_GROUPS_ONLY != 0)
             }
-            lid::FEATURE_EFFECTS => feature_effects(subsystem.is_some_and(|it| it.volatile_cache)),
+            lid::FEATURE_EFFECTS => {
+                feature_effects(subsystem.is_some_and(|subsystem| subsystem.volatile_cache))
+            }
             lid::RESERVATION => controller.notifications.page(),
             _ => return Err(Status::INVALID_LOG_PAGE),
         })

@@ -392,7 +392,7 @@ impl Fixture {
             .collect();
         let subsystem = Subsystem {
             serial: "HOSTILE".into(),
-            volatile_cache: namespaces.values().any(|it| it.volume.volatile_cache),
+            volatile_cache: namespaces.values().any(|ns| ns.volume.volatile_cache),
             access: Access::AnyHost,
             listen: std::collections::BTreeSet::new(),
             namespaces,

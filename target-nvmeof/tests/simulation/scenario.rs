@@ -100,7 +100,7 @@ pub fn run(seed: u64, bug: Bug) -> Result<Report, Failure> {
     let sim = Sim::new(seed, profile).reproduce_by(REPRODUCE);
     let control = sim.control();
     let plan = Rc::new(random_node(&control, &mut rng, bug));
-    let nemesis = control.node("director", 1);
+    let nemesis_node = control.node("director", 1);
     let model = Rc::new(RefCell::new(Model::new(&plan)));
     let target: Shared = Rc::new(RefCell::new(Some(plan.start(&control, 0))));
     let healed = Rc::new(Cell::new(false));
@@ -129,9 +129,9 @@ pub fn run(seed: u64, bug: Bug) -> Result<Report, Failure> {
         control.spawn_on(*node, 0, |env| host.run(env));
     }
     let crashes_left = rng.below(3);
-    let env = control.env(nemesis, 0);
+    let env = control.env(nemesis_node, 0);
     let media_errors_expected = media_errors_expected(seed);
-    let it = Nemesis {
+    let nemesis = Nemesis {
         env,
         control: control.clone(),
         rng,
@@ -144,7 +144,7 @@ pub fn run(seed: u64, bug: Bug) -> Result<Report, Failure> {
         crashes_left,
         media_errors_expected,
     };
-    control.goal_on(nemesis, 0, |_| it.run_nemesis());
+    control.goal_on(nemesis_node, 0, |_| nemesis.run_nemesis());
     sim.run()
 }
 

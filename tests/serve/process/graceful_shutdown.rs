@@ -39,7 +39,7 @@ fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<WriteHi
     let connected = Host::connect(&options).unwrap();
     std::thread::spawn(move || {
         // Move the whole host into the closure, so that its admin queue stays connected.
-        let mut it = connected;
+        let mut connection = connected;
         let blocks = BLOCKS_PER_HOST as usize;
         let mut seen = WriteHistory { acknowledged: vec![0; blocks], sent: vec![0; blocks], writes: 0 };
         let mut in_slot = vec![(0, 0); 16];
@@ -70,7 +70,7 @@ fn load(options: HostOptions, host: u64, block_bytes: u32) -> JoinHandle<WriteHi
             received.map(drop)
         };
         let ended = loop {
-            match step(&mut it.queue, &mut seen) {
+            match step(&mut connection.queue, &mut seen) {
                 Ok(()) => std::thread::sleep(Duration::from_micros(100)),
                 Err(error) => break error,
             }

@@ -87,7 +87,7 @@ mod tests {
         for &number in numbers {
             run(
                 &mut state,
-                ["a", "b"].map(|it| Action::CreateVolume(new_volume(&format!("g{number}/{it}")))),
+                ["a", "b"].map(|name| Action::CreateVolume(new_volume(&format!("g{number}/{name}")))),
             );
             state.groups.get_mut(&name(&format!("g{number}"))).unwrap().ana_group_id = number;
         }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn ids_are_allocated_per_target_and_stay_while_a_volume_is_attached() {
         let mut state = bench(&[7, 2048, 2049, 70_000]);
-        run(&mut state, ["g2049/a", "g2048/a", "g7/a", "g70000/a", "g2049/b"].map(|it| attach("t", it)));
+        run(&mut state, ["g2049/a", "g2048/a", "g7/a", "g70000/a", "g2049/b"].map(|name| attach("t", name)));
         run(&mut state, [attach("u", "g70000/a")]);
         let ids = |state: &State| ["g7", "g2048", "g2049", "g70000"].map(|group| id(state, "t", group));
         assert_eq!(ids(&state), [7, 2047, 2048, 2046]);
@@ -125,7 +125,7 @@ mod tests {
     #[test]
     fn upgrade_preserves_ids_and_assigns_missing_ones() {
         let mut state = bench(&[7, 2048, 2100]);
-        run(&mut state, ["g7/a", "g2048/a", "g2100/a"].map(|it| attach("t", it)));
+        run(&mut state, ["g7/a", "g2048/a", "g2100/a"].map(|name| attach("t", name)));
         state.target_mut(&name("t")).ana_group_ids.clear();
         assert!(state.check().unwrap_err().contains("2100 is out of range"));
         let state = State::decode(&state.encode()).unwrap();

@@ -41,7 +41,8 @@ impl DiskIdentity {
         fn kind(name: &str) -> Option<&str> {
             name.split(' ').next()
         }
-        let compare = |name: &String| Some(name == found.names.iter().find(|it| kind(it) == kind(name))?);
+        let compare =
+            |name: &String| Some(name == found.names.iter().find(|other| kind(other) == kind(name))?);
         match self.names.iter().find_map(compare) {
             None if self.is_same_attachment(found) => Some(true),
             None if self.names.is_empty() => None,

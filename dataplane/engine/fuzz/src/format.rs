@@ -22,28 +22,28 @@ pub fn store_format(data: &[u8]) {
         0 => {
             let mut bytes = [0; SUPERBLOCK_BYTES];
             resealed(&mut bytes);
-            if let Ok(it) = Superblock::decode(&bytes) {
-                let geometry = it.geometry;
+            if let Ok(decoded) = Superblock::decode(&bytes) {
+                let geometry = decoded.geometry;
                 assert!(
                     geometry.slot_start(geometry.slots) < geometry.size_bytes,
                     "the slots are on the device"
                 );
-                assert!(it.compatible & !COMPATIBLE_KNOWN != 0 || it.encode() == bytes);
+                assert!(decoded.compatible & !COMPATIBLE_KNOWN != 0 || decoded.encode() == bytes);
             }
         }
         1 => {
             let mut bytes = [0; HEADER_BYTES];
             resealed(&mut bytes);
-            if let Ok(it) = SlotHeader::decode(&bytes) {
-                assert_eq!(it.encode(), bytes);
+            if let Ok(decoded) = SlotHeader::decode(&bytes) {
+                assert_eq!(decoded.encode(), bytes);
             }
         }
         _ => {
             let mut bytes = [0; PAGE_BYTES as usize];
             resealed(&mut bytes);
-            if let Ok(it) = FencePage::decode(&bytes) {
+            if let Ok(decoded) = FencePage::decode(&bytes) {
                 let mut again = [0xFF; PAGE_BYTES as usize];
-                it.encode(&mut again);
+                decoded.encode(&mut again);
                 assert_eq!(again, bytes);
             }
         }

@@ -332,7 +332,8 @@ impl<E: Env, D: Disk> UnwrittenVolume<E, D> {
     /// Returns the volume in the materialized lane, or `None` while the volume exists in memory only.
     fn contents(&self) -> Result<Option<LaneDisk<E, D>>, DiskError> {
         let unwritten = self.lane_set.unwritten(self.key);
-        if let Some(size_bytes) = unwritten.and_then(|it| it.spec.borrow().volumes.get(&self.id).copied()) {
+        if let Some(size_bytes) = unwritten.and_then(|lane| lane.spec.borrow().volumes.get(&self.id).copied())
+        {
             self.size_bytes.set(size_bytes);
             return Ok(None);
         }

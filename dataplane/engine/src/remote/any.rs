@@ -55,8 +55,8 @@ macro_rules! clones {
         impl<E, D> Clone for $kind<E, D> {
             fn clone(&self) -> Self {
                 match self {
-                    Self::Local(it) => Self::Local(it.clone()),
-                    Self::Remote(it, read_handles) => Self::Remote(it.clone(), read_handles.clone()),
+                    Self::Local(remote) => Self::Local(remote.clone()),
+                    Self::Remote(remote, read_handles) => Self::Remote(remote.clone(), read_handles.clone()),
                 }
             }
         }
@@ -67,10 +67,10 @@ clones!(AnyPool AnyStore AnyChunk);
 
 /// Starts an operation on the local or remote variant and returns its future.
 macro_rules! begin {
-    ($self:expr, $it:ident => $operation:expr) => {
+    ($self:expr, $remote:ident => $operation:expr) => {
         match $self {
-            Self::Local($it) => Either::Local($operation),
-            Self::Remote($it, _) => Either::Remote($operation),
+            Self::Local($remote) => Either::Local($operation),
+            Self::Remote($remote, _) => Either::Remote($operation),
         }
         .resolve()
     };
@@ -78,13 +78,13 @@ macro_rules! begin {
 
 /// Starts creating a chunk in the local or remote store and returns its future.
 macro_rules! make {
-    ($self:expr, $it:ident => $operation:expr) => {
+    ($self:expr, $remote:ident => $operation:expr) => {
         match $self {
-            Self::Local($it) => {
+            Self::Local($remote) => {
                 let created = $operation;
                 Either::Local(async move { created.await.map(AnyChunk::Local) })
             }
-            Self::Remote($it, read_handles) => {
+            Self::Remote($remote, read_handles) => {
                 let (created, read_handles) = ($operation, read_handles.clone());
                 Either::Remote(
                     async move { created.await.map(|chunk| AnyChunk::Remote(chunk, read_handles)) },

@@ -90,7 +90,9 @@ async fn check_unused<D: Disk>(disk: &D) -> Result<(), FormatError> {
         Err(OpenError::NotFormatted) if is_blank(disk).await? => Ok(()),
         Err(OpenError::NotFormatted) => Err(FormatError::Occupied(OpenError::Foreign)),
         Err(other) => Err(FormatError::Occupied(other)),
-        Ok((it, _)) => Err(FormatError::AlreadyFormatted { device: it.device, cluster: it.cluster }),
+        Ok((superblock, _)) => {
+            Err(FormatError::AlreadyFormatted { device: superblock.device, cluster: superblock.cluster })
+        }
     }
 }
 
@@ -113,8 +115,8 @@ async fn is_blank<D: Disk>(disk: &D) -> Result<bool, FormatError> {
 fn is_partial_format(page: &[u8]) -> bool {
     let Ok(page) = <&[u8; PAGE]>::try_from(page) else { return false };
     let header = page.first_chunk().expect("a page is larger than a header");
-    let is_free = |it: SlotHeader| it.content == Content::Free;
-    let is_empty = |it: FencePage| it.entries.iter().all(Option::is_none);
+    let is_free = |header: SlotHeader| header.content == Content::Free;
+    let is_empty = |page: FencePage| page.entries.iter().all(Option::is_none);
     SlotHeader::decode(header).is_ok_and(is_free) || FencePage::decode(page).is_ok_and(is_empty)
 }
 
@@ -159,29 +161,29 @@ impl<'a, D: Disk> Writer<'a, D> {
     }
 
     /// Writes the initial contents of structure `index`. Fence pages are numbered first, then slot headers.
-    async fn structure(&self, it: &Superblock, index: u64) -> Result<(), DiskError> {
-        let device = it.device;
-        let pages = u64::from(it.geometry.fence_pages);
+    async fn structure(&self, superblock: &Superblock, index: u64) -> Result<(), DiskError> {
+        let device = superblock.device;
+        let pages = u64::from(superblock.geometry.fence_pages);
         if index < pages {
             let entries = vec![None; FENCE_PAGE_ENTRIES];
             let page = FencePage { device, page: index as u32, sequence: 1, entries };
             let fill = |bytes: &mut [u8]| page.encode(bytes.try_into().expect("the buffer is one page long"));
-            return self.pair(it.geometry.fence_page_start(page.page), PAGE, fill).await;
+            return self.pair(superblock.geometry.fence_page_start(page.page), PAGE, fill).await;
         }
         let slot = (index - pages) as u32;
         let header = SlotHeader { device, slot, sequence: 1, content: Content::Free }.encode();
         let fill = |bytes: &mut [u8]| bytes.copy_from_slice(&header);
-        self.pair(it.geometry.slot_start(slot), HEADER_BYTES, fill).await
+        self.pair(superblock.geometry.slot_start(slot), HEADER_BYTES, fill).await
     }
 
     /// Writes the structures from number `first` on.
-    async fn structures(&self, it: &Superblock, first: u64) -> Result<(), DiskError> {
-        let count = u64::from(it.geometry.fence_pages) + u64::from(it.geometry.slots);
+    async fn structures(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
+        let count = u64::from(superblock.geometry.fence_pages) + u64::from(superblock.geometry.slots);
         let mut in_flight = Slots::new(WRITES_MAX);
         let mut next = first;
         loop {
             while next < count && !in_flight.is_full() {
-                let _ = in_flight.insert(self.structure(it, next));
+                let _ = in_flight.insert(self.structure(superblock, next));
                 next += 1;
             }
             let Some((_, written)) = poll_fn(|cx| in_flight.poll_next(cx)).await else { return Ok(()) };
@@ -190,9 +192,9 @@ impl<'a, D: Disk> Writer<'a, D> {
     }
 
     /// Zeroes both superblocks.
-    async fn blank(&self, it: &Superblock) -> Result<(), DiskError> {
+    async fn blank(&self, superblock: &Superblock) -> Result<(), DiskError> {
         self.durably(0, &[]).await?;
-        self.durably(it.geometry.size_bytes - PAGE as u64, &[]).await
+        self.durably(superblock.geometry.size_bytes - PAGE as u64, &[]).await
     }
 
     /// Extends the store described by `old` to `new`; see [`super::grow`].
@@ -208,11 +210,11 @@ impl<'a, D: Disk> Writer<'a, D> {
     }
 
     /// Writes the structures from number `first` on, then the superblocks.
-    async fn fill(&self, it: &Superblock, first: u64) -> Result<(), DiskError> {
-        let last = it.geometry.size_bytes - PAGE as u64;
-        self.structures(it, first).await?;
+    async fn fill(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
+        let last = superblock.geometry.size_bytes - PAGE as u64;
+        self.structures(superblock, first).await?;
         self.disk.flush().await?;
-        let bytes: [u8; SUPERBLOCK_BYTES] = it.encode();
+        let bytes: [u8; SUPERBLOCK_BYTES] = superblock.encode();
         self.durably(last, &bytes).await?;
         self.durably(0, &bytes).await
     }

@@ -194,7 +194,9 @@ pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<
     let first = if size_bytes >= PAGE as u64 { Some(0) } else { None };
     let first = reader.superblock(first).await;
     let formatted = match &first {
-        SuperblockRead::Superblock(it) if it.geometry.size_bytes <= size_bytes => it.geometry.size_bytes,
+        SuperblockRead::Superblock(superblock) if superblock.geometry.size_bytes <= size_bytes => {
+            superblock.geometry.size_bytes
+        }
         _ => size_bytes,
     };
     let second = reader.superblock(Geometry::second_superblock(formatted)).await;
@@ -204,8 +206,8 @@ pub(crate) async fn superblock<D: Disk>(disk: &D) -> Result<(Superblock, Option<
 fn choose(first: SuperblockRead, second: SuperblockRead) -> Result<(Superblock, Option<String>), OpenError> {
     use SuperblockRead::{Invalid as Bad, Superblock as Good, Unreadable};
     match (&first, &second) {
-        (Good(it), other) => Ok((*it, (*other != first).then(|| other.text()))),
-        (other, Good(it)) => Ok((*it, Some(other.text()))),
+        (Good(superblock), other) => Ok((*superblock, (*other != first).then(|| other.text()))),
+        (other, Good(superblock)) => Ok((*superblock, Some(other.text()))),
         (&Bad(DecodeError::Newer(found)), _) | (_, &Bad(DecodeError::Newer(found))) => {
             Err(OpenError::Newer { found })
         }
@@ -220,19 +222,19 @@ fn choose(first: SuperblockRead, second: SuperblockRead) -> Result<(Superblock, 
     }
 }
 
-fn check(it: &Superblock, info: &DiskInfo, options: &OpenOptions) -> Result<(), OpenError> {
-    if let Some(wanted) = options.device.filter(|&wanted| wanted != it.device) {
-        return Err(OpenError::OtherDevice { found: it.device, wanted });
+fn check(superblock: &Superblock, info: &DiskInfo, options: &OpenOptions) -> Result<(), OpenError> {
+    if let Some(wanted) = options.device.filter(|&wanted| wanted != superblock.device) {
+        return Err(OpenError::OtherDevice { found: superblock.device, wanted });
     }
-    if let Some(wanted) = options.cluster.filter(|&wanted| wanted != it.cluster) {
-        return Err(OpenError::OtherCluster { device: it.device, found: it.cluster, wanted });
+    if let Some(wanted) = options.cluster.filter(|&wanted| wanted != superblock.cluster) {
+        return Err(OpenError::OtherCluster { device: superblock.device, found: superblock.cluster, wanted });
     }
-    if info.size_bytes < it.geometry.size_bytes {
-        let formatted_bytes = it.geometry.size_bytes;
+    if info.size_bytes < superblock.geometry.size_bytes {
+        let formatted_bytes = superblock.geometry.size_bytes;
         return Err(OpenError::Truncated { size_bytes: info.size_bytes, formatted_bytes });
     }
-    if info.block_bytes > it.geometry.align_bytes {
-        let align_bytes = it.geometry.align_bytes;
+    if info.block_bytes > superblock.geometry.align_bytes {
+        let align_bytes = superblock.geometry.align_bytes;
         return Err(OpenError::Block { block_bytes: info.block_bytes, align_bytes });
     }
     Ok(())
@@ -311,14 +313,18 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     }
 }
 
-async fn read_fences<D: Disk>(reader: &Reader<'_, D>, it: &Superblock, report: &mut OpenReport) -> Fences {
-    let fences = Fences::new(it.geometry.fence_pages);
-    for number in 0..it.geometry.fence_pages {
+async fn read_fences<D: Disk>(
+    reader: &Reader<'_, D>,
+    superblock: &Superblock,
+    report: &mut OpenReport,
+) -> Fences {
+    let fences = Fences::new(superblock.geometry.fence_pages);
+    for number in 0..superblock.geometry.fence_pages {
         let decode = |bytes: &[u8]| {
             let page = FencePage::decode(bytes.try_into().expect("the buffer is one page long"))?;
-            check_identity(page.device == it.device && page.page == number).map(|()| page)
+            check_identity(page.device == superblock.device && page.page == number).map(|()| page)
         };
-        let copies = reader.pair(it.geometry.fence_page_start(number), decode).await;
+        let copies = reader.pair(superblock.geometry.fence_page_start(number), decode).await;
         let pair = Pair::from_reads(copies, |page| page.sequence);
         match pair.newest {
             Some(page) => {
@@ -334,27 +340,27 @@ async fn read_fences<D: Disk>(reader: &Reader<'_, D>, it: &Superblock, report: &
 }
 
 /// Reads the headers of all slots, in slot order.
-async fn read_headers<D: Disk>(reader: &Reader<'_, D>, it: &Superblock) -> Vec<Pair<SlotHeader>> {
+async fn read_headers<D: Disk>(reader: &Reader<'_, D>, superblock: &Superblock) -> Vec<Pair<SlotHeader>> {
     let read = |slot: u32| async move {
         let decode = |bytes: &[u8]| {
             let bytes = bytes[..HEADER_BYTES].try_into().expect("a page is larger than a header");
             let header = SlotHeader::decode(bytes)?;
-            check_identity(header.device == it.device && header.slot == slot)?;
+            check_identity(header.device == superblock.device && header.slot == slot)?;
             match header.content {
-                Content::Sealed(_, seal) if seal.length > it.geometry.chunk_bytes() => {
+                Content::Sealed(_, seal) if seal.length > superblock.geometry.chunk_bytes() => {
                     Err(DecodeError::Field("length"))
                 }
                 _ => Ok(header),
             }
         };
-        let copies = reader.pair(it.geometry.slot_start(slot), decode).await;
+        let copies = reader.pair(superblock.geometry.slot_start(slot), decode).await;
         (slot, Pair::from_reads(copies, |header| header.sequence))
     };
-    let mut pairs: Vec<_> = (0..it.geometry.slots).map(|_| None).collect();
+    let mut pairs: Vec<_> = (0..superblock.geometry.slots).map(|_| None).collect();
     let mut in_flight = Slots::new(READS_MAX);
     let mut next = 0;
     loop {
-        while next < it.geometry.slots && !in_flight.is_full() {
+        while next < superblock.geometry.slots && !in_flight.is_full() {
             let _ = in_flight.insert(read(next));
             next += 1;
         }
@@ -372,7 +378,7 @@ fn check_identity(matches: bool) -> Result<(), DecodeError> {
 /// Builds the slot table. Also returns the highest sequence number seen.
 fn build(
     headers: Vec<Pair<SlotHeader>>,
-    it: &Superblock,
+    superblock: &Superblock,
     fences: &Fences,
     report: &mut OpenReport,
 ) -> (Table, u64) {
@@ -402,7 +408,7 @@ fn build(
                 continue;
             }
         };
-        let (data_start, fence) = (it.geometry.data_start(slot), fences.get(label.id.lane.key));
+        let (data_start, fence) = (superblock.geometry.data_start(slot), fences.get(label.id.lane.key));
         let entry = Rc::new(ChunkEntry::new(label, slot, data_start, state, fence, None));
         register_chunk(&mut table, report, &sequences, entry);
     }
@@ -460,10 +466,10 @@ mod tests {
     #[test]
     fn choose_handles_every_combination_of_superblocks() {
         let geometry = Geometry::plan(10 << 20, 64 << 10, 512, 1).unwrap();
-        let it = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
+        let superblock = Superblock { device: Uuid::nil(), cluster: Uuid::nil(), compatible: 0, geometry };
         let bad = SuperblockRead::Invalid;
-        let good = || SuperblockRead::Superblock(it);
-        assert_eq!(choose(good(), good()), Ok((it, None)));
+        let good = || SuperblockRead::Superblock(superblock);
+        assert_eq!(choose(good(), good()), Ok((superblock, None)));
         for other in [
             DecodeError::Blank,
             DecodeError::Magic,
@@ -471,8 +477,8 @@ mod tests {
             DecodeError::Newer(9),
             DecodeError::Field("x"),
         ] {
-            assert_eq!(choose(good(), bad(other)), Ok((it, Some(other.to_string()))));
-            assert_eq!(choose(bad(other), good()), Ok((it, Some(other.to_string()))));
+            assert_eq!(choose(good(), bad(other)), Ok((superblock, Some(other.to_string()))));
+            assert_eq!(choose(bad(other), good()), Ok((superblock, Some(other.to_string()))));
         }
         let error = |a, b| choose(a, b).unwrap_err();
         assert_eq!(error(bad(DecodeError::Blank), bad(DecodeError::Blank)), OpenError::NotFormatted);

@@ -351,10 +351,10 @@ fn incomplete_chunk_copy_leaves_a_free_slot() {
 
 #[test]
 fn the_layout_is_as_documented() {
-    let it = plan();
-    assert_eq!(it.slots, SLOTS as u32);
-    assert_eq!(it.data_start(0) - it.slot_start(0), u64::from(SLOT_HEADERS_BYTES));
-    assert_eq!(it.slot_start(1) - it.slot_start(0), u64::from(it.slot_bytes));
+    let geometry = plan();
+    assert_eq!(geometry.slots, SLOTS as u32);
+    assert_eq!(geometry.data_start(0) - geometry.slot_start(0), u64::from(SLOT_HEADERS_BYTES));
+    assert_eq!(geometry.slot_start(1) - geometry.slot_start(0), u64::from(geometry.slot_bytes));
     fault_free(|env, disk| async move {
         drop(format(&env, disk).await);
         let disk = env.open_disk(disk);

@@ -132,11 +132,11 @@ impl Run {
 }
 
 fn shapes() -> [DiskGeometry; 3] {
-    let it = geometry();
+    let geometry = geometry();
     [
-        it,
-        DiskGeometry { volatile_cache: false, discard_granularity_bytes: 0, ..it },
-        DiskGeometry { discard_zeroes: false, ..it },
+        geometry,
+        DiskGeometry { volatile_cache: false, discard_granularity_bytes: 0, ..geometry },
+        DiskGeometry { discard_zeroes: false, ..geometry },
     ]
 }
 

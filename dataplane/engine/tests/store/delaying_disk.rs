@@ -52,21 +52,21 @@ impl Disk for DelayingDisk {
         data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let it = self.clone();
-        it.controls.writes.borrow_mut().push(start);
+        let this = self.clone();
+        this.controls.writes.borrow_mut().push(start);
         async move {
             let mut data = data;
             if data.len() != 4096 {
-                while it.controls.hold.get() {
-                    it.env.sleep_until(it.env.now().plus(Duration::from_millis(1))).await;
+                while this.controls.hold.get() {
+                    this.env.sleep_until(this.env.now().plus(Duration::from_millis(1))).await;
                 }
-                if it.controls.corrupt_data.get() {
+                if this.controls.corrupt_data.get() {
                     let mut bytes = data.to_vec();
                     bytes[data.len() / 2] ^= 1;
                     data = Buf::from_heap(bytes.into());
                 }
             }
-            it.disk.write(start, data, durability).await
+            this.disk.write(start, data, durability).await
         }
     }
 
@@ -75,12 +75,12 @@ impl Disk for DelayingDisk {
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        let it = self.clone();
+        let this = self.clone();
         async move {
-            while it.controls.hold_discards.get() {
-                it.env.sleep_until(it.env.now().plus(Duration::from_millis(1))).await;
+            while this.controls.hold_discards.get() {
+                this.env.sleep_until(this.env.now().plus(Duration::from_millis(1))).await;
             }
-            it.disk.discard(range).await
+            this.disk.discard(range).await
         }
     }
 

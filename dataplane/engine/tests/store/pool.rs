@@ -39,8 +39,11 @@ struct Bench {
 
 impl Bench {
     fn new(sim: &Sim, geometries: &[DiskGeometry]) -> Self {
-        let disks =
-            geometries.iter().enumerate().map(|(n, it)| sim.disk(&format!("disk {n}"), *it)).collect();
+        let disks = geometries
+            .iter()
+            .enumerate()
+            .map(|(n, result)| sim.disk(&format!("disk {n}"), *result))
+            .collect();
         Self { control: sim.control(), node: sim.node("node", 1), disks, count: Rc::default() }
     }
 
@@ -210,7 +213,7 @@ fn fence_applies_to_current_and_future_devices() {
         one.add(stores[0].clone()).await.unwrap();
         one.add(stores[1].clone()).await.unwrap();
         assert_eq!(stores[0].fences(), stores[1].fences());
-        let fences: Vec<_> = stores[0].fences().iter().map(|it| (it.key.0, it.epoch.0)).collect();
+        let fences: Vec<_> = stores[0].fences().iter().map(|fence| (fence.key.0, fence.epoch.0)).collect();
         assert_eq!(fences, [(1, 6), (7, 70), (8, 80)]);
         assert_eq!(one.fence(LaneKey(8), Epoch(79)).await, Err(StoreError::Fenced { fence: 80 }));
     });
@@ -331,7 +334,7 @@ fn incompatible_devices_are_rejected() {
         }
         let pool = Pool::new(&env, Uuid::nil());
         pool.add(stores[0].clone()).await.unwrap();
-        let error = |it: Result<_, PoolError>| it.map(|_| ()).unwrap_err();
+        let error = |result: Result<_, PoolError>| result.map(|_| ()).unwrap_err();
         assert!(matches!(error(pool.add(stores[0].clone()).await), PoolError::Present { .. }));
         assert!(matches!(error(pool.add(stores[1].clone()).await), PoolError::ChunkSize { .. }));
         let alignment = error(pool.add(stores[2].clone()).await);

@@ -70,8 +70,13 @@ impl Recorder {
         Ok(at)
     }
 
-    pub async fn seal(&self, it: &(Handle, u64), length: u32, next: Option<u32>) -> Result<(), StoreError> {
-        self.seal_as(it.0.stat().epoch, it, length, next).await
+    pub async fn seal(
+        &self,
+        tracked: &(Handle, u64),
+        length: u32,
+        next: Option<u32>,
+    ) -> Result<(), StoreError> {
+        self.seal_as(tracked.0.stat().epoch, tracked, length, next).await
     }
 
     /// Seals a chunk with another writer's `epoch`.

@@ -147,7 +147,7 @@ impl Driver {
         let (token, operation, nsid, flush_watermark) =
             (command.token, command.operation, command.nsid, command.flush_watermark);
         if result.is_ok()
-            && let Some(namespace) = self.namespaces.iter_mut().find(|it| it.nsid == nsid)
+            && let Some(namespace) = self.namespaces.iter_mut().find(|ns| ns.nsid == nsid)
         {
             match operation {
                 // Deallocations are not counted: no caller relies on the contents of a deallocated block.

@@ -222,7 +222,7 @@ impl ReadQueue {
         if request.operation != Operation::Read {
             return Err(SubmitError::Unsupported);
         }
-        let namespace = self.namespaces.iter().find(|it| it.nsid == request.nsid && !it.gone);
+        let namespace = self.namespaces.iter().find(|ns| ns.nsid == request.nsid && !ns.gone);
         let namespace = namespace.ok_or(SubmitError::NoNamespace)?;
         check(&self.info, namespace, request)?;
         let deadline = begin(&mut self.io, platform, now, &self.config, (&self.info, namespace), request)?;

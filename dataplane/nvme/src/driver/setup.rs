@@ -251,7 +251,7 @@ impl Driver {
                 })
             }
             Step::List(above) => Some(identify(2).namespace(above)),
-            Step::Namespace(index) => self.namespaces.get(index).map(|it| identify(0).namespace(it.nsid)),
+            Step::Namespace(index) => self.namespaces.get(index).map(|ns| identify(0).namespace(ns.nsid)),
             Step::CreateCompletions(index) => Some(self.create_completions(platform, index)),
             Step::CreateSubmissions(index) => Some(self.create_submissions(platform, index)),
         }
@@ -369,11 +369,11 @@ impl Driver {
         let unknown = NamespaceInfo::unknown();
         let again = found.len() == NAMESPACES_MAX && self.namespaces.len() < NAMESPACES_MAX * LISTS_MAX;
         for &nsid in &found {
-            if self.namespaces.iter().all(|it| it.nsid != nsid) && self.namespaces.len() < NAMESPACES_MAX {
+            if self.namespaces.iter().all(|ns| ns.nsid != nsid) && self.namespaces.len() < NAMESPACES_MAX {
                 self.namespaces.push(Namespace::new(nsid, unknown.clone()));
             }
         }
-        self.namespaces.sort_by_key(|it| it.nsid);
+        self.namespaces.sort_by_key(|ns| ns.nsid);
         match found.last() {
             Some(&last) if again && self.namespaces.len() < NAMESPACES_MAX => Some(Step::List(last)),
             _ => self.next_step(Step::List(above)),

@@ -32,7 +32,7 @@ impl Driver {
         let (Some(info), Some(io)) = (&self.info, self.queues.get_mut(queue)) else {
             return Err(SubmitError::NotReady);
         };
-        let namespace = self.namespaces.iter().find(|it| it.nsid == request.nsid && !it.gone);
+        let namespace = self.namespaces.iter().find(|ns| ns.nsid == request.nsid && !ns.gone);
         let namespace = namespace.ok_or(SubmitError::NoNamespace)?;
         check(info, namespace, request)?;
         if !io.can_submit() {

@@ -70,8 +70,9 @@ impl DiskNames {
         let mut persistent: Vec<_> = NAME_ATTRIBUTES.iter().filter_map(named).collect();
         if let Some(backing) = text(&disk.join("loop/backing_file")) {
             // The file may be out of reach: deleted, or in another mount namespace.
-            persistent
-                .extend(DiskProbe::of_file(Path::new(&backing)).into_iter().flat_map(|it| it.persistent));
+            persistent.extend(
+                DiskProbe::of_file(Path::new(&backing)).into_iter().flat_map(|names| names.persistent),
+            );
             persistent.push(format!("loop {backing}"));
         }
         let offset_bytes = start_sectors.unwrap_or(0) * 512 + number(&disk.join("loop/offset")).unwrap_or(0);

@@ -14,7 +14,7 @@ pub(crate) struct Namespaces {
 impl Namespaces {
     pub(super) fn from_driver(driver: &Driver) -> Self {
         Self {
-            usable: driver.namespaces().map(|it| (it.nsid, it.info.clone())).collect(),
+            usable: driver.namespaces().map(|ns| (ns.nsid, ns.info.clone())).collect(),
             unusable: driver.unusable_namespaces().map(|(nsid, reason)| (nsid, reason.clone())).collect(),
         }
     }

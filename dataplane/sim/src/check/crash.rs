@@ -200,82 +200,86 @@ mod tests {
 
     #[test]
     fn without_a_cache_the_last_acknowledged_or_an_unacknowledged_write_survives() {
-        let mut it = Oracle::new(false);
-        let a = it.begin_write(0, A, 1);
-        it.end_write(a, false, 2);
-        let b = it.begin_write(0, B, 3);
-        it.end_write(b, false, 4);
-        it.begin_write(0, C, 5);
-        assert_eq!(allowed(&mut it, 6), [B, C]);
-        assert!(it.clone().observe(0, A).is_err());
-        assert_eq!(it.observe(0, C), Ok(()));
-        assert!(it.observe(0, B).is_err(), "the first observation fixes the value");
-        assert_eq!(allowed(&mut it, 9), [C], "a second crash changes nothing");
+        let mut oracle = Oracle::new(false);
+        let a = oracle.begin_write(0, A, 1);
+        oracle.end_write(a, false, 2);
+        let b = oracle.begin_write(0, B, 3);
+        oracle.end_write(b, false, 4);
+        oracle.begin_write(0, C, 5);
+        assert_eq!(allowed(&mut oracle, 6), [B, C]);
+        assert!(oracle.clone().observe(0, A).is_err());
+        assert_eq!(oracle.observe(0, C), Ok(()));
+        assert!(oracle.observe(0, B).is_err(), "the first observation fixes the value");
+        assert_eq!(allowed(&mut oracle, 9), [C], "a second crash changes nothing");
     }
 
     #[test]
     fn with_a_cache_only_flush_and_fua_make_writes_durable() {
-        let mut it = Oracle::new(true);
-        let a = it.begin_write(0, A, 1);
-        it.end_write(a, false, 2);
-        let flush = it.begin_flush();
-        let b = it.begin_write(0, B, 3);
-        it.end_write(b, false, 4);
-        assert_eq!(allowed(&mut it.clone(), 5), [Value::ZERO, A, B]);
-        it.end_flush(flush);
-        assert_eq!(allowed(&mut it.clone(), 5), [A, B], "the flush was submitted before B completed");
-        let c = it.begin_write(0, C, 6);
-        it.end_write(c, true, 7);
-        assert_eq!(allowed(&mut it, 8), [C]);
+        let mut oracle = Oracle::new(true);
+        let a = oracle.begin_write(0, A, 1);
+        oracle.end_write(a, false, 2);
+        let flush = oracle.begin_flush();
+        let b = oracle.begin_write(0, B, 3);
+        oracle.end_write(b, false, 4);
+        assert_eq!(allowed(&mut oracle.clone(), 5), [Value::ZERO, A, B]);
+        oracle.end_flush(flush);
+        assert_eq!(allowed(&mut oracle.clone(), 5), [A, B], "the flush was submitted before B completed");
+        let c = oracle.begin_write(0, C, 6);
+        oracle.end_write(c, true, 7);
+        assert_eq!(allowed(&mut oracle, 8), [C]);
     }
 
     #[test]
     fn either_of_two_concurrent_writes_may_survive() {
-        let mut it = Oracle::new(false);
-        let a = it.begin_write(0, A, 1);
-        let b = it.begin_write(0, B, 2);
-        it.end_write(a, false, 3);
-        it.end_write(b, false, 4);
-        assert_eq!(allowed(&mut it, 5), [A, B]);
+        let mut oracle = Oracle::new(false);
+        let a = oracle.begin_write(0, A, 1);
+        let b = oracle.begin_write(0, B, 2);
+        oracle.end_write(a, false, 3);
+        oracle.end_write(b, false, 4);
+        assert_eq!(allowed(&mut oracle, 5), [A, B]);
     }
 
     #[test]
     fn a_fenced_write_is_overwritten_like_any_other() {
-        let mut it = Oracle::new(false);
-        let a = it.begin_write(0, A, 1);
-        it.fence_write(a, 2);
-        assert_eq!(allowed(&mut it.clone(), 3), [Value::ZERO, A]);
-        let b = it.begin_write(0, B, 3);
-        it.end_write(b, false, 4);
-        assert_eq!(allowed(&mut it, 5), [B]);
+        let mut oracle = Oracle::new(false);
+        let a = oracle.begin_write(0, A, 1);
+        oracle.fence_write(a, 2);
+        assert_eq!(allowed(&mut oracle.clone(), 3), [Value::ZERO, A]);
+        let b = oracle.begin_write(0, B, 3);
+        oracle.end_write(b, false, 4);
+        assert_eq!(allowed(&mut oracle, 5), [B]);
     }
 
     #[test]
     fn a_flush_after_the_crash_does_not_choose_the_survivor() {
-        let mut it = Oracle::new(true);
+        let mut oracle = Oracle::new(true);
         for (value, at) in [(A, 1), (B, 3)] {
-            let write = it.begin_write(0, value, at);
-            it.end_write(write, false, at + 1);
+            let write = oracle.begin_write(0, value, at);
+            oracle.end_write(write, false, at + 1);
         }
-        let before = it.begin_flush();
-        assert_eq!(allowed(&mut it, 5), [Value::ZERO, A, B]);
-        it.end_flush(before);
-        let after = it.begin_flush();
-        it.end_flush(after);
-        assert_eq!(allowed(&mut it.clone(), 6), [Value::ZERO, A, B]);
-        it.settle(0, A);
-        assert_eq!(allowed(&mut it, 7), [A]);
+        let before = oracle.begin_flush();
+        assert_eq!(allowed(&mut oracle, 5), [Value::ZERO, A, B]);
+        oracle.end_flush(before);
+        let after = oracle.begin_flush();
+        oracle.end_flush(after);
+        assert_eq!(allowed(&mut oracle.clone(), 6), [Value::ZERO, A, B]);
+        oracle.settle(0, A);
+        assert_eq!(allowed(&mut oracle, 7), [A]);
     }
 
     #[test]
     fn zeros_written_after_the_crash_do_not_choose_the_survivor() {
-        let mut it = Oracle::new(true);
-        let a = it.begin_write(0, A, 1);
-        it.end_write(a, false, 2);
-        assert_eq!(allowed(&mut it, 3), [Value::ZERO, A]);
-        let zero = it.begin_write(0, Value::ZERO, 4);
-        it.end_write(zero, false, 5);
-        it.settle(0, Value::ZERO);
-        assert_eq!(allowed(&mut it, 6), [Value::ZERO, A, Value::ZERO], "the cached zeros may be hiding A");
+        let mut oracle = Oracle::new(true);
+        let a = oracle.begin_write(0, A, 1);
+        oracle.end_write(a, false, 2);
+        assert_eq!(allowed(&mut oracle, 3), [Value::ZERO, A]);
+        let zero = oracle.begin_write(0, Value::ZERO, 4);
+        oracle.end_write(zero, false, 5);
+        oracle.settle(0, Value::ZERO);
+        assert_eq!(
+            allowed(&mut oracle, 6),
+            [Value::ZERO, A, Value::ZERO],
+            "the cached zeros may be hiding A"
+        );
     }
 }

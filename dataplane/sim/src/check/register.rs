@@ -328,31 +328,31 @@ mod tests {
 
     #[test]
     fn a_read_sees_the_last_write() {
-        let mut it = Checker::new();
-        assert_eq!(read(&mut it, 1, 2, Value::ZERO), Ok(()));
-        write(&mut it, 3, 4, A);
-        assert_eq!(read(&mut it, 5, 6, A), Ok(()));
-        assert_eq!(read(&mut it, 7, 8, Value::ZERO), Err(Violation::Stale { value: Value::ZERO }));
-        assert_eq!(read(&mut it, 9, 10, B), Err(Violation::Phantom { value: B }));
+        let mut checker = Checker::new();
+        assert_eq!(read(&mut checker, 1, 2, Value::ZERO), Ok(()));
+        write(&mut checker, 3, 4, A);
+        assert_eq!(read(&mut checker, 5, 6, A), Ok(()));
+        assert_eq!(read(&mut checker, 7, 8, Value::ZERO), Err(Violation::Stale { value: Value::ZERO }));
+        assert_eq!(read(&mut checker, 9, 10, B), Err(Violation::Phantom { value: B }));
     }
 
     #[test]
     fn a_read_never_returns_an_older_value_than_an_earlier_read() {
-        let mut it = Checker::new();
-        let open = it.begin_write(0, A, 1);
-        assert_eq!(read(&mut it, 2, 3, A), Ok(()));
-        assert!(read(&mut it, 4, 5, Value::ZERO).is_err(), "an unacknowledged write was seen, then not");
-        it.end_write(open, 6);
+        let mut checker = Checker::new();
+        let open = checker.begin_write(0, A, 1);
+        assert_eq!(read(&mut checker, 2, 3, A), Ok(()));
+        assert!(read(&mut checker, 4, 5, Value::ZERO).is_err(), "an unacknowledged write was seen, then not");
+        checker.end_write(open, 6);
     }
 
     #[test]
     fn an_unanswered_write_may_take_effect_late_unless_fenced() {
-        let mut it = Checker::new();
-        let lost = it.begin_write(0, A, 1);
-        write(&mut it, 2, 3, B);
-        assert_eq!(read(&mut it, 4, 5, B), Ok(()));
-        let mut fenced = it.clone();
-        assert_eq!(read(&mut it, 6, 7, A), Ok(()));
+        let mut checker = Checker::new();
+        let lost = checker.begin_write(0, A, 1);
+        write(&mut checker, 2, 3, B);
+        assert_eq!(read(&mut checker, 4, 5, B), Ok(()));
+        let mut fenced = checker.clone();
+        assert_eq!(read(&mut checker, 6, 7, A), Ok(()));
         fenced.fence_write(lost, 6);
         assert_eq!(read(&mut fenced.clone(), 7, 8, A), Ok(()), "it took effect before the fence");
         assert_eq!(read(&mut fenced, 7, 8, B), Ok(()));
@@ -361,44 +361,44 @@ mod tests {
 
     #[test]
     fn a_rejected_write_is_never_read() {
-        let mut it = Checker::new();
-        let refused = it.begin_write(0, A, 1);
-        assert_eq!(it.reject_write(refused, 2), Ok(()));
-        assert!(read(&mut it, 3, 4, A).is_err());
-        let refused = it.begin_write(0, B, 5);
-        assert_eq!(read(&mut it, 6, 7, B), Ok(()));
-        assert_eq!(it.reject_write(refused, 8), Err(Violation::Phantom { value: B }));
+        let mut checker = Checker::new();
+        let refused = checker.begin_write(0, A, 1);
+        assert_eq!(checker.reject_write(refused, 2), Ok(()));
+        assert!(read(&mut checker, 3, 4, A).is_err());
+        let refused = checker.begin_write(0, B, 5);
+        assert_eq!(read(&mut checker, 6, 7, B), Ok(()));
+        assert_eq!(checker.reject_write(refused, 8), Err(Violation::Phantom { value: B }));
     }
 
     #[test]
     fn zeros_may_be_written_repeatedly() {
-        let mut it = Checker::new();
-        write(&mut it, 1, 2, A);
-        write(&mut it, 3, 4, Value::ZERO);
-        assert_eq!(read(&mut it, 5, 6, Value::ZERO), Ok(()));
-        write(&mut it, 7, 8, B);
-        assert!(read(&mut it, 9, 10, Value::ZERO).is_err());
+        let mut checker = Checker::new();
+        write(&mut checker, 1, 2, A);
+        write(&mut checker, 3, 4, Value::ZERO);
+        assert_eq!(read(&mut checker, 5, 6, Value::ZERO), Ok(()));
+        write(&mut checker, 7, 8, B);
+        assert!(read(&mut checker, 9, 10, Value::ZERO).is_err());
     }
 
     #[test]
     fn the_first_read_after_a_crash_settles_the_value() {
-        let mut it = Checker::new();
-        it.restart(0, &[A, B], 10);
-        assert_eq!(read(&mut it, 11, 12, B), Ok(()));
-        assert!(read(&mut it.clone(), 13, 14, A).is_err());
-        assert_eq!(read(&mut it, 13, 14, B), Ok(()));
+        let mut checker = Checker::new();
+        checker.restart(0, &[A, B], 10);
+        assert_eq!(read(&mut checker, 11, 12, B), Ok(()));
+        assert!(read(&mut checker.clone(), 13, 14, A).is_err());
+        assert_eq!(read(&mut checker, 13, 14, B), Ok(()));
     }
 
     #[test]
     fn memory_is_bounded_by_outstanding_operations() {
-        let mut it = Checker::new();
+        let mut checker = Checker::new();
         let mut now = 1;
         for value in 1..10_000 {
-            write(&mut it, now, now + 1, Value(value));
-            assert_eq!(read(&mut it, now + 2, now + 3, Value(value)), Ok(()));
+            write(&mut checker, now, now + 1, Value(value));
+            assert_eq!(read(&mut checker, now + 2, now + 3, Value(value)), Ok(()));
             now += 4;
-            assert!(it.live() <= 2, "{} values live", it.live());
+            assert!(checker.live() <= 2, "{} values live", checker.live());
         }
-        assert_eq!(it.checked(), 9_999);
+        assert_eq!(checker.checked(), 9_999);
     }
 }

@@ -351,49 +351,49 @@ impl VolumeChecker {
 mod tests {
     use super::*;
 
-    fn read(it: &mut VolumeChecker, lba: u64, data: &[u8]) -> Result<Vec<Value>, ReadError> {
-        let ticket = it.begin_read(lba, data.len() as u64 / 4096);
-        it.end_read(ticket, data)
+    fn read(checker: &mut VolumeChecker, lba: u64, data: &[u8]) -> Result<Vec<Value>, ReadError> {
+        let ticket = checker.begin_read(lba, data.len() as u64 / 4096);
+        checker.end_read(ticket, data)
     }
 
-    fn write(it: &mut VolumeChecker, lba: u64, blocks: usize, end: WriteEnd) -> Vec<u8> {
+    fn write(checker: &mut VolumeChecker, lba: u64, blocks: usize, end: WriteEnd) -> Vec<u8> {
         let mut data = vec![0; blocks * 4096];
-        let ticket = it.begin_write(1, lba, &mut data, false);
-        it.end_write(ticket, end).expect("no read has returned it");
+        let ticket = checker.begin_write(1, lba, &mut data, false);
+        checker.end_write(ticket, end).expect("no read has returned it");
         data
     }
 
     #[test]
     fn a_block_holds_its_last_write() {
-        let mut it = VolumeChecker::new(7, 4096, true);
-        let old = write(&mut it, 10, 2, WriteEnd::Done);
-        assert!(read(&mut it, 10, &old).is_ok());
-        let new = write(&mut it, 10, 2, WriteEnd::Done);
-        assert!(read(&mut it, 10, &new).is_ok());
-        let error = read(&mut it, 10, &old).expect_err("a stale read");
+        let mut checker = VolumeChecker::new(7, 4096, true);
+        let old = write(&mut checker, 10, 2, WriteEnd::Done);
+        assert!(read(&mut checker, 10, &old).is_ok());
+        let new = write(&mut checker, 10, 2, WriteEnd::Done);
+        assert!(read(&mut checker, 10, &new).is_ok());
+        let error = read(&mut checker, 10, &old).expect_err("a stale read");
         assert_eq!(error.lba, 10);
         assert!(error.to_string().starts_with("lba=10: read Value"), "{error}");
-        let error = read(&mut it, 11, &new[..4096]).expect_err("a misdirected read");
+        let error = read(&mut checker, 11, &new[..4096]).expect_err("a misdirected read");
         assert!(matches!(error.cause, Cause::Corruption(Corruption::Misdirected { .. })));
-        let ticket = it.begin_read(0, 1);
-        assert!(matches!(it.end_read(ticket, &[]), Err(ReadError { cause: Cause::Length { .. }, .. })));
+        let ticket = checker.begin_read(0, 1);
+        assert!(matches!(checker.end_read(ticket, &[]), Err(ReadError { cause: Cause::Length { .. }, .. })));
     }
 
     #[test]
     fn an_atomic_write_is_not_torn_by_a_crash() {
-        let mut it = VolumeChecker::new(7, 4096, false).with_atomic_writes();
-        let old = write(&mut it, 0, 4, WriteEnd::Done);
-        let new = write(&mut it, 0, 4, WriteEnd::Unknown);
-        let other = write(&mut it, 3, 1, WriteEnd::Done);
-        it.power_failed();
-        assert!(read(&mut it.clone(), 0, &old[..2 * 4096]).is_ok());
-        assert!(read(&mut it.clone(), 0, &[&new[..3 * 4096], &other[..]].concat()).is_ok());
+        let mut checker = VolumeChecker::new(7, 4096, false).with_atomic_writes();
+        let old = write(&mut checker, 0, 4, WriteEnd::Done);
+        let new = write(&mut checker, 0, 4, WriteEnd::Unknown);
+        let other = write(&mut checker, 3, 1, WriteEnd::Done);
+        checker.power_failed();
+        assert!(read(&mut checker.clone(), 0, &old[..2 * 4096]).is_ok());
+        assert!(read(&mut checker.clone(), 0, &[&new[..3 * 4096], &other[..]].concat()).is_ok());
         let half = [&new[..4096], &old[4096..3 * 4096]].concat();
-        let error = read(&mut it.clone(), 0, &half).expect_err("half a write");
+        let error = read(&mut checker.clone(), 0, &half).expect_err("half a write");
         assert!(matches!(error, ReadError { lba: 1, cause: Cause::Torn(_) }), "{error}");
         // A block overwritten since the crash reveals nothing about the interrupted write.
-        let later = write(&mut it, 0, 1, WriteEnd::Done);
-        assert!(read(&mut it, 0, &[&later[..], &old[4096..3 * 4096]].concat()).is_ok());
+        let later = write(&mut checker, 0, 1, WriteEnd::Done);
+        assert!(read(&mut checker, 0, &[&later[..], &old[4096..3 * 4096]].concat()).is_ok());
         let mut parts = VolumeChecker::new(7, 4096, false);
         write(&mut parts, 0, 4, WriteEnd::Done);
         write(&mut parts, 0, 4, WriteEnd::Unknown);
@@ -403,45 +403,45 @@ mod tests {
 
     #[test]
     fn zeroes_and_rejected_writes() {
-        let mut it = VolumeChecker::new(7, 4096, true);
-        let data = write(&mut it, 0, 1, WriteEnd::Done);
-        let refused = write(&mut it, 0, 1, WriteEnd::Rejected);
-        assert!(read(&mut it.clone(), 0, &refused).is_err());
-        assert!(read(&mut it, 0, &data).is_ok());
-        let ticket = it.begin_zeroes(0, 1, false);
-        it.end_write(ticket, WriteEnd::Done).expect("zeroes");
-        assert!(read(&mut it, 0, &[0; 4096]).is_ok());
-        assert!(read(&mut it, 0, &data).is_err());
+        let mut checker = VolumeChecker::new(7, 4096, true);
+        let data = write(&mut checker, 0, 1, WriteEnd::Done);
+        let refused = write(&mut checker, 0, 1, WriteEnd::Rejected);
+        assert!(read(&mut checker.clone(), 0, &refused).is_err());
+        assert!(read(&mut checker, 0, &data).is_ok());
+        let ticket = checker.begin_zeroes(0, 1, false);
+        checker.end_write(ticket, WriteEnd::Done).expect("zeroes");
+        assert!(read(&mut checker, 0, &[0; 4096]).is_ok());
+        assert!(read(&mut checker, 0, &data).is_err());
     }
 
     #[test]
     fn a_copy_carries_its_stamp() {
-        let mut it = VolumeChecker::new(7, 4096, true);
-        let data = write(&mut it, 0, 1, WriteEnd::Done);
-        let values = read(&mut it, 0, &data).expect("a read");
-        assert!(read(&mut it.clone(), 5, &data).is_err(), "the block was never copied");
-        let ticket = it.begin_copy(&[(0, values[0])], 5, false);
-        it.end_write(ticket, WriteEnd::Done).expect("a copy");
-        assert_eq!(read(&mut it, 5, &data), Ok(values));
-        assert!(read(&mut it, 6, &data).is_err());
+        let mut checker = VolumeChecker::new(7, 4096, true);
+        let data = write(&mut checker, 0, 1, WriteEnd::Done);
+        let values = read(&mut checker, 0, &data).expect("a read");
+        assert!(read(&mut checker.clone(), 5, &data).is_err(), "the block was never copied");
+        let ticket = checker.begin_copy(&[(0, values[0])], 5, false);
+        checker.end_write(ticket, WriteEnd::Done).expect("a copy");
+        assert_eq!(read(&mut checker, 5, &data), Ok(values));
+        assert!(read(&mut checker, 6, &data).is_err());
     }
 
     #[test]
     fn a_power_failure_may_lose_unflushed_writes() {
-        let mut it = VolumeChecker::new(7, 4096, true);
-        let first = write(&mut it, 0, 1, WriteEnd::Done);
-        let flush = it.begin_flush();
-        it.end_flush(flush);
-        let second = write(&mut it, 0, 1, WriteEnd::Done);
-        let mut died = it.clone();
+        let mut checker = VolumeChecker::new(7, 4096, true);
+        let first = write(&mut checker, 0, 1, WriteEnd::Done);
+        let flush = checker.begin_flush();
+        checker.end_flush(flush);
+        let second = write(&mut checker, 0, 1, WriteEnd::Done);
+        let mut died = checker.clone();
         died.process_died();
         assert!(read(&mut died.clone(), 0, &first).is_err(), "a process crash loses no completed write");
-        it.power_failed();
-        assert!(read(&mut it.clone(), 0, &[0; 4096]).is_err(), "the first write was flushed");
-        assert!(read(&mut it.clone(), 0, &second).is_ok());
-        assert!(read(&mut it, 0, &first).is_ok());
-        assert!(read(&mut it.clone(), 0, &second).is_err(), "the first read fixes the value");
-        it.power_failed();
-        assert!(read(&mut it, 0, &second).is_err(), "also across a later crash");
+        checker.power_failed();
+        assert!(read(&mut checker.clone(), 0, &[0; 4096]).is_err(), "the first write was flushed");
+        assert!(read(&mut checker.clone(), 0, &second).is_ok());
+        assert!(read(&mut checker, 0, &first).is_ok());
+        assert!(read(&mut checker.clone(), 0, &second).is_err(), "the first read fixes the value");
+        checker.power_failed();
+        assert!(read(&mut checker, 0, &second).is_err(), "also across a later crash");
     }
 }

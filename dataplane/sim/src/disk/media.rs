@@ -70,10 +70,15 @@ pub(crate) struct Media {
 
 impl Media {
     pub fn new(name: &str, geometry: DiskGeometry, seed: u64, number: u64) -> Self {
-        let it = geometry;
-        assert!(it.block_bytes.is_power_of_two() && it.block_bytes <= 4096, "a block is at most 4096 bytes");
-        assert!(it.block_bytes.is_multiple_of(it.sector_bytes), "a block is made of sectors");
-        assert!(it.size_bytes.is_multiple_of(u64::from(it.block_bytes)), "a disk is made of blocks");
+        assert!(
+            geometry.block_bytes.is_power_of_two() && geometry.block_bytes <= 4096,
+            "a block is at most 4096 bytes"
+        );
+        assert!(geometry.block_bytes.is_multiple_of(geometry.sector_bytes), "a block is made of sectors");
+        assert!(
+            geometry.size_bytes.is_multiple_of(u64::from(geometry.block_bytes)),
+            "a disk is made of blocks"
+        );
         Self {
             name: name.to_owned(),
             geometry,
@@ -94,15 +99,15 @@ impl Media {
     }
 
     pub fn info(&self) -> DiskInfo {
-        let it = &self.geometry;
+        let geometry = &self.geometry;
         DiskInfo {
-            size_bytes: it.size_bytes,
-            block_bytes: it.block_bytes,
-            physical_block_bytes: it.block_bytes,
-            volatile_cache: it.volatile_cache,
-            read_only: it.read_only,
-            discard_granularity_bytes: it.discard_granularity_bytes,
-            discard_zeroes: it.discard_zeroes,
+            size_bytes: geometry.size_bytes,
+            block_bytes: geometry.block_bytes,
+            physical_block_bytes: geometry.block_bytes,
+            volatile_cache: geometry.volatile_cache,
+            read_only: geometry.read_only,
+            discard_granularity_bytes: geometry.discard_granularity_bytes,
+            discard_zeroes: geometry.discard_zeroes,
             atomic_write_bytes: 0,
         }
     }

@@ -24,7 +24,7 @@ impl ControllerManager {
         let csi = (sqe.cdw11.get() >> 24) as u8;
         let nsid = sqe.nsid.get();
         if which == cns::CONTROLLER {
-            let has_cache = self.subsystem_of(cntlid).is_some_and(|it| it.volatile_cache);
+            let has_cache = self.subsystem_of(cntlid).is_some_and(|subsystem| subsystem.volatile_cache);
             self.controller_mut(cntlid).record_identify(has_cache);
             return response(self.identify_controller(self.controller(cntlid)).as_bytes());
         }

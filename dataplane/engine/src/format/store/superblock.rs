@@ -55,8 +55,9 @@ impl Geometry {
             fence_end.checked_next_multiple_of(u64::from(slot_bytes.clamp(PAGE_BYTES, 1 << 20)))?;
         let slots_bytes = size_bytes.checked_sub(slots_start + page)?;
         let slots = u32::try_from(slots_bytes / u64::from(slot_bytes.max(1))).ok()?;
-        let it = Self { size_bytes, slot_bytes, slots, align_bytes, fence_start, fence_pages, slots_start };
-        it.check().ok().map(|()| it)
+        let geometry =
+            Self { size_bytes, slot_bytes, slots, align_bytes, fence_start, fence_pages, slots_start };
+        geometry.check().ok().map(|()| geometry)
     }
 
     /// Returns this layout extended to a device of `size_bytes`; `None` unless it has grown by a page.
@@ -137,7 +138,7 @@ impl Superblock {
     /// Encodes the superblock in its on-disk format.
     #[must_use]
     pub fn encode(&self) -> [u8; SUPERBLOCK_BYTES] {
-        let it = &self.geometry;
+        let geometry = &self.geometry;
         let mut bytes = [0; SUPERBLOCK_BYTES];
         put(&mut bytes, 0, MAGIC);
         put(&mut bytes, 12, (VERSION as u16).to_le_bytes());
@@ -145,13 +146,13 @@ impl Superblock {
         put(&mut bytes, 24, self.compatible.to_le_bytes());
         put(&mut bytes, 32, self.device.into_bytes());
         put(&mut bytes, 48, self.cluster.into_bytes());
-        put(&mut bytes, 64, it.size_bytes.to_le_bytes());
-        put(&mut bytes, 72, it.slot_bytes.to_le_bytes());
-        put(&mut bytes, 76, it.slots.to_le_bytes());
-        put(&mut bytes, 80, it.align_bytes.to_le_bytes());
-        put(&mut bytes, 84, it.fence_pages.to_le_bytes());
-        put(&mut bytes, 88, it.fence_start.to_le_bytes());
-        put(&mut bytes, 96, it.slots_start.to_le_bytes());
+        put(&mut bytes, 64, geometry.size_bytes.to_le_bytes());
+        put(&mut bytes, 72, geometry.slot_bytes.to_le_bytes());
+        put(&mut bytes, 76, geometry.slots.to_le_bytes());
+        put(&mut bytes, 80, geometry.align_bytes.to_le_bytes());
+        put(&mut bytes, 84, geometry.fence_pages.to_le_bytes());
+        put(&mut bytes, 88, geometry.fence_start.to_le_bytes());
+        put(&mut bytes, 96, geometry.slots_start.to_le_bytes());
         seal(&mut bytes);
         bytes
     }
@@ -274,8 +275,8 @@ mod tests {
             };
             prop_assert!(geometry.slot_start(geometry.slots) <= size - 4096);
             let (device, cluster) = (Uuid::from_u128(device), Uuid::from_u128(cluster));
-            let it = Superblock { device, cluster, compatible: 0, geometry };
-            prop_assert_eq!(Superblock::decode(&it.encode()), Ok(it));
+            let superblock = Superblock { device, cluster, compatible: 0, geometry };
+            prop_assert_eq!(Superblock::decode(&superblock.encode()), Ok(superblock));
         }
 
         #[test]
@@ -288,8 +289,8 @@ mod tests {
             bytes[104..].fill(0);
             seal(&mut bytes);
             let bytes: [u8; 512] = bytes.try_into().unwrap();
-            if let Ok(it) = Superblock::decode(&bytes) {
-                prop_assert_eq!(it.encode(), bytes);
+            if let Ok(superblock) = Superblock::decode(&bytes) {
+                prop_assert_eq!(superblock.encode(), bytes);
             }
         }
     }

@@ -666,7 +666,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.
     async fn apply_deltas(&self, deltas: Vec<Vec<u8>>) -> Result<(), LaneError> {
         self.load_all().await?;
-        self.activity.update(|activity| activity.deltas += u64::from(deltas.iter().any(|it| !it.is_empty())));
+        self.activity
+            .update(|activity| activity.deltas += u64::from(deltas.iter().any(|delta| !delta.is_empty())));
         for delta in deltas {
             let decoded =
                 decode(&delta).ok_or_else(|| LaneError::Corrupt("malformed metadata delta".into()))?;

@@ -54,8 +54,8 @@ fn assert_fields(found: &Values, expected: &[(&str, u128)]) {
 #[test]
 fn superblock_and_fence_page() {
     let geometry = Geometry::plan(1 << 30, 64 << 10, 512, 3).unwrap();
-    let it = Superblock { device: DEVICE, cluster: Uuid::from_u128(99), compatible: 5, geometry };
-    let bytes = it.encode();
+    let superblock = Superblock { device: DEVICE, cluster: Uuid::from_u128(99), compatible: 5, geometry };
+    let bytes = superblock.encode();
     let expected = [
         ("crc", crc(&[&bytes[..8], &bytes[12..]])),
         ("version", *Document::load().versions("superblock").end()),

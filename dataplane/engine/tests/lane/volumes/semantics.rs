@@ -121,7 +121,9 @@ fn allocation_reports_only_written_ranges() {
         lane.disk(volume, 512).discard(ByteRange { start: 12 << 10, len: 4096 }).await.unwrap();
         let extents = async |lane: &SimLane, start, len| {
             let all = lane.disk(volume, 512).allocation(ByteRange { start, len }).await.unwrap();
-            all.iter().map(|it| (it.range.start, it.range.len, it.allocated)).collect::<Vec<_>>()
+            all.iter()
+                .map(|extent| (extent.range.start, extent.range.len, extent.allocated))
+                .collect::<Vec<_>>()
         };
         let want = [
             (1024, 7168, false),

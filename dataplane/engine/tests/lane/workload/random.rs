@@ -206,7 +206,13 @@ impl Workload {
                 other => self.fail(format!("create: {other:?}")),
             }
         }
-        let mirror = self.admin.model.borrow().mirror.as_ref().map(|it| (it.number, it.bytes.len() as u64));
+        let mirror = self
+            .admin
+            .model
+            .borrow()
+            .mirror
+            .as_ref()
+            .map(|mirror| (mirror.number, mirror.bytes.len() as u64));
         if let Some((number, size_bytes)) = mirror {
             match lane.create_volume(VolumeId(uuid::Uuid::from_u128(3)), size_bytes).await {
                 Ok(created) if created == number => {}

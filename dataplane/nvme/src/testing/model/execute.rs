@@ -97,11 +97,12 @@ impl Model {
             }
             admin::DELETE_SQ => {
                 let known = self.submissions.contains_key(&id);
-                let ended: Vec<InFlight> = self.in_flight.extract_if(.., |it| it.queue == id).collect();
-                for it in ended {
+                let ended: Vec<InFlight> =
+                    self.in_flight.extract_if(.., |command| command.queue == id).collect();
+                for command in ended {
                     // Some commands complete as aborted; the others get no completion.
                     if self.random.chance(500) {
-                        self.post(id, it.cid(), 0x08, 0);
+                        self.post(id, command.cid(), 0x08, 0);
                     }
                 }
                 self.submissions.remove(&id);
@@ -122,7 +123,7 @@ impl Model {
         if self.random.chance(self.faults.abort_ignored) {
             return false;
         }
-        let found = self.in_flight.iter().position(|it| it.queue == queue && it.cid() == cid);
+        let found = self.in_flight.iter().position(|command| command.queue == queue && command.cid() == cid);
         let Some(index) = found else { return false };
         // Real controllers show both behaviours: the command completes at once or shortly afterwards.
         if self.random.chance(500) {
@@ -147,7 +148,9 @@ impl Model {
             return INVALID;
         }
         if matches!(command.entry[0], nvm::VERIFY | nvm::WRITE_ZEROES) {
-            self.check_limit("a command without data", blocks, |it| (PAGE_BYTES / BLOCK) << it.bytes_power);
+            self.check_limit("a command without data", blocks, |limits| {
+                (PAGE_BYTES / BLOCK) << limits.bytes_power
+            });
         }
         let durable = command.dword(12) & FUA != 0;
         match command.entry[0] {
@@ -197,7 +200,7 @@ impl Model {
         let Some(range) = self.memory(command.quad(24), 16, false) else { return INVALID };
         let blocks = u32::from_le_bytes(range[4..8].try_into().expect("4 bytes"));
         let lba = u64::from_le_bytes(range[8..16].try_into().expect("8 bytes"));
-        self.check_limit("a deallocation", blocks.into(), |it| it.range_blocks as usize);
+        self.check_limit("a deallocation", blocks.into(), |limits| limits.range_blocks as usize);
         if lba + u64::from(blocks) > BLOCKS {
             return 0x4080;
         }

@@ -129,7 +129,7 @@ fn lock(generic: &File, timeout: Duration) -> Result<(), Unsuitable> {
 /// number does not show that reliably.
 fn has_command_reuse_bug(release: &str) -> bool {
     let mut numbers =
-        release.split(|it: char| !it.is_ascii_digit()).map(|number| number.parse().unwrap_or(0_u32));
+        release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0_u32));
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     ((6, 10)..(6, 14)).contains(&version)
 }
