@@ -249,7 +249,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         buf: BufMut,
     ) -> Result<impl Future<Output = Result<BufMut, StoreError>> + 'static, BufMut> {
         let Self::Remote(chunk, read_handles) = self else { return Err(buf) };
-        let Some((device, start)) = chunk.at() else { return Err(buf) };
+        let Some((device, start)) = chunk.device_offset() else { return Err(buf) };
         read_handles.read(device, start + u64::from(offset), buf)
     }
 

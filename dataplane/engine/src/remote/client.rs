@@ -44,8 +44,8 @@ impl CachedChunk {
     }
 
     /// Returns the chunk's last known device and the device offset of its data, in bytes.
-    pub fn at(&self) -> Option<(Uuid, u64)> {
-        self.state.get().at
+    pub fn device_offset(&self) -> Option<(Uuid, u64)> {
+        self.state.get().device_offset
     }
 
     pub fn is_failing(&self) -> bool {
@@ -76,9 +76,9 @@ impl ChunkCache {
     }
 
     /// Updates the cached state of a chunk; `None` removes it.
-    fn update(&self, id: ChunkId, now: Option<ChunkState>) {
+    fn update(&self, id: ChunkId, new_state: Option<ChunkState>) {
         let mut all = self.0.borrow_mut();
-        match (now, all.get(&id)) {
+        match (new_state, all.get(&id)) {
             (Some(state), Some(cached)) => {
                 cached.state.set(state);
                 cached.is_deleted.set(false);
@@ -157,7 +157,7 @@ impl RemotePool {
         Self(Rc::new(Client {
             sender: spawn_sender(spawn, mesh, at),
             calls: Rc::default(),
-            pool_state: Cell::new(PoolState { infos: [info; REPLICAS_MAX], devices: 0 }),
+            pool_state: Cell::new(PoolState { infos: [info; REPLICAS_MAX], writable_devices: 0 }),
             lanes: RefCell::default(),
         }))
     }
@@ -169,7 +169,7 @@ impl RemotePool {
                 if let Response::Changed(changed) = &response
                     && let Some(cache) = self.0.lanes.borrow().get(&changed.id.lane)
                 {
-                    cache.update(changed.id, changed.now);
+                    cache.update(changed.id, changed.state);
                 }
                 let is_first = self.0.calls.complete(call, response);
                 assert!(is_first, "{call:?} received two responses");

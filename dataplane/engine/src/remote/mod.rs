@@ -132,7 +132,7 @@ enum Response {
     Done(Result<(), StoreError>),
     Read(Result<BufMut, StoreError>),
     Slot(Option<(Uuid, u32)>),
-    Changed(Box<Changed>),
+    Changed(Box<ChunkChange>),
     Reserved(Result<(), u32>),
     /// True if other lanes have reclaimed space, or if this lane has received a GC request.
     Gc(bool),
@@ -144,11 +144,11 @@ enum Response {
 
 /// The result of creating, sealing or deleting a chunk.
 #[derive(Debug)]
-struct Changed {
+struct ChunkChange {
     result: Result<(), StoreError>,
     id: ChunkId,
     /// The chunk's new state, if it exists.
-    now: Option<ChunkState>,
+    state: Option<ChunkState>,
 }
 
 /// The state of a chunk as reported to its lane.
@@ -157,7 +157,7 @@ struct ChunkState {
     stat: ChunkStat,
     is_failing: bool,
     /// The device and the device offset of the chunk's data in bytes, at the time of the report.
-    at: Option<(Uuid, u64)>,
+    device_offset: Option<(Uuid, u64)>,
 }
 
 /// The state of the pool as a whole.
@@ -166,7 +166,7 @@ struct PoolState {
     /// The pool's info for each replica count, starting at 1.
     infos: [StoreInfo; REPLICAS_MAX],
     /// Number of devices that accept new chunks.
-    devices: usize,
+    writable_devices: usize,
 }
 
 /// An update of the pool's state.

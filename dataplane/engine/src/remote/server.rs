@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::sender::{Sender, spawn_sender};
 use super::{
-    Changed, ChunkState, Message, PoolState, Request, Response, StoreMessage, UPDATE_INTERVAL, Update,
+    ChunkChange, ChunkState, Message, PoolState, Request, Response, StoreMessage, UPDATE_INTERVAL, Update,
 };
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};
@@ -60,7 +60,7 @@ struct Inner<E, D> {
 
 /// A lane on another reactor.
 struct RemoteLane<E, D> {
-    at: ReactorId,
+    reactor: ReactorId,
     replicas: Vec<ReplicaStore<E, D>>,
     /// Hash of the chunk locations last reported to the lane's reactor; see [`hash_locations`].
     reported: u64,
@@ -103,10 +103,12 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
             unreachable!("the pool receives only requests")
         };
         let request = match request {
-            Request::ReclaimSpace { lane } => return self.wait(from, call, self.0.pool.request_gc(lane)),
+            Request::ReclaimSpace { lane } => {
+                return self.respond_when_ready(from, call, self.0.pool.request_gc(lane));
+            }
             Request::ListenForGc { lane, gc_response } => {
                 let request = self.0.pool.next_gc_request(lane, gc_response);
-                return self.wait(from, call, async move {
+                return self.respond_when_ready(from, call, async move {
                     request.await;
                     true
                 });
@@ -121,7 +123,12 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
     /// Responds when `outcome` completes. Bypasses the request queue, because `outcome` waits for lanes that
     /// use it.
-    fn wait(&self, from: ReactorId, call: CallId, outcome: impl Future<Output = bool> + 'static) {
+    fn respond_when_ready(
+        &self,
+        from: ReactorId,
+        call: CallId,
+        outcome: impl Future<Output = bool> + 'static,
+    ) {
         let sender = Rc::clone(&self.0.senders[usize::from(from.0)]);
         self.0.env.spawn(async move {
             let response = Response::Gc(outcome.await);
@@ -219,7 +226,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 None => None,
             }),
             Request::Create { .. } | Request::Seal { .. } | Request::Delete { .. } => {
-                Box::pin(self.change(request)).await
+                Box::pin(self.modify_chunk(request)).await
             }
             Request::Fence { key, epoch } => Response::Done(self.pool.fence(key, epoch).await),
             Request::ReserveSpace { lane, reservation, force } => {
@@ -238,14 +245,14 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 Response::Done(Ok(()))
             }
             Request::Discard { lane } => {
-                self.forget(lane);
+                self.unregister_lane(lane);
                 Response::Done(Box::pin(self.pool.discard(lane)).await)
             }
         }
     }
 
     /// Creates, seals or deletes a chunk.
-    async fn change(&self, request: Request) -> Response {
+    async fn modify_chunk(&self, request: Request) -> Response {
         let (id, result) = match request {
             Request::Create { id, epoch, from_reserve } => (id, self.create(id, epoch, from_reserve).await),
             Request::Seal { id, epoch, seal } => {
@@ -264,7 +271,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
             other => unreachable!("not a create, seal or delete: {other:?}"),
         };
-        Response::Changed(Box::new(Changed { result, id, now: self.chunk_state(id) }))
+        Response::Changed(Box::new(ChunkChange { result, id, state: self.chunk_state(id) }))
     }
 
     async fn create(&self, id: ChunkId, epoch: Epoch, from_reserve: bool) -> Result<(), StoreError> {
@@ -299,7 +306,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     fn chunk_state(&self, id: ChunkId) -> Option<ChunkState> {
         let (stat, chunk) = (self.pool.stat(id)?, self.pool.open(id)?);
-        Some(ChunkState { stat, is_failing: chunk.is_failing(), at: chunk.at() })
+        Some(ChunkState { stat, is_failing: chunk.is_failing(), device_offset: chunk.device_offset() })
     }
 
     /// Returns all chunks of `lane`, ordered by ID.
@@ -308,12 +315,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
         chunks.filter_map(|stat| self.chunk_state(stat.id)).collect()
     }
 
-    fn register_lane(&self, at: ReactorId, lane: LaneId, replicas: Option<usize>) -> Response {
-        self.forget(lane);
+    fn register_lane(&self, reactor: ReactorId, lane: LaneId, replicas: Option<usize>) -> Response {
+        self.unregister_lane(lane);
         let replicas = replicas.unwrap_or_else(|| self.pool.replica_count(lane));
         let chunks = self.chunk_states(lane);
         let remote_lane = RemoteLane {
-            at,
+            reactor,
             replicas: ReplicaStore::all(&self.pool, replicas),
             reported: hash_locations(&chunks),
         };
@@ -321,29 +328,29 @@ impl<E: Env, D: Disk> Inner<E, D> {
         Response::Registered { replicas, chunks }
     }
 
-    fn forget(&self, lane: LaneId) {
+    fn unregister_lane(&self, lane: LaneId) {
         self.lanes.borrow_mut().remove(&lane);
         self.chunks.borrow_mut().retain(|id, _| id.lane != lane);
     }
 
-    /// Reports pool changes to the reactors that have lanes. With `all`, also checks the chunk lists when no
+    /// Reports pool changes to the reactors that have lanes. With `check_chunks`, also checks the chunk lists when no
     /// device has changed state, because chunks may have moved off a failed device.
-    fn publish_changes(&self, all: bool) {
+    fn publish_changes(&self, check_chunks: bool) {
         if self.lanes.borrow().is_empty() {
             return;
         }
-        let infos = std::array::from_fn(|at| self.pool.info_for(at + 1));
-        let pool_state = PoolState { infos, devices: self.pool.writable_devices() };
+        let infos = std::array::from_fn(|index| self.pool.info_for(index + 1));
+        let pool_state = PoolState { infos, writable_devices: self.pool.writable_devices() };
         let health: Vec<_> =
             self.pool.stores().iter().map(|store| (store.device(), store.info().failed)).collect();
         // Chunks move off devices that have failed or are being removed.
-        let has_unwritable_device = pool_state.devices < health.len();
+        let has_unwritable_device = pool_state.writable_devices < health.len();
         let health_changed = *self.health.borrow() != health;
         *self.health.borrow_mut() = health;
         let mut updates: BTreeMap<ReactorId, Vec<(LaneId, Vec<ChunkState>)>> = BTreeMap::new();
         for (lane, remote_lane) in self.lanes.borrow_mut().iter_mut() {
-            let updates = updates.entry(remote_lane.at).or_default();
-            let may_differ = health_changed || (all && has_unwritable_device);
+            let updates = updates.entry(remote_lane.reactor).or_default();
+            let may_differ = health_changed || (check_chunks && has_unwritable_device);
             if !may_differ {
                 continue;
             }
@@ -354,11 +361,11 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 updates.push((*lane, chunks));
             }
         }
-        for (at, lanes) in updates {
-            let before = self.reported.borrow_mut()[usize::from(at.0)].replace(pool_state);
+        for (reactor, lanes) in updates {
+            let before = self.reported.borrow_mut()[usize::from(reactor.0)].replace(pool_state);
             if before != Some(pool_state) || !lanes.is_empty() {
                 let update = Box::new(Update { pool_state, lanes });
-                self.senders[usize::from(at.0)].send(StoreMessage(Message::Update(update)));
+                self.senders[usize::from(reactor.0)].send(StoreMessage(Message::Update(update)));
             }
         }
     }
@@ -367,6 +374,6 @@ impl<E: Env, D: Disk> Inner<E, D> {
 /// Returns a hash of the locations and device health of `chunks`, for change detection.
 fn hash_locations(chunks: &[ChunkState]) -> u64 {
     let mut hasher = FxHasher::default();
-    chunks.iter().for_each(|chunk| (chunk.stat.id, chunk.is_failing, chunk.at).hash(&mut hasher));
+    chunks.iter().for_each(|chunk| (chunk.stat.id, chunk.is_failing, chunk.device_offset).hash(&mut hasher));
     hasher.finish()
 }

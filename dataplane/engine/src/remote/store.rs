@@ -63,7 +63,7 @@ impl Chunks for RemoteStore {
     }
 
     fn can_hold(&self, existing: usize) -> bool {
-        self.client.pool_state().devices > existing
+        self.client.pool_state().writable_devices > existing
     }
 
     fn reserve_space(
@@ -140,8 +140,8 @@ impl Chunks for RemoteStore {
 
 impl RemoteChunk {
     /// Returns the chunk's last known device and the device offset of its data, in bytes.
-    pub(super) fn at(&self) -> Option<(Uuid, u64)> {
-        self.cached.at()
+    pub(super) fn device_offset(&self) -> Option<(Uuid, u64)> {
+        self.cached.device_offset()
     }
 }
 
@@ -172,7 +172,7 @@ impl Chunk for RemoteChunk {
     }
 
     fn device(&self) -> Option<Uuid> {
-        self.at().map(|(device, _)| device)
+        self.device_offset().map(|(device, _)| device)
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(Uuid, u32)>> + 'static {

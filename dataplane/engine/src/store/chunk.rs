@@ -251,7 +251,7 @@ impl<E: Env, D: Disk> LocalChunk<E, D> {
     }
 
     /// Returns the device UUID and the device offset of the chunk's data, in bytes.
-    pub(crate) fn at(&self) -> (uuid::Uuid, u64) {
+    pub(crate) fn device_offset(&self) -> (uuid::Uuid, u64) {
         (self.store.superblock.get().device, self.entry.data_start)
     }
 
@@ -404,7 +404,7 @@ impl<E: Env, D: Disk> Chunk for LocalChunk<E, D> {
     }
 
     fn device(&self) -> Option<uuid::Uuid> {
-        Some(self.at().0)
+        Some(self.device_offset().0)
     }
 
     fn device_slot(&self) -> impl Future<Output = Option<(uuid::Uuid, u32)>> + 'static {

@@ -165,8 +165,8 @@ impl<E: Env, D: Disk> PoolChunk<E, D> {
     }
 
     /// Returns the chunk's current device and the device offset of its data, in bytes.
-    pub(crate) fn at(&self) -> Option<(Uuid, u64)> {
-        self.location.chunk.borrow().as_ref().map(LocalChunk::at)
+    pub(crate) fn device_offset(&self) -> Option<(Uuid, u64)> {
+        self.location.chunk.borrow().as_ref().map(LocalChunk::device_offset)
     }
 
     /// Returns the chunk on its current store. A move waits for reads in flight before it deletes the source.
