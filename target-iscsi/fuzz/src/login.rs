@@ -82,7 +82,7 @@ pub fn run(data: &[u8]) {
                 assert!(name.is_none_or(|name| [OPEN, CLOSED].contains(&name)));
                 return;
             }
-            Verdict::Redirect(_) | Verdict::Refuse(_) | Verdict::RefuseLater(_) => return,
+            Verdict::Redirect(_) | Verdict::Refuse(_) | Verdict::RefuseAfterDelay(_) => return,
         }
     }
 }

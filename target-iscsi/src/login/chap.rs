@@ -1,4 +1,6 @@
-//! CHAP (RFC 1994; RFC 7143, section 12.1.3): challenge and response.
+//! CHAP (RFC 1994; RFC 7143, section 12.1.3): challenge generation and response digests.
+//!
+//! The exchange itself, which verifies the initiator's response, is in `security.rs`.
 
 use ashlar_env::Rng;
 use md5::Md5;
@@ -93,7 +95,7 @@ impl Challenge {
 
 /// Compares two byte strings in a time that depends only on their lengths.
 #[must_use]
-pub fn same(a: &[u8], b: &[u8]) -> bool {
+pub fn constant_time_eq(a: &[u8], b: &[u8]) -> bool {
     a.ct_eq(b).into()
 }
 
@@ -113,13 +115,13 @@ mod tests {
     /// Digests of the bytes "abc", as their specifications list them.
     #[test]
     fn known_digests() {
-        let of = |algorithm: Algorithm| to_hex(&algorithm.respond(b'a', b"b", b"c"));
-        assert_eq!(of(Algorithm::Md5), "0x900150983cd24fb0d6963f7d28e17f72");
-        assert_eq!(of(Algorithm::Sha1), "0xa9993e364706816aba3e25717850c26c9cd0d89d");
+        let digest = |algorithm: Algorithm| to_hex(&algorithm.respond(b'a', b"b", b"c"));
+        assert_eq!(digest(Algorithm::Md5), "0x900150983cd24fb0d6963f7d28e17f72");
+        assert_eq!(digest(Algorithm::Sha1), "0xa9993e364706816aba3e25717850c26c9cd0d89d");
         let sha256 = "0xba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
-        assert_eq!(of(Algorithm::Sha256), sha256);
+        assert_eq!(digest(Algorithm::Sha256), sha256);
         let sha3 = "0x3a985da74fe225b2045c172d6bd390bd855f086e3e9d525b46bfe24511431532";
-        assert_eq!(of(Algorithm::Sha3), sha3);
+        assert_eq!(digest(Algorithm::Sha3), sha3);
         for algorithm in [Algorithm::Md5, Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha3] {
             assert_eq!(algorithm.respond(1, b"", b"").len(), algorithm.digest_bytes());
         }

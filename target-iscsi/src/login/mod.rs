@@ -60,7 +60,7 @@ pub enum Verdict {
     /// Respond with this status and close the connection.
     Refuse(LoginStatus),
     /// Respond with this status after a delay, then close. The delay slows down the guessing of secrets.
-    RefuseLater(LoginStatus),
+    RefuseAfterDelay(LoginStatus),
     /// Redirect the initiator to this address and close the connection.
     Redirect(SocketAddr),
 }
@@ -173,7 +173,7 @@ impl Login {
         match self.take(header, data) {
             Ok(verdict) => verdict,
             Err(LoginError::Status(LoginStatus::AuthenticationFailed)) if self.security.was_challenged() => {
-                Verdict::RefuseLater(LoginStatus::AuthenticationFailed)
+                Verdict::RefuseAfterDelay(LoginStatus::AuthenticationFailed)
             }
             Err(LoginError::Status(status)) => Verdict::Refuse(status),
             Err(LoginError::Redirect(address)) => Verdict::Redirect(address),

@@ -1,6 +1,6 @@
 //! The security negotiation stage: AuthMethod, and one-way or mutual CHAP.
 
-use super::chap::{Algorithm, CHALLENGE_BYTES_MAX, Challenge, DIGEST_BYTES_MAX, same};
+use super::chap::{Algorithm, CHALLENGE_BYTES_MAX, Challenge, DIGEST_BYTES_MAX, constant_time_eq};
 use crate::view::{Credentials, Host};
 use crate::wire::LoginStatus;
 use crate::wire::text;
@@ -97,7 +97,7 @@ impl Security {
                 self.send_challenge(algorithm, out);
             }
             Progress::Challenged(algorithm) => {
-                self.check(algorithm, &get, out).map_err(|reason| self.fail(reason))?;
+                self.verify_chap_response(algorithm, &get, out).map_err(|reason| self.fail(reason))?;
             }
             Progress::Complete if chap => return Err(LoginStatus::InitiatorError),
             Progress::Complete => {}
@@ -127,7 +127,7 @@ impl Security {
     }
 
     /// Verifies the initiator's response and, for mutual CHAP, appends the target's response.
-    fn check<'a>(
+    fn verify_chap_response<'a>(
         &mut self,
         algorithm: Algorithm,
         get: &impl Fn(&str) -> Option<&'a str>,
@@ -136,7 +136,7 @@ impl Security {
         let name = get("CHAP_N").ok_or(MALFORMED)?;
         let response = get("CHAP_R").and_then(|value| text::binary(value, DIGEST_BYTES_MAX));
         let response = response.ok_or(MALFORMED)?;
-        let asked = match (get("CHAP_I"), get("CHAP_C")) {
+        let mutual_challenge = match (get("CHAP_I"), get("CHAP_C")) {
             (None, None) => None,
             (Some(id), Some(challenge)) => {
                 let id = text::number(id).and_then(|id| u8::try_from(id).ok()).ok_or(MALFORMED)?;
@@ -145,20 +145,21 @@ impl Security {
             }
             _ => return Err(MALFORMED),
         };
-        let own = self.challenge.bytes(algorithm);
+        let target_challenge = self.challenge.bytes(algorithm);
         let host = self.credentials.iter().fold(None, |found, host| {
-            let right = host.chap.as_ref().is_some_and(|chap| {
-                let expected = algorithm.respond(self.challenge.id, chap.secret.bytes(), own);
-                same(&expected, &response) & same(chap.user.as_bytes(), name.as_bytes())
+            let is_match = host.chap.as_ref().is_some_and(|chap| {
+                let expected = algorithm.respond(self.challenge.id, chap.secret.bytes(), target_challenge);
+                constant_time_eq(&expected, &response)
+                    & constant_time_eq(chap.user.as_bytes(), name.as_bytes())
             });
-            found.or(right.then_some(host))
+            found.or(is_match.then_some(host))
         });
         let host = host.ok_or_else(|| {
             let mut names = self.credentials.iter().filter_map(|host| host.chap.as_ref());
             if names.any(|chap| chap.user == name) { WRONG_SECRET } else { WRONG_NAME }
         })?;
-        if let Some((id, challenge)) = asked {
-            if challenge == own {
+        if let Some((id, challenge)) = mutual_challenge {
+            if challenge == target_challenge {
                 return Err(REFLECTED);
             }
             let Credentials { user, secret } = host.mutual.as_ref().ok_or(NOT_MUTUAL)?;

@@ -11,15 +11,15 @@ const TARGET: &str = "iqn.2026-11.io.ashlar:t";
 const INITIATOR: &str = "iqn.1994-05.org.host:a";
 const SECRET: &[u8] = b"secret-of-host-a";
 const MUTUAL: &[u8] = b"secret-of-target";
-/// CSG and NSG.
-const SECURITY_ON: u8 = 0x81;
+// Login flags: the transit bit, the current stage (CSG) and the next stage (NSG).
+const SECURITY_TO_OPERATIONAL: u8 = 0x81;
 const SECURITY: u8 = 0x00;
-const OPERATIONAL_ON: u8 = 0x87;
-const BOTH_AT_ONCE: u8 = 0x83;
+const OPERATIONAL_TO_FULL_FEATURE: u8 = 0x87;
+const SECURITY_TO_FULL_FEATURE: u8 = 0x83;
 
-struct Fixed;
+struct FixedRng;
 
-impl ashlar_env::Rng for Fixed {
+impl ashlar_env::Rng for FixedRng {
     fn random_u64(&self) -> u64 {
         0x0102_0304_0506_0708
     }
@@ -48,7 +48,7 @@ fn with_chap() -> Arc<Targets> {
     targets(Access::Hosts(BTreeMap::from([(INITIATOR.into(), host)])))
 }
 
-fn open() -> Arc<Targets> {
+fn open_target() -> Arc<Targets> {
     targets(Access::any_host())
 }
 
@@ -62,11 +62,11 @@ fn header(flags: u8) -> request::Login {
 
 fn login(targets: &Arc<Targets>) -> Login {
     let local = ([10, 0, 0, 1], 3260).into();
-    Login::new(Arc::clone(targets), local, Challenge::generate(&Fixed))
+    Login::new(Arc::clone(targets), local, Challenge::generate(&FixedRng))
 }
 
 /// Sends one request; `keys` are separated by spaces.
-fn ask(login: &mut Login, flags: u8, keys: &str) -> Verdict {
+fn send(login: &mut Login, flags: u8, keys: &str) -> Verdict {
     let text: Vec<u8> = keys.split_whitespace().flat_map(|pair| [pair.as_bytes(), b"\0"].concat()).collect();
     login.request(&header(flags), &text)
 }
@@ -76,20 +76,22 @@ fn text_of(verdict: &Verdict) -> String {
     String::from_utf8(response.text.clone()).unwrap().replace('\0', " ")
 }
 
-fn names() -> String {
+fn identity_keys() -> String {
     format!("InitiatorName={INITIATOR} SessionType=Normal TargetName={TARGET}")
 }
 
-fn refused(verdict: &Verdict) -> LoginStatus {
-    let (Verdict::Refuse(status) | Verdict::RefuseLater(status)) = verdict else { panic!("{verdict:?}") };
+fn failure_status(verdict: &Verdict) -> LoginStatus {
+    let (Verdict::Refuse(status) | Verdict::RefuseAfterDelay(status)) = verdict else {
+        panic!("{verdict:?}")
+    };
     *status
 }
 
 /// Sends the first two CHAP requests and returns the target's identifier and challenge.
-fn challenged(login: &mut Login, algorithm: Algorithm) -> (u8, Vec<u8>) {
-    let first = ask(login, SECURITY, &format!("{} AuthMethod=CHAP,None", names()));
+fn request_challenge(login: &mut Login, algorithm: Algorithm) -> (u8, Vec<u8>) {
+    let first = send(login, SECURITY, &format!("{} AuthMethod=CHAP,None", identity_keys()));
     assert_eq!(text_of(&first), "TargetPortalGroupTag=7 TargetAlias=alias AuthMethod=CHAP ");
-    let text = text_of(&ask(login, SECURITY, &format!("CHAP_A={}", algorithm as u8)));
+    let text = text_of(&send(login, SECURITY, &format!("CHAP_A={}", algorithm as u8)));
     let value = |key: &str| {
         let found = text.split(' ').find_map(|pair| pair.strip_prefix(key));
         found.unwrap_or_else(|| panic!("{key} in {text}")).to_owned()
@@ -102,13 +104,13 @@ fn challenged(login: &mut Login, algorithm: Algorithm) -> (u8, Vec<u8>) {
 const ALGORITHMS: [Algorithm; 4] = [Algorithm::Md5, Algorithm::Sha1, Algorithm::Sha256, Algorithm::Sha3];
 
 fn to_base64(bytes: &[u8]) -> String {
-    const SIGNS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
+    const ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = "0b".to_owned();
     for chunk in bytes.chunks(3) {
         let bits = (0..3).fold(0_usize, |bits, n| bits << 8 | usize::from(*chunk.get(n).unwrap_or(&0)));
         for n in 0..4 {
-            let sign = if n <= chunk.len() { SIGNS[bits >> (18 - 6 * n) & 63] } else { b'=' };
-            out.push(char::from(sign));
+            let symbol = if n <= chunk.len() { ALPHABET[bits >> (18 - 6 * n) & 63] } else { b'=' };
+            out.push(char::from(symbol));
         }
     }
     out
@@ -116,23 +118,24 @@ fn to_base64(bytes: &[u8]) -> String {
 
 #[test]
 fn an_open_target_is_reached_in_two_requests() {
-    let mut login = login(&open());
-    let verdict = ask(&mut login, SECURITY_ON, &format!("{} AuthMethod=CHAP,None", names()));
+    let mut login = login(&open_target());
+    let verdict =
+        send(&mut login, SECURITY_TO_OPERATIONAL, &format!("{} AuthMethod=CHAP,None", identity_keys()));
     assert_eq!(text_of(&verdict), "TargetPortalGroupTag=7 TargetAlias=alias AuthMethod=None ");
     let Verdict::Continue(response) = verdict else { panic!() };
-    assert_eq!(response.flags, SECURITY_ON);
+    assert_eq!(response.flags, SECURITY_TO_OPERATIONAL);
     let keys = "HeaderDigest=CRC32C,None DataDigest=None,CRC32C MaxConnections=4 InitialR2T=No ImmediateData=Yes \
         MaxRecvDataSegmentLength=65536 MaxBurstLength=16776192 FirstBurstLength=262144 DefaultTime2Wait=0 \
         DefaultTime2Retain=0 MaxOutstandingR2T=8 DataPDUInOrder=No DataSequenceInOrder=Yes ErrorRecoveryLevel=2 \
         OFMarker=Yes X-com.example=1";
-    let verdict = ask(&mut login, OPERATIONAL_ON, keys);
+    let verdict = send(&mut login, OPERATIONAL_TO_FULL_FEATURE, keys);
     let expected = "HeaderDigest=CRC32C DataDigest=None MaxConnections=1 InitialR2T=No ImmediateData=Yes \
         MaxBurstLength=1048576 FirstBurstLength=262144 DefaultTime2Wait=2 DefaultTime2Retain=0 MaxOutstandingR2T=8 \
         DataPDUInOrder=Yes DataSequenceInOrder=Yes ErrorRecoveryLevel=0 OFMarker=No X-com.example=NotUnderstood \
         MaxRecvDataSegmentLength=262144 ";
     assert_eq!(text_of(&verdict), expected);
     let Verdict::Done(response, established) = verdict else { panic!() };
-    assert_eq!(response.flags, OPERATIONAL_ON);
+    assert_eq!(response.flags, OPERATIONAL_TO_FULL_FEATURE);
     assert_eq!(established.target.as_deref(), Some(TARGET));
     assert_eq!((established.initiator.as_str(), established.portal_tag), (INITIATOR, 7));
     let parameters = &established.parameters;
@@ -142,9 +145,9 @@ fn an_open_target_is_reached_in_two_requests() {
 
 #[test]
 fn unsolicited_data_can_be_declined() {
-    let mut login = login(&open()).with_unsolicited_data(false);
-    ask(&mut login, SECURITY_ON, &format!("{} AuthMethod=None", names()));
-    let verdict = ask(&mut login, OPERATIONAL_ON, "InitialR2T=No ImmediateData=Yes");
+    let mut login = login(&open_target()).with_unsolicited_data(false);
+    send(&mut login, SECURITY_TO_OPERATIONAL, &format!("{} AuthMethod=None", identity_keys()));
+    let verdict = send(&mut login, OPERATIONAL_TO_FULL_FEATURE, "InitialR2T=No ImmediateData=Yes");
     assert!(text_of(&verdict).starts_with("InitialR2T=Yes ImmediateData=No "), "{verdict:?}");
     let Verdict::Done(_, established) = verdict else { panic!() };
     assert!(established.parameters.initial_r2t && !established.parameters.immediate_data);
@@ -154,7 +157,11 @@ fn unsolicited_data_can_be_declined() {
 fn first_burst_length_is_capped_by_max_burst_length() {
     let (first, longest) = ("FirstBurstLength=262144", "MaxBurstLength=16384");
     for keys in [format!("{first} {longest}"), format!("{longest} {first}")] {
-        let verdict = ask(&mut login(&open()), OPERATIONAL_ON, &format!("{} {keys}", names()));
+        let verdict = send(
+            &mut login(&open_target()),
+            OPERATIONAL_TO_FULL_FEATURE,
+            &format!("{} {keys}", identity_keys()),
+        );
         let text = text_of(&verdict);
         assert!(
             text.contains(" FirstBurstLength=16384 ") && text.contains(" MaxBurstLength=16384 "),
@@ -167,25 +174,25 @@ fn first_burst_length_is_capped_by_max_burst_length() {
 
 #[test]
 fn any_stage_may_come_first_without_required_authentication() {
-    for flags in [OPERATIONAL_ON, BOTH_AT_ONCE] {
-        assert!(matches!(ask(&mut login(&open()), flags, &names()), Verdict::Done(..)));
-        let verdict = ask(&mut login(&with_chap()), flags, &names());
-        assert_eq!(refused(&verdict), LoginStatus::AuthenticationFailed);
+    for flags in [OPERATIONAL_TO_FULL_FEATURE, SECURITY_TO_FULL_FEATURE] {
+        assert!(matches!(send(&mut login(&open_target()), flags, &identity_keys()), Verdict::Done(..)));
+        let verdict = send(&mut login(&with_chap()), flags, &identity_keys());
+        assert_eq!(failure_status(&verdict), LoginStatus::AuthenticationFailed);
     }
 }
 
 #[test]
 fn names_are_case_insensitive() {
-    let upper = names().replace(TARGET, &TARGET.to_uppercase());
-    assert!(matches!(ask(&mut login(&open()), BOTH_AT_ONCE, &upper), Verdict::Done(..)));
+    let upper = identity_keys().replace(TARGET, &TARGET.to_uppercase());
+    assert!(matches!(send(&mut login(&open_target()), SECURITY_TO_FULL_FEATURE, &upper), Verdict::Done(..)));
 }
 
 #[test]
 fn discovery_needs_no_target() {
     let mut login = login(&with_chap());
     let keys = "InitiatorName=iqn.x SessionType=Discovery AuthMethod=None";
-    assert_eq!(text_of(&ask(&mut login, SECURITY_ON, keys)), "AuthMethod=None ");
-    let verdict = ask(&mut login, OPERATIONAL_ON, "HeaderDigest=None InitialR2T=Yes");
+    assert_eq!(text_of(&send(&mut login, SECURITY_TO_OPERATIONAL, keys)), "AuthMethod=None ");
+    let verdict = send(&mut login, OPERATIONAL_TO_FULL_FEATURE, "HeaderDigest=None InitialR2T=Yes");
     let expected = "HeaderDigest=None InitialR2T=Irrelevant MaxRecvDataSegmentLength=262144 ";
     assert_eq!(text_of(&verdict), expected);
     let Verdict::Done(_, established) = verdict else { panic!() };
@@ -195,10 +202,10 @@ fn discovery_needs_no_target() {
 #[test]
 fn missing_unknown_and_unauthorized_names() {
     let cases = [
-        (open(), "SessionType=Normal", LoginStatus::MissingParameter),
-        (open(), "InitiatorName=iqn.a", LoginStatus::MissingParameter),
-        (open(), "InitiatorName=iqn.a TargetName=iqn.none", LoginStatus::TargetNotFound),
-        (open(), "InitiatorName=iqn.a SessionType=Other", LoginStatus::SessionTypeNotSupported),
+        (open_target(), "SessionType=Normal", LoginStatus::MissingParameter),
+        (open_target(), "InitiatorName=iqn.a", LoginStatus::MissingParameter),
+        (open_target(), "InitiatorName=iqn.a TargetName=iqn.none", LoginStatus::TargetNotFound),
+        (open_target(), "InitiatorName=iqn.a SessionType=Other", LoginStatus::SessionTypeNotSupported),
         (
             with_chap(),
             "InitiatorName=iqn.other TargetName=iqn.2026-11.io.ashlar:t",
@@ -206,7 +213,11 @@ fn missing_unknown_and_unauthorized_names() {
         ),
     ];
     for (targets, keys, status) in cases {
-        assert_eq!(refused(&ask(&mut login(&targets), SECURITY_ON, keys)), status, "{keys}");
+        assert_eq!(
+            failure_status(&send(&mut login(&targets), SECURITY_TO_OPERATIONAL, keys)),
+            status,
+            "{keys}"
+        );
     }
 }
 
@@ -216,18 +227,18 @@ fn chap_one_way_and_mutual_with_all_digests_in_both_encodings() {
         for base64 in [false, true] {
             for mutual in [false, true] {
                 let mut login = login(&with_chap());
-                let (id, challenge) = challenged(&mut login, algorithm);
+                let (id, challenge) = request_challenge(&mut login, algorithm);
                 let response = algorithm.respond(id, SECRET, &challenge);
                 let encode = |bytes: &[u8]| if base64 { to_base64(bytes) } else { text::to_hex(bytes) };
                 let mut keys = format!("CHAP_N=a CHAP_R={}", encode(&response));
                 if mutual {
                     keys += &format!(" CHAP_I=0x11 CHAP_C={}", encode(&[5; 24]));
                 }
-                let verdict = ask(&mut login, SECURITY_ON, &keys);
+                let verdict = send(&mut login, SECURITY_TO_OPERATIONAL, &keys);
                 let expected = algorithm.respond(0x11, MUTUAL, &[5; 24]);
                 let expected = format!("CHAP_N=t CHAP_R={} ", text::to_hex(&expected));
                 assert_eq!(text_of(&verdict), if mutual { expected } else { String::new() });
-                assert!(matches!(ask(&mut login, OPERATIONAL_ON, ""), Verdict::Done(..)));
+                assert!(matches!(send(&mut login, OPERATIONAL_TO_FULL_FEATURE, ""), Verdict::Done(..)));
             }
         }
     }
@@ -237,8 +248,10 @@ fn chap_one_way_and_mutual_with_all_digests_in_both_encodings() {
 fn a_known_host_may_use_chap_on_an_open_target() {
     let host = Host { chap: Some(credentials("a", SECRET)), mutual: Some(credentials("", MUTUAL)) };
     let targets = targets(Access::AnyHost(Arc::new(BTreeMap::from([(INITIATOR.into(), host)]))));
-    for names in [names(), format!("InitiatorName={INITIATOR} SessionType=Discovery")] {
-        let offer = |method| ask(&mut login(&targets), SECURITY_ON, &format!("{names} AuthMethod={method}"));
+    for names in [identity_keys(), format!("InitiatorName={INITIATOR} SessionType=Discovery")] {
+        let offer = |method| {
+            send(&mut login(&targets), SECURITY_TO_OPERATIONAL, &format!("{names} AuthMethod={method}"))
+        };
         assert!(
             text_of(&offer("CHAP,None")).contains("AuthMethod=None"),
             "None is preferred if it is offered"
@@ -246,65 +259,72 @@ fn a_known_host_may_use_chap_on_an_open_target() {
         for (secret, good) in [(SECRET, true), (b"another secret", false)] {
             let mut login = login(&targets);
             assert!(
-                text_of(&ask(&mut login, SECURITY, &format!("{names} AuthMethod=CHAP"))).contains("=CHAP")
+                text_of(&send(&mut login, SECURITY, &format!("{names} AuthMethod=CHAP"))).contains("=CHAP")
             );
-            let text = text_of(&ask(&mut login, SECURITY, "CHAP_A=5"));
+            let text = text_of(&send(&mut login, SECURITY, "CHAP_A=5"));
             let value = |key: &str| text.split(' ').find_map(|pair| pair.strip_prefix(key)).unwrap();
             let challenge = text::binary(value("CHAP_C="), 32).unwrap();
             let response = Algorithm::Md5.respond(value("CHAP_I=").parse().unwrap(), secret, &challenge);
             let keys = format!("CHAP_N=a CHAP_R={} CHAP_I=1 CHAP_C=0x0102", text::to_hex(&response));
-            let verdict = ask(&mut login, SECURITY_ON, &keys);
+            let verdict = send(&mut login, SECURITY_TO_OPERATIONAL, &keys);
             if good {
                 assert!(text_of(&verdict).starts_with("CHAP_N=iqn.2026-11.io.Ashlar:T CHAP_R="));
-                assert!(matches!(ask(&mut login, OPERATIONAL_ON, ""), Verdict::Done(..)));
+                assert!(matches!(send(&mut login, OPERATIONAL_TO_FULL_FEATURE, ""), Verdict::Done(..)));
             } else {
-                assert_eq!(refused(&verdict), LoginStatus::AuthenticationFailed);
+                assert_eq!(failure_status(&verdict), LoginStatus::AuthenticationFailed);
             }
         }
     }
     let stranger = format!("InitiatorName=iqn.x TargetName={TARGET} AuthMethod=CHAP");
-    let verdict = ask(&mut login(&targets), SECURITY_ON, &stranger);
-    assert_eq!(refused(&verdict), LoginStatus::AuthenticationFailed);
+    let verdict = send(&mut login(&targets), SECURITY_TO_OPERATIONAL, &stranger);
+    assert_eq!(failure_status(&verdict), LoginStatus::AuthenticationFailed);
 }
 
 #[test]
-fn a_changed_rule_does_not_admit() {
-    let verdict = ask(&mut login(&open()), BOTH_AT_ONCE, &names());
+fn a_session_is_not_admitted_after_its_access_rule_changes() {
+    let verdict = send(&mut login(&open_target()), SECURITY_TO_FULL_FEATURE, &identity_keys());
     let Verdict::Done(_, established) = verdict else { panic!() };
-    assert!(established.is_admitted_by(&open()));
+    assert!(established.is_admitted_by(&open_target()));
     assert!(!established.is_admitted_by(&with_chap()));
     assert!(!established.is_admitted_by(&Targets::default()));
 }
 
 #[test]
 fn text_may_continue_in_the_next_request() {
-    let mut login = login(&open());
-    let text = format!("{} AuthMethod=None ", names()).replace(' ', "\0");
+    let mut login = login(&open_target());
+    let text = format!("{} AuthMethod=None ", identity_keys()).replace(' ', "\0");
     let (first, second) = text.as_bytes().split_at(30);
     let verdict = login.request(&header(0x40), first);
     assert_eq!(verdict, Verdict::Continue(Response { flags: 0, text: Vec::new() }));
-    assert!(text_of(&login.request(&header(SECURITY_ON), second)).contains("AuthMethod=None"));
+    assert!(text_of(&login.request(&header(SECURITY_TO_OPERATIONAL), second)).contains("AuthMethod=None"));
 }
 
 #[test]
 fn i01_an_unknown_key_of_64_characters() {
-    let keys = format!("{} {}=1", names(), "x".repeat(64));
-    assert_eq!(refused(&ask(&mut login(&open()), SECURITY_ON, &keys)), LoginStatus::InitiatorError);
+    let keys = format!("{} {}=1", identity_keys(), "x".repeat(64));
+    assert_eq!(
+        failure_status(&send(&mut login(&open_target()), SECURITY_TO_OPERATIONAL, &keys)),
+        LoginStatus::InitiatorError
+    );
 }
 
 #[test]
 fn i02_hundreds_of_unknown_keys() {
-    let mut login = login(&open());
+    let mut login = login(&open_target());
     let keys: Vec<String> = (0..700).map(|n| format!("X-{n}=1")).collect();
-    let verdict = ask(&mut login, OPERATIONAL_ON, &format!("{} {}", names(), keys.join(" ")));
-    assert_eq!(refused(&verdict), LoginStatus::InitiatorError);
+    let verdict =
+        send(&mut login, OPERATIONAL_TO_FULL_FEATURE, &format!("{} {}", identity_keys(), keys.join(" ")));
+    assert_eq!(failure_status(&verdict), LoginStatus::InitiatorError);
 }
 
 #[test]
 fn i03_a_text_without_its_final_nul() {
-    let mut text = format!("{} X=", names()).replace(' ', "\0").into_bytes();
+    let mut text = format!("{} X=", identity_keys()).replace(' ', "\0").into_bytes();
     text.resize(8192, b'v');
-    assert_eq!(refused(&login(&open()).request(&header(SECURITY_ON), &text)), LoginStatus::InitiatorError);
+    assert_eq!(
+        failure_status(&login(&open_target()).request(&header(SECURITY_TO_OPERATIONAL), &text)),
+        LoginStatus::InitiatorError
+    );
 }
 
 /// Computes a CHAP_R value from an identifier and a challenge.
@@ -329,9 +349,13 @@ fn i04_wrong_responses() {
         ];
         for (n, case) in cases.iter().enumerate() {
             let mut login = login(&with_chap());
-            let (id, challenge) = challenged(&mut login, algorithm);
-            let verdict = ask(&mut login, SECURITY_ON, &format!("CHAP_N=a CHAP_R={}", case(id, &challenge)));
-            assert_eq!(verdict, Verdict::RefuseLater(LoginStatus::AuthenticationFailed), "case {n}");
+            let (id, challenge) = request_challenge(&mut login, algorithm);
+            let verdict = send(
+                &mut login,
+                SECURITY_TO_OPERATIONAL,
+                &format!("CHAP_N=a CHAP_R={}", case(id, &challenge)),
+            );
+            assert_eq!(verdict, Verdict::RefuseAfterDelay(LoginStatus::AuthenticationFailed), "case {n}");
         }
     }
 }
@@ -341,12 +365,12 @@ fn i04_wrong_responses() {
 fn the_reason_for_a_chap_failure_is_reported() {
     let report = |keys: &[&str]| {
         let mut login = login(&with_chap());
-        let last = keys.iter().map(|keys| ask(&mut login, SECURITY, keys)).last().unwrap();
-        let report = login.refused(refused(&last));
+        let last = keys.iter().map(|keys| send(&mut login, SECURITY, keys)).last().unwrap();
+        let report = login.refused(failure_status(&last));
         assert_eq!((report.initiator.as_str(), report.target.as_str()), (INITIATOR, TARGET));
         report.reason
     };
-    let offer = |methods: &str| format!("{} AuthMethod={methods}", names());
+    let offer = |methods: &str| format!("{} AuthMethod={methods}", identity_keys());
     assert_eq!(report(&[&offer("None")]), security::CHAP_REQUIRED);
     let chap = offer("CHAP");
     let with = |user| format!("CHAP_N={user} CHAP_R=0x{}", "00".repeat(16));
@@ -358,10 +382,10 @@ fn the_reason_for_a_chap_failure_is_reported() {
 /// Completes CHAP with the correct response and the additional keys `more`.
 fn finish_with(more: &str, user: &str) -> Verdict {
     let mut login = login(&with_chap());
-    let (id, challenge) = challenged(&mut login, Algorithm::Md5);
+    let (id, challenge) = request_challenge(&mut login, Algorithm::Md5);
     let response = text::to_hex(&Algorithm::Md5.respond(id, SECRET, &challenge));
     let more = more.replace("{own}", &text::to_hex(&challenge));
-    ask(&mut login, SECURITY_ON, &format!("{user} CHAP_R={response} {more}"))
+    send(&mut login, SECURITY_TO_OPERATIONAL, &format!("{user} CHAP_R={response} {more}"))
 }
 
 #[test]
@@ -370,39 +394,50 @@ fn i05a_numbers_out_of_range() {
     let cases =
         ["CHAP_I=256 CHAP_C=0x01", "CHAP_I=-1 CHAP_C=0x01", "CHAP_I=0x100 CHAP_C=0x01", "CHAP_C=0x01", &long];
     for more in cases {
-        assert_eq!(refused(&finish_with(more, "CHAP_N=a")), LoginStatus::AuthenticationFailed, "{more}");
+        assert_eq!(
+            failure_status(&finish_with(more, "CHAP_N=a")),
+            LoginStatus::AuthenticationFailed,
+            "{more}"
+        );
     }
     let mut login = login(&with_chap());
-    ask(&mut login, SECURITY, &format!("{} AuthMethod=CHAP", names()));
-    assert_eq!(refused(&ask(&mut login, SECURITY, "CHAP_A=0,999")), LoginStatus::AuthenticationFailed);
+    send(&mut login, SECURITY, &format!("{} AuthMethod=CHAP", identity_keys()));
+    assert_eq!(
+        failure_status(&send(&mut login, SECURITY, "CHAP_A=0,999")),
+        LoginStatus::AuthenticationFailed
+    );
 }
 
 #[test]
 fn i05b_a_reflected_challenge_and_a_missing_name() {
     let reflected = finish_with("CHAP_I=1 CHAP_C={own}", "CHAP_N=a");
-    assert_eq!(refused(&reflected), LoginStatus::AuthenticationFailed);
-    assert_eq!(refused(&finish_with("", "")), LoginStatus::AuthenticationFailed);
+    assert_eq!(failure_status(&reflected), LoginStatus::AuthenticationFailed);
+    assert_eq!(failure_status(&finish_with("", "")), LoginStatus::AuthenticationFailed);
 }
 
 #[test]
 fn i05c_a_name_that_looks_like_a_number() {
-    assert_eq!(refused(&finish_with("", "CHAP_N=0x61")), LoginStatus::AuthenticationFailed);
+    assert_eq!(failure_status(&finish_with("", "CHAP_N=0x61")), LoginStatus::AuthenticationFailed);
     let host = Host { chap: Some(credentials("0x61", SECRET)), mutual: None };
     let targets = targets(Access::Hosts(BTreeMap::from([(INITIATOR.into(), host)])));
     let mut login = login(&targets);
-    let (id, challenge) = challenged(&mut login, Algorithm::Md5);
+    let (id, challenge) = request_challenge(&mut login, Algorithm::Md5);
     let response = text::to_hex(&Algorithm::Md5.respond(id, SECRET, &challenge));
-    let verdict = ask(&mut login, SECURITY_ON, &format!("CHAP_N=0x61 CHAP_R={response}"));
+    let verdict = send(&mut login, SECURITY_TO_OPERATIONAL, &format!("CHAP_N=0x61 CHAP_R={response}"));
     assert!(matches!(verdict, Verdict::Continue(_)));
 }
 
 #[test]
 fn i06_invalid_stages_and_fields() {
-    let skip = ask(&mut login(&with_chap()), BOTH_AT_ONCE, &format!("{} AuthMethod=None", names()));
-    assert_eq!(refused(&skip), LoginStatus::AuthenticationFailed);
+    let skip = send(
+        &mut login(&with_chap()),
+        SECURITY_TO_FULL_FEATURE,
+        &format!("{} AuthMethod=None", identity_keys()),
+    );
+    assert_eq!(failure_status(&skip), LoginStatus::AuthenticationFailed);
     for flags in [0x08, 0x8B, 0xC1, 0x80, 0x82, 0x85, 0x84] {
-        let verdict = ask(&mut login(&open()), flags, &names());
-        assert_eq!(refused(&verdict), LoginStatus::InitiatorError, "{flags:02x}");
+        let verdict = send(&mut login(&open_target()), flags, &identity_keys());
+        assert_eq!(failure_status(&verdict), LoginStatus::InitiatorError, "{flags:02x}");
     }
     let changes: [&dyn Fn(&mut request::Login); 6] = [
         &|header| header.itt = U32::new(10),
@@ -410,25 +445,25 @@ fn i06_invalid_stages_and_fields() {
         &|header| header.version_max = 1,
         &|header| header.tsih = U16::new(1),
         &|header| header.cid = U16::new(2),
-        &|header| header.flags = SECURITY_ON,
+        &|header| header.flags = SECURITY_TO_OPERATIONAL,
     ];
     for change in changes {
-        let mut login = login(&open());
-        ask(&mut login, SECURITY_ON, &names());
-        let mut header = header(OPERATIONAL_ON);
+        let mut login = login(&open_target());
+        send(&mut login, SECURITY_TO_OPERATIONAL, &identity_keys());
+        let mut header = header(OPERATIONAL_TO_FULL_FEATURE);
         change(&mut header);
-        assert_eq!(refused(&login.request(&header, b"")), LoginStatus::InitiatorError);
+        assert_eq!(failure_status(&login.request(&header, b"")), LoginStatus::InitiatorError);
     }
-    let mut newer = header(SECURITY_ON);
+    let mut newer = header(SECURITY_TO_OPERATIONAL);
     (newer.version_min, newer.version_max) = (1, 2);
-    assert_eq!(refused(&login(&open()).request(&newer, b"")), LoginStatus::UnsupportedVersion);
+    assert_eq!(failure_status(&login(&open_target()).request(&newer, b"")), LoginStatus::UnsupportedVersion);
 }
 
 #[test]
 fn i08a_long_requests() {
-    let verdict = login(&open()).request(&header(SECURITY_ON), &[0; 8193]);
-    assert_eq!(refused(&verdict), LoginStatus::InitiatorError);
-    let mut login = login(&open());
+    let verdict = login(&open_target()).request(&header(SECURITY_TO_OPERATIONAL), &[0; 8193]);
+    assert_eq!(failure_status(&verdict), LoginStatus::InitiatorError);
+    let mut login = login(&open_target());
     for round in 0.. {
         let verdict = login.request(&header(0x40), &[b'x'; 8192]);
         if matches!(verdict, Verdict::Refuse(LoginStatus::InitiatorError)) {
@@ -440,31 +475,35 @@ fn i08a_long_requests() {
 
 #[test]
 fn i08c_too_many_requests_and_broken_pairs() {
-    let mut many = login(&open());
-    ask(&mut many, SECURITY, &names());
+    let mut many = login(&open_target());
+    send(&mut many, SECURITY, &identity_keys());
     let last =
-        (0..30).map(|_| ask(&mut many, SECURITY, "")).find(|verdict| matches!(verdict, Verdict::Refuse(_)));
+        (0..30).map(|_| send(&mut many, SECURITY, "")).find(|verdict| matches!(verdict, Verdict::Refuse(_)));
     assert_eq!(last, Some(Verdict::Refuse(LoginStatus::InitiatorError)));
     for keys in ["novalue", "X=1 X=2", "InitialR2T=Yes InitialR2T=Yes"] {
-        let verdict = ask(&mut login(&open()), SECURITY_ON, &format!("{} {keys}", names()));
-        assert_eq!(refused(&verdict), LoginStatus::InitiatorError, "{keys}");
+        let verdict =
+            send(&mut login(&open_target()), SECURITY_TO_OPERATIONAL, &format!("{} {keys}", identity_keys()));
+        assert_eq!(failure_status(&verdict), LoginStatus::InitiatorError, "{keys}");
     }
     let inside = b"InitiatorName=iqn.a\0Tar\0getName=b\0";
-    assert_eq!(refused(&login(&open()).request(&header(SECURITY_ON), inside)), LoginStatus::InitiatorError);
+    assert_eq!(
+        failure_status(&login(&open_target()).request(&header(SECURITY_TO_OPERATIONAL), inside)),
+        LoginStatus::InitiatorError
+    );
 }
 
 /// libiscsi repeats the names if it has a secret that the target does not request.
 #[test]
 fn identity_keys_may_be_repeated() {
     let again = |keys: &str| {
-        let mut login = login(&open());
-        ask(&mut login, SECURITY_ON, &format!("{} AuthMethod=CHAP,None", names()));
-        ask(&mut login, OPERATIONAL_ON, keys)
+        let mut login = login(&open_target());
+        send(&mut login, SECURITY_TO_OPERATIONAL, &format!("{} AuthMethod=CHAP,None", identity_keys()));
+        send(&mut login, OPERATIONAL_TO_FULL_FEATURE, keys)
     };
-    assert!(matches!(again(&names()), Verdict::Done(..)));
+    assert!(matches!(again(&identity_keys()), Verdict::Done(..)));
     for other in ["InitiatorName=iqn.x", "TargetName=iqn.x", "SessionType=Discovery", "AuthMethod=CHAP,None"]
     {
-        assert_eq!(refused(&again(other)), LoginStatus::InitiatorError, "{other}");
+        assert_eq!(failure_status(&again(other)), LoginStatus::InitiatorError, "{other}");
     }
 }
 
@@ -481,9 +520,9 @@ proptest::proptest! {
         ), 0..8),
     ) {
         let mut login = login(&with_chap());
-        let mut first = names();
+        let mut first = identity_keys();
         for (flags, keys) in requests {
-            let verdict = ask(&mut login, flags, &format!("{} {}", std::mem::take(&mut first), keys.join(" ")));
+            let verdict = send(&mut login, flags, &format!("{} {}", std::mem::take(&mut first), keys.join(" ")));
             proptest::prop_assert!(!matches!(verdict, Verdict::Done(..)));
             if !matches!(verdict, Verdict::Continue(_)) {
                 break;
@@ -500,7 +539,11 @@ fn a_login_at_the_wrong_portal_is_redirected() {
         let mut targets = Arc::unwrap_or_clone(targets(access));
         targets.targets.get_mut(TARGET).unwrap().listen = BTreeSet::from([address(listen)]);
         targets.portals = portals;
-        ask(&mut login(&Arc::new(targets)), SECURITY_ON, &format!("{} AuthMethod=None", names()))
+        send(
+            &mut login(&Arc::new(targets)),
+            SECURITY_TO_OPERATIONAL,
+            &format!("{} AuthMethod=None", identity_keys()),
+        )
     };
     let any = Access::any_host;
     let two = || vec![portal(1, "10.0.0.1:3260"), portal(2, "10.1.0.1:3260")];
@@ -509,7 +552,7 @@ fn a_login_at_the_wrong_portal_is_redirected() {
     // One portal on the wildcard address.
     let all = || vec![portal(1, "0.0.0.0:3260")];
     assert_eq!(at(any(), "10.1.0.1:3260", all()), Verdict::Redirect(address("10.1.0.1:3260")));
-    assert_eq!(refused(&at(any(), "10.1.0.1:4420", all())), LoginStatus::TargetNotFound);
+    assert_eq!(failure_status(&at(any(), "10.1.0.1:4420", all())), LoginStatus::TargetNotFound);
     // Behind NAT: if both portals advertise the same address, a redirect would loop.
     let behind = |own: &str, other: &str| {
         let mut portals = two();
@@ -517,8 +560,8 @@ fn a_login_at_the_wrong_portal_is_redirected() {
         at(any(), "10.1.0.1:3260", portals)
     };
     assert_eq!(behind("192.0.2.1:3260", "192.0.2.2:3260"), Verdict::Redirect(address("192.0.2.2:3260")));
-    assert_eq!(refused(&behind("192.0.2.1:3260", "192.0.2.1:3260")), LoginStatus::TargetNotFound);
+    assert_eq!(failure_status(&behind("192.0.2.1:3260", "192.0.2.1:3260")), LoginStatus::TargetNotFound);
     // An unauthorised initiator is not redirected.
     let no_hosts = Access::Hosts(BTreeMap::new());
-    assert_eq!(refused(&at(no_hosts, "10.1.0.1:3260", two())), LoginStatus::TargetNotFound);
+    assert_eq!(failure_status(&at(no_hosts, "10.1.0.1:3260", two())), LoginStatus::TargetNotFound);
 }

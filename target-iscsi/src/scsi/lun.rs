@@ -23,7 +23,7 @@ pub fn encode(number: u16) -> u64 {
 
 /// Returns true if two 8-byte LUNs address the same logical unit, in either addressing method.
 #[must_use]
-pub fn same(a: u64, b: u64) -> bool {
+pub fn is_same_lun(a: u64, b: u64) -> bool {
     a == b || decode(a).is_some_and(|number| decode(b) == Some(number))
 }
 

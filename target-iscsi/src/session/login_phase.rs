@@ -67,7 +67,7 @@ impl Session {
                 return self.refuse(status, now);
             }
             Verdict::Redirect(address) => return self.redirect(address, now),
-            Verdict::RefuseLater(status) => {
+            Verdict::RefuseAfterDelay(status) => {
                 login_state.refused = status;
                 self.phase = Phase::Held;
                 self.timeouts.refuse_at = Some(now.plus(login_state.failure_delay));

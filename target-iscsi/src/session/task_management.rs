@@ -49,7 +49,7 @@ impl Session {
         match which {
             function::ABORT_TASK => self.abort_task(&pdu, now),
             function::ABORT_TASK_SET | function::CLEAR_TASK_SET | function::LOGICAL_UNIT_RESET => {
-                let tasks = self.select(|task| lun::same(task.request.lun, lun));
+                let tasks = self.select(|task| lun::is_same_lun(task.request.lun, lun));
                 self.abort(tag, None, tasks, now);
                 self.events.push_back(Event::Manage(Management { tag, function: which, lun }));
             }

@@ -16,8 +16,8 @@ const AUTH_FAILED: u16 = 0x0201;
 const INVALID_DURING_LOGIN: u16 = 0x020B;
 /// Flags that request a transit from the security stage to the operational stage, and from there to full
 /// feature phase.
-const SECURITY_ON: u8 = 0x81;
-const OPERATIONAL_ON: u8 = 0x87;
+const SECURITY_TO_OPERATIONAL: u8 = 0x81;
+const OPERATIONAL_TO_FULL_FEATURE: u8 = 0x87;
 
 /// Encodes a first request with the initiator and target names, followed by `keys`.
 fn first(c: &Ctx, flags: u8, keys: &str) -> Vec<u8> {
@@ -32,21 +32,22 @@ pub fn texts() -> Vec<Row> {
         ("I08c a duplicate key", "X=1 X=2".into()),
         ("I08c a key that only targets send", "TargetPortalGroupTag=1".into()),
     ];
-    let mut rows: Vec<Row> =
-        broken.map(|(id, keys)| row(id, &[Tcp], &[L(ERROR)], move |c| first(c, SECURITY_ON, &keys))).into();
+    let mut rows: Vec<Row> = broken
+        .map(|(id, keys)| row(id, &[Tcp], &[L(ERROR)], move |c| first(c, SECURITY_TO_OPERATIONAL, &keys)))
+        .into();
     rows.extend([
         row("I02 hundreds of unknown keys", &[Tcp], &[L(ERROR)], |c| {
             let keys: Vec<String> = (0..700).map(|n| format!("X-{n}=1")).collect();
-            first(c, OPERATIONAL_ON, &keys.join(" "))
+            first(c, OPERATIONAL_TO_FULL_FEATURE, &keys.join(" "))
         }),
         row("I03 no final NUL", &[Tcp, Begun], &[L(ERROR)], |c| {
             let mut text = bytes::text(&format!("{} X=", names(TARGET)));
             text.pop();
             text.resize(8192, b'v');
-            requests::login(c, OPERATIONAL_ON, &text)
+            requests::login(c, OPERATIONAL_TO_FULL_FEATURE, &text)
         }),
         row("I08c a NUL within a key", &[Tcp], &[L(ERROR)], |c| {
-            requests::login(c, SECURITY_ON, b"InitiatorName=iqn.a\0Tar\0getName=b\0")
+            requests::login(c, SECURITY_TO_OPERATIONAL, b"InitiatorName=iqn.a\0Tar\0getName=b\0")
         }),
         row("I08c 30 requests", &[Tcp], &[L(ERROR)], |c| {
             let more = (0..30).map(|_| requests::login(c, 0, &[]));
@@ -65,7 +66,7 @@ type ResponseChange = fn(String) -> String;
 
 /// Encodes a Login Request with a modified header.
 fn changed(c: &Ctx, change: Change, text: &[u8]) -> Vec<u8> {
-    let mut header = requests::login_header(c, OPERATIONAL_ON);
+    let mut header = requests::login_header(c, OPERATIONAL_TO_FULL_FEATURE);
     change(&mut header);
     bytes::pdu(Digests::default(), &header, text)
 }
@@ -83,7 +84,7 @@ pub fn headers() -> Vec<Row> {
         ("another version", |header| header.version_max = 1),
         ("another TSIH", |header| header.tsih = 1.into()),
         ("another CID", |header| header.cid = 2.into()),
-        ("an earlier stage", |header| header.flags = SECURITY_ON),
+        ("an earlier stage", |header| header.flags = SECURITY_TO_OPERATIONAL),
     ];
     for (what, change) in changes {
         let id = format!("I06 {what} in the second request");
@@ -94,8 +95,8 @@ pub fn headers() -> Vec<Row> {
         changed(c, later, &bytes::text(&names(TARGET)))
     }));
     for (id, flags) in [
-        ("I06 the security stage is skipped", OPERATIONAL_ON),
-        ("I06 AuthMethod=None when CHAP is required", SECURITY_ON),
+        ("I06 the security stage is skipped", OPERATIONAL_TO_FULL_FEATURE),
+        ("I06 AuthMethod=None when CHAP is required", SECURITY_TO_OPERATIONAL),
     ] {
         rows.push(row(id, &[Tcp], &[L(AUTH_FAILED)], move |c| {
             let keys = format!("{} AuthMethod=None", names(GUARDED));
@@ -105,11 +106,11 @@ pub fn headers() -> Vec<Row> {
     for len in [8193, 0xFF_FFFF] {
         let id = format!("I08a a text of {len} bytes");
         rows.push(row(id, &[Tcp, Begun], &[L(ERROR), Closed], move |c| {
-            requests::truncated(c.digests, &first(c, SECURITY_ON, ""), len)
+            requests::truncated(c.digests, &first(c, SECURITY_TO_OPERATIONAL, ""), len)
         }));
     }
     rows.push(row("I08a additional headers", &[Tcp, Begun], &[L(ERROR), Closed], |c| {
-        bytes::pdu_with(c.digests, &requests::login_header(c, SECURITY_ON), &[0; 8], &[])
+        bytes::pdu_with(c.digests, &requests::login_header(c, SECURITY_TO_OPERATIONAL), &[0; 8], &[])
     }));
     let others = (0..0x40).filter(|kind| *kind != opcode::LOGIN);
     rows.extend(others.map(|kind| {
@@ -125,7 +126,7 @@ fn response(c: &Ctx, change: impl Fn(String) -> String, name: &str, more: &str) 
     let (id, challenge) = &c.challenge;
     let right = text::to_hex(&Algorithm::Sha256.respond(*id, SECRET, challenge));
     let keys = format!("{name} CHAP_R={} {}", change(right), more.replace("{own}", &text::to_hex(challenge)));
-    requests::login(c, SECURITY_ON, &bytes::text(&keys))
+    requests::login(c, SECURITY_TO_OPERATIONAL, &bytes::text(&keys))
 }
 
 /// CHAP: I04 and I05.

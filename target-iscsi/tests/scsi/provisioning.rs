@@ -11,7 +11,7 @@ const INFORMATION_UNIT: (u8, u8, u8) = (5, 0x0E, 3);
 const UNMAP: u8 = 0x08;
 const NDOB: u8 = 0x01;
 
-fn same(lba: u64, blocks: u32, flags: u8) -> [u8; 16] {
+fn write_same_cdb(lba: u64, blocks: u32, flags: u8) -> [u8; 16] {
     let mut cdb = cdb_16(0x93, lba, blocks);
     cdb[1] = flags;
     cdb
@@ -53,17 +53,17 @@ fn list(ranges: &[(u64, u32)]) -> Vec<u8> {
 fn a_pattern_fills_and_zeros_are_zeroed() {
     let fixture = Fixture::new(info(BlockSize::B512, 5000));
     let pattern: Vec<u8> = (0..512).map(|at| at as u8 | 1).collect();
-    assert_eq!(fixture.run(&same(3, 4000, 0), &pattern).status, Status::Good);
+    assert_eq!(fixture.run(&write_same_cdb(3, 4000, 0), &pattern).status, Status::Good);
     assert_eq!(fixture.memory.bytes()[3 * 512..4003 * 512], pattern.repeat(4000));
     assert_eq!(fixture.memory.seen().len(), 2, "one write per buffer");
-    for (cdb, free) in [(same(3, 10, 0), false), (same(3, 10, UNMAP), true)] {
+    for (cdb, free) in [(write_same_cdb(3, 10, 0), false), (write_same_cdb(3, 10, UNMAP), true)] {
         assert_eq!(fixture.run(&cdb, &[0; 512]).status, Status::Good);
         assert!(
             matches!(fixture.memory.seen()[..], [Operation::WriteZeroes { free: now, .. }] if now == free)
         );
     }
     // The UNMAP bit is ignored for a non-zero pattern, because unmapped blocks read as zeros.
-    assert_eq!(fixture.run(&same(0, 2, UNMAP), &pattern).status, Status::Good);
+    assert_eq!(fixture.run(&write_same_cdb(0, 2, UNMAP), &pattern).status, Status::Good);
     assert_eq!(fixture.memory.bytes()[..1024], pattern.repeat(2));
     assert_eq!(fixture.run(&cdb_10(0x41, 20, 2), &[5; 512]).status, Status::Good);
     assert_eq!(fixture.memory.bytes()[20 * 512..22 * 512], [5; 1024]);
@@ -74,10 +74,10 @@ fn without_data_the_blocks_become_zeros() {
     let fixture = Fixture::small();
     fixture.run(&cdb_16(0x8A, 0, 4), &[1; 2048]);
     for flags in [NDOB, NDOB | UNMAP] {
-        assert_eq!(fixture.run(&same(0, 2, flags), &[]).status, Status::Good);
+        assert_eq!(fixture.run(&write_same_cdb(0, 2, flags), &[]).status, Status::Good);
         assert_eq!(fixture.memory.bytes()[..1024], [0; 1024]);
     }
-    assert_eq!(fixture.sense(&same(0, 2, NDOB), &[0; 512]), CDB_FIELD);
+    assert_eq!(fixture.sense(&write_same_cdb(0, 2, NDOB), &[0; 512]), CDB_FIELD);
     // WRITE SAME (10) has no such flag.
     let mut cdb = cdb_10(0x41, 0, 2);
     cdb[1] = NDOB;
@@ -88,19 +88,27 @@ fn without_data_the_blocks_become_zeros() {
 fn write_same_rejects_invalid_requests() {
     let fixture = Fixture::new(info(BlockSize::B512, 1 << 20));
     for blocks in [0, 32769] {
-        assert_eq!(fixture.sense(&same(0, blocks, 0), &[0; 512]), CDB_FIELD, "WSNZ or the maximum length");
-        assert_eq!(fixture.sense(&same(0, blocks, NDOB), &[]), CDB_FIELD, "WSNZ or the maximum length");
+        assert_eq!(
+            fixture.sense(&write_same_cdb(0, blocks, 0), &[0; 512]),
+            CDB_FIELD,
+            "WSNZ or the maximum length"
+        );
+        assert_eq!(
+            fixture.sense(&write_same_cdb(0, blocks, NDOB), &[]),
+            CDB_FIELD,
+            "WSNZ or the maximum length"
+        );
     }
     assert_eq!(fixture.sense(&cdb_10(0x41, 0, 0), &[0; 512]), CDB_FIELD, "WSNZ");
     for flags in [0x10, 0x18, 0x04, 0x02] {
-        assert_eq!(fixture.sense(&same(0, 1, flags), &[0; 512]), CDB_FIELD, "{flags:#x}");
+        assert_eq!(fixture.sense(&write_same_cdb(0, 1, flags), &[0; 512]), CDB_FIELD, "{flags:#x}");
     }
     for len in [0, 256, 1024] {
-        assert_eq!(fixture.sense(&same(0, 1, 0), &vec![0; len]), INFORMATION_UNIT);
+        assert_eq!(fixture.sense(&write_same_cdb(0, 1, 0), &vec![0; len]), INFORMATION_UNIT);
     }
     fixture.memory.change(|info| info.thin = false);
-    assert_eq!(fixture.sense(&same(0, 1, UNMAP), &[0; 512]), CDB_FIELD);
-    assert_eq!(fixture.run(&same(0, 1, 0), &[0; 512]).status, Status::Good);
+    assert_eq!(fixture.sense(&write_same_cdb(0, 1, UNMAP), &[0; 512]), CDB_FIELD);
+    assert_eq!(fixture.run(&write_same_cdb(0, 1, 0), &[0; 512]).status, Status::Good);
 }
 
 #[test]

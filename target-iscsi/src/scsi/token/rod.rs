@@ -159,7 +159,7 @@ impl Tokens {
             // IDs are sequential and not secret, so a previously issued ID is reported as revoked.
             return Err(if (1..=last_id).contains(&id) { REVOKED } else { UNKNOWN });
         };
-        if !same(&entry.token, token) {
+        if !tokens_equal(&entry.token, token) {
             return Err(CORRUPT);
         }
         if entry.is_expired(now) {
@@ -217,7 +217,7 @@ impl Table {
 }
 
 /// Compares two tokens in constant time.
-fn same(one: &Token, other: &Token) -> bool {
+fn tokens_equal(one: &Token, other: &Token) -> bool {
     one.iter().zip(other).fold(0, |differs, (a, b)| differs | (a ^ b)) == 0
 }
 

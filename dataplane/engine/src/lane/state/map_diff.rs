@@ -152,7 +152,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let shape = this.shape();
         let end_of = |step: &Step| step.first.saturating_add(shape.span(step.level));
         let differs = |step: &Step| {
-            end_of(step) > from && !same(&step.this, &step.other) && is_after(&step.this, floor)
+            end_of(step) > from && !is_same_slot(&step.this, &step.other) && is_after(&step.this, floor)
         };
         let root = Step { level, first: 0, this: root(this), other: root(other) };
         let mut steps: Vec<_> = Some(root).filter(differs).into_iter().collect();
@@ -272,7 +272,7 @@ fn page_of(slot: &Slot) -> Option<(Entry, bool)> {
 }
 
 /// Returns true if the two subtrees are known to be identical.
-fn same(this: &Slot, other: &Slot) -> bool {
+fn is_same_slot(this: &Slot, other: &Slot) -> bool {
     match (this, other) {
         (Slot::Loaded(this), Slot::Loaded(other)) if Rc::ptr_eq(this, other) => true,
         _ => this.saved().is_some() && this.saved() == other.saved(),
