@@ -69,7 +69,7 @@ impl ApiErrorKind {
     }
 }
 
-/// An error: the request, the cause, request was preserved, and the suggested action.
+/// An error: the failed request, its cause, its impact, and the suggested action.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, thiserror::Error)]
 #[error("{request}: {cause}")]
 pub struct ApiError {
@@ -108,7 +108,7 @@ impl ApiError {
         self
     }
 
-    /// Replaces the statement of request was preserved.
+    /// Sets the description of the data or state that was preserved.
     pub fn impact(mut self, impact: impl Into<String>) -> Self {
         self.impact = impact.into();
         self
@@ -138,7 +138,7 @@ impl Reason {
         self
     }
 
-    /// Converts the reason to an error for the request `request`.
+    /// Converts the reason to an error for `request`.
     pub fn into_error(self, request: impl Into<String>) -> ApiError {
         ApiError::new(self.kind, request, self.cause).hint(self.hint)
     }

@@ -164,7 +164,7 @@ impl Sim {
             world.steps.set(world.steps.get() + 1);
             steps_here = if world.now.get() == last_time { steps_here + 1 } else { 0 };
             last_time = world.now.get();
-            if steps_here > limits.steps_at_one_time_max || world.steps.get() > limits.steps_max {
+            if steps_here > limits.steps_per_instant_max || world.steps.get() > limits.steps_max {
                 let message =
                     format!("{} steps, {steps_here} of them without time advancing", world.steps.get());
                 return Err(self.failure("livelock", message));

@@ -31,7 +31,7 @@ pub struct Schedule {
     /// Number of polls and events after which the run counts as livelocked.
     pub steps_max: u64,
     /// Number of polls and events at one virtual instant after which the run counts as livelocked.
-    pub steps_at_one_time_max: u64,
+    pub steps_per_instant_max: u64,
     /// Virtual time after which the run counts as hung.
     pub time_max: Duration,
     /// The largest deviation of a node's clock from the true rate, in parts per million, either way.
@@ -123,7 +123,7 @@ impl Profile {
                 policy: Policy::Uniform,
                 spurious_poll: Rate::percent(1),
                 steps_max: 20_000_000,
-                steps_at_one_time_max: 1_000_000,
+                steps_per_instant_max: 1_000_000,
                 time_max: Duration::from_secs(24 * 3600),
                 clock_drift_ppm_max: 0,
             },
@@ -181,7 +181,7 @@ impl Profile {
         profile.disk.drop_at_crash = Rate::percent(rng.between(20, 100) as u32);
         profile.mesh_delay_mean = Duration::from_nanos(rng.between(0, 100_000));
         if rng.hits(Rate::percent(40)) {
-            profile.tiny(&mut rng);
+            profile.shrink_limits(&mut rng);
         }
         profile
     }
@@ -200,7 +200,7 @@ impl Profile {
 
     /// Shrinks windows, queues and pools to reach edge cases quickly. Every buffer class keeps at least 1
     /// buffer.
-    fn tiny(&mut self, rng: &mut Prng) {
+    fn shrink_limits(&mut self, rng: &mut Prng) {
         self.net.window_bytes = rng.between(1, 8192) as usize;
         self.net.backlog = rng.between(1, 4) as usize;
         self.mesh_capacity = rng.between(1, 4) as usize;

@@ -37,7 +37,7 @@ pub enum InjectedFault {
     /// Reports success for a read after sending half its data.
     ShortRead,
     /// Closes the connection on every 50th I/O command, before executing it.
-    Hangs,
+    Disconnects,
 }
 
 pub struct Fake {
@@ -192,7 +192,7 @@ impl Connection {
 
     fn io(&mut self, sqe: &Sqe, data: &[u8]) -> Result<(), Disconnected> {
         let number = self.shared.commands.fetch_add(1, Ordering::Relaxed) + 1;
-        if self.shared.injected == InjectedFault::Hangs && number.is_multiple_of(50) {
+        if self.shared.injected == InjectedFault::Disconnects && number.is_multiple_of(50) {
             return Err(Disconnected);
         }
         let start = (sqe.cdw10_11() * BLOCK_BYTES) as usize;

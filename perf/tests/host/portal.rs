@@ -49,7 +49,7 @@ pub enum InjectedFault {
     /// Skips a StatSN with every read.
     WrongStatSn,
     /// Closes the connection on every 50th command, before executing it.
-    Hangs,
+    Disconnects,
     /// Refuses every login with 03/01, service unavailable.
     RejectsLogin,
     /// Requests a logout on the first read.
@@ -318,7 +318,7 @@ impl Connection {
         let cdb = &header[32..48];
         let (injected, number) =
             (self.shared.injected, self.shared.commands.fetch_add(1, Ordering::Relaxed) + 1);
-        if injected == InjectedFault::Hangs && number.is_multiple_of(50) {
+        if injected == InjectedFault::Disconnects && number.is_multiple_of(50) {
             return Err(Disconnected);
         }
         let lba = u64::from_be_bytes(*cdb[2..].first_chunk().unwrap());

@@ -25,9 +25,9 @@ fn commands(markdown: &str) -> Vec<Vec<String>> {
     commands
 }
 
-/// Returns the Markdown files in `folder` and its subfolders.
-fn pages(folder: &Path) -> Vec<PathBuf> {
-    let paths = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+/// Returns the Markdown files in `directory` and its subdirectories.
+fn pages(directory: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
     let files = paths.flat_map(|path| if path.is_dir() { pages(&path) } else { vec![path] });
     files.filter(|path| path.extension().is_some_and(|extension| extension == "md")).collect()
 }

@@ -53,7 +53,7 @@ pub struct ParsePciAddressError;
 impl FromStr for PciAddress {
     type Err = ParsePciAddressError;
 
-    /// `0000:3b:00.0`, or without the domain where it is 0.
+    /// Parses an address such as `0000:3b:00.0`. The domain is optional and defaults to 0.
     fn from_str(text: &str) -> Result<Self, ParsePciAddressError> {
         let parts: Vec<&str> = text.split([':', '.']).collect();
         let (domain, rest) = match parts.as_slice() {
@@ -92,7 +92,7 @@ impl PciAddress {
         PathBuf::from(format!("/sys/bus/pci/devices/{self}"))
     }
 
-    /// The number of its IOMMU group.
+    /// Returns the number of the function's IOMMU group.
     fn iommu_group(self) -> Option<u32> {
         let link = std::fs::read_link(self.sysfs().join("iommu_group")).ok()?;
         link.file_name()?.to_str()?.parse().ok()
@@ -105,7 +105,7 @@ impl PciAddress {
 pub struct PciPath {
     /// The controller.
     pub address: PciAddress,
-    /// The namespace's number.
+    /// The namespace ID (NSID).
     pub namespace: Option<u32>,
 }
 
