@@ -140,14 +140,14 @@ impl<'a, D: Disk> Writer<'a, D> {
     }
 
     /// Writes a structure into a page of its own, durably.
-    async fn durably(&self, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
+    async fn write_durable(&self, at: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let mut page = self.zeroed(PAGE).await;
         page[..bytes.len()].copy_from_slice(bytes);
         self.write(at, page, Durability::Fua).await
     }
 
     /// Writes both copies of a structure of `len` bytes at once, to be flushed later.
-    async fn pair(&self, at: u64, len: usize, fill: impl FnOnce(&mut [u8])) -> Result<(), DiskError> {
+    async fn write_pair(&self, at: u64, len: usize, fill: impl FnOnce(&mut [u8])) -> Result<(), DiskError> {
         let mut pages = self.zeroed(PAIR).await;
         fill(&mut pages[..len]);
         pages.copy_within(..len, PAGE);
@@ -161,29 +161,29 @@ impl<'a, D: Disk> Writer<'a, D> {
     }
 
     /// Writes the initial contents of structure `index`. Fence pages are numbered first, then slot headers.
-    async fn structure(&self, superblock: &Superblock, index: u64) -> Result<(), DiskError> {
+    async fn write_structure(&self, superblock: &Superblock, index: u64) -> Result<(), DiskError> {
         let device = superblock.device;
         let pages = u64::from(superblock.geometry.fence_pages);
         if index < pages {
             let entries = vec![None; FENCE_PAGE_ENTRIES];
             let page = FencePage { device, page: index as u32, sequence: 1, entries };
             let fill = |bytes: &mut [u8]| page.encode(bytes.try_into().expect("the buffer is one page long"));
-            return self.pair(superblock.geometry.fence_page_start(page.page), PAGE, fill).await;
+            return self.write_pair(superblock.geometry.fence_page_start(page.page), PAGE, fill).await;
         }
         let slot = (index - pages) as u32;
         let header = SlotHeader { device, slot, sequence: 1, content: Content::Free }.encode();
         let fill = |bytes: &mut [u8]| bytes.copy_from_slice(&header);
-        self.pair(superblock.geometry.slot_start(slot), HEADER_BYTES, fill).await
+        self.write_pair(superblock.geometry.slot_start(slot), HEADER_BYTES, fill).await
     }
 
     /// Writes the structures from number `first` on.
-    async fn structures(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
+    async fn write_structures(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
         let count = u64::from(superblock.geometry.fence_pages) + u64::from(superblock.geometry.slots);
         let mut in_flight = Slots::new(WRITES_MAX);
         let mut next = first;
         loop {
             while next < count && !in_flight.is_full() {
-                let _ = in_flight.insert(self.structure(superblock, next));
+                let _ = in_flight.insert(self.write_structure(superblock, next));
                 next += 1;
             }
             let Some((_, written)) = poll_fn(|cx| in_flight.poll_next(cx)).await else { return Ok(()) };
@@ -192,9 +192,9 @@ impl<'a, D: Disk> Writer<'a, D> {
     }
 
     /// Zeroes both superblocks.
-    async fn blank(&self, superblock: &Superblock) -> Result<(), DiskError> {
-        self.durably(0, &[]).await?;
-        self.durably(superblock.geometry.size_bytes - PAGE as u64, &[]).await
+    async fn zero_superblocks(&self, superblock: &Superblock) -> Result<(), DiskError> {
+        self.write_durable(0, &[]).await?;
+        self.write_durable(superblock.geometry.size_bytes - PAGE as u64, &[]).await
     }
 
     /// Extends the store described by `old` to `new`; see [`super::grow`].
@@ -204,7 +204,7 @@ impl<'a, D: Disk> Writer<'a, D> {
         let is_valid =
             |page: BufMut| page.first_chunk().is_some_and(|bytes| Superblock::decode(bytes).is_ok());
         if !first.is_ok_and(is_valid) {
-            self.durably(0, &old.encode()).await?;
+            self.write_durable(0, &old.encode()).await?;
         }
         self.fill(new, u64::from(old.geometry.fence_pages) + u64::from(old.geometry.slots)).await
     }
@@ -212,11 +212,11 @@ impl<'a, D: Disk> Writer<'a, D> {
     /// Writes the structures from number `first` on, then the superblocks.
     async fn fill(&self, superblock: &Superblock, first: u64) -> Result<(), DiskError> {
         let last = superblock.geometry.size_bytes - PAGE as u64;
-        self.structures(superblock, first).await?;
+        self.write_structures(superblock, first).await?;
         self.disk.flush().await?;
         let bytes: [u8; SUPERBLOCK_BYTES] = superblock.encode();
-        self.durably(last, &bytes).await?;
-        self.durably(0, &bytes).await
+        self.write_durable(last, &bytes).await?;
+        self.write_durable(0, &bytes).await
     }
 }
 
@@ -233,7 +233,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
             if !options.overwrite {
                 check_unused(&disk).await?;
             }
-            writer.blank(&superblock).await.map_err(FormatError::Disk)
+            writer.zero_superblocks(&superblock).await.map_err(FormatError::Disk)
         };
         let started = with_progress_timeout(env.clone(), RESPONSE_TIMEOUT, completions, started).await;
         started.unwrap_or(Err(FormatError::Unresponsive))?;
