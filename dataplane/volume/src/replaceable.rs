@@ -227,7 +227,11 @@ impl<D: Disk + Clone> Disk for Replaceable<D> {
         data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        change!(self, |_: &Self| Effect::from_durability(durability), disk => disk.write(start, data, durability))
+        change!(
+            self,
+            |_: &Self| Effect::from_durability(durability),
+            disk => disk.write(start, data, durability)
+        )
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
@@ -244,7 +248,11 @@ impl<D: Disk + Clone> Disk for Replaceable<D> {
         free: bool,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
-        change!(self, |_: &Self| Effect::from_durability(durability), disk => disk.write_zeroes(range, free, durability))
+        change!(
+            self,
+            |_: &Self| Effect::from_durability(durability),
+            disk => disk.write_zeroes(range, free, durability)
+        )
     }
 
     fn allocation(

@@ -522,7 +522,8 @@ proptest::proptest! {
         let mut login = login(&with_chap());
         let mut first = identity_keys();
         for (flags, keys) in requests {
-            let verdict = send(&mut login, flags, &format!("{} {}", std::mem::take(&mut first), keys.join(" ")));
+            let text = format!("{} {}", std::mem::take(&mut first), keys.join(" "));
+            let verdict = send(&mut login, flags, &text);
             proptest::prop_assert!(!matches!(verdict, Verdict::Done(..)));
             if !matches!(verdict, Verdict::Continue(_)) {
                 break;

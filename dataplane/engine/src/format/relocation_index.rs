@@ -174,7 +174,8 @@ mod tests {
                 let run = Run { from, granules, target: TARGET, to: item.position };
                 sources.entry(item.address.segment).or_default().push(run);
             }
-            let expected: Vec<_> = sources.into_iter().map(|(source, runs)| (source, Runs::new(runs))).collect();
+            let expected: Vec<_> =
+                sources.into_iter().map(|(source, runs)| (source, Runs::new(runs))).collect();
             prop_assert_eq!(decoded, expected);
         }
 

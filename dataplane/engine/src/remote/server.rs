@@ -333,8 +333,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         self.chunks.borrow_mut().retain(|id, _| id.lane != lane);
     }
 
-    /// Reports pool changes to the reactors that have lanes. With `check_chunks`, also checks the chunk lists when no
-    /// device has changed state, because chunks may have moved off a failed device.
+    /// Reports pool changes to the reactors that have lanes. With `check_chunks`, checks the chunk lists
+    /// even if no device has changed state, because chunks may have moved off a failed device.
     fn publish_changes(&self, check_chunks: bool) {
         if self.lanes.borrow().is_empty() {
             return;
