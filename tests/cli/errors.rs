@@ -93,7 +93,11 @@ impl Sandbox {
             transcript += &format!("$ ashlar {line}\n{}[exit {code}]\n\n", &stderr[start..]);
         }
         let dir = self.dir.path().canonicalize().unwrap();
-        let transcript = transcript.replace(dir.to_str().unwrap(), "$DIR").replace(&self.api, "$API");
+        let (_, port) = self.api.rsplit_once(':').unwrap();
+        let transcript = transcript
+            .replace(dir.to_str().unwrap(), "$DIR")
+            .replace(&self.api, "$API")
+            .replace(&format!("sport = :{port}"), "sport = :$PORT");
         expected::assert_matches(&format!("errors/{name}.txt"), &transcript);
     }
 }
