@@ -348,16 +348,19 @@ fn operation_completes_once_its_result_can_be_persisted() {
     let state = |id: u64| node.client.operation(id).unwrap().state;
     // The rate-limited check takes a while. Retry if it finishes before the control state becomes unwritable.
     let (filler, check) = std::iter::repeat_with(|| {
-        let filler = control.fill();
+        // Starting an operation is itself a change, so it must precede the filling.
         let check = node.client.start_check(&CheckRequest::default()).unwrap().id;
+        let filler = control.fill();
         change_until_error(&node);
-        if state(check) != OperationState::Running {
-            fs::remove_file(&filler).unwrap();
+        if state(check) == OperationState::Running {
+            return Some((filler, check));
         }
-        (filler, check)
+        fs::remove_file(filler).unwrap();
+        None
     })
     .take(20)
-    .find(|(_, check)| state(*check) == OperationState::Running)
+    .flatten()
+    .next()
     .expect("the control state fills up before the check finishes");
     node.client.stop_operation(check).unwrap();
     node.wait_until("its completion fails to persist", || {
