@@ -112,7 +112,7 @@ impl Home {
                     self.note_bytes(operation, before + found.borrow().bytes);
                     self.env().sleep_until(self.env().now().plus(LOOK)).await;
                 }
-                Err("it was stopped".to_owned())
+                Err("the check was cancelled".to_owned())
             };
             let verify = async {
                 match lane.verify(BYTES_PER_SECOND, &found).await {
