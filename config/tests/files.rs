@@ -1,7 +1,7 @@
 //! Tests with complete files: the defaults, the examples, and the error messages for invalid files.
 //!
-//! Each `tests/errors/NAME.toml` is rejected with exactly the text in `NAME.expected`. To accept a changed
-//! wording, run with `UPDATE_EXPECTED=1` and read the difference before committing it.
+//! Each `tests/errors/NAME.toml` is rejected with exactly the text in `tests/expected/NAME.txt`. To accept a
+//! changed wording, run with `UPDATE_EXPECTED=1` and read the difference before committing it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ fn invalid_files_produce_the_expected_errors() {
         let text = fs::read_to_string(&path).unwrap();
         let error = Config::parse(name, &text).expect_err(name);
         let shown = format!("{error}\n");
-        let expected_path = path.with_extension("expected");
+        let expected_path = path.with_file_name("../expected").join(name).with_extension("txt");
         if update {
             fs::write(&expected_path, &shown).unwrap();
         }
