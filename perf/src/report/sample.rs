@@ -101,6 +101,6 @@ mod tests {
         let samples = read_samples(&format!("{good}\n\n{good}\n")).unwrap();
         assert_eq!((samples.len(), samples[0].latency().unwrap().p99_us), (2, 2.0));
         let error = read_samples(&format!("{good}\n{{}}\n")).unwrap_err().to_string();
-        assert!(error.starts_with("line 2 is no measurement"), "{error}");
+        assert!(error.starts_with("line 2 is not a valid sample"), "{error}");
     }
 }
