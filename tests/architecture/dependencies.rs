@@ -43,7 +43,7 @@ const fn row(
     Row { name, ours, tests, pure }
 }
 
-const TABLE: [Row; 15] = [
+const TABLE: [Row; 16] = [
     row("ashlar-env", &[], &[], true),
     row("ashlar-codec", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
@@ -72,6 +72,8 @@ const TABLE: [Row; 15] = [
     ),
     row("ashlar-config", &[], &[], true),
     row("ashlar-cluster", &["ashlar-env"], &["ashlar-sim"], false),
+    // Depends on redb for one module. The determinism rule covers its sources.
+    row("ashlar-consensus", &["ashlar-env"], &["ashlar-consensus", "ashlar-sim"], false),
     row(
         "ashlar-perf",
         &["ashlar-codec", "ashlar-config", "ashlar-env", "ashlar-nvmeof", "ashlar-iscsi", "ashlar-volume"],

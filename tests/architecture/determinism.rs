@@ -5,7 +5,8 @@ use crate::Violation;
 use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
-const DETERMINISTIC: [&str; 10] = [
+const DETERMINISTIC: [&str; 11] = [
+    "cluster/consensus/src/",
     "cluster/src/api/",
     "cluster/src/state/",
     "dataplane/codec/src/",

@@ -1,0 +1,180 @@
+//! The queue of changes for the store, and of the frames that wait for them.
+//!
+//! One write is in flight at a time, and changes accumulate meanwhile. A held frame leaves only in exchange
+//! for a [`Persisted`], which only a successful sync creates.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use ashlar_env::Instant;
+use bytes::Bytes;
+
+use crate::node::Transmit;
+use crate::storage::{Change, Storage, StorageError};
+use crate::stored;
+
+/// Bound on the frames that wait for a stalled disk. Further frames are dropped, as by the network.
+const HELD_BYTES_MAX: usize = 16 << 20;
+/// The amount of pending changes above which the node accepts no more entries.
+const PENDING_BYTES_MAX: usize = 64 << 20;
+
+/// Changes to make durable. It may be sent to another thread.
+#[derive(Debug)]
+#[must_use = "the node makes no progress until this write is persisted"]
+pub struct Write {
+    receipt: Persisted,
+    changes: Vec<Change>,
+}
+
+/// Proof that a [`Write`] is durable, for [`Node::persisted`](crate::Node::persisted).
+#[derive(Debug)]
+#[must_use = "the node makes no progress until it receives this proof"]
+pub struct Persisted {
+    boot: u64,
+    batch: u64,
+}
+
+impl Write {
+    /// Writes and syncs the changes. Blocks.
+    ///
+    /// # Errors
+    /// If the storage failed. Drop the node then; a new one may be loaded from the reopened storage.
+    pub fn persist(self, storage: &mut impl Storage) -> Result<Persisted, StorageError> {
+        storage.write(&self.changes)?;
+        storage.sync()?;
+        Ok(self.receipt)
+    }
+}
+
+/// A local snapshot that is written one chunk per batch, so that it does not delay the log.
+struct Saving {
+    index: u64,
+    snapshot: Bytes,
+    offset: usize,
+}
+
+pub struct Journal {
+    boot: u64,
+    chunk_bytes: usize,
+    pending: Vec<Change>,
+    pending_bytes: usize,
+    /// The number of the last batch that was handed out, and of the last that is durable.
+    issued: u64,
+    durable: u64,
+    issued_at: Instant,
+    saving: Option<Saving>,
+    held: VecDeque<(u64, Transmit)>,
+    held_bytes: usize,
+}
+
+impl Journal {
+    pub fn new(boot: u64, chunk_bytes: usize) -> Self {
+        Self {
+            boot,
+            chunk_bytes,
+            pending: Vec::new(),
+            pending_bytes: 0,
+            issued: 0,
+            durable: 0,
+            issued_at: Instant(0),
+            saving: None,
+            held: VecDeque::new(),
+            held_bytes: 0,
+        }
+    }
+
+    pub fn push(&mut self, change: Change) {
+        self.pending_bytes += 64;
+        if let Change::Put(key, value) = &change {
+            // The commit index changes often, and only its last value matters.
+            if matches!(self.pending.last(), Some(Change::Put(last, _)) if last == key) {
+                self.pending.pop();
+            }
+            self.pending_bytes += value.len();
+        }
+        self.pending.push(change);
+    }
+
+    /// Returns the number of the batch that completes all changes so far.
+    pub fn barrier(&self) -> u64 {
+        self.issued + u64::from(!self.pending.is_empty())
+    }
+
+    pub fn is_durable(&self, batch: u64) -> bool {
+        batch <= self.durable
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.pending_bytes > PENDING_BYTES_MAX
+    }
+
+    /// Returns how long the current write has been in flight.
+    pub fn write_age(&self, now: Instant) -> Duration {
+        if self.issued == self.durable { Duration::ZERO } else { now.since(self.issued_at) }
+    }
+
+    pub fn is_saving(&self) -> bool {
+        self.saving.is_some()
+    }
+
+    /// Starts to save a local snapshot, whose index is above that of the stored one.
+    pub fn save(&mut self, index: u64, snapshot: Bytes) {
+        self.push(stored::delete_chunks(index, u64::MAX));
+        self.saving = Some(Saving { index, snapshot, offset: 0 });
+    }
+
+    /// Replaces the stored log with a leader's snapshot, in one batch.
+    pub fn install(&mut self, index: u64, snapshot: &Bytes) {
+        self.saving = None;
+        stored::install(index, snapshot, self.chunk_bytes).into_iter().for_each(|change| self.push(change));
+    }
+
+    /// Holds a frame until `batch` is durable.
+    pub fn hold(&mut self, batch: u64, transmit: Transmit) {
+        if self.held_bytes < HELD_BYTES_MAX {
+            self.held_bytes += transmit.frame.len();
+            self.held.push_back((batch, transmit));
+        }
+    }
+
+    pub fn poll_write(&mut self, now: Instant) -> Option<Write> {
+        if self.issued > self.durable {
+            return None;
+        }
+        if let Some(Saving { index, snapshot, offset }) = self.saving.take() {
+            let end = snapshot.len().min(offset + self.chunk_bytes);
+            self.push(stored::put_chunk(index, offset, snapshot.slice(offset..end)));
+            if end < snapshot.len() {
+                self.saving = Some(Saving { index, snapshot, offset: end });
+            } else {
+                self.push(stored::put_snapshot_index(index));
+                self.push(stored::delete_chunks(0, index - 1));
+                self.push(stored::delete_entries(0, index));
+            }
+        }
+        if self.pending.is_empty() {
+            return None;
+        }
+        (self.issued, self.issued_at, self.pending_bytes) = (self.issued + 1, now, 0);
+        let receipt = Persisted { boot: self.boot, batch: self.issued };
+        Some(Write { receipt, changes: std::mem::take(&mut self.pending) })
+    }
+
+    /// Completes the write in flight, and moves the frames that waited for it to `outbox`.
+    pub fn complete(&mut self, receipt: Persisted, outbox: &mut VecDeque<Transmit>) {
+        assert_eq!(
+            (receipt.boot, receipt.batch),
+            (self.boot, self.issued),
+            "the proof of another node's write"
+        );
+        self.durable = receipt.batch;
+        for (batch, transmit) in std::mem::take(&mut self.held) {
+            if self.is_durable(batch) {
+                self.held_bytes -= transmit.frame.len();
+                outbox.push_back(transmit);
+            } else {
+                self.held.push_back((batch, transmit));
+            }
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! The replicated table of members and their incarnations.
+
+use std::collections::BTreeMap;
+
+use raft::eraftpb::ConfState;
+
+use crate::codec::{self, DecodeError, Put, Reader, require};
+use crate::entry::Operation;
+use crate::ids::{Incarnation, NodeId};
+
+/// The largest number of members.
+pub const MEMBERS_MAX: usize = 1024;
+/// The length of the longest name of a failure domain.
+pub const DOMAIN_BYTES_MAX: usize = 255;
+/// The number of ids that a rebuild skips, because the lost part of the log may have assigned some.
+const REBUILD_ID_GAP: u64 = 1 << 20;
+
+/// The properties of a node that determine whether it becomes a voter.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Profile {
+    /// The failure domain, such as a rack, in at most [`DOMAIN_BYTES_MAX`].
+    pub domain: String,
+    /// True if the node may be a voter.
+    pub eligible: bool,
+}
+
+impl Profile {
+    pub(crate) fn is_valid(&self) -> bool {
+        self.domain.len() <= DOMAIN_BYTES_MAX
+    }
+
+    pub(crate) fn encode<'a>(&self, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
+        out.bytes(self.domain.as_bytes()).flag(self.eligible)
+    }
+
+    pub(crate) fn decode(r: &mut Reader<'_>) -> codec::Result<Self> {
+        let domain = str::from_utf8(r.bytes(DOMAIN_BYTES_MAX)?).map_err(|_| DecodeError("invalid UTF-8"))?;
+        Ok(Self { domain: domain.to_owned(), eligible: r.flag()? })
+    }
+}
+
+/// The state of a member's latest incarnation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseState {
+    /// Voters renew its lease.
+    Active,
+    /// Voters refuse to renew its lease, which may still be valid.
+    Revoked,
+    /// Its lease has expired for good, or the member has not had an incarnation yet.
+    Ended,
+}
+
+/// A member of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// Its failure domain and eligibility.
+    pub profile: Profile,
+    /// True for a voter, false for a learner.
+    pub voter: bool,
+    /// True once its removal was requested.
+    pub leaving: bool,
+    /// The number of its latest incarnation, or 0.
+    pub incarnation: u64,
+    /// The state of that incarnation.
+    pub lease: LeaseState,
+    /// Identifies the process of that incarnation: the number of times that the node had started.
+    pub boot: u64,
+}
+
+impl Member {
+    pub(crate) fn may_vote(&self) -> bool {
+        self.profile.eligible && !self.leaving
+    }
+}
+
+/// A change of membership, which the state machine receives in log order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Notice {
+    /// A node became a member.
+    Joined(NodeId),
+    /// A node ceased to be a member. Its last incarnation has ended.
+    Removed(NodeId),
+    /// An incarnation began.
+    Began(Incarnation),
+    /// An incarnation ended. It holds no lease and never will, so other nodes may take over its work.
+    Ended(Incarnation),
+}
+
+/// The reason why a committed membership request had no effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MembershipError {
+    /// The node is not a member.
+    #[error("node {0} is not a member of the cluster")]
+    NotFound(NodeId),
+    /// The cluster has [`MEMBERS_MAX`] members.
+    #[error("the cluster already has the maximum of {MEMBERS_MAX} nodes")]
+    Full,
+    /// No other member could be a voter.
+    #[error("node {0} is the only node that may be a voter; add an eligible node first")]
+    LastEligible(NodeId),
+}
+
+/// The members of the cluster, as of the applied index.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Membership {
+    members: BTreeMap<NodeId, Member>,
+    last_id: u64,
+    /// Counts the changes of the set of voters.
+    voters_version: u64,
+}
+
+impl Membership {
+    /// Returns a member.
+    #[must_use]
+    pub fn get(&self, node: NodeId) -> Option<&Member> {
+        self.members.get(&node)
+    }
+
+    /// Returns the members in the order of their ids.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (NodeId, &Member)> {
+        self.members.iter().map(|(id, member)| (*id, member))
+    }
+
+    /// Returns the voters in the order of their ids.
+    pub fn voters(&self) -> impl Iterator<Item = NodeId> {
+        self.iter().filter(|(_, member)| member.voter).map(|(id, _)| id)
+    }
+
+    /// Returns true if the node will never be a member again. A node that is neither removed nor a member may
+    /// have joined after the applied index.
+    #[must_use]
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        node.get() <= self.last_id && !self.members.contains_key(&node)
+    }
+
+    pub(crate) fn is_voter(&self, node: NodeId) -> bool {
+        self.get(node).is_some_and(|member| member.voter)
+    }
+
+    pub(crate) fn majority(&self) -> usize {
+        self.voters().count() / 2 + 1
+    }
+
+    pub(crate) fn voters_version(&self) -> u64 {
+        self.voters_version
+    }
+
+    /// Returns the state of an incarnation, if it is the latest of a member.
+    pub(crate) fn state_of(&self, incarnation: Incarnation) -> Option<LeaseState> {
+        let member = self.get(incarnation.node)?;
+        (member.incarnation == incarnation.number).then_some(member.lease)
+    }
+
+    pub(crate) fn conf_state(&self) -> ConfState {
+        let ids = |voter| self.iter().filter(|(_, m)| m.voter == voter).map(|(id, _)| id.get()).collect();
+        ConfState { voters: ids(true), learners: ids(false), ..ConfState::default() }
+    }
+
+    pub(crate) fn join(&mut self, profile: Profile) -> Result<NodeId, MembershipError> {
+        if self.members.len() >= MEMBERS_MAX {
+            return Err(MembershipError::Full);
+        }
+        self.last_id += 1;
+        let id = NodeId::new(self.last_id).expect("incremented");
+        let lease = LeaseState::Ended;
+        self.members
+            .insert(id, Member { profile, voter: false, leaving: false, incarnation: 0, lease, boot: 0 });
+        Ok(id)
+    }
+
+    pub(crate) fn set_profile(&mut self, node: NodeId, profile: Profile) -> Result<(), MembershipError> {
+        let member = self.edit(node, profile.eligible)?;
+        member.profile = profile;
+        Ok(())
+    }
+
+    pub(crate) fn mark_leaving(&mut self, node: NodeId) -> Result<(), MembershipError> {
+        let member = self.edit(node, false)?;
+        member.leaving = true;
+        if member.lease == LeaseState::Active {
+            member.lease = LeaseState::Revoked;
+        }
+        Ok(())
+    }
+
+    fn edit(&mut self, node: NodeId, stays_eligible: bool) -> Result<&mut Member, MembershipError> {
+        let has_other = self.iter().any(|(id, member)| id != node && member.may_vote());
+        let member = self.members.get_mut(&node).ok_or(MembershipError::NotFound(node))?;
+        if stays_eligible || has_other { Ok(member) } else { Err(MembershipError::LastEligible(node)) }
+    }
+
+    /// Applies an operation other than a request, if its condition holds.
+    pub(crate) fn apply(&mut self, operation: &Operation) -> Option<Notice> {
+        match *operation {
+            Operation::Empty | Operation::Request(..) => {}
+            Operation::Begin { incarnation, boot } => {
+                let member = self.members.get_mut(&incarnation.node)?;
+                let is_next =
+                    member.lease == LeaseState::Ended && incarnation.number == member.incarnation + 1;
+                if is_next && !member.leaving && boot >= member.boot {
+                    (member.incarnation, member.lease, member.boot) =
+                        (incarnation.number, LeaseState::Active, boot);
+                    return Some(Notice::Began(incarnation));
+                }
+            }
+            Operation::Revoke(incarnation) => {
+                if self.state_of(incarnation)? == LeaseState::Active {
+                    self.members.get_mut(&incarnation.node)?.lease = LeaseState::Revoked;
+                }
+            }
+            Operation::End { incarnation, voters_version } => {
+                if self.state_of(incarnation)? == LeaseState::Revoked && voters_version == self.voters_version
+                {
+                    self.members.get_mut(&incarnation.node)?.lease = LeaseState::Ended;
+                    return Some(Notice::Ended(incarnation));
+                }
+            }
+            Operation::Promote(node) => {
+                self.members.get_mut(&node).filter(|member| !member.voter && member.may_vote())?.voter = true;
+                self.voters_version += 1;
+            }
+            Operation::Demote(node) => {
+                let has_other = self.voters().any(|voter| voter != node);
+                self.members.get_mut(&node).filter(|member| member.voter && has_other)?.voter = false;
+                self.voters_version += 1;
+            }
+            Operation::Drop(node) => {
+                if self.droppable().any(|id| id == node) {
+                    self.members.remove(&node);
+                    return Some(Notice::Removed(node));
+                }
+            }
+        }
+        None
+    }
+
+    /// Returns the leaving members that neither vote nor may hold a lease.
+    pub(crate) fn droppable(&self) -> impl Iterator<Item = NodeId> {
+        self.iter().filter(|(_, m)| m.leaving && !m.voter && m.lease == LeaseState::Ended).map(|(id, _)| id)
+    }
+
+    /// Ends all incarnations and makes one node the only member: `survivor`, or else a new one.
+    pub(crate) fn reset(&mut self, survivor: Option<NodeId>, profile: Profile) -> (NodeId, Vec<Notice>) {
+        let mut notices = Vec::new();
+        for (&node, member) in &mut self.members {
+            if std::mem::replace(&mut member.lease, LeaseState::Ended) != LeaseState::Ended {
+                notices.push(Notice::Ended(Incarnation { node, number: member.incarnation }));
+            }
+            if Some(node) != survivor {
+                notices.push(Notice::Removed(node));
+            }
+        }
+        self.members.retain(|node, _| Some(*node) == survivor);
+        if self.last_id > 0 {
+            self.last_id += REBUILD_ID_GAP;
+        }
+        let node = survivor.unwrap_or_else(|| {
+            let node = self.join(profile.clone()).expect("the table is empty");
+            notices.push(Notice::Joined(node));
+            node
+        });
+        let member = self.members.get_mut(&node).expect("the survivor is a member");
+        (member.voter, member.leaving, member.profile) = (true, false, Profile { eligible: true, ..profile });
+        self.voters_version += 1;
+        (node, notices)
+    }
+
+    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+        out.u64(self.last_id).u64(self.voters_version).length(self.members.len());
+        for (id, member) in self.iter() {
+            member.profile.encode(out.node(id)).flag(member.voter).flag(member.leaving);
+            out.u64(member.incarnation).u8(member.lease as u8).u64(member.boot);
+        }
+    }
+
+    pub(crate) fn decode(r: &mut Reader<'_>) -> codec::Result<Self> {
+        let mut table = Self { last_id: r.number()?, voters_version: r.number()?, members: BTreeMap::new() };
+        for _ in 0..r.length(MEMBERS_MAX)? {
+            let id = r.node()?;
+            let member = Member {
+                profile: Profile::decode(r)?,
+                voter: r.flag()?,
+                leaving: r.flag()?,
+                incarnation: r.number()?,
+                lease: *[LeaseState::Active, LeaseState::Revoked, LeaseState::Ended]
+                    .get(usize::from(r.u8()?))
+                    .ok_or(DecodeError("unknown lease state"))?,
+                boot: r.number()?,
+            };
+            require(id.get() <= table.last_id, "a member id that was never assigned")?;
+            require(table.members.insert(id, member).is_none(), "duplicate member")?;
+        }
+        require(table.voters().next().is_some(), "no voters")?;
+        Ok(table)
+    }
+}

@@ -1,0 +1,203 @@
+//! Validation and dispatch of messages from peers.
+
+use ashlar_env::Instant;
+use bytes::Bytes;
+use raft::eraftpb::{self, MessageType};
+
+use super::{Compaction, Event, Node};
+use crate::codec::DecodeError;
+use crate::config::Bug;
+use crate::entry::Operation;
+use crate::ids::{Incarnation, NodeId};
+use crate::replica::{Replica, StateMachine};
+use crate::wire::{Frame, Message, TransferId};
+
+/// Bound on the increase of the term by one message, so that a single frame cannot use up all terms.
+const TERM_STEP_MAX: u64 = 1 << 32;
+
+/// The reason why a frame was discarded. The node remains usable.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReceiveError {
+    /// The frame cannot be decoded.
+    #[error("malformed consensus frame: {0}")]
+    Malformed(#[from] DecodeError),
+    /// The sender belongs to another cluster, or to this one before or after a rebuild of its quorum.
+    #[error(
+        "the frame is from another cluster, or the quorum was rebuilt; the sender must join as a new node"
+    )]
+    WrongCluster,
+    /// The frame is for another node.
+    #[error("the frame is for node {0}, not for this node")]
+    WrongReceiver(NodeId),
+    /// The sender was removed from the cluster.
+    #[error("node {0} was removed from the cluster; it must join as a new node")]
+    Removed(NodeId),
+    /// No correct peer sends this message to a node in this state.
+    #[error("protocol violation: {0}; a data directory may have been cloned, wiped or rolled back")]
+    Violation(&'static str),
+    /// A leader's snapshot is invalid or too large.
+    #[error("cannot install the leader's snapshot: {0}")]
+    Snapshot(String),
+}
+
+fn require(valid: bool, violation: &'static str) -> Result<(), ReceiveError> {
+    if valid { Ok(()) } else { Err(ReceiveError::Violation(violation)) }
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Handles a frame from the node that the transport has authenticated as `from`.
+    ///
+    /// # Errors
+    /// If the frame is invalid, or its sender is not entitled to send it. Late and duplicate frames are not
+    /// errors.
+    pub fn receive(&mut self, now: Instant, from: NodeId, frame: &[u8]) -> Result<(), ReceiveError> {
+        let Frame { cluster, to, message } = Frame::decode(frame)?;
+        if cluster != self.cluster() {
+            return Err(ReceiveError::WrongCluster);
+        }
+        if to != self.id() {
+            return Err(ReceiveError::WrongReceiver(to));
+        }
+        if self.members().is_removed(from) {
+            return Err(ReceiveError::Removed(from));
+        }
+        require(from != self.id(), "a peer has this node's id")?;
+        self.set_time(now);
+        let result = self.handle(from, message);
+        self.advance();
+        result
+    }
+
+    /// Handles a message. An unknown sender may be a leader that joined after the applied index, so it may
+    /// replicate to this node, but it gets no entry in any table.
+    pub(super) fn handle(&mut self, from: NodeId, message: Message) -> Result<(), ReceiveError> {
+        let now = self.timer.now;
+        match message {
+            Message::Raft(message) => self.handle_raft(from, *message)?,
+            Message::Chunk { id, offset, data } => self.handle_chunk(from, id, offset, data)?,
+            Message::ReadIndex { mark, index } => self.reads.confirm(mark, index),
+            _ if self.members().get(from).is_none() => {}
+            Message::Forward(operation) => {
+                let proposer = match &operation {
+                    Operation::Request(origin, _) => Some(origin.node),
+                    Operation::Begin { incarnation, .. } => Some(incarnation.node),
+                    _ => None,
+                };
+                require(proposer == Some(from), "an operation that the sender may not propose")?;
+                self.append(&operation);
+            }
+            Message::ReadRequest(mark) => self.handle_read_request(from, mark),
+            Message::ChunkAck { id, received_bytes } => self.handle_chunk_ack(from, id, received_bytes),
+            Message::LeaseRequest { number, sent, remaining } => {
+                let incarnation = Incarnation { node: from, number };
+                if self.grantor.request(now, self.replica.members(), incarnation, remaining) {
+                    let commit = self.raw.raft.raft_log.committed;
+                    self.send(from, Message::LeaseGrant { number, sent, commit });
+                }
+            }
+            // A grant for an earlier process may carry any time, and is for another incarnation.
+            Message::LeaseGrant { sent, .. } if sent > now => {}
+            Message::LeaseGrant { number, sent, commit } => {
+                let start = if self.planted.is(Bug::LeaseFromReceipt) { now } else { sent };
+                self.holder.granted(from, number, start, commit);
+                self.refresh_lease();
+            }
+            Message::LeaseReport(report) => self.handle_report(from, report),
+        }
+        Ok(())
+    }
+
+    /// Passes a message to Raft, unless it would trip one of that crate's assertions.
+    fn handle_raft(&mut self, from: NodeId, mut message: eraftpb::Message) -> Result<(), ReceiveError> {
+        let (term, last_index) = (self.raw.raft.term, self.raw.raft.raft_log.last_index());
+        require(message.term <= term + TERM_STEP_MAX, "an implausible term")?;
+        match message.msg_type {
+            MessageType::MsgAppend if self.journal.is_full() => return Ok(()),
+            MessageType::MsgHeartbeat if message.term >= term => {
+                require(message.commit <= last_index, "the leader commits entries that this node lacks")?;
+            }
+            MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.term == term => {
+                if let Some(leader) = &mut self.leader {
+                    require(message.index <= last_index, "a follower answers entries that were never sent")?;
+                    if self.replica.members().get(from).is_some() {
+                        leader.heard_from(self.timer.now, from);
+                    }
+                }
+            }
+            MessageType::MsgRequestPreVoteResponse
+            | MessageType::MsgRequestVoteResponse
+            | MessageType::MsgTimeoutNow
+                if !self.may_campaign() =>
+            {
+                return Ok(());
+            }
+            _ => {}
+        }
+        (message.from, message.to) = (from.get(), self.id().get());
+        // The only possible error is a response from a node that is not a member yet, which is ignored.
+        let _ = self.raw.step(message);
+        Ok(())
+    }
+
+    fn handle_chunk(
+        &mut self,
+        from: NodeId,
+        id: TransferId,
+        offset: u64,
+        data: Bytes,
+    ) -> Result<(), ReceiveError> {
+        // Heartbeats establish the leader. Only it may make this node buffer a snapshot.
+        if id.term != self.raw.raft.term || self.leader_id() != Some(from) || self.journal.is_full() {
+            return Ok(());
+        }
+        let mut message =
+            eraftpb::Message { from: from.get(), to: self.id().get(), term: id.term, ..Default::default() };
+        if id.index <= self.raw.raft.raft_log.committed {
+            // Raft answers an append below the commit index with that index, which ends the transfer.
+            if self.raw.raft.raft_log.committed > 0 {
+                message.msg_type = MessageType::MsgAppend;
+                self.raw.step(message).expect("a follower accepts appends");
+            }
+            return Ok(());
+        }
+        if id.size_bytes > self.config.snapshot_bytes_max {
+            let (size, limit) = (id.size_bytes, self.config.snapshot_bytes_max);
+            return Err(ReceiveError::Snapshot(format!("it has {size} bytes, and the limit is {limit}")));
+        }
+        let (received_bytes, snapshot) = self.receiver.add(self.timer.now, id, offset, data);
+        if let Some(snapshot) = snapshot {
+            self.install(message, id, &snapshot)?;
+        }
+        self.send(from, Message::ChunkAck { id, received_bytes });
+        Ok(())
+    }
+
+    /// Offers a complete snapshot to Raft, and installs it unless the log already has its entries.
+    fn install(
+        &mut self,
+        mut message: eraftpb::Message,
+        id: TransferId,
+        snapshot: &Bytes,
+    ) -> Result<(), ReceiveError> {
+        let (cluster, replica) =
+            Replica::<M>::decode(snapshot, self.planted).map_err(ReceiveError::Snapshot)?;
+        let matches = cluster == self.cluster() && replica.index() == id.index && replica.term() <= id.term;
+        require(matches && replica.members().get(self.id()).is_some(), "a snapshot for another node")?;
+        message.msg_type = MessageType::MsgSnapshot;
+        let metadata = message.mut_snapshot().mut_metadata();
+        (metadata.index, metadata.term) = (replica.index(), replica.term());
+        metadata.set_conf_state(replica.members().conf_state());
+        self.raw.step(message).expect("a follower accepts snapshots");
+        if self.raw.snap().is_some() {
+            self.raw.mut_store().reset(replica.index(), replica.term());
+            self.journal.install(replica.index(), snapshot);
+            self.barriers.log = self.journal.barrier();
+            self.compaction = Compaction { snapshot_bytes: id.size_bytes, log_bytes: 0 };
+            self.replica = replica;
+            self.events.push_back(Event::Restored);
+            self.observe_members();
+            self.refresh_lease();
+        }
+        Ok(())
+    }
+}

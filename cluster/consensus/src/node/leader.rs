@@ -1,0 +1,201 @@
+//! The duties of the leader: appending, confirming reads, sending snapshots, ending leases, choosing voters.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ashlar_env::Instant;
+use raft::eraftpb::ConfChange;
+use raft::{ProgressState, SnapshotStatus, StateRole};
+
+use super::Node;
+use crate::config::Bug;
+use crate::entry::Operation;
+use crate::ids::{Incarnation, NodeId};
+use crate::lease::Tally;
+use crate::membership::LeaseState;
+use crate::policy::{self, Step};
+use crate::replica::StateMachine;
+use crate::requests::ReadRounds;
+use crate::transfer::Sender;
+use crate::wire::{Message, ReadMark, Report, TransferId};
+
+/// A member counts as responsive for this long after a response.
+const RESPONSIVE: Duration = Duration::from_millis(300);
+/// Bound on concurrent snapshot transfers, each of which may hold its own snapshot in memory.
+const TRANSFERS_MAX: usize = 4;
+
+/// The state that lasts for one term of leadership.
+#[derive(Default)]
+pub struct Leader {
+    term: u64,
+    heard: BTreeMap<NodeId, Instant>,
+    /// The commit index at the previous tick. A member that has it counts as caught up.
+    previous_commit: u64,
+    /// The index of the last entry that the leader decided on. It decides again after applying it.
+    decided: u64,
+    rounds: ReadRounds,
+    tally: Tally,
+    transfers: BTreeMap<NodeId, Sender>,
+}
+
+impl Leader {
+    pub fn heard_from(&mut self, now: Instant, node: NodeId) {
+        self.heard.insert(node, now);
+    }
+
+    /// Returns the lowest index of a snapshot in transit. Its receiver needs the entries after it.
+    pub fn oldest_transfer(&self) -> Option<u64> {
+        self.transfers.values().map(Sender::index).min()
+    }
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Creates or discards the leader's state when Raft's role or term has changed.
+    pub(super) fn follow_role(&mut self) {
+        let term = (self.raw.raft.state == StateRole::Leader).then_some(self.raw.raft.term);
+        if term != self.leader.as_ref().map(|leader| leader.term) {
+            let decided = self.raw.raft.raft_log.last_index();
+            self.leader = term.map(|term| Leader { term, decided, ..Leader::default() });
+        }
+    }
+
+    /// Appends an operation if this node is the leader and has capacity. Otherwise the proposer retries.
+    pub(super) fn append(&mut self, operation: &Operation) {
+        if self.leader.is_none() || self.journal.is_full() {
+            return;
+        }
+        let _ = if operation.changes_voters() {
+            self.raw.propose_conf_change(operation.encode(), ConfChange::default())
+        } else {
+            self.raw.propose(Vec::new(), operation.encode())
+        };
+    }
+
+    pub(super) fn handle_read_request(&mut self, from: NodeId, mark: ReadMark) {
+        let Some(leader) = &mut self.leader else { return };
+        if self.planted.is(Bug::ReadWithoutQuorum) {
+            return self.send(from, Message::ReadIndex { mark, index: self.raw.raft.raft_log.committed });
+        }
+        leader.rounds.add(from, mark);
+    }
+
+    /// Returns true if a round of heartbeats for reads was started.
+    pub(super) fn start_read_round(&mut self) -> bool {
+        // Raft silently drops reads until the leader has committed an entry of its term.
+        let leader = self.leader.as_mut().filter(|_| self.raw.raft.commit_to_current_term());
+        let Some(context) = leader.and_then(|leader| leader.rounds.start()) else { return false };
+        self.raw.read_index(context.to_vec());
+        true
+    }
+
+    pub(super) fn finish_read_round(&mut self, context: &[u8], index: u64) {
+        let Some(leader) = &mut self.leader else { return };
+        for (node, mark) in leader.rounds.finish(context) {
+            self.send(node, Message::ReadIndex { mark, index });
+        }
+    }
+
+    pub(super) fn handle_report(&mut self, from: NodeId, report: Report) {
+        if let Some(leader) = &mut self.leader {
+            leader.tally.record(self.timer.now, from, report);
+        }
+    }
+
+    /// Starts to send the applied state to a follower that needs compacted entries.
+    pub(super) fn start_transfer(&mut self, to: NodeId) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.transfers.remove(&to);
+        let (index, now) = (self.replica.index(), self.timer.now);
+        if leader.transfers.len() >= TRANSFERS_MAX {
+            return self.raw.report_snapshot(to.get(), SnapshotStatus::Failure);
+        }
+        let shared = leader.transfers.values().find(|sender| sender.index() == index).map(Sender::snapshot);
+        let snapshot = shared.cloned().unwrap_or_else(|| self.replica.encode(self.identity.cluster));
+        leader.transfers.insert(to, Sender::new(now, leader.term, index, snapshot, self.config.chunk_bytes));
+        self.send_chunks(to);
+    }
+
+    pub(super) fn handle_chunk_ack(&mut self, from: NodeId, id: TransferId, received_bytes: u64) {
+        if let Some(sender) = self.leader.as_mut().and_then(|leader| leader.transfers.get_mut(&from)) {
+            sender.acknowledge(self.timer.now, id, received_bytes);
+            self.send_chunks(from);
+        }
+    }
+
+    fn send_chunks(&mut self, to: NodeId) {
+        let now = self.timer.now;
+        while let Some(chunk) =
+            self.leader.as_mut().and_then(|leader| leader.transfers.get_mut(&to)?.poll(now))
+        {
+            self.send_after(self.barriers.vote, to, chunk);
+        }
+    }
+
+    fn tick_transfers(&mut self) {
+        let Some(leader) = &mut self.leader else { return };
+        leader.transfers.retain(|node, sender| {
+            let progress = self.raw.raft.prs().get(node.get());
+            let Some(progress) = progress.filter(|p| p.state == ProgressState::Snapshot) else {
+                return false;
+            };
+            let status = if progress.matched >= sender.index() {
+                SnapshotStatus::Finish
+            } else if sender.has_timed_out(self.timer.now) {
+                SnapshotStatus::Failure
+            } else {
+                return true;
+            };
+            self.raw.report_snapshot(node.get(), status);
+            false
+        });
+        for node in leader.transfers.keys().copied().collect::<Vec<_>>() {
+            self.send_chunks(node);
+        }
+    }
+
+    pub(super) fn tick_leader(&mut self) {
+        self.tick_transfers();
+        let ready = self.ready_members();
+        let (id, own) = (self.id(), self.active_incarnation());
+        let Some(leader) = self.leader.as_mut().filter(|leader| leader.decided <= self.replica.index())
+        else {
+            return;
+        };
+        let members = self.replica.members();
+        let mut operations = leader.tally.decide(self.timer.now, members);
+        // A leader has a majority, and will regain its own lease.
+        operations.retain(|operation| own.is_none_or(|own| *operation != Operation::Revoke(own)));
+        operations.extend(members.droppable().map(Operation::Drop));
+        // A cluster of one need not wait for the lease of its earlier process: that process has released the
+        // store, and no other node could take over.
+        if let Some(member) = members.get(id).filter(|_| members.iter().len() == 1)
+            && member.lease != LeaseState::Ended
+            && member.boot < self.identity.boot
+        {
+            let incarnation = Incarnation { node: id, number: member.incarnation };
+            let voters_version = members.voters_version();
+            operations = vec![Operation::Revoke(incarnation), Operation::End { incarnation, voters_version }];
+        }
+        match policy::next_step(members, &ready, id) {
+            Some(Step::Promote(node)) => operations.push(Operation::Promote(node)),
+            Some(Step::Demote(node)) => operations.push(Operation::Demote(node)),
+            // Raft drops proposals during a transfer, so other decisions go first.
+            Some(Step::Transfer(node)) if operations.is_empty() => self.raw.transfer_leader(node.get()),
+            Some(Step::Transfer(_)) | None => {}
+        }
+        operations.iter().for_each(|operation| self.append(operation));
+        if let Some(leader) = self.leader.as_mut().filter(|_| !operations.is_empty()) {
+            leader.decided = self.raw.raft.raft_log.last_index();
+        }
+    }
+
+    /// Returns the members that respond and have caught up.
+    fn ready_members(&mut self) -> BTreeSet<NodeId> {
+        let Some(leader) = &mut self.leader else { return BTreeSet::new() };
+        let raft = &self.raw.raft;
+        let commit = std::mem::replace(&mut leader.previous_commit, raft.raft_log.committed).max(1);
+        leader.heard.retain(|_, at| self.timer.now.since(*at) < RESPONSIVE);
+        let has_caught_up = |node: &NodeId| raft.prs().get(node.get()).is_some_and(|p| p.matched >= commit);
+        leader.heard.keys().copied().filter(has_caught_up).chain([self.identity.node]).collect()
+    }
+}

@@ -1,0 +1,583 @@
+//! The driver of one member.
+//!
+//! Every input ends in `Node::advance`, which drains the `raft` crate's output. Raft's configuration therefore
+//! always equals the applied membership.
+
+mod inbound;
+mod leader;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use ashlar_env::{Instant, Rng};
+use bytes::Bytes;
+use raft::eraftpb::{self, ConfChange, ConfChangeType, Entry, MessageType};
+use raft::{RaftState, RawNode, StateRole};
+
+pub use self::inbound::ReceiveError;
+use self::leader::Leader;
+use crate::config::{
+    Bug, Config, ELECTION_JITTER_TICKS, ELECTION_TICKS, HEARTBEAT_TICKS, Planted, RENEW_TICKS, TICK,
+};
+use crate::entry::{self, Operation, Request};
+use crate::ids::{ClusterId, Incarnation, NodeId, ProposalId, ReadId};
+use crate::journal::{Journal, Persisted, Write};
+use crate::lease::{Grantor, Holder, Lease};
+use crate::log::Log;
+use crate::membership::{LeaseState, Membership};
+use crate::recovery;
+use crate::replica::{Replica, StateMachine};
+use crate::requests::{Outcome, Proposals, Reads, Rejection};
+use crate::stored::{self, Identity, StoreError, Stored};
+use crate::transfer::Receiver;
+use crate::wire::{APPEND_BYTES, Frame, Message};
+
+/// A gap between ticks of this length means that the process was paused.
+const PAUSE: Duration = Duration::from_millis(400);
+/// A voter whose write takes this long neither remains nor becomes the leader.
+const WRITE_STALL: Duration = Duration::from_secs(1);
+/// Bound on the leader's uncommitted entries, and on one batch for the state machine.
+const UNCOMMITTED_BYTES_MAX: u64 = 32 << 20;
+/// Bound on the unacknowledged append messages per follower.
+const INFLIGHT_MAX: usize = 64;
+
+/// A frame to send. The transport may lose, duplicate and reorder frames.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Transmit {
+    /// The receiver.
+    pub to: NodeId,
+    /// At most [`FRAME_BYTES_MAX`](crate::FRAME_BYTES_MAX) bytes.
+    pub frame: Vec<u8>,
+}
+
+/// An event for the caller. Each accepted proposal and read yields exactly one, at the latest on the first
+/// tick after [`Config::request_timeout`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Event<T> {
+    /// A proposal ended.
+    Proposal(ProposalId, Outcome<T>),
+    /// A read ended. On success, [`Node::machine`] reflects every proposal that any node had applied when the
+    /// read began.
+    Read(ReadId, Result<(), Rejection>),
+    /// A leader's snapshot replaced the state machine. The inputs that it covers are not delivered.
+    Restored,
+}
+
+/// The progress of a node, for diagnostics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Status {
+    /// The current term.
+    pub term: u64,
+    /// The leader, as far as this node knows.
+    pub leader: Option<NodeId>,
+    /// The index of the first entry in memory.
+    pub first_index: u64,
+    /// The index of the last entry.
+    pub last_index: u64,
+    /// The term of the last entry.
+    pub last_term: u64,
+    /// The highest index that this node knows to be committed.
+    pub commit_index: u64,
+    /// The index that the state machine reflects.
+    pub applied_index: u64,
+}
+
+/// One member of a cluster.
+///
+/// Each `now` must be read **after** the input of the call became available, from a monotonic clock that
+/// advances during suspension and whose rate is within 5 % of real time. Poll all three outputs after each
+/// input; their queues are bounded only then.
+pub struct Node<M: StateMachine> {
+    config: Config,
+    planted: Planted,
+    identity: Identity,
+    raw: RawNode<Log>,
+    replica: Replica<M>,
+    /// Present while this node is the leader.
+    leader: Option<Leader>,
+    timer: Timer,
+    journal: Journal,
+    barriers: Barriers,
+    compaction: Compaction,
+    proposals: Proposals,
+    reads: Reads,
+    holder: Holder,
+    grantor: Grantor,
+    receiver: Receiver,
+    /// Messages from this node to itself, in its roles as proposer, holder or voter.
+    loopback: VecDeque<Message>,
+    outbox: VecDeque<Transmit>,
+    events: VecDeque<Event<M::Output>>,
+}
+
+struct Timer {
+    now: Instant,
+    next_tick: Instant,
+    ticks: u64,
+    /// The random part of the next election timeout, in ticks.
+    jitter: Option<usize>,
+}
+
+/// The journal batches that hold the latest changes of each kind.
+#[derive(Default)]
+struct Barriers {
+    vote: u64,
+    log: u64,
+    /// Holds a commit index at or above the last applied change of the membership.
+    commit: u64,
+    /// The term and the vote that `vote` refers to.
+    ballot: (u64, u64),
+    /// Each pending batch, with the number of the last `Ready` in it.
+    readies: VecDeque<(u64, u64)>,
+}
+
+struct Compaction {
+    snapshot_bytes: u64,
+    /// The size of the entries applied since the snapshot.
+    log_bytes: u64,
+}
+
+impl<M: StateMachine> Node<M> {
+    /// Starts a node, and applies its committed log. A node that has just joined has `M::default()` as its
+    /// state until it receives a snapshot.
+    ///
+    /// # Errors
+    /// If `config` is invalid, or the snapshot is corrupt.
+    pub fn new(config: Config, stored: Stored, now: Instant) -> Result<Self, StoreError>
+    where
+        M: Default,
+    {
+        config.validate()?;
+        let planted = config.planted();
+        let replica = recovery::restore(&stored, planted)?.unwrap_or_else(|| Replica::new(M::default()));
+        let Stored { identity, hard_state, snapshot, entries, .. } = stored;
+        let ballot = (hard_state.term, hard_state.vote);
+        let initial = RaftState::new(hard_state, replica.members().conf_state());
+        let log = Log::new(initial, (replica.index(), replica.term()), entries);
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        let raw = RawNode::new(&raft_config(identity.node, replica.index()), log, &logger)
+            .map_err(|error| StoreError::Corrupt(error.to_string()))?;
+        let mut node = Self {
+            planted,
+            identity,
+            raw,
+            grantor: Grantor::new(now, replica.members(), planted),
+            replica,
+            leader: None,
+            timer: Timer { now, next_tick: now, ticks: 0, jitter: None },
+            journal: Journal::new(identity.boot, config.chunk_bytes),
+            barriers: Barriers { ballot, ..Barriers::default() },
+            compaction: Compaction { snapshot_bytes: snapshot.len() as u64, log_bytes: 0 },
+            proposals: Proposals::new(identity.node, identity.boot),
+            reads: Reads::new(identity.boot),
+            holder: Holder::default(),
+            receiver: Receiver::default(),
+            loopback: VecDeque::new(),
+            outbox: VecDeque::new(),
+            events: VecDeque::new(),
+            config,
+        };
+        // The replay must precede any lease request: this voter may have reported a lease as expired.
+        node.advance();
+        node.grantor.observe(now, node.replica.members());
+        Ok(node)
+    }
+
+    /// Returns the id of this node.
+    pub fn id(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// Returns the id of the cluster.
+    pub fn cluster(&self) -> ClusterId {
+        self.identity.cluster
+    }
+
+    /// Returns the state machine. It may lag behind the cluster; see [`Self::read`].
+    pub fn machine(&self) -> &M {
+        self.replica.machine()
+    }
+
+    /// Returns the state machine, to drain local data such as a queue of events. The replicated state must
+    /// not be changed.
+    pub fn machine_mut(&mut self) -> &mut M {
+        self.replica.machine_mut()
+    }
+
+    /// Returns the members as of the applied index.
+    pub fn members(&self) -> &Membership {
+        self.replica.members()
+    }
+
+    /// Returns the latest lease of this process, which may have expired. An expired lease may be renewed
+    /// under the same incarnation, in which case no other node has taken over.
+    pub fn lease(&self) -> Option<Lease> {
+        self.holder.lease().filter(|lease| lease.expires > Instant(0))
+    }
+
+    /// Returns the progress of this node.
+    pub fn status(&self) -> Status {
+        let raft = &self.raw.raft;
+        Status {
+            term: raft.term,
+            leader: NodeId::new(raft.leader_id),
+            first_index: raft.raft_log.first_index(),
+            last_index: raft.raft_log.last_index(),
+            last_term: raft.raft_log.last_term(),
+            commit_index: raft.raft_log.committed,
+            applied_index: self.replica.index(),
+        }
+    }
+
+    /// Returns the applied state for [`rebuild_from_backup`](crate::rebuild_from_backup), or `None` if this
+    /// node has not received the state yet. Complete a [`Self::read`] first to include all commits.
+    pub fn backup(&self) -> Option<Bytes> {
+        (self.replica.index() > 0).then(|| self.replica.encode(self.identity.cluster))
+    }
+
+    /// Proposes a request. It ends with an [`Event::Proposal`]. Concurrent proposals may apply in any order.
+    ///
+    /// # Errors
+    /// If the request is too large, too many are pending, or this node was removed.
+    pub fn propose(&mut self, now: Instant, request: Request) -> Result<ProposalId, Rejection> {
+        let deadline = self.admit(now)?;
+        let id = self.proposals.add(request, deadline)?;
+        self.send_requests(id);
+        self.advance();
+        Ok(id)
+    }
+
+    /// Begins a linearizable read. It ends with an [`Event::Read`].
+    ///
+    /// # Errors
+    /// If too many reads are pending, or this node was removed.
+    pub fn read(&mut self, now: Instant) -> Result<ReadId, Rejection> {
+        let deadline = self.admit(now)?;
+        let id = self.reads.add(deadline)?;
+        self.send_requests(ProposalId(u64::MAX));
+        self.advance();
+        Ok(id)
+    }
+
+    /// Returns the time at which [`Self::tick`] is due.
+    pub fn next_tick(&self) -> Instant {
+        self.timer.next_tick
+    }
+
+    /// Runs the timers if they are due. Missed ticks are skipped.
+    pub fn tick(&mut self, now: Instant, rng: &impl Rng) {
+        let now = self.set_time(now);
+        if now < self.timer.next_tick {
+            return;
+        }
+        if now.since(self.timer.next_tick) >= PAUSE {
+            self.grantor.resume(now);
+        }
+        (self.timer.next_tick, self.timer.ticks) = (now.plus(TICK), self.timer.ticks + 1);
+        self.raw.tick();
+        self.tick_election(rng);
+        self.advance();
+        while let Some((id, outcome)) = self.proposals.pop_expired(now) {
+            self.events.push_back(Event::Proposal(id, outcome));
+        }
+        self.send_requests(ProposalId(0));
+        if self.timer.ticks.is_multiple_of(RENEW_TICKS) || self.lease().is_none() {
+            self.request_lease();
+        }
+        self.report_leases();
+        self.receiver.expire(now);
+        self.tick_leader();
+        self.compact(rng);
+        self.advance();
+    }
+
+    /// Returns the next frame to send.
+    pub fn poll_transmit(&mut self) -> Option<Transmit> {
+        self.outbox.pop_front()
+    }
+
+    /// Returns the next write, unless one is in flight.
+    pub fn poll_write(&mut self) -> Option<Write> {
+        self.journal.poll_write(self.timer.now)
+    }
+
+    /// Returns the next event.
+    pub fn poll_event(&mut self) -> Option<Event<M::Output>> {
+        self.events.pop_front()
+    }
+
+    /// Completes the write in flight.
+    ///
+    /// # Panics
+    /// If `proof` is for a write of another `Node`.
+    pub fn persisted(&mut self, now: Instant, proof: Persisted) {
+        self.set_time(now);
+        self.journal.complete(proof, &mut self.outbox);
+        self.advance();
+    }
+
+    fn set_time(&mut self, now: Instant) -> Instant {
+        self.timer.now = self.timer.now.max(now);
+        self.timer.now
+    }
+
+    /// Returns the deadline of a new request.
+    fn admit(&mut self, now: Instant) -> Result<Instant, Rejection> {
+        if self.members().is_removed(self.id()) {
+            return Err(Rejection::Removed);
+        }
+        Ok(self.set_time(now).plus(self.config.request_timeout))
+    }
+
+    fn leader_id(&self) -> Option<NodeId> {
+        NodeId::new(self.raw.raft.leader_id)
+    }
+
+    /// Returns true if this node may take a step towards leadership. The `raft` crate asserts that the log of
+    /// a new leader is durable.
+    fn may_campaign(&self) -> bool {
+        self.members().is_voter(self.id()) && self.journal.is_durable(self.barriers.log)
+    }
+
+    fn tick_election(&mut self, rng: &impl Rng) {
+        let is_sole_voter = self.members().voters().eq([self.id()]);
+        if !is_sole_voter && self.journal.write_age(self.timer.now) >= WRITE_STALL {
+            return self.step_down();
+        }
+        let draw = || rng.random_below(ELECTION_JITTER_TICKS as u64 + 1) as usize;
+        let jitter = *self.timer.jitter.get_or_insert_with(draw);
+        let timeout = match self.raw.raft.state {
+            StateRole::Leader => return,
+            _ if is_sole_voter => 0,
+            // A pre-vote disturbs no other node, so it is retried early.
+            StateRole::PreCandidate => HEARTBEAT_TICKS + jitter,
+            StateRole::Follower | StateRole::Candidate => ELECTION_TICKS + 1 + jitter,
+        };
+        if self.raw.raft.election_elapsed < timeout {
+            return;
+        }
+        if self.may_campaign() {
+            (self.raw.raft.election_elapsed, self.timer.jitter) = (0, None);
+            self.raw.campaign().expect("a campaign has no errors");
+        } else {
+            // Forget the silent leader, so that new proposals are rejected instead of ending as unknown.
+            self.raw.raft.leader_id = raft::INVALID_ID;
+        }
+    }
+
+    fn step_down(&mut self) {
+        if self.raw.raft.state != StateRole::Follower {
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, raft::INVALID_ID);
+        }
+    }
+
+    /// Sends the read request and the proposals from `first` on, if they are due.
+    fn send_requests(&mut self, first: ProposalId) {
+        let Some(leader) = self.leader_id() else { return };
+        let (now, term) = (self.timer.now, self.raw.raft.term);
+        for operation in self.proposals.take_due(now, term, first) {
+            self.send(leader, Message::Forward(operation));
+        }
+        if let Some(mark) = self.reads.take_due(now, term) {
+            self.send(leader, Message::ReadRequest(mark));
+        }
+    }
+
+    /// Returns the incarnation of this process, if it is active.
+    fn active_incarnation(&self) -> Option<Incarnation> {
+        let member = self.members().get(self.id())?;
+        let is_active = member.lease == LeaseState::Active && member.boot == self.identity.boot;
+        is_active.then_some(Incarnation { node: self.id(), number: member.incarnation })
+    }
+
+    /// Renews the lease, or asks for a new incarnation once the previous one has ended.
+    fn request_lease(&mut self) {
+        let now = self.timer.now;
+        if let Some(Lease { incarnation, expires }) = self.holder.lease() {
+            let request = Message::LeaseRequest {
+                number: incarnation.number,
+                sent: now,
+                remaining: expires.since(now),
+            };
+            for voter in self.members().voters().collect::<Vec<_>>() {
+                self.send(voter, request.clone());
+            }
+        } else if let (Some(member), Some(leader)) = (self.members().get(self.id()), self.leader_id())
+            && member.lease == LeaseState::Ended
+            && !member.leaving
+        {
+            let incarnation = Incarnation { node: self.id(), number: member.incarnation + 1 };
+            self.send(leader, Message::Forward(Operation::Begin { incarnation, boot: self.identity.boot }));
+        }
+    }
+
+    fn report_leases(&mut self) {
+        let Some(leader) = self.leader_id().filter(|_| self.members().is_voter(self.id())) else { return };
+        let report = self.grantor.report(self.timer.now, self.members());
+        if !report.suspected.is_empty() || !report.expired.is_empty() {
+            self.send_after(self.barriers.commit, leader, Message::LeaseReport(report));
+        }
+    }
+
+    /// Sends a message that does not depend on the store.
+    fn send(&mut self, to: NodeId, message: Message) {
+        self.send_after(0, to, message);
+    }
+
+    /// Sends a message once the journal's `batch` is durable.
+    fn send_after(&mut self, batch: u64, to: NodeId, message: Message) {
+        let is_ready = self.journal.is_durable(batch) || self.planted.is(Bug::SendBeforePersist);
+        if to == self.id() {
+            // Only reports can be early here, and the next tick repeats them.
+            self.loopback.extend(is_ready.then_some(message));
+            return;
+        }
+        let transmit = Transmit { to, frame: Frame { cluster: self.identity.cluster, to, message }.encode() };
+        if is_ready { self.outbox.push_back(transmit) } else { self.journal.hold(batch, transmit) }
+    }
+
+    /// Processes Raft's output and this node's messages to itself until none are left.
+    fn advance(&mut self) {
+        loop {
+            while let Some((_, ready)) =
+                self.barriers.readies.pop_front_if(|(b, _)| self.journal.is_durable(*b))
+            {
+                self.raw.on_persist_ready(ready);
+            }
+            // An installed snapshot counts as applied only once it is durable.
+            if self.replica.index() <= self.raw.raft.raft_log.persisted {
+                self.raw.advance_apply_to(self.replica.index());
+            }
+            self.follow_role();
+            if self.raw.has_ready() {
+                self.process_ready();
+            } else if let Some(message) = self.loopback.pop_front() {
+                self.handle(self.id(), message).expect("this node's own messages are valid");
+            } else if !self.start_read_round() {
+                break;
+            }
+        }
+        while let Some((id, result)) = self.reads.pop_finished(self.timer.now, self.replica.index()) {
+            self.events.push_back(Event::Read(id, result));
+        }
+    }
+
+    fn process_ready(&mut self) {
+        let mut ready = self.raw.ready();
+        let entries = ready.take_entries();
+        if let Some(first) = entries.first().map(|entry| entry.index) {
+            let changes: Vec<_> = entries.iter().map(stored::put_entry).collect();
+            if self.raw.mut_store().append(entries) {
+                self.journal.push(stored::delete_entries(first, u64::MAX));
+            }
+            changes.into_iter().for_each(|change| self.journal.push(change));
+            self.barriers.log = self.journal.barrier();
+        }
+        if let Some(state) = ready.hs() {
+            self.journal.push(stored::put_hard_state(state));
+            if std::mem::replace(&mut self.barriers.ballot, (state.term, state.vote)) != self.barriers.ballot
+            {
+                self.barriers.vote = self.journal.barrier();
+            }
+        }
+        let barrier = self.journal.barrier();
+        self.barriers.readies.pop_back_if(|(batch, _)| *batch == barrier);
+        self.barriers.readies.push_back((barrier, ready.number()));
+        let (early, late) = (ready.take_messages(), ready.take_persisted_messages());
+        let (committed, reads) = (ready.take_committed_entries(), ready.take_read_states());
+        self.raw.advance_append_async(ready);
+        // A leader replicates concurrently with its own write. It still waits for its term: a sole voter wins
+        // without any write, and could otherwise lead the same term twice across a crash.
+        early.into_iter().for_each(|message| self.send_raft(self.barriers.vote, message));
+        late.into_iter().for_each(|message| self.send_raft(barrier, message));
+        reads.into_iter().for_each(|read| self.finish_read_round(&read.request_ctx, read.index));
+        if !committed.is_empty() {
+            self.apply(&committed);
+        }
+    }
+
+    fn send_raft(&mut self, batch: u64, message: eraftpb::Message) {
+        let to = NodeId::new(message.to).expect("Raft addresses known nodes");
+        if message.msg_type == MessageType::MsgSnapshot {
+            self.start_transfer(to);
+        } else {
+            self.send_after(batch, to, Message::Raft(Box::new(message)));
+        }
+    }
+
+    fn apply(&mut self, entries: &[Entry]) {
+        self.compaction.log_bytes += entries.iter().map(entry::size_bytes).sum::<u64>();
+        let applied = self.replica.apply(entries, self.planted);
+        for &(node, voter) in &applied.roles {
+            let change_type = match voter {
+                Some(true) => ConfChangeType::AddNode,
+                Some(false) => ConfChangeType::AddLearnerNode,
+                None => ConfChangeType::RemoveNode,
+            };
+            let change = ConfChange { change_type, node_id: node.get(), ..ConfChange::default() };
+            self.raw.apply_conf_change(&change).expect("the membership keeps a voter");
+            // The `raft` crate lets a demoted leader continue, and panics if a removed one commits.
+            if node == self.id() && voter != Some(true) {
+                self.step_down();
+            }
+        }
+        for (origin, reply) in applied.replies {
+            if let Some(id) = self.proposals.complete(origin) {
+                self.events.push_back(Event::Proposal(id, Outcome::Applied(reply)));
+            }
+        }
+        if applied.changed_members {
+            self.observe_members();
+        }
+        self.refresh_lease();
+    }
+
+    fn observe_members(&mut self) {
+        self.grantor.observe(self.timer.now, self.replica.members());
+        self.barriers.commit = self.journal.barrier();
+    }
+
+    fn refresh_lease(&mut self) {
+        self.holder.refresh(self.active_incarnation(), self.replica.members(), self.replica.index());
+    }
+
+    /// Takes a snapshot and discards old entries, if the log has grown enough.
+    fn compact(&mut self, rng: &impl Rng) {
+        let interval_bytes = self.config.snapshot_interval_bytes.max(self.compaction.snapshot_bytes);
+        // Encoding blocks the node, and all nodes reach the threshold together. A random delay of about 3 s
+        // keeps a majority of the voters responsive.
+        if self.compaction.log_bytes <= interval_bytes
+            || self.journal.is_saving()
+            || rng.random_below(64) != 0
+        {
+            return;
+        }
+        let (index, snapshot) = (self.replica.index(), self.replica.encode(self.identity.cluster));
+        self.compaction = Compaction { snapshot_bytes: snapshot.len() as u64, log_bytes: 0 };
+        self.journal.save(index, snapshot);
+        let needed = self.leader.as_ref().and_then(Leader::oldest_transfer).unwrap_or(u64::MAX);
+        self.raw.mut_store().compact(index.saturating_sub(self.config.retained_entries).min(needed));
+    }
+}
+
+fn raft_config(node: NodeId, applied: u64) -> raft::Config {
+    // The `raft` crate draws its election timeout from a thread-local generator. This range has one value,
+    // which is never reached; `tick_election` starts elections instead.
+    let never = usize::MAX / 2;
+    raft::Config {
+        id: node.get(),
+        applied,
+        election_tick: ELECTION_TICKS,
+        heartbeat_tick: HEARTBEAT_TICKS,
+        min_election_tick: never,
+        max_election_tick: never + 1,
+        pre_vote: true,
+        check_quorum: true,
+        max_size_per_msg: APPEND_BYTES,
+        max_inflight_msgs: INFLIGHT_MAX,
+        max_uncommitted_size: UNCOMMITTED_BYTES_MAX,
+        max_committed_size_per_ready: UNCOMMITTED_BYTES_MAX,
+        ..raft::Config::default()
+    }
+}

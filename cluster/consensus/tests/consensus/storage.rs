@@ -1,0 +1,170 @@
+//! The conformance of both stores, corrupt stores, and large snapshots.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_consensus::storage::{Change, Key, MemoryStorage, RedbStorage, Storage};
+use ashlar_consensus::{
+    Committed, Config, Event, FRAME_BYTES_MAX, Input, Node, Profile, Request, StateMachine, StoreError,
+    Stored, bootstrap, prepare_join,
+};
+use ashlar_env::{Instant, Rng};
+use ashlar_sim::Prng;
+
+use crate::checker::{History, Verdict};
+use crate::world::{CLUSTER, MS, World, id};
+
+fn records(storage: &impl Storage) -> Vec<(Key, Vec<u8>)> {
+    let mut records = Vec::new();
+    storage.scan(&mut |key, value| records.push((key, value.to_vec()))).unwrap();
+    records
+}
+
+/// Compares a store with a map through random writes, syncs and crashes.
+fn conformance<S: Storage>(mut storage: S, crash: impl Fn(S) -> S) {
+    let mut rng = Prng::new(1);
+    let (mut durable, mut staged) = (BTreeMap::new(), BTreeMap::new());
+    for _ in 0..300 {
+        assert_eq!(records(&storage), Vec::from_iter(durable.clone()));
+        // These numbers sort differently as little-endian bytes.
+        let mut key = || (rng.below(2) as u8, rng.below(2), [0, 1, 255, 256, u64::MAX][rng.index(5)]);
+        let (first, second) = (key(), key());
+        match rng.below(16) {
+            0 => (storage, staged) = (crash(storage), durable.clone()),
+            1..=3 => {
+                storage.sync().unwrap();
+                durable = staged.clone();
+            }
+            4..=5 => {
+                let (low, high) = (first.min(second), first.max(second));
+                staged.retain(|key, _| !(low..=high).contains(key));
+                storage.write(&[Change::Delete(low, high)]).unwrap();
+            }
+            _ => {
+                let mut value = vec![0; [0, 9, 20_000][rng.index(3)]];
+                rng.fill(&mut value);
+                staged.extend([(first, value.clone()), (second, Vec::new())]);
+                storage
+                    .write(&[Change::Put(first, value.into()), Change::Put(second, Vec::new().into())])
+                    .unwrap();
+            }
+        }
+    }
+}
+
+#[test]
+fn memory_conforms() {
+    conformance(MemoryStorage::default(), |mut storage| {
+        storage.crash();
+        storage
+    });
+}
+
+#[test]
+fn redb_conforms() {
+    let folder = tempfile::tempdir().unwrap();
+    let (path, copy) = (folder.path().join("raft"), folder.path().join("copy"));
+    conformance(RedbStorage::create(&path).unwrap(), |storage| {
+        // A copy of the open file lacks whatever a clean close writes.
+        std::fs::copy(&path, &copy).unwrap();
+        drop(storage);
+        std::fs::rename(&copy, &path).unwrap();
+        RedbStorage::open(&path).unwrap()
+    });
+}
+
+#[test]
+fn redb_refuses_missing_open_and_foreign_files() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("raft");
+    assert!(RedbStorage::open(&path).is_err());
+    let storage = RedbStorage::create(&path).unwrap();
+    assert!(RedbStorage::open(&path).is_err());
+    drop(storage);
+    std::fs::write(&path, [7; 10_000]).unwrap();
+    assert!(RedbStorage::open(&path).is_err());
+}
+
+#[test]
+fn every_missing_or_corrupt_record_is_detected() -> Verdict {
+    let mut world =
+        World::new(1, Config { snapshot_interval_bytes: 1 << 20, ..World::small_config() }, 3, 0)?;
+    world.run(100 * MS)?;
+    let intact = world.storage(id(2));
+    assert!(records(&intact).len() > 10);
+    for (key, mut value) in records(&intact) {
+        let middle = value.len() / 2;
+        value[middle] ^= 1;
+        for change in [Change::Delete(key, key), Change::Put(key, value.into())] {
+            let mut storage = intact.clone();
+            storage.write(&[change]).and_then(|()| storage.sync()).unwrap();
+            let node = Stored::load(&mut storage)
+                .and_then(|s| Node::<History>::new(Config::default(), s, Instant(0)));
+            assert!(matches!(node, Err(StoreError::Corrupt(_))), "{key:?}");
+        }
+    }
+    Ok(())
+}
+
+#[derive(Default)]
+struct Blob(Vec<u8>);
+
+impl StateMachine for Blob {
+    type Output = ();
+
+    fn apply(&mut self, batch: &[Committed]) -> Vec<()> {
+        batch.iter().filter(|item| matches!(item.input, Input::Command { .. })).map(drop).collect()
+    }
+
+    fn snapshot(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, String> {
+        Ok(Self(bytes.to_vec()))
+    }
+}
+
+struct Constant;
+
+impl Rng for Constant {
+    fn random_u64(&self) -> u64 {
+        0
+    }
+}
+
+/// `ASHLAR_SNAPSHOT_MIB` sets the size.
+#[test]
+fn a_large_snapshot_reaches_a_new_node_on_redb_in_bounded_frames() {
+    let size_mib = std::env::var("ASHLAR_SNAPSHOT_MIB").map_or(20, |text| text.parse::<usize>().unwrap());
+    let mut state = vec![0; size_mib << 20];
+    Prng::new(1).fill(&mut state);
+    let folder = tempfile::tempdir().unwrap();
+    let mut stores = ["a", "b"].map(|name| RedbStorage::create(&folder.path().join(name)).unwrap());
+    bootstrap(&mut stores[0], CLUSTER, "", Blob(state.clone())).unwrap();
+    prepare_join(&mut stores[1], CLUSTER, id(2)).unwrap();
+    let start =
+        |store: &mut _| Node::<Blob>::new(Config::default(), Stored::load(store).unwrap(), Instant(0));
+    let mut nodes = stores.each_mut().map(|store| start(store).unwrap());
+    nodes[0].propose(Instant(0), Request::Join(Profile { domain: String::new(), eligible: true })).unwrap();
+    let mut now = Instant(0);
+    while nodes[1].lease().is_none() {
+        now = now.plus(Duration::from_millis(10));
+        assert!(now < Instant(10_000 * MS), "the transfer does not finish");
+        for at in 0..2 {
+            nodes[at].tick(now, &Constant);
+            while let Some(write) = nodes[at].poll_write() {
+                // As in production, the write runs on another thread.
+                let proof = std::thread::scope(|scope| scope.spawn(|| write.persist(&mut stores[at])).join());
+                nodes[at].persisted(now, proof.unwrap().unwrap());
+            }
+            while let Some(transmit) = nodes[at].poll_transmit() {
+                assert!(transmit.frame.len() <= FRAME_BYTES_MAX);
+                nodes[1 - at].receive(now, id(at as u64 + 1), &transmit.frame).unwrap();
+            }
+        }
+    }
+    assert_eq!(nodes[1].poll_event(), Some(Event::Restored));
+    drop(nodes);
+    assert!(start(&mut stores[1]).unwrap().machine().0 == state);
+}
