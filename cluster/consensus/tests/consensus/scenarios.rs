@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use ashlar_consensus::{Bug, COMMAND_BYTES_MAX, Config, NodeId, Profile, Request};
+use ashlar_consensus::{Bug, COMMAND_BYTES_MAX, Config, LeaseState, NodeId, Profile, Request};
 use ashlar_sim::Rate;
 
 use crate::checker::{Verdict, ensure};
@@ -241,6 +241,44 @@ fn a_cluster_of_one_serves_promptly_after_a_restart_or_a_pause() -> Verdict {
     world.start(id(1))?;
     world.converge(300 * MS)?;
     assert!(world.node(id(1)).unwrap().machine().has_ended(first));
+    Ok(())
+}
+
+#[test]
+fn a_sole_voter_does_not_lead_one_term_twice() -> Verdict {
+    let mut world = World::new(1, Config::default(), 1, 1)?;
+    for _ in 0..10 {
+        world.crash(id(1));
+        world.start(id(1))?;
+        world.stall_disk(id(1), 1000 * MS);
+        world.run(300 * MS)?;
+    }
+    world.converge(5000 * MS)
+}
+
+#[test]
+fn a_voter_reports_an_expiry_only_after_the_revocation_is_durable() -> Verdict {
+    let mut world = World::new(1, Config::default(), 3, 0)?;
+    world.run(2000 * MS)?;
+    let followers: Vec<NodeId> =
+        world.ids().into_iter().filter(|node| Some(*node) != world.leader()).collect();
+    let (voter, victim) = (followers[0], followers[1]);
+    world.crash(victim);
+    let end = world.now + 2000 * MS;
+    while world.node(voter).unwrap().members().get(victim).unwrap().lease != LeaseState::Revoked {
+        assert!(world.now < end);
+        world.run(MS / 100)?;
+    }
+    // The voter has applied the revocation, and the write of its commit index is in flight.
+    world.stall_disk(voter, 200 * MS);
+    for (duration, expected) in [(199 * MS, false), (100 * MS, true)] {
+        world.captured = Some(Vec::new());
+        world.run(duration)?;
+        // Byte 25 is the type of the message, and 9 is a report.
+        let has_report =
+            world.captured.iter().flatten().any(|(from, frame)| *from == voter && frame[25] == 9);
+        assert_eq!(has_report, expected);
+    }
     Ok(())
 }
 
