@@ -24,13 +24,24 @@ pub struct Sender {
     sent: usize,
     progress_at: Instant,
     retry_after: Duration,
+    /// The highest acknowledgement so far, and its time.
+    furthest: (usize, Instant),
 }
 
 impl Sender {
     pub fn new(now: Instant, term: u64, index: u64, snapshot: Bytes, chunk_bytes: usize) -> Self {
         let checksum = u32::from_le_bytes(*snapshot.last_chunk().expect("a snapshot ends with its checksum"));
         let id = TransferId { term, index, size_bytes: snapshot.len() as u64, checksum };
-        Self { id, snapshot, chunk_bytes, acknowledged: 0, sent: 0, progress_at: now, retry_after: RETRY }
+        Self {
+            id,
+            snapshot,
+            chunk_bytes,
+            acknowledged: 0,
+            sent: 0,
+            progress_at: now,
+            retry_after: RETRY,
+            furthest: (0, now),
+        }
     }
 
     pub fn index(&self) -> u64 {
@@ -41,8 +52,10 @@ impl Sender {
         &self.snapshot
     }
 
+    /// Bytes that are acknowledged again do not count as progress. A transfer prevents compaction, and a
+    /// receiver that keeps restarting or cannot install the snapshot would prolong it forever.
     pub fn has_timed_out(&self, now: Instant) -> bool {
-        now.since(self.progress_at) >= TIMEOUT
+        now.since(self.furthest.1) >= TIMEOUT
     }
 
     /// Handles an acknowledgement. It may be lower than the previous one if the receiver has restarted.
@@ -54,6 +67,9 @@ impl Sender {
         let received = (received_bytes as usize).min(self.snapshot.len() - 1);
         if received > self.acknowledged {
             (self.progress_at, self.retry_after) = (now, RETRY);
+        }
+        if received > self.furthest.0 {
+            self.furthest = (received, now);
         }
         (self.acknowledged, self.sent) = (received, self.sent.max(received));
     }

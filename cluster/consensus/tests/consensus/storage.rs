@@ -168,3 +168,57 @@ fn a_large_snapshot_reaches_a_new_node_on_redb_in_bounded_frames() {
     drop(nodes);
     assert!(start(&mut stores[1]).unwrap().machine().0 == state);
 }
+
+/// A state machine of a version that cannot read the leader's snapshots.
+#[derive(Default)]
+struct Incompatible;
+
+impl StateMachine for Incompatible {
+    type Output = ();
+
+    fn apply(&mut self, _: &[Committed]) -> Vec<()> {
+        unreachable!("the node never has a state")
+    }
+
+    fn snapshot(&self, _: &mut Vec<u8>) {}
+
+    fn restore(_: &[u8]) -> Result<Self, String> {
+        Err("unknown version".to_owned())
+    }
+}
+
+fn persist_all<M: StateMachine>(node: &mut Node<M>, storage: &mut MemoryStorage, now: Instant) {
+    while let Some(write) = node.poll_write() {
+        node.persisted(now, write.persist(storage).unwrap());
+    }
+}
+
+#[test]
+fn a_follower_that_cannot_install_snapshots_does_not_prevent_compaction() {
+    let [mut first, mut second] = [MemoryStorage::default(), MemoryStorage::default()];
+    bootstrap(&mut first, CLUSTER, "", Blob(vec![0; 3000])).unwrap();
+    prepare_join(&mut second, CLUSTER, id(2)).unwrap();
+    let (config, mut now) = (World::small_config(), Instant(0));
+    let mut leader = Node::<Blob>::new(config.clone(), Stored::load(&mut first).unwrap(), now).unwrap();
+    let mut follower = Node::<Incompatible>::new(config, Stored::load(&mut second).unwrap(), now).unwrap();
+    leader.propose(now, Request::Join(Profile { domain: String::new(), eligible: true })).unwrap();
+    let mut failures = 0;
+    for _ in 0..600 {
+        now = now.plus(Duration::from_millis(50));
+        leader.tick(now, &Constant);
+        follower.tick(now, &Constant);
+        leader.propose(now, Request::Command(vec![0; 1000].into())).unwrap();
+        persist_all(&mut leader, &mut first, now);
+        while let Some(transmit) = leader.poll_transmit() {
+            failures += u32::from(follower.receive(now, id(1), &transmit.frame).is_err());
+        }
+        persist_all(&mut follower, &mut second, now);
+        while let Some(transmit) = follower.poll_transmit() {
+            leader.receive(now, id(2), &transmit.frame).unwrap();
+        }
+    }
+    // A transfer without progress lasts 5 s, which is 100 entries.
+    let status = leader.status();
+    assert!(failures > 1 && status.last_index > 600, "{failures} failures, {status:?}");
+    assert!(status.last_index - status.first_index < 150, "{status:?}");
+}
