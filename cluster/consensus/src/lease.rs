@@ -21,6 +21,9 @@ const SUSPICION_DELAY: Duration = Duration::from_millis(300);
 const REPORT_VALIDITY: Duration = Duration::from_millis(200);
 
 /// The right of an incarnation to serve until a deadline. A copy remains correct on any thread.
+///
+/// Stop using all copies before loading another [`Node`](crate::Node) from the same store: in a cluster of one
+/// member, the new node ends the incarnation without waiting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lease {
     /// The incarnation. Its end does not commit while the lease is valid.
