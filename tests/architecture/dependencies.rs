@@ -43,7 +43,7 @@ const fn row(
     Row { name, ours, tests, pure }
 }
 
-const TABLE: [Row; 16] = [
+const TABLE: [Row; 17] = [
     row("ashlar-env", &[], &[], true),
     row("ashlar-codec", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
@@ -51,6 +51,8 @@ const TABLE: [Row; 16] = [
     row("ashlar-runtime", &["ashlar-codec", "ashlar-env", "ashlar-nvme"], &["ashlar-sim"], false),
     row("ashlar-volume", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
     row("ashlar-engine", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
+    // TLS draws its own random numbers, but they change no message size and no decision.
+    row("ashlar-peer", &["ashlar-env", "ashlar-codec"], &["ashlar-peer", "ashlar-sim"], true),
     row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
     row(
         "ashlar-nvmeof",

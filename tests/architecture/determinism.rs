@@ -5,13 +5,14 @@ use crate::Violation;
 use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
-const DETERMINISTIC: [&str; 11] = [
+const DETERMINISTIC: [&str; 12] = [
     "cluster/consensus/src/",
     "cluster/src/api/",
     "cluster/src/state/",
     "dataplane/codec/src/",
     "dataplane/engine/src/",
     "dataplane/env/src/",
+    "dataplane/peer/src/",
     "dataplane/sim/src/",
     "dataplane/volume/src/",
     "target-common/src/",

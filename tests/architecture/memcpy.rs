@@ -5,7 +5,7 @@ use crate::Violation;
 use crate::scan::{is_allowed, line_of, scan, without_tests, words};
 
 /// Path prefixes of the files on the data path.
-pub const DATA_PATH: [&str; 23] = [
+pub const DATA_PATH: [&str; 28] = [
     "dataplane/engine/src/lane/io/read_fast_path.rs",
     "dataplane/engine/src/lane/io/volume_disk.rs",
     "dataplane/engine/src/lane/io/compression.rs",
@@ -16,6 +16,11 @@ pub const DATA_PATH: [&str; 23] = [
     "dataplane/engine/src/log/writer.rs",
     "dataplane/env/src/buf.rs",
     "dataplane/env/src/memcpy.rs",
+    "dataplane/peer/src/calls.rs",
+    "dataplane/peer/src/connection.rs",
+    "dataplane/peer/src/frame.rs",
+    "dataplane/peer/src/link.rs",
+    "dataplane/peer/src/session.rs",
     "dataplane/runtime/src/disk/",
     "dataplane/runtime/src/net/",
     "dataplane/runtime/src/uring/mod.rs",

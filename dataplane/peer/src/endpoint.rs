@@ -1,0 +1,306 @@
+//! A reactor's end of the transport: it accepts connections, and creates clients.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::net::NetError;
+use ashlar_env::spawn::yield_now;
+use ashlar_env::{BufPool, Env, Listener, Stream};
+
+use crate::admission::{Admission, Permit};
+use crate::client::Client;
+use crate::config::{Config, Encryption, Planted, ServiceId, Windows};
+use crate::connection;
+use crate::error::{ConnectionError, Refusal};
+use crate::handshake::Handshake;
+use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms};
+use crate::identity::{Credentials, Identity, NodeId};
+use crate::join::{JoinFuture, JoinGrant, JoinRequest};
+use crate::link::Link;
+use crate::session::{Inboxes, Request, Server, Session};
+use crate::timer::{race, within};
+use crate::tls::Tls;
+
+/// The pause after a failed `accept`, which usually means that the process has no free descriptor.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// The decisions that the control state makes for the transport.
+pub trait Membership: 'static {
+    /// Returns true if `node` may communicate with this node now. Must be cheap, because it is called before
+    /// every batch of I/O and for every request. From the moment that it returns false, nothing is exchanged
+    /// with the node, and its connections close within one keepalive interval.
+    fn is_member(&self, node: NodeId) -> bool;
+
+    /// Decides a join, typically by committing [`TokenRecord::redeem`](crate::TokenRecord::redeem). Anyone
+    /// who can reach the port can cause this call. The future is dropped if the handshake times out or is
+    /// evicted. A node whose state may be stale answers [`Refusal::Unavailable`], not `UnknownToken`.
+    fn join(&self, request: JoinRequest) -> JoinFuture<'_>;
+}
+
+/// The state of an endpoint's incoming connections.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Stats {
+    /// The handshakes in progress, including those that failed less than 500 ms after their start.
+    pub handshakes: usize,
+    /// The authenticated connections.
+    pub connections: usize,
+    /// The total number of connections that were rejected or have ended, except successful joins.
+    pub failures: u64,
+    /// The source and the cause of the latest of them.
+    pub last_failure: Option<(SocketAddr, ConnectionError)>,
+}
+
+/// A reactor's end of the transport. Clones share it.
+#[derive(Clone)]
+pub struct Endpoint<E> {
+    pub(crate) shared: Rc<Shared<E>>,
+    incoming: Rc<Incoming>,
+}
+
+/// What all connections of an endpoint use.
+pub(crate) struct Shared<E> {
+    pub env: E,
+    pub config: Config,
+    pub node: NodeId,
+    pub tls: Tls,
+    pub pool: BufPool,
+    pub planted: Cell<Option<Planted>>,
+    membership: Rc<dyn Membership>,
+    is_closed: Cell<bool>,
+}
+
+impl<E> Shared<E> {
+    pub fn authorize(&self, peer: NodeId) -> Result<(), ConnectionError> {
+        if self.is_closed.get() {
+            return Err(ConnectionError::Closed);
+        }
+        if self.membership.is_member(peer) { Ok(()) } else { Err(ConnectionError::NotMember(peer)) }
+    }
+
+    pub fn has_bug(&self, bug: Planted) -> bool {
+        cfg!(feature = "testing") && self.planted.get() == Some(bug)
+    }
+}
+
+#[derive(Default)]
+struct Incoming {
+    admission: Admission,
+    inboxes: Inboxes,
+    /// The open sessions, by node and client id.
+    sessions: RefCell<BTreeMap<(NodeId, u64), Rc<Session>>>,
+    sessions_opened: Cell<u64>,
+    failures: Cell<u64>,
+    last_failure: RefCell<Option<(SocketAddr, ConnectionError)>>,
+}
+
+/// Keeps a session in the endpoint's table, and closes it when dropped.
+pub(crate) struct Registration {
+    incoming: Rc<Incoming>,
+    key: (NodeId, u64),
+    session: Rc<Session>,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.session.close(&self.incoming.inboxes);
+        let mut sessions = self.incoming.sessions.borrow_mut();
+        if sessions.get(&self.key).is_some_and(|current| Rc::ptr_eq(current, &self.session)) {
+            sessions.remove(&self.key);
+        }
+    }
+}
+
+/// An authenticated connection, or `None` after a join.
+type Greeted<S> = Option<(Link<S>, Registration)>;
+
+impl<E: Env> Endpoint<E> {
+    /// Creates an endpoint.
+    ///
+    /// # Panics
+    /// If `config` violates the constraints documented on its fields.
+    pub fn new(env: E, identity: &Identity, membership: Rc<dyn Membership>, config: Config) -> Self {
+        config.assert_valid();
+        let shared = Shared {
+            node: identity.credentials().node,
+            tls: Tls::new(&config.crypto, identity),
+            pool: env.pool(config.receive_pool),
+            planted: Cell::new(None),
+            is_closed: Cell::new(false),
+            membership,
+            env,
+            config,
+        };
+        Self { shared: Rc::new(shared), incoming: Rc::default() }
+    }
+
+    /// Returns a client that connects to `peer` at any of `addresses`. Each client has its own connection.
+    #[must_use]
+    pub fn client(&self, peer: NodeId, addresses: &[SocketAddr], encryption: Encryption) -> Client<E> {
+        Client::start(Rc::clone(&self.shared), peer, addresses, encryption)
+    }
+
+    /// Waits for the next request to `service`, from any member. Dropping the future loses no request.
+    pub async fn receive(&self, service: ServiceId) -> Request {
+        loop {
+            let request = self.incoming.inboxes.pop(service).await;
+            if self.shared.authorize(request.peer()).is_ok() {
+                return request;
+            }
+        }
+    }
+
+    /// Accepts connections from `listener` until the future is dropped.
+    pub async fn serve(&self, listener: E::Listener) {
+        let env = &self.shared.env;
+        loop {
+            match listener.accept().await.and_then(|(accepted, _)| env.adopt(accepted)) {
+                Ok(stream) => self.accept(stream),
+                Err(NetError::Reset) => {}
+                Err(_) => env.sleep_until(env.now().plus(ACCEPT_BACKOFF)).await,
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Serves one accepted connection in a new task. For callers that distribute connections over reactors.
+    pub fn accept(&self, stream: impl Stream) {
+        let Shared { env, config, .. } = &*self.shared;
+        let source = stream.peer_addr();
+        let Some(permit) = self.incoming.admission.admit(config, source.ip(), env.now()) else {
+            return self.record_failure(source, ConnectionError::Overloaded);
+        };
+        let this = self.clone();
+        env.spawn(async move { this.serve_connection(stream, &permit).await });
+    }
+
+    /// Stops all communication at once. The connections close within one keepalive interval, and the calls of
+    /// the endpoint's clients fail from then on.
+    pub fn close(&self) {
+        self.shared.is_closed.set(true);
+    }
+
+    /// Returns the state of the incoming connections.
+    #[must_use]
+    pub fn stats(&self) -> Stats {
+        Stats {
+            handshakes: self.incoming.admission.len(),
+            connections: self.incoming.sessions.borrow().len(),
+            failures: self.incoming.failures.get(),
+            last_failure: self.incoming.last_failure.borrow().clone(),
+        }
+    }
+
+    async fn serve_connection(&self, stream: impl Stream, permit: &Rc<Permit>) {
+        let Shared { env, config, .. } = &*self.shared;
+        let source = stream.peer_addr();
+        let evicted = async {
+            permit.evicted().await;
+            Err(ConnectionError::Overloaded)
+        };
+        // Boxed, so that an established connection does not keep the handshake's memory.
+        let greeted =
+            Box::pin(race(evicted, within(env, config.handshake_timeout, self.greet(stream)))).await;
+        if let Err(error) = &greeted {
+            self.record_failure(source, error.clone());
+            race(permit.evicted(), env.sleep_until(permit.tenure_end)).await;
+        }
+        self.incoming.admission.release(permit);
+        if let Ok(Some((link, registration))) = greeted {
+            self.record_failure(source, self.run_session(link, registration).await);
+        }
+    }
+
+    pub(crate) async fn run_session(
+        &self,
+        link: Link<impl Stream>,
+        registration: Registration,
+    ) -> ConnectionError {
+        let role = Server { session: &registration.session, inboxes: &self.incoming.inboxes };
+        connection::run(&self.shared, registration.key.0, link, &role).await
+    }
+
+    /// Runs the handshake, and tells the client of a refusal.
+    async fn greet<S: Stream>(&self, stream: S) -> Result<Greeted<S>, ConnectionError> {
+        let source = stream.peer_addr();
+        let mut handshake =
+            Handshake::complete(stream, self.shared.tls.accept(self.shared.env.wall_ms())?).await?;
+        match self.decide(&mut handshake, source).await {
+            Ok((answer, registration)) => {
+                handshake.send(&answer.encode()).await?;
+                let Answer::Accepted(terms) = answer else { return Ok(None) };
+                Ok(registration.map(|registration| (handshake.into_link(terms.is_encrypted), registration)))
+            }
+            Err(ConnectionError::Refused(refusal)) => {
+                // The refusal is the cause to report, even if the client has gone.
+                let _ = handshake.send(&Answer::Refused(refusal.clone()).encode()).await;
+                Err(refusal.into())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn decide(
+        &self,
+        handshake: &mut Handshake<impl Stream>,
+        source: SocketAddr,
+    ) -> Result<(Answer, Option<Registration>), ConnectionError> {
+        let shared = &*self.shared;
+        let (hello, version) = Hello::decode(&handshake.receive().await?, &shared.config.versions)?;
+        if shared.is_closed.get() {
+            return Err(Refusal::Unavailable.into());
+        }
+        match hello.purpose {
+            Purpose::Join { secret, key, details } => {
+                let request = JoinRequest { token: secret.hash(), key, details, source };
+                let JoinGrant { credentials, details } = shared.membership.join(request).await?;
+                assert!(details.len() <= DETAILS_BYTES_MAX, "the control state bounds a grant's details");
+                let Credentials { node, certificate, .. } = credentials;
+                Ok((Answer::Joined { node, certificate, details }, None))
+            }
+            Purpose::Connect { node, client, allows_plaintext } => {
+                if !shared.tls.is_node(handshake.peer_chain(), node)
+                    && !shared.has_bug(Planted::ClaimUnchecked)
+                {
+                    return Err(Refusal::NotAuthenticated.into());
+                }
+                shared.authorize(node).map_err(|_| Refusal::NotMember)?;
+                let is_encrypted = !allows_plaintext || shared.config.windows(false) == Windows::default();
+                let terms = Terms { version, is_encrypted, windows: shared.config.windows(is_encrypted) };
+                Ok((Answer::Accepted(terms), Some(self.register(node, client, &terms.windows)?)))
+            }
+        }
+    }
+
+    /// Opens a session. It first closes the client's previous one, whose requests may still be in the network
+    /// and must not be delivered after newer ones.
+    pub(crate) fn register(
+        &self,
+        node: NodeId,
+        client: u64,
+        windows: &Windows,
+    ) -> Result<Registration, Refusal> {
+        let (incoming, key) = (&self.incoming, (node, client));
+        let mut sessions = incoming.sessions.borrow_mut();
+        if let Some(previous) = sessions.remove(&key)
+            && !self.shared.has_bug(Planted::OldConnectionKept)
+        {
+            previous.close(&incoming.inboxes);
+        }
+        if sessions.range((node, 0)..=(node, u64::MAX)).count() >= self.shared.config.connections_per_peer_max
+        {
+            return Err(Refusal::Unavailable);
+        }
+        incoming.sessions_opened.update(|count| count + 1);
+        let session = Session::new(node, incoming.sessions_opened.get(), windows);
+        sessions.insert(key, Rc::clone(&session));
+        Ok(Registration { incoming: Rc::clone(incoming), key, session })
+    }
+
+    fn record_failure(&self, source: SocketAddr, error: ConnectionError) {
+        self.incoming.failures.update(|count| count + 1);
+        self.incoming.last_failure.replace(Some((source, error)));
+    }
+}

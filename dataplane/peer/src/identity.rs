@@ -1,0 +1,314 @@
+//! Keys and certificates.
+//!
+//! All keys are Ed25519, whose signatures are deterministic and of constant size. A node's certificate binds
+//! its key to a DNS name made of the node id and the cluster id, so the standard name check of TLS verifies
+//! both. Certificates do not expire; [`Membership`](crate::Membership) revokes them.
+
+use std::fmt;
+
+use ashlar_env::Rng;
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
+    PublicKeyData, SerialNumber, SignatureAlgorithm,
+};
+use ring::signature::{Ed25519KeyPair, KeyPair};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+
+use crate::tls;
+
+/// The DER encoding of a PKCS #8 Ed25519 key up to its seed (RFC 8410, section 7).
+const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2E, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 4, 0x22, 4, 0x20];
+
+/// Identifies a cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterId(pub u128);
+
+/// Identifies a node in its cluster. Must never be reused, because its certificate stays valid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct NodeId(pub u64);
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+/// Keys and certificates that are malformed or do not belong together.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the key and the certificates do not form a valid identity: {0}")]
+pub struct IdentityError(String);
+
+/// An X.509 certificate in DER encoding. Not validated until it is used.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Certificate(pub Vec<u8>);
+
+impl Certificate {
+    pub(crate) fn der(&self) -> CertificateDer<'static> {
+        self.0.clone().into()
+    }
+}
+
+/// An Ed25519 public key (RFC 8032).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PublicKey(pub [u8; 32]);
+
+/// An Ed25519 private key. `Debug` does not print it.
+#[derive(Clone)]
+pub struct PrivateKey([u8; 32]);
+
+impl PrivateKey {
+    /// Generates a key. `rng` must be unpredictable, as a reactor's is.
+    pub fn generate(rng: &impl Rng) -> Self {
+        Self(random_bytes(rng))
+    }
+
+    /// Restores a key from the result of [`Self::secret_bytes`].
+    #[must_use]
+    pub fn from_secret_bytes(bytes: [u8; 32]) -> Self {
+        Self(bytes)
+    }
+
+    /// Returns the secret, for storage.
+    #[must_use]
+    pub fn secret_bytes(&self) -> &[u8; 32] {
+        &self.0
+    }
+
+    /// Returns the public key.
+    #[must_use]
+    pub fn public_key(&self) -> PublicKey {
+        let pair = Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed");
+        PublicKey(pair.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
+    }
+
+    pub(crate) fn der(&self) -> PrivateKeyDer<'static> {
+        PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &self.0].concat()).into()
+    }
+
+    fn signer(&self) -> rcgen::KeyPair {
+        rcgen::KeyPair::try_from(&self.der()).expect("the encoding is valid")
+    }
+}
+
+impl fmt::Debug for PrivateKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PrivateKey(..)")
+    }
+}
+
+/// Keeps the traits of `rcgen` out of the public interface.
+struct Subject<'a>(&'a PublicKey);
+
+impl PublicKeyData for Subject<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &rcgen::PKCS_ED25519
+    }
+}
+
+/// A cluster's certificate authority.
+#[derive(Clone, Debug)]
+pub struct ClusterCa {
+    cluster: ClusterId,
+    key: PrivateKey,
+    certificate: Certificate,
+}
+
+impl ClusterCa {
+    /// Creates the authority of a new cluster.
+    #[must_use]
+    pub fn create(cluster: ClusterId, key: PrivateKey) -> Self {
+        let certificate = ca_params(cluster).self_signed(&key.signer()).expect("the parameters are valid");
+        Self { cluster, key, certificate: Certificate(certificate.der().to_vec()) }
+    }
+
+    /// Restores an authority from storage.
+    ///
+    /// # Errors
+    /// [`IdentityError`] if the parts cannot issue a valid certificate.
+    pub fn restore(
+        cluster: ClusterId,
+        key: PrivateKey,
+        certificate: Certificate,
+    ) -> Result<Self, IdentityError> {
+        let ca = Self { cluster, key, certificate };
+        Identity::new(ca.issue(NodeId(0), &ca.key.public_key()), ca.key.clone())?;
+        Ok(ca)
+    }
+
+    /// Returns the cluster's id.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Returns the authority's key, for storage. Its holder can impersonate every node.
+    #[must_use]
+    pub fn key(&self) -> &PrivateKey {
+        &self.key
+    }
+
+    /// Returns the authority's self-signed certificate.
+    #[must_use]
+    pub fn certificate(&self) -> &Certificate {
+        &self.certificate
+    }
+
+    /// Certifies that `key` belongs to `node`. Equal arguments give equal results.
+    #[must_use]
+    pub fn issue(&self, node: NodeId, key: &PublicKey) -> Credentials {
+        let name = dns_name(self.cluster, node);
+        let mut params =
+            base_params(format!("Ashlar node {:016x}", node.0), &[name.as_bytes(), &key.0].concat());
+        params.subject_alt_names = vec![rcgen::SanType::DnsName(name.try_into().expect("the name is ASCII"))];
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+        let issuer = Issuer::new(ca_params(self.cluster), self.key.signer());
+        let certificate = params.signed_by(&Subject(key), &issuer).expect("the parameters are valid");
+        Credentials {
+            cluster: self.cluster,
+            node,
+            certificate: Certificate(certificate.der().to_vec()),
+            ca_certificate: self.certificate.clone(),
+        }
+    }
+}
+
+fn ca_params(cluster: ClusterId) -> CertificateParams {
+    let mut params = base_params(format!("Ashlar cluster {:032x}", cluster.0), &cluster.0.to_le_bytes());
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params
+}
+
+fn base_params(common_name: String, serial_source: &[u8]) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1);
+    params.not_after = rcgen::date_time_ymd(9999, 12, 31);
+    // The leading 1 gives every serial number the same encoded length.
+    params.serial_number = Some(SerialNumber::from_slice(&[&[1], &sha256(serial_source)[..16]].concat()));
+    params
+}
+
+/// The public part of a node's identity.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Credentials {
+    /// The node's cluster.
+    pub cluster: ClusterId,
+    /// The node.
+    pub node: NodeId,
+    /// The node's certificate.
+    pub certificate: Certificate,
+    /// The certificate of the cluster's authority.
+    pub ca_certificate: Certificate,
+}
+
+/// A node's key and credentials, verified to belong together. May be sent to other reactors.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    credentials: Credentials,
+    key: PrivateKey,
+}
+
+impl Identity {
+    /// Verifies and combines `credentials` and `key`.
+    ///
+    /// # Errors
+    /// [`IdentityError`] unless the authority signed the certificate for this cluster, node and key.
+    pub fn new(credentials: Credentials, key: PrivateKey) -> Result<Self, IdentityError> {
+        tls::verify_identity(&credentials, &key).map_err(|error| IdentityError(error.to_string()))?;
+        Ok(Self { credentials, key })
+    }
+
+    /// Returns the public part.
+    #[must_use]
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    pub(crate) fn key(&self) -> &PrivateKey {
+        &self.key
+    }
+}
+
+/// The top-level domain `invalid` is never assigned (RFC 6761, section 6.4).
+fn dns_name(cluster: ClusterId, node: NodeId) -> String {
+    format!("n{:016x}.c{:032x}.ashlar.invalid", node.0, cluster.0)
+}
+
+/// Returns the name in the certificate of `node`.
+pub(crate) fn node_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
+    dns_name(cluster, node).try_into().expect("the name is a valid DNS name")
+}
+
+pub(crate) fn sha256(bytes: &[u8]) -> [u8; 32] {
+    ring::digest::digest(&ring::digest::SHA256, bytes).as_ref().try_into().expect("SHA-256 has 32 bytes")
+}
+
+pub(crate) fn random_bytes(rng: &impl Rng) -> [u8; 32] {
+    let mut bytes = [0; 32];
+    for word in bytes.as_chunks_mut().0 {
+        *word = rng.random_u64().to_le_bytes();
+    }
+    bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn key(byte: u8) -> PrivateKey {
+        PrivateKey::from_secret_bytes([byte; 32])
+    }
+
+    #[test]
+    fn an_identity_requires_matching_parts() {
+        let ca = ClusterCa::create(ClusterId(1), key(1));
+        let same_id = ClusterCa::create(ClusterId(1), key(2));
+        let good = ca.issue(NodeId(7), &key(3).public_key());
+        assert!(Identity::new(good.clone(), key(3)).is_ok());
+        assert!(Identity::new(good.clone(), key(4)).is_err());
+        for bad in [
+            Credentials { node: NodeId(8), ..good.clone() },
+            Credentials { cluster: ClusterId(2), ..good.clone() },
+            Credentials { ca_certificate: same_id.certificate().clone(), ..good.clone() },
+            Credentials { ca_certificate: Certificate(vec![0x30, 0]), ..good.clone() },
+            Credentials { certificate: Certificate(Vec::new()), ..good.clone() },
+        ] {
+            assert!(Identity::new(bad, key(3)).is_err());
+        }
+    }
+
+    #[test]
+    fn an_authority_is_restored_only_from_its_own_parts() {
+        let certificate = ClusterCa::create(ClusterId(1), key(1)).certificate().clone();
+        assert!(ClusterCa::restore(ClusterId(1), key(1), certificate.clone()).is_ok());
+        assert!(ClusterCa::restore(ClusterId(1), key(2), certificate.clone()).is_err());
+        assert!(ClusterCa::restore(ClusterId(2), key(1), certificate).is_err());
+    }
+
+    #[test]
+    fn a_node_cannot_issue_certificates() {
+        let ca = ClusterCa::create(ClusterId(1), key(1));
+        let node = ca.issue(NodeId(7), &key(3).public_key());
+        let forged = ClusterCa { key: key(3), ..ca }.issue(NodeId(8), &key(4).public_key());
+        assert_eq!(forged.ca_certificate, node.ca_certificate);
+        assert!(Identity::new(forged, key(4)).is_err());
+    }
+
+    #[test]
+    fn certificates_have_a_constant_size() {
+        let sizes = (0..=40_u8).map(|n| {
+            let ca = ClusterCa::create(ClusterId(1 << (3 * n)), key(n));
+            let node = ca.issue(NodeId(1 << n), &key(!n).public_key());
+            (node.certificate.0.len(), node.ca_certificate.0.len())
+        });
+        assert_eq!(sizes.collect::<std::collections::BTreeSet<_>>().len(), 1);
+    }
+}

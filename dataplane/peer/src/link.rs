@@ -1,0 +1,147 @@
+//! An established byte stream, with or without TLS.
+
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
+use std::ops::Range;
+use std::task::{Context, Poll, ready};
+
+use ashlar_env::Stream;
+use ashlar_env::memcpy::{self, CopyPath};
+use ashlar_env::net::NetError;
+
+use crate::error::ConnectionError;
+
+/// The path under which this crate counts the bytes that it and rustls copy.
+pub const COPY_PATH: CopyPath = CopyPath::Bounce;
+
+/// The size of one socket read with TLS, in bytes. On its own, rustls would read 4 KiB per system call.
+const TLS_READ_BYTES: usize = 64 << 10;
+/// The read-ahead without TLS, in bytes. It saves system calls for small frames, but has to be copied.
+const READ_AHEAD_BYTES: usize = 16 << 10;
+/// Copies of each received byte with TLS: into rustls, into its plaintext queue, and out of it.
+const TLS_RECEIVE_COPIES: usize = 3;
+
+pub(crate) struct Link<S> {
+    stream: S,
+    tls: Option<rustls::Connection>,
+    staging: Box<[u8]>,
+    /// The part of `staging` that has been received but not consumed.
+    staged: Range<usize>,
+    has_received: bool,
+}
+
+impl<S: Stream> Link<S> {
+    pub fn new(stream: S, tls: Option<rustls::Connection>) -> Self {
+        let staging = vec![0; if tls.is_some() { TLS_READ_BYTES } else { READ_AHEAD_BYTES }].into();
+        Self { stream, tls, staging, staged: 0..0, has_received: false }
+    }
+
+    /// Returns true if the socket has delivered bytes since the last call.
+    pub fn take_has_received(&mut self) -> bool {
+        std::mem::take(&mut self.has_received)
+    }
+
+    /// Receives at least one byte into `out`, which must not be empty.
+    pub fn poll_recv(
+        &mut self,
+        cx: &mut Context<'_>,
+        out: &mut [u8],
+    ) -> Poll<Result<usize, ConnectionError>> {
+        // The loop is bounded, because rustls limits consecutive records without application data.
+        while let Some(tls) = &mut self.tls {
+            match tls.reader().read(out) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                Ok(0) | Err(_) => return Poll::Ready(Err(ConnectionError::ClosedByPeer)),
+                Ok(len) => {
+                    memcpy::count(COPY_PATH, TLS_RECEIVE_COPIES * len);
+                    return Poll::Ready(Ok(len));
+                }
+            }
+            if self.staged.is_empty() {
+                ready!(self.poll_socket(cx, &mut []))?;
+            } else {
+                let read = tls.read_tls(&mut &self.staging[self.staged.clone()]);
+                self.staged.start += read.map_err(|error| ConnectionError::Tls(error.to_string()))?;
+                tls.process_new_packets()?;
+            }
+        }
+        if self.staged.is_empty() {
+            return self.poll_socket(cx, out);
+        }
+        let len = out.len().min(self.staged.len());
+        memcpy::copy(COPY_PATH, &mut out[..len], &self.staging[self.staged.start..][..len]);
+        self.staged.start += len;
+        Poll::Ready(Ok(len))
+    }
+
+    /// Receives into `out`, and the excess into the staging buffer. Returns the number of bytes in `out`.
+    fn poll_socket(&mut self, cx: &mut Context<'_>, out: &mut [u8]) -> Poll<Result<usize, ConnectionError>> {
+        let slices = &mut [IoSliceMut::new(out), IoSliceMut::new(&mut self.staging)];
+        let len = ready!(self.stream.poll_recv(cx, slices))?;
+        self.staged = 0..len.saturating_sub(out.len());
+        self.has_received = true;
+        Poll::Ready(if len == 0 { Err(ConnectionError::ClosedByPeer) } else { Ok(len.min(out.len())) })
+    }
+
+    /// Accepts a prefix of `slices` and returns its length. It may stay buffered until [`Self::poll_flush`].
+    pub fn poll_send(
+        &mut self,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<Result<usize, ConnectionError>> {
+        let Some(tls) = &mut self.tls else { return self.stream.poll_send(cx, slices).map_err(Into::into) };
+        ready!(poll_flush_tls(tls, &self.stream, cx))?;
+        // rustls gathers up to 64 KiB into records and encrypts them in place.
+        Poll::Ready(match tls.writer().write_vectored(slices) {
+            Ok(0) | Err(_) => Err(ConnectionError::Tls("cannot encrypt more data".into())),
+            Ok(len) => {
+                memcpy::count(COPY_PATH, len);
+                Ok(len)
+            }
+        })
+    }
+
+    pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), ConnectionError>> {
+        self.tls.as_mut().map_or(Poll::Ready(Ok(())), |tls| poll_flush_tls(tls, &self.stream, cx))
+    }
+}
+
+/// Sends all records that `tls` has buffered.
+pub(crate) fn poll_flush_tls(
+    tls: &mut rustls::Connection,
+    stream: &impl Stream,
+    cx: &mut Context<'_>,
+) -> Poll<Result<(), ConnectionError>> {
+    let mut socket = Socket { stream, cx, error: None };
+    while tls.wants_write() {
+        if tls.write_tls(&mut socket).is_err() {
+            return socket.error.map_or(Poll::Pending, |error| Poll::Ready(Err(error.into())));
+        }
+    }
+    Poll::Ready(Ok(()))
+}
+
+/// Adapts a stream to [`Write`]. A failed write without `error` means `Pending`.
+struct Socket<'a, 'b, S> {
+    stream: &'a S,
+    cx: &'a mut Context<'b>,
+    error: Option<NetError>,
+}
+
+impl<S: Stream> Write for Socket<'_, '_, S> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    fn write_vectored(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        match self.stream.poll_send(self.cx, slices) {
+            Poll::Ready(Ok(len)) => return Ok(len),
+            Poll::Ready(Err(error)) => self.error = Some(error),
+            Poll::Pending => {}
+        }
+        Err(ErrorKind::WouldBlock.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,261 @@
+//! The configuration of rustls: TLS 1.3 with X25519, Ed25519 and AES-128-GCM, without resumption.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring as provider, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::time_provider::TimeProvider;
+use rustls::version::TLS13;
+use rustls::{
+    CertificateError, ClientConfig, ClientConnection, ConfigBuilder, Connection, DigitallySignedStruct,
+    Error, RootCertStore, ServerConfig, ServerConnection, SignatureScheme, WantsVerifier,
+};
+
+use crate::identity::{ClusterId, Credentials, Identity, NodeId, PrivateKey, node_name, sha256};
+use crate::token::JoinToken;
+
+/// The cryptographic primitives for TLS. The default is `ring` with the operating system's randomness.
+#[derive(Clone, Debug)]
+pub struct Crypto(pub(crate) Arc<CryptoProvider>);
+
+impl Default for Crypto {
+    #[allow(deprecated, reason = "the provider lacks post-quantum key exchange; see the design document")]
+    fn default() -> Self {
+        Self(Arc::new(CryptoProvider {
+            cipher_suites: vec![provider::cipher_suite::TLS13_AES_128_GCM_SHA256],
+            kx_groups: vec![provider::kx_group::X25519],
+            ..provider::default_provider()
+        }))
+    }
+}
+
+/// The caller's wall-clock time at the start of a handshake, in milliseconds since 1970.
+#[derive(Debug)]
+struct WallTime(u64);
+
+impl TimeProvider for WallTime {
+    fn current_time(&self) -> Option<UnixTime> {
+        Some(UnixTime::since_unix_epoch(Duration::from_millis(self.0)))
+    }
+}
+
+/// The TLS settings of a member.
+pub(crate) struct Tls {
+    cluster: ClusterId,
+    client: ClientConfig,
+    server: ServerConfig,
+}
+
+impl Tls {
+    pub fn new(crypto: &Crypto, identity: &Identity) -> Self {
+        Self::build(crypto, identity.credentials(), identity.key()).expect("the identity has been verified")
+    }
+
+    fn build(crypto: &Crypto, credentials: &Credentials, key: &PrivateKey) -> Result<Self, Error> {
+        let roots = Arc::new(roots(credentials.ca_certificate.der())?);
+        let own = Arc::new(SingleCertAndKey::from(certified_key(crypto, credentials, key)?));
+        let client = client_builder(crypto, 0)
+            .with_root_certificates(Arc::clone(&roots))
+            .with_client_cert_resolver(own.clone());
+        // A joiner has no certificate yet. `is_node` keeps it from doing anything else.
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&crypto.0))
+            .allow_unauthenticated()
+            .build()
+            .map_err(|error| Error::General(error.to_string()))?;
+        let mut server = ServerConfig::builder_with_details(Arc::clone(&crypto.0), Arc::new(WallTime(0)))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(own);
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        Ok(Self { cluster: credentials.cluster, client, server })
+    }
+
+    /// Starts a handshake that succeeds only with `peer`.
+    pub fn connect(&self, peer: NodeId, wall_ms: u64) -> Result<Connection, Error> {
+        let mut config = self.client.clone();
+        config.time_provider = Arc::new(WallTime(wall_ms));
+        start_client(config, node_name(self.cluster, peer))
+    }
+
+    /// Starts a handshake with a member or an anonymous client.
+    pub fn accept(&self, wall_ms: u64) -> Result<Connection, Error> {
+        let mut config = self.server.clone();
+        config.time_provider = Arc::new(WallTime(wall_ms));
+        Ok(ServerConnection::new(Arc::new(config))?.into())
+    }
+
+    /// Returns true if `chain`, which a handshake has verified, belongs to `node`.
+    pub fn is_node(&self, chain: &[CertificateDer<'_>], node: NodeId) -> bool {
+        let certificate = chain.first().and_then(|first| ParsedCertificate::try_from(first).ok());
+        certificate.is_some_and(|it| verify_server_name(&it, &node_name(self.cluster, node)).is_ok())
+    }
+}
+
+/// Starts an anonymous handshake that succeeds only with node `server` of the token's cluster.
+pub(crate) fn connect_pinned(
+    crypto: &Crypto,
+    token: &JoinToken,
+    server: NodeId,
+    wall_ms: u64,
+) -> Result<Connection, Error> {
+    let verifier = PinnedCa { pin: token.ca_pin, algorithms: crypto.0.signature_verification_algorithms };
+    let builder = client_builder(crypto, wall_ms).dangerous();
+    let config = builder.with_custom_certificate_verifier(Arc::new(verifier)).with_no_client_auth();
+    start_client(config, node_name(token.cluster, server))
+}
+
+pub(crate) fn verify_identity(credentials: &Credentials, key: &PrivateKey) -> Result<(), Error> {
+    let crypto = Crypto::default();
+    certified_key(&crypto, credentials, key)?.keys_match()?;
+    verify_node(
+        &credentials.certificate.der(),
+        credentials.ca_certificate.der(),
+        &node_name(credentials.cluster, credentials.node),
+        UnixTime::since_unix_epoch(Duration::ZERO),
+        &crypto.0.signature_verification_algorithms,
+    )
+}
+
+fn verify_node(
+    certificate: &CertificateDer<'_>,
+    ca: CertificateDer<'_>,
+    name: &ServerName<'_>,
+    now: UnixTime,
+    algorithms: &WebPkiSupportedAlgorithms,
+) -> Result<(), Error> {
+    let certificate = ParsedCertificate::try_from(certificate)?;
+    verify_server_cert_signed_by_trust_anchor(&certificate, &roots(ca)?, &[], now, algorithms.all)?;
+    verify_server_name(&certificate, name)
+}
+
+fn roots(ca: CertificateDer<'_>) -> Result<RootCertStore, Error> {
+    let mut roots = RootCertStore::empty();
+    roots.add(ca)?;
+    Ok(roots)
+}
+
+/// The chain includes the CA certificate, because a joiner has only its hash.
+fn certified_key(
+    crypto: &Crypto,
+    credentials: &Credentials,
+    key: &PrivateKey,
+) -> Result<CertifiedKey, Error> {
+    let chain = vec![credentials.certificate.der(), credentials.ca_certificate.der()];
+    Ok(CertifiedKey::new(chain, crypto.0.key_provider.load_private_key(key.der())?))
+}
+
+fn client_builder(crypto: &Crypto, wall_ms: u64) -> ConfigBuilder<ClientConfig, WantsVerifier> {
+    ClientConfig::builder_with_details(Arc::clone(&crypto.0), Arc::new(WallTime(wall_ms)))
+        .with_protocol_versions(&[&TLS13])
+        .expect("the provider supports TLS 1.3")
+}
+
+fn start_client(mut config: ClientConfig, name: ServerName<'static>) -> Result<Connection, Error> {
+    config.resumption = Resumption::disabled();
+    config.enable_sni = false;
+    Ok(ClientConnection::new(Arc::new(config), name)?.into())
+}
+
+/// Trusts the certificate in the server's chain whose SHA-256 is `pin`, and nothing else.
+#[derive(Debug)]
+struct PinnedCa {
+    pin: [u8; 32],
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for PinnedCa {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let ca = intermediates.iter().find(|ca| sha256(ca) == self.pin);
+        let ca = ca.ok_or(CertificateError::UnknownIssuer)?;
+        // The CA certificate is public, so presenting it proves nothing until the signature is verified.
+        verify_node(end_entity, ca.clone(), name, now, &self.algorithms)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        _: &[u8],
+        _: &CertificateDer<'_>,
+        _: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        Err(Error::General("TLS 1.2 is not supported".into()))
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        vec![SignatureScheme::ED25519]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::ClusterCa;
+    use crate::token::Secret;
+
+    fn key(byte: u8) -> PrivateKey {
+        PrivateKey::from_secret_bytes([byte; 32])
+    }
+
+    fn shake(mut client: Connection, mut server: Connection) -> Result<(), Error> {
+        fn transfer(from: &mut Connection, to: &mut Connection) -> Result<(), Error> {
+            let mut bytes = Vec::new();
+            while from.wants_write() {
+                from.write_tls(&mut bytes).unwrap();
+            }
+            to.read_tls(&mut &bytes[..]).unwrap();
+            to.process_new_packets().map(drop)
+        }
+        transfer(&mut client, &mut server)?;
+        transfer(&mut server, &mut client)?;
+        transfer(&mut client, &mut server)?;
+        assert!(!client.is_handshaking() && !server.is_handshaking());
+        Ok(())
+    }
+
+    /// These impostors trust the real CA and present its certificate, so only the signatures expose them.
+    #[test]
+    fn forged_and_stolen_certificates_fail_in_every_role() {
+        let (crypto, node) = (Crypto::default(), NodeId(1));
+        let ca = ClusterCa::create(ClusterId(1), key(1));
+        let real = ca.issue(node, &key(2).public_key());
+        let forged = ClusterCa::create(ClusterId(1), key(9)).issue(node, &key(3).public_key());
+        let forged = Credentials { ca_certificate: real.ca_certificate.clone(), ..forged };
+        let ca_pin = sha256(&ca.certificate().0);
+        let token = JoinToken { cluster: ClusterId(1), ca_pin, secret: Secret([0; 32]), servers: Vec::new() };
+        let honest = Tls::build(&crypto, &real, &key(2)).unwrap();
+        for (credentials, key, is_genuine) in
+            [(&real, key(2), true), (&real, key(3), false), (&forged, key(3), false)]
+        {
+            let other = Tls::build(&crypto, credentials, &key).unwrap();
+            let results = [
+                shake(honest.connect(node, 0).unwrap(), other.accept(0).unwrap()),
+                shake(other.connect(node, 0).unwrap(), honest.accept(0).unwrap()),
+                shake(connect_pinned(&crypto, &token, node, 0).unwrap(), other.accept(0).unwrap()),
+            ];
+            let expected = if is_genuine { Ok(()) } else { Err(CertificateError::BadSignature.into()) };
+            assert_eq!(results, [expected.clone(), expected.clone(), expected]);
+        }
+    }
+}
