@@ -17,6 +17,9 @@ pub const COPY_PATH: CopyPath = CopyPath::Bounce;
 const TLS_READ_BYTES: usize = 64 << 10;
 /// The read-ahead without TLS, in bytes. It saves system calls for small frames, but has to be copied.
 const READ_AHEAD_BYTES: usize = 16 << 10;
+/// The most that one poll passes to rustls without obtaining data, in bytes: twice the largest record. rustls
+/// accepts any number of session tickets, with which a peer could otherwise keep the reactor in one poll.
+const FRUITLESS_BYTES_MAX: usize = 2 * ((16 << 10) + 256);
 /// Copies of each received byte with TLS: into rustls, into its plaintext queue, and out of it.
 const TLS_RECEIVE_COPIES: usize = 3;
 
@@ -46,7 +49,7 @@ impl<S: Stream> Link<S> {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<Result<usize, ConnectionError>> {
-        // The loop is bounded, because rustls limits consecutive records without application data.
+        let mut fruitless_bytes = 0;
         while let Some(tls) = &mut self.tls {
             match tls.reader().read(out) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -56,11 +59,16 @@ impl<S: Stream> Link<S> {
                     return Poll::Ready(Ok(len));
                 }
             }
+            if fruitless_bytes > FRUITLESS_BYTES_MAX {
+                return Poll::Ready(Err(ConnectionError::Protocol("TLS records without data")));
+            }
             if self.staged.is_empty() {
                 ready!(self.poll_socket(cx, &mut []))?;
             } else {
                 let read = tls.read_tls(&mut &self.staging[self.staged.clone()]);
-                self.staged.start += read.map_err(|error| ConnectionError::Tls(error.to_string()))?;
+                let len = read.map_err(|error| ConnectionError::Tls(error.to_string()))?;
+                self.staged.start += len;
+                fruitless_bytes += len;
                 tls.process_new_packets()?;
             }
         }

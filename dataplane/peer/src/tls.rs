@@ -210,15 +210,25 @@ impl ServerCertVerifier for PinnedCa {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+    use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+    use std::net::SocketAddr;
+    use std::task::{Context, Poll, Waker};
+
+    use ashlar_env::Stream;
+    use ashlar_env::net::NetError;
+
     use super::*;
+    use crate::error::ConnectionError;
     use crate::identity::ClusterCa;
+    use crate::link::Link;
     use crate::token::Secret;
 
     fn key(byte: u8) -> PrivateKey {
         PrivateKey::from_secret_bytes([byte; 32])
     }
 
-    fn shake(mut client: Connection, mut server: Connection) -> Result<(), Error> {
+    fn shake(mut client: Connection, mut server: Connection) -> Result<[Connection; 2], Error> {
         fn transfer(from: &mut Connection, to: &mut Connection) -> Result<(), Error> {
             let mut bytes = Vec::new();
             while from.wants_write() {
@@ -231,7 +241,61 @@ mod tests {
         transfer(&mut server, &mut client)?;
         transfer(&mut client, &mut server)?;
         assert!(!client.is_handshaking() && !server.is_handshaking());
-        Ok(())
+        Ok([client, server])
+    }
+
+    /// The socket of a peer that sends faster than this node reads.
+    struct AlwaysReadable(RefCell<io::Cursor<Vec<u8>>>);
+
+    impl Stream for AlwaysReadable {
+        fn peer_addr(&self) -> SocketAddr {
+            unreachable!()
+        }
+
+        fn local_addr(&self) -> SocketAddr {
+            unreachable!()
+        }
+
+        fn poll_recv(
+            &self,
+            _: &mut Context<'_>,
+            bufs: &mut [IoSliceMut<'_>],
+        ) -> Poll<Result<usize, NetError>> {
+            Poll::Ready(Ok(self.0.borrow_mut().read_vectored(bufs).unwrap()))
+        }
+
+        fn poll_send(&self, _: &mut Context<'_>, _: &[IoSlice<'_>]) -> Poll<Result<usize, NetError>> {
+            unreachable!()
+        }
+
+        fn shutdown(&self) {}
+    }
+
+    #[test]
+    fn records_without_data_cannot_hold_the_reactor() {
+        let credentials = ClusterCa::create(ClusterId(1), key(1)).issue(NodeId(1), &key(2).public_key());
+        let mut tls = Tls::build(&Crypto::default(), &credentials, &key(2)).unwrap();
+        tls.server.session_storage = rustls::server::ServerSessionMemoryCache::new(4);
+        // One ticket per record, so that the limit of rustls on partial messages does not apply.
+        tls.server.max_fragment_size = Some(5 + 81);
+        for (tickets, expected) in
+            [(2, Ok(1)), (2000, Err(ConnectionError::Protocol("TLS records without data")))]
+        {
+            tls.server.send_tls13_tickets = tickets;
+            let [client, mut server] =
+                shake(tls.connect(NodeId(1), 0).unwrap(), tls.accept(0).unwrap()).unwrap();
+            server.set_buffer_limit(None);
+            server.writer().write_all(b"a").unwrap();
+            let mut bytes = Vec::new();
+            while server.wants_write() {
+                server.write_tls(&mut bytes).unwrap();
+            }
+            let mut link = Link::new(AlwaysReadable(io::Cursor::new(bytes).into()), Some(client));
+            assert_eq!(
+                link.poll_recv(&mut Context::from_waker(Waker::noop()), &mut [0]),
+                Poll::Ready(expected)
+            );
+        }
     }
 
     /// These impostors trust the real CA and present its certificate, so only the signatures expose them.
@@ -255,7 +319,10 @@ mod tests {
                 shake(connect_pinned(&crypto, &token, node, 0).unwrap(), other.accept(0).unwrap()),
             ];
             let expected = if is_genuine { Ok(()) } else { Err(CertificateError::BadSignature.into()) };
-            assert_eq!(results, [expected.clone(), expected.clone(), expected]);
+            assert_eq!(
+                results.map(|result| result.map(drop)),
+                [expected.clone(), expected.clone(), expected]
+            );
         }
     }
 }
