@@ -16,7 +16,7 @@ use crate::config::{Config, Encryption, Planted, ServiceId, Windows};
 use crate::connection;
 use crate::error::{ConnectionError, Refusal};
 use crate::handshake::Handshake;
-use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms};
+use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms, join_statement};
 use crate::identity::{Credentials, Identity, NodeId};
 use crate::join::{JoinFuture, JoinGrant, JoinRequest};
 use crate::link::Link;
@@ -37,6 +37,7 @@ pub trait Membership: 'static {
     /// Decides a join, typically by committing [`TokenRecord::redeem`](crate::TokenRecord::redeem). Anyone
     /// who can reach the port can cause this call. The future is dropped if the handshake times out or is
     /// evicted. A node whose state may be stale answers [`Refusal::Unavailable`], not `UnknownToken`.
+    /// A grant is refused unless [`Self::is_member`] returns true for its node when the future completes.
     fn join(&self, request: JoinRequest) -> JoinFuture<'_>;
 }
 
@@ -253,11 +254,23 @@ impl<E: Env> Endpoint<E> {
             return Err(Refusal::Unavailable.into());
         }
         match hello.purpose {
-            Purpose::Join { secret, key, details } => {
+            Purpose::Join { secret, key, signature, details } => {
+                // A used token still answers its key, and anyone can learn a node's public key.
+                if !key.has_signed(&join_statement(&secret, &details), &signature) {
+                    return Err(Refusal::NotAuthenticated.into());
+                }
                 let request = JoinRequest { token: secret.hash(), key, details, source };
                 let JoinGrant { credentials, details } = shared.membership.join(request).await?;
-                assert!(details.len() <= DETAILS_BYTES_MAX, "the control state bounds a grant's details");
+                if details.len() > DETAILS_BYTES_MAX {
+                    return Err(
+                        Refusal::Rejected("the cluster's answer to the join is too large".into()).into()
+                    );
+                }
                 let Credentials { node, certificate, .. } = credentials;
+                // The node may have been removed since it first used the token.
+                if !shared.membership.is_member(node) {
+                    return Err(Refusal::NotMember.into());
+                }
                 Ok((Answer::Joined { node, certificate, details }, None))
             }
             Purpose::Connect { node, client, allows_plaintext } => {

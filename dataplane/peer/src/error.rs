@@ -16,8 +16,8 @@ pub enum Refusal {
         /// The server's newest version.
         max: u16,
     },
-    /// The client has no certificate for the node that it claims to be.
-    #[error("the client has no certificate for the node that it claims to be")]
+    /// The client has no certificate for the node that it claims to be, or a joiner does not hold its key.
+    #[error("the client has not proved the identity that it claims")]
     NotAuthenticated,
     /// The server's control state does not list the client.
     #[error("the server does not list this node as a member of the cluster")]

@@ -65,16 +65,19 @@ pub(crate) struct Hello {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
     /// Opens a connection for calls. `client` is the same for all connections of one `Client`.
-    Connect {
-        node: NodeId,
-        client: u64,
-        allows_plaintext: bool,
-    },
+    Connect { node: NodeId, client: u64, allows_plaintext: bool },
     Join {
         secret: Secret,
         key: PublicKey,
+        /// The signature of [`join_statement`] by `key`.
+        signature: [u8; 64],
         details: Vec<u8>,
     },
+}
+
+/// Returns what a joiner signs. The prefix distinguishes it from what the same key signs in TLS.
+pub(crate) fn join_statement(secret: &Secret, details: &[u8]) -> Vec<u8> {
+    [&b"ashlar join\0"[..], &secret.0, details].concat()
 }
 
 impl Hello {
@@ -89,10 +92,11 @@ impl Hello {
                 out.extend(client.to_le_bytes());
                 out.push((*allows_plaintext).into());
             }
-            Purpose::Join { secret, key, details } => {
+            Purpose::Join { secret, key, signature, details } => {
                 out.push(2);
                 out.extend(secret.0);
                 out.extend(key.0);
+                out.extend(signature);
                 put_blob(&mut out, details);
             }
         }
@@ -127,6 +131,7 @@ impl Purpose {
             2 => Some(Self::Join {
                 secret: Secret(cursor.array()?),
                 key: PublicKey(cursor.array()?),
+                signature: cursor.array()?,
                 details: cursor.blob(DETAILS_BYTES_MAX)?.into(),
             }),
             _ => None,

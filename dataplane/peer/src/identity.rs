@@ -11,7 +11,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose,
     PublicKeyData, SerialNumber, SignatureAlgorithm,
 };
-use ring::signature::{Ed25519KeyPair, KeyPair};
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 
 use crate::tls;
@@ -52,6 +52,12 @@ impl Certificate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey(pub [u8; 32]);
 
+impl PublicKey {
+    pub(crate) fn has_signed(&self, message: &[u8], signature: &[u8; 64]) -> bool {
+        UnparsedPublicKey::new(&ED25519, &self.0).verify(message, signature).is_ok()
+    }
+}
+
 /// An Ed25519 private key. `Debug` does not print it.
 #[derive(Clone)]
 pub struct PrivateKey([u8; 32]);
@@ -77,8 +83,15 @@ impl PrivateKey {
     /// Returns the public key.
     #[must_use]
     pub fn public_key(&self) -> PublicKey {
-        let pair = Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed");
-        PublicKey(pair.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
+        PublicKey(self.pair().public_key().as_ref().try_into().expect("a public key has 32 bytes"))
+    }
+
+    pub(crate) fn sign(&self, message: &[u8]) -> [u8; 64] {
+        self.pair().sign(message).as_ref().try_into().expect("a signature has 64 bytes")
+    }
+
+    fn pair(&self) -> Ed25519KeyPair {
+        Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed")
     }
 
     pub(crate) fn der(&self) -> PrivateKeyDer<'static> {
@@ -296,10 +309,31 @@ mod tests {
     #[test]
     fn a_node_cannot_issue_certificates() {
         let ca = ClusterCa::create(ClusterId(1), key(1));
-        let node = ca.issue(NodeId(7), &key(3).public_key());
-        let forged = ClusterCa { key: key(3), ..ca }.issue(NodeId(8), &key(4).public_key());
-        assert_eq!(forged.ca_certificate, node.ca_certificate);
-        assert!(Identity::new(forged, key(4)).is_err());
+        let subject = || base_params(format!("Ashlar node {:016x}", 7), &[]);
+        let leaf = base_params("leaf".into(), &[])
+            .signed_by(&Subject(&key(4).public_key()), &Issuer::new(subject(), key(3).signer()))
+            .unwrap();
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(ca.certificate.der()).unwrap();
+        let is_trusted_through = |intermediate| {
+            rustls::client::verify_server_cert_signed_by_trust_anchor(
+                &leaf.der().try_into().unwrap(),
+                &roots,
+                &[intermediate],
+                rustls::pki_types::UnixTime::since_unix_epoch(std::time::Duration::ZERO),
+                tls::Crypto::default().0.signature_verification_algorithms.all,
+            )
+            .is_ok()
+        };
+        assert!(!is_trusted_through(ca.issue(NodeId(7), &key(3).public_key()).certificate.der()));
+
+        // The same name and key with an authority's rights, to show that the chain is otherwise valid.
+        let mut params = subject();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let issuer = Issuer::new(ca_params(ca.cluster), ca.key.signer());
+        assert!(is_trusted_through(
+            params.signed_by(&Subject(&key(3).public_key()), &issuer).unwrap().into()
+        ));
     }
 
     #[test]

@@ -9,12 +9,12 @@ use ashlar_env::Env;
 use crate::config::Config;
 use crate::error::{ConnectionError, Refusal};
 use crate::handshake::dial;
-use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose};
+use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, join_statement};
 use crate::identity::{Certificate, Credentials, Identity, NodeId, PrivateKey, PublicKey, sha256};
 use crate::tls;
 use crate::token::{JoinToken, TokenHash};
 
-/// A stranger's request to join. Nothing in it has been verified.
+/// A stranger's request to join. The only verified fact is that the stranger holds the private half of `key`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     /// The hash of the secret that the joiner presented.
@@ -66,8 +66,8 @@ pub async fn join(
     if details.len() > DETAILS_BYTES_MAX {
         return Err(ConnectionError::Protocol("oversized join details"));
     }
-    let purpose =
-        Purpose::Join { secret: token.secret.clone(), key: key.public_key(), details: details.into() };
+    let (secret, signature) = (token.secret.clone(), key.sign(&join_statement(&token.secret, details)));
+    let purpose = Purpose::Join { secret, key: key.public_key(), signature, details: details.into() };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let mut result = Err(Refusal::Unavailable.into());
     for server in &token.servers {

@@ -17,7 +17,8 @@ use crate::frame::{Args, Credit, Header, Kind, Message, Tag};
 use crate::identity::NodeId;
 
 /// A received request or one-way message. It occupies its part of the service's window until it is answered
-/// or dropped, so a service applies backpressure by holding it.
+/// or dropped, so a service applies backpressure by holding it. Each connection has a new window, so a
+/// service that can stall must also limit the requests that it takes, or drop those that are cancelled.
 pub struct Request {
     /// The arguments and the payload.
     pub message: Message,

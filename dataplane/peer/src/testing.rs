@@ -21,12 +21,12 @@ use crate::calls::Calls;
 pub use crate::config::Planted;
 use crate::frame::{HEADER_BYTES, Header};
 use crate::handshake::{Handshake, dial};
-use crate::hello::{Answer, Hello, Purpose, Terms};
+use crate::hello::{Answer, Hello, Purpose, Terms, join_statement};
 use crate::link::Link;
 use crate::{
     Certificate, ClusterCa, ClusterId, Config, ConnectionError, Credentials, Crypto, Encryption, Endpoint,
-    Identity, JoinFuture, JoinRequest, JoinToken, Membership, NodeId, Outgoing, PrivateKey, Refusal,
-    ReplySpace, Service, ServiceId, client, connection, tls,
+    Identity, JoinFuture, JoinRequest, JoinToken, Membership, NodeId, Outgoing, PrivateKey, PublicKey,
+    Refusal, ReplySpace, Service, ServiceId, client, connection, tls,
 };
 
 /// Returns primitives without randomness, and therefore without secrecy. The simulator hashes every byte that
@@ -128,6 +128,28 @@ pub async fn connect_anonymously(
     let start_tls = || tls::connect_pinned(&config.crypto, token, server, 0);
     let (_, answer) = dial(env, config, address, start_tls, &hello).await?;
     Terms::from_answer(answer, &config.versions, false).map(drop)
+}
+
+/// Asks the token's first server to certify `claim`, while holding only `key`.
+///
+/// # Errors
+/// The server's refusal, or the failure of the handshake.
+pub async fn join_as(
+    env: &impl Env,
+    config: &Config,
+    token: &JoinToken,
+    key: &PrivateKey,
+    claim: PublicKey,
+) -> Result<(), ConnectionError> {
+    let (server, address) = token.servers[0];
+    let signature = key.sign(&join_statement(&token.secret, &[]));
+    let purpose = Purpose::Join { secret: token.secret.clone(), key: claim, signature, details: Vec::new() };
+    let hello = Hello { versions: config.versions.clone(), purpose };
+    let start_tls = || tls::connect_pinned(&config.crypto, token, server, 0);
+    match dial(env, config, address, start_tls, &hello).await?.1 {
+        Answer::Refused(refusal) => Err(refusal.into()),
+        _ => Ok(()),
+    }
 }
 
 /// Encodes a frame with correct CRCs, whether or not it is valid. `sizes` are the header's `args_bytes`,
@@ -358,7 +380,7 @@ pub fn fuzz_seeds<E: Env>(endpoint: &Endpoint<E>) -> Vec<(&'static str, Vec<u8>)
         ("raw_requests", [2, 9], requests.concat()),
         ("client_hello", [3, 9], client_hello),
         ("connect", [4, 0], hello(Purpose::Connect { node: NODE, client: 1, allows_plaintext: false })),
-        ("join", [4, 0], hello(Purpose::Join { secret, key, details: vec![1; 8] })),
+        ("join", [4, 0], hello(Purpose::Join { secret, key, signature: [1; 64], details: vec![1; 8] })),
         ("accepted", [5, 0], Answer::Accepted(terms).encode()),
         ("joined", [5, 0], joined.encode()),
         ("token", [6, 0], vec![4; 95]),

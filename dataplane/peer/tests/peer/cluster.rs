@@ -73,6 +73,8 @@ pub struct Directory {
     pub tokens: RefCell<BTreeMap<TokenHash, TokenRecord>>,
     /// The number of join requests that have reached this state.
     pub joins: Cell<u64>,
+    /// A grant's details are those of the request, followed by these bytes.
+    pub grant_suffix: RefCell<Vec<u8>>,
     control: Control,
 }
 
@@ -91,7 +93,8 @@ impl Membership for Directory {
                 self.control.time().0 / 1_000_000,
                 NodeId(100 + self.joins.get()),
             )?;
-            Ok(JoinGrant { credentials: self.ca.issue(node, &request.key), details: request.details })
+            let details = [&request.details[..], &self.grant_suffix.borrow()].concat();
+            Ok(JoinGrant { credentials: self.ca.issue(node, &request.key), details })
         })
     }
 }
@@ -112,10 +115,17 @@ pub struct Node {
 impl Cluster {
     /// Creates a cluster whose id is always the same, and whose authority has key number `ca_key`.
     pub fn new(control: Control, ca_key: u64) -> Self {
-        let (removed, tokens, joins) = Default::default();
+        let (removed, tokens, joins, grant_suffix) = Default::default();
         let ca = ClusterCa::create(ClusterId(42), key(ca_key));
         Self {
-            directory: Rc::new(Directory { ca, removed, tokens, joins, control: control.clone() }),
+            directory: Rc::new(Directory {
+                ca,
+                removed,
+                tokens,
+                joins,
+                grant_suffix,
+                control: control.clone(),
+            }),
             control,
         }
     }

@@ -3,6 +3,8 @@
 use std::future::poll_fn;
 use std::io::{IoSlice, IoSliceMut};
 use std::path::Path;
+use std::pin::pin;
+use std::task::{Context, Waker};
 
 use ashlar_env::{Clock, Net, Spawn, Stream};
 use ashlar_peer::CallError::NotSent;
@@ -70,10 +72,11 @@ fn a_removed_node_is_cut_off_in_both_directions() {
         sleep(&env, ms(100)).await;
         assert_eq!(cluster.control.connection_count(server.env.node()), 2);
         cluster.directory.removed.borrow_mut().insert(removed.id);
-        let server = server.echoing(BULK);
+        let received = pin!(server.endpoint.receive(BULK)).poll(&mut Context::from_waker(Waker::noop()));
+        assert!(received.is_pending(), "a request that had arrived is not executed");
         let error = server.call(&outbound, BULK, &[]).await.unwrap_err();
         assert_eq!(error, NotSent(Cause::Connection(NotMember(removed.id))));
-        assert!(waiting.await.is_err(), "a request that had arrived is not executed");
+        assert!(waiting.await.is_err());
         let error = removed.call(&inbound, BULK, &[]).await.unwrap_err();
         assert_eq!(error, NotSent(Cause::Connection(Refused(Refusal::NotMember))));
 

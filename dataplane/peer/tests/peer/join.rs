@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use ashlar_peer::ConnectionError::{Refused, Untrusted};
-use ashlar_peer::{Config, Encryption, JoinToken, NodeId, Refusal, TokenRecord, join};
+use ashlar_peer::{Config, Encryption, JoinToken, NodeId, Refusal, TokenRecord, join, testing};
 use ashlar_sim::{Profile, Rate, SimEnv};
 
 use crate::cluster::*;
@@ -31,6 +31,40 @@ fn a_token_admits_one_node_which_can_then_make_calls() {
             join(&env, &config(), &token, &key(51), &[]).await.unwrap_err(),
             Refused(Refusal::TokenUsed)
         );
+    });
+}
+
+/// Every node shows its public key to anyone who connects, and used tokens linger in shell histories.
+#[test]
+fn a_used_token_is_worthless_without_the_private_key() {
+    run(async |cluster, env| {
+        let token = issue(&cluster, &env, &[cluster.node(1).contact()]);
+        let attempt =
+            async |held| testing::join_as(&env, &config(), &token, &key(held), key(50).public_key()).await;
+        assert_eq!(attempt(50).await, Ok(()));
+        assert_eq!(attempt(51).await, Err(Refused(Refusal::NotAuthenticated)));
+        assert_eq!(cluster.directory.joins.get(), 1);
+    });
+}
+
+#[test]
+fn a_removed_node_cannot_repeat_its_join() {
+    run(async |cluster, env| {
+        let token = issue(&cluster, &env, &[cluster.node(1).contact()]);
+        let joined = join(&env, &config(), &token, &key(50), &[]).await.unwrap();
+        cluster.directory.removed.borrow_mut().insert(joined.identity.credentials().node);
+        let repeated = join(&env, &config(), &token, &key(50), &[]).await;
+        assert_eq!(repeated.map(drop), Err(Refused(Refusal::NotMember)));
+    });
+}
+
+#[test]
+fn an_oversized_grant_is_refused() {
+    run(async |cluster, env| {
+        let token = issue(&cluster, &env, &[cluster.node(1).contact()]);
+        cluster.directory.grant_suffix.replace(vec![1]);
+        let error = join(&env, &config(), &token, &key(50), &[7; 4096]).await.unwrap_err();
+        assert!(matches!(error, Refused(Refusal::Rejected(_))), "{error}");
     });
 }
 
