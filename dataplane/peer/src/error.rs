@@ -73,7 +73,7 @@ pub enum ConnectionError {
     /// The server dropped the connection because too many handshakes were in progress.
     #[error("too many handshakes are in progress")]
     Overloaded,
-    /// The same client has opened a newer connection.
+    /// The client has opened a newer connection.
     #[error("replaced by a newer connection")]
     Superseded,
     /// A message is malformed, corrupt or not allowed.

@@ -19,7 +19,7 @@ const TLS_READ_BYTES: usize = 64 << 10;
 const READ_AHEAD_BYTES: usize = 16 << 10;
 /// The most that one poll passes to rustls without obtaining data, in bytes: twice the largest record. rustls
 /// accepts any number of session tickets, with which a peer could otherwise keep the reactor in one poll.
-const FRUITLESS_BYTES_MAX: usize = 2 * ((16 << 10) + 256);
+const OVERHEAD_BYTES_MAX: usize = 2 * ((16 << 10) + 256);
 /// Copies of each received byte with TLS: into rustls, into its plaintext queue, and out of it.
 const TLS_RECEIVE_COPIES: usize = 3;
 
@@ -49,7 +49,7 @@ impl<S: Stream> Link<S> {
         cx: &mut Context<'_>,
         out: &mut [u8],
     ) -> Poll<Result<usize, ConnectionError>> {
-        let mut fruitless_bytes = 0;
+        let mut overhead_bytes = 0;
         while let Some(tls) = &mut self.tls {
             match tls.reader().read(out) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
@@ -59,7 +59,7 @@ impl<S: Stream> Link<S> {
                     return Poll::Ready(Ok(len));
                 }
             }
-            if fruitless_bytes > FRUITLESS_BYTES_MAX {
+            if overhead_bytes > OVERHEAD_BYTES_MAX {
                 return Poll::Ready(Err(ConnectionError::Protocol("TLS records without data")));
             }
             if self.staged.is_empty() {
@@ -68,7 +68,7 @@ impl<S: Stream> Link<S> {
                 let read = tls.read_tls(&mut &self.staging[self.staged.clone()]);
                 let len = read.map_err(|error| ConnectionError::Tls(error.to_string()))?;
                 self.staged.start += len;
-                fruitless_bytes += len;
+                overhead_bytes += len;
                 tls.process_new_packets()?;
             }
         }

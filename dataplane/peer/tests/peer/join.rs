@@ -20,8 +20,8 @@ pub fn issue(cluster: &Cluster, env: &SimEnv, servers: &[(NodeId, SocketAddr)]) 
 fn a_token_admits_one_node_which_can_then_make_calls() {
     run(async |cluster, env| {
         let server = cluster.node(1).echoing(CONTROL);
-        let nobody = (NodeId(9), (env.node().ip(0), 1).into());
-        let token = issue(&cluster, &env, &[nobody, server.contact()]);
+        let unreachable = (NodeId(9), (env.node().ip(0), 1).into());
+        let token = issue(&cluster, &env, &[unreachable, server.contact()]);
         let joined = join(&env, &config(), &token, &key(50), &[7; 4096]).await.unwrap();
         assert_eq!(joined.details, [7; 4096]);
         let node = cluster.start(cluster.machine(), &joined.identity, config());

@@ -30,7 +30,7 @@ const MARKS: [&str; 9] = [
 /// A request's sender and number.
 type Key = (NodeId, u64);
 
-/// What the clients and the server have observed.
+/// The observations of the clients and the server.
 #[derive(Default)]
 struct History {
     executed: RefCell<BTreeSet<Key>>,
