@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::{fs, io};
 
-use ashlar_cluster::api::{AllowHostRequest, CreateHostRequest, CreateTargetRequest};
-use ashlar_cluster::state::{
+use ashlar_control::api::{AllowHostRequest, CreateHostRequest, CreateTargetRequest};
+use ashlar_state::{
     Action, Backing, ChapSecret, Command, Compression, NewClone, NewDevice, NewHost, NewTarget, NewVolume,
     QosLimits, State,
 };
@@ -187,7 +187,7 @@ fn requests() -> Seeds {
     }
     seeds.push(("commands".into(), lines));
     seeds.push(("state".into(), [vec![8], state.encode()].concat()));
-    let version_1 = include_bytes!("../../cluster/src/state/tests/version1.json");
+    let version_1 = include_bytes!("../../cluster/state/src/tests/version1.json");
     seeds.push(("state-1".into(), [&[8], version_1.as_slice()].concat()));
     seeds
 }

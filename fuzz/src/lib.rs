@@ -1,14 +1,14 @@
 //! Fuzz targets for input from files, disks and the API, as functions. `examples/seeds.rs` writes the
 //! corpora.
 
-use ashlar_cluster::api::{
+use ashlar_config::{Bytes, Config, duration};
+use ashlar_control::api::{
     AddDeviceRequest, AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CloneVolumeRequest,
     CreateHostRequest, CreateSnapshotRequest, CreateTargetRequest, CreateVolumeRequest,
     RestoreSnapshotRequest, UpdateGroupRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
-use ashlar_cluster::state::{Command, SnapshotName, SnapshotVolumeName, State};
-use ashlar_config::{Bytes, Config, duration};
 use ashlar_env::reservation::{HostId, ReservationAction, ReservationType};
+use ashlar_state::{Command, SnapshotName, SnapshotVolumeName, State};
 use ashlar_volume::Reservations;
 use serde_json::Value;
 

@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use ashlar_cluster::api::HostView;
-use ashlar_cluster::client::ClientError;
-use ashlar_cluster::state::{CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_USUAL_MAX, ChapSecret};
+use ashlar_api::client::ClientError;
+use ashlar_control::api::HostView;
+use ashlar_state::{CHAP_SECRET_CHARS_MAX, CHAP_SECRET_CHARS_USUAL_MAX, ChapSecret};
 use serde::Serialize;
 
 use super::error::{CliError, Exit};

@@ -4,10 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use ashlar_cluster::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
-use ashlar_cluster::state::{LaneRecord, State};
-use ashlar_cluster::store::{FILE_NAME, Store, abort_marker_path};
 use ashlar_config::Bytes;
+use ashlar_control::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
+use ashlar_control::store::{FILE_NAME, Store, abort_marker_path};
 use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
@@ -15,6 +14,7 @@ use ashlar_engine::segment::ReplicaSet;
 use ashlar_runtime::{
     Device, OpenDevice, OpenError, OpenOptions, ReactorEnv, Runtime, RuntimeConfig, Spin, usable_cores,
 };
+use ashlar_state::{LaneRecord, State};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

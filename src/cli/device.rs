@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use ashlar_cluster::api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
 use ashlar_config::Bytes;
+use ashlar_control::api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
 use clap::{Args, Subcommand};
 use uuid::Uuid;
 

@@ -1,6 +1,6 @@
 //! `ashlar host`: initiators that may connect.
 
-use ashlar_cluster::api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
+use ashlar_control::api::{ChapMode, ChapRequest, CreateHostRequest, HostList, HostView, UpdateHostRequest};
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::chap::{SecretPair, SecretSource, show_once};

@@ -22,7 +22,7 @@ mod volume;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use ashlar_cluster::client::Client;
+use ashlar_api::client::Client;
 use ashlar_config::Config;
 use clap::{Args, Parser, Subcommand};
 

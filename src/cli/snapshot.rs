@@ -1,9 +1,9 @@
 //! `ashlar snapshot`: snapshots of volume groups.
 
-use ashlar_cluster::api::{DiffView, ExtentView, SnapshotList, SnapshotView};
-use ashlar_cluster::client::Client;
-use ashlar_cluster::state::{SnapshotVolumeName, VolumeName, name_in_group};
+use ashlar_api::client::Client;
 use ashlar_config::Bytes;
+use ashlar_control::api::{DiffView, ExtentView, SnapshotList, SnapshotView};
+use ashlar_state::{SnapshotVolumeName, VolumeName, name_in_group};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 

@@ -3,8 +3,8 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
-use ashlar_cluster::api::{Phase, StatusView};
 use ashlar_config::Bytes;
+use ashlar_control::api::{Phase, StatusView};
 
 use super::error::CliError;
 use super::output::{age, count, fields, or_dash, scrub};

@@ -2,10 +2,10 @@
 
 use std::net::SocketAddr;
 
-use ashlar_cluster::api::{
+use ashlar_config::Bytes;
+use ashlar_control::api::{
     AnaState, AttachVolumeRequest, CreateTargetRequest, TargetList, TargetView, UpdateTargetRequest,
 };
-use ashlar_config::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 

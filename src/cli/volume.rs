@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use ashlar_cluster::api::{
+use ashlar_config::Bytes;
+use ashlar_control::api::{
     Backing, Compression, CreateVolumeRequest, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
     VolumeView,
 };
-use ashlar_cluster::state::round_up_to_block;
-use ashlar_config::Bytes;
+use ashlar_state::round_up_to_block;
 use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::{CliError, Exit};

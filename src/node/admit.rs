@@ -1,8 +1,8 @@
 //! Checks on a disk that an operator names for a new device or a pass-through volume.
 
-use ashlar_cluster::service::{DiskContents, Storage};
-use ashlar_cluster::state::{Action, ApiErrorKind, Backing, DiskIdentity, Reason, State, Volume, VolumeId};
+use ashlar_control::service::{DiskContents, Storage};
 use ashlar_runtime::PCI_PREFIX;
+use ashlar_state::{Action, ApiErrorKind, Backing, DiskIdentity, Reason, State, Volume, VolumeId};
 use uuid::Uuid;
 
 use super::locate::Wanted;

@@ -1,7 +1,7 @@
 //! Applies the node's [`Budget`](super::budget::Budget) to requests for memory volumes and disks.
 
-use ashlar_cluster::state::{Action, Backing, Reason, State, Volume};
 use ashlar_env::units::VolumeId;
+use ashlar_state::{Action, Backing, Reason, State, Volume};
 
 use super::RunningNode;
 

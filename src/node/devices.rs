@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use ashlar_cluster::service::ControlHandle;
-use ashlar_cluster::state::{self, ApiError, ApiErrorKind, State};
 use ashlar_config::{Bytes, Device};
+use ashlar_control::service::ControlHandle;
 use ashlar_env::Instant;
 use ashlar_runtime::{DiskProbe, PCI_PREFIX};
+use ashlar_state::{self as state, ApiError, ApiErrorKind, State};
 use uuid::Uuid;
 
 use super::RunningNode;

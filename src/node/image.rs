@@ -3,12 +3,10 @@
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use ashlar_cluster::state::{
-    Action, ApiError, ApiErrorKind, Backing as Stored, NewVolume, Reason, State, Volume,
-};
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId;
 use ashlar_runtime::{Backend, OpenDevice, OpenError, OpenOptions, PCI_PREFIX};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Backing as Stored, NewVolume, Reason, State, Volume};
 
 use super::locate::{Wanted, image_advice, image_mismatch};
 use super::paths::kept;

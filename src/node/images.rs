@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::state::{self, Action, GroupId, State, Volume};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Spawn};
 use ashlar_runtime::{OpenDevice, ReactorEnv};
+use ashlar_state::{self as state, Action, GroupId, State, Volume};
 
 use super::reservations::Control;
 use super::returning::{LOOK, Tries};
@@ -151,7 +151,7 @@ pub(super) fn watch(env: &ReactorEnv, images: Arc<Images>, control: Control) {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::state::{Backing, Command, NewVolume, QosLimits, VolumeName};
+    use ashlar_state::{Backing, Command, NewVolume, QosLimits, VolumeName};
     use uuid::Uuid;
 
     use super::*;

@@ -4,7 +4,7 @@ use std::fmt;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use ashlar_cluster::state::State;
+use ashlar_state::State;
 
 use super::RunningNode;
 use super::reactor::here;

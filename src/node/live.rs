@@ -5,19 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use ashlar_cluster::api::ReactorLoadView;
-use ashlar_cluster::service::{Live, LiveController, LiveSession, Storage};
-use ashlar_cluster::state::{self, State};
+use ashlar_control::api::ReactorLoadView;
+use ashlar_control::service::{Live, LiveController, LiveSession, Storage};
 use ashlar_env::counts::VolumeCounts;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::controller_manager::ControllerReport;
 use ashlar_nvmeof::view::addresses_on;
+use ashlar_state::{self as state, State};
 
 use super::RunningNode;
 use super::reactor::here;
 
 impl RunningNode {
-    /// See [`ashlar_cluster::service::Node::live`].
+    /// See [`ashlar_control::service::Node::live`].
     pub(super) async fn gather(&self, state: &Arc<State>) -> Live {
         let mut live = Live {
             uptime_ms: u64::try_from((Instant::now() - self.started).as_millis()).unwrap_or(u64::MAX),

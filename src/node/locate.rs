@@ -8,9 +8,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_cluster::state::{Backing, Device, DiskIdentity, State, Volume};
 use ashlar_engine::format::store::PAGE_BYTES;
 use ashlar_runtime::{PCI_PREFIX, PciPath, Sysfs, unclaimed_block_devices};
+use ashlar_state::{Backing, Device, DiskIdentity, State, Volume};
 use uuid::Uuid;
 
 use super::probe::{Contents, Prober, Sighting, Survey};
@@ -352,8 +352,8 @@ impl Locator {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::state::{DeviceState, QosLimits, VolumeId, VolumeName};
     use ashlar_runtime::{DiskNames, DiskProbe};
+    use ashlar_state::{DeviceState, QosLimits, VolumeId, VolumeName};
 
     use super::*;
 

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::api::{LoadView, ScrubView};
-use ashlar_cluster::service::{Live, load_view};
-use ashlar_cluster::state::State;
+use ashlar_control::api::{LoadView, ScrubView};
+use ashlar_control::service::{Live, load_view};
 use ashlar_env::memcpy::{CopyPath, total_copied_bytes};
 use ashlar_runtime::ControllerReport;
+use ashlar_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::MetricType;
@@ -58,7 +58,7 @@ impl NodeMetrics {
         let told =
             live.map(|live| Told { load: Some(load_view(state, live)), space: Space::of(state, live) });
         *self.told.lock().expect("no panic while held") = told.unwrap_or_default();
-        ashlar_cluster::metrics::render(&self.registry)
+        ashlar_control::metrics::render(&self.registry)
     }
 }
 

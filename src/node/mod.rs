@@ -37,12 +37,9 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::Phase;
-use ashlar_cluster::service::{BoxFuture, ControlHandle, Live, Node, Storage, Unanswered};
-use ashlar_cluster::state::{
-    Action, ApiError, ApiErrorKind, Backing as Stored, Event, Reason, State, Volume,
-};
 use ashlar_config::{Config, Cores, Device, Iscsi, Nvmeof, Reactors, Spin};
+use ashlar_control::api::Phase;
+use ashlar_control::service::{BoxFuture, ControlHandle, Live, Node, Storage, Unanswered};
 use ashlar_env::stripes::{STRIPE_BYTES, Stripes};
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::VolumeInfo;
@@ -52,6 +49,7 @@ use ashlar_nvmeof::view::Port;
 use ashlar_runtime::{
     OpenDevice, OpenError, ReactorHandle, Resources, Runtime, RuntimeConfig, Topology, spawn_blocking,
 };
+use ashlar_state::{Action, ApiError, ApiErrorKind, Backing as Stored, Event, Reason, State, Volume};
 use ashlar_volume::SharedReservations;
 use ashlar_volume::qos::Limits;
 use ashlar_volume::striped::info_of;

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use ashlar_cluster::api::Phase;
-use ashlar_cluster::service::{ControlHandle, Node};
-use ashlar_cluster::state::{self, Action, Command, State};
 use ashlar_config::Device;
+use ashlar_control::api::Phase;
+use ashlar_control::service::{ControlHandle, Node};
 use ashlar_env::units::VolumeId;
+use ashlar_state::{self as state, Action, Command, State};
 use futures_lite::future::block_on;
 use uuid::Uuid;
 

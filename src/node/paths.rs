@@ -6,8 +6,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use ashlar_cluster::state::is_same_disk;
 use ashlar_runtime::{PCI_PREFIX, PciPath};
+use ashlar_state::is_same_disk;
 
 /// A namespace of a controller, by its path in full.
 fn pci(path: &Path) -> Option<io::Result<PathBuf>> {

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::state::DiskIdentity;
 use ashlar_engine::format::store::{DecodeError, Geometry, PAGE_BYTES, Superblock};
 use ashlar_runtime::{DiskNames, DiskProbe, spawn_blocking};
+use ashlar_state::DiskIdentity;
 use uuid::Uuid;
 
 /// The longest that one [`Prober::survey`] waits for disks.

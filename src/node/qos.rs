@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::state::{QosLimits, State};
 use ashlar_env::Instant;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::InitiatorKey;
+use ashlar_state::{QosLimits, State};
 use ashlar_volume::qos::{Limiter, Limits, RateLimit, RateLimits, ThrottleStats};
 
 /// A kind (`volume`, `host`), a name, and what waited for its limits.

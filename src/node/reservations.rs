@@ -3,8 +3,8 @@
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
 
-use ashlar_cluster::service::ControlHandle;
-use ashlar_cluster::state::{ApiErrorKind, Reservation, VolumeId};
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{ApiErrorKind, Reservation, VolumeId};
 use ashlar_volume::reservation::record::ReservationRecord;
 use ashlar_volume::{ReservationStore, Reservations, StoreError};
 

@@ -3,9 +3,9 @@
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::api::{DeviceView, GroupView, VolumeView};
-use ashlar_cluster::service::{Live, device_view, group_view, volume_view};
-use ashlar_cluster::state::State;
+use ashlar_control::api::{DeviceView, GroupView, VolumeView};
+use ashlar_control::service::{Live, device_view, group_view, volume_view};
+use ashlar_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::ConstGauge;

@@ -3,7 +3,7 @@
 use std::fmt::Error;
 use std::sync::{Arc, Mutex};
 
-use ashlar_cluster::api::{IoCountersView, LatencyView, VolumeLoadView};
+use ashlar_control::api::{IoCountersView, LatencyView, VolumeLoadView};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -94,7 +94,7 @@ impl Collector for Volumes {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::api::{LatencyBucketView, LoadView};
+    use ashlar_control::api::{LatencyBucketView, LoadView};
     use prometheus_client::registry::Registry;
 
     use super::*;
@@ -114,7 +114,7 @@ mod tests {
         let told = Told { load: Some(load), ..Told::default() };
         let mut registry = Registry::default();
         registry.register_collector(Box::new(Volumes(Arc::new(Mutex::new(told)))));
-        let text = ashlar_cluster::metrics::render(&registry);
+        let text = ashlar_control::metrics::render(&registry);
         for line in [
             "ashlar_volume_writes_total{volume=\"v\"} 9",
             "ashlar_volume_read_latency_seconds_sum{volume=\"v\"} 1.5",

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use ashlar_cluster::service::Unanswered;
+use ashlar_control::service::Unanswered;
 use ashlar_runtime::ReactorHandle;
 
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ impl<M: Send + 'static> Watchdog<M> {
         Self { reactors: reactors.iter().map(watched).collect() }
     }
 
-    /// Implements [`ashlar_cluster::service::Node::probe`].
+    /// Implements [`ashlar_control::service::Node::probe`].
     pub fn probe(&self, since: Instant) -> Option<Unanswered> {
         let unanswered = self.reactors.iter().filter_map(|(reactor, probe)| {
             let waited = poll(reactor, probe, since)?.elapsed();

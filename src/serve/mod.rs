@@ -7,12 +7,12 @@ use std::net::TcpListener;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_cluster::api::Phase;
-use ashlar_cluster::http;
-use ashlar_cluster::service::{self, ControlMetrics, ControlPlane};
-use ashlar_cluster::state::{ApiError, ApiErrorKind, Name, State};
+use ashlar_api::http;
 use ashlar_config::Config;
+use ashlar_control::api::Phase;
+use ashlar_control::service::{self, ControlMetrics, ControlPlane};
 use ashlar_runtime::Resources;
+use ashlar_state::{ApiError, ApiErrorKind, Name, State};
 use prometheus_client::registry::Registry;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;

@@ -43,7 +43,7 @@ const fn row(
     Row { name, ours, tests, pure }
 }
 
-const TABLE: [Row; 17] = [
+const TABLE: &[Row] = &[
     row("ashlar-env", &[], &[], true),
     row("ashlar-codec", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
@@ -73,7 +73,9 @@ const TABLE: [Row; 17] = [
         true,
     ),
     row("ashlar-config", &[], &[], true),
-    row("ashlar-cluster", &["ashlar-env"], &["ashlar-sim"], false),
+    row("ashlar-state", &["ashlar-env"], &[], true),
+    row("ashlar-control", &["ashlar-env", "ashlar-state"], &["ashlar-sim"], false),
+    row("ashlar-api", &["ashlar-control", "ashlar-env", "ashlar-state"], &[], false),
     // Depends on redb for one module. The determinism rule covers its sources.
     row("ashlar-consensus", &["ashlar-env"], &["ashlar-consensus", "ashlar-sim"], false),
     row(
@@ -86,14 +88,16 @@ const TABLE: [Row; 17] = [
     row(
         "ashlar",
         &[
-            "ashlar-cluster",
+            "ashlar-api",
             "ashlar-codec",
             "ashlar-config",
+            "ashlar-control",
             "ashlar-engine",
             "ashlar-env",
             "ashlar-iscsi",
             "ashlar-nvmeof",
             "ashlar-runtime",
+            "ashlar-state",
             "ashlar-volume",
         ],
         &["ashlar-sim", "ashlar-perf"],
@@ -205,8 +209,8 @@ mod tests {
     fn deterministic_crates_have_no_impure_dependencies() {
         assert_eq!(count(&[package("ashlar-env", &[("tokio", false)])]), 1);
         assert_eq!(count(&[package("ashlar-env", &[("tokio", true)])]), 0);
-        assert_eq!(count(&[package("ashlar-cluster", &[("tokio", false)])]), 0);
-        assert_eq!(count(&[package("ashlar-cluster", &[("openssl", true)])]), 1);
+        assert_eq!(count(&[package("ashlar-api", &[("tokio", false)])]), 0);
+        assert_eq!(count(&[package("ashlar-api", &[("openssl", true)])]), 1);
     }
 
     #[test]

@@ -7,8 +7,8 @@ use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
 const DETERMINISTIC: [&str; 12] = [
     "cluster/consensus/src/",
-    "cluster/src/api/",
-    "cluster/src/state/",
+    "cluster/control/src/api/",
+    "cluster/state/src/",
     "dataplane/codec/src/",
     "dataplane/engine/src/",
     "dataplane/env/src/",
@@ -226,11 +226,11 @@ mod tests {
     fn only_deterministic_sources_are_covered() {
         assert!(
             is_deterministic("target-nvmeof/src/controller_manager/mod.rs")
-                && is_deterministic("cluster/src/state/mod.rs")
+                && is_deterministic("cluster/state/src/lib.rs")
         );
         assert!(
             !is_deterministic("dataplane/runtime/src/sys/mod.rs")
-                && !is_deterministic("cluster/src/http/mod.rs")
+                && !is_deterministic("cluster/api/src/http/mod.rs")
         );
         assert!(!is_deterministic("target-nvmeof/src/transport/tests.rs"));
         assert!(!is_deterministic("dataplane/sim/src/bin/sim.rs"));

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use ashlar_cluster::api::{ChapMode, HostView, TargetView};
+use ashlar_control::api::{ChapMode, HostView, TargetView};
 
 use super::{Step, System, quoted};
 

@@ -5,7 +5,7 @@ mod nvme;
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use ashlar_cluster::api::{ChapMode, HostView, TargetView};
+use ashlar_control::api::{ChapMode, HostView, TargetView};
 use serde::Serialize;
 
 use super::error::CliError;

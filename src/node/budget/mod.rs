@@ -7,12 +7,12 @@
 #[cfg(test)]
 mod tests;
 
-use ashlar_cluster::http;
-use ashlar_cluster::state::{ApiErrorKind, Reason};
+use ashlar_api::http;
 use ashlar_config::{Bytes, Config, Cores, Memory, Spin};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
 use ashlar_runtime::Resources;
+use ashlar_state::{ApiErrorKind, Reason};
 
 use super::reactor::TargetLimits;
 

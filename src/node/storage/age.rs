@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
 
-use ashlar_cluster::state::{Action, ApiErrorKind, Reason, StateGeneration};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::ChunkStore;
 use ashlar_runtime::{Device, ReactorEnv};
+use ashlar_state::{Action, ApiErrorKind, Reason, StateGeneration};
 
 use super::NodeStorage;
 use super::home::Home;
@@ -121,7 +121,7 @@ impl NodeStorage {
         }
     }
 
-    /// See [`ashlar_cluster::service::Storage::expect_growth`].
+    /// See [`ashlar_control::service::Storage::expect_growth`].
     pub(super) async fn part(&self) {
         if !self.is_older() {
             return;
@@ -133,7 +133,7 @@ impl NodeStorage {
         let _ = self.seats.run_surely(part).await;
     }
 
-    /// See [`ashlar_cluster::service::Storage::note_growth`].
+    /// See [`ashlar_control::service::Storage::note_growth`].
     pub(super) async fn note(&self, growth: StateGeneration) {
         if !self.is_older() {
             let _ = self.seats.run_surely(move |home| async move { home.remember(growth).await }).await;

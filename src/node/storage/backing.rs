@@ -5,13 +5,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_cluster::service::ControlHandle;
-use ashlar_cluster::state::{Action, State};
 use ashlar_config::Bytes;
+use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::store::{BackingReport, ChunkStore};
 use ashlar_env::Spawn;
 use ashlar_runtime::{Device, ReactorEnv};
+use ashlar_state::{Action, State};
 use uuid::Uuid;
 
 use super::NodeStorage;

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_cluster::api::Phase;
-use ashlar_cluster::service::{CheckedGroup, Damaged, Progress};
-use ashlar_cluster::state::{Group, GroupId, Name, VolumeId};
+use ashlar_control::api::Phase;
+use ashlar_control::service::{CheckedGroup, Damaged, Progress};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Corruption, LaneError, VerifyReport};
 use ashlar_env::{Clock, Spawn};
+use ashlar_state::{Group, GroupId, Name, VolumeId};
 
 use super::home::Home;
 use super::lanes::Lane;

@@ -2,13 +2,13 @@
 
 use std::rc::Rc;
 
-use ashlar_cluster::service::Progress;
-use ashlar_cluster::state::{ApiErrorKind, Reason};
 use ashlar_config::Bytes;
+use ashlar_control::service::Progress;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::pool::PoolError;
 use ashlar_env::Spawn;
+use ashlar_state::{ApiErrorKind, Reason};
 use uuid::Uuid;
 
 use super::home::Home;

@@ -8,10 +8,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_cluster::api::ScrubView;
-use ashlar_cluster::service::{Diff, DiffQuery, LogVolume, Progress};
-use ashlar_cluster::state::{self, ApiErrorKind, Compression, Reason};
 use ashlar_config::{Bytes, Space};
+use ashlar_control::api::ScrubView;
+use ashlar_control::service::{Diff, DiffQuery, LogVolume, Progress};
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::ids::{BLOCK_BYTES, LaneKey, SnapshotNumber};
 use ashlar_engine::lane::{self, LaneConfig, LaneError, ReplicationStatus, SnapshotReport};
@@ -23,6 +22,7 @@ use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Disk, Instant, Spawn};
 use ashlar_runtime::{Device, OpenDevice, ReactorEnv};
+use ashlar_state::{self as state, ApiErrorKind, Compression, Reason};
 use uuid::Uuid;
 
 use super::inspect::{check_not_member, not_formatted};

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use ashlar_cluster::service::DiskContents;
-use ashlar_cluster::state::{self, ApiErrorKind, DiskIdentity, Reason};
+use ashlar_control::service::DiskContents;
 use ashlar_engine::store::{ChunkStore, FormatError, OpenError, OpenOptions};
 use ashlar_runtime::{Device, PCI_PREFIX};
+use ashlar_state::{self as state, ApiErrorKind, DiskIdentity, Reason};
 use uuid::Uuid;
 
 use super::NodeStorage;
@@ -88,7 +88,7 @@ impl NodeStorage {
         self.in_time(move || Sighting::at(&path).map(Sighting::read).ok()).await.flatten()
     }
 
-    /// See [`ashlar_cluster::service::Storage::inspect`].
+    /// See [`ashlar_control::service::Storage::inspect`].
     pub(super) async fn contents_of(&self, path: &str) -> Option<DiskContents> {
         let path = kept(Path::new(path)).ok()?.into_os_string().into_string().ok()?;
         if path.starts_with(PCI_PREFIX) {

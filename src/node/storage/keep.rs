@@ -5,13 +5,13 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_cluster::api::Phase;
-use ashlar_cluster::state::{self, Action, ApiError, ApiErrorKind, LaneRecord, LaneSeal, LaneUpdate};
+use ashlar_control::api::Phase;
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
 use ashlar_engine::segment::ReplicaSet;
 use ashlar_env::{Clock, Spawn};
 use ashlar_runtime::ReactorEnv;
+use ashlar_state::{self as state, Action, ApiError, ApiErrorKind, LaneRecord, LaneSeal, LaneUpdate};
 
 use super::home::Home;
 use crate::node::reservations::Control;

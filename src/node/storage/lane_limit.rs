@@ -1,7 +1,7 @@
 //! The limit on a node's lanes. Every lane has a fence on every device, and a device's fence table has the
 //! size that it was formatted with.
 
-use ashlar_cluster::state::{ApiErrorKind, NewVolume, Reason, State};
+use ashlar_state::{ApiErrorKind, NewVolume, Reason, State};
 
 use super::NodeStorage;
 use super::home::Home;
@@ -51,8 +51,8 @@ fn lanes_with(state: &State, new: &NewVolume) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::state::{Action, Command};
     use ashlar_engine::store::FormatOptions;
+    use ashlar_state::{Action, Command};
     use serde_json::{from_value, json};
     use uuid::Uuid;
 

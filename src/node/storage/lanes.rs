@@ -6,9 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ashlar_cluster::api::ExtentView;
-use ashlar_cluster::service::{Diff, DiffQuery};
-use ashlar_cluster::state::{self, ApiErrorKind, LANES_MAX, Reason};
+use ashlar_control::api::ExtentView;
+use ashlar_control::service::{Diff, DiffQuery};
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::{self, GroupMember, RestoreError};
@@ -17,6 +16,7 @@ use ashlar_env::Clock;
 use ashlar_env::stripes::{PARTS_MAX, Stripes, part_id};
 use ashlar_env::units::VolumeId;
 use ashlar_runtime::{Device, ReactorEnv};
+use ashlar_state::{self as state, ApiErrorKind, LANES_MAX, Reason};
 
 use super::home::{Home, reason};
 use super::seats::Seats;
@@ -215,7 +215,7 @@ pub(super) fn joined(lanes: &[Lane], told: Vec<Diff>, query: &DiffQuery) -> Diff
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::state::{GroupId as StateGroup, VolumeId as StateVolume};
+    use ashlar_state::{GroupId as StateGroup, VolumeId as StateVolume};
     use uuid::Uuid;
 
     use super::*;

@@ -37,11 +37,8 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::service::Storage;
-use ashlar_cluster::state::{
-    ApiErrorKind, DeviceState, Group, GroupId, OperationKind, Reason, State, Volume, VolumeId,
-};
 use ashlar_config::Config;
+use ashlar_control::service::Storage;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneConfig, LaneError};
 use ashlar_engine::log::Inventory;
@@ -49,6 +46,9 @@ use ashlar_env::Spawn;
 use ashlar_env::mesh::ReactorId;
 use ashlar_env::units::VolumeId as EngineVolume;
 use ashlar_runtime::{OpenDevice, OpenError, ReactorHandle};
+use ashlar_state::{
+    ApiErrorKind, DeviceState, Group, GroupId, OperationKind, Reason, State, Volume, VolumeId,
+};
 use uuid::Uuid;
 
 use super::message::NodeMessage;
@@ -505,7 +505,7 @@ impl NodeStorage {
     }
 
     /// Opens a device that is known and not in use, and takes it into the pool.
-    async fn take_back(&self, device: &ashlar_cluster::state::Device) -> Result<(), Reason> {
+    async fn take_back(&self, device: &ashlar_state::Device) -> Result<(), Reason> {
         let id = device.id;
         let (roads, path) = (Arc::clone(&self.roads), PathBuf::from(&device.path));
         let at = path.clone();

@@ -4,9 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ashlar_cluster::api::{DeviceSpaceView, ExtentView, SpaceView};
-use ashlar_cluster::service::{Diff, DiffQuery, LiveStorage, SnapshotSpace};
-use ashlar_cluster::state::{GroupId, State, VolumeId};
+use ashlar_control::api::{DeviceSpaceView, ExtentView, SpaceView};
+use ashlar_control::service::{Diff, DiffQuery, LiveStorage, SnapshotSpace};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneKey, SnapshotNumber};
 use ashlar_engine::lane::{LaneError, LaneReport, ScrubCorruption, VolumeNumber, VolumeReport};
@@ -14,6 +13,7 @@ use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_runtime::{Device, ReactorEnv};
+use ashlar_state::{GroupId, State, VolumeId};
 use uuid::Uuid;
 
 use super::alone::{FRESH, Holder, REST};

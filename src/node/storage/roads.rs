@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use ashlar_cluster::api::{DeviceBackend, SelectedBackend};
 use ashlar_config::{Backend as Wanted, Device};
+use ashlar_control::api::{DeviceBackend, SelectedBackend};
 use ashlar_runtime::{Backend, OpenDevice, OpenError, OpenOptions};
 use uuid::Uuid;
 

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use ashlar_cluster::api::ScrubView;
-use ashlar_cluster::state::GroupId;
+use ashlar_control::api::ScrubView;
 use ashlar_env::Clock;
+use ashlar_state::GroupId;
 
 use super::home::Home;
 

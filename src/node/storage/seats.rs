@@ -9,9 +9,9 @@ use std::future::Future;
 use std::rc::Rc;
 use std::sync::Mutex;
 
-use ashlar_cluster::state::{ApiErrorKind, Reason};
 use ashlar_engine::ids::LaneKey;
 use ashlar_runtime::ReactorHandle;
+use ashlar_state::{ApiErrorKind, Reason};
 
 use super::home::{Home, home};
 use super::lanes::Lane;

@@ -6,16 +6,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use ashlar_cluster::service::{
+use ashlar_control::service::{
     BoxFuture, CheckedGroup, Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, SnapshotSpace, Storage,
-};
-use ashlar_cluster::state::{
-    ApiErrorKind, DeviceState, GroupId, NewDevice, Policy, Reason, State, StateGeneration, VolumeId,
 };
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::log::Inventory;
 use ashlar_env::units::VolumeId as EngineVolume;
 use ashlar_runtime::{OpenDevice, OpenOptions, PCI_PREFIX};
+use ashlar_state::{
+    ApiErrorKind, DeviceState, GroupId, NewDevice, Policy, Reason, State, StateGeneration, VolumeId,
+};
 use uuid::Uuid;
 
 use super::home::Home;

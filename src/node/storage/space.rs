@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::Phase;
+use ashlar_control::api::Phase;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::pool::Capacity;
 use ashlar_iscsi::scsi::space::Space;

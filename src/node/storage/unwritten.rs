@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use ashlar_cluster::service::ControlHandle;
-use ashlar_cluster::state::{Reason, State};
+use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::lane_set::UnwrittenLane;
 use ashlar_env::units::VolumeId;
+use ashlar_state::{Reason, State};
 
 use super::NodeStorage;
 use super::home::{Home, engine_compression, reason};

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_cluster::api::Phase;
-use ashlar_cluster::service::{ControlHandle, Progress};
-use ashlar_cluster::state::{Action, DeviceState, State, Volume};
+use ashlar_control::api::Phase;
+use ashlar_control::service::{ControlHandle, Progress};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::log::LogError;
 use ashlar_env::{Clock, Spawn};
 use ashlar_runtime::ReactorEnv;
+use ashlar_state::{Action, DeviceState, State, Volume};
 use uuid::Uuid;
 
 use super::home::Home;

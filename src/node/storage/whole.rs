@@ -2,13 +2,13 @@
 
 use std::rc::Rc;
 
-use ashlar_cluster::service::{ControlHandle, LogVolume};
-use ashlar_cluster::state::{GroupId, Reason};
+use ashlar_control::service::{ControlHandle, LogVolume};
 use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane::multi_lane::RestoreError;
 use ashlar_env::units::VolumeId as EngineVolume;
+use ashlar_state::{GroupId, Reason};
 
 use super::NodeStorage;
 use super::home::{Home, reason};

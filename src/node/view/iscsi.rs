@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use ashlar_cluster::state::{self, Action, AnaState, Backing, ChapSecret, GroupId, State};
 use ashlar_config::Iscsi;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_iscsi::view::{Access, AluaState, Credentials, Host, Portal, Secret, Target, Targets, Unit};
+use ashlar_state::{self as state, Action, AnaState, Backing, ChapSecret, GroupId, State};
 
 // LUNs have 14 bits (SAM-5, flat space addressing).
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
@@ -162,8 +162,8 @@ fn alua_state(state: AnaState) -> AluaState {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_cluster::state::{Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, VolumeName};
     use ashlar_env::units::BlockSize;
+    use ashlar_state::{Chap, Command, Iqn, Name, NewHost, NewTarget, NewVolume, VolumeName};
     use uuid::Uuid;
 
     use super::*;

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use ashlar_cluster::state::AnaState;
+use ashlar_state::AnaState;
 
 pub(super) mod iscsi;
 pub(super) mod nvmeof;

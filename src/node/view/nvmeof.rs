@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use ashlar_cluster::state::{self, GroupId, State};
 use ashlar_config::Nvmeof;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
 use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_state::{self as state, GroupId, State};
 
 // The controller manager hides namespaces beyond its limits, so the control state must never produce one.
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX <= NAMESPACES_MAX);

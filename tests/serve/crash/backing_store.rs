@@ -4,9 +4,9 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Instant;
 
-use ashlar_cluster::api::{CreateVolumeRequest, DeviceState};
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::{CreateVolumeRequest, DeviceState};
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::Backing;
 
 use super::fixture::{DEVICE_BYTES, Fixture, TARGET, wait_for_devices};
 use super::full_device::{Writer, is_full, write_retrying_on_full};

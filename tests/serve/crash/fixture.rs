@@ -6,8 +6,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_cluster::api::{AttachVolumeRequest, CreateVolumeRequest};
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::{AttachVolumeRequest, CreateVolumeRequest};
+use ashlar_state::Backing;
 
 use super::load::{Load, Shared, verify, verify_snapshot_data};
 use super::model::{BLOCK_BYTES, Model, SnapshotModel};

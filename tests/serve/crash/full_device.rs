@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::{AddDeviceRequest, DeviceState};
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::{AddDeviceRequest, DeviceState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Controller, Data, Queue, io};
+use ashlar_state::Backing;
 
 use super::fixture::{DEVICE_BYTES, Fixture, Killer, TARGET, wait_for_devices};
 use super::load::{deallocate, range_of};

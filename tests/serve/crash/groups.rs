@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
+use ashlar_state::Backing;
 
 use super::fixture::{Fixture, TARGET, wait_for_devices};
 use super::load::{Load, Shared, verify};

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::{AddDeviceRequest, UpdateGroupRequest};
-use ashlar_cluster::state::Compression;
+use ashlar_control::api::{AddDeviceRequest, UpdateGroupRequest};
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::Compression;
 
 use super::fixture::{DEVICE_BYTES, Fixture, Killer, TARGET};
 use super::model::BLOCK_BYTES;

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::{
+use ashlar_control::api::{
     CheckRequest, CreateHostRequest, CreateVolumeRequest, DeviceState, Health, OperationState,
 };
-use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
+use ashlar_state::Backing;
 
 use super::fixture::{DEVICE_BYTES, Fixture, TARGET, wait_for_devices};
 use super::model::BLOCK_BYTES;

@@ -6,9 +6,9 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use ashlar_cluster::api::UpdateVolumeRequest;
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::UpdateVolumeRequest;
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::Backing;
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};
 use crate::harness::scratch_fs::ScratchFs;

@@ -6,10 +6,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use ashlar_cluster::api::{Backing, Phase};
-use ashlar_cluster::client::Client;
-use ashlar_cluster::state::{self, Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
+use ashlar_api::client::Client;
+use ashlar_control::api::{Backing, Phase};
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::{self as state, Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
 
 use super::faults::LoopDevice;
 use crate::harness::node::{Node, NodeDir, cli_ok, overwrite, volume};
@@ -234,7 +234,7 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     fs::create_dir(dir.data()).unwrap();
     let file = dir.data().join("control.redb");
     let (mut store, before) =
-        ashlar_cluster::service::open(&file, &Name::parse("test").unwrap(), &[]).unwrap();
+        ashlar_control::service::open(&file, &Name::parse("test").unwrap(), &[]).unwrap();
     let action = Action::CreateVolume(NewVolume {
         id: VolumeId(uuid::Uuid::new_v4()),
         name: VolumeName::parse("lab").unwrap(),

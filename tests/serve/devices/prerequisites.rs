@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use ashlar_cluster::api::ApiErrorKind;
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::ApiErrorKind;
+use ashlar_state::Backing;
 
 use crate::harness::node::{NodeDir, volume};
 

@@ -4,10 +4,10 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use ashlar_cluster::state::Backing;
 use ashlar_engine::format::checkpoint::{Checkpoint, SegmentRecord};
 use ashlar_engine::ids::SegmentKind;
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::Backing;
 use uuid::Uuid;
 
 use crate::harness::node::{NodeDir, TIMEOUT, cli_ok, volume};

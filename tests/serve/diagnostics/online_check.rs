@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ashlar_cluster::api::{CheckRequest, CreateHostRequest, OperationState};
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::{CheckRequest, CreateHostRequest, OperationState};
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, io};
+use ashlar_state::Backing;
 
 use super::debug::flip;
 use crate::harness::initiator::Initiator;

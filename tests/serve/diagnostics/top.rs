@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use ashlar_cluster::state::Backing;
+use ashlar_state::Backing;
 
 use crate::harness::node::{NodeDir, volume};
 

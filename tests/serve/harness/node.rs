@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::api::{
+use ashlar_api::client::Client;
+use ashlar_control::api::{
     AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, CreateVolumeRequest, TargetView, VolumeView,
 };
-use ashlar_cluster::client::Client;
-use ashlar_cluster::state::{Backing, QosLimits};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_perf::client::{Controller, Data, HostOptions, Queue, io};
+use ashlar_state::{Backing, QosLimits};
 use tempfile::TempDir;
 
 /// Timeout for a startup, a shutdown or a check on a busy machine.

@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use ashlar_cluster::api::UpdateVolumeRequest;
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::UpdateVolumeRequest;
+use ashlar_state::Backing;
 
 use crate::harness::node::{Node, NodeDir, cli_ok, volume};
 use crate::harness::scratch_fs::ScratchFs;

@@ -5,8 +5,8 @@ use std::ffi::OsString;
 use std::fs::{self, DirEntry};
 use std::time::Duration;
 
-use ashlar_cluster::state::Backing;
 use ashlar_perf::client::{Controller, HostOptions};
+use ashlar_state::Backing;
 
 use crate::harness::node::{NodeDir, volume};
 

@@ -3,12 +3,12 @@
 
 use std::process::Command;
 
-use ashlar_cluster::api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::{HostList, TargetView, UpdateTargetRequest, VolumeView};
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::io as opcode;
 use ashlar_perf::client::fabrics::command;
 use ashlar_perf::client::{Data, HostOptions};
+use ashlar_state::Backing;
 use zerocopy::little_endian::U32;
 
 use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, volume};

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::client::Client;
-use ashlar_cluster::state::Backing;
+use ashlar_api::client::Client;
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::Backing;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 
 use crate::harness::initiator::Initiator;

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::client::Client;
+use ashlar_api::client::Client;
 
 use crate::harness::node::{NodeDir, TIMEOUT};
 

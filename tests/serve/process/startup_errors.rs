@@ -7,9 +7,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use ashlar_cluster::api::{ApiErrorKind, CreateVolumeRequest};
-use ashlar_cluster::state::Backing;
+use ashlar_control::api::{ApiErrorKind, CreateVolumeRequest};
 use ashlar_nvmeof::wire::Status;
+use ashlar_state::Backing;
 
 use crate::harness::node::{NodeDir, cli_ok, expect_startup_error, overwrite, volume};
 

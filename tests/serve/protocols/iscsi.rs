@@ -1,12 +1,12 @@
 //! iSCSI from the initiator's side: served volumes, access control, and the handling of secrets.
 
-use ashlar_cluster::api::{
+use ashlar_control::api::{
     ApiErrorKind, ChapMode, ChapRequest, CreateHostRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
-use ashlar_cluster::state::ChapSecret;
 use ashlar_nvmeof::wire::Status;
 use ashlar_nvmeof::wire::sqe::{admin, io as opcode};
 use ashlar_perf::client::{Data, HostOptions, io};
+use ashlar_state::ChapSecret;
 
 use crate::harness::initiator::*;
 use crate::harness::node::{Host, Node, NodeDir, cli_ok};

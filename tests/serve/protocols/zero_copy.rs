@@ -1,8 +1,8 @@
 //! Memory copies of host data between real sockets and files, as counted by `/metrics`, under loads that
 //! verify their reads.
 
-use ashlar_cluster::state::Backing;
 use ashlar_perf::load::{Options, run};
+use ashlar_state::Backing;
 use clap::Parser;
 
 use crate::harness::node::{Node, NodeDir, nqn, volume};

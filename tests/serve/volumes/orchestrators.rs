@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_cluster::api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolumeRequest};
+use ashlar_control::api::{ApiErrorKind, Backing, CreateVolumeRequest, UpdateVolumeRequest};
 use ashlar_perf::client::HostOptions;
 
 use crate::harness::initiator::Initiator;

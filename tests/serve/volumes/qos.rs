@@ -3,9 +3,9 @@
 
 use std::time::{Duration, Instant};
 
-use ashlar_cluster::state::Backing;
 use ashlar_nvmeof::wire::Status;
 use ashlar_perf::client::{Data, HostOptions, io};
+use ashlar_state::Backing;
 
 use crate::harness::node::{Host, Node, NodeDir, volume};
 

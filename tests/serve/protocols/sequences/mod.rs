@@ -18,7 +18,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use ashlar_cluster::state::Backing;
+use ashlar_state::Backing;
 
 use crate::harness::initiator::*;
 use crate::harness::node::{Node, NodeDir, volume};

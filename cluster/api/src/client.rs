@@ -1,0 +1,462 @@
+//! Blocking client of `/v1`, for the command line.
+
+use std::time::Duration;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use ureq::http::{Method, Request};
+
+use crate::timeout::client_timeout;
+use ashlar_control::api::{
+    AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
+    CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateSnapshotRequest,
+    CreateTargetRequest, CreateVolumeRequest, DeviceList, DeviceView, DiffView, ErrorBody, GroupList,
+    GroupView, HostList, HostView, LoadView, OperationList, OperationView, ReopenVolumeRequest,
+    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
+    UpdateGroupRequest, UpdateHostRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+};
+use ashlar_state::{ApiError, ApiErrorKind};
+
+/// Default listen address of a node's API.
+pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7070";
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a response, in bytes.
+const REPLY_BYTES_MAX: u64 = 1 << 30;
+
+/// A failed request, with the exit code for the command line.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{detail}")]
+pub struct ClientError {
+    /// 1 failure, 2 usage error, 3 not found, 4 refused, 5 no response from a node.
+    pub exit_code: u8,
+    /// The request, the cause, what was preserved, and the suggested action.
+    pub detail: Box<ApiError>,
+    /// True if the outcome is unknown: the requested change may have been applied, or may be applied later.
+    pub outcome_unknown: bool,
+}
+
+/// Exit code when no node answered.
+pub const EXIT_NO_NODE: u8 = 5;
+
+impl From<ApiError> for ClientError {
+    fn from(error: ApiError) -> Self {
+        // After an internal timeout, the node does not claim that nothing was changed.
+        let outcome_unknown =
+            error.kind == ApiErrorKind::Unavailable && error.impact != ApiError::NOTHING_CHANGED;
+        ClientError { exit_code: error.kind.exit_code(), detail: Box::new(error), outcome_unknown }
+    }
+}
+
+/// The result of a request.
+pub type Reply<T> = Result<T, ClientError>;
+
+/// A client of one node.
+#[derive(Debug, Clone)]
+pub struct Client {
+    agent: ureq::Agent,
+    base: String,
+}
+
+impl Client {
+    /// Creates a client for the node at `address` (`HOST:PORT` or `http://HOST:PORT`). Does not connect yet.
+    pub fn new(address: &str) -> Self {
+        let config = ureq::Agent::config_builder()
+            .http_status_as_error(false)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            // Connect directly: API traffic must not pass through a configured web proxy.
+            .proxy(None)
+            .max_redirects(0)
+            .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
+            .build();
+        let address = address.trim_end_matches('/');
+        let base = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
+        Client { agent: config.into(), base }
+    }
+
+    /// Returns the base URL of requests, without a path.
+    pub fn base(&self) -> &str {
+        &self.base
+    }
+
+    /// `GET /v1/status`
+    pub fn status(&self) -> Reply<StatusView> {
+        self.get("/v1/status")
+    }
+
+    /// `GET /v1/load`
+    pub fn load(&self) -> Reply<LoadView> {
+        self.get("/v1/load")
+    }
+
+    /// `GET /v1/openapi.json`
+    pub fn openapi(&self) -> Reply<serde_json::Value> {
+        self.get("/v1/openapi.json")
+    }
+
+    /// `GET /v1/volumes`
+    pub fn volumes(&self) -> Reply<VolumeList> {
+        self.get("/v1/volumes")
+    }
+
+    /// `GET /v1/volumes/{name}`
+    pub fn volume(&self, name: &str) -> Reply<VolumeView> {
+        self.get(&format!("/v1/volumes/{}", segment(name)))
+    }
+
+    /// `POST /v1/volumes`
+    pub fn create_volume(&self, request: &CreateVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, "/v1/volumes", request)
+    }
+
+    /// `PATCH /v1/volumes/{name}`: resize or rename.
+    pub fn update_volume(&self, name: &str, request: &UpdateVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::PATCH, &format!("/v1/volumes/{}", segment(name)), request)
+    }
+
+    /// `POST /v1/volumes/{name}/reopen`
+    pub fn reopen_volume(&self, name: &str, request: &ReopenVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, &format!("/v1/volumes/{}/reopen", segment(name)), request)
+    }
+
+    /// `DELETE /v1/volumes/{name}`
+    pub fn delete_volume(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/volumes/{}", segment(name)))
+    }
+
+    /// `POST /v1/clones`
+    pub fn clone_volume(&self, from: &str, name: &str) -> Reply<VolumeView> {
+        let request = CloneVolumeRequest { from: from.into(), name: name.into() };
+        self.send(Method::POST, "/v1/clones", &request)
+    }
+
+    /// `GET /v1/groups`
+    pub fn groups(&self) -> Reply<GroupList> {
+        self.get("/v1/groups")
+    }
+
+    /// `GET /v1/groups/{name}`
+    pub fn group(&self, name: &str) -> Reply<GroupView> {
+        self.get(&format!("/v1/groups/{}", segment(name)))
+    }
+
+    /// `PATCH /v1/groups/{name}`
+    pub fn update_group(&self, name: &str, request: &UpdateGroupRequest) -> Reply<GroupView> {
+        self.send(Method::PATCH, &format!("/v1/groups/{}", segment(name)), request)
+    }
+
+    /// `GET /v1/snapshots`, of all groups or of one
+    pub fn snapshots(&self, group: Option<&str>) -> Reply<SnapshotList> {
+        match group {
+            Some(group) => self.get(&format!("/v1/snapshots?group={}", segment(group))),
+            None => self.get("/v1/snapshots"),
+        }
+    }
+
+    /// `GET /v1/snapshots/{name}`
+    pub fn snapshot(&self, name: &str) -> Reply<SnapshotView> {
+        self.get(&format!("/v1/snapshots/{}", segment(name)))
+    }
+
+    /// `POST /v1/snapshots`
+    pub fn create_snapshot(&self, name: &str) -> Reply<SnapshotView> {
+        self.send(Method::POST, "/v1/snapshots", &CreateSnapshotRequest { name: name.into() })
+    }
+
+    /// `POST /v1/snapshots/{name}/restore`
+    pub fn restore_snapshot(&self, name: &str, force: bool) -> Reply<SnapshotView> {
+        let path = format!("/v1/snapshots/{}/restore", segment(name));
+        self.send(Method::POST, &path, &RestoreSnapshotRequest { force })
+    }
+
+    /// `DELETE /v1/snapshots/{name}`
+    pub fn delete_snapshot(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/snapshots/{}", segment(name)))
+    }
+
+    /// `GET /v1/snapshots/{name}/diff`: returns the extents that changed between snapshot `from` and snapshot
+    /// `to` (or the live volume), starting at `offset_bytes`. `volume` is the name within the group.
+    pub fn diff(
+        &self,
+        from: &str,
+        to: Option<&str>,
+        volume: Option<&str>,
+        offset_bytes: u64,
+    ) -> Reply<DiffView> {
+        let mut path = format!("/v1/snapshots/{}/diff?offset_bytes={offset_bytes}", segment(from));
+        for (key, value) in [("to", to), ("volume", volume)] {
+            if let Some(value) = value {
+                path.push_str(&format!("&{key}={}", segment(value)));
+            }
+        }
+        self.get(&path)
+    }
+
+    /// `GET /v1/devices`
+    pub fn devices(&self) -> Reply<DeviceList> {
+        self.get("/v1/devices")
+    }
+
+    /// `GET /v1/devices/{device}`: by UUID or path
+    pub fn device(&self, device: &str) -> Reply<DeviceView> {
+        self.get(&format!("/v1/devices/{}", segment(device)))
+    }
+
+    /// `POST /v1/devices`
+    pub fn add_device(&self, request: &AddDeviceRequest) -> Reply<DeviceView> {
+        self.send(Method::POST, "/v1/devices", request)
+    }
+
+    /// `DELETE /v1/devices/{device}`: returns the drain operation, or `None` if the device record was
+    /// removed.
+    pub fn remove_device(&self, device: &str, force: bool) -> Reply<Option<OperationView>> {
+        let path = format!("/v1/devices/{}?force={force}", segment(device));
+        let body = self.request(Method::DELETE, &path, Vec::new())?;
+        if body.is_empty() { Ok(None) } else { self.parse(&path, &body).map(Some) }
+    }
+
+    /// `GET /v1/operations`
+    pub fn operations(&self) -> Reply<OperationList> {
+        self.get("/v1/operations")
+    }
+
+    /// `GET /v1/operations/{number}`
+    pub fn operation(&self, number: u64) -> Reply<OperationView> {
+        self.get(&format!("/v1/operations/{number}"))
+    }
+
+    /// `DELETE /v1/operations/{number}`: cancels the operation.
+    pub fn stop_operation(&self, number: u64) -> Reply<OperationView> {
+        let path = format!("/v1/operations/{number}");
+        let body = self.request(Method::DELETE, &path, Vec::new())?;
+        self.parse(&path, &body)
+    }
+
+    /// `POST /v1/checks`: returns the check's operation.
+    pub fn start_check(&self, request: &CheckRequest) -> Reply<OperationView> {
+        self.send(Method::POST, "/v1/checks", request)
+    }
+
+    /// `GET /v1/checks/{number}`
+    pub fn check(&self, number: u64) -> Reply<CheckView> {
+        self.get(&format!("/v1/checks/{number}"))
+    }
+
+    /// `GET /v1/targets`
+    pub fn targets(&self) -> Reply<TargetList> {
+        self.get("/v1/targets")
+    }
+
+    /// `GET /v1/targets/{name}`
+    pub fn target(&self, name: &str) -> Reply<TargetView> {
+        self.get(&format!("/v1/targets/{}", segment(name)))
+    }
+
+    /// `POST /v1/targets`
+    pub fn create_target(&self, request: &CreateTargetRequest) -> Reply<TargetView> {
+        self.send(Method::POST, "/v1/targets", request)
+    }
+
+    /// `PATCH /v1/targets/{name}`: any host, listen addresses.
+    pub fn update_target(&self, name: &str, request: &UpdateTargetRequest) -> Reply<TargetView> {
+        self.send(Method::PATCH, &format!("/v1/targets/{}", segment(name)), request)
+    }
+
+    /// `DELETE /v1/targets/{name}`; `force` detaches its volumes and disconnects its hosts.
+    pub fn delete_target(&self, name: &str, force: bool) -> Reply<()> {
+        self.delete(&format!("/v1/targets/{}?force={force}", segment(name)))
+    }
+
+    /// `POST /v1/targets/{name}/volumes`
+    pub fn attach_volume(&self, target: &str, request: &AttachVolumeRequest) -> Reply<TargetView> {
+        self.send(Method::POST, &format!("/v1/targets/{}/volumes", segment(target)), request)
+    }
+
+    /// `DELETE /v1/targets/{name}/volumes/{volume}`
+    pub fn detach_volume(&self, target: &str, volume: &str) -> Reply<()> {
+        self.delete(&format!("/v1/targets/{}/volumes/{}", segment(target), segment(volume)))
+    }
+
+    /// `POST /v1/targets/{name}/hosts`
+    pub fn allow_host(&self, target: &str, host: &str) -> Reply<TargetView> {
+        let request = AllowHostRequest { host: host.into() };
+        self.send(Method::POST, &format!("/v1/targets/{}/hosts", segment(target)), &request)
+    }
+
+    /// `DELETE /v1/targets/{name}/hosts/{host}`
+    pub fn deny_host(&self, target: &str, host: &str) -> Reply<()> {
+        self.delete(&format!("/v1/targets/{}/hosts/{}", segment(target), segment(host)))
+    }
+
+    /// `PATCH /v1/targets/{name}` with only `any_host`.
+    pub fn set_any_host(&self, target: &str, any_host: bool) -> Reply<TargetView> {
+        self.update_target(target, &UpdateTargetRequest { any_host: Some(any_host), listen: None })
+    }
+
+    /// `PUT /v1/targets/{name}/ana/{group}`
+    pub fn set_ana_state(&self, target: &str, group: &str, state: AnaState) -> Reply<TargetView> {
+        let path = format!("/v1/targets/{}/ana/{}", segment(target), segment(group));
+        self.send(Method::PUT, &path, &AnaStateRequest { state })
+    }
+
+    /// `GET /v1/hosts`
+    pub fn hosts(&self) -> Reply<HostList> {
+        self.get("/v1/hosts")
+    }
+
+    /// `GET /v1/hosts/{name}`
+    pub fn host(&self, name: &str) -> Reply<HostView> {
+        self.get(&format!("/v1/hosts/{}", segment(name)))
+    }
+
+    /// `POST /v1/hosts`
+    pub fn create_host(&self, request: &CreateHostRequest) -> Reply<HostView> {
+        self.send(Method::POST, "/v1/hosts", request)
+    }
+
+    /// `PATCH /v1/hosts/{name}`
+    pub fn update_host(&self, name: &str, request: &UpdateHostRequest) -> Reply<HostView> {
+        self.send(Method::PATCH, &format!("/v1/hosts/{}", segment(name)), request)
+    }
+
+    /// `PUT /v1/hosts/{name}/chap`
+    pub fn set_chap(&self, name: &str, request: &ChapRequest) -> Reply<HostView> {
+        self.send(Method::PUT, &format!("/v1/hosts/{}/chap", segment(name)), request)
+    }
+
+    /// `DELETE /v1/hosts/{name}/chap`
+    pub fn clear_chap(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/hosts/{}/chap", segment(name)))
+    }
+
+    /// `DELETE /v1/hosts/{name}`
+    pub fn delete_host(&self, name: &str) -> Reply<()> {
+        self.delete(&format!("/v1/hosts/{}", segment(name)))
+    }
+
+    fn get<T: DeserializeOwned>(&self, path: &str) -> Reply<T> {
+        self.parse(path, &self.request(Method::GET, path, Vec::new())?)
+    }
+
+    fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> Reply<T> {
+        let body = serde_json::to_vec(body).expect("requests have string keys and no fallible values");
+        self.parse(path, &self.request(method, path, body)?)
+    }
+
+    fn delete(&self, path: &str) -> Reply<()> {
+        self.request(Method::DELETE, path, Vec::new()).map(drop)
+    }
+
+    /// Sends a request and returns the body of a successful response.
+    fn request(&self, method: Method, path: &str, body: Vec<u8>) -> Reply<Vec<u8>> {
+        let changes = method != Method::GET;
+        let mut builder = Request::builder().method(method).uri(format!("{}{path}", self.base));
+        if !body.is_empty() {
+            builder = builder.header("content-type", "application/json");
+        }
+        let request = builder.body(body).map_err(|e| {
+            ClientError::from(
+                ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), e.to_string())
+                    .hint("specify the node's address as HOST:PORT"),
+            )
+        })?;
+        let request =
+            self.agent.configure_request(request).timeout_global(Some(client_timeout(path))).build();
+        let mut response = self.agent.run(request).map_err(|e| self.no_response(&e, changes))?;
+        let status = response.status();
+        let bytes = response
+            .body_mut()
+            .with_config()
+            .limit(REPLY_BYTES_MAX)
+            .read_to_vec()
+            .map_err(|e| self.no_response(&e, changes))?;
+        if status.is_success() {
+            return Ok(bytes);
+        }
+        match serde_json::from_slice::<ErrorBody>(&bytes) {
+            Ok(body) => Err(body.error.into()),
+            Err(_) => Err(self
+                .invalid_response(path, &format!("the response has status {status} and no error details"))),
+        }
+    }
+
+    fn parse<T: DeserializeOwned>(&self, path: &str, bytes: &[u8]) -> Reply<T> {
+        serde_json::from_slice(bytes)
+            .map_err(|e| self.invalid_response(path, &format!("the response cannot be parsed: {e}")))
+    }
+
+    /// Builds the error for a missing response. If the request was sent, the outcome of a change is unknown.
+    fn no_response(&self, error: &ureq::Error, changes: bool) -> ClientError {
+        let never_sent = matches!(
+            error,
+            ureq::Error::HostNotFound
+                | ureq::Error::ConnectionFailed
+                | ureq::Error::BadUri(_)
+                | ureq::Error::Timeout(ureq::Timeout::Connect | ureq::Timeout::Resolve)
+        ) || matches!(error, ureq::Error::Io(e) if e.kind() == std::io::ErrorKind::ConnectionRefused);
+        let impact = match (changes, never_sent) {
+            (false, _) | (true, true) => ApiError::NOTHING_CHANGED,
+            (true, false) => "the change may or may not have been applied; earlier changes are intact",
+        };
+        let error = ApiError::new(
+            ApiErrorKind::Unavailable,
+            format!("reach the node at {}", self.base),
+            error.to_string(),
+        )
+        .impact(impact)
+        .hint("start a node with `ashlar serve`, or specify its address with --api");
+        let outcome_unknown = changes && !never_sent;
+        ClientError { exit_code: EXIT_NO_NODE, detail: Box::new(error), outcome_unknown }
+    }
+
+    fn invalid_response(&self, path: &str, cause: &str) -> ClientError {
+        let error = ApiError::new(ApiErrorKind::Failed, format!("request {}{path}", self.base), cause)
+            .impact("a requested change may or may not have been applied; earlier changes are intact")
+            .hint("check that the address belongs to an Ashlar node of the same release");
+        ClientError { outcome_unknown: true, ..error.into() }
+    }
+}
+
+/// Encodes `text` as one path segment, percent-encoding all but unreserved characters (RFC 3986, section
+/// 2.3).
+fn segment(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
+            out.push(char::from(byte));
+        } else {
+            out.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_segments_are_percent_encoded() {
+        assert_eq!(segment("shop/db"), "shop%2Fdb");
+        assert_eq!(segment("a?b#c d%\u{e4}"), "a%3Fb%23c%20d%25%C3%A4");
+        assert_eq!(segment("A-Z.a_z~9"), "A-Z.a_z~9");
+    }
+
+    #[test]
+    fn no_node_is_exit_code_5() {
+        // A port that was just free, so it has no listener.
+        let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let client = Client::new(&format!("127.0.0.1:{port}"));
+        let error = client.status().unwrap_err();
+        assert_eq!(error.exit_code, EXIT_NO_NODE);
+        assert!(error.detail.hint.contains("ashlar serve"), "{error:?}");
+        let error = client.delete_volume("db").unwrap_err();
+        assert_eq!((error.exit_code, error.detail.impact.as_str()), (EXIT_NO_NODE, "nothing was changed"));
+    }
+
+    #[test]
+    fn invalid_address_is_a_usage_error() {
+        let error = Client::new("not an address").status().unwrap_err();
+        assert_eq!(error.exit_code, 2, "{error:?}");
+    }
+}

@@ -1,0 +1,206 @@
+//! `/v1/devices`, `/v1/operations`
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use serde::Deserialize;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+use uuid::Uuid;
+
+use super::error::HttpError;
+use super::extract::{ApiJson, ApiPath, ApiQuery};
+use ashlar_control::api::{
+    AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationList, OperationView,
+};
+use ashlar_control::service::{ControlHandle, device_view, operation_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, DeviceState};
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new()
+        .routes(routes!(list, add))
+        .routes(routes!(show, remove))
+        .routes(routes!(list_operations))
+        .routes(routes!(show_operation, stop_operation))
+}
+
+/// Looks up a device by UUID or path.
+fn find<'a>(
+    state: &'a ashlar_state::State,
+    text: &str,
+    what: &str,
+) -> Result<&'a ashlar_state::Device, ApiError> {
+    let found = match Uuid::parse_str(text) {
+        Ok(id) => state.find_device(id).map_err(|reason| reason.into_error(what))?,
+        Err(_) => state.device_at(text).ok_or_else(|| {
+            ApiError::new(ApiErrorKind::NotFound, what, format!("this node has no device {text}"))
+                .hint("run `ashlar device list` to see the existing devices")
+        })?,
+    };
+    Ok(found)
+}
+
+/// List devices
+#[utoipa::path(
+    get, path = "/v1/devices", operation_id = "list_devices",
+    tag = "devices", responses((status = 200, body = DeviceList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
+    let state = control.state();
+    let live = control.live(&state).await;
+    let mut devices: Vec<_> = state.devices().values().map(|d| device_view(&state, &live, d)).collect();
+    devices.sort_by(|a, b| (&a.path, a.id).cmp(&(&b.path, b.id)));
+    Json(DeviceList { devices })
+}
+
+/// Get a device
+#[utoipa::path(
+    get, path = "/v1/devices/{device}", operation_id = "show_device",
+    tag = "devices",
+    params(("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`")),
+    responses((status = 200, body = DeviceView), (status = 404, body = ErrorBody))
+)]
+async fn show(
+    State(control): State<ControlHandle>,
+    ApiPath(device): ApiPath<String>,
+) -> Result<Json<DeviceView>, HttpError> {
+    let state = control.state();
+    let found = find(&state, &device, &format!("show device {device}"))?;
+    let live = control.live(&state).await;
+    Ok(Json(device_view(&state, &live, found)))
+}
+
+/// Add a disk, or bring a known device that was missing or failed back online
+#[utoipa::path(
+    post, path = "/v1/devices", operation_id = "add_device",
+    tag = "devices", request_body = AddDeviceRequest,
+    responses(
+        (status = 201, body = DeviceView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
+    )
+)]
+async fn add(
+    State(control): State<ControlHandle>,
+    ApiJson(request): ApiJson<AddDeviceRequest>,
+) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
+    let AddDeviceRequest { path, size_bytes, force } = request;
+    let (id, done) = control.add_device(path, size_bytes, force).await?;
+    let live = control.live(&done.state).await;
+    let device = done.state.devices().get(&id).expect("the command's resulting state contains the device");
+    Ok((StatusCode::CREATED, Json(device_view(&done.state, &live, device))))
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct RemoveParams {
+    /// Whether to accept the loss of data that has no other replica. For failed or missing devices.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Drain and close a device, or remove the record of a closed one
+///
+/// An active or failed device is drained: the response names the operation, and the device is closed when it
+/// completes. A drained device is removed from the list. With `force`, a failed or missing device is removed
+/// from the list and its data is abandoned.
+#[utoipa::path(
+    delete, path = "/v1/devices/{device}", operation_id = "remove_device",
+    tag = "devices",
+    params(
+        ("device" = String, Path, description = "UUID or path of the device, with `/` encoded as `%2F`"),
+        RemoveParams
+    ),
+    responses(
+        (status = 202, body = OperationView), (status = 204), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody), (status = 507, body = ErrorBody)
+    )
+)]
+async fn remove(
+    State(control): State<ControlHandle>,
+    ApiPath(device): ApiPath<String>,
+    ApiQuery(params): ApiQuery<RemoveParams>,
+) -> Result<Response, HttpError> {
+    let state = control.state();
+    let found = find(&state, &device, &format!("remove device {device}"))?;
+    let id = found.id;
+    let may_abandon = params.force || state.log_volumes().next().is_none();
+    let mut has_failed = found.state == DeviceState::Failed;
+    if found.state == DeviceState::Active
+        && may_abandon
+        && let Some(cause) = control.live(&state).await.storage.faults.remove(&id)
+    {
+        // A missing device may never return, so mark it as failed.
+        control.submit(Action::FailDevice { device: id, cause }).await?;
+        has_failed = true;
+    }
+    if found.state == DeviceState::Removed || has_failed && may_abandon {
+        control.submit(Action::RemoveDevice { device: id, force: params.force }).await?;
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    }
+    let done = control.submit(Action::DrainDevice { device: id }).await?;
+    let live = control.live(&done.state).await;
+    // The operation may have ended already.
+    let drains = |operation: &&ashlar_state::Operation| operation.kind.drained_device() == Some(id);
+    let operation = done.state.operations().values().rev().find(drains);
+    let operation = operation.expect("the command's resulting state contains the operation");
+    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))).into_response())
+}
+
+/// List running and recently ended operations
+#[utoipa::path(
+    get, path = "/v1/operations", tag = "operations", responses((status = 200, body = OperationList))
+)]
+async fn list_operations(State(control): State<ControlHandle>) -> Json<OperationList> {
+    let state = control.state();
+    let live = control.live(&state).await;
+    let operations = state.operations().values().map(|operation| operation_view(&live, operation)).collect();
+    Json(OperationList { operations })
+}
+
+/// Get an operation
+#[utoipa::path(
+    get, path = "/v1/operations/{number}", tag = "operations",
+    params(("number" = u64, Path, description = "Number of the operation")),
+    responses((status = 200, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody))
+)]
+async fn show_operation(
+    State(control): State<ControlHandle>,
+    ApiPath(number): ApiPath<u64>,
+) -> Result<Json<OperationView>, HttpError> {
+    let state = control.state();
+    let found = state.find_operation(number);
+    let operation = found.map_err(|reason| reason.into_error(format!("show operation {number}")))?;
+    let live = control.live(&state).await;
+    Ok(Json(operation_view(&live, operation)))
+}
+
+/// Cancel an operation (only checks can be cancelled)
+#[utoipa::path(
+    delete, path = "/v1/operations/{number}", tag = "operations",
+    params(("number" = u64, Path, description = "Number of the operation")),
+    responses(
+        (status = 202, body = OperationView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn stop_operation(
+    State(control): State<ControlHandle>,
+    ApiPath(number): ApiPath<u64>,
+) -> Result<(StatusCode, Json<OperationView>), HttpError> {
+    let what = format!("stop operation {number}");
+    let state = control.state();
+    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
+    if operation.is_running() {
+        if !operation.kind.is_cancellable() {
+            let cause = "only checks can be cancelled; drains and rebuilds run to completion";
+            return Err(ApiError::new(ApiErrorKind::Conflict, what, cause).into());
+        }
+        control.node().storage().stop_check(number).await;
+    }
+    let state = control.state();
+    let live = control.live(&state).await;
+    let operation = state.find_operation(number).map_err(|reason| reason.into_error(what))?;
+    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
+}

@@ -1,0 +1,133 @@
+//! Request extractors that report malformed requests in the API's standard error format.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::extract::rejection::{JsonRejection, PathRejection, QueryRejection};
+use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
+use axum::http::{StatusCode, header, request::Parts};
+use serde::de::DeserializeOwned;
+
+use super::error::HttpError;
+use super::slots::Slot;
+use ashlar_state::{ApiError, ApiErrorKind};
+
+/// Maximum size of a request body, in bytes.
+pub const BODY_BYTES_MAX: usize = 64 * 1024;
+/// Timeout for receiving a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A JSON request body.
+#[derive(Debug)]
+pub struct ApiJson<T>(pub T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
+    type Rejection = HttpError;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
+        let what = format!("{} {}", request.method(), request.uri().path());
+        let bad = |status, cause: String| {
+            let error =
+                ApiError::new(ApiErrorKind::Invalid, what.clone(), cause).hint("see /v1/openapi.json");
+            Err(HttpError::with_status(status, error))
+        };
+        // CSRF protection: a web page can send other content types to this port without a CORS preflight.
+        if !is_json(request.headers()) {
+            let cause = "the body must be sent with the header `content-type: application/json`";
+            return bad(StatusCode::UNSUPPORTED_MEDIA_TYPE, cause.into());
+        }
+        let too_large = || format!("the body is larger than {BODY_BYTES_MAX} bytes");
+        if content_length(request.headers()).is_some_and(|bytes| bytes > BODY_BYTES_MAX as u64) {
+            return bad(StatusCode::PAYLOAD_TOO_LARGE, too_large());
+        }
+        // A client that withholds its body must be as evictable as an idle one.
+        let (slot, uri) = (request.extensions().get::<Arc<Slot>>().cloned(), request.uri().clone());
+        if let Some(slot) = &slot {
+            slot.await_client();
+        }
+        let read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, state)).await;
+        let bytes = match read {
+            Ok(Ok(bytes)) => bytes,
+            Ok(Err(rejection)) => {
+                let status = rejection.status();
+                let cause = match status {
+                    StatusCode::PAYLOAD_TOO_LARGE => {
+                        format!("the body is larger than {BODY_BYTES_MAX} bytes")
+                    }
+                    _ => format!("the body cannot be read: {}", rejection.body_text()),
+                };
+                return bad(status, cause);
+            }
+            Err(_) => {
+                let cause = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
+                return bad(StatusCode::REQUEST_TIMEOUT, cause);
+            }
+        };
+        if let Some(slot) = &slot {
+            slot.begin_work(&what, uri.path())?;
+        }
+        match axum::Json::<T>::from_bytes(&bytes) {
+            Ok(axum::Json(value)) => Ok(ApiJson(value)),
+            Err(JsonRejection::JsonDataError(e)) => bad(StatusCode::BAD_REQUEST, cause(&e)),
+            Err(e) => bad(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {}", cause(&e))),
+        }
+    }
+}
+
+/// Returns the innermost cause, which is the JSON parser's message.
+fn cause(error: &dyn std::error::Error) -> String {
+    let mut innermost = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    innermost.to_string()
+}
+
+/// Returns the `Content-Length` in bytes, if the client sent one.
+fn content_length(headers: &axum::http::HeaderMap) -> Option<u64> {
+    headers.get(header::CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
+}
+
+fn is_json(headers: &axum::http::HeaderMap) -> bool {
+    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    value.split(';').next().is_some_and(|kind| kind.trim().eq_ignore_ascii_case("application/json"))
+}
+
+/// Path parameters.
+#[derive(Debug)]
+pub struct ApiPath<T>(pub T);
+
+impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for ApiPath<T> {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
+        let what = format!("{} {}", parts.method, parts.uri.path());
+        match Path::<T>::from_request_parts(parts, state).await {
+            Ok(Path(value)) => Ok(ApiPath(value)),
+            Err(
+                e @ (PathRejection::FailedToDeserializePathParams(_) | PathRejection::MissingPathParams(_)),
+            ) => Err(ApiError::new(ApiErrorKind::Invalid, what, e.body_text()).into()),
+            Err(e) => Err(ApiError::new(ApiErrorKind::Failed, what, e.body_text()).into()),
+        }
+    }
+}
+
+/// Query parameters.
+#[derive(Debug)]
+pub struct ApiQuery<T>(pub T);
+
+impl<S: Send + Sync, T: DeserializeOwned> FromRequestParts<S> for ApiQuery<T> {
+    type Rejection = HttpError;
+
+    async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, HttpError> {
+        let what = format!("{} {}", parts.method, parts.uri.path());
+        match Query::<T>::from_request_parts(parts, state).await {
+            Ok(Query(value)) => Ok(ApiQuery(value)),
+            Err(QueryRejection::FailedToDeserializeQueryString(e)) => {
+                Err(ApiError::new(ApiErrorKind::Invalid, what, cause(&e)).into())
+            }
+            Err(e) => Err(ApiError::new(ApiErrorKind::Invalid, what, e.body_text()).into()),
+        }
+    }
+}

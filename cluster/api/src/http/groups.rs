@@ -1,0 +1,76 @@
+//! `/v1/groups`
+
+use axum::Json;
+use axum::extract::State;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::error::HttpError;
+use super::extract::{ApiJson, ApiPath};
+use super::parse;
+use ashlar_control::api::{ErrorBody, GroupList, GroupView, UpdateGroupRequest};
+use ashlar_control::service::{ControlHandle, group_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Name};
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new().routes(routes!(list)).routes(routes!(show, update))
+}
+
+/// List volume groups
+#[utoipa::path(
+    get, path = "/v1/groups", operation_id = "list_groups",
+    tag = "groups", responses((status = 200, body = GroupList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
+    let state = control.state();
+    let live = control.live(&state).await;
+    let groups = state.groups().iter().map(|(name, group)| group_view(&state, &live, name, group));
+    Json(GroupList { groups: groups.collect() })
+}
+
+async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
+    let state = control.state();
+    let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
+    let live = control.live(&state).await;
+    Ok(Json(group_view(&state, &live, name, group)))
+}
+
+/// Get a volume group
+#[utoipa::path(
+    get, path = "/v1/groups/{name}", operation_id = "show_group",
+    tag = "groups",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody))
+)]
+async fn show(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("show group {name}");
+    view(&control, &parse(Name::parse(&name), &what)?, &what).await
+}
+
+/// Change a group's storage policy for future writes
+#[utoipa::path(
+    patch, path = "/v1/groups/{name}", operation_id = "update_group",
+    tag = "groups", request_body = UpdateGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses(
+        (status = 200, body = GroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn update(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(request): ApiJson<UpdateGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("change group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    if request == UpdateGroupRequest::default() {
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
+    }
+    let action = Action::SetGroupPolicy { group: group.clone(), compression: request.compression };
+    control.submit(action).await?;
+    view(&control, &group, &what).await
+}

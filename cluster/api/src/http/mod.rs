@@ -1,0 +1,150 @@
+//! The HTTP server of a node: `/v1`, health checks and metrics.
+//!
+//! The port may be exposed to untrusted clients, so every resource that a client can hold is bounded:
+//!
+//! | Resource | Bound |
+//! |---|---|
+//! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts the longest idle one |
+//! | requests in progress | 3/4 of the connections, then 503; status and health checks are exempt |
+//! | a request's head | 16 KiB, 64 headers, 5 s |
+//! | a request's body | [`BODY_BYTES_MAX`], 5 s |
+//! | answering a request | 30 s |
+//! | a client that does not read its reply | 15 s without progress |
+//! | a connection | 10 min |
+//!
+//! Two rules keep web pages from using the API. Bodies must have the JSON content type, which browsers do not
+//! send cross-origin without a CORS preflight. The node also accepts only its own names and addresses in the
+//! `Host` header, which defeats DNS rebinding.
+
+mod checks;
+mod devices;
+mod error;
+mod extract;
+mod groups;
+mod guard;
+mod health;
+mod hosts;
+mod server;
+mod slots;
+mod snapshots;
+mod targets;
+mod volumes;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
+use axum::http::{Method, StatusCode, Uri, header};
+use axum::routing::get;
+use utoipa::OpenApi;
+use utoipa::openapi::RefOr;
+use utoipa_axum::router::OpenApiRouter;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{ApiError, ApiErrorKind, NameError};
+use error::HttpError;
+
+pub use extract::BODY_BYTES_MAX;
+pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdown};
+
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "Ashlar",
+        description = "The control API of an Ashlar node. Sizes are in bytes, and times in milliseconds since 1970 UTC. \
+                       Every error response under /v1 has a JSON body with the failed request, its cause, its \
+                       impact on the data, and a hint on how to proceed.",
+        license(name = "Apache-2.0", identifier = "Apache-2.0")
+    ),
+    tags(
+        (name = "status", description = "Health, load and metrics of the node"),
+        (name = "volumes", description = "Virtual disks"),
+        (name = "groups", description = "Volume groups: the unit of snapshots and storage policy"),
+        (name = "snapshots", description = "Crash-consistent snapshots of volume groups, and clones"),
+        (name = "devices", description = "Disks that store log-structured volumes"),
+        (name = "operations", description = "Long-running operations: drains, rebuilds and checks"),
+        (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
+        (name = "hosts", description = "Initiators and their credentials")
+    )
+)]
+struct Document;
+
+/// Returns all routes with their OpenAPI document.
+fn routes() -> OpenApiRouter<ControlHandle> {
+    let mut routes = OpenApiRouter::with_openapi(Document::openapi())
+        .merge(health::routes())
+        .merge(volumes::routes())
+        .merge(groups::routes())
+        .merge(snapshots::routes())
+        .merge(devices::routes())
+        .merge(checks::routes())
+        .merge(targets::routes())
+        .merge(hosts::routes());
+    describe_responses(routes.get_openapi_mut());
+    routes
+}
+
+/// Gives each response without a description the reason phrase of its status. OpenAPI 3.1 requires one.
+fn describe_responses(document: &mut utoipa::openapi::OpenApi) {
+    let items = document.paths.paths.values_mut();
+    let operations = items
+        .flat_map(|item| [&mut item.get, &mut item.put, &mut item.post, &mut item.delete, &mut item.patch]);
+    for (status, response) in operations.flatten().flat_map(|operation| &mut operation.responses.responses) {
+        if let RefOr::T(response) = response
+            && response.description.is_empty()
+        {
+            let reason = status.parse::<StatusCode>().ok().and_then(|status| status.canonical_reason());
+            response.description = reason.unwrap_or(status).to_owned();
+        }
+    }
+}
+
+/// Returns the OpenAPI 3.1 document served at `/v1/openapi.json`.
+pub fn openapi_json() -> String {
+    let (_, document) = routes().split_for_parts();
+    document.to_pretty_json().expect("the document has string keys and no fallible values")
+}
+
+fn router(control: ControlHandle, names: Arc<[String]>) -> Router {
+    let (router, document) = routes().split_for_parts();
+    let document: Arc<str> =
+        document.to_json().expect("the document has string keys and no fallible values").into();
+    let document = move || {
+        let document = document.clone();
+        async move { ([(header::CONTENT_TYPE, "application/json")], document.to_string()) }
+    };
+    let guard = guard::Guard { control: control.clone(), names };
+    router
+        .route("/v1/openapi.json", get(document))
+        .fallback(no_such_path)
+        .method_not_allowed_fallback(no_such_method)
+        .layer(axum::middleware::from_fn_with_state(guard, guard::guard))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .with_state(control)
+}
+
+async fn no_such_path(method: Method, uri: Uri) -> HttpError {
+    ApiError::new(ApiErrorKind::NotFound, format!("{method} {}", uri.path()), "there is no such path")
+        .hint("see /v1/openapi.json")
+        .into()
+}
+
+async fn no_such_method(method: Method, uri: Uri) -> HttpError {
+    let cause = "the path does not support this method";
+    let error = ApiError::new(ApiErrorKind::Invalid, format!("{method} {}", uri.path()), cause);
+    HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, error.hint("see /v1/openapi.json"))
+}
+
+/// Returns the parsed name, or converts its parse error to an error for the request `what`.
+fn parse<T>(name: Result<T, NameError>, what: &str) -> Result<T, ApiError> {
+    name.map_err(|e| ApiError::new(ApiErrorKind::Invalid, what, e.to_string()))
+}
+
+/// Parses an optional name, with errors as in [`parse`].
+fn optional<T>(
+    text: Option<&str>,
+    parser: impl Fn(&str) -> Result<T, NameError>,
+    what: &str,
+) -> Result<Option<T>, ApiError> {
+    text.map(|text| parse(parser(text), what)).transpose()
+}

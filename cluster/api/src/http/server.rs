@@ -1,0 +1,312 @@
+//! The accept loop and connection handling, with bounds on all resources that a client can hold.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener};
+use std::os::fd::OwnedFd;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use axum::Router;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::{TcpSocket, TcpStream};
+use tokio::sync::watch;
+use tokio::time::{Instant, Sleep};
+
+use super::router;
+use super::slots::{Slot, Slots};
+use ashlar_control::service::ControlPlane;
+use ashlar_state::{ApiError, ApiErrorKind};
+
+/// Maximum number of concurrent connections, given enough file descriptors and memory.
+pub const CONNECTIONS_MAX: usize = 256;
+/// Length of the listen backlog per slot. Eviction clears a backlog of this length in less than 1 s.
+const BACKLOG_PER_SLOT: usize = 16;
+/// Maximum size of a request head, in bytes.
+const HEAD_BYTES_MAX: usize = 16 * 1024;
+/// Maximum number of headers in a request.
+const HEADERS_MAX: usize = 64;
+/// Timeout for receiving a request head, and therefore the idle timeout of a connection.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a response write that makes no progress.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Maximum lifetime of a connection.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for in-flight requests during shutdown.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay after a failed `accept`, e.g. for lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+/// Minimum interval between warnings about a failed `accept`.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Stops a server from any thread. Dropping the trigger also stops the server.
+#[derive(Debug)]
+pub struct ShutdownTrigger(watch::Sender<bool>);
+
+impl ShutdownTrigger {
+    /// Tells the server to complete in-flight requests, for at most 5 s, and then return.
+    pub fn stop(&self) {
+        self.0.send_replace(true);
+    }
+}
+
+/// The server's end of a [`ShutdownTrigger`].
+#[derive(Debug, Clone)]
+pub struct Shutdown(watch::Receiver<bool>);
+
+impl Shutdown {
+    async fn wait(mut self) {
+        // An error means that the trigger was dropped.
+        let _ = self.0.wait_for(|stop| *stop).await;
+    }
+}
+
+/// Creates a shutdown trigger and its receiver.
+pub fn shutdown() -> (ShutdownTrigger, Shutdown) {
+    let (sender, receiver) = watch::channel(false);
+    (ShutdownTrigger(sender), Shutdown(receiver))
+}
+
+/// Listens on `address`.
+///
+/// # Errors
+///
+/// Explains why the address cannot be bound. The kind is `InUse` if the port is taken.
+pub fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
+    TcpListener::bind(address).map_err(|e| {
+        let what = format!("serve the API on {address}");
+        match e.kind() {
+            io::ErrorKind::AddrInUse => {
+                ApiError::new(ApiErrorKind::InUse, what, "another process is listening on that address").hint(
+                    format!("stop it (`ss -ltnp sport = :{}` shows it), or set [api] listen", address.port()),
+                )
+            }
+            io::ErrorKind::AddrNotAvailable => {
+                ApiError::new(ApiErrorKind::Invalid, what, "this machine has no such address")
+                    .hint("set [api] listen to an address that `ip address` shows")
+            }
+            io::ErrorKind::PermissionDenied => ApiError::new(ApiErrorKind::Failed, what, "permission denied")
+                .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
+            _ => ApiError::new(ApiErrorKind::Failed, what, e.to_string()),
+        }
+    })
+}
+
+/// Runs the control plane on this thread until `shutdown`. The API runs on another thread, so that a busy
+/// control task does not delay health checks. `names` lists the accepted host names. `connections_max` must
+/// be at least 2.
+///
+/// On shutdown, stops accepting connections, completes in-flight requests and drains the control plane's
+/// queue. The store is closed on return.
+///
+/// # Errors
+///
+/// Fails if the listener or a runtime cannot be set up, or if the control plane fails. The node can then no
+/// longer be managed and should stop.
+pub fn serve(
+    listener: TcpListener,
+    plane: ControlPlane,
+    names: Vec<String>,
+    connections_max: usize,
+    shutdown: Shutdown,
+) -> io::Result<()> {
+    let runtime =
+        || tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
+    let (control_runtime, api_runtime) = (runtime()?, runtime()?);
+    let listener = {
+        let _context = api_runtime.enter();
+        listener.set_nonblocking(true)?;
+        // Listening again changes the backlog, which the standard library fixes at 128.
+        let backlog = u32::try_from(connections_max * BACKLOG_PER_SLOT).unwrap_or(u32::MAX);
+        TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?
+    };
+    let router = router(plane.handle(), names.into());
+    // Either side stops the other by dropping its end of the channel. The control plane ends first only if it
+    // panics.
+    let (mut api_end, plane_end) = tokio::sync::oneshot::channel::<()>();
+    let api = std::thread::Builder::new().name("api".into()).spawn(move || {
+        api_runtime.block_on(async move {
+            tokio::select! {
+                () = accept(listener, router, Slots::new(connections_max), shutdown) => {}
+                () = api_end.closed() => {}
+            }
+        });
+    })?;
+    let ended = control_runtime.block_on(control_runtime.spawn(plane.run(async move {
+        let _ = plane_end.await;
+    })));
+    api.join().map_err(|_| io::Error::other("the API thread has panicked"))?;
+    ended.map_err(io::Error::other)
+}
+
+async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Slots>, shutdown: Shutdown) {
+    let accepting = async {
+        let mut warned: Option<Instant> = None;
+        loop {
+            match listener.accept().await {
+                Ok((stream, _)) => {
+                    let slot = Arc::new(slots.acquire().await);
+                    tokio::spawn(connection(stream, router.clone(), shutdown.clone(), slot));
+                }
+                Err(error) => {
+                    if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+                        warned = Some(Instant::now());
+                        tracing::warn!(%error, "cannot accept connections to the API; retrying");
+                    }
+                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = shutdown.clone().wait() => {}
+        () = accepting => {}
+    }
+    drop(listener);
+    if tokio::time::timeout(STOP_TIMEOUT, slots.drained()).await.is_err() {
+        tracing::warn!("some API requests were still in flight when the node stopped");
+    }
+}
+
+/// Serves one connection until either side ends it, or it is evicted.
+async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot: Arc<Slot>) {
+    // Responses are written in one piece, so Nagle's algorithm would only add latency.
+    let _ = stream.set_nodelay(true);
+    let (routes, request_slot) = (TowerToHyperService::new(router), Arc::clone(&slot));
+    let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
+        request.extensions_mut().insert(Arc::clone(&request_slot));
+        routes.call(request)
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEAD_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .max_headers(HEADERS_MAX)
+        .serve_connection(TokioIo::new(WriteTimeout::new(stream)), service);
+    let mut connection = std::pin::pin!(connection);
+    let deadline = tokio::time::sleep(CONNECTION_TIMEOUT);
+    tokio::select! {
+        // Eviction goes first, so that no request begins on a connection that is about to be closed.
+        biased;
+        () = slot.evicted() => {}
+        () = deadline => {}
+        _ = connection.as_mut() => {}
+        () = shutdown.wait() => {
+            // Ends after the request in flight, or at once if there is none.
+            connection.as_mut().graceful_shutdown();
+            let _ = tokio::time::timeout(STOP_TIMEOUT, connection).await;
+        }
+    }
+}
+
+/// A stream that fails when a write makes no progress for [`WRITE_TIMEOUT`].
+struct WriteTimeout<S> {
+    stream: S,
+    /// Armed while a write waits.
+    deadline: Option<Pin<Box<Sleep>>>,
+}
+
+impl<S> WriteTimeout<S> {
+    fn new(stream: S) -> Self {
+        WriteTimeout { stream, deadline: None }
+    }
+
+    /// Returns the outcome of a write, or a timeout error if it has been pending for too long.
+    fn watch<T>(&mut self, cx: &mut Context<'_>, outcome: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        if outcome.is_ready() {
+            self.deadline = None;
+            return outcome;
+        }
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(Instant::now() + WRITE_TIMEOUT)));
+        match deadline.as_mut().poll(cx) {
+            Poll::Ready(()) => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
+            Poll::Pending => Poll::Pending,
+        }
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, buf)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let outcome = Pin::new(&mut self.stream).poll_write(cx, buf);
+        self.watch(cx, outcome)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let outcome = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        self.watch(cx, outcome)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let outcome = Pin::new(&mut self.stream).poll_flush(cx);
+        self.watch(cx, outcome)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    #[tokio::test(start_paused = true)]
+    async fn stalled_reader_times_out() {
+        let (local, mut peer) = tokio::io::duplex(64);
+        let mut local = WriteTimeout::new(local);
+        local.write_all(&[1; 64]).await.unwrap();
+        let start = Instant::now();
+        let error = local.write_all(&[2; 1]).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(start.elapsed().as_secs(), WRITE_TIMEOUT.as_secs());
+        // The peer can still read the data written before it stalled.
+        let mut received = [0; 64];
+        peer.read_exact(&mut received).await.unwrap();
+        assert_eq!(received, [1; 64]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_reader_does_not_time_out() {
+        let (local, mut peer) = tokio::io::duplex(64);
+        let mut local = WriteTimeout::new(local);
+        let reader = tokio::spawn(async move {
+            let mut received = Vec::new();
+            let mut part = [0; 64];
+            while received.len() < 640 {
+                tokio::time::sleep(WRITE_TIMEOUT - Duration::from_secs(1)).await;
+                let count = peer.read(&mut part).await.unwrap();
+                received.extend_from_slice(&part[..count]);
+            }
+            received
+        });
+        let sent: Vec<u8> = (0..=127).cycle().take(640).collect();
+        local.write_all(&sent).await.unwrap();
+        assert_eq!(reader.await.unwrap(), sent);
+    }
+}

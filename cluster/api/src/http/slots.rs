@@ -1,0 +1,169 @@
+//! Shares the API's connections so that no group of clients can shut out the others.
+//!
+//! When all slots are taken, a new connection evicts the one that has waited longest for its client. Requests
+//! in progress are never evicted, but may take only 3/4 of the slots; status and health checks are exempt.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::error::HttpError;
+use ashlar_state::{ApiError, ApiErrorKind};
+
+/// How long a connection may wait for its client before it can be evicted.
+const GRACE: Duration = Duration::from_millis(50);
+
+/// Paths that are answered within seconds, however busy the node is.
+const ALWAYS_SERVED: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/v1/status"];
+
+/// The connections of one server.
+pub(super) struct Slots {
+    capacity: usize,
+    table: Mutex<Table>,
+    freed: Notify,
+}
+
+#[derive(Default)]
+struct Table {
+    entries: BTreeMap<u64, Entry>,
+    next_id: u64,
+}
+
+struct Entry {
+    /// Since when the connection has waited for its client; `None` while the node works on a request.
+    waiting_since: Option<Instant>,
+    evict: Arc<Notify>,
+}
+
+/// One connection's slot, freed on drop. Each request carries it as an `Arc<Slot>` extension.
+pub(super) struct Slot {
+    slots: Arc<Slots>,
+    id: u64,
+    evict: Arc<Notify>,
+}
+
+impl Slots {
+    pub fn new(capacity: usize) -> Arc<Self> {
+        Arc::new(Self { capacity, table: Mutex::default(), freed: Notify::new() })
+    }
+
+    /// Waits for a slot, and evicts a connection if none is free. Only one task may call this at a time.
+    pub async fn acquire(self: &Arc<Self>) -> Slot {
+        loop {
+            let retry_at = {
+                let (mut table, now) = (self.lock(), Instant::now());
+                if table.entries.len() < self.capacity {
+                    let (id, evict) = (table.next_id, Arc::new(Notify::new()));
+                    table.next_id += 1;
+                    table.entries.insert(id, Entry { waiting_since: Some(now), evict: Arc::clone(&evict) });
+                    return Slot { slots: Arc::clone(self), id, evict };
+                }
+                let waiting = table.entries.values().filter_map(|entry| Some((entry.waiting_since?, entry)));
+                match waiting.min_by_key(|(since, _)| *since) {
+                    Some((since, _)) if now < since + GRACE => since + GRACE,
+                    Some((_, entry)) => {
+                        entry.evict.notify_one();
+                        now + GRACE
+                    }
+                    None => now + GRACE,
+                }
+            };
+            let _ = tokio::time::timeout_at(retry_at, self.freed.notified()).await;
+        }
+    }
+
+    /// Waits until all connections have ended.
+    pub async fn drained(&self) {
+        while !self.lock().entries.is_empty() {
+            self.freed.notified().await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().expect("no panic while held")
+    }
+}
+
+impl Slot {
+    /// Protects the connection from eviction while the node works on the request `what` for `path`.
+    ///
+    /// # Errors
+    /// 503 if too many requests are in progress.
+    pub fn begin_work(&self, what: &str, path: &str) -> Result<(), HttpError> {
+        let mut table = self.slots.lock();
+        let working = table.entries.values().filter(|entry| entry.waiting_since.is_none()).count();
+        if working >= self.slots.capacity * 3 / 4 && !ALWAYS_SERVED.contains(&path) {
+            let cause = format!("the API is overloaded: {working} requests are in progress");
+            let error = ApiError::new(ApiErrorKind::Unavailable, what, cause).impact("nothing was changed");
+            return Err(error.hint("retry later, with fewer requests at a time").into());
+        }
+        table.entries.entry(self.id).and_modify(|entry| entry.waiting_since = None);
+        Ok(())
+    }
+
+    /// Marks the connection as waiting for its client, to send or to read.
+    pub fn await_client(&self) {
+        self.slots
+            .lock()
+            .entries
+            .entry(self.id)
+            .and_modify(|entry| entry.waiting_since = Some(Instant::now()));
+    }
+
+    /// Returns true if no slot is free.
+    pub fn is_contended(&self) -> bool {
+        self.slots.lock().entries.len() >= self.slots.capacity
+    }
+
+    /// Completes when the connection must be closed in favour of a new one.
+    pub async fn evicted(&self) {
+        self.evict.notified().await;
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        self.slots.lock().entries.remove(&self.id);
+        self.slots.freed.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn evicts_the_longest_idle_connection_and_never_a_busy_one() {
+        let slots = Slots::new(3);
+        let (working, recent, idle) = (slots.acquire().await, slots.acquire().await, slots.acquire().await);
+        working.begin_work("test", "/v1/volumes").unwrap();
+        tokio::time::sleep(GRACE / 2).await;
+        recent.await_client();
+        let start = Instant::now();
+        tokio::select! {
+            biased;
+            () = working.evicted() => panic!("a request in progress was evicted"),
+            () = recent.evicted() => panic!("a more recent connection was evicted"),
+            _ = slots.acquire() => panic!("there are more connections than slots"),
+            () = idle.evicted() => assert!(start.elapsed() >= GRACE / 2),
+        }
+        drop(idle);
+        assert!(slots.acquire().await.is_contended());
+    }
+
+    #[tokio::test]
+    async fn slow_requests_leave_slots_for_health_checks() {
+        let slots = Slots::new(4);
+        let mut taken = Vec::new();
+        for _ in 0..3 {
+            taken.push(slots.acquire().await);
+            taken.last().unwrap().begin_work("test", "/v1/volumes").unwrap();
+        }
+        let last = slots.acquire().await;
+        assert!(last.begin_work("test", "/v1/volumes").is_err());
+        assert!(last.begin_work("test", "/healthz").is_ok());
+    }
+}

@@ -1,0 +1,35 @@
+//! Request and response types of `/v1`, shared by server and client.
+//!
+//! Requests carry names as plain strings, so that an invalid name gets an error that explains the problem.
+//! Sizes are in bytes and times in milliseconds since 1970 UTC. Field names end in the unit.
+
+mod check;
+mod load;
+mod requests;
+mod scrub;
+mod storage;
+mod views;
+
+pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
+pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
+pub use requests::{
+    AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
+    CreateTargetRequest, CreateVolumeRequest, ReopenVolumeRequest, UpdateHostRequest, UpdateTargetRequest,
+    UpdateVolumeRequest,
+};
+pub use scrub::ScrubView;
+pub use storage::{
+    AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
+    DeviceView, DiffView, ExtentView, GroupList, GroupView, OperationList, OperationState, OperationView,
+    RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, SpaceView,
+    UpdateGroupRequest,
+};
+pub use views::{
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, Health,
+    HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
+    TargetView, VolumeList, VolumeView,
+};
+
+pub use ashlar_state::{
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, QosChange, QosLimits,
+};

@@ -1,0 +1,213 @@
+//! Request bodies.
+
+use core::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use ashlar_state::{AnaState, Backing, ChapSecret, Compression, QosChange, QosLimits};
+
+/// A volume to create.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateVolumeRequest {
+    /// `name`, or `group/name`. Each part is 1 to 128 of `A-Z a-z 0-9 . _ -`.
+    pub name: String,
+    /// Backing store; by default a thin log-structured volume.
+    #[serde(default = "thin")]
+    pub backing: Backing,
+    /// Size in bytes, rounded up to a multiple of the block size. Optional for an image, which has its own
+    /// size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Logical block size in bytes, 512 or 4096. By default the image's, or 512.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub block_size_bytes: Option<u32>,
+    /// Whether the volume is read-only for hosts.
+    #[serde(default)]
+    pub read_only: bool,
+    /// Compression of the volume's group; by default the existing group's setting, otherwise none.
+    /// Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+    /// Replica count of the volume's group, 1 to 3; by default that of the existing group, otherwise 1.
+    /// Log-structured volumes only. Fixed when the group is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Number of reactors that the volume's group is striped over, 1 to 16; by default that of the existing
+    /// group, otherwise 1. Log-structured volumes only. Fixed when the group is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lanes: Option<u8>,
+    /// QoS limits, shared by all hosts; unlimited by default.
+    #[serde(default, skip_serializing_if = "QosLimits::is_none")]
+    pub limits: QosLimits,
+    /// Serve an image byte for byte although it looks like a qcow2, VMDK or similar file, or like a device of
+    /// another Ashlar node.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub force: bool,
+}
+
+fn thin() -> Backing {
+    Backing::Log { thick: false }
+}
+
+/// An update of a volume. One request changes only one of size, name and limits.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateVolumeRequest {
+    /// New size in bytes; rounded up to a multiple of the block size.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Whether the volume may shrink. Data beyond the new end is lost.
+    #[serde(default)]
+    pub allow_shrink: bool,
+    /// New name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Changes to the QoS limits. They apply immediately, including to queued commands.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<QosChange>,
+}
+
+/// A target to create.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateTargetRequest {
+    /// Name, 1 to 128 of `A-Z a-z 0-9 . _ -`.
+    pub name: String,
+    /// Subsystem NQN; by default `nqn.2026-11.io.ashlar:NAME`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nqn: Option<String>,
+    /// iSCSI target name; by default `iqn.2026-11.io.ashlar:NAME`. iSCSI names have no capitals and no `_`:
+    /// these are replaced, and a suffix keeps the result unique. Read the IQN from the reply.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iqn: Option<String>,
+    /// Listen addresses, as `ADDRESS:PORT`; empty means every address the node listens on.
+    #[serde(default)]
+    #[schema(value_type = Vec<String>)]
+    pub listen: Vec<SocketAddr>,
+    /// Whether any host may connect. Unless this is set, a new target admits no host.
+    #[serde(default)]
+    pub any_host: bool,
+}
+
+/// An update of a target. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateTargetRequest {
+    /// Whether every host may connect.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub any_host: Option<bool>,
+    /// Listen addresses; empty means every address the node listens on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<String>>)]
+    pub listen: Option<Vec<SocketAddr>>,
+}
+
+/// A volume to attach to a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AttachVolumeRequest {
+    /// Name of the volume.
+    pub volume: String,
+    /// Namespace id and LUN, from 1; by default the next free number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nsid: Option<u32>,
+}
+
+/// A host to allow on a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AllowHostRequest {
+    /// Name of the host.
+    pub host: String,
+}
+
+/// The state of the paths to a volume group through a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AnaStateRequest {
+    /// The new state.
+    pub state: AnaState,
+}
+
+/// A host to add. At least one of `nqn` and `iqn` is needed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateHostRequest {
+    /// Name, 1 to 128 of `A-Z a-z 0-9 . _ -`.
+    pub name: String,
+    /// NVMe host NQN, as in `/etc/nvme/hostnqn` on Linux.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nqn: Option<String>,
+    /// iSCSI initiator name, as in `/etc/iscsi/initiatorname.iscsi` on Linux.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iqn: Option<String>,
+    /// CHAP secret that authenticates the host at iSCSI login, 12 to 255 visible ASCII characters. Without
+    /// it, no authentication is required. Never returned in a response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, write_only)]
+    pub chap_secret: Option<ChapSecret>,
+    /// CHAP secret that authenticates the target (mutual CHAP). Requires `chap_secret` and must differ from
+    /// it. The user name is the target's iSCSI name. Never returned in a response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, write_only)]
+    pub mutual_chap_secret: Option<ChapSecret>,
+    /// User name that goes with `chap_secret`; by default the host's iSCSI name. Hosts may share one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chap_user: Option<String>,
+    /// QoS limits of the host, across all volumes; unlimited by default.
+    #[serde(default, skip_serializing_if = "QosLimits::is_none")]
+    pub limits: QosLimits,
+}
+
+/// An update of a host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateHostRequest {
+    /// Changes to the QoS limits. They apply immediately, including to queued commands.
+    #[serde(default)]
+    pub limits: QosChange,
+    /// NVMe host NQN, for a host that has none yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nqn: Option<String>,
+    /// iSCSI initiator name, for a host that has none yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub iqn: Option<String>,
+}
+
+/// New CHAP secrets or a new CHAP user name for a host. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ChapRequest {
+    /// Secret that authenticates the host, 12 to 255 visible ASCII characters. Never returned in a response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, write_only)]
+    pub chap_secret: Option<ChapSecret>,
+    /// Secret that authenticates the target (mutual CHAP). Never returned in a response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>, write_only)]
+    pub mutual_chap_secret: Option<ChapSecret>,
+    /// The host's user name, 1 to 223 of `A-Z a-z 0-9 . - + @ _ / [ ] : ; ~`. Hosts may share one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chap_user: Option<String>,
+}
+
+/// Request to bring a pass-through volume back online with the current contents of its disk.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReopenVolumeRequest {
+    /// Accept the disk or file at this path as the volume's from now on, even if it is not the recorded one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub image: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_api_does_not_accept_stored_names() {
+        let parse = serde_json::from_str::<super::CreateVolumeRequest>;
+        assert_eq!(parse(r#"{"name":"db","replicas":2}"#).unwrap().replicas, Some(2));
+        assert!(parse(r#"{"name":"db","copies":2}"#).is_err());
+    }
+}

@@ -1,0 +1,316 @@
+//! Request and response bodies for devices, groups, snapshots and operations.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use super::ScrubView;
+use ashlar_state::{Compression, DeviceState, Operation};
+
+/// Space usage in bytes. A field is null if unknown, as for pass-through volumes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct SpaceView {
+    /// Data written and not deallocated, as seen by hosts.
+    pub logical_bytes: Option<u64>,
+    /// Stored size of that data after compression, excluding shared data.
+    pub stored_bytes: Option<u64>,
+    /// Stored data that snapshots or clones also reference.
+    pub shared_bytes: Option<u64>,
+    /// Space saved by compression.
+    pub compression_saved_bytes: Option<u64>,
+    /// Device space used. For a group: all replicas, including headers and space that compaction has not yet
+    /// reclaimed. For a volume: all replicas of its exclusive data.
+    pub physical_bytes: Option<u64>,
+    /// Space reserved exclusively for thick volumes, in addition to their exclusive stored data.
+    pub reserved_bytes: Option<u64>,
+}
+
+/// Space usage of a device in bytes. A field is null if unknown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct DeviceSpaceView {
+    /// Space in use, including space that compaction has not yet reclaimed.
+    pub used_bytes: Option<u64>,
+    /// Space reserved for checkpoints and compaction.
+    pub reserved_bytes: Option<u64>,
+    /// Space available for allocation. Used, reserved and free space add up to the device size, except for
+    /// device metadata (less than 1 %) and at most one 16 MiB slot at the end.
+    pub free_bytes: Option<u64>,
+}
+
+/// The I/O backend of a device.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum DeviceBackend {
+    /// io_uring on a file.
+    File,
+    /// io_uring on the block device.
+    Block,
+    /// io_uring passthrough of NVMe commands to the kernel driver.
+    Passthrough,
+    /// The node's user-space NVMe driver, over VFIO.
+    Vfio,
+}
+
+/// The backend in use for a device, with the fallback reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SelectedBackend {
+    /// The I/O backend.
+    pub backend: DeviceBackend,
+    /// Why a more direct backend is not used, if one exists.
+    pub fallback_reason: Option<String>,
+}
+
+/// A contiguous byte range of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct ExtentView {
+    /// Start offset in bytes.
+    pub offset_bytes: u64,
+    /// Length in bytes.
+    pub length_bytes: u64,
+}
+
+/// A disk to add.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AddDeviceRequest {
+    /// Absolute path of a block device or a file.
+    pub path: String,
+    /// Size in bytes of the file to create, if the path does not exist.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
+    /// Whether existing data on the disk may be overwritten.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A disk of the node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DeviceView {
+    /// UUID; also stored on the disk itself.
+    pub id: Uuid,
+    /// Absolute path on the node.
+    pub path: String,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// Lifecycle state.
+    pub state: DeviceState,
+    /// When it was added, in milliseconds since 1970 UTC.
+    pub added_ms: u64,
+    /// Space usage.
+    #[serde(default)]
+    pub space: DeviceSpaceView,
+    /// The I/O backend; absent while the device is not open.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<DeviceBackend>,
+    /// Why a more direct backend is not used; absent if there is none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fallback_reason: Option<String>,
+    /// Why the device failed or is currently unusable; absent if it is healthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+    /// The drain operation, while the device is being drained.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub operation: Option<u64>,
+}
+
+/// All devices, in the order of their paths.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DeviceList {
+    /// The devices.
+    pub devices: Vec<DeviceView>,
+}
+
+/// An update of a group's policy. Omitted fields are unchanged.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateGroupRequest {
+    /// Compression of future writes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+}
+
+fn one() -> u8 {
+    1
+}
+
+/// A volume group: the unit of snapshots.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupView {
+    /// Name.
+    pub name: String,
+    /// How blocks are compressed.
+    pub compression: Compression,
+    /// Number of replicas, each on a different device.
+    #[serde(default = "one")]
+    pub replicas: u8,
+    /// Number of reactors that its log-structured volumes are striped over.
+    #[serde(default = "one")]
+    pub lanes: u8,
+    /// Whether its data is accessible and fully replicated.
+    pub health: super::Health,
+    /// Names of its volumes.
+    pub volumes: Vec<String>,
+    /// Sum of its volumes' sizes, in bytes.
+    pub size_bytes: u64,
+    /// Number of its snapshots.
+    pub snapshots: u64,
+    /// Space of the group, snapshots included.
+    #[serde(default)]
+    pub space: SpaceView,
+    /// Scrub progress; absent if scrubbing is disabled or the group has no log-structured data.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub scrub: Option<ScrubView>,
+}
+
+/// All groups, in the order of their names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupList {
+    /// The groups.
+    pub groups: Vec<GroupView>,
+}
+
+/// A snapshot to create.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateSnapshotRequest {
+    /// `group@snapshot`.
+    pub name: String,
+}
+
+/// Options for restoring a group to its latest snapshot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RestoreSnapshotRequest {
+    /// Whether to restore even if volumes are attached. Hosts must not be using them.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// A volume to clone from a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CloneVolumeRequest {
+    /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
+    pub from: String,
+    /// Name of the clone: `group/name` with the snapshot's group, or just `name`, which implies that group.
+    pub name: String,
+}
+
+/// A snapshot of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotView {
+    /// `group@snapshot`.
+    pub name: String,
+    /// The group.
+    pub group: String,
+    /// Sequence number within the group: a later snapshot has a larger one.
+    pub id: u64,
+    /// Creation time, in milliseconds since 1970 UTC.
+    pub created_ms: u64,
+    /// The volumes it holds.
+    pub volumes: Vec<SnapshotVolumeView>,
+    /// Names of the volumes that were cloned from it.
+    pub clones: Vec<String>,
+    /// Bytes that deleting the snapshot would free; null if unknown.
+    #[serde(default)]
+    pub exclusive_bytes: Option<u64>,
+    /// Bytes shared with volumes or other snapshots; null if unknown.
+    #[serde(default)]
+    pub shared_bytes: Option<u64>,
+}
+
+/// A volume within a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotVolumeView {
+    /// The volume's current name.
+    pub volume: String,
+    /// The volume's UUID.
+    pub volume_id: Uuid,
+    /// Its size in bytes when the snapshot was made.
+    pub size_bytes: u64,
+}
+
+/// Snapshots, ordered by group name and then oldest first.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct SnapshotList {
+    /// The snapshots.
+    pub snapshots: Vec<SnapshotView>,
+}
+
+/// The extents of a volume that changed between two points in time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct DiffView {
+    /// The volume's current name.
+    pub volume: String,
+    /// The earlier snapshot, `group@snapshot`.
+    pub from: String,
+    /// The later snapshot, `group@snapshot`; null for the live volume.
+    pub to: Option<String>,
+    /// Extents that may differ, ordered by offset.
+    pub extents: Vec<ExtentView>,
+    /// Byte offset at which to continue, if there are more results.
+    pub next_offset_bytes: Option<u64>,
+}
+
+/// State of an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum OperationState {
+    /// In progress.
+    Running,
+    /// Completed successfully.
+    Done,
+    /// Ended without success.
+    Failed,
+}
+
+impl OperationState {
+    /// Returns the state of `operation`.
+    pub fn of(operation: &Operation) -> Self {
+        match (operation.is_running(), &operation.failure) {
+            (true, _) => Self::Running,
+            (false, None) => Self::Done,
+            (false, Some(_)) => Self::Failed,
+        }
+    }
+
+    /// Returns the name used on the command line and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            OperationState::Running => "running",
+            OperationState::Done => "done",
+            OperationState::Failed => "failed",
+        }
+    }
+}
+
+/// A long-running operation and its progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OperationView {
+    /// Number.
+    pub id: u64,
+    /// Human-readable description, e.g. `drain device /dev/nvme1n1`.
+    pub description: String,
+    /// Current state.
+    pub state: OperationState,
+    /// When it began, in milliseconds since 1970 UTC.
+    pub started_ms: u64,
+    /// When it ended, in milliseconds since 1970 UTC; null while it runs.
+    pub ended_ms: Option<u64>,
+    /// Bytes processed; null if unknown.
+    pub done_bytes: Option<u64>,
+    /// Total bytes to process, as far as known.
+    pub total_bytes: Option<u64>,
+    /// Why it failed; absent unless it did.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+}
+
+/// Running and recently ended operations, ordered by number.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct OperationList {
+    /// The operations.
+    pub operations: Vec<OperationView>,
+}

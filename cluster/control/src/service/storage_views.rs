@@ -1,0 +1,89 @@
+//! Replies about devices, groups, snapshots and operations.
+
+use super::health::group_health;
+use super::{Live, SnapshotSpace};
+use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
+use ashlar_state::{Device, Group, Name, Operation, OperationKind, Snapshot, State};
+
+/// The reply about one device.
+pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
+    let drains =
+        |operation: &&Operation| operation.is_running() && operation.kind.drained_device() == Some(device.id);
+    let route = live.storage.routes.get(&device.id);
+    DeviceView {
+        id: device.id,
+        path: device.path.clone(),
+        size_bytes: device.size_bytes,
+        state: device.state,
+        added_ms: device.added_ms,
+        space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),
+        backend: route.map(|route| route.backend),
+        fallback_reason: route.and_then(|route| route.fallback_reason.clone()),
+        fault: device.failure.clone().or_else(|| live.storage.faults.get(&device.id).cloned()),
+        operation: state.operations().values().find(drains).map(|operation| operation.id),
+    }
+}
+
+/// The reply about one group.
+pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
+    let volumes: Vec<_> = state.volumes_of(name).collect();
+    GroupView {
+        name: name.to_string(),
+        compression: group.policy.compression,
+        replicas: group.policy.replicas,
+        lanes: group.policy.lanes,
+        health: group_health(state, live, name, group),
+        volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
+        size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
+        snapshots: group.snapshots.len() as u64,
+        space: live.storage.groups.get(&group.id).copied().unwrap_or_default(),
+        scrub: live.storage.scrubs.get(&group.id).copied(),
+    }
+}
+
+/// The reply about one snapshot.
+pub fn snapshot_view(
+    state: &State,
+    name: &Name,
+    snapshot: &Snapshot,
+    space: Option<&SnapshotSpace>,
+) -> SnapshotView {
+    let volumes = snapshot.volumes.iter().map(|(id, size_bytes)| SnapshotVolumeView {
+        volume: state.volumes()[id].name.to_string(),
+        volume_id: id.0,
+        size_bytes: *size_bytes,
+    });
+    let mut volumes: Vec<_> = volumes.collect();
+    volumes.sort_by(|a, b| a.volume.cmp(&b.volume));
+    SnapshotView {
+        name: format!("{name}@{}", snapshot.name),
+        group: name.to_string(),
+        id: snapshot.id,
+        created_ms: snapshot.created_ms,
+        volumes,
+        clones: state.clones_of(name, snapshot.id).map(|volume| volume.name.to_string()).collect(),
+        exclusive_bytes: space.map(|space| space.exclusive_bytes),
+        shared_bytes: space.map(|space| space.shared_bytes),
+    }
+}
+
+/// The reply about one operation.
+pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
+    let description = match &operation.kind {
+        OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),
+        OperationKind::RebuildReplicas {} => "rebuild missing replicas".to_owned(),
+        OperationKind::CheckGroups { group: Some(group) } => format!("verify group {group}"),
+        OperationKind::CheckGroups { group: None } => "verify all groups".to_owned(),
+    };
+    let progress = live.storage.operations.get(&operation.id);
+    OperationView {
+        id: operation.id,
+        description,
+        state: OperationState::of(operation),
+        started_ms: operation.started_ms,
+        ended_ms: operation.ended_ms,
+        done_bytes: progress.map(|progress| progress.done_bytes),
+        total_bytes: progress.map(|progress| progress.total_bytes),
+        failure: operation.failure.clone(),
+    }
+}

@@ -1,0 +1,170 @@
+//! Errors of commands: a human-readable message and a machine-readable kind.
+
+use serde::{Deserialize, Serialize};
+
+/// The category of an error. Determines the HTTP status and the exit code of the command line.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum ApiErrorKind {
+    /// The request conflicts with the current state, such as a shrink that was not explicitly allowed.
+    Conflict,
+    /// An object with that name or UUID already exists.
+    Exists,
+    /// The request was valid, but the node failed to execute it.
+    Failed,
+    /// The object is in use and must be released first.
+    InUse,
+    /// The request has an invalid name, size or combination of options.
+    Invalid,
+    /// A documented maximum has been reached.
+    Limit,
+    /// The file system that holds the control state, or the image, is full.
+    NoSpace,
+    /// There is no such object.
+    NotFound,
+    /// The node is starting or draining and does not accept changes.
+    Unavailable,
+}
+
+impl ApiErrorKind {
+    /// Returns the HTTP status code for this kind.
+    pub fn http_status(self) -> u16 {
+        match self {
+            ApiErrorKind::Invalid => 400,
+            ApiErrorKind::NotFound => 404,
+            ApiErrorKind::Conflict | ApiErrorKind::Exists | ApiErrorKind::InUse | ApiErrorKind::Limit => 409,
+            ApiErrorKind::Failed => 500,
+            ApiErrorKind::Unavailable => 503,
+            ApiErrorKind::NoSpace => 507,
+        }
+    }
+
+    /// Returns the exit code of the command line for this kind.
+    ///
+    /// 1 failure, 2 usage error, 3 not found, 4 refused.
+    pub fn exit_code(self) -> u8 {
+        match self {
+            ApiErrorKind::Failed | ApiErrorKind::NoSpace | ApiErrorKind::Unavailable => 1,
+            ApiErrorKind::Invalid => 2,
+            ApiErrorKind::NotFound => 3,
+            ApiErrorKind::Conflict | ApiErrorKind::Exists | ApiErrorKind::InUse | ApiErrorKind::Limit => 4,
+        }
+    }
+
+    /// Returns the name used in JSON, log lines and metrics labels.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            ApiErrorKind::Conflict => "conflict",
+            ApiErrorKind::Exists => "exists",
+            ApiErrorKind::Failed => "failed",
+            ApiErrorKind::InUse => "in_use",
+            ApiErrorKind::Invalid => "invalid",
+            ApiErrorKind::Limit => "limit",
+            ApiErrorKind::NoSpace => "no_space",
+            ApiErrorKind::NotFound => "not_found",
+            ApiErrorKind::Unavailable => "unavailable",
+        }
+    }
+}
+
+/// An error: the failed request, its cause, its impact, and the suggested action.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema, thiserror::Error)]
+#[error("{request}: {cause}")]
+pub struct ApiError {
+    /// The error category.
+    pub kind: ApiErrorKind,
+    /// The request, e.g. `create volume db`.
+    pub request: String,
+    /// The cause, e.g. `a volume with that name already exists`.
+    pub cause: String,
+    /// The data or state that was preserved; empty if nothing was at risk.
+    #[serde(default)]
+    pub impact: String,
+    /// The suggested action; empty if there is none.
+    #[serde(default)]
+    pub hint: String,
+}
+
+impl ApiError {
+    /// The `impact` text of an error without side effects.
+    pub const NOTHING_CHANGED: &str = "nothing was changed";
+
+    /// Creates an error that states that nothing was changed.
+    pub fn new(kind: ApiErrorKind, request: impl Into<String>, cause: impl Into<String>) -> Self {
+        ApiError {
+            kind,
+            request: request.into(),
+            cause: cause.into(),
+            impact: Self::NOTHING_CHANGED.into(),
+            hint: String::new(),
+        }
+    }
+
+    /// Sets the suggested action.
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = hint.into();
+        self
+    }
+
+    /// Sets the description of the data or state that was preserved.
+    pub fn impact(mut self, impact: impl Into<String>) -> Self {
+        self.impact = impact.into();
+        self
+    }
+}
+
+/// An error without the description of the request, as returned by the state machine's rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reason {
+    /// The error category.
+    pub kind: ApiErrorKind,
+    /// The cause.
+    pub cause: String,
+    /// The suggested action.
+    pub hint: String,
+}
+
+impl Reason {
+    /// Creates a reason without a suggested action.
+    pub fn new(kind: ApiErrorKind, cause: impl Into<String>) -> Self {
+        Reason { kind, cause: cause.into(), hint: String::new() }
+    }
+
+    /// Sets the suggested action.
+    pub fn hint(mut self, hint: impl Into<String>) -> Self {
+        self.hint = hint.into();
+        self
+    }
+
+    /// Converts the reason to an error for `request`.
+    pub fn into_error(self, request: impl Into<String>) -> ApiError {
+        ApiError::new(self.kind, request, self.cause).hint(self.hint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kinds_map_to_status_exit_code_and_json_name() {
+        use ApiErrorKind::*;
+        let table = [
+            (Conflict, 409, 4),
+            (Exists, 409, 4),
+            (Failed, 500, 1),
+            (InUse, 409, 4),
+            (Invalid, 400, 2),
+            (Limit, 409, 4),
+            (NoSpace, 507, 1),
+            (NotFound, 404, 3),
+            (Unavailable, 503, 1),
+        ];
+        for (kind, status, exit) in table {
+            assert_eq!((kind.http_status(), kind.exit_code()), (status, exit), "{kind:?}");
+            assert_eq!(serde_json::to_string(&kind).unwrap(), format!("\"{}\"", kind.as_str()));
+        }
+    }
+}

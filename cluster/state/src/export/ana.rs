@@ -1,0 +1,134 @@
+//! ANA group ids. Each target has its own, from 1 to [`ANA_GROUP_ID_MAX`].
+//!
+//! A group gets an id when its first volume is attached to a target, and has that id until its last volume is
+//! detached. The id is the group's node-wide number where that is in range and free in the target: hosts know
+//! these ids from earlier releases, which used the number in every target. A target stores only the
+//! exceptions.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::machine::invariants::ensure;
+use crate::{Group, GroupId, NAMESPACES_PER_TARGET_MAX, Name, State, Target};
+
+/// Largest ANA group id of a target (NVMe Identify Controller, ANAGRPMAX).
+pub const ANA_GROUP_ID_MAX: u32 = 2048;
+
+// An id is free even if every namespace has a group of its own.
+const _: () = assert!(NAMESPACES_PER_TARGET_MAX <= ANA_GROUP_ID_MAX);
+
+impl Target {
+    /// Returns the ANA group id of `group`, which must have a volume attached to this target.
+    pub fn ana_group_id(&self, group: &Group) -> u32 {
+        self.ana_group_ids.get(&group.id).copied().unwrap_or(group.ana_group_id)
+    }
+}
+
+/// Returns the highest free id. Low ids stay free for the groups that have them as their numbers.
+fn free_id(taken: &BTreeSet<u32>) -> Option<u32> {
+    (1..=ANA_GROUP_ID_MAX).rev().find(|id| !taken.contains(id))
+}
+
+impl State {
+    /// Returns the ids of the groups attached to `target`. Skips dangling references, which `check` reports.
+    fn ana_group_ids(&self, target: &Target) -> BTreeMap<GroupId, u32> {
+        let volumes = target.namespaces.values().filter_map(|id| self.volumes.get(id));
+        let groups = volumes.filter_map(|volume| self.groups.get(&volume.group()));
+        groups.map(|group| (group.id, target.ana_group_id(group))).collect()
+    }
+
+    /// Gives `group` an id in `target` unless it has one. Called before a volume of the group is attached.
+    pub(crate) fn allocate_ana_group_id(&mut self, target: &Name, group: &Name) {
+        let ids = self.ana_group_ids(&self.targets[target]);
+        let Group { id: group, ana_group_id: number, .. } = self.groups[group];
+        let taken: BTreeSet<u32> = ids.values().copied().collect();
+        if !ids.contains_key(&group) && (number > ANA_GROUP_ID_MAX || taken.contains(&number)) {
+            let id = free_id(&taken).expect("a target has fewer namespaces than ids");
+            self.target_mut(target).ana_group_ids.insert(group, id);
+        }
+    }
+
+    /// Gives ids to the groups that earlier releases attached with a number out of range, invisible to hosts.
+    pub(crate) fn allocate_missing_ana_group_ids(&mut self) {
+        for name in self.targets.keys().cloned().collect::<Vec<_>>() {
+            let ids = self.ana_group_ids(&self.targets[&name]);
+            let mut taken: BTreeSet<u32> = ids.values().copied().collect();
+            for (group, _) in ids.into_iter().filter(|(_, id)| *id > ANA_GROUP_ID_MAX) {
+                // Only a corrupt state has no free id, and `check` refuses it.
+                let Some(id) = free_id(&taken) else { break };
+                taken.insert(id);
+                self.target_mut(&name).ana_group_ids.entry(group).or_insert(id);
+            }
+        }
+    }
+
+    pub(crate) fn check_ana_group_ids(&self, target: &Target) -> Result<(), String> {
+        let ids = self.ana_group_ids(target);
+        let mut taken = BTreeSet::new();
+        for &id in ids.values() {
+            ensure((1..=ANA_GROUP_ID_MAX).contains(&id), || format!("ANA group id {id} is out of range"))?;
+            ensure(taken.insert(id), || format!("two groups have ANA group id {id}"))?;
+        }
+        let all_attached = target.ana_group_ids.keys().all(|group| ids.contains_key(group));
+        ensure(all_attached, || "a group that is not attached has an ANA group id".into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Action;
+    use crate::testing::*;
+
+    /// Builds targets `t` and `u`, and for each number `N` a group `gN` of that number with volumes `a` and
+    /// `b`.
+    fn bench(numbers: &[u32]) -> State {
+        let mut state = State::default();
+        run(&mut state, ["t", "u"].map(|target| Action::CreateTarget(new_target(target))));
+        for &number in numbers {
+            run(
+                &mut state,
+                ["a", "b"].map(|name| Action::CreateVolume(new_volume(&format!("g{number}/{name}")))),
+            );
+            state.groups.get_mut(&name(&format!("g{number}"))).unwrap().ana_group_id = number;
+        }
+        state
+    }
+
+    fn attach(target: &str, volume: &str) -> Action {
+        Action::AttachVolume { target: name(target), volume: volume_name(volume), nsid: None }
+    }
+
+    fn detach(target: &str, volume: &str) -> Action {
+        Action::DetachVolume { target: name(target), volume: volume_name(volume) }
+    }
+
+    fn id(state: &State, target: &str, group: &str) -> u32 {
+        state.targets[&name(target)].ana_group_id(&state.groups[&name(group)])
+    }
+
+    #[test]
+    fn ids_are_allocated_per_target_and_stay_while_a_volume_is_attached() {
+        let mut state = bench(&[7, 2048, 2049, 70_000]);
+        run(&mut state, ["g2049/a", "g2048/a", "g7/a", "g70000/a", "g2049/b"].map(|name| attach("t", name)));
+        run(&mut state, [attach("u", "g70000/a")]);
+        let ids = |state: &State| ["g7", "g2048", "g2049", "g70000"].map(|group| id(state, "t", group));
+        assert_eq!(ids(&state), [7, 2047, 2048, 2046]);
+        assert_eq!(id(&state, "u", "g70000"), 2048);
+
+        run(&mut state, [detach("t", "g2049/a")]);
+        assert_eq!(ids(&State::decode(&state.encode()).unwrap()), [7, 2047, 2048, 2046]);
+        run(&mut state, [detach("t", "g2049/b"), attach("t", "g2048/b")]);
+        assert_eq!(["g2048", "g70000"].map(|group| id(&state, "t", group)), [2047, 2046]);
+        assert_eq!(state.check(), Ok(()));
+    }
+
+    #[test]
+    fn upgrade_preserves_ids_and_assigns_missing_ones() {
+        let mut state = bench(&[7, 2048, 2100]);
+        run(&mut state, ["g7/a", "g2048/a", "g2100/a"].map(|name| attach("t", name)));
+        state.target_mut(&name("t")).ana_group_ids.clear();
+        assert!(state.check().unwrap_err().contains("2100 is out of range"));
+        let state = State::decode(&state.encode()).unwrap();
+        assert_eq!(["g7", "g2048", "g2100"].map(|group| id(&state, "t", group)), [7, 2048, 2047]);
+    }
+}

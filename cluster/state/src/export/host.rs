@@ -1,0 +1,146 @@
+//! Rules for hosts and access control.
+
+use super::chap::check_chap;
+use crate::machine::apply::{Outcome, not_found};
+use crate::model::{HOSTS_MAX, Host};
+use crate::names::object::DISCOVERY_NQN;
+use crate::qos::check_limits;
+use crate::{ApiErrorKind, Event, Iqn, Name, NewHost, Nqn, Reason, State};
+
+impl State {
+    /// Looks up a host by name. The error tells the operator how to find an existing one.
+    pub fn find_host(&self, name: &Name) -> Result<&Host, Reason> {
+        self.hosts
+            .get(name)
+            .ok_or_else(|| not_found("host", name.as_str(), self.hosts.keys().map(Name::as_str)))
+    }
+
+    /// Checks that `nqn` and `iqn` are valid for a host and that no other host uses them.
+    fn check_names(&self, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Result<(), Reason> {
+        if nqn.is_some_and(|nqn| nqn.as_str() == DISCOVERY_NQN) {
+            return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
+        }
+        let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
+        for other in self.hosts.values() {
+            if let Some(nqn) = nqn.filter(|nqn| other.nqn.as_ref() == Some(nqn)) {
+                return exists(format!("host {} has the NQN {nqn}", other.name));
+            }
+            if let Some(iqn) = iqn.filter(|iqn| other.iqn.as_ref() == Some(iqn)) {
+                return exists(format!("host {} has the IQN {iqn}", other.name));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a host's missing NQN or IQN. An existing name cannot change, because the host may be connected
+    /// under it.
+    pub(crate) fn set_host_names(&mut self, name: &Name, nqn: Option<&Nqn>, iqn: Option<&Iqn>) -> Outcome {
+        let host = self.find_host(name)?;
+        let nqn = nqn.filter(|nqn| host.nqn.as_ref() != Some(nqn));
+        let iqn = iqn.filter(|iqn| host.iqn.as_ref() != Some(iqn));
+        if nqn.is_none() && iqn.is_none() {
+            return Ok(Vec::new());
+        }
+        let has = host.nqn.as_ref().filter(|_| nqn.is_some()).map(ToString::to_string);
+        let has = has.or_else(|| host.iqn.as_ref().filter(|_| iqn.is_some()).map(ToString::to_string));
+        if let Some(has) = has {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("the host already has the name {has}, which cannot be changed"),
+            )
+            .hint("add a separate host for the new name with `ashlar host add`"));
+        }
+        self.check_names(nqn, iqn)?;
+        let host = self.hosts.get_mut(name).expect("found above");
+        host.nqn = host.nqn.take().or(nqn.cloned());
+        host.iqn = host.iqn.take().or(iqn.cloned());
+        Ok(vec![Event::HostChanged { host: name.clone() }, self.discovery_changed()])
+    }
+
+    pub(crate) fn create_host(&mut self, new: &NewHost, time_ms: u64) -> Outcome {
+        let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
+        if self.hosts.contains_key(&new.name) {
+            return exists("a host with that name already exists".into());
+        }
+        if self.hosts.len() >= HOSTS_MAX {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                format!("the limit of {HOSTS_MAX} hosts has been reached"),
+            ));
+        }
+        if new.nqn.is_none() && new.iqn.is_none() {
+            return Err(Reason::new(ApiErrorKind::Invalid, "a host needs an NQN or an IQN to identify it")
+                .hint("on Linux, they are in /etc/nvme/hostnqn and /etc/iscsi/initiatorname.iscsi"));
+        }
+        self.check_names(new.nqn.as_ref(), new.iqn.as_ref())?;
+        if let Some(chap) = &new.chap {
+            check_chap(new.iqn.is_some(), chap)?;
+        }
+        check_limits(&new.limits)?;
+        if let Some(other) = self.hosts.values().find(|other| other.id == new.id) {
+            return exists(format!("host {} has the same UUID", other.name));
+        }
+        self.hosts.insert(
+            new.name.clone(),
+            Host {
+                id: new.id,
+                name: new.name.clone(),
+                nqn: new.nqn.clone(),
+                iqn: new.iqn.clone(),
+                chap: new.chap.clone(),
+                limits: new.limits,
+                created_ms: time_ms,
+            },
+        );
+        Ok(vec![Event::HostCreated { host: new.name.clone() }])
+    }
+
+    pub(crate) fn delete_host(&mut self, name: &Name) -> Outcome {
+        self.find_host(name)?;
+        if let Some(target) = self.targets.values().find(|target| target.access.hosts.contains(name)) {
+            return Err(Reason::new(
+                ApiErrorKind::InUse,
+                format!("it is on the allow list of target {}", target.name),
+            )
+            .hint(format!("ashlar target deny {} {name}", target.name)));
+        }
+        self.hosts.remove(name);
+        Ok(vec![Event::HostDeleted { host: name.clone() }])
+    }
+
+    pub(crate) fn allow_host(&mut self, target: &Name, host: &Name) -> Outcome {
+        self.find_target(target)?;
+        self.find_host(host)?;
+        if !self.target_mut(target).access.hosts.insert(host.clone()) {
+            return Ok(Vec::new());
+        }
+        Ok(self.access_changed(target))
+    }
+
+    pub(crate) fn deny_host(&mut self, target: &Name, host: &Name) -> Outcome {
+        self.find_target(target)?;
+        self.find_host(host)?;
+        if !self.target_mut(target).access.hosts.remove(host) {
+            return Err(Reason::new(
+                ApiErrorKind::NotFound,
+                format!("host {host} is not on the target's allow list"),
+            )
+            .hint(format!("ashlar target show {target}")));
+        }
+        Ok(self.access_changed(target))
+    }
+
+    pub(crate) fn set_any_host(&mut self, target: &Name, any_host: bool) -> Outcome {
+        if self.find_target(target)?.access.any_host == any_host {
+            return Ok(Vec::new());
+        }
+        self.target_mut(target).access.any_host = any_host;
+        Ok(self.access_changed(target))
+    }
+
+    /// Returns the events for an access change. Discovery changes too, because it lists only the targets that
+    /// a host may connect to.
+    fn access_changed(&mut self, target: &Name) -> Vec<Event> {
+        vec![Event::AccessChanged { target: target.clone() }, self.discovery_changed()]
+    }
+}

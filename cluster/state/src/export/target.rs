@@ -1,0 +1,330 @@
+//! Rules for targets: names, namespaces, path states.
+
+use core::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::machine::apply::{Outcome, not_found};
+use crate::model::{
+    AUTO_NSID_MAX, Access, AnaState, Backing, LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS,
+    TARGETS_MAX, Target,
+};
+use crate::names::object::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
+use crate::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
+
+/// Maximum number of deleted targets that are remembered.
+pub(crate) const DELETED_TARGETS_MAX: usize = 1024;
+
+/// The record of a deleted target. Hosts that reconnect automatically look for its volumes in a new target of
+/// the same name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DeletedTarget {
+    /// The most recently assigned namespace id.
+    #[serde(rename = "last_number")]
+    pub last_nsid: u32,
+    /// True if hosts may never send flushes. See [`State::has_volatile_cache`].
+    #[serde(rename = "unflushed")]
+    pub no_write_cache: bool,
+    /// Number of commands applied before the deletion.
+    pub applied: u64,
+}
+
+/// Returns a target's serial number: the first 20 hexadecimal digits of its UUID.
+fn serial(id: Uuid) -> String {
+    let mut serial = id.simple().to_string().to_ascii_uppercase();
+    serial.truncate(SERIAL_CHARS);
+    serial
+}
+
+fn check_listen(listen: &BTreeSet<SocketAddr>) -> Result<(), Reason> {
+    if listen.len() > LISTEN_PER_TARGET_MAX {
+        return Err(Reason::new(
+            ApiErrorKind::Limit,
+            format!("{} listen addresses were given; the maximum is {LISTEN_PER_TARGET_MAX}", listen.len()),
+        ));
+    }
+    if let Some(bad) = listen.iter().find(|addr| addr.port() == 0) {
+        return Err(Reason::new(ApiErrorKind::Invalid, format!("listen address {bad} has no port"))
+            .hint("the standard ports are 4420 for NVMe/TCP and 3260 for iSCSI"));
+    }
+    Ok(())
+}
+
+impl State {
+    /// Looks up a target by name. The error tells the operator how to find an existing one.
+    pub fn find_target(&self, name: &Name) -> Result<&Target, Reason> {
+        self.targets
+            .get(name)
+            .ok_or_else(|| not_found("target", name.as_str(), self.targets.keys().map(Name::as_str)))
+    }
+
+    /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
+    pub(crate) fn target_mut(&mut self, name: &Name) -> &mut Target {
+        self.targets.get_mut(name).expect("the caller checked that it exists")
+    }
+
+    pub(crate) fn create_target(&mut self, new: &NewTarget, time_ms: u64) -> Outcome {
+        let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
+        if self.targets.contains_key(&new.name) {
+            return exists("a target with that name already exists".into());
+        }
+        if self.targets.len() >= TARGETS_MAX {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                format!("the limit of {TARGETS_MAX} targets has been reached"),
+            ));
+        }
+        let nqn = new.nqn.clone().unwrap_or_else(|| Nqn::of_target(&new.name));
+        let iqn = new.iqn.clone().unwrap_or_else(|| Iqn::legacy_of_target(&new.name));
+        if nqn.as_str() == DISCOVERY_NQN {
+            return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
+        }
+        if new.id.is_nil() {
+            return Err(Reason::new(ApiErrorKind::Invalid, "the UUID must not be nil"));
+        }
+        let serial = serial(new.id);
+        for other in self.targets.values() {
+            if other.nqn == nqn {
+                return exists(format!("target {} has the NQN {nqn}", other.name));
+            }
+            if other.iqn == iqn {
+                let cause = format!("target {} has the IQN {iqn}", other.name);
+                return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another IQN with --iqn"));
+            }
+            if other.id == new.id || other.serial == serial {
+                return exists(format!("target {} has the same UUID", other.name));
+            }
+        }
+        check_listen(&new.listen)?;
+
+        let before = self.deleted_targets.remove(&new.name);
+        self.targets.insert(
+            new.name.clone(),
+            Target {
+                id: new.id,
+                name: new.name.clone(),
+                nqn,
+                iqn,
+                serial,
+                namespaces: BTreeMap::new(),
+                last_nsid: before.as_ref().map(|deleted| deleted.last_nsid),
+                no_write_cache: before.is_some_and(|deleted| deleted.no_write_cache),
+                access: Access { any_host: new.any_host, hosts: BTreeSet::new() },
+                listen: new.listen.clone(),
+                ana: BTreeMap::new(),
+                ana_group_ids: BTreeMap::new(),
+                port_ids: None,
+                created_ms: time_ms,
+            },
+        );
+        self.assign_port_ids();
+        Ok(vec![Event::TargetCreated { target: new.name.clone() }, self.discovery_changed()])
+    }
+
+    pub(crate) fn delete_target(&mut self, name: &Name, force: bool) -> Outcome {
+        let target = self.find_target(name)?;
+        if !force && let Some(volume) = target.namespaces.values().next() {
+            let volume = &self.volumes[volume].name;
+            let others = target.namespaces.len() - 1;
+            let which = if others == 0 {
+                format!("volume {volume} is")
+            } else {
+                format!("volume {volume} and {others} more are")
+            };
+            return Err(Reason::new(ApiErrorKind::InUse, format!("{which} attached to it"))
+                .hint(format!("ashlar target detach {name} {volume}, or delete with --force")));
+        }
+        let target = self.targets.remove(name).expect("found above");
+        self.record_deleted_target(&target);
+        let mut events: Vec<Event> = target
+            .namespaces
+            .iter()
+            .map(|(nsid, volume)| Event::NamespaceDetached {
+                target: name.clone(),
+                nsid: *nsid,
+                volume: *volume,
+            })
+            .collect();
+        events.push(Event::TargetDeleted { target: name.clone(), nqn: target.nqn });
+        events.push(self.discovery_changed());
+        Ok(events)
+    }
+
+    /// Records a deleted target, so that a new one of the same name continues its namespace numbering and
+    /// reports the same write cache setting.
+    fn record_deleted_target(&mut self, target: &Target) {
+        let (last_nsid, applied) = (target.last_nsid(), self.applied);
+        if last_nsid == 0 {
+            return;
+        }
+        let deleted = DeletedTarget { last_nsid, no_write_cache: !self.has_volatile_cache(target), applied };
+        self.deleted_targets.insert(target.name.clone(), deleted);
+        if self.deleted_targets.len() > DELETED_TARGETS_MAX {
+            let oldest = self.deleted_targets.iter().min_by_key(|(_, deleted)| deleted.applied);
+            let oldest = oldest.map(|(name, _)| name.clone()).expect("the map is not empty");
+            self.deleted_targets.remove(&oldest);
+        }
+    }
+
+    pub(crate) fn attach_volume(
+        &mut self,
+        target_name: &Name,
+        name: &VolumeName,
+        nsid: Option<u32>,
+    ) -> Outcome {
+        let volume = self.find_volume(name)?.id;
+        let target = self.find_target(target_name)?;
+        if let Some(present) = target.nsid_of(volume) {
+            return if nsid.is_none_or(|wanted| wanted == present) {
+                Err(Reason::new(
+                    ApiErrorKind::Exists,
+                    format!("it is already attached as namespace {present}"),
+                ))
+            } else {
+                Err(Reason::new(
+                    ApiErrorKind::InUse,
+                    format!("it is already attached as namespace {present}"),
+                )
+                .hint("detach it first to change its namespace ID"))
+            };
+        }
+        let nsid = match nsid {
+            Some(wanted) if !(1..=NAMESPACES_PER_TARGET_MAX).contains(&wanted) => {
+                return Err(Reason::new(
+                    ApiErrorKind::Invalid,
+                    format!("the namespace ID must be from 1 to {NAMESPACES_PER_TARGET_MAX}, not {wanted}"),
+                ));
+            }
+            Some(wanted) => {
+                if let Some(other) = target.namespaces.get(&wanted) {
+                    let other = &self.volumes[other].name;
+                    return Err(Reason::new(
+                        ApiErrorKind::InUse,
+                        format!("namespace ID {wanted} is used by volume {other}"),
+                    )
+                    .hint("choose another ID, or omit it to get a free one"));
+                }
+                wanted
+            }
+            None => target.free_nsid(0).ok_or_else(|| {
+                Reason::new(
+                    ApiErrorKind::Limit,
+                    format!("the target has reached the limit of {NAMESPACES_PER_TARGET_MAX} volumes"),
+                )
+            })?,
+        };
+        let no_write_cache = !self.has_volatile_cache(target);
+        let chosen = target.next_nsid() == Some(nsid);
+        let last = if chosen { nsid } else { target.last_nsid().max(nsid) };
+        self.allocate_ana_group_id(target_name, &name.group());
+        let target = self.target_mut(target_name);
+        target.no_write_cache = no_write_cache;
+        target.namespaces.insert(nsid, volume);
+        target.set_last_nsid(last);
+        Ok(vec![Event::NamespaceAttached { target: target_name.clone(), nsid, volume }])
+    }
+
+    pub(crate) fn detach_volume(&mut self, target_name: &Name, name: &VolumeName) -> Outcome {
+        let volume = self.find_volume(name)?.id;
+        let Some(nsid) = self.find_target(target_name)?.nsid_of(volume) else {
+            return Err(Reason::new(
+                ApiErrorKind::NotFound,
+                format!("volume {name} is not attached to target {target_name}"),
+            )
+            .hint(format!("ashlar target show {target_name}")));
+        };
+        let no_write_cache = !self.has_volatile_cache(self.find_target(target_name)?);
+        let target = self.target_mut(target_name);
+        target.no_write_cache = no_write_cache;
+        let last = target.last_nsid();
+        target.namespaces.remove(&nsid);
+        target.set_last_nsid(last);
+        let group = name.group();
+        if !self.has_group(&self.targets[target_name], &group) {
+            let group_id = self.groups[&group].id;
+            let target = self.target_mut(target_name);
+            target.ana.remove(&group);
+            target.ana_group_ids.remove(&group_id);
+        }
+        Ok(vec![Event::NamespaceDetached { target: target_name.clone(), nsid, volume }])
+    }
+
+    pub(crate) fn set_ana_state(&mut self, target_name: &Name, group: &Name, state: AnaState) -> Outcome {
+        let target = self.find_target(target_name)?;
+        if !self.has_group(target, group) {
+            return Err(Reason::new(
+                ApiErrorKind::NotFound,
+                format!("target {target_name} has no volume of group {group}"),
+            )
+            .hint(format!("ashlar target show {target_name}")));
+        }
+        if target.ana_state(group) == state {
+            return Ok(Vec::new());
+        }
+        let ana_group_id = target.ana_group_id(&self.groups[group]);
+        let ana = &mut self.target_mut(target_name).ana;
+        if state == AnaState::default() {
+            ana.remove(group);
+        } else {
+            ana.insert(group.clone(), state);
+        }
+        Ok(vec![Event::AnaStateChanged {
+            target: target_name.clone(),
+            group: group.clone(),
+            ana_group_id,
+            state,
+        }])
+    }
+
+    pub(crate) fn set_listen(&mut self, target_name: &Name, listen: &BTreeSet<SocketAddr>) -> Outcome {
+        let target = self.find_target(target_name)?;
+        check_listen(listen)?;
+        if target.listen == *listen {
+            return Ok(Vec::new());
+        }
+        self.target_mut(target_name).listen = listen.clone();
+        Ok(vec![Event::TargetMoved { target: target_name.clone() }, self.discovery_changed()])
+    }
+
+    /// Returns true if `target` reports a volatile write cache to NVMe hosts, so that they flush. Once false,
+    /// it stays false: Linux reads the setting when it creates a disk and keeps it across reconnects.
+    pub fn has_volatile_cache(&self, target: &Target) -> bool {
+        let may_have = |volume| matches!(self.volumes[volume].backing, Backing::Image { .. });
+        !target.no_write_cache && (target.namespaces.is_empty() || target.namespaces.values().any(may_have))
+    }
+
+    /// Returns true if a volume of `group` is attached to `target`.
+    pub(crate) fn has_group(&self, target: &Target, group: &Name) -> bool {
+        target.namespaces.values().any(|volume| self.volumes[volume].group() == *group)
+    }
+}
+
+impl Target {
+    /// Returns the default namespace id for the next attachment, if one is free. Ids are assigned
+    /// round-robin: with immediate reuse, a host that has not rescanned since a detach would write to the
+    /// wrong volume.
+    pub fn next_nsid(&self) -> Option<u32> {
+        self.free_nsid(self.last_nsid())
+    }
+
+    /// Returns the first free number after `last`, or else the lowest free one.
+    fn free_nsid(&self, last: u32) -> Option<u32> {
+        let all = 1..=NAMESPACES_PER_TARGET_MAX;
+        (last + 1..=AUTO_NSID_MAX).chain(all).find(|number| !self.namespaces.contains_key(number))
+    }
+
+    fn highest_nsid(&self) -> u32 {
+        self.namespaces.last_key_value().map_or(0, |(number, _)| *number)
+    }
+
+    fn last_nsid(&self) -> u32 {
+        self.last_nsid.unwrap_or_else(|| self.highest_nsid())
+    }
+
+    fn set_last_nsid(&mut self, last: u32) {
+        self.last_nsid = (last != self.highest_nsid()).then_some(last);
+    }
+}

@@ -1,0 +1,84 @@
+//! The state generation, which advances with changes that the storage engine stores data for. Devices record
+//! it, so that a rollback to a state restored from a backup can be detected.
+
+use serde::{Deserialize, Serialize};
+
+use super::machine::apply::Outcome;
+use super::{Event, State};
+
+/// Monotonic generation counters.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StateGeneration {
+    /// Advances when a log-structured volume, snapshot or device is added, or such a volume is resized or
+    /// restored.
+    #[serde(rename = "all")]
+    pub current: u64,
+    /// The value of `current` when the last device was added.
+    #[serde(rename = "devices")]
+    pub at_last_device: u64,
+}
+
+impl StateGeneration {
+    pub(super) fn is_none(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
+impl State {
+    /// Returns the state generation.
+    pub fn generation(&self) -> StateGeneration {
+        self.generation
+    }
+
+    /// Advances the generation if `events` require it.
+    pub(super) fn advance_generation(&mut self, events: &[Event]) {
+        let adds_device = events.iter().any(|event| matches!(event, Event::DeviceAdded { .. }));
+        let advances = |event: &Event| {
+            matches!(event, Event::SnapshotCreated { .. } | Event::SnapshotRestored { .. })
+                || matches!(event, Event::VolumeResized { backing, .. } if backing.is_log())
+                || matches!(event, Event::VolumeCreated { volume } if self.volumes[volume].backing.is_log())
+        };
+        if adds_device || events.iter().any(advances) {
+            // Earlier releases had no generation. Basing it on the command count also detects a rollback to
+            // one of their states.
+            self.generation.current = self.applied.max(self.generation.current + 1);
+        }
+        if adds_device {
+            self.generation.at_last_device = self.generation.current;
+        }
+    }
+
+    /// Adopts the `generation` that the devices have recorded, so that the state counts as current.
+    pub(super) fn accept_rollback(&mut self, generation: StateGeneration) -> Outcome {
+        if self.generation.current >= generation.current {
+            return Ok(Vec::new());
+        }
+        self.generation = generation;
+        Ok(vec![Event::RollbackAccepted])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::testing::*;
+    use crate::*;
+
+    #[test]
+    fn generation_advances_only_with_changes_that_the_engine_stores() {
+        let mut state = State::default();
+        let mut step = |action, current, at_last_device| {
+            run(&mut state, [action]);
+            assert_eq!(state.generation(), StateGeneration { current, at_last_device });
+            assert_eq!(State::decode(&state.encode()).unwrap(), state);
+        };
+        step(Action::AddDevice(new_device("/dev/x")), 1, 1);
+        step(Action::CreateVolume(log_volume("db")), 2, 1);
+        step(Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: Some(1) }, 3, 1);
+        step(Action::CreateVolume(new_volume("memory")), 3, 1);
+        step(Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }, 3, 1);
+        step(Action::AddDevice(new_device("/dev/y")), 6, 6);
+        step(Action::AcceptRollback { generation: StateGeneration { current: 3, at_last_device: 1 } }, 6, 6);
+        step(Action::AcceptRollback { generation: StateGeneration { current: 9, at_last_device: 6 } }, 9, 6);
+    }
+}

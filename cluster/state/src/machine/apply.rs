@@ -1,0 +1,164 @@
+//! The single entry point for state changes.
+
+use strsim::levenshtein;
+
+use crate::{Action, ApiError, ApiErrorKind, Command, Event, Name, NodeIdentity, Reason, State};
+
+/// Result of a rule: the events of its change, or the reason for rejecting it.
+///
+/// Every rule validates before it mutates, so an error leaves the state unchanged.
+pub(crate) type Outcome = Result<Vec<Event>, Reason>;
+
+impl State {
+    /// Applies `command` and returns the resulting events.
+    ///
+    /// A command whose effect is already in place succeeds without events. On error the state is unchanged,
+    /// including [`State::applied`].
+    pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, ApiError> {
+        let events = self.dispatch(command).map_err(|reason| reason.into_error(command.action.describe()))?;
+        self.applied += 1;
+        self.advance_generation(&events);
+        debug_assert_eq!(self.check(), Ok(()), "after {command:?}");
+        Ok(events)
+    }
+
+    fn dispatch(&mut self, command: &Command) -> Outcome {
+        let time_ms = command.time_ms;
+        match &command.action {
+            Action::AddDevice(new) => self.add_device(new, time_ms),
+            Action::AllowHost { target, host } => self.allow_host(target, host),
+            Action::AttachVolume { target, volume, nsid } => self.attach_volume(target, volume, *nsid),
+            Action::AcceptRollback { generation } => self.accept_rollback(*generation),
+            Action::ClearChap { host } => self.clear_chap(host),
+            Action::CheckGroups { group } => self.start_check(group.as_ref(), time_ms),
+            Action::CloneVolume(new) => self.clone_volume(new, time_ms),
+            Action::CreateSnapshot { snapshot, id } => self.create_snapshot(snapshot, *id, time_ms),
+            Action::CreateHost(new) => self.create_host(new, time_ms),
+            Action::CreateTarget(new) => self.create_target(new, time_ms),
+            Action::CreateVolume(new) => self.create_volume(new, time_ms),
+            Action::DeleteHost { host } => self.delete_host(host),
+            Action::DeleteSnapshot { snapshot } => self.delete_snapshot(snapshot),
+            Action::DeleteTarget { target, force } => self.delete_target(target, *force),
+            Action::DeleteVolume { volume } => self.delete_volume(volume),
+            Action::DenyHost { target, host } => self.deny_host(target, host),
+            Action::DetachVolume { target, volume } => self.detach_volume(target, volume),
+            Action::DisplaceDisk { disk } => self.displace_disk(*disk),
+            Action::LocateDisk { disk, path, identity } => self.locate_disk(*disk, path, identity.as_ref()),
+            Action::DrainDevice { device } => self.drain_device(*device, time_ms),
+            Action::FailDevice { device, cause } => self.fail_device(*device, cause),
+            Action::FinishOperation { operation, failure } => {
+                self.finish_operation(*operation, failure.as_deref(), time_ms)
+            }
+            Action::InitNode { id, name } => {
+                if let Some(node) = &self.node {
+                    return Err(Reason::new(
+                        ApiErrorKind::Exists,
+                        format!("the node is already initialized as {}", node.name),
+                    ));
+                }
+                self.node = Some(NodeIdentity { id: *id, name: name.clone(), created_ms: time_ms });
+                Ok(vec![Event::NodeNamed { name: name.clone() }])
+            }
+            Action::UpdateLane { group, lane, update } => self.update_lane(*group, *lane, update),
+            Action::SetPortals { listen } => self.set_portals(listen),
+            Action::RebuildReplicas => self.rebuild_replicas(time_ms),
+            Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
+            Action::GrowDevice { device, size_bytes } => self.grow_device(*device, *size_bytes),
+            Action::LoseDevice { device } => self.lose_device(*device),
+            Action::LoseVolume { volume, failure } => self.lose_volume(*volume, failure.as_deref()),
+            Action::SetHostNames { host, nqn, iqn } => self.set_host_names(host, nqn.as_ref(), iqn.as_ref()),
+            Action::ReopenDevice { device, clear_failure } => self.reopen_device(*device, *clear_failure),
+            Action::ReopenVolume { volume } => self.reopen_volume(*volume),
+            Action::RenameNode { name } => self.rename_node(name),
+            Action::RenameVolume { volume, to } => self.rename_volume(volume, to),
+            Action::ResizeVolume { volume, size_bytes, allow_shrink } => {
+                self.resize_volume(volume, *size_bytes, *allow_shrink)
+            }
+            Action::RestoreSnapshot { snapshot, force } => self.restore_snapshot(snapshot, *force),
+            Action::SetAnaState { target, group, state } => self.set_ana_state(target, group, *state),
+            Action::SetAnyHost { target, any_host } => self.set_any_host(target, *any_host),
+            Action::SetChap { host, secret, mutual, user } => {
+                self.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
+            }
+            Action::SetGroupPolicy { group, compression } => self.set_group_policy(group, *compression),
+            Action::SetHostLimits { host, change } => self.set_host_limits(host, change),
+            Action::SetListen { target, listen } => self.set_listen(target, listen),
+            Action::SetReservation { volume, generation, blob } => {
+                self.set_reservation(*volume, *generation, blob)
+            }
+            Action::SetVolumeLimits { volume, change } => self.set_volume_limits(volume, change),
+        }
+    }
+
+    fn rename_node(&mut self, name: &Name) -> Outcome {
+        let Some(node) = &mut self.node else {
+            return Err(Reason::new(ApiErrorKind::NotFound, "the node is not initialized yet"));
+        };
+        if node.name == *name {
+            return Ok(Vec::new());
+        }
+        node.name = name.clone();
+        Ok(vec![Event::NodeNamed { name: name.clone() }])
+    }
+
+    /// Increments the discovery generation counter and returns the event for it.
+    pub(crate) fn discovery_changed(&mut self) -> Event {
+        self.discovery_generation += 1;
+        Event::DiscoveryChanged { generation: self.discovery_generation }
+    }
+}
+
+/// Builds a not-found error that suggests the closest existing name.
+pub(crate) fn not_found<'a>(what: &str, name: &str, existing: impl Iterator<Item = &'a str>) -> Reason {
+    let reason = Reason::new(ApiErrorKind::NotFound, format!("there is no {what} {name}"));
+    match nearest(name, existing) {
+        Some(near) => reason.hint(format!("did you mean {near}?")),
+        None => reason.hint(format!("run `ashlar {what} list` to see the existing {what}s")),
+    }
+}
+
+/// Returns the existing name closest to `name`, if the edit distance is at most 1/3 of the length of `name`.
+fn nearest<'a>(name: &str, existing: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    const CANDIDATES_MAX: usize = 10_000;
+    // A comparison takes time in proportion to the product of the two lengths.
+    const STEPS_MAX: usize = 20_000_000;
+    let limit = name.len().div_ceil(3);
+    existing
+        .take(CANDIDATES_MAX)
+        .filter(|candidate| candidate.len().abs_diff(name.len()) <= limit)
+        .take(STEPS_MAX / name.len().pow(2).max(1))
+        .map(|candidate| (levenshtein(name, candidate), candidate))
+        .filter(|(distance, _)| *distance <= limit)
+        .min()
+        .map(|(_, candidate)| candidate)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{command, name};
+
+    #[test]
+    fn node_is_initialized_once() {
+        let mut state = State::default();
+        let init = command(Action::InitNode { id: uuid::Uuid::from_u128(1), name: name("a") });
+        let error = state.apply(&command(Action::RenameNode { name: name("b") })).unwrap_err();
+        assert_eq!(error.kind, ApiErrorKind::NotFound);
+        assert_eq!(state.apply(&init).unwrap(), [Event::NodeNamed { name: name("a") }]);
+        assert_eq!(state.apply(&init).unwrap_err().kind, ApiErrorKind::Exists);
+        assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap().len(), 1);
+        assert_eq!(state.apply(&command(Action::RenameNode { name: name("b") })).unwrap(), []);
+        assert_eq!(state.node().unwrap().id, uuid::Uuid::from_u128(1));
+        assert_eq!(state.node().unwrap().name, name("b"));
+        assert_eq!(state.applied(), 3);
+    }
+
+    #[test]
+    fn hint_suggests_the_closest_name() {
+        assert_eq!(levenshtein("kitten", "sitting"), 3);
+        assert_eq!(levenshtein("", "abc"), 3);
+        assert_eq!(nearest("vmwrae", ["vmware", "lab"].into_iter()), Some("vmware"));
+        assert_eq!(nearest("db", ["vmware"].into_iter()), None);
+        assert!(not_found("volume", "dbb", ["db"].into_iter()).hint.contains("did you mean db?"));
+    }
+}

@@ -1,0 +1,188 @@
+//! Log recovery metadata that the storage engine needs regardless of which device is missing: the stale
+//! replicas, and the oldest valid checkpoint. Groups with one replica do not need it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::group::GroupId;
+use crate::machine::apply::Outcome;
+use crate::{ApiErrorKind, Event, Reason, State};
+
+/// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
+pub const LANE_SEALS_MAX: usize = 4096;
+
+/// A seal record: where a log segment ends, which replicas are stale, and where the log continues.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneSeal {
+    /// The writer's epoch.
+    pub epoch: u64,
+    /// Length of the segment in bytes.
+    pub length: u32,
+    /// Bit mask of the stale replicas.
+    #[serde(rename = "without")]
+    pub stale_replicas: u8,
+    /// The segment in which the log continues.
+    pub next: u32,
+    /// Bit mask of the next segment's replicas.
+    #[serde(rename = "next_shards")]
+    pub next_replicas: u8,
+}
+
+/// Recovery metadata of a lane, which is a group's share on one reactor.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneRecord {
+    /// The epoch of the last writer that updated this record.
+    pub epoch: u64,
+    /// The oldest valid checkpoint. Checkpoints with lower numbers are obsolete.
+    pub checkpoint: u64,
+    /// The segment at which recovery from that checkpoint begins.
+    #[serde(rename = "begins")]
+    pub start_segment: u32,
+    /// Seal records from that segment on, by segment.
+    #[serde(default)]
+    pub seals: BTreeMap<u32, LaneSeal>,
+}
+
+/// An update of a lane's recovery metadata, submitted by the engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "type", rename_all = "snake_case", deny_unknown_fields)]
+pub enum LaneUpdate {
+    /// A segment was sealed. The latest record for a segment wins.
+    Seal {
+        /// The segment.
+        segment: u32,
+        /// The seal record.
+        seal: LaneSeal,
+    },
+    /// Checkpoints before this one are obsolete.
+    Checkpoint {
+        /// The writer's epoch.
+        epoch: u64,
+        /// The checkpoint's number.
+        checkpoint: u64,
+        /// The segment at which recovery from it begins.
+        #[serde(rename = "begins")]
+        start_segment: u32,
+    },
+    /// The lane is on the devices and about to be written for the first time.
+    Written,
+    /// The lane was permanently deleted.
+    #[serde(rename = "forget")]
+    Deleted,
+}
+
+impl State {
+    /// Returns the recovery metadata of all lanes, by group and lane index.
+    pub fn lanes(&self) -> &BTreeMap<GroupId, BTreeMap<u16, LaneRecord>> {
+        &self.lanes
+    }
+
+    pub(crate) fn update_lane(&mut self, group: GroupId, lane: u16, update: &LaneUpdate) -> Outcome {
+        let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
+        let mut record = before.clone().unwrap_or_default();
+        let fenced = |epoch: u64| {
+            let cause = format!("the writer with epoch {epoch} is fenced by epoch {}", record.epoch);
+            Err(Reason::new(ApiErrorKind::Conflict, cause))
+        };
+        match update {
+            LaneUpdate::Written => {
+                let was_unwritten = self.groups.values_mut().any(|of| {
+                    let number = group.0.checked_sub(of.id.0).and_then(|number| u8::try_from(number).ok());
+                    number.is_some_and(|number| of.unwritten_lanes.remove(&number))
+                });
+                return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
+            }
+            LaneUpdate::Deleted => {
+                let Some(lanes) = self.lanes.get_mut(&group) else { return Ok(Vec::new()) };
+                let known = lanes.remove(&lane).is_some();
+                if lanes.is_empty() {
+                    self.lanes.remove(&group);
+                }
+                return Ok(if known { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
+            }
+            LaneUpdate::Seal { seal, .. } if seal.epoch < record.epoch => return fenced(seal.epoch),
+            LaneUpdate::Checkpoint { epoch, .. } if *epoch < record.epoch => return fenced(*epoch),
+            LaneUpdate::Seal { segment, seal } => {
+                if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
+                    let cause = format!(
+                        "the limit of {LANE_SEALS_MAX} seal records between checkpoints has been reached"
+                    );
+                    return Err(Reason::new(ApiErrorKind::Limit, cause));
+                }
+                record.epoch = seal.epoch;
+                record.seals.insert(*segment, *seal);
+            }
+            LaneUpdate::Checkpoint { epoch, checkpoint, start_segment } => {
+                record.epoch = *epoch;
+                record.checkpoint = record.checkpoint.max(*checkpoint);
+                record.start_segment = *start_segment;
+                record.seals.retain(|segment, _| segment >= start_segment);
+            }
+        }
+        if before.as_ref() == Some(&record) {
+            return Ok(Vec::new());
+        }
+        self.lanes.entry(group).or_default().insert(lane, record);
+        Ok(vec![Event::LaneUpdated { group, lane }])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{command, log_volume, name, new_device, run};
+    use crate::{Action, NewVolume};
+
+    fn seal(epoch: u64) -> LaneSeal {
+        LaneSeal { epoch, length: 4096, stale_replicas: 2, next: 8, next_replicas: 1 }
+    }
+
+    fn update(state: &mut State, update: LaneUpdate) -> Result<usize, ApiErrorKind> {
+        let action = Action::UpdateLane { group: GroupId(7), lane: 0, update };
+        state.apply(&command(action)).map(|events| events.len()).map_err(|error| error.kind)
+    }
+
+    #[test]
+    fn only_lazy_lanes_start_unwritten() {
+        let mut state = State::default();
+        let new = NewVolume { lazy: true, lanes: Some(2), size_bytes: Some(1 << 30), ..log_volume("new") };
+        let old = serde_json::to_string(&log_volume("old")).unwrap();
+        assert!(!old.contains("lazy"));
+        let old = serde_json::from_str(&old).unwrap();
+        run(
+            &mut state,
+            [Action::AddDevice(new_device("/d")), Action::CreateVolume(new), Action::CreateVolume(old)],
+        );
+        let unwritten =
+            |state: &State, group| Vec::from_iter(state.groups()[&name(group)].unwritten_lanes.clone());
+        assert_eq!((unwritten(&state, "new"), unwritten(&state, "old")), (vec![0, 1], vec![]));
+        let group = state.groups()[&name("new")].lanes().last().unwrap();
+        run(&mut state, [Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written }]);
+        assert_eq!(unwritten(&State::decode(&state.encode()).unwrap(), "new"), [0]);
+    }
+
+    #[test]
+    fn seals_are_retained_until_a_checkpoint_and_round_trip() {
+        let mut state = State::default();
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(1));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 5, seal: seal(3) }), Ok(0));
+        assert_eq!(update(&mut state, LaneUpdate::Seal { segment: 6, seal: seal(4) }), Ok(1));
+        assert_eq!(
+            update(&mut state, LaneUpdate::Seal { segment: 7, seal: seal(3) }),
+            Err(ApiErrorKind::Conflict)
+        );
+        let checkpoint = LaneUpdate::Checkpoint { epoch: 4, checkpoint: 9, start_segment: 6 };
+        assert_eq!(update(&mut state, checkpoint), Ok(1));
+        let again = State::decode(&state.encode()).unwrap();
+        assert_eq!(again, state);
+        let record = &again.lanes()[&GroupId(7)][&0];
+        assert_eq!((record.checkpoint, record.epoch, record.seals.len()), (9, 4, 1));
+        assert_eq!(record.seals[&6], seal(4));
+        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(1));
+        assert!(state.lanes().is_empty());
+        assert_eq!(update(&mut state, LaneUpdate::Deleted), Ok(0));
+    }
+}

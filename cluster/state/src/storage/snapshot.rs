@@ -1,0 +1,248 @@
+//! Snapshots of groups, restores and clones.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::group::Group;
+use crate::machine::apply::{Outcome, not_found};
+use crate::model::{Backing, Volume, VolumeId};
+use crate::names::object::{Name, VolumeName};
+use crate::names::snapshot::{SnapshotName, SnapshotVolumeName};
+use crate::qos::QosLimits;
+use crate::{ApiErrorKind, Event, NewClone, Reason, State};
+
+/// Maximum number of snapshots per group.
+pub const SNAPSHOTS_PER_GROUP_MAX: usize = 4096;
+
+/// A crash-consistent, point-in-time image of all volumes of a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Snapshot {
+    /// The sequence number assigned by the engine, from 1.
+    pub id: u64,
+    /// Its name within the group.
+    pub name: Name,
+    /// Creation time, in milliseconds since 1970 UTC.
+    pub created_ms: u64,
+    /// Its volumes, with their sizes in bytes at snapshot time. They cannot be deleted while the snapshot
+    /// exists.
+    pub volumes: BTreeMap<VolumeId, u64>,
+}
+
+/// The source of a clone: a volume in a snapshot of the same group. The snapshot cannot be deleted while the
+/// clone exists.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Origin {
+    /// The snapshot's sequence number.
+    pub snapshot: u64,
+    /// The volume that was cloned.
+    pub volume: VolumeId,
+}
+
+impl Group {
+    /// Looks up a snapshot by name.
+    pub fn snapshot(&self, name: &Name) -> Option<&Snapshot> {
+        self.snapshots.values().find(|snapshot| snapshot.name == *name)
+    }
+
+    /// Returns the snapshots that contain `volume`, oldest first.
+    pub fn snapshots_of(&self, volume: VolumeId) -> impl Iterator<Item = &Snapshot> {
+        self.snapshots.values().filter(move |snapshot| snapshot.volumes.contains_key(&volume))
+    }
+}
+
+/// Formats up to 5 names for a message, followed by the count of the rest.
+fn list_names(names: Vec<String>) -> String {
+    const SHOWN_MAX: usize = 5;
+    let shown = names.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
+    match names.len().saturating_sub(SHOWN_MAX) {
+        0 => shown,
+        more => format!("{shown} and {more} more"),
+    }
+}
+
+impl State {
+    /// Looks up a snapshot by name, and returns it with its group.
+    pub fn find_snapshot(&self, name: &SnapshotName) -> Result<(&Group, &Snapshot), Reason> {
+        let group = self.find_group(&name.group)?;
+        let found = group.snapshot(&name.snapshot);
+        let snapshot = found.ok_or_else(|| {
+            let all: Vec<String> =
+                group.snapshots.values().map(|s| format!("{}@{}", name.group, s.name)).collect();
+            not_found("snapshot", &name.to_string(), all.iter().map(String::as_str))
+        })?;
+        Ok((group, snapshot))
+    }
+
+    /// Looks up the snapshot and the volume that `from` names.
+    pub fn find_in_snapshot(&self, from: &SnapshotVolumeName) -> Result<(&Snapshot, &Volume), Reason> {
+        let (_, snapshot) = self.find_snapshot(&from.snapshot)?;
+        let held = || snapshot.volumes.keys().map(|id| &self.volumes[id]);
+        let group = &from.snapshot.group;
+        let found = match &from.volume {
+            Some(name) => {
+                let qualified = format!("{group}/{name}");
+                let ungrouped = if name == group { group.as_str() } else { qualified.as_str() };
+                let named = |text: &str| held().find(|volume| volume.name.as_str() == text);
+                named(&qualified).or_else(|| named(ungrouped))
+            }
+            None if snapshot.volumes.len() == 1 => held().next(),
+            None => {
+                let names = held().map(|volume| format!("{}/{}", from.snapshot, name_in_group(&volume.name)));
+                return Err(Reason::new(
+                    ApiErrorKind::Invalid,
+                    format!("the snapshot contains {} volumes", snapshot.volumes.len()),
+                )
+                .hint(format!("specify one of them: {}", list_names(names.collect()))));
+            }
+        };
+        let volume = found.ok_or_else(|| {
+            let names = held().map(|volume| name_in_group(&volume.name).to_owned()).collect();
+            Reason::new(ApiErrorKind::NotFound, format!("{} contains no such volume", from.snapshot))
+                .hint(format!("it contains {}", list_names(names)))
+        })?;
+        Ok((snapshot, volume))
+    }
+
+    /// Returns the clones of a snapshot of `group`, ordered by name.
+    pub fn clones_of<'a>(&'a self, group: &'a Name, snapshot: u64) -> impl Iterator<Item = &'a Volume> {
+        let is_clone =
+            move |volume: &&Volume| volume.origin.is_some_and(|origin| origin.snapshot == snapshot);
+        self.volumes_of(group).filter(is_clone)
+    }
+
+    pub(crate) fn create_snapshot(&mut self, name: &SnapshotName, id: Option<u64>, time_ms: u64) -> Outcome {
+        let group = self.find_group(&name.group)?;
+        if group.snapshot(&name.snapshot).is_some() {
+            return Err(Reason::new(ApiErrorKind::Exists, "a snapshot with that name already exists")
+                .hint("choose another name, or delete the snapshot first"));
+        }
+        if group.snapshots.len() >= SNAPSHOTS_PER_GROUP_MAX {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                format!("the group has reached the limit of {SNAPSHOTS_PER_GROUP_MAX} snapshots"),
+            )
+            .hint("delete snapshots that are no longer needed"));
+        }
+        if let Some(other) = self.volumes_of(&name.group).find(|volume| !volume.backing.is_log()) {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("volume {} is not log-structured, so it does not support snapshots", other.name),
+            )
+            .hint("put pass-through, memory and null volumes in a separate group"));
+        }
+        let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
+        let Some(id) = id.filter(|id| *id > last) else {
+            return Err(Reason::new(
+                ApiErrorKind::Failed,
+                format!("the engine assigned the snapshot number {id:?}, which is not above {last}"),
+            ));
+        };
+        let volumes = self.volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
+        let snapshot = Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes };
+        self.groups.get_mut(&name.group).expect("found above").snapshots.insert(id, snapshot);
+        Ok(vec![Event::SnapshotCreated { group: name.group.clone(), snapshot: id }])
+    }
+
+    pub(crate) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
+        let (group, snapshot) = self.find_snapshot(name)?;
+        let (group_id, id) = (group.id, snapshot.id);
+        let clones: Vec<String> =
+            self.clones_of(&name.group, id).map(|volume| volume.name.to_string()).collect();
+        if let Some(first) = clones.first() {
+            let hint = format!("delete the clones first: ashlar volume delete {first}");
+            return Err(
+                Reason::new(ApiErrorKind::InUse, format!("it has clones: {}", list_names(clones))).hint(hint)
+            );
+        }
+        self.groups.get_mut(&name.group).expect("found above").snapshots.remove(&id);
+        Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
+    }
+
+    pub(crate) fn restore_snapshot(&mut self, name: &SnapshotName, force: bool) -> Outcome {
+        let (group, snapshot) = self.find_snapshot(name)?;
+        let (id, volumes) = (snapshot.id, snapshot.volumes.clone());
+        let later: Vec<String> = group
+            .snapshots
+            .range(id + 1..)
+            .map(|(_, later)| format!("{}@{}", name.group, later.name))
+            .collect();
+        if !later.is_empty() {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("newer snapshots exist: {}", list_names(later)),
+            )
+            .hint(format!("delete them first, or clone volumes: ashlar volume clone {name}/VOLUME NAME")));
+        }
+        let attached = volumes.keys().find_map(|volume| {
+            let (target, _) = *self.attachments(*volume).first()?;
+            Some((&self.volumes[volume].name, target))
+        });
+        if let Some((volume, target)) = attached
+            && !force
+        {
+            return Err(Reason::new(
+                ApiErrorKind::InUse,
+                format!("volume {volume} is attached to target {target}, and its contents would change while hosts use it"),
+            )
+            .hint(format!(
+                "ashlar target detach {target} {volume}; or unmount it on every host and retry with --force"
+            )));
+        }
+        for (volume, size_bytes) in &volumes {
+            self.volumes.get_mut(volume).expect("a snapshot's volumes exist").size_bytes = *size_bytes;
+        }
+        let volumes = volumes.into_keys().collect();
+        Ok(vec![Event::SnapshotRestored { group: name.group.clone(), snapshot: id, volumes }])
+    }
+
+    pub(crate) fn clone_volume(&mut self, new: &NewClone, time_ms: u64) -> Outcome {
+        let (snapshot, source) = self.find_in_snapshot(&new.from)?;
+        let group = &new.from.snapshot.group;
+        if new.name.group() != *group {
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                format!("a clone shares blocks with its snapshot, so it must be in group {group}"),
+            )
+            .hint(format!("name it {group}/{}", name_in_group(&new.name))));
+        }
+        self.check_new(new.id, &new.name)?;
+        let clone = Volume {
+            id: new.id,
+            name: new.name.clone(),
+            size_bytes: snapshot.volumes[&source.id],
+            block_size_bytes: source.block_size_bytes,
+            // The origin's reservation covers the shared blocks, but not the clone's own writes.
+            backing: Backing::Log { thick: false },
+            read_only: false,
+            created_ms: time_ms,
+            reservation: None,
+            origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
+            limits: QosLimits::default(),
+            failure: None,
+            identity: crate::DiskIdentity::default(),
+            displaced: false,
+        };
+        self.volume_names.insert(clone.name.clone(), clone.id);
+        self.volumes.insert(clone.id, clone);
+        Ok(vec![Event::VolumeCreated { volume: new.id }])
+    }
+
+    /// Checks that no snapshot prevents the deletion of `volume`.
+    pub(crate) fn check_in_no_snapshot(&self, volume: &Volume) -> Result<(), Reason> {
+        let group = volume.group();
+        let snapshots = self.groups[&group].snapshots_of(volume.id);
+        let names: Vec<String> = snapshots.map(|snapshot| format!("{group}@{}", snapshot.name)).collect();
+        let Some(first) = names.first() else { return Ok(()) };
+        let hint = format!("delete them first: ashlar snapshot delete {first}");
+        Err(Reason::new(ApiErrorKind::InUse, format!("it is part of these snapshots: {}", list_names(names)))
+            .hint(hint))
+    }
+}
+
+/// Returns a volume's name without its group prefix.
+pub fn name_in_group(name: &VolumeName) -> &str {
+    name.as_str().split_once('/').map_or(name.as_str(), |(_, name)| name)
+}

@@ -1,0 +1,230 @@
+//! The serialized form: determinism, and rejection of invalid input.
+
+use crate::testing::*;
+use crate::*;
+
+fn secret(text: &str) -> Option<ChapSecret> {
+    Some(ChapSecret::parse(text).unwrap())
+}
+
+fn sample() -> State {
+    let mut state = State::default();
+    let volume = VolumeId(id_of("shop/db"));
+    run(
+        &mut state,
+        [
+            Action::InitNode { id: id_of("node"), name: name("rack1-a") },
+            Action::CreateVolume(new_volume("shop/db")),
+            Action::CreateTarget(new_target("vmware")),
+            Action::CreateHost(new_host("esx1")),
+            Action::AttachVolume { target: name("vmware"), volume: volume_name("shop/db"), nsid: Some(5) },
+            Action::AllowHost { target: name("vmware"), host: name("esx1") },
+            Action::SetAnaState {
+                target: name("vmware"),
+                group: name("shop"),
+                state: AnaState::NonOptimized,
+            },
+            Action::SetReservation { volume, generation: 3, blob: vec![0, 0xff, 7] },
+            Action::AddDevice(new_device("/dev/nvme1n1")),
+            Action::AddDevice(new_device("/dev/nvme2n1")),
+            Action::CreateVolume(NewVolume { compression: Some(Compression::Lz4), ..log_volume("vm/boot") }),
+            Action::CreateSnapshot { snapshot: snapshot_name("vm@a"), id: Some(4) },
+            Action::CloneVolume(NewClone {
+                id: VolumeId(id_of("vm/test")),
+                from: "vm@a".parse().unwrap(),
+                name: volume_name("vm/test"),
+            }),
+            Action::DrainDevice { device: id_of("/dev/nvme1n1") },
+        ],
+    );
+    state
+}
+
+/// Returns the sample state plus a host with mutual CHAP.
+fn sample_with_chap() -> State {
+    let mut state = sample();
+    let host = Action::CreateHost(chap_host("win1", "twelve-chars"));
+    let mutual =
+        Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way"), user: None };
+    run(&mut state, [host, mutual]);
+    state
+}
+
+#[test]
+fn state_round_trips() {
+    for state in [State::default(), sample(), sample_with_chap()] {
+        let decoded = State::decode(&state.encode()).unwrap();
+        assert_eq!(decoded, state);
+        assert_eq!(decoded.hash(), state.hash());
+        assert_eq!(decoded.volume_names(), state.volume_names());
+    }
+}
+
+/// Golden hashes: the on-disk form must not change without a new format version.
+#[test]
+fn golden_state_hashes() {
+    assert_eq!(
+        [sample(), sample_with_chap()].map(|state| state.hash().to_string()),
+        [
+            "88b41c3ae92091038e779feaa4e8b436b98fb90448905ba052b5133696fc06df",
+            "a7ffe4cf99b99513155924af7c6d9f2183de0d12fe281dd8aa81656b3903a99b",
+        ]
+    );
+}
+
+#[test]
+fn decode_rejects_unknown_versions() {
+    let text = String::from_utf8(sample().encode()).unwrap();
+    let other = text.replacen("\"format_version\":3", "\"format_version\":4", 1);
+    // Only the version is read, so the other fields can be anything.
+    for text in [other.as_str(), "{\"format_version\":4}", "{\"format_version\":4,\"x\":[]}"] {
+        let error = State::decode(text.as_bytes()).unwrap_err();
+        assert_eq!(error, DecodeError::Version { found: 4 });
+    }
+}
+
+#[test]
+fn decode_rejects_inconsistent_states() {
+    let text = String::from_utf8(sample_with_chap().encode()).unwrap();
+    for (from, to, cause) in [
+        ("\"block_size_bytes\":512", "\"block_size_bytes\":513", "block size"),
+        ("\"ana_group_id\":1", "\"ana_group_id\":0", "ANA group id 0"),
+        ("\"groups\":{\"shop\"", "\"groups\":{\"shap\"", "has no group"),
+        ("\"namespaces\":{\"5\"", "\"namespaces\":{\"0\"", "NSID 0"),
+        ("\"hosts\":[\"esx1\"]", "\"hosts\":[\"esx2\"]", "unknown host"),
+        ("\"non-optimized\"", "\"optimized\"", "optimized"),
+        ("\"serial\":\"", "\"serial\":\"x", "serial number"),
+        ("\"the-other-way\"", "\"twelve-chars\"", "the same"),
+        ("\"iqn\":\"iqn.1998-01.com.vmware:win1\"", "\"nqn\":\"nqn.1998-01.com.vmware:win1\"", "no IQN"),
+        ("\"name\":\"vmware\"", "\"name\":\"vmwarf\"", "is stored under the key vmware"),
+    ] {
+        let changed = text.replacen(from, to, 1);
+        assert_ne!(changed, text, "{from}");
+        match State::decode(changed.as_bytes()) {
+            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(cause), "{to}: {found}"),
+            other => panic!("{to}: {other:?}"),
+        }
+    }
+}
+
+#[test]
+fn decode_rejects_malformed_input() {
+    let bytes = sample().encode();
+    for length in (0..bytes.len()).step_by(7) {
+        assert!(State::decode(&bytes[..length]).is_err(), "{length} bytes");
+    }
+    let text = String::from_utf8(bytes).unwrap();
+    for (from, to) in [
+        ("\"applied\":14", "\"applied\":-1"),
+        ("\"applied\":14", "\"applied\":14,\"surprise\":1"),
+        ("\"name\":\"esx1\"", "\"name\":\"e sx1\""),
+        ("\"blob\":\"00ff07\"", "\"blob\":\"00ff0\""),
+    ] {
+        let changed = text.replacen(from, to, 1);
+        assert_ne!(changed, text, "{from}");
+        assert!(matches!(State::decode(changed.as_bytes()), Err(DecodeError::Malformed(_))), "{to}");
+    }
+}
+
+#[test]
+fn commands_round_trip() {
+    let action = Action::SetReservation { volume: VolumeId(id_of("db")), generation: 9, blob: vec![1, 2, 3] };
+    for action in [
+        action,
+        Action::CreateVolume(new_volume("db")),
+        Action::CreateTarget(new_target("t")),
+        Action::AttachVolume { target: name("t"), volume: volume_name("db"), nsid: None },
+        Action::AddDevice(NewDevice { size_bytes: None, force: true, ..new_device("/d") }),
+        Action::CreateVolume(NewVolume {
+            backing: Backing::Log { thick: true },
+            compression: Some(Compression::None),
+            replicas: Some(2),
+            lanes: Some(4),
+            ..new_volume("db")
+        }),
+        Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: Some(u64::MAX) },
+        Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: true },
+        Action::CloneVolume(NewClone {
+            id: VolumeId(id_of("c")),
+            from: "db@a/db".parse().unwrap(),
+            name: volume_name("db/c"),
+        }),
+        Action::SetGroupPolicy { group: name("db"), compression: Some(Compression::Lz4) },
+        Action::CreateHost(chap_host("win1", "twelve-chars")),
+        Action::SetChap { host: name("win1"), secret: None, mutual: secret("the-other-way"), user: None },
+        Action::FinishOperation { operation: 7, failure: Some("stopped".into()) },
+    ] {
+        let command = command(action);
+        let bytes = serde_json::to_vec(&command).unwrap();
+        assert_eq!(serde_json::from_slice::<Command>(&bytes).unwrap(), command);
+    }
+}
+
+#[test]
+fn reservation_blobs_are_stored_as_lower_case_hex() {
+    let decode =
+        |blob: &str| serde_json::from_str::<Reservation>(&format!(r#"{{"generation":1,"blob":"{blob}"}}"#));
+    let all = Reservation { generation: 1, blob: (0..=255).collect() };
+    assert_eq!(serde_json::from_slice::<Reservation>(&serde_json::to_vec(&all).unwrap()).unwrap(), all);
+    assert_eq!(serde_json::to_string(&decode("0FA0").unwrap()).unwrap(), r#"{"generation":1,"blob":"0fa0"}"#);
+    for invalid in ["0", "0g", "\u{e4}"] {
+        assert!(decode(invalid).is_err(), "{invalid:?}");
+    }
+}
+
+#[test]
+fn decode_rejects_a_version_1_volume_with_a_mismatched_key() {
+    let id = id_of("shop/db").to_string();
+    let other = Uuid::nil().to_string();
+    let changed = VERSION_1.replacen(&id, &other, 1);
+    assert_ne!(changed, VERSION_1);
+    assert!(matches!(State::decode(changed.as_bytes()), Err(DecodeError::Inconsistent(_))));
+}
+
+#[test]
+fn earlier_versions_are_upgraded() {
+    let state = State::decode(VERSION_1.as_bytes()).unwrap();
+    assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+    let text = String::from_utf8(sample().encode()).unwrap();
+    let version_2 = text.replacen("\"format_version\":3", "\"format_version\":2", 1);
+    assert!(State::is_outdated(version_2.as_bytes()));
+    assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample());
+    let group = &state.groups()[&name("shop")];
+    assert_eq!((group.ana_group_id, group.policy), (1, Policy::default()));
+    assert!(group.snapshots.is_empty() && state.devices().is_empty() && state.operations().is_empty());
+    let volume = state.volume(&volume_name("shop/db")).unwrap();
+    assert_eq!(volume.origin, None);
+    // The id must equal the one that this release would have assigned.
+    let mut made = State::default();
+    run(&mut made, [Action::CreateVolume(new_volume("shop/db"))]);
+    assert_eq!(made.groups()[&name("shop")].id, group.id);
+}
+
+/// The store hashes serialized commands, so old commands must serialize to the same bytes as before.
+#[test]
+fn version_1_commands_encode_unchanged() {
+    for text in [
+        r#"{"time_ms":1790000000000,"action":{"do":"create_volume","id":"c2e5b92a-5ac4-540e-a804-8109c876bf45","name":"db","backing":{"type":"memory"},"size_bytes":1048576,"block_size_bytes":null,"read_only":false}}"#,
+        r#"{"time_ms":1790000000000,"action":{"do":"create_host","id":"89121da0-2e55-5d5f-a79a-2cb81e4676f3","name":"esx1","nqn":"nqn.2014-08.org.example:esx1","iqn":null}}"#,
+        r#"{"time_ms":1790000000000,"action":{"do":"create_volume","id":"9cfb3b4b-4565-537a-acc9-eaaa3d589ede","name":"shop/img","backing":{"type":"image","path":"/srv/a.raw"},"size_bytes":1048576,"block_size_bytes":null,"read_only":false}}"#,
+    ] {
+        let command: Command = serde_json::from_str(text).unwrap();
+        assert_eq!(serde_json::to_string(&command).unwrap(), text);
+    }
+}
+
+/// Several fields and actions are stored under other names than they have in the code and the API. The
+/// fixtures use all of these names.
+#[test]
+fn stored_names_of_version_3_do_not_change() {
+    let mut state = State::default();
+    for line in include_str!("version3-log.jsonl").lines() {
+        let command: Command = serde_json::from_str(line).unwrap();
+        assert_eq!(serde_json::to_string(&command).unwrap(), line);
+        state.apply(&command).unwrap();
+    }
+    let stored = include_str!("version3.json").trim_end();
+    assert_eq!(String::from_utf8(state.encode()).unwrap(), stored);
+    assert_eq!(State::decode(stored.as_bytes()).unwrap(), state);
+}

@@ -1,0 +1,275 @@
+//! Snapshots, restores and clones.
+
+use crate::testing::*;
+use crate::*;
+
+fn create_snapshot(text: &str, id: u64) -> Action {
+    Action::CreateSnapshot { snapshot: snapshot_name(text), id: Some(id) }
+}
+
+fn delete_snapshot(text: &str) -> Action {
+    Action::DeleteSnapshot { snapshot: snapshot_name(text) }
+}
+
+fn restore(text: &str, force: bool) -> Action {
+    Action::RestoreSnapshot { snapshot: snapshot_name(text), force }
+}
+
+fn clone(from: &str, to: &str) -> Action {
+    Action::CloneVolume(NewClone {
+        id: VolumeId(id_of(to)),
+        from: from.parse().unwrap(),
+        name: volume_name(to),
+    })
+}
+
+fn delete(text: &str) -> Action {
+    Action::DeleteVolume { volume: volume_name(text) }
+}
+
+fn resize(text: &str, size_bytes: u64) -> Action {
+    Action::ResizeVolume { volume: volume_name(text), size_bytes, allow_shrink: true }
+}
+
+fn id(text: &str) -> VolumeId {
+    VolumeId(id_of(text))
+}
+
+/// Group `vm` of two log-structured volumes, and group `db` of one.
+fn volumes() -> State {
+    let mut state = State::default();
+    let create = |text: &str| Action::CreateVolume(log_volume(text));
+    run(
+        &mut state,
+        [Action::AddDevice(new_device("/d")), create("vm/boot"), create("vm/data"), create("db")],
+    );
+    state
+}
+
+#[track_caller]
+fn assert_fails(state: &mut State, action: Action, kind: ApiErrorKind, cause: &str, next: &str) {
+    let error = expect_error(state, action);
+    assert_eq!(error.kind, kind, "{error:?}");
+    assert!(error.cause.contains(cause) && error.hint.contains(next), "{error:?}");
+}
+
+#[test]
+fn snapshot_contains_all_volumes_of_the_group() {
+    let mut state = volumes();
+    let events = run(&mut state, [resize("vm/data", 2 << 20), create_snapshot("vm@a", 5)]);
+    assert_eq!(events, [Event::SnapshotCreated { group: name("vm"), snapshot: 5 }]);
+    let snapshot = state.groups()[&name("vm")].snapshot(&name("a")).unwrap();
+    let expected = Snapshot {
+        id: 5,
+        name: name("a"),
+        created_ms: 1_790_000_000_000,
+        volumes: [(id("vm/boot"), 1 << 20), (id("vm/data"), 2 << 20)].into(),
+    };
+    assert_eq!(*snapshot, expected);
+    assert!(state.groups()[&name("db")].snapshots.is_empty());
+}
+
+#[test]
+fn create_rejects_duplicate_or_invalid_snapshots() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("vm@a", 5), Action::CreateVolume(new_volume("mixed/ram"))]);
+    run(&mut state, [Action::CreateVolume(log_volume("mixed/log"))]);
+    use ApiErrorKind::*;
+    assert_fails(
+        &mut state,
+        create_snapshot("vm@a", 6),
+        Exists,
+        "with that name already exists",
+        "another name",
+    );
+    assert_fails(&mut state, create_snapshot("vn@a", 6), NotFound, "no group vn", "did you mean vm?");
+    assert_fails(
+        &mut state,
+        create_snapshot("mixed@a", 6),
+        Conflict,
+        "volume mixed/ram is not log-structured",
+        "",
+    );
+    for number in [Some(5), Some(4), None] {
+        let action = Action::CreateSnapshot { snapshot: snapshot_name("vm@b"), id: number };
+        assert_fails(&mut state, action, Failed, "not above 5", "");
+    }
+    run(&mut state, [create_snapshot("vm@b", 6)]);
+}
+
+#[test]
+fn snapshots_per_group_are_limited() {
+    let mut state = volumes();
+    // Insert them directly, because one command per snapshot would be slow.
+    let base = Snapshot { id: 0, name: name("x"), created_ms: 0, volumes: [(id("db"), 1 << 20)].into() };
+    let group = state.groups.get_mut(&name("db")).unwrap();
+    for number in 1..=SNAPSHOTS_PER_GROUP_MAX as u64 {
+        let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };
+        group.snapshots.insert(number, snapshot);
+    }
+    assert_fails(
+        &mut state,
+        create_snapshot("db@last", 1 << 40),
+        ApiErrorKind::Limit,
+        "4096 snapshots",
+        "delete",
+    );
+}
+
+#[test]
+fn volume_in_a_snapshot_cannot_be_deleted() {
+    let mut state = volumes();
+    run(
+        &mut state,
+        [
+            create_snapshot("vm@a", 1),
+            create_snapshot("vm@b", 2),
+            Action::CreateVolume(log_volume("vm/later")),
+        ],
+    );
+    assert_fails(
+        &mut state,
+        delete("vm/boot"),
+        ApiErrorKind::InUse,
+        "it is part of these snapshots: vm@a, vm@b",
+        "ashlar snapshot delete vm@a",
+    );
+    run(&mut state, [delete("vm/later"), delete_snapshot("vm@a")]);
+    expect_error(&mut state, delete("vm/boot"));
+    let events = run(&mut state, [delete_snapshot("vm@b")]);
+    let group_id = state.groups()[&name("vm")].id;
+    assert_eq!(events, [Event::SnapshotDeleted { group: name("vm"), group_id, snapshot: 2 }]);
+    run(&mut state, [delete("vm/boot"), delete("vm/data")]);
+    assert_fails(&mut state, delete_snapshot("vm@b"), ApiErrorKind::NotFound, "no group vm", "");
+    assert_fails(
+        &mut state,
+        delete_snapshot("db@b"),
+        ApiErrorKind::NotFound,
+        "no snapshot db@b",
+        "snapshot list",
+    );
+    run(&mut state, [create_snapshot("db@before", 3)]);
+    assert_fails(
+        &mut state,
+        delete_snapshot("db@befor"),
+        ApiErrorKind::NotFound,
+        "",
+        "did you mean db@before?",
+    );
+}
+
+#[test]
+fn only_the_latest_snapshot_is_restored() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("vm@a", 1), resize("vm/data", 2 << 20), resize("vm/boot", 4 << 20)]);
+    run(&mut state, [Action::CreateVolume(log_volume("vm/later")), resize("vm/later", 8 << 20)]);
+    let events = run(&mut state, [restore("vm@a", false)]);
+    let volumes = vec![id("vm/boot"), id("vm/data")];
+    let mut restored = volumes.clone();
+    restored.sort();
+    assert_eq!(events, [Event::SnapshotRestored { group: name("vm"), snapshot: 1, volumes: restored }]);
+    assert!(volumes.iter().all(|volume| state.volumes()[volume].size_bytes == 1 << 20));
+    assert_eq!(state.volumes()[&id("vm/later")].size_bytes, 8 << 20, "it is not in the snapshot");
+
+    for (number, text) in (2..).zip(["vm@b", "vm@c", "vm@d", "vm@e", "vm@f", "vm@g"]) {
+        run(&mut state, [create_snapshot(text, number)]);
+    }
+    assert_fails(
+        &mut state,
+        restore("vm@a", true),
+        ApiErrorKind::Conflict,
+        "newer snapshots exist: vm@b, vm@c, vm@d, vm@e, vm@f and 1 more",
+        "ashlar volume clone vm@a/VOLUME",
+    );
+    assert_fails(&mut state, restore("vm@x", true), ApiErrorKind::NotFound, "no snapshot vm@x", "");
+    run(&mut state, [restore("vm@g", false)]);
+}
+
+#[test]
+fn restoring_attached_volumes_requires_force() {
+    let mut state = volumes();
+    let attach =
+        |volume: &str| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
+    run(
+        &mut state,
+        [Action::CreateTarget(new_target("t")), attach("db"), create_snapshot("vm@a", 1), attach("vm/data")],
+    );
+    assert_fails(
+        &mut state,
+        restore("vm@a", false),
+        ApiErrorKind::InUse,
+        "volume vm/data is attached to target t",
+        "ashlar target detach t vm/data",
+    );
+    run(&mut state, [restore("vm@a", true)]);
+}
+
+#[test]
+fn clone_stays_in_its_group_and_pins_its_snapshot() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("vm@a", 1), resize("vm/boot", 4 << 20)]);
+    let events = run(&mut state, [clone("vm@a/boot", "vm/test")]);
+    assert_eq!(events, [Event::VolumeCreated { volume: id("vm/test") }]);
+    let made = state.volume(&volume_name("vm/test")).unwrap();
+    assert_eq!(made.origin, Some(Origin { snapshot: 1, volume: id("vm/boot") }));
+    assert_eq!((made.size_bytes, &made.backing), (1 << 20, &Backing::Log { thick: false }));
+    assert_eq!(state.clones_of(&name("vm"), 1).count(), 1);
+
+    use ApiErrorKind::*;
+    assert_fails(&mut state, clone("vm@a/boot", "test"), Conflict, "must be in group vm", "vm/test");
+    assert_fails(&mut state, clone("vm@a/boot", "vm/data"), Exists, "with that name", "");
+    assert_fails(&mut state, clone("vm@a/none", "vm/x"), NotFound, "no such volume", "it contains ");
+    assert_fails(&mut state, clone("vm@a", "vm/x"), Invalid, "contains 2 volumes", "vm@a/boot");
+    assert_fails(&mut state, clone("vm@b/boot", "vm/x"), NotFound, "no snapshot vm@b", "vm@a");
+    assert_fails(
+        &mut state,
+        delete_snapshot("vm@a"),
+        InUse,
+        "it has clones: vm/test",
+        "ashlar volume delete vm/test",
+    );
+    // A clone is an ordinary volume: it is part of its group's snapshots and can be cloned.
+    run(&mut state, [create_snapshot("vm@b", 2), clone("vm@b/test", "vm/again")]);
+    run(
+        &mut state,
+        [delete("vm/again"), delete_snapshot("vm@b"), delete("vm/test"), delete_snapshot("vm@a")],
+    );
+}
+
+#[test]
+fn volume_name_is_optional_in_a_single_volume_snapshot() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("db@a", 1), clone("db@a", "db/one"), clone("db@a/db", "db/two")]);
+    let rename =
+        |from: &str, to: &str| Action::RenameVolume { volume: volume_name(from), to: volume_name(to) };
+    run(&mut state, [delete("db/one"), delete("db/two")]);
+    // It is the only volume again, so the rename also applies to the group and its snapshots.
+    run(&mut state, [rename("db", "prod"), clone("prod@a/prod", "prod/one")]);
+    assert_fails(&mut state, create_snapshot("db@b", 2), ApiErrorKind::NotFound, "no group db", "");
+    run(
+        &mut state,
+        [create_snapshot("prod@b", 2), rename("prod/one", "prod/uno"), clone("prod@b/uno", "prod/due")],
+    );
+    assert_fails(&mut state, clone("prod@b/one", "prod/x"), ApiErrorKind::NotFound, "no such volume", "uno");
+}
+
+#[test]
+fn decode_rejects_inconsistent_snapshots() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
+    let text = String::from_utf8(state.encode()).unwrap();
+    for (from, to, cause) in [
+        ("\"snapshots\":{\"1\":{\"id\":1", "\"snapshots\":{\"1\":{\"id\":2", "is stored under the key 1"),
+        ("\"origin\":{\"snapshot\":1", "\"origin\":{\"snapshot\":2", "origin does not exist"),
+        ("\"state\":\"active\"", "\"state\":\"draining\"", "wrong number of drain operations"),
+        ("\"state\":\"active\"", "\"state\":\"failed\"", "failure recorded: false"),
+        ("\"path\":\"/d\"", "\"path\":\"d\"", "absolute"),
+    ] {
+        let changed = text.replacen(from, to, 1);
+        assert_ne!(changed, text, "{from}");
+        match State::decode(changed.as_bytes()) {
+            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(cause), "{to}: {found}"),
+            other => panic!("{to}: {other:?}"),
+        }
+    }
+}
