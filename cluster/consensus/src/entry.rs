@@ -10,6 +10,8 @@ use crate::requests::PENDING_MAX;
 
 /// The size of the largest command.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
+/// The size of the largest data of a [`Request::Admit`].
+pub const ADMISSION_BYTES_MAX: usize = 16 << 10;
 /// The size of the largest encoded [`Operation`].
 pub const OPERATION_BYTES_MAX: usize = COMMAND_BYTES_MAX + 64;
 
@@ -20,6 +22,9 @@ pub enum Request {
     Command(Bytes),
     /// Adds a learner, and returns its id. The new node then calls [`prepare_join`](crate::prepare_join).
     Join(Profile),
+    /// Adds a learner if [`StateMachine::admit`](crate::StateMachine::admit) accepts the data, atomically with
+    /// that call.
+    Admit(Profile, Bytes),
     /// Changes the profile of a member.
     SetProfile(NodeId, Profile),
     /// Marks a member as leaving and revokes its lease. The leader replaces it as a voter, and removes it
@@ -79,6 +84,7 @@ impl Operation {
                     Request::Join(profile) => profile.encode(out.u8(2)),
                     Request::SetProfile(node, profile) => profile.encode(out.u8(3).node(*node)),
                     Request::Remove(node) => out.u8(4).node(*node),
+                    Request::Admit(profile, data) => profile.encode(out.u8(5)).bytes(data),
                 }
             }
             Self::Begin { incarnation, boot } => out.u8(2).incarnation(*incarnation).u64(*boot),
@@ -114,6 +120,10 @@ impl Operation {
                         2 => Request::Join(Profile::decode(r)?),
                         3 => Request::SetProfile(r.node()?, Profile::decode(r)?),
                         4 => Request::Remove(r.node()?),
+                        5 => Request::Admit(
+                            Profile::decode(r)?,
+                            bytes.slice_ref(r.bytes(ADMISSION_BYTES_MAX)?),
+                        ),
                         _ => return Err(DecodeError("unknown request")),
                     };
                     Self::Request(origin, request)

@@ -3,7 +3,7 @@
 //! One write is in flight at a time, and changes accumulate meanwhile. A held frame leaves only in exchange
 //! for a [`Persisted`], which only a successful sync creates.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use ashlar_env::Instant;
@@ -24,6 +24,19 @@ const PENDING_BYTES_MAX: usize = 64 << 20;
 pub struct Write {
     receipt: Persisted,
     changes: Vec<Change>,
+    /// True if the node can withdraw the entries after a failure, and must then know whether they were stored.
+    is_withdrawable: bool,
+}
+
+/// A [`Write`] that failed, for [`Node::write_failed`](crate::Node::write_failed).
+#[derive(Debug)]
+#[must_use = "the node makes no progress until it receives this"]
+pub struct FailedWrite {
+    /// The cause.
+    pub error: StorageError,
+    write: Write,
+    /// True if the store was read after the failure, and has none of the write's entries.
+    pub(crate) is_absent: bool,
 }
 
 /// Proof that a [`Write`] is durable, for [`Node::persisted`](crate::Node::persisted).
@@ -38,11 +51,29 @@ impl Write {
     /// Writes and syncs the changes. Blocks.
     ///
     /// # Errors
-    /// If the storage failed. Drop the node then; a new one may be loaded from the reopened storage.
-    pub fn persist(self, storage: &mut impl Storage) -> Result<Persisted, StorageError> {
-        storage.write(&self.changes)?;
-        storage.sync()?;
-        Ok(self.receipt)
+    /// If the storage failed.
+    pub fn persist(self, storage: &mut impl Storage) -> Result<Persisted, FailedWrite> {
+        match storage.write(&self.changes).and_then(|()| storage.sync()) {
+            Ok(()) => Ok(self.receipt),
+            Err(error) => {
+                let is_absent = self.is_withdrawable && self.is_absent_from(storage);
+                Err(FailedWrite { error, write: self, is_absent })
+            }
+        }
+    }
+
+    fn is_absent_from(&self, storage: &impl Storage) -> bool {
+        let entries = self.changes.iter().filter_map(|change| match change {
+            Change::Put(key, value) => Some((stored::entry_index(*key)?, value)),
+            Change::Delete(..) => None,
+        });
+        let entries: BTreeMap<u64, &Bytes> = entries.collect();
+        let mut is_present = false;
+        let scanned = storage.scan(&mut |key, value| {
+            let written = stored::entry_index(key).and_then(|index| entries.get(&index));
+            is_present |= written.is_some_and(|written| written[..] == *value);
+        });
+        scanned.is_ok() && !is_present
     }
 }
 
@@ -58,6 +89,10 @@ pub struct Journal {
     chunk_bytes: usize,
     pending: Vec<Change>,
     pending_bytes: usize,
+    /// A change that waits for the next batch, without causing one.
+    deferred: Option<Change>,
+    /// True if the last batch failed, so that the next one includes its changes.
+    has_failed: bool,
     /// The number of the last batch that was handed out, and of the last that is durable.
     issued: u64,
     durable: u64,
@@ -74,6 +109,8 @@ impl Journal {
             chunk_bytes,
             pending: Vec::new(),
             pending_bytes: 0,
+            deferred: None,
+            has_failed: false,
             issued: 0,
             durable: 0,
             issued_at: Instant(0),
@@ -93,6 +130,40 @@ impl Journal {
             self.pending_bytes += value.len();
         }
         self.pending.push(change);
+    }
+
+    /// Replaces the deferred change.
+    pub fn defer(&mut self, change: Change) {
+        self.deferred = Some(change);
+    }
+
+    /// Makes the deferred change pending.
+    pub fn push_deferred(&mut self) {
+        if let Some(change) = self.deferred.take() {
+            self.push(change);
+        }
+    }
+
+    /// Puts the changes of the failed write back in front of the pending ones. Repeating them is harmless if
+    /// they were stored.
+    pub fn requeue(&mut self, failed: FailedWrite) {
+        self.assert_in_flight(&failed.write.receipt);
+        self.pending.splice(..0, failed.write.changes);
+        self.has_failed = true;
+    }
+
+    /// Replaces the value of each pending change that has the key of one of `puts`.
+    pub fn replace(&mut self, puts: impl Iterator<Item = Change>) {
+        let puts =
+            puts.filter_map(|put| if let Change::Put(key, value) = put { Some((key, value)) } else { None });
+        let values: BTreeMap<_, _> = puts.collect();
+        for change in &mut self.pending {
+            if let Change::Put(key, value) = change
+                && let Some(new) = values.get(key)
+            {
+                value.clone_from(new);
+            }
+        }
     }
 
     /// Returns the number of the batch that completes all changes so far.
@@ -137,11 +208,12 @@ impl Journal {
         }
     }
 
-    pub fn poll_write(&mut self, now: Instant) -> Option<Write> {
-        if self.issued > self.durable {
+    pub fn poll_write(&mut self, now: Instant, is_withdrawable: bool) -> Option<Write> {
+        let is_retry = std::mem::take(&mut self.has_failed);
+        if self.issued > self.durable && !is_retry {
             return None;
         }
-        if let Some(Saving { index, snapshot, offset }) = self.saving.take() {
+        if let Some(Saving { index, snapshot, offset }) = self.saving.take_if(|_| !is_retry) {
             let end = snapshot.len().min(offset + self.chunk_bytes);
             self.push(stored::put_chunk(index, offset, snapshot.slice(offset..end)));
             if end < snapshot.len() {
@@ -155,18 +227,21 @@ impl Journal {
         if self.pending.is_empty() {
             return None;
         }
+        self.push_deferred();
         (self.issued, self.issued_at, self.pending_bytes) = (self.issued + 1, now, 0);
         let receipt = Persisted { boot: self.boot, batch: self.issued };
-        Some(Write { receipt, changes: std::mem::take(&mut self.pending) })
+        // Reading the store is expensive, and the first failure has ended all proposals.
+        let is_withdrawable = is_withdrawable && !is_retry;
+        Some(Write { receipt, changes: std::mem::take(&mut self.pending), is_withdrawable })
+    }
+
+    fn assert_in_flight(&self, receipt: &Persisted) {
+        assert_eq!((receipt.boot, receipt.batch), (self.boot, self.issued), "another node's write");
     }
 
     /// Completes the write in flight, and moves the frames that waited for it to `outbox`.
     pub fn complete(&mut self, receipt: Persisted, outbox: &mut VecDeque<Transmit>) {
-        assert_eq!(
-            (receipt.boot, receipt.batch),
-            (self.boot, self.issued),
-            "the proof of another node's write"
-        );
+        self.assert_in_flight(&receipt);
         self.durable = receipt.batch;
         for (batch, transmit) in std::mem::take(&mut self.held) {
             if self.is_durable(batch) {

@@ -8,14 +8,14 @@
 //! |---|---|
 //! | prepare a store, once | [`bootstrap`], or [`prepare_join`] after a [`Request::Join`] |
 //! | start | [`Stored::load`], [`Node::new`] |
-//! | input | [`Node::receive`], [`Node::tick`], [`Node::persisted`], [`Node::propose`], [`Node::read`] |
+//! | input | [`Node::receive`], [`Node::tick`], [`Node::persisted`], [`Node::write_failed`], [`Node::propose`], [`Node::read`] |
 //! | output, after every input | [`Node::poll_transmit`], [`Node::poll_write`], [`Node::poll_event`] |
 //! | after the loss of a quorum | [`rebuild_from_survivor`], [`rebuild_from_backup`] |
 //!
-//! **Architecture invariant:** only `storage::redb` performs I/O. No other module uses a clock, a thread or
+//! **Architecture invariant:** only `storage::file` performs I/O. No other module uses a clock, a thread or
 //! a random number that the caller did not pass in.
 
-mod codec;
+pub mod codec;
 mod config;
 mod entry;
 mod ids;
@@ -39,9 +39,9 @@ pub use codec::DecodeError;
 #[cfg(feature = "testing")]
 pub use config::Bug;
 pub use config::{Config, ConfigError};
-pub use entry::{COMMAND_BYTES_MAX, Request};
+pub use entry::{ADMISSION_BYTES_MAX, COMMAND_BYTES_MAX, Request};
 pub use ids::{ClusterId, Incarnation, NodeId, ProposalId, ReadId};
-pub use journal::{Persisted, Write};
+pub use journal::{FailedWrite, Persisted, Write};
 pub use lease::Lease;
 pub use membership::{
     DOMAIN_BYTES_MAX, LeaseState, MEMBERS_MAX, Member, Membership, MembershipError, Notice, Profile,
@@ -50,5 +50,5 @@ pub use node::{Event, Node, ReceiveError, Status, Transmit};
 pub use recovery::{bootstrap, prepare_join, rebuild_from_backup, rebuild_from_survivor};
 pub use replica::{Committed, Input, Reply, StateMachine};
 pub use requests::{Outcome, PENDING_MAX, Rejection};
-pub use stored::{StoreError, Stored};
+pub use stored::{StoreError, Stored, local_record, put_local_record};
 pub use wire::FRAME_BYTES_MAX;

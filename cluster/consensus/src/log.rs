@@ -38,6 +38,11 @@ impl Log {
         }
     }
 
+    /// Returns the entries after `index`.
+    pub fn after_mut(&mut self, index: u64) -> impl Iterator<Item = &mut Entry> {
+        self.entries.iter_mut().skip(index.saturating_sub(self.base.0) as usize)
+    }
+
     /// Replaces the log with a snapshot.
     pub fn reset(&mut self, index: u64, term: u64) {
         self.entries.clear();

@@ -29,11 +29,16 @@ impl Profile {
         self.domain.len() <= DOMAIN_BYTES_MAX
     }
 
-    pub(crate) fn encode<'a>(&self, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
+    /// Appends the encoded profile.
+    pub fn encode<'a>(&self, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
         out.bytes(self.domain.as_bytes()).flag(self.eligible)
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> codec::Result<Self> {
+    /// Decodes a profile.
+    ///
+    /// # Errors
+    /// If the bytes are invalid.
+    pub fn decode(r: &mut Reader<'_>) -> codec::Result<Self> {
         let domain = str::from_utf8(r.bytes(DOMAIN_BYTES_MAX)?).map_err(|_| DecodeError("invalid UTF-8"))?;
         Ok(Self { domain: domain.to_owned(), eligible: r.flag()? })
     }
@@ -157,12 +162,17 @@ impl Membership {
         ConfState { voters: ids(true), learners: ids(false), ..ConfState::default() }
     }
 
-    pub(crate) fn join(&mut self, profile: Profile) -> Result<NodeId, MembershipError> {
+    /// Returns the id of the next node that joins.
+    pub(crate) fn next_id(&self) -> Result<NodeId, MembershipError> {
         if self.members.len() >= MEMBERS_MAX {
             return Err(MembershipError::Full);
         }
-        self.last_id += 1;
-        let id = NodeId::new(self.last_id).expect("incremented");
+        Ok(NodeId::new(self.last_id + 1).expect("incremented"))
+    }
+
+    pub(crate) fn join(&mut self, profile: Profile) -> Result<NodeId, MembershipError> {
+        let id = self.next_id()?;
+        self.last_id = id.get();
         let lease = LeaseState::Ended;
         self.members
             .insert(id, Member { profile, voter: false, leaving: false, incarnation: 0, lease, boot: 0 });

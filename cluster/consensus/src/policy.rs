@@ -25,7 +25,9 @@ pub fn next_step(members: &Membership, ready: &BTreeSet<NodeId>, leader: NodeId)
         return (2 * (ready_voters + 1) > voters.len() + 1).then_some(Step::Promote(learner));
     }
     let surplus = voters.iter().copied().filter(|id| !desired.contains(id));
-    let voter = surplus.min_by_key(|id| (ready.contains(id), *id == leader))?;
+    // A node that is being removed may be switched off at any moment, so no quorum should come to depend on it.
+    let stays = |id: &NodeId| members.get(*id).is_some_and(Member::may_vote);
+    let voter = surplus.min_by_key(|id| (ready.contains(id), stays(id), *id == leader))?;
     if 2 * (ready_voters - usize::from(ready.contains(&voter))) < voters.len() {
         return None;
     }
@@ -127,6 +129,13 @@ mod tests {
         assert_eq!(settle(&mut members, &[2]), [1, 3, 4]);
         members.mark_leaving(id(1)).unwrap();
         assert_eq!(settle(&mut members, &[2]), [3]);
+    }
+
+    #[test]
+    fn a_leaving_voter_is_demoted_first() {
+        let mut members = table("ABC");
+        members.mark_leaving(id(3)).unwrap();
+        assert_eq!(next_step(&members, &[1, 2, 3].map(id).into(), id(1)), Some(Step::Demote(id(3))));
     }
 
     #[test]

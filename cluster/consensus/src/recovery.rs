@@ -1,5 +1,8 @@
 //! Offline operations on a store: creating a cluster, joining one, and rebuilding a quorum. All of them
 //! block, and change the store atomically.
+//!
+//! The operations that create a quorum call `found` with the state and the id of its only member, after the
+//! state has received the notices and before it is stored.
 
 use raft::eraftpb::HardState;
 
@@ -20,9 +23,10 @@ pub fn bootstrap<M: StateMachine>(
     cluster: ClusterId,
     domain: &str,
     machine: M,
+    found: impl FnOnce(&mut M, NodeId),
 ) -> Result<NodeId, StoreError> {
     require_empty(storage)?;
-    create_quorum(storage, cluster, Replica::new(machine), None, domain)
+    create_quorum(storage, cluster, Replica::new(machine), None, domain, found)
 }
 
 /// Prepares an empty store for the node whose id a [`Request::Join`](crate::Request::Join) returned.
@@ -53,8 +57,9 @@ pub fn prepare_join(storage: &mut impl Storage, cluster: ClusterId, node: NodeId
 pub fn rebuild_from_survivor<M: StateMachine>(
     storage: &mut impl Storage,
     cluster: ClusterId,
+    found: impl FnOnce(&mut M, NodeId),
 ) -> Result<NodeId, StoreError> {
-    let stored = Stored::read(storage)?;
+    let stored = Stored::load(storage)?;
     require_new(stored.identity.cluster, cluster)?;
     let mut replica = restore::<M>(&stored, Planted::default())?
         .ok_or(StoreError::Invalid("this node never received the cluster's state; use another node"))?;
@@ -63,7 +68,7 @@ pub fn rebuild_from_survivor<M: StateMachine>(
     let member =
         member.ok_or(StoreError::Invalid("this node was removed from the cluster; use another node"))?;
     let domain = member.profile.domain.clone();
-    create_quorum(storage, cluster, replica, Some(stored.identity), &domain)
+    create_quorum(storage, cluster, replica, Some(stored.identity), &domain, found)
 }
 
 /// Creates a cluster of one new node in an empty store, from the bytes of [`Node::backup`](crate::Node::backup).
@@ -80,11 +85,12 @@ pub fn rebuild_from_backup<M: StateMachine>(
     cluster: ClusterId,
     domain: &str,
     backup: &[u8],
+    found: impl FnOnce(&mut M, NodeId),
 ) -> Result<NodeId, StoreError> {
     require_empty(storage)?;
     let (old, replica) = Replica::<M>::decode(backup, Planted::default()).map_err(StoreError::Corrupt)?;
     require_new(old, cluster)?;
-    create_quorum(storage, cluster, replica, None, domain)
+    create_quorum(storage, cluster, replica, None, domain, found)
 }
 
 /// Decodes the stored snapshot, if there is one.
@@ -103,7 +109,7 @@ pub fn restore<M: StateMachine>(stored: &Stored, planted: Planted) -> Result<Opt
 
 fn require_empty(storage: &impl Storage) -> Result<(), StoreError> {
     let mut is_empty = true;
-    storage.scan(&mut |_, _| is_empty = false)?;
+    storage.scan(&mut |key, _| is_empty &= key == stored::LOCAL)?;
     if is_empty { Ok(()) } else { Err(StoreError::NotEmpty) }
 }
 
@@ -117,12 +123,14 @@ fn create_quorum<M: StateMachine>(
     mut replica: Replica<M>,
     survivor: Option<Identity>,
     domain: &str,
+    found: impl FnOnce(&mut M, NodeId),
 ) -> Result<NodeId, StoreError> {
     let profile = Profile { domain: domain.to_owned(), eligible: true };
     if !profile.is_valid() {
         return Err(StoreError::Invalid("the name of the failure domain is longer than 255 bytes"));
     }
     let node = replica.reset(survivor.map(|identity| identity.node), profile);
+    found(replica.machine_mut(), node);
     let boot = survivor.map_or(0, |identity| identity.boot);
     let hard_state = HardState { term: replica.term(), commit: replica.index(), ..HardState::default() };
     storage.write(&stored::install(replica.index(), &replica.encode(cluster), CHUNK_BYTES_MAX))?;

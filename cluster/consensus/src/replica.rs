@@ -24,6 +24,16 @@ pub trait StateMachine: Sized {
     /// between nodes and must not affect the state. An invalid command must yield an output, never a panic.
     fn apply(&mut self, batch: &[Committed]) -> Vec<Self::Output>;
 
+    /// Decides a [`Request::Admit`] in log order. On success, `node` becomes a member, and [`Notice::Joined`]
+    /// follows.
+    ///
+    /// # Errors
+    /// The reason to decline. The state must then be unchanged.
+    fn admit(&mut self, node: NodeId, data: &[u8]) -> Result<(), String> {
+        let _ = (node, data);
+        Err("this cluster admits no nodes".to_owned())
+    }
+
     /// Appends the encoded state to `out`.
     fn snapshot(&self, out: &mut Vec<u8>);
 
@@ -64,6 +74,8 @@ pub enum Reply<T> {
     Output(T),
     /// The id of the member that a request added or changed, or the reason why it had no effect.
     Member(Result<NodeId, MembershipError>),
+    /// The reason why the state machine declined a [`Request::Admit`].
+    Declined(String),
 }
 
 /// The proposals of one process that were applied and may still be retried.
@@ -136,7 +148,11 @@ impl<M: StateMachine> Replica<M> {
         &mut self.machine
     }
 
-    /// Applies the entries that follow the applied index, as one batch.
+    pub fn into_machine(self) -> M {
+        self.machine
+    }
+
+    /// Applies the entries that follow the applied index, in as few batches as possible.
     pub fn apply(&mut self, entries: &[Entry], planted: Planted) -> Applied<M::Output> {
         let mut applied = Applied { replies: Vec::new(), roles: Vec::new(), changed_members: false };
         let (mut batch, mut origins) = (Vec::new(), Vec::new());
@@ -150,9 +166,12 @@ impl<M: StateMachine> Replica<M> {
                     None
                 }
                 Operation::Request(origin, request) => {
-                    let (input, result) = self.apply_request(origin.node, request);
-                    match result {
-                        Some(result) => applied.replies.push((origin, Reply::Member(result))),
+                    if matches!(request, Request::Admit(..)) {
+                        self.deliver(&mut batch, &mut origins, &mut applied);
+                    }
+                    let (input, reply) = self.apply_request(origin.node, request);
+                    match reply {
+                        Some(reply) => applied.replies.push((origin, reply)),
                         None => origins.push(origin),
                     }
                     input
@@ -178,12 +197,22 @@ impl<M: StateMachine> Replica<M> {
             }
             batch.extend(input.map(|input| Committed { index: entry.index, input }));
         }
-        if !batch.is_empty() {
-            let outputs = self.machine.apply(&batch);
-            assert_eq!(outputs.len(), origins.len(), "a state machine returns one output per command");
-            applied.replies.extend(origins.into_iter().zip(outputs.into_iter().map(Reply::Output)));
-        }
+        self.deliver(&mut batch, &mut origins, &mut applied);
         applied
+    }
+
+    /// Passes the collected inputs to the state machine. `origins` are those of the commands among them.
+    fn deliver(
+        &mut self,
+        batch: &mut Vec<Committed>,
+        origins: &mut Vec<Origin>,
+        applied: &mut Applied<M::Output>,
+    ) {
+        if !batch.is_empty() {
+            let outputs = self.machine.apply(&std::mem::take(batch));
+            assert_eq!(outputs.len(), origins.len(), "a state machine returns one output per command");
+            applied.replies.extend(origins.drain(..).zip(outputs.into_iter().map(Reply::Output)));
+        }
     }
 
     fn admit(&mut self, origin: Origin) -> bool {
@@ -195,18 +224,26 @@ impl<M: StateMachine> Replica<M> {
         &mut self,
         proposer: NodeId,
         request: Request,
-    ) -> (Option<Input>, Option<Result<NodeId, MembershipError>>) {
-        match request {
-            Request::Command(data) => (Some(Input::Command { proposer, data }), None),
-            Request::Join(profile) => {
-                let result = self.members.join(profile);
-                (result.ok().map(|node| Input::Notice(Notice::Joined(node))), Some(result))
-            }
+    ) -> (Option<Input>, Option<Reply<M::Output>>) {
+        let changed = |result| (None, Some(Reply::Member(result)));
+        let profile = match request {
+            Request::Command(data) => return (Some(Input::Command { proposer, data }), None),
             Request::SetProfile(node, profile) => {
-                (None, Some(self.members.set_profile(node, profile).map(|()| node)))
+                return changed(self.members.set_profile(node, profile).map(|()| node));
             }
-            Request::Remove(node) => (None, Some(self.members.mark_leaving(node).map(|()| node))),
-        }
+            Request::Remove(node) => return changed(self.members.mark_leaving(node).map(|()| node)),
+            Request::Join(profile) => profile,
+            Request::Admit(profile, data) => {
+                if let Ok(node) = self.members.next_id()
+                    && let Err(reason) = self.machine.admit(node, &data)
+                {
+                    return (None, Some(Reply::Declined(reason)));
+                }
+                profile
+            }
+        };
+        let result = self.members.join(profile);
+        (result.ok().map(|node| Input::Notice(Notice::Joined(node))), Some(Reply::Member(result)))
     }
 
     /// Makes one node the only member, at the next index and term. See [`Membership::reset`].

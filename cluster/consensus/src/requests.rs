@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use ashlar_env::Instant;
 
-use crate::entry::{COMMAND_BYTES_MAX, Operation, Origin, Request};
+use crate::entry::{ADMISSION_BYTES_MAX, COMMAND_BYTES_MAX, Operation, Origin, Request};
 use crate::ids::{NodeId, ProposalId, ReadId};
 use crate::replica::Reply;
 use crate::wire::ReadMark;
@@ -35,6 +35,9 @@ pub enum Rejection {
     /// The timeout passed without a leader, or without the confirmation of a read.
     #[error("this node cannot reach a majority of the voters; nothing was changed, try another node")]
     Unavailable,
+    /// A write to this node's store failed.
+    #[error("this node cannot write to its Raft store; nothing was changed")]
+    WriteFailed,
 }
 
 /// The end of a proposal.
@@ -42,9 +45,9 @@ pub enum Rejection {
 pub enum Outcome<T> {
     /// It was committed, and applied exactly once.
     Applied(Reply<T>),
-    /// It was never sent, and will never be applied.
+    /// It was never sent or was withdrawn, and will never be applied.
     Rejected(Rejection),
-    /// It timed out after it was sent. It was applied once, will be applied once, or will never be applied.
+    /// It timed out or a write failed after it was sent. It was applied once, will be applied once, or will never be applied.
     Unknown,
 }
 
@@ -63,10 +66,12 @@ struct Proposal {
     request: Request,
     deadline: Instant,
     attempt: Option<Attempt>,
+    /// The term of the first attempt.
+    first_term: Option<u64>,
 }
 
 fn size_bytes(request: &Request) -> usize {
-    if let Request::Command(command) = request { command.len() } else { 0 }
+    if let Request::Command(data) | Request::Admit(_, data) = request { data.len() } else { 0 }
 }
 
 pub struct Proposals {
@@ -90,6 +95,7 @@ impl Proposals {
         let fits = match &request {
             Request::Command(command) => command.len() <= COMMAND_BYTES_MAX,
             Request::Join(profile) | Request::SetProfile(_, profile) => profile.is_valid(),
+            Request::Admit(profile, data) => profile.is_valid() && data.len() <= ADMISSION_BYTES_MAX,
             Request::Remove(_) => true,
         };
         if !fits {
@@ -100,7 +106,7 @@ impl Proposals {
             return Err(Rejection::Busy);
         }
         (self.last, self.pending_bytes) = (self.last + 1, bytes);
-        self.pending.insert(self.last, Proposal { request, deadline, attempt: None });
+        self.pending.insert(self.last, Proposal { request, deadline, attempt: None, first_term: None });
         Ok(ProposalId(self.last))
     }
 
@@ -111,6 +117,7 @@ impl Proposals {
             self.pending.range_mut(first.0..).filter(|(_, proposal)| is_due(proposal.attempt, now, term));
         due.map(|(&sequence, proposal)| {
             proposal.attempt = Some(Attempt { term, retry_at: now.plus(PROPOSAL_RETRY) });
+            proposal.first_term.get_or_insert(term);
             Operation::Request(Origin { node, boot, sequence, floor }, proposal.request.clone())
         })
         .collect()
@@ -123,6 +130,25 @@ impl Proposals {
         }
         self.pending_bytes -= size_bytes(&self.pending.remove(&origin.sequence)?.request);
         Some(ProposalId(origin.sequence))
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Ends all proposals after a failed write. Those that were first sent in `withdrawn_term` are in no log.
+    pub fn abort<T>(
+        &mut self,
+        withdrawn_term: Option<u64>,
+    ) -> impl Iterator<Item = (ProposalId, Outcome<T>)> + use<T> {
+        self.pending_bytes = 0;
+        std::mem::take(&mut self.pending).into_iter().map(move |(sequence, Proposal { first_term, .. })| {
+            let is_known = first_term.is_none() || first_term == withdrawn_term;
+            (
+                ProposalId(sequence),
+                if is_known { Outcome::Rejected(Rejection::WriteFailed) } else { Outcome::Unknown },
+            )
+        })
     }
 
     /// Removes one proposal that has timed out.
@@ -179,6 +205,15 @@ impl Reads {
                 read.index.get_or_insert(index);
             }
         }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Removes all reads.
+    pub fn abort(&mut self) -> impl Iterator<Item = ReadId> + use<> {
+        std::mem::take(&mut self.pending).into_keys().map(ReadId)
     }
 
     /// Removes the oldest read if it can be served or has timed out.

@@ -7,6 +7,7 @@
 //! | (0, 0, 2) | index of the snapshot, or 0 |
 //! | (1, 0, index) | a log entry after the snapshot |
 //! | (2, index, offset) | a chunk of a snapshot; chunks of other snapshots are left over from a crash |
+//! | (3, 0, 0) | the caller's local record, which is not replicated |
 //!
 //! Each record ends with a checksum, except for chunks: a snapshot has its own.
 
@@ -25,6 +26,7 @@ const HARD_STATE: Key = (0, 0, 1);
 const SNAPSHOT: Key = (0, 0, 2);
 const ENTRIES: u8 = 1;
 const CHUNKS: u8 = 2;
+pub const LOCAL: Key = (3, 0, 0);
 
 /// The reason why a store cannot be prepared, loaded or rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -84,6 +86,32 @@ pub fn put_entry(entry: &Entry) -> Change {
     })
 }
 
+/// Returns the index of the entry that `key` refers to, if any.
+pub fn entry_index(key: Key) -> Option<u64> {
+    (key.0 == ENTRIES).then_some(key.2)
+}
+
+/// Returns the change that replaces the caller's local record. Staged before [`bootstrap`](crate::bootstrap) or
+/// a similar call, it is atomic with that call. A store with only this record counts as empty.
+#[must_use]
+pub fn put_local_record(record: &[u8]) -> Change {
+    put(LOCAL, |out| out.raw(record))
+}
+
+/// Returns the record that [`put_local_record`] wrote, if any.
+///
+/// # Errors
+/// If the storage fails, or the record is corrupt.
+pub fn local_record(storage: &impl Storage) -> Result<Option<Vec<u8>>, StoreError> {
+    let mut record = None;
+    storage.scan(&mut |key, value| {
+        if key == LOCAL {
+            record = Some(codec::unseal(value).map(<[u8]>::to_vec));
+        }
+    })?;
+    Ok(record.transpose()?)
+}
+
 pub fn delete_entries(first: u64, last: u64) -> Change {
     Change::Delete((ENTRIES, 0, first), (ENTRIES, 0, last))
 }
@@ -121,23 +149,15 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// Reads a store, and durably counts one more start of the node. Blocks.
+    /// Reads a store without writing to it. Blocks.
     ///
     /// # Errors
     /// If the storage fails, or the store is empty or corrupt.
-    pub fn load(storage: &mut impl Storage) -> Result<Self, StoreError> {
-        let mut stored = Self::read(storage)?;
-        stored.identity.boot += 1;
-        storage.write(&[put_identity(stored.identity)])?;
-        storage.sync()?;
-        Ok(stored)
-    }
-
-    pub(crate) fn read(storage: &impl Storage) -> Result<Self, StoreError> {
+    pub fn load(storage: &impl Storage) -> Result<Self, StoreError> {
         let mut loader = Loader::default();
         let mut result = None;
         storage.scan(&mut |key, value| {
-            if !matches!(result, Some(Err(_))) {
+            if key != LOCAL && !matches!(result, Some(Err(_))) {
                 result = Some(loader.add(key, value));
             }
         })?;

@@ -44,7 +44,7 @@ impl Rng for Zero {
     }
 }
 
-fn start(storage: &mut MemoryStorage, now: Instant) -> Option<Node<Counter>> {
+fn start(storage: &MemoryStorage, now: Instant) -> Option<Node<Counter>> {
     let config =
         Config { snapshot_interval_bytes: 0, retained_entries: 1, chunk_bytes: 100, ..Config::default() };
     Node::new(config, Stored::load(storage).ok()?, now).ok()
@@ -63,11 +63,11 @@ impl Cluster {
         for id in (1..=3).filter_map(NodeId::new) {
             let mut storage = MemoryStorage::default();
             match id.get() {
-                1 => bootstrap(&mut storage, CLUSTER, "", Counter(0)).map(drop),
+                1 => bootstrap(&mut storage, CLUSTER, "", Counter(0), |_, _| {}).map(drop),
                 _ => prepare_join(&mut storage, CLUSTER, id),
             }
             .expect("an empty store");
-            cluster.nodes.push((start(&mut storage, cluster.now).expect("a valid store"), storage));
+            cluster.nodes.push((start(&storage, cluster.now).expect("a valid store"), storage));
         }
         for _ in 0..2 {
             let join = Request::Join(Profile { domain: String::new(), eligible: true });
@@ -134,11 +134,11 @@ impl Cluster {
         copy.write(&[changes.swap_remove(position / 7 % changes.len())])
             .and_then(|()| copy.sync())
             .expect("memory");
-        start(&mut copy, self.now);
+        start(&copy, self.now);
         let mut empty = MemoryStorage::default();
         let backup = edit(&node.backup().unwrap_or_default());
-        let _ = rebuild_from_backup::<Counter>(&mut empty, ClusterId(8), "", &backup);
-        start(&mut empty, self.now);
+        let _ = rebuild_from_backup::<Counter>(&mut empty, ClusterId(8), "", &backup, |_, _| {});
+        start(&empty, self.now);
     }
 }
 

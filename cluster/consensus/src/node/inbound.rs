@@ -35,6 +35,9 @@ pub enum ReceiveError {
     /// No correct peer sends this message to a node in this state.
     #[error("protocol violation: {0}; a data directory may have been cloned, wiped or rolled back")]
     Violation(&'static str),
+    /// The leader holds an acknowledgement from this node for entries that its log lacks.
+    #[error("this node lacks entries that it has acknowledged; its data directory was cloned or rolled back")]
+    EntriesLost,
     /// A leader's snapshot is invalid or too large.
     #[error("cannot install the leader's snapshot: {0}")]
     Snapshot(String),
@@ -113,8 +116,8 @@ impl<M: StateMachine> Node<M> {
         require(message.term <= term + TERM_STEP_MAX, "an implausible term")?;
         match message.msg_type {
             MessageType::MsgAppend if self.journal.is_full() => return Ok(()),
-            MessageType::MsgHeartbeat if message.term >= term => {
-                require(message.commit <= last_index, "the leader commits entries that this node lacks")?;
+            MessageType::MsgHeartbeat if message.term >= term && message.commit > last_index => {
+                return Err(ReceiveError::EntriesLost);
             }
             MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse if message.term == term => {
                 if let Some(leader) = &mut self.leader {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use ashlar_env::{Instant, Rng};
 use bytes::Bytes;
-use raft::eraftpb::{self, ConfChange, ConfChangeType, Entry, MessageType};
+use raft::eraftpb::{self, ConfChange, ConfChangeType, Entry, EntryType, MessageType};
 use raft::{RaftState, RawNode, StateRole};
 
 pub use self::inbound::ReceiveError;
@@ -21,7 +21,7 @@ use crate::config::{
 };
 use crate::entry::{self, Operation, Request};
 use crate::ids::{ClusterId, Incarnation, NodeId, ProposalId, ReadId};
-use crate::journal::{Journal, Persisted, Write};
+use crate::journal::{FailedWrite, Journal, Persisted, Write};
 use crate::lease::{Grantor, Holder, Lease};
 use crate::log::Log;
 use crate::membership::{LeaseState, Membership};
@@ -36,6 +36,8 @@ use crate::wire::{APPEND_BYTES, Frame, Message};
 const PAUSE: Duration = Duration::from_millis(400);
 /// A voter whose write takes this long neither remains nor becomes the leader.
 const WRITE_STALL: Duration = Duration::from_secs(1);
+/// The journal batch that counts this start of the node. No frame leaves before it is durable.
+const BOOT_BATCH: u64 = 1;
 /// Bound on the leader's uncommitted entries, and on one batch for the state machine.
 const UNCOMMITTED_BYTES_MAX: u64 = 32 << 20;
 /// Bound on the unacknowledged append messages per follower.
@@ -150,7 +152,8 @@ impl<M: StateMachine> Node<M> {
         config.validate()?;
         let planted = config.planted();
         let replica = recovery::restore(&stored, planted)?.unwrap_or_else(|| Replica::new(M::default()));
-        let Stored { identity, hard_state, snapshot, entries, .. } = stored;
+        let Stored { mut identity, hard_state, snapshot, entries, .. } = stored;
+        identity.boot += 1;
         let ballot = (hard_state.term, hard_state.vote);
         let initial = RaftState::new(hard_state, replica.members().conf_state());
         let log = Log::new(initial, (replica.index(), replica.term()), entries);
@@ -177,10 +180,25 @@ impl<M: StateMachine> Node<M> {
             events: VecDeque::new(),
             config,
         };
+        node.journal.push(stored::put_identity(identity));
         // The replay must precede any lease request: this voter may have reported a lease as expired.
         node.advance();
+        node.commit_own_log();
         node.grantor.observe(now, node.replica.members());
         Ok(node)
+    }
+
+    /// Commits the stored entries if this node is the only voter, up to the next change of voters. Every leader
+    /// needs this node's vote, so none can replace them. The state is then current without any write.
+    fn commit_own_log(&mut self) {
+        while self.is_sole_voter() && self.replica.index() < self.raw.raft.raft_log.last_index() {
+            let last_index = self.raw.raft.raft_log.last_index();
+            let change = (self.raw.mut_store().after_mut(self.replica.index()))
+                .find(|entry| entry.entry_type != EntryType::EntryNormal)
+                .map(|entry| entry.index);
+            self.raw.raft.raft_log.commit_to(change.unwrap_or(last_index));
+            self.advance();
+        }
     }
 
     /// Returns the id of this node.
@@ -204,9 +222,43 @@ impl<M: StateMachine> Node<M> {
         self.replica.machine_mut()
     }
 
+    /// Ends the node, and returns its state machine.
+    pub fn into_machine(self) -> M {
+        self.replica.into_machine()
+    }
+
     /// Returns the members as of the applied index.
     pub fn members(&self) -> &Membership {
         self.replica.members()
+    }
+
+    /// Returns true if this node is the only voter. Its state machine then reflects every applied proposal.
+    pub fn is_sole_voter(&self) -> bool {
+        self.members().voters().eq([self.id()])
+    }
+
+    fn is_sole_member(&self) -> bool {
+        self.members().iter().len() == 1 && self.is_sole_voter()
+    }
+
+    /// Returns true if ticks would do nothing but renew the lease, until the next input. Only a cluster of one
+    /// is ever idle. A caller that omits the ticks uses [`Self::renew_lease`].
+    pub fn is_idle(&self) -> bool {
+        self.is_sole_member()
+            && self.leader.is_some()
+            && self.active_incarnation().is_some()
+            && self.proposals.is_empty()
+            && self.reads.is_empty()
+            && !self.needs_snapshot()
+    }
+
+    /// Renews the lease at once if this node is the only member, which needs neither a frame nor a write.
+    pub fn renew_lease(&mut self, now: Instant) {
+        if self.is_sole_member() && self.holder.lease().is_some() {
+            self.set_time(now);
+            self.request_lease();
+            self.advance();
+        }
     }
 
     /// Returns the latest lease of this process, which may have expired. An expired lease may be renewed
@@ -298,7 +350,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Returns the next write, unless one is in flight.
     pub fn poll_write(&mut self) -> Option<Write> {
-        self.journal.poll_write(self.timer.now)
+        self.journal.poll_write(self.timer.now, self.is_sole_member())
     }
 
     /// Returns the next event.
@@ -314,6 +366,33 @@ impl<M: StateMachine> Node<M> {
         self.set_time(now);
         self.journal.complete(proof, &mut self.outbox);
         self.advance();
+    }
+
+    /// Ends the write in flight, and all proposals and reads. The next [`Self::poll_write`] repeats its changes.
+    ///
+    /// The only member of a cluster withdraws the requests that are not durable, so that they have no effect.
+    /// Other nodes cannot, because a copy may have left them. Until a write succeeds, pass no further input:
+    /// its changes would accumulate.
+    ///
+    /// # Panics
+    /// If `failed` is a write of another `Node`.
+    pub fn write_failed(&mut self, failed: FailedWrite) {
+        let is_absent = failed.is_absent;
+        self.journal.requeue(failed);
+        let can_withdraw = self.is_sole_member() && self.leader.is_some();
+        if can_withdraw {
+            let persisted = self.raw.raft.raft_log.persisted;
+            let requests = (self.raw.mut_store().after_mut(persisted))
+                .filter(|entry| matches!(Operation::of(entry), Operation::Request(..)));
+            let empty = |entry: &Entry| Entry { data: Bytes::new(), ..entry.clone() };
+            let withdrawn: Vec<Entry> =
+                requests.map(|entry| std::mem::replace(entry, empty(entry))).collect();
+            self.journal.replace(withdrawn.iter().map(|entry| stored::put_entry(&empty(entry))));
+            self.raw.raft.reduce_uncommitted_size(&withdrawn);
+        }
+        let aborted = self.proposals.abort((can_withdraw && is_absent).then_some(self.raw.raft.term));
+        self.events.extend(aborted.map(|(id, outcome)| Event::Proposal(id, outcome)));
+        self.events.extend(self.reads.abort().map(|id| Event::Read(id, Err(Rejection::WriteFailed))));
     }
 
     fn set_time(&mut self, now: Instant) -> Instant {
@@ -340,7 +419,7 @@ impl<M: StateMachine> Node<M> {
     }
 
     fn tick_election(&mut self, rng: &impl Rng) {
-        let is_sole_voter = self.members().voters().eq([self.id()]);
+        let is_sole_voter = self.is_sole_voter();
         if !is_sole_voter && self.journal.write_age(self.timer.now) >= WRITE_STALL {
             return self.step_down();
         }
@@ -427,6 +506,7 @@ impl<M: StateMachine> Node<M> {
 
     /// Sends a message once the journal's `batch` is durable.
     fn send_after(&mut self, batch: u64, to: NodeId, message: Message) {
+        let batch = if to == self.id() { batch } else { batch.max(BOOT_BATCH) };
         let is_ready = self.journal.is_durable(batch) || self.planted.is(Bug::SendBeforePersist);
         if to == self.id() {
             // Only reports can be early here, and the next tick repeats them.
@@ -475,9 +555,14 @@ impl<M: StateMachine> Node<M> {
             self.barriers.log = self.journal.barrier();
         }
         if let Some(state) = ready.hs() {
-            self.journal.push(stored::put_hard_state(state));
-            if std::mem::replace(&mut self.barriers.ballot, (state.term, state.vote)) != self.barriers.ballot
-            {
+            let ballot = (state.term, state.vote);
+            let is_new_ballot = std::mem::replace(&mut self.barriers.ballot, ballot) != ballot;
+            self.journal.defer(stored::put_hard_state(state));
+            // A sole voter recovers its commit index from its log, and saves a write per command.
+            if is_new_ballot || !self.is_sole_voter() {
+                self.journal.push_deferred();
+            }
+            if is_new_ballot {
                 self.barriers.vote = self.journal.barrier();
             }
         }
@@ -535,6 +620,7 @@ impl<M: StateMachine> Node<M> {
 
     fn observe_members(&mut self) {
         self.grantor.observe(self.timer.now, self.replica.members());
+        self.journal.push_deferred();
         self.barriers.commit = self.journal.barrier();
     }
 
@@ -542,15 +628,15 @@ impl<M: StateMachine> Node<M> {
         self.holder.refresh(self.active_incarnation(), self.replica.members(), self.replica.index());
     }
 
+    fn needs_snapshot(&self) -> bool {
+        self.compaction.log_bytes > self.config.snapshot_interval_bytes.max(self.compaction.snapshot_bytes)
+    }
+
     /// Takes a snapshot and discards old entries, if the log has grown enough.
     fn compact(&mut self, rng: &impl Rng) {
-        let interval_bytes = self.config.snapshot_interval_bytes.max(self.compaction.snapshot_bytes);
         // Encoding blocks the node, and all nodes reach the threshold together. A random delay of about 3 s
         // keeps a majority of the voters responsive.
-        if self.compaction.log_bytes <= interval_bytes
-            || self.journal.is_saving()
-            || rng.random_below(64) != 0
-        {
+        if !self.needs_snapshot() || self.journal.is_saving() || rng.random_below(64) != 0 {
             return;
         }
         let (index, snapshot) = (self.replica.index(), self.replica.encode(self.identity.cluster));

@@ -2,13 +2,13 @@
 //!
 //! Record formats and checksums are above this interface, so that the simulation covers them.
 
+mod file;
 mod memory;
-mod redb;
 
 use bytes::Bytes;
 
+pub use self::file::RedbStorage;
 pub use self::memory::MemoryStorage;
-pub use self::redb::RedbStorage;
 
 /// The key of a record.
 pub type Key = (u8, u64, u64);
@@ -22,10 +22,30 @@ pub enum Change {
     Delete(Key, Key),
 }
 
-/// A failure of the storage. The node must stop, because it cannot know which changes are durable.
+/// A failure of the storage.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot access the Raft store: {0}")]
-pub struct StorageError(pub String);
+#[error("{message}")]
+pub struct StorageError {
+    /// The class of the failure.
+    pub kind: StorageErrorKind,
+    /// The description, which names the file if there is one.
+    pub message: String,
+}
+
+/// The class of a [`StorageError`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StorageErrorKind {
+    /// The file system or the quota is full.
+    NoSpace,
+    /// Another I/O error, such as a read-only file system.
+    Io,
+    /// The contents are invalid.
+    Corrupt,
+    /// Another process has the storage open.
+    Locked,
+    /// An incompatible release wrote the contents.
+    Version,
+}
 
 /// An ordered map that one process uses exclusively. All methods may block.
 pub trait Storage {
@@ -38,7 +58,8 @@ pub trait Storage {
     /// Makes the staged changes durable. After a crash during the call, all of them or none are present.
     ///
     /// # Errors
-    /// If the storage failed.
+    /// If the storage failed. The changes are then no longer staged, and [`Self::scan`] shows whether they
+    /// were stored. The storage remains usable, and recovers when the cause is resolved.
     fn sync(&mut self) -> Result<(), StorageError>;
 
     /// Calls `visit` for each durable record, in key order.
@@ -46,4 +67,18 @@ pub trait Storage {
     /// # Errors
     /// If the storage failed.
     fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError>;
+}
+
+impl<S: Storage + ?Sized> Storage for &mut S {
+    fn write(&mut self, changes: &[Change]) -> Result<(), StorageError> {
+        (**self).write(changes)
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        (**self).sync()
+    }
+
+    fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {
+        (**self).scan(visit)
+    }
 }

@@ -16,7 +16,10 @@ use crate::world::{CLUSTER, id};
 fn new_node() -> Node<History> {
     let mut storage = MemoryStorage::default();
     prepare_join(&mut storage, CLUSTER, id(2)).unwrap();
-    Node::new(Config::default(), Stored::load(&mut storage).unwrap(), Instant(0)).unwrap()
+    let mut node = Node::new(Config::default(), Stored::load(&storage).unwrap(), Instant(0)).unwrap();
+    let proof = node.poll_write().unwrap().persist(&mut storage).unwrap();
+    node.persisted(Instant(0), proof);
+    node
 }
 
 /// Encodes a Raft message without entries. `numbers` are the term, log term, index and commit index.
@@ -39,10 +42,7 @@ fn invalid_frames_get_an_error_and_change_nothing() {
         ReceiveError::WrongReceiver(id(3))
     );
     assert!(matches!(receive(2, &valid), ReceiveError::Violation(_)));
-    assert!(matches!(
-        receive(1, &raft_frame(CLUSTER, 2, HEARTBEAT, [5, 0, 0, 9])),
-        ReceiveError::Violation(_)
-    ));
+    assert_eq!(receive(1, &raft_frame(CLUSTER, 2, HEARTBEAT, [5, 0, 0, 9])), ReceiveError::EntriesLost);
     let last_term = raft_frame(CLUSTER, 2, HEARTBEAT, [1 << 62, 0, 0, 0]);
     assert!(matches!(receive(1, &last_term), ReceiveError::Violation(_)));
     let malformed = [

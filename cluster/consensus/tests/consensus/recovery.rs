@@ -63,10 +63,10 @@ fn a_survivor_keeps_acknowledged_writes_and_excludes_former_members() {
 
         let mut storage = old.storage(survivor);
         assert!(matches!(
-            rebuild_from_survivor::<History>(&mut storage, CLUSTER),
+            rebuild_from_survivor::<History>(&mut storage, CLUSTER, |_, _| {}),
             Err(StoreError::Invalid(_))
         ));
-        assert_eq!(rebuild_from_survivor::<History>(&mut storage, REBUILT), Ok(survivor));
+        assert_eq!(rebuild_from_survivor::<History>(&mut storage, REBUILT, |_, _| {}), Ok(survivor));
         check_rebuilt(seed, &old, survivor, storage)
     });
 }
@@ -79,7 +79,7 @@ fn a_backup_becomes_a_cluster_of_one_new_node() -> Verdict {
     let backup = old.node(id(2)).unwrap().backup().unwrap();
     let mut storage = MemoryStorage::default();
     let mut rebuild =
-        |cluster, bytes: &[u8]| rebuild_from_backup::<History>(&mut storage, cluster, "", bytes);
+        |cluster, bytes: &[u8]| rebuild_from_backup::<History>(&mut storage, cluster, "", bytes, |_, _| {});
     assert!(matches!(rebuild(REBUILT, &backup[1..]), Err(StoreError::Corrupt(_))));
     assert!(matches!(rebuild(CLUSTER, &backup), Err(StoreError::Invalid(_))));
     let node = rebuild(REBUILT, &backup).unwrap();
@@ -90,9 +90,15 @@ fn a_backup_becomes_a_cluster_of_one_new_node() -> Verdict {
 #[test]
 fn a_store_is_prepared_once_and_an_empty_node_is_no_survivor() {
     let mut storage = MemoryStorage::default();
-    assert_eq!(rebuild_from_survivor::<History>(&mut storage, REBUILT), Err(StoreError::Empty));
+    assert_eq!(rebuild_from_survivor::<History>(&mut storage, REBUILT, |_, _| {}), Err(StoreError::Empty));
     prepare_join(&mut storage, CLUSTER, id(2)).unwrap();
     assert_eq!(prepare_join(&mut storage, CLUSTER, id(3)), Err(StoreError::NotEmpty));
-    assert_eq!(bootstrap(&mut storage, CLUSTER, "", History::default()), Err(StoreError::NotEmpty));
-    assert!(matches!(rebuild_from_survivor::<History>(&mut storage, REBUILT), Err(StoreError::Invalid(_))));
+    assert_eq!(
+        bootstrap(&mut storage, CLUSTER, "", History::default(), |_, _| {}),
+        Err(StoreError::NotEmpty)
+    );
+    assert!(matches!(
+        rebuild_from_survivor::<History>(&mut storage, REBUILT, |_, _| {}),
+        Err(StoreError::Invalid(_))
+    ));
 }

@@ -64,25 +64,15 @@ fn memory_conforms() {
 fn redb_conforms() {
     let folder = tempfile::tempdir().unwrap();
     let (path, copy) = (folder.path().join("raft"), folder.path().join("copy"));
-    conformance(RedbStorage::create(&path).unwrap(), |storage| {
+    let mut storage = RedbStorage::open(&path).unwrap();
+    storage.sync().unwrap();
+    conformance(storage, |storage| {
         // A copy of the open file lacks whatever a clean close writes.
         std::fs::copy(&path, &copy).unwrap();
         drop(storage);
         std::fs::rename(&copy, &path).unwrap();
         RedbStorage::open(&path).unwrap()
     });
-}
-
-#[test]
-fn redb_refuses_missing_open_and_foreign_files() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("raft");
-    assert!(RedbStorage::open(&path).is_err());
-    let storage = RedbStorage::create(&path).unwrap();
-    assert!(RedbStorage::open(&path).is_err());
-    drop(storage);
-    std::fs::write(&path, [7; 10_000]).unwrap();
-    assert!(RedbStorage::open(&path).is_err());
 }
 
 #[test]
@@ -98,8 +88,8 @@ fn every_missing_or_corrupt_record_is_detected() -> Verdict {
         for change in [Change::Delete(key, key), Change::Put(key, value.into())] {
             let mut storage = intact.clone();
             storage.write(&[change]).and_then(|()| storage.sync()).unwrap();
-            let node = Stored::load(&mut storage)
-                .and_then(|s| Node::<History>::new(Config::default(), s, Instant(0)));
+            let node =
+                Stored::load(&storage).and_then(|s| Node::<History>::new(Config::default(), s, Instant(0)));
             assert!(matches!(node, Err(StoreError::Corrupt(_))), "{key:?}");
         }
     }
@@ -140,8 +130,8 @@ fn a_large_snapshot_reaches_a_new_node_on_redb_in_bounded_frames() {
     let mut state = vec![0; size_mib << 20];
     Prng::new(1).fill(&mut state);
     let folder = tempfile::tempdir().unwrap();
-    let mut stores = ["a", "b"].map(|name| RedbStorage::create(&folder.path().join(name)).unwrap());
-    bootstrap(&mut stores[0], CLUSTER, "", Blob(state.clone())).unwrap();
+    let mut stores = ["a", "b"].map(|name| RedbStorage::open(&folder.path().join(name)).unwrap());
+    bootstrap(&mut stores[0], CLUSTER, "", Blob(state.clone()), |_, _| {}).unwrap();
     prepare_join(&mut stores[1], CLUSTER, id(2)).unwrap();
     let start =
         |store: &mut _| Node::<Blob>::new(Config::default(), Stored::load(store).unwrap(), Instant(0));
@@ -196,11 +186,11 @@ fn persist_all<M: StateMachine>(node: &mut Node<M>, storage: &mut MemoryStorage,
 #[test]
 fn a_follower_that_cannot_install_snapshots_does_not_prevent_compaction() {
     let [mut first, mut second] = [MemoryStorage::default(), MemoryStorage::default()];
-    bootstrap(&mut first, CLUSTER, "", Blob(vec![0; 3000])).unwrap();
+    bootstrap(&mut first, CLUSTER, "", Blob(vec![0; 3000]), |_, _| {}).unwrap();
     prepare_join(&mut second, CLUSTER, id(2)).unwrap();
     let (config, mut now) = (World::small_config(), Instant(0));
-    let mut leader = Node::<Blob>::new(config.clone(), Stored::load(&mut first).unwrap(), now).unwrap();
-    let mut follower = Node::<Incompatible>::new(config, Stored::load(&mut second).unwrap(), now).unwrap();
+    let mut leader = Node::<Blob>::new(config.clone(), Stored::load(&first).unwrap(), now).unwrap();
+    let mut follower = Node::<Incompatible>::new(config, Stored::load(&second).unwrap(), now).unwrap();
     leader.propose(now, Request::Join(Profile { domain: String::new(), eligible: true })).unwrap();
     let mut failures = 0;
     for _ in 0..600 {

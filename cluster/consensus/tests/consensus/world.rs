@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError};
+use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError, StorageErrorKind};
 use ashlar_consensus::{
     ClusterId, Config, Event, FRAME_BYTES_MAX, Incarnation, LeaseState, Node, NodeId, Outcome, Profile,
     ProposalId, ReadId, ReceiveError, Request, Stored, Write, bootstrap, prepare_join,
@@ -56,7 +56,7 @@ impl Storage for PowerLoss<'_> {
     }
 
     fn sync(&mut self) -> Result<(), StorageError> {
-        Err(StorageError("power loss".to_owned()))
+        Err(StorageError { kind: StorageErrorKind::Io, message: "power loss".to_owned() })
     }
 
     fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {
@@ -149,7 +149,7 @@ impl World {
     /// Returns a world in which all nodes have joined and hold a lease. The first `eligible` may vote.
     pub fn new(seed: u64, config: Config, eligible: u64, ineligible: u64) -> Verdict<Self> {
         let mut storage = MemoryStorage::default();
-        bootstrap(&mut storage, CLUSTER, "rack-0", History::default()).unwrap();
+        bootstrap(&mut storage, CLUSTER, "rack-0", History::default(), |_, _| {}).unwrap();
         let mut world = Self::of_store(seed, config, id(1), storage)?;
         for number in 1..eligible + ineligible {
             let profile = Profile { domain: format!("rack-{}", number % 3), eligible: number < eligible };
@@ -250,7 +250,7 @@ impl World {
         let clock = Clock { start: self.rng.below(100_000 * MS), rate };
         let number = self.next_number();
         let host = self.hosts.get_mut(&id).unwrap();
-        let node = Stored::load(&mut host.storage)
+        let node = Stored::load(&host.storage)
             .and_then(|stored| Node::new(self.config.clone(), stored, clock.read(self.now)))
             .map_err(|error| format!("restart: {error}"))?;
         let (proposals, reads) = Default::default();

@@ -1,0 +1,195 @@
+//! Tests of the file under crashes, full disks and corruption.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::sync::atomic::Ordering::SeqCst;
+
+use ashlar_sim::Prng;
+use tempfile::TempDir;
+
+use super::*;
+
+/// The number of writes that succeed before the disk is full.
+#[derive(Clone, Debug)]
+pub struct Faults(Arc<AtomicI64>);
+
+impl Default for Faults {
+    fn default() -> Self {
+        Self(Arc::new(i64::MAX.into()))
+    }
+}
+
+impl Faults {
+    fn fill_after(&self, writes: i64) {
+        self.0.store(writes, SeqCst);
+    }
+
+    fn check(&self) -> io::Result<()> {
+        if self.0.fetch_sub(1, SeqCst) <= 0 { Err(ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
+#[derive(Debug)]
+pub struct FaultyBackend {
+    pub inner: FileBackend,
+    pub faults: Faults,
+}
+
+impl StorageBackend for FaultyBackend {
+    fn len(&self) -> io::Result<u64> {
+        self.inner.len()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.inner.read(offset, out)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.faults.check()?;
+        self.inner.set_len(len)
+    }
+
+    /// These tests do not cover power loss, so a real sync would only slow them down.
+    fn sync_data(&self) -> io::Result<()> {
+        self.faults.check()
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        self.faults.check()?;
+        self.inner.write(offset, data)
+    }
+}
+
+fn directory() -> (TempDir, PathBuf) {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("control.redb");
+    (directory, path)
+}
+
+fn put(storage: &mut RedbStorage, number: u64) -> Result<(), StorageError> {
+    storage.write(&[Change::Put((0, 0, number), vec![number as u8; 100].into())])?;
+    storage.sync()
+}
+
+fn numbers(storage: &RedbStorage) -> Result<Vec<u64>, StorageError> {
+    let mut records = Vec::new();
+    storage.scan(&mut |key, value| records.push((key.2, value.to_vec())))?;
+    assert!(records.iter().all(|(number, value)| *value == [*number as u8; 100]));
+    Ok(records.into_iter().map(|(number, _)| number).collect())
+}
+
+/// Reads a file with these contents, and checks that it is not modified.
+fn read_bytes(bytes: &[u8]) -> Result<Vec<u64>, StorageError> {
+    let (_directory, path) = directory();
+    fs::write(&path, bytes).unwrap();
+    let result = RedbStorage::open(&path).and_then(|storage| numbers(&storage));
+    assert!(fs::read(&path).unwrap() == bytes, "the file was modified");
+    result
+}
+
+fn set_layout(path: &Path, layout: &[u8]) {
+    let database = Database::create(path).unwrap();
+    let transaction = database.begin_write().unwrap();
+    transaction.open_table(META).unwrap().insert("format", layout).unwrap();
+    transaction.commit().unwrap();
+}
+
+#[test]
+fn the_file_is_private_and_locked() {
+    let (_directory, path) = directory();
+    let mode = || fs::metadata(&path).unwrap().permissions().mode() & 0o777;
+    let mut storage = RedbStorage::open(&path).unwrap();
+    let error = RedbStorage::open(&path).err().unwrap();
+    assert_eq!(error.kind, StorageErrorKind::Locked);
+    assert!(error.message.contains(&format!("process {}", std::process::id())), "{error}");
+    put(&mut storage, 1).unwrap();
+    drop(storage);
+    assert_eq!(mode(), 0o600);
+    fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
+    assert_eq!(numbers(&RedbStorage::open(&path).unwrap()), Ok(vec![1]));
+    assert_eq!(mode(), 0o600);
+}
+
+#[test]
+fn a_full_disk_loses_nothing_and_the_storage_recovers() {
+    for writes in 0..16 {
+        let (_directory, path) = directory();
+        let mut storage = RedbStorage::open(&path).unwrap();
+        put(&mut storage, 0).unwrap();
+        storage.faults.fill_after(writes);
+        let failed = (1..).find(|number| put(&mut storage, *number).is_err()).unwrap();
+        let stored = numbers(&storage).unwrap();
+        assert!(stored == Vec::from_iter(0..failed) || stored == Vec::from_iter(0..=failed), "{stored:?}");
+        assert_eq!(read_bytes(&fs::read(&path).unwrap()), Ok(stored), "a restart finds the same");
+        assert_eq!(put(&mut storage, failed).unwrap_err().kind, StorageErrorKind::NoSpace);
+        storage.faults.fill_after(i64::MAX);
+        put(&mut storage, failed).unwrap();
+        assert_eq!(read_bytes(&fs::read(&path).unwrap()), Ok(Vec::from_iter(0..=failed)));
+    }
+}
+
+#[test]
+fn a_legacy_file_is_replaced_atomically() {
+    let (_directory, path) = directory();
+    set_layout(&path, b"1");
+    let legacy = fs::read(&path).unwrap();
+    let mut storage = RedbStorage::open(&path).unwrap();
+    assert_eq!(numbers(&storage), Ok(vec![]));
+    for writes in (0..).step_by(3) {
+        assert!(storage.is_legacy() && fs::read(&path).unwrap() == legacy);
+        storage.faults.fill_after(writes);
+        if put(&mut storage, 1).is_ok() {
+            break;
+        }
+    }
+    drop(storage);
+    let storage = RedbStorage::open(&path).unwrap();
+    assert_eq!((storage.is_legacy(), numbers(&storage)), (false, Ok(vec![1])));
+}
+
+#[test]
+fn foreign_files_and_later_versions_are_rejected() {
+    for bytes in [&b""[..], b"x", &[0; 4096], &[0xff; 100_000]] {
+        assert_eq!(read_bytes(bytes).unwrap_err().kind, StorageErrorKind::Corrupt);
+    }
+    let (directory, path) = directory();
+    set_layout(&path, b"7");
+    let error = read_bytes(&fs::read(&path).unwrap()).unwrap_err();
+    assert!(error.kind == StorageErrorKind::Version && error.message.contains("version 7"), "{error}");
+    let error = RedbStorage::open(&directory.path().join("none/control.redb")).err().unwrap();
+    assert_eq!(error.kind, StorageErrorKind::Io);
+}
+
+#[test]
+fn corruption_is_detected_or_harmless() {
+    const HEADER_BYTES: usize = 320;
+    /// Selects the newer commit, among other flags.
+    const FLAGS_OFFSET: usize = 9;
+    let (_directory, path) = directory();
+    let mut storage = RedbStorage::open(&path).unwrap();
+    (0..5).for_each(|number| put(&mut storage, number).unwrap());
+    let killed = fs::read(&path).unwrap();
+    drop(storage);
+    let mut rng = Prng::new(1);
+    for bytes in [killed, fs::read(&path).unwrap()] {
+        let check = |bytes: &[u8], what: &str| match read_bytes(bytes) {
+            Ok(found) => assert_eq!(found, [0, 1, 2, 3, 4], "{what}"),
+            Err(error) => {
+                assert!(
+                    matches!(error.kind, StorageErrorKind::Corrupt | StorageErrorKind::Version),
+                    "{error}"
+                );
+            }
+        };
+        let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
+        let header = (0..HEADER_BYTES).map(|at| (at, at % 8)).chain((0..8).map(|bit| (FLAGS_OFFSET, bit)));
+        for (at, bit) in header.chain((0..64).map(|_| (used[rng.index(used.len())], rng.index(8)))) {
+            let mut corrupt = bytes.clone();
+            corrupt[at] ^= 1 << bit;
+            check(&corrupt, &format!("byte {at}, bit {bit}"));
+        }
+        for length in (0..bytes.len()).step_by(bytes.len() / 20).chain([9, 319, 4096, bytes.len() - 1]) {
+            check(&bytes[..length], &format!("{length} bytes"));
+        }
+    }
+}
