@@ -79,6 +79,12 @@ const TABLE: &[Row] = &[
     // Depends on redb for one module. The determinism rule covers its sources.
     row("ashlar-consensus", &["ashlar-env"], &["ashlar-consensus", "ashlar-sim"], false),
     row(
+        "ashlar-member",
+        &["ashlar-consensus", "ashlar-env", "ashlar-peer"],
+        &["ashlar-member", "ashlar-sim"],
+        true,
+    ),
+    row(
         "ashlar-perf",
         &["ashlar-codec", "ashlar-config", "ashlar-env", "ashlar-nvmeof", "ashlar-iscsi", "ashlar-volume"],
         // Benches measure the engine on a real reactor.

@@ -5,9 +5,10 @@ use crate::Violation;
 use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
-const DETERMINISTIC: [&str; 12] = [
+const DETERMINISTIC: [&str; 13] = [
     "cluster/consensus/src/",
     "cluster/control/src/api/",
+    "cluster/member/src/",
     "cluster/state/src/",
     "dataplane/codec/src/",
     "dataplane/engine/src/",
@@ -19,6 +20,9 @@ const DETERMINISTIC: [&str; 12] = [
     "target-iscsi/src/",
     "target-nvmeof/src/",
 ];
+
+/// The one folder under them that implements an interface with files.
+const FILE_STORAGE: &str = "cluster/consensus/src/storage/file/";
 
 /// Forbidden paths, including everything under them. `core` and `alloc` count as `std`.
 const PATHS: [&str; 20] = [
@@ -75,7 +79,9 @@ const WORDS: [&str; 13] = [
 
 pub fn is_deterministic(path: &str) -> bool {
     let is_other = path.ends_with("/tests.rs") || path.contains("/tests/") || path.contains("/src/bin/");
-    DETERMINISTIC.iter().any(|folder| path.starts_with(folder)) && !is_other
+    DETERMINISTIC.iter().any(|folder| path.starts_with(folder))
+        && !is_other
+        && !path.starts_with(FILE_STORAGE)
 }
 
 pub fn check(path: &str, text: &str) -> Vec<Violation> {

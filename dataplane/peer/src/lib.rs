@@ -45,4 +45,4 @@ pub use join::{JoinFuture, JoinGrant, JoinRequest, Joined, join};
 pub use link::COPY_PATH;
 pub use session::Request;
 pub use tls::Crypto;
-pub use token::{JoinToken, TokenError, TokenHash, TokenRecord};
+pub use token::{JoinToken, SERVERS_MAX, TokenError, TokenHash, TokenRecord};

@@ -16,7 +16,8 @@ use crate::hello::Cursor;
 use crate::identity::{ClusterCa, ClusterId, NodeId, PublicKey, random_bytes, sha256};
 
 const PREFIX: &str = "ashlar1-";
-const SERVERS_MAX: usize = 8;
+/// The largest number of servers in a token.
+pub const SERVERS_MAX: usize = 8;
 /// An upper bound on the length of a token's text, in bytes.
 const TEXT_BYTES_MAX: usize = 1024;
 
@@ -77,6 +78,12 @@ impl JoinToken {
         let secret = Secret(random_bytes(rng));
         Self { cluster: ca.cluster(), ca_pin: sha256(&ca.certificate().0), secret, servers: servers.into() }
             .checked()
+    }
+
+    /// Returns the cluster that issued the token.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
     }
 
     /// Returns the hash that the cluster stores.

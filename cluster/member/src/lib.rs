@@ -1,0 +1,37 @@
+//! A member of the cluster, as tasks on one reactor.
+//!
+//! A [`Member`] replicates a [`Machine`] with `ashlar-consensus`, over the connections of `ashlar-peer`. It
+//! owns the node's identity, both sides of joining, and recovery from failed writes, so that its user deals
+//! with neither frames nor certificates. `docs/design/member.md` has the design.
+//!
+//! **Architecture invariant:** this crate reaches the network, the time and tasks only through `ashlar-env`,
+//! and its store only through an [`Executor`]. Only [`ThreadExecutor`] starts a thread.
+
+mod admission;
+mod driver;
+mod error;
+mod executor;
+mod machine;
+mod member;
+mod peers;
+mod records;
+mod start;
+#[cfg(feature = "testing")]
+pub mod testing;
+
+pub use ashlar_consensus::storage::{RedbStorage, Storage, StorageError, StorageErrorKind};
+pub use ashlar_consensus::{
+    COMMAND_BYTES_MAX, ClusterId, Committed, Incarnation, Input, Lease, LeaseState, Membership,
+    MembershipError, NodeId, Notice, Profile, Rejection, StateMachine,
+};
+pub use ashlar_peer::{CallError, ConnectionError, JoinToken, PAYLOAD_BYTES_MAX, Refusal};
+pub use bytes::Bytes;
+
+pub use self::driver::{Changed, Status};
+pub use self::error::{Error, Halt, StartError};
+pub use self::executor::{Executor, Job, ThreadExecutor};
+pub use self::machine::{Authority, Machine, NewNode, Token};
+pub use self::member::Member;
+pub use self::peers::Request;
+pub use self::records::DETAILS_BYTES_MAX;
+pub use self::start::{Config, Start, read_machine};

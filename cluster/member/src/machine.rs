@@ -1,0 +1,140 @@
+//! The interface between a member and the replicated state.
+
+use std::fmt;
+use std::net::SocketAddr;
+
+use ashlar_consensus::{ClusterId, Committed, NodeId, StateMachine};
+use ashlar_peer::{Certificate, ClusterCa, PrivateKey, PublicKey, Refusal, TokenRecord};
+use bytes::Bytes;
+
+use crate::records::Admission;
+
+/// A replicated state that also holds the cluster's authority, its join tokens and its peer addresses. All
+/// methods must be deterministic.
+///
+/// On [`Notice::Removed`](crate::Notice::Removed), drop all tokens: a token trusts the nodes that it names.
+pub trait Machine: StateMachine<Output: 'static> + Default + 'static {
+    /// Records a new cluster whose only member is `founder`. Called at a bootstrap, a rebuild and a restore,
+    /// after the notices about the former members. Must replace the authority and drop all tokens. After a
+    /// rebuild, the founder already has a record.
+    fn found(&mut self, authority: Authority, founder: &NewNode);
+
+    /// Returns the authority that [`Self::found`] recorded.
+    fn authority(&self) -> Option<Authority>;
+
+    /// Returns the join token with this hash.
+    fn token(&self, hash: &[u8; 32]) -> Option<Token>;
+
+    /// Records a node, and binds `token` to its key and id. The token is unused and has not expired.
+    /// [`Notice::Joined`](crate::Notice::Joined) follows.
+    ///
+    /// # Errors
+    /// The reason to give to the joiner, such as a duplicate name. The state must then be unchanged.
+    fn add_node(&mut self, token: &[u8; 32], node: &NewNode) -> Result<(), String>;
+
+    /// Returns the recorded peer address of a node.
+    fn peer_address(&self, node: NodeId) -> Option<SocketAddr>;
+
+    /// Returns a command that records a peer address. Any member may propose it.
+    fn address_command(&self, node: NodeId, address: SocketAddr, time_ms: u64) -> Bytes;
+}
+
+/// The cluster's certificate authority. `Debug` does not print the key.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Authority {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The secret Ed25519 key. Its holder can impersonate every node.
+    pub key: [u8; 32],
+    /// The self-signed certificate, in DER encoding.
+    pub certificate: Vec<u8>,
+}
+
+impl Authority {
+    pub(crate) fn of(ca: &ClusterCa) -> Self {
+        let (key, certificate) = (*ca.key().secret_bytes(), ca.certificate().0.clone());
+        Self { cluster: ClusterId(ca.cluster().0), key, certificate }
+    }
+
+    /// Returns `None` if the parts do not belong together.
+    pub(crate) fn into_ca(self) -> Option<ClusterCa> {
+        let (cluster, key) =
+            (ashlar_peer::ClusterId(self.cluster.0), PrivateKey::from_secret_bytes(self.key));
+        ClusterCa::restore(cluster, key, Certificate(self.certificate)).ok()
+    }
+}
+
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Authority").field("cluster", &self.cluster).finish_non_exhaustive()
+    }
+}
+
+/// The record of a join token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Token {
+    /// The time from which the token is refused, in milliseconds since 1970.
+    pub expires_at_ms: u64,
+    /// The public key and the id of the node that has used the token.
+    pub used_by: Option<([u8; 32], NodeId)>,
+}
+
+/// A node that founds or joins a cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NewNode {
+    /// The id that the cluster has assigned.
+    pub id: NodeId,
+    /// The node's public Ed25519 key.
+    pub key: [u8; 32],
+    /// The address at which peers reach the node. Only a founder may lack one.
+    pub address: Option<SocketAddr>,
+    /// The node's [`Config::details`](crate::Config::details). Those of a joiner are untrusted input.
+    pub details: Vec<u8>,
+    /// The time of the request, in milliseconds since 1970.
+    pub time_ms: u64,
+}
+
+/// Returns the node that has joined with this token and key, or `None` if the token is still unused.
+pub(crate) fn check_token(machine: &impl Machine, admission: &Admission) -> Result<Option<NodeId>, Refusal> {
+    let Token { expires_at_ms, used_by } = machine.token(&admission.token).ok_or(Refusal::UnknownToken)?;
+    let used_by = used_by.map(|(key, node)| (PublicKey(key), peer_id(node)));
+    // No node has id 0.
+    let unused = ashlar_peer::NodeId(0);
+    let node =
+        TokenRecord { expires_at_ms, used_by }.redeem(PublicKey(admission.key), admission.time_ms, unused)?;
+    Ok(NodeId::new(node.0))
+}
+
+pub(crate) fn peer_id(node: NodeId) -> ashlar_peer::NodeId {
+    ashlar_peer::NodeId(node.get())
+}
+
+/// Adds the redemption of tokens to a [`Machine`].
+#[derive(Default)]
+pub(crate) struct Replicated<M>(pub M);
+
+impl<M: Machine> StateMachine for Replicated<M> {
+    type Output = M::Output;
+
+    fn apply(&mut self, batch: &[Committed]) -> Vec<M::Output> {
+        self.0.apply(batch)
+    }
+
+    fn admit(&mut self, id: NodeId, data: &[u8]) -> Result<(), String> {
+        let admission = Admission::decode(data).map_err(|error| error.to_string())?;
+        if check_token(&self.0, &admission) != Ok(None) {
+            return Err("the token is not valid".to_owned());
+        }
+        let Admission { token, key, time_ms, application } = admission;
+        let (address, details) = (Some(application.address), application.details);
+        self.0.add_node(&token, &NewNode { id, key, address, details, time_ms })
+    }
+
+    fn snapshot(&self, out: &mut Vec<u8>) {
+        self.0.snapshot(out);
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, String> {
+        M::restore(bytes).map(Self)
+    }
+}

@@ -1,0 +1,341 @@
+//! The connections to the other members: Raft frames, probes, and the caller's requests.
+//!
+//! Every frame and probe names the sender's process and its address. That is how a node learns of a peer's
+//! new address without a quorum, and how it tells two copies of a data directory apart.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_consensus::{MEMBERS_MAX, NodeId, ReceiveError, Transmit};
+use ashlar_env::{Buf, Env, Instant};
+use ashlar_peer::{
+    CallError, Cause, Client, ConnectionError, Encryption, Endpoint, Identity, Message, Outgoing,
+    PAYLOAD_BYTES_MAX, Refusal, ReplySpace, Service, ServiceId,
+};
+use futures_lite::future::or;
+
+use crate::admission::Gate;
+use crate::driver::Driver;
+use crate::error::Halt;
+use crate::machine::{Machine, peer_id};
+use crate::records::{Contacts, Process};
+
+/// The payload is a Raft frame, or empty for a probe.
+const RAFT: ServiceId = ServiceId::new(0).unwrap();
+const CALLS: ServiceId = ServiceId::new(1).unwrap();
+const WINDOW_BYTES: u32 = 32 << 20;
+/// The arguments of a reply on [`RAFT`]: the sender's process is the one that the receiver listens to, or not.
+const ACCEPTED: &[u8] = &[0];
+const CONTESTED: &[u8] = &[1];
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which an unsent frame is discarded, and an unanswered probe fails.
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
+/// The silence of a peer's process after which another process may take its place.
+const PROCESS_TIMEOUT: Duration = Duration::from_millis(750);
+/// A process that a peer contests for this long is a duplicate: a predecessor would have timed out.
+const DUPLICATE_AFTER: Duration = Duration::from_secs(3);
+/// The longest delay between attempts to record a changed address.
+const ANNOUNCE_DELAY_MAX: Duration = Duration::from_secs(32);
+
+/// A request of [`Member::call`](crate::Member::call). Dropping it fails the call.
+#[derive(Debug)]
+pub struct Request(ashlar_peer::Request);
+
+impl Request {
+    /// Returns the authenticated caller.
+    #[must_use]
+    pub fn from(&self) -> NodeId {
+        sender(&self.0)
+    }
+
+    /// Returns the payload.
+    #[must_use]
+    pub fn payload(&self) -> Vec<u8> {
+        payload(&self.0.message)
+    }
+
+    /// Queues the reply. One of more than [`PAYLOAD_BYTES_MAX`] fails the call.
+    pub fn reply(self, payload: &[u8]) {
+        self.0.reply(&[], &[Buf::from_heap(payload.into())]);
+    }
+}
+
+fn sender(request: &ashlar_peer::Request) -> NodeId {
+    NodeId::new(request.peer().0).expect("only members are admitted")
+}
+
+fn payload(message: &Message) -> Vec<u8> {
+    message.payload.iter().map(|buf| &buf[..]).collect::<Vec<_>>().concat()
+}
+
+/// The state for one other node.
+struct Peer<E> {
+    /// Separate connections, so that a large reply does not delay heartbeats and leases.
+    raft: Client<E>,
+    calls: Client<E>,
+    addresses: Vec<SocketAddr>,
+    /// The process that this node listens to, and the time of its last message.
+    process: Option<(Process, Instant)>,
+    is_probing: bool,
+    /// The result of the latest probe.
+    reachability: Result<(), String>,
+    /// Since when the peer has listened to another process of this node.
+    contested_since: Option<Instant>,
+    /// The latest invalid frame, so that a repetition is not logged.
+    last_error: Option<ReceiveError>,
+}
+
+impl<E> Peer<E> {
+    /// Returns the peer's process, unless it has been silent.
+    fn live_process(&self, now: Instant) -> Option<Process> {
+        self.process.filter(|(_, heard)| now.since(*heard) < PROCESS_TIMEOUT).map(|(process, _)| process)
+    }
+}
+
+pub(crate) struct Peers<E, M: Machine> {
+    driver: Rc<Driver<E, M>>,
+    endpoint: Endpoint<E>,
+    id: NodeId,
+    process: Process,
+    contacts: BTreeMap<NodeId, SocketAddr>,
+    peers: RefCell<BTreeMap<NodeId, Peer<E>>>,
+}
+
+impl<E: Env, M: Machine> Peers<E, M> {
+    /// Serves `listener`, which peers reach at `address`, until the member halts.
+    pub fn start(
+        driver: &Rc<Driver<E, M>>,
+        identity: &Identity,
+        config: ashlar_peer::Config,
+        (listener, address): (E::Listener, SocketAddr),
+        contacts: Contacts,
+    ) -> Rc<Self> {
+        let env = driver.env();
+        let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
+        let config = ashlar_peer::Config { services: vec![service(RAFT), service(CALLS)], ..config };
+        let this = Rc::new(Self {
+            driver: Rc::clone(driver),
+            endpoint: Endpoint::new(env.clone(), identity, Rc::new(Gate(Rc::clone(driver))), config),
+            id: driver.with_node(|node| node.id()),
+            process: Process { nonce: env.random_u64(), address },
+            contacts: contacts.0.into_iter().collect(),
+            peers: RefCell::default(),
+        });
+        let task = Rc::clone(&this);
+        env.spawn(async move {
+            let frames = or(task.receive_frames(), task.send_frames());
+            let upkeep = or(task.probe_peers(), task.announce_addresses());
+            let halted = async { _ = task.driver.halted().await };
+            or(halted, or(task.endpoint.serve(listener), or(frames, upkeep))).await;
+            task.endpoint.close();
+            drop(task.peers.take());
+        });
+        this
+    }
+
+    pub fn address(&self) -> SocketAddr {
+        self.process.address
+    }
+
+    pub fn reachability(&self, node: NodeId) -> Option<Result<(), String>> {
+        self.peers.borrow().get(&node).map(|peer| peer.reachability.clone())
+    }
+
+    pub async fn call(&self, to: NodeId, request: &[u8], deadline: Instant) -> Result<Vec<u8>, CallError> {
+        let outgoing =
+            Outgoing { service: CALLS, args: &[], payload: &[Buf::from_heap(request.into())], deadline };
+        let call = self.with_peer(to, |peer| peer.calls.call(outgoing, ReplySpace::UpTo(PAYLOAD_BYTES_MAX)));
+        Ok(payload(&call.ok_or_else(|| not_a_peer(to))?.await?))
+    }
+
+    pub async fn next_request(&self) -> Request {
+        Request(self.endpoint.receive(CALLS).await)
+    }
+
+    /// Runs `action` on the state for `node`, which it creates if necessary. Returns `None` if `node` cannot
+    /// be a peer.
+    fn with_peer<T>(&self, node: NodeId, action: impl FnOnce(&mut Peer<E>) -> T) -> Option<T> {
+        let mut peers = self.peers.borrow_mut();
+        if !peers.contains_key(&node) {
+            let is_excluded = node == self.id || self.is_removed(node) || peers.len() >= 2 * MEMBERS_MAX;
+            if is_excluded || self.driver.check_running().is_err() {
+                return None;
+            }
+            peers.insert(node, self.connect(node, None));
+        }
+        peers.get_mut(&node).map(action)
+    }
+
+    fn connect(&self, node: NodeId, process: Option<(Process, Instant)>) -> Peer<E> {
+        let addresses = self.addresses(node, process);
+        let client = || self.endpoint.client(peer_id(node), &addresses, Encryption::Required);
+        Peer {
+            raft: client(),
+            calls: client(),
+            addresses,
+            process,
+            is_probing: false,
+            reachability: Err("not contacted yet".to_owned()),
+            contested_since: None,
+            last_error: None,
+        }
+    }
+
+    /// Returns the addresses to try: the one that the peer has stated, and the recorded one.
+    fn addresses(&self, node: NodeId, process: Option<(Process, Instant)>) -> Vec<SocketAddr> {
+        let recorded = self.driver.with_machine(|machine| machine.peer_address(node));
+        let recorded = recorded.or_else(|| self.contacts.get(&node).copied());
+        let stated = process.map(|(process, _)| process.address).filter(|stated| Some(*stated) != recorded);
+        stated.into_iter().chain(recorded).collect()
+    }
+
+    fn is_removed(&self, node: NodeId) -> bool {
+        self.driver.with_node(|own| own.members().is_removed(node))
+    }
+
+    fn is_alone(&self) -> bool {
+        self.driver.with_node(|node| node.members().iter().len() == 1)
+    }
+
+    async fn send_frames(&self) {
+        let args = self.process.encode();
+        loop {
+            let Transmit { to, frame } = self.driver.next_transmit().await;
+            let deadline = self.driver.env().now().plus(SEND_TIMEOUT);
+            let outgoing =
+                Outgoing { service: RAFT, args: &args, payload: &[Buf::from_heap(frame.into())], deadline };
+            // Raft repeats what is lost.
+            let _ = self.with_peer(to, |peer| peer.raft.send(outgoing));
+        }
+    }
+
+    async fn receive_frames(&self) {
+        loop {
+            let request = self.endpoint.receive(RAFT).await;
+            let Ok(process) = Process::decode(&request.message.args) else { continue };
+            let from = sender(&request);
+            let Some(is_accepted) = self.with_peer(from, |peer| self.accept(from, peer, process)) else {
+                continue;
+            };
+            let frame = payload(&request.message);
+            request.reply(if is_accepted { ACCEPTED } else { CONTESTED }, &[]);
+            if is_accepted
+                && !frame.is_empty()
+                && let Err(error) = self.driver.receive(from, &frame)
+                && self.with_peer(from, |peer| peer.last_error.replace(error.clone())).flatten().as_ref()
+                    != Some(&error)
+            {
+                tracing::warn!(node = %from, %error, "discarded a Raft frame");
+            }
+        }
+    }
+
+    /// Records a message from `process`. Returns false while another process of the node is alive.
+    fn accept(&self, node: NodeId, peer: &mut Peer<E>, process: Process) -> bool {
+        let now = self.driver.env().now();
+        if peer.live_process(now).is_some_and(|live| live != process) {
+            return false;
+        }
+        let previous = peer.process.replace((process, now)).map(|(previous, _)| previous);
+        let is_current = match previous {
+            Some(previous) => previous == process,
+            None => peer.addresses == [process.address] && !matches!(peer.raft.status(), Some(Err(_))),
+        };
+        // The clients may be connected to the previous process, or waiting out a long backoff.
+        if !is_current {
+            *peer = Peer { is_probing: peer.is_probing, ..self.connect(node, peer.process) };
+        }
+        true
+    }
+
+    /// Keeps the table in line with the membership, and probes each peer.
+    async fn probe_peers(self: &Rc<Self>) {
+        loop {
+            self.peers.borrow_mut().retain(|node, _| !self.is_removed(*node));
+            self.driver.wait_for(|| (!self.is_alone()).then_some(())).await;
+            let members: Vec<_> =
+                self.driver.with_node(|node| node.members().iter().map(|(id, _)| id).collect());
+            let known: Vec<_> = self.peers.borrow().keys().chain(self.contacts.keys()).copied().collect();
+            for node in members.into_iter().chain(known) {
+                if self.with_peer(node, |peer| std::mem::replace(&mut peer.is_probing, true)) == Some(false) {
+                    let this = Rc::clone(self);
+                    self.driver.spawn(async move { this.probe(node).await });
+                }
+            }
+            self.driver.sleep(PROBE_INTERVAL).await;
+        }
+    }
+
+    async fn probe(&self, node: NodeId) {
+        let (args, deadline) = (self.process.encode(), self.driver.env().now().plus(SEND_TIMEOUT));
+        let call = self.with_peer(node, |peer| {
+            let addresses = self.addresses(node, peer.process);
+            if addresses != peer.addresses {
+                peer.raft.set_addresses(&addresses);
+                peer.calls.set_addresses(&addresses);
+                peer.addresses = addresses;
+            }
+            peer.raft
+                .call(Outgoing { service: RAFT, args: &args, payload: &[], deadline }, ReplySpace::UpTo(0))
+        });
+        let Some(call) = call else { return };
+        let result = call.await;
+        let now = self.driver.env().now();
+        let halt = self.with_peer(node, |peer| {
+            peer.is_probing = false;
+            let is_contested = result.as_ref().is_ok_and(|reply| *reply.args == *CONTESTED);
+            peer.contested_since = is_contested.then(|| peer.contested_since.unwrap_or(now));
+            let failure = peer.raft.status().and_then(Result::err);
+            peer.reachability = result.map(drop).map_err(|error| match (&failure, error) {
+                (Some(failure), _) => failure.to_string(),
+                (None, CallError::NotSent(cause) | CallError::OutcomeUnknown(cause)) => cause.to_string(),
+            });
+            // A member refuses only the nodes whose removal it has applied.
+            if failure == Some(Refusal::NotMember.into()) {
+                return Some(Halt::Removed);
+            }
+            peer.contested_since.filter(|since| now.since(*since) >= DUPLICATE_AFTER).map(|_| Halt::Duplicate)
+        });
+        if let Some(reason) = halt.flatten() {
+            self.driver.halt(reason);
+        }
+    }
+
+    /// Returns a member whose process, as this node knows it, is not at its recorded address.
+    fn moved_member(&self) -> Option<(NodeId, SocketAddr)> {
+        let (peers, now) = (self.peers.borrow(), self.driver.env().now());
+        let live = peers.iter().filter_map(|(node, peer)| Some((*node, peer.live_process(now)?.address)));
+        self.driver.with_node(|own| {
+            [(self.id, self.address())].into_iter().chain(live).find(|(node, address)| {
+                own.members().get(*node).is_some() && own.machine().0.peer_address(*node) != Some(*address)
+            })
+        })
+    }
+
+    /// Records changed addresses. Also those of peers, which may not know the leader's address.
+    async fn announce_addresses(&self) {
+        let mut delay = PROBE_INTERVAL;
+        loop {
+            if let Some((node, address)) = self.moved_member() {
+                let time_ms = self.driver.env().wall_ms();
+                let command =
+                    self.driver.with_machine(|machine| machine.address_command(node, address, time_ms));
+                let _ = self.driver.propose(ashlar_consensus::Request::Command(command)).await;
+                delay = (2 * delay).min(ANNOUNCE_DELAY_MAX);
+            } else {
+                self.driver.wait_for(|| (!self.is_alone()).then_some(())).await;
+                delay = PROBE_INTERVAL;
+            }
+            self.driver.sleep(delay).await;
+        }
+    }
+}
+
+/// Returns the error of a call to a node that cannot be called.
+pub(crate) fn not_a_peer(node: NodeId) -> CallError {
+    CallError::NotSent(Cause::Connection(ConnectionError::NotMember(peer_id(node))))
+}

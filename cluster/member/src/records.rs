@@ -1,0 +1,215 @@
+//! The encodings of this crate, in the primitives of [`ashlar_consensus::codec`].
+
+use std::net::{IpAddr, SocketAddr};
+
+use ashlar_consensus::codec::{Put, Reader, Result, require};
+use ashlar_consensus::{DecodeError, NodeId, Profile};
+use ashlar_peer::{Certificate, Credentials};
+
+/// The size of the largest [`Config::details`](crate::Config::details).
+pub const DETAILS_BYTES_MAX: usize = 2048;
+/// The largest number of [`Contacts`].
+pub(crate) const CONTACTS_MAX: usize = 64;
+const CERTIFICATE_BYTES_MAX: usize = 16 << 10;
+const VERSION: u8 = 1;
+
+fn put_address(out: &mut Vec<u8>, address: SocketAddr) -> &mut Vec<u8> {
+    match address.ip() {
+        IpAddr::V4(ip) => out.u8(4).raw(&ip.octets()),
+        IpAddr::V6(ip) => out.u8(6).raw(&ip.octets()),
+    }
+    .raw(&address.port().to_le_bytes())
+}
+
+fn read_address(r: &mut Reader<'_>) -> Result<SocketAddr> {
+    let ip = match r.u8()? {
+        4 => IpAddr::from(r.array::<4>()?),
+        6 => IpAddr::from(r.array::<16>()?),
+        _ => return Err(DecodeError("unknown IP version")),
+    };
+    let address = SocketAddr::new(ip, u16::from_le_bytes(r.array()?));
+    require(is_connectable(address), "an unspecified address")?;
+    Ok(address)
+}
+
+/// Returns true if `address` has a specific IP address and port.
+pub(crate) fn is_connectable(address: SocketAddr) -> bool {
+    !address.ip().is_unspecified() && address.port() != 0
+}
+
+fn encode(put: impl FnOnce(&mut Vec<u8>) -> &mut Vec<u8>) -> Vec<u8> {
+    let mut out = vec![VERSION];
+    put(&mut out);
+    out
+}
+
+fn decode<T>(bytes: &[u8], read: impl FnOnce(&mut Reader<'_>) -> Result<T>) -> Result<T> {
+    Reader::all(bytes, |r| {
+        require(r.u8()? == VERSION, "unknown version")?;
+        read(r)
+    })
+}
+
+/// A joiner's description of itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Application {
+    pub address: SocketAddr,
+    pub profile: Profile,
+    pub details: Vec<u8>,
+}
+
+impl Application {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| self.put(out))
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, Self::read)
+    }
+
+    fn put<'a>(&self, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
+        self.profile.encode(put_address(out, self.address)).bytes(&self.details)
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self> {
+        let (address, profile) = (read_address(r)?, Profile::decode(r)?);
+        Ok(Self { address, profile, details: r.bytes(DETAILS_BYTES_MAX)?.to_vec() })
+    }
+}
+
+/// The log entry that redeems a token.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Admission {
+    /// The hash of the token.
+    pub token: [u8; 32],
+    /// The joiner's public key.
+    pub key: [u8; 32],
+    /// The proposer's wall clock, in milliseconds since 1970.
+    pub time_ms: u64,
+    pub application: Application,
+}
+
+impl Admission {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| self.application.put(out.raw(&self.token).raw(&self.key).u64(self.time_ms)))
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, |r| {
+            Ok(Self {
+                token: r.array()?,
+                key: r.array()?,
+                time_ms: r.u64()?,
+                application: Application::read(r)?,
+            })
+        })
+    }
+}
+
+/// The addresses of some members, which a joiner uses until it has the replicated state.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Contacts(pub Vec<(NodeId, SocketAddr)>);
+
+impl Contacts {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| self.put(out))
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, Self::read)
+    }
+
+    fn put<'a>(&self, out: &'a mut Vec<u8>) -> &'a mut Vec<u8> {
+        self.0
+            .iter()
+            .fold(out.length(self.0.len()), |out, (node, address)| put_address(out.node(*node), *address))
+    }
+
+    fn read(r: &mut Reader<'_>) -> Result<Self> {
+        (0..r.length(CONTACTS_MAX)?)
+            .map(|_| Ok((r.node()?, read_address(r)?)))
+            .collect::<Result<_>>()
+            .map(Self)
+    }
+}
+
+/// The part of the store that is not replicated.
+#[derive(Clone)]
+pub(crate) struct Local {
+    /// The node's secret key.
+    pub key: [u8; 32],
+    /// `None` while a join is unfinished.
+    pub credentials: Option<Credentials>,
+    pub contacts: Contacts,
+}
+
+impl Local {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| {
+            self.contacts.put(out.raw(&self.key)).flag(self.credentials.is_some());
+            if let Some(Credentials { cluster, node, certificate, ca_certificate }) = &self.credentials {
+                out.raw(&cluster.0.to_le_bytes()).u64(node.0).bytes(&certificate.0).bytes(&ca_certificate.0);
+            }
+            out
+        })
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, |r| {
+            let mut local = Self { key: r.array()?, contacts: Contacts::read(r)?, credentials: None };
+            if r.flag()? {
+                local.credentials = Some(Credentials {
+                    cluster: ashlar_peer::ClusterId(r.cluster()?.0),
+                    node: ashlar_peer::NodeId(r.node()?.get()),
+                    certificate: Certificate(r.bytes(CERTIFICATE_BYTES_MAX)?.to_vec()),
+                    ca_certificate: Certificate(r.bytes(CERTIFICATE_BYTES_MAX)?.to_vec()),
+                });
+            }
+            Ok(local)
+        })
+    }
+}
+
+/// Identifies one process of a node. It accompanies every Raft frame and every probe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Process {
+    /// Random, so that it differs between copies of a data directory.
+    pub nonce: u64,
+    pub address: SocketAddr,
+}
+
+impl Process {
+    pub fn encode(&self) -> Vec<u8> {
+        encode(|out| put_address(out.u64(self.nonce), self.address))
+    }
+
+    pub fn decode(bytes: &[u8]) -> Result<Self> {
+        decode(bytes, |r| Ok(Self { nonce: r.u64()?, address: read_address(r)? }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::fuzz;
+
+    #[test]
+    fn the_corpus_decodes_and_its_truncations_and_edits_cause_no_panic() {
+        let check = |bytes: &[u8], is_valid: fn(&[u8]) -> bool| {
+            assert!(is_valid(bytes) && !is_valid(&[bytes, &[0]].concat()));
+            for at in 0..bytes.len() {
+                assert!(!is_valid(&bytes[..at]));
+                for value in [0, 1, 6, 0xff] {
+                    fuzz(&[&bytes[..at], &[value], &bytes[at + 1..]].concat());
+                }
+            }
+        };
+        check(include_bytes!("../fuzz/corpus/member/admission"), |bytes| Admission::decode(bytes).is_ok());
+        check(include_bytes!("../fuzz/corpus/member/application"), |bytes| {
+            Application::decode(bytes).is_ok()
+        });
+        check(include_bytes!("../fuzz/corpus/member/contacts"), |bytes| Contacts::decode(bytes).is_ok());
+        check(include_bytes!("../fuzz/corpus/member/local"), |bytes| Local::decode(bytes).is_ok());
+        check(include_bytes!("../fuzz/corpus/member/process"), |bytes| Process::decode(bytes).is_ok());
+    }
+}

@@ -1,0 +1,159 @@
+//! Support for simulations and fuzzing. Nothing here may be used in production.
+
+use std::cell::{Cell, RefCell};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_consensus::storage::{Change, Key, MemoryStorage, Storage, StorageError, StorageErrorKind};
+use ashlar_env::Env;
+use ashlar_env::sync::WaitList;
+
+use crate::executor::{Executor, Job};
+use crate::records::{Admission, Application, Contacts, Local, Process};
+use crate::start::Config;
+
+/// Returns the default settings, with TLS that is reproducible and therefore insecure.
+#[must_use]
+pub fn config() -> Config {
+    let mut config = Config::default();
+    config.transport.crypto = ashlar_peer::testing::insecure_crypto();
+    config
+}
+
+/// Makes every sync of a [`MemoryDisk`] fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fault {
+    /// The kind of the error.
+    pub kind: StorageErrorKind,
+    /// True if the changes become durable despite the error.
+    pub is_durable: bool,
+}
+
+/// A simulated store that outlives the crashes of its node. Clones share it.
+///
+/// A job takes effect at the end of its latency, so a crash before that loses it. A crash under a [`Fault`]
+/// that is durable models a write whose completion was lost.
+#[derive(Clone, Default)]
+pub struct MemoryDisk(Rc<RefCell<Disk>>);
+
+#[derive(Clone, Default)]
+struct Disk {
+    records: MemoryStorage,
+    latency: Duration,
+    fault: Option<Fault>,
+    syncs: u64,
+}
+
+impl MemoryDisk {
+    /// Returns an executor that runs as a task of `env`.
+    pub fn executor(&self, env: impl Env) -> Box<dyn Executor> {
+        let queue = Rc::new(Queue::default());
+        let (disk, jobs, clock) = (self.clone(), Rc::clone(&queue), env.clone());
+        env.spawn(async move {
+            while let Some(job) = jobs.next().await {
+                let latency = disk.0.borrow().latency;
+                clock.sleep_until(clock.now().plus(latency)).await;
+                job(&mut *disk.0.borrow_mut());
+            }
+            jobs.is_closed.set(true);
+            jobs.changed.notify();
+        });
+        Box::new(queue)
+    }
+
+    /// Sets the duration of each later job. Default: 0.
+    pub fn set_latency(&self, latency: Duration) {
+        self.0.borrow_mut().latency = latency;
+    }
+
+    /// Starts or ends a fault.
+    pub fn set_fault(&self, fault: Option<Fault>) {
+        self.0.borrow_mut().fault = fault;
+    }
+
+    /// Returns the number of successful syncs.
+    #[must_use]
+    pub fn syncs(&self) -> u64 {
+        self.0.borrow().syncs
+    }
+
+    /// Returns an independent copy, like that of a data directory.
+    #[must_use]
+    pub fn duplicate(&self) -> Self {
+        Self(Rc::new(self.0.as_ref().clone()))
+    }
+}
+
+impl Storage for Disk {
+    fn write(&mut self, changes: &[Change]) -> Result<(), StorageError> {
+        self.records.write(changes)
+    }
+
+    fn sync(&mut self) -> Result<(), StorageError> {
+        let Some(Fault { kind, is_durable }) = self.fault else {
+            self.syncs += 1;
+            return self.records.sync();
+        };
+        if is_durable {
+            self.records.sync()?;
+        }
+        self.records.crash();
+        let message = match kind {
+            StorageErrorKind::NoSpace => "there is no space left for the control state in memory",
+            _ => "cannot write to the control state in memory",
+        };
+        Err(StorageError { kind, message: message.to_owned() })
+    }
+
+    fn scan(&self, visit: &mut dyn FnMut(Key, &[u8])) -> Result<(), StorageError> {
+        self.records.scan(visit)
+    }
+}
+
+#[derive(Default)]
+struct Queue {
+    jobs: RefCell<VecDeque<Job>>,
+    is_closing: Cell<bool>,
+    is_closed: Cell<bool>,
+    changed: WaitList,
+}
+
+impl Queue {
+    async fn next(&self) -> Option<Job> {
+        self.changed.wait_until(|| self.is_closing.get() || !self.jobs.borrow().is_empty()).await;
+        self.jobs.borrow_mut().pop_front()
+    }
+}
+
+impl Executor for Rc<Queue> {
+    fn submit(&self, job: Job) {
+        if !self.is_closing.get() {
+            self.jobs.borrow_mut().push_back(job);
+            self.changed.notify();
+        }
+    }
+
+    fn close(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+        self.is_closing.set(true);
+        self.changed.notify();
+        let this = Rc::clone(self);
+        Box::pin(async move { this.changed.wait_until(|| this.is_closed.get()).await })
+    }
+}
+
+/// Passes `data` to every decoder of this crate.
+///
+/// # Panics
+/// If a decoded value has another encoding.
+pub fn fuzz(data: &[u8]) {
+    let encoded = [
+        Admission::decode(data).map(|value| value.encode()),
+        Application::decode(data).map(|value| value.encode()),
+        Contacts::decode(data).map(|value| value.encode()),
+        Local::decode(data).map(|value| value.encode()),
+        Process::decode(data).map(|value| value.encode()),
+    ];
+    encoded.into_iter().flatten().for_each(|encoded| assert_eq!(encoded, data));
+}

@@ -1,0 +1,359 @@
+//! A small state machine, and simulated machines that run members.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_consensus::DecodeError;
+use ashlar_consensus::codec::{Put, Reader};
+use ashlar_env::{Clock, Spawn};
+use ashlar_member::testing::{self, MemoryDisk};
+use ashlar_member::{
+    Authority, Bytes, Committed, Config, Error, Input, JoinToken, Machine, NewNode, NodeId, Notice, Start,
+    StartError, StateMachine, Token,
+};
+use ashlar_sim::{Control, Crash, Profile, Report, Sim, SimEnv};
+use futures_channel::oneshot;
+
+pub type Member = ashlar_member::Member<SimEnv, Ledger>;
+
+const APPEND: u8 = 0;
+const SET_ADDRESS: u8 = 1;
+const ADD_TOKEN: u8 = 2;
+
+/// A list of numbers, and the cluster's records. A node's details are its name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Ledger {
+    pub values: Vec<u64>,
+    pub names: BTreeMap<NodeId, Vec<u8>>,
+    addresses: BTreeMap<NodeId, SocketAddr>,
+    tokens: BTreeMap<[u8; 32], Token>,
+    authority: Option<Authority>,
+}
+
+fn read_address(r: &mut Reader<'_>) -> Result<SocketAddr, DecodeError> {
+    Ok(str::from_utf8(r.bytes(64)?).unwrap().parse().unwrap())
+}
+
+impl Ledger {
+    pub fn with_values(values: &[u64]) -> Self {
+        Self { values: values.into(), ..Self::default() }
+    }
+
+    fn execute(&mut self, r: &mut Reader<'_>) -> Result<(), DecodeError> {
+        match r.u8()? {
+            APPEND => self.values.push(r.u64()?),
+            SET_ADDRESS => _ = self.addresses.insert(r.node()?, read_address(r)?),
+            _ => _ = self.tokens.insert(r.array()?, Token { expires_at_ms: r.u64()?, used_by: None }),
+        }
+        Ok(())
+    }
+
+    fn record(&mut self, node: &NewNode) {
+        self.names.insert(node.id, node.details.clone());
+        self.addresses.extend(node.address.map(|address| (node.id, address)));
+    }
+}
+
+impl StateMachine for Ledger {
+    /// The number of values after the command.
+    type Output = usize;
+
+    fn apply(&mut self, batch: &[Committed]) -> Vec<usize> {
+        let mut outputs = Vec::new();
+        for committed in batch {
+            match &committed.input {
+                Input::Command { data, .. } => {
+                    Reader::all(data, |r| self.execute(r)).unwrap();
+                    outputs.push(self.values.len());
+                }
+                Input::Notice(Notice::Removed(node)) => {
+                    self.names.remove(node);
+                    self.addresses.remove(node);
+                    self.tokens.clear();
+                }
+                Input::Notice(_) => {}
+            }
+        }
+        outputs
+    }
+
+    fn snapshot(&self, out: &mut Vec<u8>) {
+        let Authority { cluster, key, certificate } = self.authority.as_ref().unwrap();
+        out.cluster(*cluster).raw(key).bytes(certificate).length(self.values.len());
+        self.values.iter().for_each(|value| _ = out.u64(*value));
+        out.length(self.names.len());
+        self.names.iter().for_each(|(node, name)| _ = out.node(*node).bytes(name));
+        out.length(self.addresses.len());
+        self.addresses.iter().for_each(|(node, at)| _ = out.node(*node).bytes(at.to_string().as_bytes()));
+        out.length(self.tokens.len());
+        for (hash, token) in &self.tokens {
+            let (key, node) = token.used_by.map_or(([0; 32], 0), |(key, node)| (key, node.get()));
+            out.raw(hash).u64(token.expires_at_ms).raw(&key).u64(node);
+        }
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, String> {
+        fn list<T, C: FromIterator<T>>(
+            r: &mut Reader<'_>,
+            read: impl Fn(&mut Reader<'_>) -> Result<T, DecodeError>,
+        ) -> Result<C, DecodeError> {
+            (0..r.length(usize::MAX)?).map(|_| read(r)).collect()
+        }
+        let ledger = Reader::all(bytes, |r| {
+            Ok(Self {
+                authority: Some(Authority {
+                    cluster: r.cluster()?,
+                    key: r.array()?,
+                    certificate: r.bytes(4096)?.into(),
+                }),
+                values: list(r, |r| r.u64())?,
+                names: list(r, |r| Ok((r.node()?, r.bytes(4096)?.into())))?,
+                addresses: list(r, |r| Ok((r.node()?, read_address(r)?)))?,
+                tokens: list(r, |r| {
+                    let (hash, expires_at_ms, key) = (r.array()?, r.u64()?, r.array()?);
+                    Ok((
+                        hash,
+                        Token { expires_at_ms, used_by: NodeId::new(r.u64()?).map(|node| (key, node)) },
+                    ))
+                })?,
+            })
+        });
+        ledger.map_err(|error| error.to_string())
+    }
+}
+
+impl Machine for Ledger {
+    fn found(&mut self, authority: Authority, founder: &NewNode) {
+        self.authority = Some(authority);
+        self.tokens.clear();
+        self.record(founder);
+    }
+
+    fn authority(&self) -> Option<Authority> {
+        self.authority.clone()
+    }
+
+    fn token(&self, hash: &[u8; 32]) -> Option<Token> {
+        self.tokens.get(hash).copied()
+    }
+
+    fn add_node(&mut self, token: &[u8; 32], node: &NewNode) -> Result<(), String> {
+        if self.names.values().any(|name| *name == node.details) {
+            return Err("the name is taken".to_owned());
+        }
+        self.tokens.get_mut(token).unwrap().used_by = Some((node.key, node.id));
+        self.record(node);
+        Ok(())
+    }
+
+    fn peer_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.addresses.get(&node).copied()
+    }
+
+    fn address_command(&self, node: NodeId, address: SocketAddr, _: u64) -> Bytes {
+        Vec::new().u8(SET_ADDRESS).node(node).bytes(address.to_string().as_bytes()).clone().into()
+    }
+}
+
+pub fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+/// The simulation, as seen from a machine that runs no member.
+#[derive(Clone)]
+pub struct World {
+    pub control: Control,
+    pub env: SimEnv,
+}
+
+impl World {
+    pub async fn sleep(&self, time: Duration) {
+        self.env.sleep_until(self.env.now().plus(time)).await;
+    }
+
+    /// Waits for `condition`, and fails unless it holds within 20 s.
+    pub async fn eventually(&self, what: &str, condition: impl Fn() -> bool) {
+        let deadline = self.env.now().plus(ms(20_000));
+        while !condition() {
+            assert!(self.env.now() < deadline, "not in time: {what}");
+            self.sleep(ms(10)).await;
+        }
+    }
+
+    /// Returns the output of `work`, and fails unless it ends within `limit`.
+    pub async fn within<T>(&self, limit: Duration, work: impl Future<Output = T>) -> T {
+        futures_lite::future::or(work, async {
+            self.sleep(limit).await;
+            panic!("not within {limit:?}")
+        })
+        .await
+    }
+
+    /// Returns a machine with an empty disk.
+    pub fn host(&self, name: &str) -> Host {
+        let disk = MemoryDisk::default();
+        disk.set_latency(ms(2));
+        self.host_with(name, disk)
+    }
+
+    pub fn host_with(&self, name: &str, disk: MemoryDisk) -> Host {
+        let (control, machine) = (self.control.clone(), self.control.node(name, 1));
+        Host {
+            control,
+            machine,
+            disk,
+            name: name.to_owned(),
+            port: Cell::new(Some(7000)),
+            member: Rc::default(),
+        }
+    }
+
+    /// Returns a cluster in which every node is a voter.
+    pub async fn cluster<const N: usize>(&self) -> [Host; N] {
+        let hosts: [Host; N] = std::array::from_fn(|at| self.host(&format!("node{at}")));
+        hosts[0].create().await.unwrap();
+        for host in &hosts[1..] {
+            host.start(Start::Join(hosts[0].token().await)).await.unwrap();
+        }
+        let is_formed = |host: &Host| host.member().members().voters().count() == N;
+        self.eventually("all nodes vote", || hosts.iter().all(is_formed)).await;
+        hosts
+    }
+
+    /// Appends `value` through `host`, once a leader is reachable.
+    pub async fn commit(&self, host: &Host, value: u64) {
+        self.within(ms(30_000), async { while host.read().await.is_err() {} }).await;
+        host.append(value).await.unwrap();
+    }
+
+    pub fn isolate(&self, host: &Host, hosts: &[Host], is_down: bool) {
+        for other in hosts.iter().filter(|other| other.machine != host.machine) {
+            self.control.set_partition(host.machine, other.machine, is_down);
+        }
+    }
+}
+
+/// A machine and its disk.
+pub struct Host {
+    control: Control,
+    pub machine: ashlar_sim::NodeId,
+    pub disk: MemoryDisk,
+    name: String,
+    /// `None` for no listener.
+    pub port: Cell<Option<u16>>,
+    member: Rc<RefCell<Option<Member>>>,
+}
+
+impl Host {
+    pub fn env(&self) -> SimEnv {
+        self.control.env(self.machine, 0)
+    }
+
+    pub fn member(&self) -> Member {
+        self.member.borrow().clone().expect("the member has started")
+    }
+
+    pub fn id(&self) -> NodeId {
+        self.member().id()
+    }
+
+    pub fn values(&self) -> Vec<u64> {
+        self.member().with_machine(|ledger| ledger.values.clone())
+    }
+
+    /// Starts `work` on this machine. The future returns `None` after a crash.
+    fn spawn<T: 'static, F: Future<Output = T> + 'static>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Option<T>> + use<T, F> {
+        let (sender, receiver) = oneshot::channel();
+        self.env().spawn(async move { _ = sender.send(work.await) });
+        async { receiver.await.ok() }
+    }
+
+    /// Starts a request of the member on its machine. The future must not outlive the process.
+    pub fn ask<T: 'static, F: AsyncFnOnce(Member) -> T + 'static>(
+        &self,
+        request: F,
+    ) -> impl Future<Output = T> + use<T, F> {
+        let member = self.member();
+        let result = self.spawn(async move { request(member).await });
+        async { result.await.expect("no crash") }
+    }
+
+    /// Starts the member at once. The future must not outlive the process.
+    pub fn start(&self, start: Start<Ledger>) -> impl Future<Output = Result<(), StartError>> + use<> {
+        let listen = self.port.get().map(|port| (self.machine.ip(0), port).into());
+        let mut config = Config { listen, details: self.name.clone().into(), ..testing::config() };
+        (config.consensus.snapshot_interval_bytes, config.consensus.retained_entries) = (4096, 4);
+        let (env, executor, slot) = (self.env(), self.disk.executor(self.env()), Rc::clone(&self.member));
+        let result = self.spawn(async move {
+            slot.replace(Some(Member::start(env, executor, config, start).await?));
+            Ok(())
+        });
+        async { result.await.expect("no crash") }
+    }
+
+    /// Founds a cluster, or restarts.
+    pub async fn create(&self) -> Result<(), StartError> {
+        self.start(Start::Create(Ledger::default())).await
+    }
+
+    /// Ends the process. The machine is then ready for another.
+    pub fn crash(&self, how: Crash) {
+        self.control.crash(self.machine, how);
+        self.member.take();
+        self.control.restart(self.machine);
+    }
+
+    pub async fn restart(&self) {
+        self.crash(Crash::Power);
+        self.create().await.unwrap();
+    }
+
+    pub fn append(&self, value: u64) -> impl Future<Output = Result<usize, Error>> + use<> {
+        self.ask(async move |member| member.propose(Vec::new().u8(APPEND).u64(value).clone().into()).await)
+    }
+
+    /// Reads the values linearizably.
+    pub async fn read(&self) -> Result<Vec<u64>, Error> {
+        self.ask(async |member| member.read_barrier().await).await.map(|()| self.values())
+    }
+
+    pub async fn token(&self) -> JoinToken {
+        self.token_until(u64::MAX).await
+    }
+
+    pub async fn token_until(&self, expires_at_ms: u64) -> JoinToken {
+        let (token, hash) = self.member().generate_token().unwrap();
+        let command = Vec::new().u8(ADD_TOKEN).raw(&hash).u64(expires_at_ms).clone().into();
+        self.ask(async |member| member.propose(command).await).await.unwrap();
+        token
+    }
+}
+
+pub fn leader(hosts: &[Host]) -> usize {
+    hosts.iter().position(|host| host.member().status().leader == Some(host.id())).expect("there is a leader")
+}
+
+pub fn run_with(seed: u64, profile: Profile, test: impl AsyncFnOnce(World) + 'static) -> Report {
+    let command = "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-member --test member";
+    let sim = Sim::new(seed, profile).reproduce_by(command);
+    let control = sim.control();
+    sim.goal_on(sim.node("test", 1), 0, move |env| test(World { control, env }));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"))
+}
+
+/// Runs `test` on a network that fragments but does not fail.
+pub fn run(test: impl AsyncFnOnce(World) + Clone + 'static) {
+    seeds(1).for_each(|seed| _ = run_with(seed, Profile::fault_free(), test.clone()));
+}
+
+pub fn seeds(usual: u64) -> std::ops::Range<u64> {
+    let number = |name| std::env::var(name).ok().map(|text| ashlar_sim::parse_seed(&text).expect("a number"));
+    let first = number("ASHLAR_FIRST_SEED").unwrap_or(0);
+    first..first + number("ASHLAR_SEEDS").unwrap_or(usual)
+}

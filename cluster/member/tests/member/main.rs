@@ -1,0 +1,7 @@
+//! Whole members on the simulated network.
+
+mod harness;
+mod identity;
+mod join;
+mod replication;
+mod storage;
