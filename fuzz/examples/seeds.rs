@@ -189,6 +189,10 @@ fn requests() -> Seeds {
     seeds.push(("state".into(), [vec![8], state.encode()].concat()));
     let version_1 = include_bytes!("../../cluster/state/src/tests/version1.json");
     seeds.push(("state-1".into(), [&[8], version_1.as_slice()].concat()));
+    let cluster = include_bytes!("../../cluster/state/src/tests/version4.json");
+    seeds.push(("state-cluster".into(), [&[8], cluster.as_slice()].concat()));
+    let proposals = include_bytes!("../../cluster/state/src/tests/version4-log.txt");
+    seeds.push(("proposals".into(), [&[9], proposals.as_slice()].concat()));
     seeds
 }
 

@@ -8,7 +8,7 @@ use ashlar_control::api::{
     RestoreSnapshotRequest, UpdateGroupRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
 use ashlar_env::reservation::{HostId, ReservationAction, ReservationType};
-use ashlar_state::{Command, SnapshotName, SnapshotVolumeName, State};
+use ashlar_state::{Command, NodeId, Proposal, SnapshotName, SnapshotVolumeName, State};
 use ashlar_volume::Reservations;
 use serde_json::Value;
 
@@ -79,8 +79,8 @@ fn action(which: u8, key: u64, more: u8) -> ReservationAction {
 }
 
 /// Fuzzes API request bodies and stored commands; the first byte selects the type. Accepted input must
-/// round-trip. Commands, one per line, are applied to a state, which must keep its invariants and remain
-/// decodable.
+/// round-trip. Commands and proposals, one per line, are applied to a state, which must keep its invariants
+/// and remain decodable. The first byte of a proposal's line selects its proposer.
 ///
 /// # Panics
 /// If a round trip or an invariant fails.
@@ -138,12 +138,21 @@ where
 fn commands(body: &[u8]) {
     let mut state = State::default();
     for line in body.split(|byte| *byte == b'\n').take(100) {
-        let Ok(command) = serde_json::from_slice::<Command>(line) else { continue };
         let before = state.clone();
-        if state.apply(&command).is_err() {
+        let is_applied = if let Ok(command) = serde_json::from_slice::<Command>(line) {
+            state.apply(&command).is_ok()
+        } else if let Some((proposer, bytes)) = line.split_first()
+            && let Ok(proposal) = Proposal::decode(bytes)
+        {
+            assert_eq!(Proposal::decode(&proposal.encode()).as_ref(), Ok(&proposal));
+            state.apply_proposal(NodeId(u64::from(proposer % 4)), &proposal).is_ok()
+        } else {
+            continue;
+        };
+        if !is_applied {
             assert_eq!(state, before, "a failed command leaves the state unchanged");
         } else {
-            assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&state), "{command:?}");
+            assert_eq!(State::decode(&state.encode()).as_ref(), Ok(&state), "{}", line.escape_ascii());
         }
     }
 }

@@ -382,6 +382,7 @@ mod tests {
     fn device(path: &str, serial: &str) -> Device {
         Device {
             id: ID,
+            node: ashlar_state::NodeId::FIRST,
             path: path.into(),
             size_bytes: 1,
             added_ms: 0,

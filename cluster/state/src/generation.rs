@@ -1,5 +1,8 @@
 //! The state generation, which advances with changes that the storage engine stores data for. Devices record
 //! it, so that a rollback to a state restored from a backup can be detected.
+//!
+//! Each node has its own generation. With a common one, changes on other nodes would advance a restored state
+//! past the value that an offline node has recorded.
 
 use serde::{Deserialize, Serialize};
 
@@ -19,19 +22,13 @@ pub struct StateGeneration {
     pub at_last_device: u64,
 }
 
-impl StateGeneration {
-    pub(super) fn is_none(&self) -> bool {
-        *self == Self::default()
-    }
-}
-
 impl State {
-    /// Returns the state generation.
+    /// Returns the state generation of the local node.
     pub fn generation(&self) -> StateGeneration {
-        self.generation
+        self.generations.get(&self.local_node()).copied().unwrap_or_default()
     }
 
-    /// Advances the generation if `events` require it.
+    /// Advances the local node's generation if `events` require it.
     pub(super) fn advance_generation(&mut self, events: &[Event]) {
         let adds_device = events.iter().any(|event| matches!(event, Event::DeviceAdded { .. }));
         let advances = |event: &Event| {
@@ -39,22 +36,25 @@ impl State {
                 || matches!(event, Event::VolumeResized { backing, .. } if backing.is_log())
                 || matches!(event, Event::VolumeCreated { volume } if self.volumes[volume].backing.is_log())
         };
-        if adds_device || events.iter().any(advances) {
-            // Earlier releases had no generation. Basing it on the command count also detects a rollback to
-            // one of their states.
-            self.generation.current = self.applied.max(self.generation.current + 1);
+        if !adds_device && !events.iter().any(advances) {
+            return;
         }
+        let mut generation = self.generation();
+        // Earlier releases had no generation. Basing it on the command count also detects a rollback to one
+        // of their states.
+        generation.current = self.applied.max(generation.current.saturating_add(1));
         if adds_device {
-            self.generation.at_last_device = self.generation.current;
+            generation.at_last_device = generation.current;
         }
+        self.generations.insert(self.local_node(), generation);
     }
 
     /// Adopts the `generation` that the devices have recorded, so that the state counts as current.
     pub(super) fn accept_rollback(&mut self, generation: StateGeneration) -> Outcome {
-        if self.generation.current >= generation.current {
+        if self.generation().current >= generation.current {
             return Ok(Vec::new());
         }
-        self.generation = generation;
+        self.generations.insert(self.local_node(), generation);
         Ok(vec![Event::RollbackAccepted])
     }
 }

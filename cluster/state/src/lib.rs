@@ -5,13 +5,20 @@
 //! I/O or unordered map, so the same command sequence gives the same state on every machine. [`State::hash`]
 //! can verify that.
 //!
-//! The serialized forms of [`State`] and [`Command`] are stored and hashed. A `#[serde(rename)]` in this
+//! In a cluster, [`State::apply_proposal`] applies the entries of the replicated log instead. It uses the same
+//! rules, but checks who may submit an action, and queues an [`Intent`] where a node has work to do.
+//!
+//! The serialized forms of [`State`], [`Command`] and [`Proposal`] are stored and hashed. A `#[serde(rename)]` in this
 //! module preserves a stored name and must not be removed.
 
+mod cluster;
 mod error;
 mod export;
 mod generation;
+mod index;
+mod intent;
 mod machine;
+mod map;
 mod model;
 mod names;
 mod qos;
@@ -29,6 +36,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
+pub use cluster::identity::{Cluster, PublicKey, SecretHash, SecretKey};
+pub use cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
+pub use cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
+pub use cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
 pub use error::{ApiError, ApiErrorKind, Reason};
 pub use export::ana::ANA_GROUP_ID_MAX;
 pub use export::chap::{
@@ -38,12 +49,20 @@ pub use export::chap::{
 pub use export::port::ScsiPortIds;
 use export::target::DeletedTarget;
 pub use generation::StateGeneration;
+use index::Index;
+pub use index::Usage;
+pub use intent::proposal::{Change, Effects, Proposal};
+pub use intent::queue::{INTENTS_PER_NODE_MAX, Intent, Preview};
+pub use intent::routing::Placement;
+pub use intent::tombstone::{CLEARED_TOMBSTONES_MAX, TOMBSTONES_PER_NODE_MAX, Tombstone};
 pub use machine::command::{Action, Command, NewClone, NewDevice, NewHost, NewTarget, NewVolume};
 pub use machine::event::Event;
+pub use map::Map;
+use map::MultiMap;
 pub use model::{
     Access, AnaState, Backing, FORMAT_VERSION, FORMAT_VERSION_MIN, HOSTS_MAX, Host, IMAGE_PATH_BYTES_MAX,
-    LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, NodeIdentity, RESERVATION_BYTES_MAX, Reservation,
-    SERIAL_CHARS, TARGETS_MAX, Target, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeId,
+    LISTEN_PER_TARGET_MAX, NAMESPACES_PER_TARGET_MAX, RESERVATION_BYTES_MAX, Reservation, SERIAL_CHARS,
+    TARGETS_MAX, Target, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume, VolumeId,
 };
 pub use names::object::{
     DISCOVERY_NQN, IQN_BYTES_MAX, IQN_PREFIX, Iqn, NAME_CHARS_MAX, NQN_BYTES_MAX, NQN_PREFIX, Name,
@@ -71,42 +90,85 @@ impl std::fmt::Display for StateHash {
     }
 }
 
-/// All control-plane metadata of a node or cluster.
+/// All control-plane metadata of a cluster. A clone takes constant time.
 ///
-/// The maps are read-only to callers. Only [`State::apply`] changes them.
+/// The maps are read-only to callers. Only [`State::apply`] and [`State::apply_proposal`] change them.
+///
+/// Paths, devices and generations belong to one node. Methods that take no node, such as [`State::device_at`],
+/// answer for the *local node*: see [`State::set_local_node`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
     format_version: u32,
     applied: u64,
-    node: Option<NodeIdentity>,
-    volumes: BTreeMap<VolumeId, Volume>,
-    groups: BTreeMap<Name, Group>,
-    targets: BTreeMap<Name, Target>,
-    hosts: BTreeMap<Name, Host>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cluster: Option<Cluster>,
+    #[serde(default)]
+    nodes: Map<NodeId, Node>,
+    volumes: Map<VolumeId, Volume>,
+    groups: Map<Name, Group>,
+    targets: Map<Name, Target>,
+    hosts: Map<Name, Host>,
     discovery_generation: u64,
     #[serde(default)]
-    devices: BTreeMap<Uuid, Device>,
+    devices: Map<Uuid, Device>,
     #[serde(default)]
-    operations: BTreeMap<u64, Operation>,
+    operations: Map<u64, Operation>,
     /// The number of the most recently started operation.
     #[serde(default)]
     last_operation: u64,
-    /// The state generation, for rollback detection.
-    #[serde(rename = "growth", default, skip_serializing_if = "StateGeneration::is_none")]
-    generation: StateGeneration,
+    /// The state generation of each node, for rollback detection.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    generations: Map<NodeId, StateGeneration>,
     /// Log recovery metadata that the engine needs regardless of which device is missing.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    lanes: BTreeMap<GroupId, BTreeMap<u16, LaneRecord>>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
     /// Recently deleted targets.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    deleted_targets: BTreeMap<Name, DeletedTarget>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    deleted_targets: Map<Name, DeletedTarget>,
     /// iSCSI portal groups by tag, each with the address that is or was its only portal.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    portals: BTreeMap<u16, SocketAddr>,
-    /// Derived from `volumes`.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    portals: Map<u16, SocketAddr>,
+    /// The node of each portal group.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    portal_nodes: Map<u16, NodeId>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    tokens: Map<Name, ApiToken>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    join_tokens: Map<SecretHash, JoinToken>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    intents: Map<u64, Intent>,
+    /// The number of the most recently queued intent.
+    #[serde(default)]
+    last_intent: u64,
+    #[serde(default, skip_serializing_if = "MultiMap::is_empty")]
+    tombstones: MultiMap<NodeId, Tombstone>,
+    /// The only node of format versions 1 to 3. The upgrade moves it to `nodes`.
+    #[serde(rename = "node", default, skip_serializing)]
+    legacy_node: Option<Node>,
+    /// The only generation of format version 3. The upgrade moves it to `generations`.
+    #[serde(rename = "growth", default, skip_serializing)]
+    legacy_generation: Option<StateGeneration>,
     #[serde(skip)]
-    volume_names: BTreeMap<VolumeName, VolumeId>,
+    index: Index,
+    #[serde(skip)]
+    local: LocalNode,
+}
+
+/// The node from which a state is seen. It is not replicated, so it does not affect equality.
+#[derive(Debug, Clone, Copy, Eq)]
+struct LocalNode(NodeId);
+
+impl Default for LocalNode {
+    fn default() -> Self {
+        Self(NodeId::FIRST)
+    }
+}
+
+impl PartialEq for LocalNode {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
 }
 
 impl Default for State {
@@ -114,20 +176,30 @@ impl Default for State {
         State {
             format_version: FORMAT_VERSION,
             applied: 0,
-            node: None,
-            volumes: BTreeMap::new(),
-            groups: BTreeMap::new(),
-            targets: BTreeMap::new(),
-            hosts: BTreeMap::new(),
+            cluster: None,
+            nodes: Map::default(),
+            volumes: Map::default(),
+            groups: Map::default(),
+            targets: Map::default(),
+            hosts: Map::default(),
             discovery_generation: 0,
-            devices: BTreeMap::new(),
-            operations: BTreeMap::new(),
+            devices: Map::default(),
+            operations: Map::default(),
             last_operation: 0,
-            generation: StateGeneration::default(),
-            lanes: BTreeMap::new(),
-            deleted_targets: BTreeMap::new(),
-            portals: BTreeMap::new(),
-            volume_names: BTreeMap::new(),
+            generations: Map::default(),
+            lanes: Map::default(),
+            deleted_targets: Map::default(),
+            portals: Map::default(),
+            portal_nodes: Map::default(),
+            tokens: Map::default(),
+            join_tokens: Map::default(),
+            intents: Map::default(),
+            last_intent: 0,
+            tombstones: MultiMap::default(),
+            legacy_node: None,
+            legacy_generation: None,
+            index: Index::default(),
+            local: LocalNode::default(),
         }
     }
 }
@@ -157,48 +229,60 @@ impl State {
         self.applied
     }
 
-    /// Returns this node's identity, once it is initialized.
-    pub fn node(&self) -> Option<&NodeIdentity> {
-        self.node.as_ref()
+    /// Returns the id of the local node.
+    pub fn local_node(&self) -> NodeId {
+        self.local.0
+    }
+
+    /// Sets the local node, which is [`NodeId::FIRST`] in a new or decoded state. It is not stored, hashed or
+    /// compared.
+    pub fn set_local_node(&mut self, node: NodeId) {
+        self.local = LocalNode(node);
+    }
+
+    /// Returns a copy of the state whose local node is `node`.
+    #[must_use]
+    pub fn seen_from(&self, node: NodeId) -> Self {
+        Self { local: LocalNode(node), ..self.clone() }
     }
 
     /// Returns all volumes by id.
-    pub fn volumes(&self) -> &BTreeMap<VolumeId, Volume> {
+    pub fn volumes(&self) -> &Map<VolumeId, Volume> {
         &self.volumes
     }
 
     /// Returns the ids of all volumes, ordered by name.
-    pub fn volume_names(&self) -> &BTreeMap<VolumeName, VolumeId> {
-        &self.volume_names
+    pub fn volume_names(&self) -> &Map<VolumeName, VolumeId> {
+        &self.index.volume_names
     }
 
     /// Looks up a volume by name.
     pub fn volume(&self, name: &VolumeName) -> Option<&Volume> {
-        self.volumes.get(self.volume_names.get(name)?)
+        self.volumes.get(self.index.volume_names.get(name)?)
     }
 
     /// Returns all volume groups by name.
-    pub fn groups(&self) -> &BTreeMap<Name, Group> {
+    pub fn groups(&self) -> &Map<Name, Group> {
         &self.groups
     }
 
     /// Returns all targets by name.
-    pub fn targets(&self) -> &BTreeMap<Name, Target> {
+    pub fn targets(&self) -> &Map<Name, Target> {
         &self.targets
     }
 
     /// Returns all hosts by name.
-    pub fn hosts(&self) -> &BTreeMap<Name, Host> {
+    pub fn hosts(&self) -> &Map<Name, Host> {
         &self.hosts
     }
 
     /// Returns all devices by UUID.
-    pub fn devices(&self) -> &BTreeMap<Uuid, Device> {
+    pub fn devices(&self) -> &Map<Uuid, Device> {
         &self.devices
     }
 
     /// Returns running and recently ended operations by number.
-    pub fn operations(&self) -> &BTreeMap<u64, Operation> {
+    pub fn operations(&self) -> &Map<u64, Operation> {
         &self.operations
     }
 
@@ -226,7 +310,8 @@ impl State {
 
     /// Returns the targets and namespace ids through which `volume` is exported.
     pub fn attachments(&self, volume: VolumeId) -> Vec<(&Name, u32)> {
-        self.targets.values().filter_map(|target| Some((&target.name, target.nsid_of(volume)?))).collect()
+        let targets = self.index.attachments.get(&volume).into_iter().flatten();
+        targets.map(|(target, nsid)| (target, *nsid)).collect()
     }
 
     /// Returns the canonical serialized form: JSON with fields and keys in a fixed order.
@@ -243,15 +328,34 @@ impl State {
             return Err(DecodeError::Version { found: format_version });
         }
         let mut state: State = serde_json::from_slice(bytes).map_err(malformed)?;
-        // Index by map key. The check below verifies that the keys match the volumes' ids.
-        state.volume_names = state.volumes.iter().map(|(id, volume)| (volume.name.clone(), *id)).collect();
-        if format_version == 1 {
-            state.assign_group_ids();
-        }
-        state.allocate_missing_ana_group_ids();
-        state.format_version = FORMAT_VERSION;
-        state.check().map_err(DecodeError::Inconsistent)?;
+        // Lookups through the indexes rely on the keys.
+        state.check_keys().map_err(DecodeError::Inconsistent)?;
+        state.index = Index::build(&state);
+        state.upgrade();
+        state.check_objects().map_err(DecodeError::Inconsistent)?;
         Ok(state)
+    }
+
+    /// Converts a decoded state to the current format version.
+    fn upgrade(&mut self) {
+        if self.format_version == 1 {
+            self.assign_group_ids();
+            self.index = Index::build(self);
+        }
+        self.allocate_missing_ana_group_ids();
+        if let Some(node) = self.legacy_node.take() {
+            self.nodes.insert(NodeId::FIRST, node);
+        }
+        if let Some(generation) = self.legacy_generation.take() {
+            self.generations.insert(NodeId::FIRST, generation);
+        }
+        if self.format_version < 4 {
+            self.portal_nodes = self.portals.keys().map(|tag| (*tag, NodeId::FIRST)).collect();
+            for (id, operation) in self.operations.clone().iter().filter(|(_, it)| it.is_running()) {
+                self.operations.insert(*id, Operation { pending: NodeId::only_first(), ..operation.clone() });
+            }
+        }
+        self.format_version = FORMAT_VERSION;
     }
 
     /// Returns true if `bytes`, which must be decodable, have an earlier format version.

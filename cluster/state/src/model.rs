@@ -21,9 +21,10 @@ use super::storage::snapshot::Origin;
 /// | 1 | first form |
 /// | 2 | devices, operations; identity, policy and snapshots of groups; origin of volumes; CHAP of hosts |
 /// | 3 | state generation; deleted targets |
+/// | 4 | cluster, nodes and tokens; the node of each device, group, operation, portal and generation; intents |
 ///
 /// Earlier versions are upgraded when read. An earlier release rejects a later version by its number.
-pub const FORMAT_VERSION: u32 = 3;
+pub const FORMAT_VERSION: u32 = 4;
 /// The oldest supported format version.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 
@@ -140,18 +141,6 @@ impl AnaState {
             AnaState::Change => "change",
         }
     }
-}
-
-/// This node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct NodeIdentity {
-    /// Never changes.
-    pub id: Uuid,
-    /// Name in the cluster.
-    pub name: Name,
-    /// When it was first started, in milliseconds since 1970 UTC.
-    pub created_ms: u64,
 }
 
 /// The saved persistent reservation state of a volume, so that it survives a power loss.

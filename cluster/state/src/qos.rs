@@ -123,21 +123,19 @@ impl State {
     pub(super) fn set_volume_limits(&mut self, name: &VolumeName, change: &QosChange) -> Outcome {
         let found = self.find_volume(name)?;
         let (id, limits): (VolumeId, _) = (found.id, found.limits.changed(change)?);
-        let volume = self.volumes.get_mut(&id).expect("it was found");
-        if volume.limits == limits {
+        if found.limits == limits {
             return Ok(Vec::new());
         }
-        volume.limits = limits;
+        self.update_volume(id, |volume| volume.limits = limits);
         Ok(vec![Event::VolumeLimitsChanged { volume: id }])
     }
 
     pub(super) fn set_host_limits(&mut self, name: &Name, change: &QosChange) -> Outcome {
         let limits = self.find_host(name)?.limits.changed(change)?;
-        let host = self.hosts.get_mut(name).expect("it was found");
-        if host.limits == limits {
+        if self.hosts[name].limits == limits {
             return Ok(Vec::new());
         }
-        host.limits = limits;
+        self.update_host(name, |host| host.limits = limits);
         Ok(vec![Event::HostLimitsChanged { host: name.clone() }])
     }
 }

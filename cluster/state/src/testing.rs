@@ -7,6 +7,11 @@ use super::*;
 /// A state written by a release that supported only format version 1.
 pub const VERSION_1: &str = include_str!("tests/version1.json");
 
+pub const TIME_MS: u64 = 1_790_000_000_000;
+pub const N1: NodeId = NodeId(1);
+pub const N2: NodeId = NodeId(2);
+pub const N3: NodeId = NodeId(3);
+
 pub fn name(text: &str) -> Name {
     Name::parse(text).unwrap()
 }
@@ -16,7 +21,7 @@ pub fn volume_name(text: &str) -> VolumeName {
 }
 
 pub fn command(action: Action) -> Command {
-    Command { time_ms: 1_790_000_000_000, action }
+    Command { time_ms: TIME_MS, action }
 }
 
 /// Returns a 1 MiB memory volume whose UUID is derived from its name.
@@ -116,6 +121,82 @@ pub fn expect_error(state: &mut State, action: Action) -> ApiError {
     assert_eq!(error.request, action.describe());
     assert!(!error.cause.is_empty());
     error
+}
+
+pub fn new_cluster(text: &str) -> Cluster {
+    let ca_key = SecretKey::new(SecretHash::of(text.as_bytes()).0);
+    Cluster { id: id_of(text), ca_certificate: text.into(), ca_key }
+}
+
+/// Returns a node with all roles, named `n` and its id.
+pub fn new_node(node_id: NodeId) -> NewNode {
+    let text = format!("n{node_id}");
+    let public_key = PublicKey(SecretHash::of(text.as_bytes()).0);
+    NewNode { node_id, id: id_of(&text), name: name(&text), public_key, profile: NodeProfile::default() }
+}
+
+/// Returns a 1 TiB device whose UUID is derived from its node and path.
+pub fn device_on(node: NodeId, path: &str) -> NewDevice {
+    NewDevice { id: id_of(&format!("{node}{path}")), ..new_device(path) }
+}
+
+/// Returns a cluster of the nodes 1 to `count`.
+pub fn cluster_of(count: u64) -> State {
+    let mut state = State::default();
+    state.found(new_cluster("cluster"), new_node(N1), TIME_MS).unwrap();
+    for node in (2..=count).map(NodeId) {
+        let hash = SecretHash::of(&node.0.to_le_bytes());
+        perform(&mut state, N1, Action::CreateJoinToken { hash, expires_at_ms: TIME_MS + 1 });
+        perform(&mut state, node, Action::JoinNode { token: hash, node: new_node(node) });
+    }
+    state
+}
+
+/// Returns a cluster of 3. Nodes 1 and 2 each have a device `/d` and a log-structured volume, `v1` and `v2`.
+pub fn cluster_with_volumes() -> State {
+    let mut state = cluster_of(3);
+    for node in [N1, N2] {
+        perform(&mut state, node, Action::AddDevice(device_on(node, "/d")));
+        perform(&mut state, node, Action::CreateVolume(log_volume(&format!("v{node}"))));
+    }
+    state
+}
+
+pub fn propose(state: &mut State, node: NodeId, change: Change) -> Result<Effects, ApiError> {
+    state.apply_proposal(node, &Proposal { time_ms: TIME_MS, change })
+}
+
+/// Submits `action` through `node`, which can reach all nodes.
+pub fn submit(state: &mut State, node: NodeId, action: Action) -> Result<Effects, ApiError> {
+    let placement = Placement { node: None, reachable: state.nodes().keys().copied().collect() };
+    propose(state, node, Change::submit(state, action, placement))
+}
+
+/// Returns the result that a node with a faultless data plane reports for `intent`.
+pub fn result_of(state: &State, intent: &Intent) -> Change {
+    let result = state.preview(intent).map(|_| state.provisional(intent.action.clone()));
+    Change::Finish { intent: intent.id, epoch: state.epoch_of(&intent.action), result }
+}
+
+/// Finishes all intents, and returns the events.
+pub fn finish_all(state: &mut State) -> Vec<Event> {
+    let mut events = Vec::new();
+    while let Some((_, intent)) = state.intents().first_key_value() {
+        let (node, change) = (intent.node, result_of(state, intent));
+        events.extend(propose(state, node, change).unwrap().events);
+    }
+    events
+}
+
+/// Submits an action that must succeed, finishes all intents, and returns the events of the action.
+pub fn perform(state: &mut State, node: NodeId, action: Action) -> Vec<Event> {
+    let mut events = submit(state, node, action).unwrap().events;
+    events.extend(finish_all(state));
+    events.retain(|event| match event {
+        Event::IntentEnded { error: Some(error), .. } => panic!("{error:?}"),
+        event => !matches!(event, Event::IntentQueued { .. } | Event::IntentEnded { .. }),
+    });
+    events
 }
 
 pub use uuid::Uuid;

@@ -290,7 +290,7 @@ impl Home {
         id: Uuid,
         force: bool,
         node: Uuid,
-        known: &BTreeMap<Uuid, state::Device>,
+        known: &state::Map<Uuid, state::Device>,
     ) -> Result<(), Reason> {
         let device = device.attach(&self.env).map_err(failed)?;
         if force {
@@ -322,7 +322,7 @@ impl Home {
         &self,
         device: &Device,
         node: Uuid,
-        known: &BTreeMap<Uuid, state::Device>,
+        known: &state::Map<Uuid, state::Device>,
     ) -> bool {
         let options = StoreOptions {
             cluster: Some(node),

@@ -1,6 +1,6 @@
 //! Telling pool devices from other disks before anything is written to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl Home {
 
 /// Refuses to overwrite a disk with the superblock of device `id`, if that is in use among `devices`.
 pub(in crate::node) fn check_not_member(
-    devices: &BTreeMap<Uuid, state::Device>,
+    devices: &state::Map<Uuid, state::Device>,
     id: Uuid,
 ) -> Result<(), Reason> {
     let Some(device) = devices.get(&id).filter(|device| device.is_open()) else { return Ok(()) };
@@ -44,7 +44,7 @@ pub(in crate::node) fn check_not_member(
 
 /// Explains why a disk was not formatted. `--force` is mentioned last, and not at all where the data is
 /// likely to be wanted.
-pub(super) fn not_formatted(error: &FormatError, devices: &BTreeMap<Uuid, state::Device>) -> Reason {
+pub(super) fn not_formatted(error: &FormatError, devices: &state::Map<Uuid, state::Device>) -> Reason {
     let next = match error {
         FormatError::AlreadyFormatted { device, .. } => match check_not_member(devices, *device) {
             Err(reason) => return reason,

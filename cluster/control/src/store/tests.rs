@@ -285,11 +285,11 @@ fn other_versions_are_rejected_unmodified() {
         open_bytes(&fs::read(bench.path()).unwrap()).0.unwrap_err()
     };
     let snapshot = String::from_utf8(State::default().encode()).unwrap();
-    let later = snapshot.replacen("\"format_version\":3", "\"format_version\":4", 1);
+    let later = snapshot.replacen("\"format_version\":4", "\"format_version\":5", 1);
     assert_ne!(snapshot, later);
     let error = set("snapshot", later.as_bytes());
     assert!(matches!(error, StoreError::Version { .. }), "{error}");
-    assert!(error.to_string().contains("version 4"), "{error}");
+    assert!(error.to_string().contains("version 5"), "{error}");
     let error = set("format", b"7");
     assert!(error.to_string().contains("version 7"), "{error}");
     let error = error.to_api_error("start the node", true);

@@ -21,12 +21,9 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Invalid, "that NQN is reserved for discovery"));
         }
         let exists = |cause: String| Err(Reason::new(ApiErrorKind::Exists, cause));
-        for other in self.hosts.values() {
-            if let Some(nqn) = nqn.filter(|nqn| other.nqn.as_ref() == Some(nqn)) {
-                return exists(format!("host {} has the NQN {nqn}", other.name));
-            }
-            if let Some(iqn) = iqn.filter(|iqn| other.iqn.as_ref() == Some(iqn)) {
-                return exists(format!("host {} has the IQN {iqn}", other.name));
+        for (kind, key) in [("NQN", nqn.map(Nqn::to_string)), ("IQN", iqn.map(Iqn::to_string))] {
+            if let Some((key, other)) = key.and_then(|key| self.index.host_keys.get_key_value(&key)) {
+                return exists(format!("host {other} has the {kind} {key}"));
             }
         }
         Ok(())
@@ -51,9 +48,10 @@ impl State {
             .hint("add a separate host for the new name with `ashlar host add`"));
         }
         self.check_names(nqn, iqn)?;
-        let host = self.hosts.get_mut(name).expect("found above");
-        host.nqn = host.nqn.take().or(nqn.cloned());
-        host.iqn = host.iqn.take().or(iqn.cloned());
+        self.update_host(name, |host| {
+            host.nqn = host.nqn.take().or(nqn.cloned());
+            host.iqn = host.iqn.take().or(iqn.cloned());
+        });
         Ok(vec![Event::HostChanged { host: name.clone() }, self.discovery_changed()])
     }
 
@@ -77,8 +75,8 @@ impl State {
             check_chap(new.iqn.is_some(), chap)?;
         }
         check_limits(&new.limits)?;
-        if let Some(other) = self.hosts.values().find(|other| other.id == new.id) {
-            return exists(format!("host {} has the same UUID", other.name));
+        if let Some(other) = self.index.host_keys.get(&new.id.to_string()) {
+            return exists(format!("host {other} has the same UUID"));
         }
         self.hosts.insert(
             new.name.clone(),
@@ -92,19 +90,21 @@ impl State {
                 created_ms: time_ms,
             },
         );
+        self.index.host(&self.hosts[&new.name], true);
         Ok(vec![Event::HostCreated { host: new.name.clone() }])
     }
 
     pub(crate) fn delete_host(&mut self, name: &Name) -> Outcome {
         self.find_host(name)?;
-        if let Some(target) = self.targets.values().find(|target| target.access.hosts.contains(name)) {
+        if let Some(target) = self.targets_allowing(name).next() {
             return Err(Reason::new(
                 ApiErrorKind::InUse,
                 format!("it is on the allow list of target {}", target.name),
             )
             .hint(format!("ashlar target deny {} {name}", target.name)));
         }
-        self.hosts.remove(name);
+        let host = self.hosts.remove(name).expect("found above");
+        self.index.host(&host, false);
         Ok(vec![Event::HostDeleted { host: name.clone() }])
     }
 
@@ -114,6 +114,7 @@ impl State {
         if !self.target_mut(target).access.hosts.insert(host.clone()) {
             return Ok(Vec::new());
         }
+        self.index.allowing_targets.set(host.clone(), target.clone(), true);
         Ok(self.access_changed(target))
     }
 
@@ -127,6 +128,7 @@ impl State {
             )
             .hint(format!("ashlar target show {target}")));
         }
+        self.index.allowing_targets.set(host.clone(), target.clone(), false);
         Ok(self.access_changed(target))
     }
 

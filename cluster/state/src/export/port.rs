@@ -5,8 +5,8 @@
 //!
 //! | Identifier | Identifies | Unique |
 //! |---|---|---|
-//! | portal group tag | an address of `[iscsi] listen` | in the node |
-//! | relative target port identifier | a target at a portal group | in the node, while any are free |
+//! | portal group tag | an address of `[iscsi] listen` | in the cluster |
+//! | relative target port identifier | a target at a portal group | in the cluster, while any are free |
 //! | target port group | a volume group in a target | among the targets with that volume group |
 
 use core::net::SocketAddr;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use crate::machine::apply::Outcome;
 use crate::machine::invariants::ensure;
 use crate::model::Target;
-use crate::{Event, Name, State};
+use crate::{ApiErrorKind, Event, Map, Name, NodeId, Reason, State};
 
 /// Minimum size of the contiguous block of port identifiers per target.
 const BLOCK_LEN_MIN: u16 = 4;
@@ -36,33 +36,18 @@ pub struct ScsiPortIds {
     pub port_group_offset: u16,
 }
 
-/// The set of identifiers in use, from 1 to 65535.
-struct UsedIds(Vec<bool>, usize);
-
-impl UsedIds {
-    fn new(numbers: impl Iterator<Item = u16>) -> Self {
-        let mut used = Self(vec![false; 1 << 16], 0);
-        numbers.for_each(|number| used.add(number));
-        used
-    }
-
-    fn add(&mut self, number: u16) {
-        self.1 += usize::from(!std::mem::replace(&mut self.0[usize::from(number)], true));
-    }
-
-    /// Allocates the first free identifier of `candidates`, or else the next free one after its first entry.
-    /// Returns that first entry if none is free.
-    fn take(&mut self, mut candidates: impl Iterator<Item = u16> + Clone) -> u16 {
-        let first = candidates.clone().next().unwrap_or(1);
-        if self.1 == usize::from(u16::MAX) {
-            return first;
-        }
-        let is_free = |number: &u16| !self.0[usize::from(*number)];
-        let found = candidates.find(is_free).or_else(|| (first..=u16::MAX).chain(1..first).find(is_free));
-        let number = found.unwrap_or(first);
-        self.add(number);
-        number
-    }
+/// Allocates an identifier from 1 to 65535 and counts it in `used`: the first free one of `candidates`, or
+/// else the next free one after its first entry, or that entry if none is free.
+fn take_id(used: &mut Map<u16, usize>, mut candidates: impl Iterator<Item = u16> + Clone) -> u16 {
+    let first = candidates.clone().next().unwrap_or(1);
+    let is_free = |number: &u16| !used.contains_key(number);
+    let number = if used.len() == usize::from(u16::MAX) {
+        first
+    } else {
+        candidates.find(is_free).or_else(|| (first..=u16::MAX).chain(1..first).find(is_free)).unwrap_or(first)
+    };
+    used.update(number, |users| *users += 1);
+    number
 }
 
 /// Returns a target's candidate port identifiers at the portal group `tag`, in order of preference.
@@ -80,15 +65,29 @@ fn candidate_offsets(id: Uuid) -> impl Iterator<Item = u16> + Clone {
 }
 
 impl State {
-    /// Returns the address of each portal group, by tag.
-    pub fn portals(&self) -> &BTreeMap<u16, SocketAddr> {
+    /// Returns the address of each portal group of the cluster, by tag.
+    pub fn portals(&self) -> &Map<u16, SocketAddr> {
         &self.portals
     }
 
-    /// Returns the portal group tag of each address in `listen`. A known address keeps its tag at any
-    /// position. A new one gets its position in the list as its tag, or else the first free tag.
+    /// Returns the node of each portal group, by tag.
+    pub fn portal_nodes(&self) -> &Map<u16, NodeId> {
+        &self.portal_nodes
+    }
+
+    /// Returns the tags of the portal groups of other nodes than the local one.
+    fn foreign_tags(&self) -> BTreeSet<u16> {
+        self.portal_nodes
+            .iter()
+            .filter(|(_, node)| **node != self.local_node())
+            .map(|(tag, _)| *tag)
+            .collect()
+    }
+
+    /// Returns the portal group tag of each of the local node's addresses in `listen`. A known address keeps
+    /// its tag at any position. A new one gets its position in the list as its tag, or else the first free tag.
     pub fn portal_tags(&self, listen: &[SocketAddr]) -> Vec<u16> {
-        let mut taken = BTreeSet::new();
+        let mut taken = self.foreign_tags();
         let known = |address: &SocketAddr| {
             let own = self.portals.iter().find(|(tag, at)| *at == address && !taken.contains(*tag));
             own.map(|(&tag, _)| tag).filter(|&tag| taken.insert(tag))
@@ -116,40 +115,44 @@ impl State {
     /// Records the portals. An address that is no longer listed may return, so it keeps its tag until another
     /// address needs it.
     pub(crate) fn set_portals(&mut self, listen: &[SocketAddr]) -> Outcome {
+        if self.foreign_tags().len() + listen.len() >= usize::from(u16::MAX) {
+            return Err(Reason::new(
+                ApiErrorKind::Limit,
+                "there are more iSCSI portals than portal group tags",
+            ));
+        }
         if self.has_portals(listen) {
             return Ok(Vec::new());
         }
         let tags = self.portal_tags(listen);
-        self.portals.extend(tags.into_iter().zip(listen.iter().copied()));
-        self.assign_port_ids();
+        for (tag, address) in tags.into_iter().zip(listen) {
+            self.portals.insert(tag, *address);
+            self.portal_nodes.insert(tag, self.local_node());
+        }
+        // Oldest first, so that states of earlier releases get the identifiers that those releases computed at
+        // every startup.
+        let mut targets: Vec<_> =
+            self.targets.values().map(|target| (target.created_ms, target.id, target.name.clone())).collect();
+        targets.sort_unstable();
+        for (_, _, name) in targets {
+            self.assign_port_ids(&name);
+        }
         Ok(vec![Event::PortalsChanged])
     }
 
-    /// Assigns identifiers to all ports that have none, oldest target first. Does nothing until the node has
-    /// recorded its listen addresses. States of earlier releases then get the identifiers that those releases
-    /// computed at every startup.
-    pub(crate) fn assign_port_ids(&mut self) {
+    /// Assigns identifiers to the ports of a target that have none. Does nothing while there are no portals.
+    pub(crate) fn assign_port_ids(&mut self, name: &Name) {
         let Some((&last, _)) = self.portals.last_key_value() else { return };
-        let needs_ids = |target: &&Target| {
-            target.port_ids.as_ref().is_none_or(|numbers| numbers.ports.len() < self.portals.len())
-        };
-        let pending = self.targets.values().filter(needs_ids);
-        let mut pending: Vec<(u64, Uuid, Name)> =
-            pending.map(|target| (target.created_ms, target.id, target.name.clone())).collect();
-        pending.sort_unstable();
-        let numbers = || self.targets.values().filter_map(|target| target.port_ids.as_ref());
-        let mut ports = UsedIds::new(numbers().flat_map(|numbers| numbers.ports.values().copied()));
-        let mut groups = UsedIds::new(numbers().map(|numbers| numbers.port_group_offset));
         let block_len = last.checked_next_power_of_two().unwrap_or(u16::MAX).max(BLOCK_LEN_MIN);
-        for (_, id, name) in pending {
-            let target = self.targets.get_mut(&name).expect("listed above");
-            let numbers = target.port_ids.get_or_insert_with(|| ScsiPortIds {
-                ports: BTreeMap::new(),
-                port_group_offset: groups.take(candidate_offsets(id)),
-            });
-            for &tag in self.portals.keys() {
-                numbers.ports.entry(tag).or_insert_with(|| ports.take(candidate_ports(id, tag, block_len)));
-            }
+        let target = self.targets.get_mut(name).expect("the target exists");
+        let (id, index) = (target.id, &mut self.index);
+        let numbers = target.port_ids.get_or_insert_with(|| ScsiPortIds {
+            ports: BTreeMap::new(),
+            port_group_offset: take_id(&mut index.port_group_offsets, candidate_offsets(id)),
+        });
+        for &tag in self.portals.keys() {
+            let take = || take_id(&mut index.ports, candidate_ports(id, tag, block_len));
+            numbers.ports.entry(tag).or_insert_with(take);
         }
     }
 
@@ -157,9 +160,7 @@ impl State {
         let Some(numbers) = &target.port_ids else {
             return ensure(self.portals.is_empty(), || "its ports have no identifiers".into());
         };
-        ensure(numbers.ports.keys().eq(self.portals.keys()), || {
-            "its ports do not match the node's portals".into()
-        })?;
+        ensure(numbers.ports.keys().eq(self.portals.keys()), || "its ports do not match the portals".into())?;
         let zero = numbers.port_group_offset == 0 || numbers.ports.values().any(|port| *port == 0);
         ensure(!zero, || "a port has identifier 0".into())
     }
@@ -171,9 +172,9 @@ mod tests {
 
     #[test]
     fn ids_are_shared_only_when_exhausted() {
-        let mut used = UsedIds::new((1..=u16::MAX).filter(|number| *number != 7));
+        let mut used = (1..=u16::MAX).filter(|number| *number != 7).map(|number| (number, 1)).collect();
         let candidates = || candidate_ports(Uuid::from_u128(9), 1, 4);
-        assert_eq!(used.take(candidates()), 7);
-        assert_eq!(used.take(candidates()), 37);
+        assert_eq!(take_id(&mut used, candidates()), 7);
+        assert_eq!(take_id(&mut used, candidates()), 37);
     }
 }

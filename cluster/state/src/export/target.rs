@@ -62,6 +62,7 @@ impl State {
     }
 
     /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
+    /// The caller must update the index entries of the fields that it changes.
     pub(crate) fn target_mut(&mut self, name: &Name) -> &mut Target {
         self.targets.get_mut(name).expect("the caller checked that it exists")
     }
@@ -86,17 +87,16 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Invalid, "the UUID must not be nil"));
         }
         let serial = serial(new.id);
-        for other in self.targets.values() {
-            if other.nqn == nqn {
-                return exists(format!("target {} has the NQN {nqn}", other.name));
-            }
-            if other.iqn == iqn {
-                let cause = format!("target {} has the IQN {iqn}", other.name);
-                return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another IQN with --iqn"));
-            }
-            if other.id == new.id || other.serial == serial {
-                return exists(format!("target {} has the same UUID", other.name));
-            }
+        let user_of = |key: &str| self.index.target_keys.get(&key.to_owned());
+        if let Some(other) = user_of(nqn.as_str()) {
+            return exists(format!("target {other} has the NQN {nqn}"));
+        }
+        if let Some(other) = user_of(iqn.as_str()) {
+            let cause = format!("target {other} has the IQN {iqn}");
+            return Err(Reason::new(ApiErrorKind::Exists, cause).hint("choose another IQN with --iqn"));
+        }
+        if let Some(other) = user_of(&serial).or_else(|| user_of(&new.id.to_string())) {
+            return exists(format!("target {other} has the same UUID"));
         }
         check_listen(&new.listen)?;
 
@@ -120,7 +120,8 @@ impl State {
                 created_ms: time_ms,
             },
         );
-        self.assign_port_ids();
+        self.index.target(&self.targets[&new.name], true);
+        self.assign_port_ids(&new.name);
         Ok(vec![Event::TargetCreated { target: new.name.clone() }, self.discovery_changed()])
     }
 
@@ -138,6 +139,7 @@ impl State {
                 .hint(format!("ashlar target detach {name} {volume}, or delete with --force")));
         }
         let target = self.targets.remove(name).expect("found above");
+        self.index.target(&target, false);
         self.record_deleted_target(&target);
         let mut events: Vec<Event> = target
             .namespaces
@@ -224,6 +226,7 @@ impl State {
         target.no_write_cache = no_write_cache;
         target.namespaces.insert(nsid, volume);
         target.set_last_nsid(last);
+        self.index.attachment(volume, target_name, Some(nsid));
         Ok(vec![Event::NamespaceAttached { target: target_name.clone(), nsid, volume }])
     }
 
@@ -242,6 +245,7 @@ impl State {
         let last = target.last_nsid();
         target.namespaces.remove(&nsid);
         target.set_last_nsid(last);
+        self.index.attachment(volume, target_name, None);
         let group = name.group();
         if !self.has_group(&self.targets[target_name], &group) {
             let group_id = self.groups[&group].id;

@@ -5,7 +5,7 @@
 
 use crate::{Action, ApiErrorKind, Reason, State};
 
-/// Maximum number of SCSI target ports of a node. Reservations identify ports by a 16-bit relative
+/// Maximum number of SCSI target ports of a cluster. Reservations identify ports by a 16-bit relative
 /// identifier.
 const TARGET_PORTS_MAX: usize = u16::MAX as usize;
 

@@ -1,30 +1,47 @@
-//! The single entry point for state changes.
+//! The dispatch of actions to their rules.
 
 use strsim::levenshtein;
 
-use crate::{Action, ApiError, ApiErrorKind, Command, Event, Name, NodeIdentity, Reason, State};
+use crate::{Action, ApiError, ApiErrorKind, Command, Event, NodeId, Reason, State};
 
 /// Result of a rule: the events of its change, or the reason for rejecting it.
 ///
-/// Every rule validates before it mutates, so an error leaves the state unchanged.
+/// A rule acts on behalf of the local node. Every rule validates before it mutates, so an error leaves the state unchanged.
 pub(crate) type Outcome = Result<Vec<Event>, Reason>;
 
 impl State {
-    /// Applies `command` and returns the resulting events.
+    /// Applies `command` at once and returns the resulting events. The caller does the data plane's part
+    /// around it, so there are no intents or tombstones. New groups and devices belong to the local node.
     ///
     /// A command whose effect is already in place succeeds without events. On error the state is unchanged,
     /// including [`State::applied`].
     pub fn apply(&mut self, command: &Command) -> Result<Vec<Event>, ApiError> {
-        let events = self.dispatch(command).map_err(|reason| reason.into_error(command.action.describe()))?;
-        self.applied += 1;
-        self.advance_generation(&events);
-        debug_assert_eq!(self.check(), Ok(()), "after {command:?}");
-        Ok(events)
+        let Command { time_ms, action } = command;
+        let node = self.node_of(action).unwrap_or(self.local_node());
+        self.transition(node, |state| state.dispatch(action, *time_ms))
+            .map_err(|reason| reason.into_error(action.describe()))
     }
 
-    fn dispatch(&mut self, command: &Command) -> Outcome {
-        let time_ms = command.time_ms;
-        match &command.action {
+    /// Runs `rule` with `node` as the local node, and counts it as one command if it succeeds.
+    pub(crate) fn transition(&mut self, node: NodeId, rule: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
+        let local = self.local_node();
+        self.set_local_node(node);
+        let outcome = rule(self);
+        if let Ok(events) = &outcome {
+            self.applied += 1;
+            self.advance_generation(events);
+        }
+        self.set_local_node(local);
+        // The check takes linear time, so tests that build large states must call it themselves.
+        #[cfg(test)]
+        if outcome.as_ref().is_ok_and(|events| !events.is_empty()) && self.applied < 64 {
+            assert_eq!(self.check(), Ok(()), "after {outcome:?}");
+        }
+        outcome
+    }
+
+    pub(crate) fn dispatch(&mut self, action: &Action, time_ms: u64) -> Outcome {
+        match action {
             Action::AddDevice(new) => self.add_device(new, time_ms),
             Action::AllowHost { target, host } => self.allow_host(target, host),
             Action::AttachVolume { target, volume, nsid } => self.attach_volume(target, volume, *nsid),
@@ -49,16 +66,16 @@ impl State {
             Action::FinishOperation { operation, failure } => {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
-            Action::InitNode { id, name } => {
-                if let Some(node) = &self.node {
-                    return Err(Reason::new(
-                        ApiErrorKind::Exists,
-                        format!("the node is already initialized as {}", node.name),
-                    ));
-                }
-                self.node = Some(NodeIdentity { id: *id, name: name.clone(), created_ms: time_ms });
-                Ok(vec![Event::NodeNamed { name: name.clone() }])
+            Action::InitCluster(cluster) => self.init_cluster(cluster),
+            Action::InitNode { id, name } => self.init_node(*id, name, time_ms),
+            Action::CreateJoinToken { hash, expires_at_ms } => {
+                self.create_join_token(*hash, *expires_at_ms, time_ms)
             }
+            Action::JoinNode { token, node } => self.join_node(token, node, time_ms),
+            Action::UpdateNode { node, change } => self.update_node(*node, change),
+            Action::CreateToken(new) => self.create_token(new, time_ms),
+            Action::RevokeToken { token } => self.revoke_token(token),
+            Action::StopCheck { operation } => self.stop_check(*operation, time_ms),
             Action::UpdateLane { group, lane, update } => self.update_lane(*group, *lane, update),
             Action::SetPortals { listen } => self.set_portals(listen),
             Action::RebuildReplicas => self.rebuild_replicas(time_ms),
@@ -88,17 +105,6 @@ impl State {
             }
             Action::SetVolumeLimits { volume, change } => self.set_volume_limits(volume, change),
         }
-    }
-
-    fn rename_node(&mut self, name: &Name) -> Outcome {
-        let Some(node) = &mut self.node else {
-            return Err(Reason::new(ApiErrorKind::NotFound, "the node is not initialized yet"));
-        };
-        if node.name == *name {
-            return Ok(Vec::new());
-        }
-        node.name = name.clone();
-        Ok(vec![Event::NodeNamed { name: name.clone() }])
     }
 
     /// Increments the discovery generation counter and returns the event for it.

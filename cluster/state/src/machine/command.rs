@@ -15,6 +15,7 @@ use crate::qos::{QosChange, QosLimits};
 use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
+use crate::{Cluster, NewNode, NewToken, NodeChange, NodeId, SecretHash};
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
 /// deterministic.
@@ -292,12 +293,47 @@ pub enum Action {
         /// The volume.
         volume: VolumeId,
     },
-    /// Record the end of an operation. Submitted by the node.
+    /// Record the end of a node's part of an operation. Submitted by the node.
     FinishOperation {
         /// Its number.
         operation: u64,
         /// The cause, if the operation failed.
         failure: Option<String>,
+    },
+    /// End a check without waiting for the nodes that have not reported.
+    StopCheck {
+        /// The check's operation.
+        operation: u64,
+    },
+    /// Give the cluster its identity, once.
+    InitCluster(Cluster),
+    /// Create a token that admits one node, and drop expired ones.
+    CreateJoinToken {
+        /// Hash of the secret, which the submitter generates.
+        hash: SecretHash,
+        /// The time from which the token is refused, in milliseconds since 1970 UTC.
+        expires_at_ms: u64,
+    },
+    /// Redeem a join token and register its node. Changes nothing if the same key has already redeemed it.
+    JoinNode {
+        /// Hash of the token's secret.
+        token: SecretHash,
+        /// The node.
+        node: NewNode,
+    },
+    /// Change a node's record.
+    UpdateNode {
+        /// The node.
+        node: NodeId,
+        /// The fields to change.
+        change: NodeChange,
+    },
+    /// Create an API token.
+    CreateToken(NewToken),
+    /// Revoke an API token.
+    RevokeToken {
+        /// The token.
+        token: Name,
     },
     /// Give the node its identity, once.
     InitNode {
@@ -435,7 +471,8 @@ pub enum Action {
     SetReservation {
         /// The volume.
         volume: VolumeId,
-        /// From 1. Must be larger than the saved one; equal is accepted when the blob is equal, too.
+        /// From 1. Must be larger than the saved one; equal is accepted when the blob is equal, too. In a
+        /// [`Proposal`](crate::Proposal), 0 stands for the next generation.
         generation: u64,
         /// The target's encoding.
         #[serde(with = "hex")]
@@ -479,6 +516,13 @@ impl Action {
             Action::DrainDevice { device } => format!("drain device {device}"),
             Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
             Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
+            Action::StopCheck { operation } => format!("stop operation {operation}"),
+            Action::InitCluster(_) => "initialise the cluster".to_owned(),
+            Action::CreateJoinToken { .. } => "create a join token".to_owned(),
+            Action::JoinNode { node, .. } => format!("add node {} to the cluster", node.name),
+            Action::UpdateNode { node, .. } => format!("change node {node}"),
+            Action::CreateToken(new) => format!("create token {}", new.name),
+            Action::RevokeToken { token } => format!("revoke token {token}"),
             Action::InitNode { name, .. } => format!("initialise node {name}"),
             Action::GrowDevice { device, size_bytes } => {
                 format!("grow device {device} to {size_bytes} bytes")
@@ -544,6 +588,13 @@ impl Action {
             Action::DrainDevice { .. } => "drain_device",
             Action::FailDevice { .. } => "fail_device",
             Action::FinishOperation { .. } => "finish_operation",
+            Action::StopCheck { .. } => "stop_check",
+            Action::InitCluster(_) => "init_cluster",
+            Action::CreateJoinToken { .. } => "create_join_token",
+            Action::JoinNode { .. } => "join_node",
+            Action::UpdateNode { .. } => "update_node",
+            Action::CreateToken(_) => "create_token",
+            Action::RevokeToken { .. } => "revoke_token",
             Action::InitNode { .. } => "init_node",
             Action::GrowDevice { .. } => "grow_device",
             Action::LoseDevice { .. } => "lose_device",

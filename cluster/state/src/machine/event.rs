@@ -5,6 +5,7 @@ use uuid::Uuid;
 use crate::model::{AnaState, Backing, Volume, VolumeId};
 use crate::names::object::{Name, VolumeName};
 use crate::storage::group::GroupId;
+use crate::{ApiError, NodeId};
 
 /// One change. The events of a command must be handled in order. The state that is delivered with them
 /// already reflects all of them.
@@ -156,6 +157,70 @@ pub enum Event {
         nsid: u32,
         /// The volume.
         volume: VolumeId,
+    },
+    /// The cluster got its identity.
+    ClusterInitialized,
+    /// A join token was created.
+    JoinTokenCreated,
+    /// A node was registered.
+    NodeJoined {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node has left the cluster.
+    NodeRemoved {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node's record changed.
+    NodeChanged {
+        /// The node.
+        node: NodeId,
+    },
+    /// An API token was created.
+    TokenCreated {
+        /// Its name.
+        token: Name,
+    },
+    /// An API token was revoked.
+    TokenRevoked {
+        /// The name it had.
+        token: Name,
+    },
+    /// An action was queued for a node.
+    IntentQueued {
+        /// The intent's number.
+        intent: u64,
+        /// The node that must perform it.
+        node: NodeId,
+    },
+    /// An intent has ended. The events of its action precede this one.
+    IntentEnded {
+        /// The number it had.
+        intent: u64,
+        /// The node that submitted it.
+        origin: NodeId,
+        /// The node that was responsible for it.
+        node: NodeId,
+        /// The error, if it failed or was cancelled.
+        error: Option<ApiError>,
+    },
+    /// A node has data to release.
+    TombstoneAdded {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node has released data.
+    TombstonesCleared {
+        /// The node.
+        node: NodeId,
+    },
+    /// A node has finished its part of an operation that other nodes are still working on.
+    OperationReported {
+        /// The operation's number.
+        operation: u64,
+        /// The node.
+        node: NodeId,
     },
     /// The node was initialized or renamed.
     NodeNamed {

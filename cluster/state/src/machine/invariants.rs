@@ -1,4 +1,4 @@
-//! State invariants, checked when a state is loaded and, in debug builds, after every command.
+//! State invariants, checked when a state is loaded and, in this crate's tests, after every command.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use crate::export::chap::check_chap;
 use crate::model::{AnaState, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS, Target};
 use crate::qos::check_limits;
 use crate::storage::volume::{check_backing, check_geometry};
-use crate::{FORMAT_VERSION, State};
+use crate::{FORMAT_VERSION, Index, State};
 
 /// Returns the message built by `rule` as an error unless `holds` is true.
 pub(crate) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
@@ -14,13 +14,38 @@ pub(crate) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), S
 }
 
 impl State {
-    /// Checks every invariant; the error names the object and the rule.
+    /// Checks every invariant; the error names the object and the rule. Takes linear time.
     pub fn check(&self) -> Result<(), String> {
+        self.check_keys()?;
+        self.check_objects()?;
+        ensure(self.index == Index::build(self), || "the indexes do not match the objects".into())
+    }
+
+    /// Checks that volumes and devices are stored under their ids.
+    pub(crate) fn check_keys(&self) -> Result<(), String> {
+        for (id, volume) in &self.volumes {
+            ensure(*id == volume.id, || format!("volume {} is stored under another UUID", volume.name))?;
+        }
+        for (id, device) in &self.devices {
+            ensure(*id == device.id, || format!("device {} is stored under another UUID", device.path))?;
+        }
+        Ok(())
+    }
+
+    /// Checks the stored objects, given valid keys and indexes.
+    pub(crate) fn check_objects(&self) -> Result<(), String> {
         ensure(self.format_version == FORMAT_VERSION, || format!("format version {}", self.format_version))?;
         self.check_volumes()?;
         self.check_groups()?;
         self.check_storage()?;
         self.check_hosts()?;
+        self.cluster.as_ref().map_or(Ok(()), crate::Cluster::check).map_err(|reason| reason.cause)?;
+        self.check_nodes()?;
+        self.check_tokens()?;
+        self.check_join_tokens()?;
+        self.check_intents()?;
+        self.check_tombstones()?;
+        ensure(self.portals.keys().eq(self.portal_nodes.keys()), || "a portal has no node".into())?;
         for (name, target) in &self.targets {
             ensure(*name == target.name, || {
                 format!("target {} is stored under the key {name}", target.name)
@@ -37,24 +62,22 @@ impl State {
     }
 
     fn check_volumes(&self) -> Result<(), String> {
-        ensure(self.volume_names.len() == self.volumes.len(), || "two volumes have the same name".into())?;
         let mut images = BTreeSet::new();
         for (id, volume) in &self.volumes {
             let name = &volume.name;
-            ensure(*id == volume.id, || format!("volume {name} is stored under another UUID"))?;
-            ensure(self.volume_names.get(name) == Some(id), || {
-                format!("volume {name} is missing from the name index")
+            ensure(self.groups.contains_key(&volume.group()), || format!("volume {name} has no group"))?;
+            ensure(self.index.volume_names.get(name) == Some(id), || {
+                format!("two volumes have the name {name}")
             })?;
             check_geometry(volume.size_bytes, volume.block_size_bytes)
                 .and_then(|()| check_backing(&volume.backing))
                 .and_then(|()| check_limits(&volume.limits))
                 .map_err(|reason| format!("volume {name}: {}", reason.cause))?;
             if let crate::Backing::Image { path } = &volume.backing {
-                ensure(volume.displaced || images.insert(path), || {
+                ensure(volume.displaced || images.insert((self.owner_of(volume), path)), || {
                     format!("volume {name}: another volume uses {path}")
                 })?;
             }
-            ensure(self.groups.contains_key(&volume.group()), || format!("volume {name} has no group"))?;
         }
         Ok(())
     }

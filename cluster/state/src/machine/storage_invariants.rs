@@ -39,11 +39,12 @@ impl State {
         let mut paths = BTreeSet::new();
         for (id, device) in &self.devices {
             let path = &device.path;
-            ensure(*id == device.id, || format!("device {path} is stored under another UUID"))?;
             check_device(path, device.size_bytes)
                 .map_err(|reason| format!("device {path}: {}", reason.cause))?;
-            ensure(device.displaced || paths.insert(path), || format!("two devices have the path {path}"))?;
-            ensure(!device.claims_path() || self.image_at(path).is_none(), || {
+            ensure(device.displaced || paths.insert((device.node, path)), || {
+                format!("two devices have the path {path}")
+            })?;
+            ensure(!device.claims_path() || self.image_on(device.node, path).is_none(), || {
                 format!("device {path} is also used by a pass-through volume")
             })?;
             let failed = device.failure.is_some();
@@ -76,11 +77,16 @@ impl State {
         for (id, operation) in &self.operations {
             ensure(*id == operation.id, || format!("operation {id} is stored under another number"))?;
             ensure((1..=self.last_operation).contains(id), || format!("operation {id} was never started"))?;
-            ensure(operation.failure.is_none() || !operation.is_running(), || {
+            let (nodes, pending) = (&operation.nodes, &operation.pending);
+            ensure(pending.is_subset(nodes) && pending.is_empty() != operation.is_running(), || {
+                format!("operation {id} waits for the wrong nodes")
+            })?;
+            ensure(operation.failure.is_none() || pending != nodes, || {
                 format!("operation {id} is both running and failed")
             })?;
             let OperationKind::DrainDevice { device, path } = &operation.kind else { continue };
-            ensure(!operation.is_running() || self.devices.contains_key(device), || {
+            let is_own = |device: &crate::Device| nodes.iter().eq([&device.node]);
+            ensure(!operation.is_running() || self.devices.get(device).is_some_and(is_own), || {
                 format!("operation {id} drains the unknown device {path}")
             })?;
         }

@@ -1,6 +1,4 @@
-//! Devices: the disks that store the node's log-structured volumes.
-
-use std::collections::BTreeSet;
+//! Devices: the disks that store a node's log-structured volumes.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -8,7 +6,7 @@ use uuid::Uuid;
 use super::operation::OperationKind;
 use crate::machine::apply::Outcome;
 use crate::model::{Backing, IMAGE_PATH_BYTES_MAX};
-use crate::{ApiErrorKind, DiskIdentity, Event, Group, Name, NewDevice, Reason, State, Volume};
+use crate::{ApiErrorKind, DiskIdentity, Event, NewDevice, NodeId, Reason, State, Volume};
 
 /// Maximum number of devices in a cluster.
 pub const DEVICES_MAX: usize = 4096;
@@ -46,12 +44,15 @@ impl DeviceState {
     }
 }
 
-/// A disk of the node.
+/// A disk of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
     /// UUID; also stored on the disk itself.
     pub id: Uuid,
+    /// The node that has the disk.
+    #[serde(default = "NodeId::first")]
+    pub node: NodeId,
     /// Absolute path on the node: a block device or a file; or `pci:` and the address of an NVMe controller.
     pub path: String,
     /// Size in bytes.
@@ -97,14 +98,21 @@ pub(crate) fn is_absolute(path: &str) -> bool {
 /// Returns true if two paths name the same disk, judging by their text only. A controller without a namespace
 /// means its first namespace, and `/dev/ng0n1` is the same disk as `/dev/nvme0n1`.
 pub fn is_same_disk(one: &str, other: &str) -> bool {
-    fn normalize(path: &str) -> (&str, &str) {
-        if path.starts_with(PCI_PREFIX) {
-            return (PCI_PREFIX, path.strip_suffix("/1").unwrap_or(path));
-        }
-        let number = path.strip_prefix("/dev/ng").or_else(|| path.strip_prefix("/dev/nvme"));
-        number.map_or(("", path), |number| ("/dev/nvme", number))
-    }
     one == other || normalize(one) == normalize(other)
+}
+
+/// Returns a text that is equal for two paths exactly if [`is_same_disk`] is true.
+pub(crate) fn disk_key(path: &str) -> String {
+    let (kind, rest) = normalize(path);
+    format!("{kind} {rest}")
+}
+
+fn normalize(path: &str) -> (&str, &str) {
+    if path.starts_with(PCI_PREFIX) {
+        return (PCI_PREFIX, path.strip_suffix("/1").unwrap_or(path));
+    }
+    let number = path.strip_prefix("/dev/ng").or_else(|| path.strip_prefix("/dev/nvme"));
+    number.map_or(("", path), |number| ("/dev/nvme", number))
 }
 
 /// Validates a device's path and size without accessing the device.
@@ -137,23 +145,34 @@ impl State {
         })
     }
 
-    /// Returns the device at `path`. Returns a displaced or removed device only if there is no other.
+    /// Returns the devices of `node`, ordered by UUID.
+    pub fn devices_of(&self, node: NodeId) -> impl Iterator<Item = &Device> {
+        self.index.devices.get(&node).map(|id| &self.devices[id])
+    }
+
+    /// Returns the devices of the local node, ordered by UUID.
+    pub fn local_devices(&self) -> impl Iterator<Item = &Device> {
+        self.devices_of(self.local_node())
+    }
+
+    /// Returns the local node's device at `path`. Returns a displaced or removed device only if there is no
+    /// other.
     pub fn device_at(&self, path: &str) -> Option<&Device> {
-        let at = self.devices.values().filter(|device| is_same_disk(&device.path, path));
+        let at = self.local_devices().filter(|device| is_same_disk(&device.path, path));
         at.min_by_key(|device| (device.displaced, !device.is_open()))
     }
 
-    /// Returns the paths of all disks in use: open devices and images.
+    /// Returns the paths of all disks that the local node uses: open devices and images.
     pub fn disks(&self) -> impl Iterator<Item = &str> {
-        let devices = self.devices.values().filter(|device| device.claims_path()).map(|device| &*device.path);
-        let images = self.volumes.values().filter_map(|volume| match &volume.backing {
+        let devices = self.local_devices().filter(|device| device.claims_path()).map(|device| &*device.path);
+        let images = self.images().filter_map(|volume| match &volume.backing {
             Backing::Image { path } if !volume.displaced => Some(&**path),
             _ => None,
         });
         devices.chain(images)
     }
 
-    /// Checks that no open device and no volume uses the disk at `path`.
+    /// Checks that no open device and no volume of the local node uses the disk at `path`.
     pub fn check_unused(&self, path: &str) -> Result<(), Reason> {
         if self.device_at(path).is_some_and(Device::claims_path) {
             return Err(Reason::new(ApiErrorKind::InUse, format!("{path} is a device of this node"))
@@ -169,23 +188,9 @@ impl State {
         Ok(())
     }
 
-    /// Returns the devices that accept new data.
+    /// Returns the local node's devices that accept new data.
     pub fn active_devices(&self) -> impl Iterator<Item = &Device> {
-        self.devices.values().filter(|device| device.state == DeviceState::Active)
-    }
-
-    /// Returns the log-structured volumes.
-    pub fn log_volumes(&self) -> impl Iterator<Item = &Volume> {
-        self.volumes.values().filter(|volume| volume.backing.is_log())
-    }
-
-    /// Returns the groups that have data on the devices. Data of any other group is pending deletion.
-    pub fn log_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
-        let with_volumes: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
-        let has_data = move |(name, group): &(&Name, &Group)| {
-            !group.snapshots.is_empty() || with_volumes.contains(*name)
-        };
-        self.groups.iter().filter(has_data)
+        self.local_devices().filter(|device| device.state == DeviceState::Active)
     }
 
     pub(crate) fn add_device(&mut self, new: &NewDevice, time_ms: u64) -> Outcome {
@@ -193,6 +198,8 @@ impl State {
             let cause = format!("a device with the UUID {} already exists", new.id);
             return Err(Reason::new(ApiErrorKind::Exists, cause));
         }
+        self.check_not_deleted(new.id)?;
+        self.check_storage_role()?;
         if self.devices.len() >= DEVICES_MAX {
             let cause = format!("the limit of {DEVICES_MAX} devices has been reached");
             return Err(Reason::new(ApiErrorKind::Limit, cause));
@@ -218,10 +225,11 @@ impl State {
             .hint("a disk cannot be both a device and a pass-through volume; choose another disk"));
         }
         if let Some((removed, false)) = before {
-            self.devices.remove(&removed);
+            self.remove_device_record(removed);
         }
         let device = Device {
             id: new.id,
+            node: self.local_node(),
             path: new.path.clone(),
             size_bytes,
             added_ms: time_ms,
@@ -231,16 +239,17 @@ impl State {
             displaced: false,
             former_paths: Vec::new(),
         };
-        self.devices.insert(new.id, device);
+        self.insert_device(device);
         Ok(vec![Event::DeviceAdded { device: new.id }])
     }
 
-    /// Returns the pass-through volume at `path`.
-    pub(crate) fn image_at(&self, path: &str) -> Option<&Volume> {
-        self.volumes
-            .values()
-            .filter(|volume| !volume.displaced)
-            .find(|volume| matches!(&volume.backing, Backing::Image { path: own } if is_same_disk(own, path)))
+    /// Returns the local node's pass-through volume at `path`, unless it is displaced.
+    pub fn image_at(&self, path: &str) -> Option<&Volume> {
+        self.image_on(self.local_node(), path)
+    }
+
+    pub(crate) fn image_on(&self, node: NodeId, path: &str) -> Option<&Volume> {
+        self.index.image_paths.get(&(node, disk_key(path))).next().map(|id| &self.volumes[id])
     }
 
     pub(crate) fn drain_device(&mut self, id: Uuid, time_ms: u64) -> Outcome {
@@ -254,7 +263,7 @@ impl State {
             DeviceState::Active | DeviceState::Failed => {}
         }
         let others = self.active_devices().filter(|other| other.id != id).count();
-        let volumes = self.log_volumes().count();
+        let volumes = self.usage().log_volumes;
         if others == 0 && volumes > 0 {
             let cause =
                 format!("there is no other device to move its data to (log-structured volumes: {volumes})");
@@ -267,7 +276,8 @@ impl State {
                 Reason::new(ApiErrorKind::InUse, cause).hint(hint)
             });
         }
-        let operation = self.start_operation(OperationKind::DrainDevice { device: id, path }, time_ms);
+        let kind = OperationKind::DrainDevice { device: id, path };
+        let operation = self.start_operation(kind, [self.local_node()].into(), time_ms);
         self.devices.get_mut(&id).expect("found above").state = DeviceState::Draining;
         Ok(vec![Event::DeviceDraining { device: id, operation }])
     }
@@ -328,12 +338,11 @@ impl State {
     /// Describes the data that would be lost with a device, for an error message.
     fn describe_data_at_risk(&self) -> String {
         const LISTED_MAX: usize = 5;
-        let groups: BTreeSet<_> = self.log_volumes().map(Volume::group).collect();
-        let single: Vec<_> = groups.iter().filter(|group| self.groups[*group].policy.replicas == 1).collect();
+        let single: Vec<_> = self.log_groups().filter(|(_, group)| group.policy.replicas == 1).collect();
         if single.is_empty() {
             return "its replicas may not have been rebuilt on other devices yet".to_owned();
         }
-        let named: Vec<_> = single.iter().take(LISTED_MAX).map(|group| group.as_str()).collect();
+        let named: Vec<_> = single.iter().take(LISTED_MAX).map(|(name, _)| name.as_str()).collect();
         let more = match single.len().saturating_sub(LISTED_MAX) {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -343,14 +352,14 @@ impl State {
 
     pub(crate) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
         let state = self.find_device(id)?.state;
-        let volumes = self.log_volumes().count();
+        let volumes = self.usage().log_volumes;
         match state {
             DeviceState::Removed => {
-                self.devices.remove(&id);
+                self.remove_device_record(id);
                 Ok(vec![Event::DeviceRemoved { device: id }])
             }
             DeviceState::Failed if force || volumes == 0 => {
-                self.devices.remove(&id);
+                self.remove_device_record(id);
                 Ok(vec![Event::DeviceClosed { device: id }, Event::DeviceRemoved { device: id }])
             }
             DeviceState::Failed => {

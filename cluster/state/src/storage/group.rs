@@ -1,6 +1,6 @@
 //! Volume groups: their identity, their policy, and the rules for both.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use super::snapshot::Snapshot;
 use crate::machine::apply::{Outcome, not_found};
 use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
-use crate::{ApiErrorKind, Backing, Event, NewVolume, Reason, State, Volume};
+use crate::{ApiErrorKind, Backing, Event, Map, NewVolume, NodeId, Reason, State, Volume};
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -88,6 +88,13 @@ pub const REPLICAS_MAX: u8 = 3;
 /// Maximum number of lanes in a group.
 pub const LANES_MAX: u8 = PARTS_MAX as u8;
 
+/// The epoch of a new group.
+pub(crate) const FIRST_EPOCH: u64 = 1;
+
+fn first_epoch() -> u64 {
+    FIRST_EPOCH
+}
+
 fn one() -> u8 {
     1
 }
@@ -110,15 +117,24 @@ pub struct Group {
     /// The id of the group in the storage engine.
     #[serde(default = "placeholder_id")]
     pub id: GroupId,
-    /// Its node-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
+    /// Its cluster-wide number, from 1. ALUA target port groups derive from it, and it is the preferred ANA
     /// group id in each target: see [`Target::ana_group_id`](crate::Target::ana_group_id).
     pub ana_group_id: u32,
+    /// The node that serves its volumes.
+    #[serde(default = "NodeId::first")]
+    pub owner: NodeId,
+    /// Identifies the owner's tenure, from 1. Reports from another epoch are refused.
+    #[serde(default = "first_epoch")]
+    pub epoch: u64,
+    /// The nodes that may store its data, including the owner.
+    #[serde(default = "NodeId::only_first")]
+    pub nodes: BTreeSet<NodeId>,
     /// Storage policy.
     #[serde(default)]
     pub policy: Policy,
     /// Snapshots by the sequence number that the engine assigned. Later snapshots have larger numbers.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub snapshots: BTreeMap<u64, Snapshot>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    pub snapshots: Map<u64, Snapshot>,
     /// The numbers of its lanes that were never written. They take no space and read as zeros. Every other
     /// lane has data on the devices, and is unavailable if that cannot be reached.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -147,6 +163,32 @@ impl State {
             .ok_or_else(|| not_found("group", name.as_str(), self.groups.keys().map(Name::as_str)))
     }
 
+    /// Looks up a group by id, and returns it with its name.
+    pub fn group_by_id(&self, id: GroupId) -> Option<(&Name, &Group)> {
+        self.groups.get_key_value(self.index.group_names.get(&id)?)
+    }
+
+    /// Returns the group that has `lane` among its [`Group::lanes`], with its name.
+    pub fn group_of_lane(&self, lane: GroupId) -> Option<(&Name, &Group)> {
+        let (first, name) = self.index.group_names.range(..=lane).next_back()?;
+        self.groups.get_key_value(name).filter(|(_, group)| lane.0 - first.0 < group.policy.lanes.into())
+    }
+
+    /// Returns the groups that the local node owns, ordered by name.
+    pub fn local_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.groups.get(&self.local_node()).map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns the groups that have data on the local node's devices, ordered by name.
+    pub fn log_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.log_groups.get(&self.local_node()).map(|name| (name, &self.groups[name]))
+    }
+
+    /// Returns true if `group` exists and has a log-structured volume.
+    pub fn has_log_volume(&self, group: &Name) -> bool {
+        self.groups.get(group).is_some_and(|group| self.index.log_volume_counts.contains_key(&group.id))
+    }
+
     /// Returns the volumes of a group: first the one named like the group, then the others ordered by name.
     ///
     /// A group's names are not contiguous in the map (`db`, `db-2`, `db/x`), so this takes two lookups.
@@ -156,8 +198,8 @@ impl State {
         let in_group = |(name, _): &(&VolumeName, &VolumeId)| {
             name.as_str().strip_prefix(group.as_str()).is_some_and(|rest| rest.starts_with('/'))
         };
-        let inside = self.volume_names.range(first..).take_while(in_group).map(|(_, id)| id);
-        self.volume_names.get(&ungrouped).into_iter().chain(inside).map(|id| &self.volumes[id])
+        let inside = self.index.volume_names.range(first..).take_while(in_group).map(|(_, id)| id);
+        self.index.volume_names.get(&ungrouped).into_iter().chain(inside).map(|id| &self.volumes[id])
     }
 
     pub(crate) fn set_group_policy(&mut self, name: &Name, compression: Option<Compression>) -> Outcome {
@@ -166,7 +208,7 @@ impl State {
         if policy == before {
             return Ok(Vec::new());
         }
-        if !self.volumes_of(name).any(|volume| volume.backing.is_log()) {
+        if !self.has_log_volume(name) {
             return Err(no_log_volume(name));
         }
         self.groups.get_mut(name).expect("found above").policy = policy;
@@ -257,32 +299,41 @@ impl State {
         check_stripes(&new.backing, new.size_bytes.unwrap_or(0), lanes)
     }
 
-    /// Creates the group of the new volume `first` unless it exists. With `lazy`, its lanes start unwritten.
+    /// Creates the group of the new volume `first` on the local node unless it exists. With `lazy`, its lanes start unwritten.
     pub(crate) fn join_group(&mut self, name: Name, first: VolumeId, policy: Policy, lazy: bool) {
         if self.groups.contains_key(&name) {
             return;
         }
-        let taken: BTreeSet<u32> = self.groups.values().map(|group| group.ana_group_id).collect();
-        let ana_group_id = (1..).find(|id| !taken.contains(id)).expect("fewer groups than numbers");
-        let id = self.free_group_id(first);
-        let unwritten_lanes = (0..policy.lanes).filter(|_| lazy).collect();
-        self.groups
-            .insert(name, Group { id, ana_group_id, policy, snapshots: BTreeMap::new(), unwritten_lanes });
+        let group = Group {
+            id: self.free_group_id(first),
+            ana_group_id: self.index.group_numbers.lowest_free(),
+            owner: self.local_node(),
+            epoch: FIRST_EPOCH,
+            nodes: [self.local_node()].into(),
+            policy,
+            snapshots: Map::default(),
+            unwritten_lanes: (0..policy.lanes).filter(|_| lazy).collect(),
+        };
+        self.insert_group(name, group);
     }
 
     /// Returns an unused id for a group whose first volume is `first`. Never returns 0, which means no id.
-    fn free_group_id(&self, first: VolumeId) -> GroupId {
+    pub(crate) fn free_group_id(&self, first: VolumeId) -> GroupId {
         let mut id = GroupId::from_first_volume(first);
         let apart = u64::from(LANES_MAX);
         // A group's lanes use the ids that follow its own.
-        let is_taken = |id: u64| self.groups.values().any(|group| group.id.0.abs_diff(id) < apart);
+        let is_taken = |id: u64| {
+            let (first, last) = (id.saturating_sub(apart - 1), id + (apart - 1));
+            self.index.group_names.range(GroupId(first)..=GroupId(last)).next().is_some()
+                || self.node_with_tombstone(first, last).is_some()
+        };
         while id.0 == 0 || id.0 > u64::MAX - apart || is_taken(id.0) {
             id.0 = id.0.wrapping_add(apart);
         }
         id
     }
 
-    /// Assigns an id to every group of a version 1 state.
+    /// Assigns an id to every group of a version 1 state. The caller must rebuild the indexes.
     pub(crate) fn assign_group_ids(&mut self) {
         let names: Vec<Name> = self.groups.keys().cloned().collect();
         for name in names {
@@ -291,14 +342,17 @@ impl State {
             if let Some(first) = first {
                 let id = self.free_group_id(first);
                 self.groups.get_mut(&name).expect("it was listed").id = id;
+                self.index.group_names.insert(id, name);
             }
         }
     }
 
-    pub(crate) fn rename_group(&mut self, from: &Name, to: &Name) {
-        let group = self.groups.remove(from).expect("a volume's group exists");
-        self.groups.insert(to.clone(), group);
-        for target in self.targets.values_mut() {
+    /// Renames the group whose only volume is `volume`.
+    pub(crate) fn rename_group(&mut self, from: &Name, to: &Name, volume: VolumeId) {
+        let group = self.remove_group(from);
+        self.insert_group(to.clone(), group);
+        for target in self.index.attachments.get(&volume).cloned().unwrap_or_default().keys() {
+            let target = self.target_mut(target);
             if let Some(ana) = target.ana.remove(from) {
                 target.ana.insert(to.clone(), ana);
             }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::group::GroupId;
 use crate::machine::apply::Outcome;
-use crate::{ApiErrorKind, Event, Reason, State};
+use crate::{ApiErrorKind, Event, Map, Reason, State};
 
 /// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
 pub const LANE_SEALS_MAX: usize = 4096;
@@ -76,7 +76,7 @@ pub enum LaneUpdate {
 
 impl State {
     /// Returns the recovery metadata of all lanes, by group and lane index.
-    pub fn lanes(&self) -> &BTreeMap<GroupId, BTreeMap<u16, LaneRecord>> {
+    pub fn lanes(&self) -> &Map<GroupId, BTreeMap<u16, LaneRecord>> {
         &self.lanes
     }
 
@@ -89,9 +89,10 @@ impl State {
         };
         match update {
             LaneUpdate::Written => {
-                let was_unwritten = self.groups.values_mut().any(|of| {
-                    let number = group.0.checked_sub(of.id.0).and_then(|number| u8::try_from(number).ok());
-                    number.is_some_and(|number| of.unwritten_lanes.remove(&number))
+                let found = self.group_of_lane(group).map(|(name, of)| (name.clone(), group.0 - of.id.0));
+                let was_unwritten = found.is_some_and(|(name, number)| {
+                    let lanes = &mut self.groups.get_mut(&name).expect("found above").unwritten_lanes;
+                    u8::try_from(number).is_ok_and(|number| lanes.remove(&number))
                 });
                 return Ok(if was_unwritten { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
@@ -125,7 +126,7 @@ impl State {
         if before.as_ref() == Some(&record) {
             return Ok(Vec::new());
         }
-        self.lanes.entry(group).or_default().insert(lane, record);
+        self.lanes.update(group, |lanes| drop(lanes.insert(lane, record)));
         Ok(vec![Event::LaneUpdated { group, lane }])
     }
 }

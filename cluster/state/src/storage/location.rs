@@ -1,15 +1,15 @@
 //! Where the disks of devices and pass-through volumes are, and how they are recognised.
 //!
-//! A path only says where a disk was seen last. Two disks never claim the same path: when one is found at
+//! A path only says where a disk was seen last. Two disks of a node never claim the same path: when one is found at
 //! the path of another, the other is marked as displaced until it is found, too.
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::device::is_same_disk;
+use super::device::{disk_key, is_same_disk};
 use super::volume::check_backing;
 use crate::machine::apply::Outcome;
-use crate::{ApiErrorKind, Backing, Event, Reason, State, VolumeId};
+use crate::{ApiErrorKind, Backing, Device, Event, Reason, State, Volume, VolumeId};
 
 /// Maximum number of former paths recorded per device.
 const FORMER_PATHS_MAX: usize = 8;
@@ -64,47 +64,54 @@ impl std::fmt::Display for DiskIdentity {
 
 /// The fields that devices and pass-through volumes have in common.
 struct Location<'a> {
-    disk: Uuid,
     path: &'a mut String,
     identity: &'a mut DiskIdentity,
     displaced: &'a mut bool,
 }
 
 impl State {
-    fn locations(&mut self) -> impl Iterator<Item = Location<'_>> {
-        let devices = self.devices.values_mut().map(|device| Location {
-            disk: device.id,
-            path: &mut device.path,
-            identity: &mut device.identity,
-            displaced: &mut device.displaced,
-        });
-        let images = self.volumes.values_mut().filter_map(|volume| {
-            let Backing::Image { path } = &mut volume.backing else { return None };
-            let (identity, displaced) = (&mut volume.identity, &mut volume.displaced);
-            Some(Location { disk: volume.id.0, path, identity, displaced })
-        });
-        devices.chain(images)
-    }
-
-    fn location(&mut self, disk: Uuid) -> Result<Location<'_>, Reason> {
-        if self.volumes.contains_key(&VolumeId(disk)) {
-            self.image_volume(VolumeId(disk))?;
+    /// Changes the location of a device or pass-through volume, and returns the result of `change`.
+    fn update_location<T>(
+        &mut self,
+        disk: Uuid,
+        change: impl FnOnce(Location<'_>) -> T,
+    ) -> Result<T, Reason> {
+        if let Some(Device { path, identity, displaced, .. }) = self.devices.get_mut(&disk) {
+            return Ok(change(Location { path, identity, displaced }));
         }
-        self.locations().find(|location| location.disk == disk).ok_or_else(|| {
-            Reason::new(ApiErrorKind::NotFound, format!("there is no device or volume with the UUID {disk}"))
-        })
+        if !self.volumes.contains_key(&VolumeId(disk)) {
+            let cause = format!("there is no device or volume with the UUID {disk}");
+            return Err(Reason::new(ApiErrorKind::NotFound, cause));
+        }
+        self.find_image(VolumeId(disk))?;
+        let mut volume = self.remove_volume(VolumeId(disk));
+        let Volume { backing: Backing::Image { path }, identity, displaced, .. } = &mut volume else {
+            unreachable!("it was found as an image");
+        };
+        let result = change(Location { path, identity, displaced });
+        self.insert_volume(volume);
+        Ok(result)
     }
 
     pub(crate) fn locate_disk(&mut self, disk: Uuid, path: &str, identity: Option<&DiskIdentity>) -> Outcome {
         check_backing(&Backing::Image { path: path.to_owned() })?;
-        let own = self.location(disk)?;
-        if own.path == path && identity == Some(&*own.identity) && !*own.displaced {
-            return Ok(Vec::new());
+        let former = self.update_location(disk, |own| {
+            if own.path == path && identity == Some(&*own.identity) && !*own.displaced {
+                return None;
+            }
+            (*own.identity, *own.displaced) = (identity.cloned().unwrap_or_default(), false);
+            Some(std::mem::replace(own.path, path.to_owned()))
+        })?;
+        let Some(former) = former else { return Ok(Vec::new()) };
+        let is_device = self.devices.contains_key(&disk);
+        let devices =
+            self.local_devices().filter(|other| other.id != disk && is_same_disk(&other.path, path));
+        for other in devices.map(|other| other.id).collect::<Vec<_>>() {
+            self.devices.get_mut(&other).expect("listed above").displaced = true;
         }
-        let former = std::mem::replace(own.path, path.to_owned());
-        (*own.identity, *own.displaced) = (identity.cloned().unwrap_or_default(), false);
-        for other in self.locations().filter(|other| other.disk != disk && is_same_disk(other.path, path)) {
-            *other.displaced = true;
+        let images = self.index.image_paths.get(&(self.local_node(), disk_key(path)));
+        for other in images.copied().filter(|other| is_device || other.0 != disk).collect::<Vec<_>>() {
+            self.update_volume(other, |volume| volume.displaced = true);
         }
         if let Some(device) = self.devices.get_mut(&disk)
             && former != path
@@ -120,7 +127,7 @@ impl State {
     }
 
     pub(crate) fn displace_disk(&mut self, disk: Uuid) -> Outcome {
-        let was_displaced = std::mem::replace(self.location(disk)?.displaced, true);
+        let was_displaced = self.update_location(disk, |own| std::mem::replace(own.displaced, true))?;
         Ok(if was_displaced { Vec::new() } else { vec![Event::DiskLocated { disk }] })
     }
 }

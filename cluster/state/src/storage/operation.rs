@@ -1,11 +1,13 @@
 //! Operations: numbered long-running tasks that report progress.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::device::truncate_failure;
 use crate::machine::apply::Outcome;
-use crate::{ApiErrorKind, Event, Name, Reason, State};
+use crate::{ApiErrorKind, Event, Name, NodeId, Reason, State};
 
 /// Maximum number of ended operations that are retained.
 pub const OPERATIONS_ENDED_MAX: usize = 100;
@@ -54,12 +56,18 @@ pub struct Operation {
     pub id: u64,
     /// Its type.
     pub kind: OperationKind,
+    /// The nodes that perform it. Only a check of all groups can have several.
+    #[serde(default = "NodeId::only_first")]
+    pub nodes: BTreeSet<NodeId>,
+    /// The nodes that have yet to report the end of their part.
+    #[serde(default)]
+    pub pending: BTreeSet<NodeId>,
     /// When it began, in milliseconds since 1970 UTC.
     pub started_ms: u64,
     /// When it ended, in milliseconds since 1970 UTC.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ended_ms: Option<u64>,
-    /// The cause, if the operation failed.
+    /// The cause, if the operation failed on a node; the first one if it failed on several.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }
@@ -85,45 +93,60 @@ impl State {
         })
     }
 
-    /// Starts an operation and returns its number.
-    pub(crate) fn start_operation(&mut self, kind: OperationKind, time_ms: u64) -> u64 {
+    /// Returns the running operations whose part the local node has not finished.
+    pub fn local_operations(&self) -> impl Iterator<Item = &Operation> {
+        self.operations.values().filter(|operation| operation.pending.contains(&self.local_node()))
+    }
+
+    /// Starts an operation on `nodes` and returns its number.
+    pub(crate) fn start_operation(
+        &mut self,
+        kind: OperationKind,
+        nodes: BTreeSet<NodeId>,
+        time_ms: u64,
+    ) -> u64 {
         self.last_operation += 1;
-        let id = self.last_operation;
-        let operation = Operation { id, kind, started_ms: time_ms, ended_ms: None, failure: None };
+        let (id, pending) = (self.last_operation, nodes.clone());
+        let operation =
+            Operation { id, kind, nodes, pending, started_ms: time_ms, ended_ms: None, failure: None };
         self.operations.insert(id, operation);
         id
     }
 
-    /// Starts rebuilding missing replicas, unless a rebuild is already running.
+    /// Starts rebuilding missing replicas, unless the local node is already doing so.
     pub(crate) fn rebuild_replicas(&mut self, time_ms: u64) -> Outcome {
-        let rebuilds = |operation: &Operation| {
-            operation.is_running() && operation.kind == OperationKind::RebuildReplicas {}
-        };
-        if self.operations.values().any(rebuilds) {
+        let kind = OperationKind::RebuildReplicas {};
+        if self.local_operations().any(|operation| operation.kind == kind) {
             return Ok(Vec::new());
         }
-        let operation = self.start_operation(OperationKind::RebuildReplicas {}, time_ms);
+        let operation = self.start_operation(kind, [self.local_node()].into(), time_ms);
         Ok(vec![Event::RebuildStarted { operation }])
     }
 
-    /// Starts a check of one group or all groups, unless it is already running. Only one check may run at a
-    /// time, because concurrent checks would slow down each other and host I/O.
+    /// Starts a check of one group or all groups, unless it is already running. A node runs only one check at
+    /// a time, because concurrent checks would slow down each other and host I/O.
     pub(crate) fn start_check(&mut self, group: Option<&Name>, time_ms: u64) -> Outcome {
         let id = match group {
             Some(name) => Some(self.find_group(name)?.id),
             None => None,
         };
         if let Some(name) = group
-            && !self.volumes_of(name).any(|volume| volume.backing.is_log())
+            && !self.has_log_volume(name)
         {
             let cause = "it has no log-structured volume, and other volumes have no checksums";
             return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }
         let kind = OperationKind::CheckGroups { group: group.cloned() };
-        let mut running = self.operations.values().filter(|operation| operation.is_running());
-        if let Some(other) =
-            running.find(|operation| matches!(operation.kind, OperationKind::CheckGroups { .. }))
-        {
+        let mut nodes: BTreeSet<_> =
+            self.index.log_groups.keys().copied().filter(|_| group.is_none()).collect();
+        if nodes.is_empty() {
+            nodes.insert(self.local_node());
+        }
+        let is_obstacle = |other: &&Operation| {
+            let is_check = other.is_running() && matches!(other.kind, OperationKind::CheckGroups { .. });
+            is_check && (other.kind == kind || !other.pending.is_disjoint(&nodes))
+        };
+        if let Some(other) = self.operations.values().find(is_obstacle) {
             let hint =
                 format!("wait for it to finish, or cancel it with `ashlar operation stop {}`", other.id);
             return match other.kind == kind {
@@ -131,20 +154,52 @@ impl State {
                 false => Err(Reason::new(ApiErrorKind::Conflict, "another check is running").hint(hint)),
             };
         }
-        let operation = self.start_operation(kind, time_ms);
+        let operation = self.start_operation(kind, nodes, time_ms);
         Ok(vec![Event::CheckStarted { operation, group: id }])
     }
 
+    /// Records the end of the local node's part of an operation. The last part ends the operation.
     pub(crate) fn finish_operation(&mut self, id: u64, failure: Option<&str>, time_ms: u64) -> Outcome {
+        let (operation, node) = (self.find_operation(id)?, self.local_node());
+        if !operation.nodes.contains(&node) {
+            let cause = format!("the operation does not run on node {}", self.node_name(node));
+            return Err(Reason::new(ApiErrorKind::Conflict, cause));
+        }
+        if !operation.pending.contains(&node) {
+            return Ok(Vec::new());
+        }
+        let failure = failure.map(|cause| match operation.nodes.len() {
+            1 => truncate_failure(cause),
+            _ => truncate_failure(&format!("on node {}: {cause}", self.node_name(node))),
+        });
+        let operation = self.operations.get_mut(&id).expect("found above");
+        operation.pending.remove(&node);
+        operation.failure = operation.failure.take().or(failure);
+        if !operation.pending.is_empty() {
+            return Ok(vec![Event::OperationReported { operation: id, node }]);
+        }
+        Ok(self.end_operation(id, time_ms))
+    }
+
+    pub(crate) fn stop_check(&mut self, id: u64, time_ms: u64) -> Outcome {
         let operation = self.find_operation(id)?;
+        if !operation.kind.is_cancellable() {
+            return Err(Reason::new(ApiErrorKind::Conflict, "only a check can be stopped"));
+        }
         if !operation.is_running() {
             return Ok(Vec::new());
         }
-        let kind = operation.kind.clone();
         let operation = self.operations.get_mut(&id).expect("found above");
+        operation.pending.clear();
+        operation.failure.get_or_insert_with(|| "it was stopped before all nodes had reported".to_owned());
+        Ok(self.end_operation(id, time_ms))
+    }
+
+    fn end_operation(&mut self, id: u64, time_ms: u64) -> Vec<Event> {
+        let operation = self.operations.get_mut(&id).expect("the operation exists");
         operation.ended_ms = Some(time_ms);
-        operation.failure = failure.map(truncate_failure);
-        let closed = kind.drained_device().and_then(|device| self.finish_drain(device, failure.is_some()));
+        let (drained, failed) = (operation.kind.drained_device(), operation.failure.is_some());
+        let closed = drained.and_then(|device| self.finish_drain(device, failed));
         let mut events: Vec<Event> = closed.into_iter().collect();
         events.push(Event::OperationEnded { operation: id });
         let ended: Vec<u64> =
@@ -152,6 +207,6 @@ impl State {
         for old in ended.iter().rev().skip(OPERATIONS_ENDED_MAX) {
             self.operations.remove(old);
         }
-        Ok(events)
+        events
     }
 }

@@ -140,9 +140,13 @@ impl State {
                 format!("the engine assigned the snapshot number {id:?}, which is not above {last}"),
             ));
         };
+        if self.is_deleted_snapshot(group, id) {
+            let cause = format!("the engine assigned the snapshot number {id}, which is pending deletion");
+            return Err(Reason::new(ApiErrorKind::Failed, cause));
+        }
         let volumes = self.volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
         let snapshot = Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes };
-        self.groups.get_mut(&name.group).expect("found above").snapshots.insert(id, snapshot);
+        self.update_group(&name.group, |group| group.snapshots.insert(id, snapshot));
         Ok(vec![Event::SnapshotCreated { group: name.group.clone(), snapshot: id }])
     }
 
@@ -157,7 +161,7 @@ impl State {
                 Reason::new(ApiErrorKind::InUse, format!("it has clones: {}", list_names(clones))).hint(hint)
             );
         }
-        self.groups.get_mut(&name.group).expect("found above").snapshots.remove(&id);
+        self.update_group(&name.group, |group| drop(group.snapshots.remove(&id)));
         Ok(vec![Event::SnapshotDeleted { group: name.group.clone(), group_id, snapshot: id }])
     }
 
@@ -166,7 +170,8 @@ impl State {
         let (id, volumes) = (snapshot.id, snapshot.volumes.clone());
         let later: Vec<String> = group
             .snapshots
-            .range(id + 1..)
+            .range(id..)
+            .skip(1)
             .map(|(_, later)| format!("{}@{}", name.group, later.name))
             .collect();
         if !later.is_empty() {
@@ -192,7 +197,7 @@ impl State {
             )));
         }
         for (volume, size_bytes) in &volumes {
-            self.volumes.get_mut(volume).expect("a snapshot's volumes exist").size_bytes = *size_bytes;
+            self.update_volume(*volume, |volume| volume.size_bytes = *size_bytes);
         }
         let volumes = volumes.into_keys().collect();
         Ok(vec![Event::SnapshotRestored { group: name.group.clone(), snapshot: id, volumes }])
@@ -225,8 +230,7 @@ impl State {
             identity: crate::DiskIdentity::default(),
             displaced: false,
         };
-        self.volume_names.insert(clone.name.clone(), clone.id);
-        self.volumes.insert(clone.id, clone);
+        self.insert_volume(clone);
         Ok(vec![Event::VolumeCreated { volume: new.id }])
     }
 

@@ -9,7 +9,7 @@ use crate::model::{
 };
 use crate::names::object::VolumeName;
 use crate::qos::check_limits;
-use crate::{ApiErrorKind, Event, NewVolume, Reason, State};
+use crate::{ApiErrorKind, Event, NewVolume, NodeId, Reason, State};
 
 /// Logical block sizes in bytes that a volume may have.
 pub const BLOCK_SIZES_BYTES: [u32; 2] = [512, 4096];
@@ -67,12 +67,38 @@ impl State {
     /// Looks up a volume by name. The error tells the operator how to find an existing one.
     pub fn find_volume(&self, name: &VolumeName) -> Result<&Volume, Reason> {
         self.volume(name).ok_or_else(|| {
-            not_found("volume", name.as_str(), self.volume_names.keys().map(VolumeName::as_str))
+            not_found("volume", name.as_str(), self.index.volume_names.keys().map(VolumeName::as_str))
         })
+    }
+
+    /// Returns the node that owns the group of `volume`.
+    pub fn owner_of(&self, volume: &Volume) -> NodeId {
+        self.groups[&volume.group()].owner
+    }
+
+    /// Returns true if the local node owns the group of `volume`.
+    pub fn is_local(&self, volume: &Volume) -> bool {
+        self.owner_of(volume) == self.local_node()
+    }
+
+    /// Returns the volumes of the local node, ordered by group.
+    pub fn local_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.local_groups().flat_map(|(name, _)| self.volumes_of(name))
+    }
+
+    /// Returns the log-structured volumes of the local node.
+    pub fn log_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.index.log_volumes.get(&self.local_node()).map(|id| &self.volumes[id])
+    }
+
+    /// Returns the pass-through volumes of the local node.
+    pub fn images(&self) -> impl Iterator<Item = &Volume> {
+        self.index.images.get(&self.local_node()).map(|id| &self.volumes[id])
     }
 
     pub(crate) fn create_volume(&mut self, new: &NewVolume, time_ms: u64) -> Outcome {
         self.check_new(new.id, &new.name)?;
+        self.check_storage_role()?;
         check_backing(&new.backing)?;
         self.check_backing_available(&new.backing)?;
         let Some(size_bytes) = new.size_bytes else {
@@ -92,31 +118,27 @@ impl State {
         };
         let lazy = new.lazy && new.backing == Backing::Log { thick: false };
         self.join_group(new.name.group(), new.id, policy, lazy);
-        self.volume_names.insert(new.name.clone(), new.id);
-        self.volumes.insert(
-            new.id,
-            Volume {
-                id: new.id,
-                name: new.name.clone(),
-                size_bytes,
-                block_size_bytes,
-                backing: new.backing.clone(),
-                read_only: new.read_only,
-                created_ms: time_ms,
-                reservation: None,
-                origin: None,
-                limits: new.limits,
-                failure: None,
-                identity: new.identity.clone(),
-                displaced: false,
-            },
-        );
+        self.insert_volume(Volume {
+            id: new.id,
+            name: new.name.clone(),
+            size_bytes,
+            block_size_bytes,
+            backing: new.backing.clone(),
+            read_only: new.read_only,
+            created_ms: time_ms,
+            reservation: None,
+            origin: None,
+            limits: new.limits,
+            failure: None,
+            identity: new.identity.clone(),
+            displaced: false,
+        });
         Ok(vec![Event::VolumeCreated { volume: new.id }])
     }
 
     /// Checks that a volume of this name and identity can be added.
     pub(crate) fn check_new(&self, id: VolumeId, name: &VolumeName) -> Result<(), Reason> {
-        if self.volume_names.contains_key(name) {
+        if self.index.volume_names.contains_key(name) {
             return Err(Reason::new(ApiErrorKind::Exists, "a volume with that name already exists")
                 .hint("choose another name, or use the existing volume"));
         }
@@ -126,6 +148,7 @@ impl State {
                 format!("a volume with the UUID {id} already exists"),
             ));
         }
+        self.check_not_deleted(id.0)?;
         if self.volumes.len() >= VOLUMES_MAX {
             return Err(Reason::new(
                 ApiErrorKind::Limit,
@@ -164,7 +187,7 @@ impl State {
             )
             .hint("shrink the file system first, then retry with --shrink"));
         }
-        self.volumes.get_mut(&id).expect("found above").size_bytes = size_bytes;
+        self.update_volume(id, |volume| volume.size_bytes = size_bytes);
         Ok(vec![Event::VolumeResized { volume: id, backing, size_bytes_before, size_bytes }])
     }
 
@@ -173,31 +196,32 @@ impl State {
         if name == to {
             return Ok(Vec::new());
         }
-        if self.volume_names.contains_key(to) {
+        if self.index.volume_names.contains_key(to) {
             return Err(Reason::new(ApiErrorKind::Exists, "a volume with that name already exists")
                 .hint("choose another name"));
         }
         let (group, group_to) = (name.group(), to.group());
         if group != group_to {
-            if self.volumes_of(&group).count() > 1 {
+            if self.volumes_of(&group).nth(1).is_some() {
                 return Err(Reason::new(
                     ApiErrorKind::Conflict,
                     format!("group {group} has other volumes, and a volume cannot leave its group"),
                 )
                 .hint(format!("choose a name in the group: {group}/NAME")));
             }
-            if self.groups.contains_key(&group_to) {
+            if self.groups.contains_key(&group_to) || self.has_intents(&group_to) {
                 return Err(Reason::new(
                     ApiErrorKind::Exists,
                     format!("group {group_to} already exists, and a volume cannot join another group"),
                 )
                 .hint("choose another name"));
             }
-            self.rename_group(&group, &group_to);
         }
-        self.volume_names.remove(name);
-        self.volume_names.insert(to.clone(), id);
-        self.volumes.get_mut(&id).expect("found above").name = to.clone();
+        let volume = self.remove_volume(id);
+        if group != group_to {
+            self.rename_group(&group, &group_to, id);
+        }
+        self.insert_volume(Volume { name: to.clone(), ..volume });
         Ok(vec![Event::VolumeRenamed { volume: id, from: name.clone() }])
     }
 
@@ -208,13 +232,12 @@ impl State {
                 .hint(format!("ashlar target detach {target} {name}")));
         }
         self.check_in_no_snapshot(&self.volumes[&id])?;
-        self.volume_names.remove(name);
-        let volume = self.volumes.remove(&id).expect("found above");
+        let volume = self.remove_volume(id);
         let group = name.group();
         let group_id = self.groups[&group].id;
         if self.volumes_of(&group).next().is_none() {
-            self.groups.remove(&group);
-        } else if !self.volumes_of(&group).any(|volume| volume.backing.is_log()) {
+            self.remove_group(&group);
+        } else if !self.has_log_volume(&group) {
             // The engine drops its lanes, and creates them with the next log-structured volume.
             self.groups.get_mut(&group).expect("a volume's group exists").unwritten_lanes.clear();
         }
@@ -222,8 +245,8 @@ impl State {
     }
 
     /// Returns the pass-through volume `id`. Fails if it does not exist or has another backing store.
-    pub(crate) fn image_volume(&mut self, id: VolumeId) -> Result<&mut Volume, Reason> {
-        let volume = self.volumes.get_mut(&id).ok_or_else(|| {
+    pub(crate) fn find_image(&self, id: VolumeId) -> Result<&Volume, Reason> {
+        let volume = self.volumes.get(&id).ok_or_else(|| {
             Reason::new(ApiErrorKind::NotFound, format!("there is no volume with the UUID {id}"))
         })?;
         match volume.backing {
@@ -237,15 +260,16 @@ impl State {
     /// Records the hot removal of a volume's disk. With `failure`, the volume stays offline until an operator
     /// reopens it.
     pub(crate) fn lose_volume(&mut self, id: VolumeId, failure: Option<&str>) -> Outcome {
-        let volume = self.image_volume(id)?;
+        self.find_image(id)?;
         if let Some(cause) = failure {
-            volume.failure = Some(truncate_failure(cause));
+            self.update_volume(id, |volume| volume.failure = Some(truncate_failure(cause)));
         }
         Ok(vec![Event::VolumeLost { volume: id }])
     }
 
     pub(crate) fn reopen_volume(&mut self, id: VolumeId) -> Outcome {
-        self.image_volume(id)?.failure = None;
+        self.find_image(id)?;
+        self.update_volume(id, |volume| volume.failure = None);
         Ok(vec![Event::VolumeReopened { volume: id }])
     }
 

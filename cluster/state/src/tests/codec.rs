@@ -66,8 +66,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.hash().to_string()),
         [
-            "88b41c3ae92091038e779feaa4e8b436b98fb90448905ba052b5133696fc06df",
-            "a7ffe4cf99b99513155924af7c6d9f2183de0d12fe281dd8aa81656b3903a99b",
+            "825deb646b66096ab3474ac9c660b03e068a4106a50be696cc87ad07a07211a3",
+            "c514a9e65ea5479a11348df1f124f42482336f159bf815274dfa3cca20a5ca89",
         ]
     );
 }
@@ -75,11 +75,11 @@ fn golden_state_hashes() {
 #[test]
 fn decode_rejects_unknown_versions() {
     let text = String::from_utf8(sample().encode()).unwrap();
-    let other = text.replacen("\"format_version\":3", "\"format_version\":4", 1);
+    let other = text.replacen("\"format_version\":4", "\"format_version\":5", 1);
     // Only the version is read, so the other fields can be anything.
-    for text in [other.as_str(), "{\"format_version\":4}", "{\"format_version\":4,\"x\":[]}"] {
+    for text in [other.as_str(), "{\"format_version\":5}", "{\"format_version\":5,\"x\":[]}"] {
         let error = State::decode(text.as_bytes()).unwrap_err();
-        assert_eq!(error, DecodeError::Version { found: 4 });
+        assert_eq!(error, DecodeError::Version { found: 5 });
     }
 }
 
@@ -187,7 +187,7 @@ fn earlier_versions_are_upgraded() {
     assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     let text = String::from_utf8(sample().encode()).unwrap();
-    let version_2 = text.replacen("\"format_version\":3", "\"format_version\":2", 1);
+    let version_2 = text.replacen("\"format_version\":4", "\"format_version\":2", 1);
     assert!(State::is_outdated(version_2.as_bytes()));
     assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample());
     let group = &state.groups()[&name("shop")];
@@ -225,6 +225,77 @@ fn stored_names_of_version_3_do_not_change() {
         state.apply(&command).unwrap();
     }
     let stored = include_str!("version3.json").trim_end();
-    assert_eq!(String::from_utf8(state.encode()).unwrap(), stored);
     assert_eq!(State::decode(stored.as_bytes()).unwrap(), state);
+}
+
+#[test]
+fn version_3_assigns_everything_to_the_first_node() {
+    let state = State::decode(include_bytes!("version3.json")).unwrap();
+    assert_eq!(state.generation(), StateGeneration { current: 30, at_last_device: 2 });
+    assert_eq!((state.local_groups().count(), state.local_devices().count()), (2, 2));
+    assert_eq!((state.local_operations().count(), state.portal_nodes()[&1]), (1, N1));
+    assert_eq!(state.seen_from(N2).usage(), Usage::default());
+    assert_eq!(State::decode(VERSION_1.as_bytes()).unwrap().nodes()[&N1].name, name("rack1-a"));
+}
+
+/// Returns a cluster with a value in every field that format version 4 has added.
+fn cluster_sample() -> State {
+    let mut state = cluster_with_volumes();
+    let token = NewToken {
+        id: id_of("t"),
+        name: name("t"),
+        role: Role::Admin,
+        hash: SecretHash([7; 32]),
+        node: Some(N2),
+    };
+    perform(&mut state, N2, Action::CreateToken(token));
+    perform(&mut state, N2, Action::SetPortals { listen: vec!["10.0.0.2:3260".parse().unwrap()] });
+    perform(&mut state, N1, Action::CheckGroups { group: None });
+    perform(&mut state, N1, Action::DeleteVolume { volume: volume_name("v1") });
+    submit(&mut state, N1, Action::CreateSnapshot { snapshot: snapshot_name("v2@a"), id: None }).unwrap();
+    state
+}
+
+#[test]
+fn stored_form_of_version_4_does_not_change() {
+    let stored = include_str!("version4.json").trim_end();
+    assert_eq!(String::from_utf8(cluster_sample().encode()).unwrap(), stored);
+    assert_eq!(State::decode(stored.as_bytes()).unwrap(), cluster_sample());
+}
+
+#[test]
+fn decode_rejects_inconsistent_clusters() {
+    let text = String::from_utf8(cluster_sample().encode()).unwrap();
+    let (deleted, live) = (id_of("v1").to_string(), id_of("v2").to_string());
+    for (from, to, cause) in [
+        (r#""name":"n2""#, r#""name":"n1""#, "duplicate name"),
+        (r#""node_id":2"#, r#""node_id":4"#, "stored under the id 2"),
+        (r#""owner":2"#, r#""owner":1"#, "invalid owner"),
+        (r#""epoch":1"#, r#""epoch":0"#, "epoch 0"),
+        (r#""node":1,"path""#, r#""node":9,"path""#, "not on a storage node"),
+        (r#""pending":[1,2]"#, r#""pending":[3]"#, "wrong nodes"),
+        (r#""node":2,"group""#, r#""node":9,"group""#, "unknown node"),
+        (r#""last_intent":5"#, r#""last_intent":4"#, "invalid number"),
+        (&deleted, &live, "tombstone for an existing object"),
+    ] {
+        let changed = text.replacen(from, to, 1);
+        assert_ne!(changed, text, "{from}");
+        match State::decode(changed.as_bytes()) {
+            Err(DecodeError::Inconsistent(found)) => assert!(found.contains(cause), "{to}: {found}"),
+            other => panic!("{to}: {other:?}"),
+        }
+    }
+}
+
+/// Each line has the id of the proposer, and a proposal.
+#[test]
+fn stored_proposals_of_version_4_replay() {
+    let mut state = State::default();
+    for line in include_str!("version4-log.txt").lines() {
+        let (proposer, text) = line.split_at(1);
+        let proposal = Proposal::decode(text.as_bytes()).unwrap();
+        assert_eq!(String::from_utf8(proposal.encode()).unwrap(), text);
+        assert_ne!(state.apply_proposal(NodeId(proposer.parse().unwrap()), &proposal).unwrap().events, []);
+    }
+    assert_eq!((state.intents().len(), state.tombstones_of(N2).count()), (0, 1));
 }

@@ -1,12 +1,16 @@
 //! Tests of every rule and error of the state machine, and of the invariants under random command sequences.
 
+mod cluster;
 mod codec;
 mod devices;
 mod groups;
 mod hosts;
+mod intents;
 mod ports;
 mod qos;
 mod random;
+mod random_cluster;
+mod scale;
 mod snapshots;
 mod targets;
 mod volumes;

@@ -184,9 +184,33 @@ fn new_targets() -> impl Strategy<Value = Action> {
     })
 }
 
-fn actions() -> impl Strategy<Value = Action> {
+/// Generates actions on the cluster's identity, nodes and tokens.
+fn cluster_actions() -> impl Strategy<Value = Action> {
+    let hashes = || (0..2_u8).prop_map(|secret| SecretHash::of(&[secret]));
+    let nodes = || (1..4_u64).prop_map(NodeId);
+    let roles =
+        prop::option::of(prop::collection::btree_set(prop::sample::select(NodeRole::ALL.to_vec()), 0..4));
+    let tokens = (ids(), host_names(), prop::option::of(nodes()));
+    prop_oneof![
+        1 => host_names().prop_map(|name| Action::InitCluster(new_cluster(name.as_str()))),
+        2 => (ids(), host_names()).prop_map(|(id, name)| Action::InitNode { id, name }),
+        2 => hashes().prop_map(|hash| Action::CreateJoinToken { hash, expires_at_ms: u64::MAX }),
+        3 => (hashes(), nodes()).prop_map(|(token, node)| Action::JoinNode { token, node: new_node(node) }),
+        2 => (nodes(), prop::option::of(host_names()), roles).prop_map(|(node, name, roles)| {
+            Action::UpdateNode { node, change: NodeChange { name, roles, ..NodeChange::default() } }
+        }),
+        2 => tokens.prop_map(|(id, name, node)| {
+            Action::CreateToken(NewToken { id, name, role: Role::Viewer, hash: SecretHash::of(id.as_bytes()), node })
+        }),
+        1 => host_names().prop_map(|token| Action::RevokeToken { token }),
+        2 => (1..3_u64).prop_map(|operation| Action::StopCheck { operation }),
+    ]
+}
+
+pub(super) fn actions() -> impl Strategy<Value = Action> {
     prop_oneof![
         14 => storage_actions(),
+        6 => cluster_actions(),
         6 => new_volumes(),
         2 => new_hosts(),
         2 => new_targets(),
@@ -226,7 +250,7 @@ fn actions() -> impl Strategy<Value = Action> {
 }
 
 /// Returns true if `event` is consistent with the objects that exist, or no longer exist, in `state`.
-fn event_fits(state: &State, event: &Event) -> bool {
+pub(super) fn event_fits(state: &State, event: &Event) -> bool {
     let target = |name: &Name| state.targets().get(name);
     match event {
         Event::AccessChanged { target: name }
@@ -235,6 +259,21 @@ fn event_fits(state: &State, event: &Event) -> bool {
         Event::AnaStateChanged { target: name, group, ana_group_id, state: ana } => {
             target(name).unwrap().ana_state(group) == *ana
                 && target(name).unwrap().ana_group_id(&state.groups()[group]) == *ana_group_id
+        }
+        Event::ClusterInitialized => state.cluster().is_some(),
+        Event::JoinTokenCreated => !state.join_tokens().is_empty(),
+        Event::NodeJoined { node } | Event::NodeChanged { node } => state.nodes().contains_key(node),
+        Event::NodeRemoved { node } => state.check_member(*node).is_err(),
+        Event::TokenCreated { token } => state.tokens().contains_key(token),
+        // A node's new token may have the name of the one that it replaces.
+        Event::TokenRevoked { token } => state.tokens().get(token).is_none_or(|token| token.node.is_some()),
+        Event::IntentQueued { intent, node } => state.intents()[intent].node == *node,
+        Event::IntentEnded { intent, .. } => !state.intents().contains_key(intent),
+        Event::TombstoneAdded { node } => state.tombstones_of(*node).next().is_some(),
+        Event::TombstonesCleared { node } => state.is_member(*node),
+        Event::OperationReported { operation, node } => {
+            state.operations()[operation].is_running()
+                && !state.operations()[operation].pending.contains(node)
         }
         Event::RollbackAccepted => state.generation().current > 0,
         Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,
@@ -292,7 +331,7 @@ fn event_fits(state: &State, event: &Event) -> bool {
         Event::NamespaceDetached { target: name, nsid, .. } => {
             target(name).is_none_or(|target| !target.namespaces.contains_key(nsid))
         }
-        Event::NodeNamed { name } => state.node().unwrap().name == *name,
+        Event::NodeNamed { name } => state.find_node(name).is_ok(),
         Event::ReservationSaved { volume, generation } => {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
@@ -311,9 +350,10 @@ fn event_fits(state: &State, event: &Event) -> bool {
 }
 
 /// Returns element `pick` modulo the length of `all`, or `None` if it is empty.
-fn nth<T>(pick: usize, mut all: impl Iterator<Item = T> + Clone) -> Option<T> {
-    let count = all.clone().count();
-    all.nth(pick % count.max(1))
+fn nth<T>(pick: usize, all: impl Iterator<Item = T>) -> Option<T> {
+    let all: Vec<T> = all.collect();
+    let count = all.len();
+    all.into_iter().nth(pick % count.max(1))
 }
 
 fn some_snapshot(state: &State, pick: usize) -> Option<SnapshotName> {
@@ -322,12 +362,12 @@ fn some_snapshot(state: &State, pick: usize) -> Option<SnapshotName> {
             |snapshot: &Snapshot| SnapshotName { group: group.clone(), snapshot: snapshot.name.clone() };
         of.snapshots.values().map(name).collect::<Vec<_>>()
     });
-    nth(pick, all.collect::<Vec<_>>().into_iter())
+    nth(pick, all)
 }
 
 /// Rewrites 3 of 4 generated actions to use existing names and unique UUIDs. Otherwise almost all commands
 /// would be rejected.
-fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
+pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
     if pick.is_multiple_of(4) {
         return None;
     }
@@ -362,7 +402,7 @@ fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
             *operation = nth(pick, state.operations().values().filter(|o| o.is_running()))?.id;
         }
         Action::CreateSnapshot { snapshot, id } => {
-            snapshot.group = nth(pick, state.log_volumes().collect::<Vec<_>>().into_iter())?.group();
+            snapshot.group = nth(pick, state.log_volumes())?.group();
             let last = state.groups()[&snapshot.group].snapshots.last_key_value();
             *id = Some(last.map_or(0, |(last, _)| *last) + 1 + pick as u64 % 3);
         }
@@ -379,7 +419,7 @@ fn steer(state: &State, action: &mut Action, pick: usize) -> Option<()> {
             new.from.snapshot = name;
         }
         Action::SetGroupPolicy { group, compression } => {
-            *group = nth(pick, state.log_volumes().collect::<Vec<_>>().into_iter())?.group();
+            *group = nth(pick, state.log_volumes())?.group();
             *compression = Some(Compression::ALL[pick / 4 % 3]);
         }
         Action::DeleteVolume { volume }
@@ -439,7 +479,7 @@ fn generated_sequences_cover_every_action() {
         }
     }
     let rare: Vec<_> = successes.iter().filter(|(_, count)| **count < 10).collect();
-    assert!(rare.is_empty() && successes.len() == 39, "{rare:?} of {successes:?}");
+    assert!(rare.is_empty() && successes.len() == 47, "{rare:?} of {successes:?}");
 }
 
 proptest! {

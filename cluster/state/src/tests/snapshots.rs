@@ -107,6 +107,7 @@ fn snapshots_per_group_are_limited() {
         let snapshot = Snapshot { id: number, name: name(&format!("s{number}")), ..base.clone() };
         group.snapshots.insert(number, snapshot);
     }
+    state.index = Index::build(&state);
     assert_fails(
         &mut state,
         create_snapshot("db@last", 1 << 40),

@@ -1,0 +1,98 @@
+//! Changes that the consensus layer decides, and that therefore are not actions: the founding of a cluster
+//! and the removal of a member.
+
+use std::collections::BTreeSet;
+
+use crate::{
+    ApiErrorKind, ApiToken, Cluster, Device, Event, Group, Index, Map, NewNode, Node, NodeId, Operation,
+    Reason, State,
+};
+
+impl State {
+    /// Makes `founder` a member of the new `cluster`, and drops all join tokens. Takes linear time.
+    ///
+    /// An existing record of the founder gets only its key and peer address. If that record has another id,
+    /// as after the restore of a backup, the founder takes over everything that it owns.
+    ///
+    /// # Errors
+    /// If the cluster or the founder is invalid. The state is then unchanged.
+    pub fn found(&mut self, cluster: Cluster, founder: NewNode, time_ms: u64) -> Result<(), Reason> {
+        cluster.check()?;
+        let NewNode { node_id, id, name, public_key, profile } = founder;
+        let former = self.nodes.get(&node_id).or_else(|| self.find_node(&name).ok());
+        let former = former.or_else(|| self.nodes.values().find(|node| node.id == id)).cloned();
+        let former_id = former.as_ref().map(|node| node.node_id);
+        let mut after = self.clone();
+        if let Some(from) = former_id.or(self.nodes.is_empty().then_some(NodeId::FIRST))
+            && from != node_id
+        {
+            after.reassign(from, node_id);
+        }
+        let (peer_address, public_key) = (profile.peer_address, Some(public_key));
+        let new = Node { node_id, id, name, created_ms: time_ms, public_key, profile, removed: false };
+        let mut node = former.map_or(new, |former| Node { node_id, public_key, removed: false, ..former });
+        node.profile.peer_address = peer_address;
+        after.store_node(node)?;
+        (after.cluster, after.join_tokens) = (Some(cluster), Map::default());
+        *self = after;
+        Ok(())
+    }
+
+    /// Gives the objects of node `from` to node `to`, and removes the record of `from`.
+    fn reassign(&mut self, from: NodeId, to: NodeId) {
+        let one = |node: NodeId| if node == from { to } else { node };
+        let all = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().map(one).collect();
+        self.nodes.remove(&from);
+        self.groups =
+            self.groups.map_values(|it| Group { owner: one(it.owner), nodes: all(&it.nodes), ..it });
+        self.devices = self.devices.map_values(|it| Device { node: one(it.node), ..it });
+        self.operations = self.operations.map_values(|it| Operation {
+            nodes: all(&it.nodes),
+            pending: all(&it.pending),
+            ..it
+        });
+        self.tokens = self.tokens.map_values(|it| ApiToken { node: it.node.map(one), ..it });
+        self.portal_nodes = self.portal_nodes.map_values(one);
+        self.generations =
+            self.generations.iter().map(|(node, generation)| (one(*node), *generation)).collect();
+        self.discard_pending_work();
+    }
+
+    /// Drops all intents and tombstones. Required after a backup is restored: the nodes have since completed
+    /// them, and repeating them could destroy newer data.
+    pub fn discard_pending_work(&mut self) {
+        (self.intents, self.tombstones) = Default::default();
+        self.index = Index::build(self);
+    }
+
+    /// Records that `node` has left the cluster for good, and ends everything that waits for it.
+    ///
+    /// Its groups and devices are never deleted. If it has any, its record stays and is marked as removed.
+    pub fn remove_node(&mut self, node: NodeId, time_ms: u64) -> Vec<Event> {
+        if self.nodes.get(&node).is_none_or(|record| record.removed) {
+            return Vec::new();
+        }
+        let remove = |state: &mut State| {
+            let cause = format!("node {} was removed from the cluster", state.node_name(node));
+            let mut events = state.fail_intents(&Reason::new(ApiErrorKind::Unavailable, &cause));
+            for id in state.local_operations().map(|operation| operation.id).collect::<Vec<_>>() {
+                events.extend(state.finish_operation(id, Some(&cause), time_ms)?);
+            }
+            if let Some(token) = state.token_of_node(node).map(|token| token.name.clone()) {
+                events.extend(state.revoke_token(&token)?);
+            }
+            state.drop_tombstones();
+            // A join token tells its holder to trust the nodes that it names.
+            state.join_tokens = Map::default();
+            if state.local_groups().next().is_some() || state.local_devices().next().is_some() {
+                state.nodes.get_mut(&node).expect("found above").removed = true;
+            } else {
+                state.nodes.remove(&node);
+                state.generations.remove(&node);
+            }
+            events.push(Event::NodeRemoved { node });
+            Ok(events)
+        };
+        self.transition(node, remove).expect("the node's own operations and token exist")
+    }
+}

@@ -1,0 +1,221 @@
+//! Which node is responsible for an action, and on which node a new group is placed.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::storage::group::FIRST_EPOCH;
+use crate::{Action, ApiErrorKind, Backing, DeviceState, Name, NewVolume, NodeId, Reason, State, VolumeId};
+
+/// The proposer's input to the choice of a node.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Placement {
+    /// The node that the operator named for a new volume or device.
+    pub node: Option<NodeId>,
+    /// The nodes that the proposer can reach, apart from itself.
+    pub reachable: BTreeSet<NodeId>,
+}
+
+impl Action {
+    /// Returns true if only the node that the action is about may submit it.
+    pub fn is_report(&self) -> bool {
+        matches!(
+            self,
+            Self::AcceptRollback { .. }
+                | Self::DisplaceDisk { .. }
+                | Self::FailDevice { .. }
+                | Self::FinishOperation { .. }
+                | Self::GrowDevice { .. }
+                | Self::InitNode { .. }
+                | Self::LoseDevice { .. }
+                | Self::LoseVolume { .. }
+                | Self::RebuildReplicas
+                | Self::RenameNode { .. }
+                | Self::SetPortals { .. }
+                | Self::SetReservation { .. }
+                | Self::UpdateLane { .. }
+        )
+    }
+
+    /// Returns true if the responsible node must check or prepare the action before it is applied.
+    pub fn needs_data_plane(&self) -> bool {
+        matches!(
+            self,
+            Self::AddDevice(_)
+                | Self::CloneVolume(_)
+                | Self::CreateSnapshot { .. }
+                | Self::CreateVolume(_)
+                | Self::DisplaceDisk { .. }
+                | Self::DrainDevice { .. }
+                | Self::FinishOperation { .. }
+                | Self::LocateDisk { .. }
+                | Self::LoseDevice { .. }
+                | Self::LoseVolume { .. }
+                | Self::ReopenDevice { .. }
+                | Self::ReopenVolume { .. }
+                | Self::ResizeVolume { .. }
+                | Self::RestoreSnapshot { .. }
+        )
+    }
+
+    /// Returns the UUID of the volume or device that the action creates.
+    pub(crate) fn created_id(&self) -> Option<Uuid> {
+        match self {
+            Self::AddDevice(new) => Some(new.id),
+            Self::CloneVolume(new) => Some(new.id.0),
+            Self::CreateVolume(new) => Some(new.id.0),
+            _ => None,
+        }
+    }
+}
+
+impl State {
+    /// Returns the name of the group whose volumes or storage `action` is about. The group need not exist.
+    pub(super) fn group_of_action(&self, action: &Action) -> Option<Name> {
+        let of_volume = |id: VolumeId| Some(self.volumes.get(&id)?.group());
+        match action {
+            Action::CreateVolume(NewVolume { name: volume, .. })
+            | Action::AttachVolume { volume, .. }
+            | Action::DeleteVolume { volume }
+            | Action::RenameVolume { volume, .. }
+            | Action::ResizeVolume { volume, .. }
+            | Action::SetVolumeLimits { volume, .. } => Some(volume.group()),
+            Action::CloneVolume(new) => Some(new.from.snapshot.group.clone()),
+            Action::CreateSnapshot { snapshot, .. }
+            | Action::DeleteSnapshot { snapshot }
+            | Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
+            Action::CheckGroups { group } => group.clone(),
+            Action::SetGroupPolicy { group, .. } => Some(group.clone()),
+            Action::LoseVolume { volume, .. }
+            | Action::ReopenVolume { volume }
+            | Action::SetReservation { volume, .. } => of_volume(*volume),
+            Action::DisplaceDisk { disk } | Action::LocateDisk { disk, .. } => {
+                of_volume(VolumeId(*disk)).filter(|_| !self.devices.contains_key(disk))
+            }
+            Action::UpdateLane { group, .. } => self.group_of_lane(*group).map(|(name, _)| name.clone()),
+            _ => None,
+        }
+    }
+
+    /// Returns the node of the existing device or group that `action` is about.
+    pub fn node_of(&self, action: &Action) -> Option<NodeId> {
+        if let Some(group) = self.group_of_action(action) {
+            return self.groups.get(&group).map(|group| group.owner);
+        }
+        match action {
+            Action::DisplaceDisk { disk: device }
+            | Action::DrainDevice { device }
+            | Action::FailDevice { device, .. }
+            | Action::GrowDevice { device, .. }
+            | Action::LocateDisk { disk: device, .. }
+            | Action::LoseDevice { device }
+            | Action::RemoveDevice { device, .. }
+            | Action::ReopenDevice { device, .. } => self.devices.get(device).map(|device| device.node),
+            Action::UpdateLane { group, .. } => self.node_with_deleted_lane(*group),
+            _ => None,
+        }
+    }
+
+    /// Returns the epoch of the group that `action` is about. Without such a group, returns the epoch with
+    /// which a group starts, because the engine reports on lanes before their creation is committed.
+    pub fn epoch_of(&self, action: &Action) -> u64 {
+        let group = self.group_of_action(action).and_then(|name| self.groups.get(&name));
+        group.map_or(FIRST_EPOCH, |group| group.epoch)
+    }
+
+    /// Checks that `node` is responsible for `action` and acts under the current `epoch`.
+    pub(super) fn check_authority(&self, node: NodeId, action: &Action, epoch: u64) -> Result<(), Reason> {
+        let cause = match (self.node_of(action), self.epoch_of(action)) {
+            (Some(owner), _) if owner != node => {
+                format!("it belongs to node {}, not to node {}", self.node_name(owner), self.node_name(node))
+            }
+            (_, current) if current != epoch && self.group_of_action(action).is_some() => {
+                format!("it was submitted in epoch {epoch}, but the group has epoch {current}")
+            }
+            _ => return Ok(()),
+        };
+        Err(Reason::new(ApiErrorKind::Conflict, cause))
+    }
+
+    /// Returns the node on whose behalf a submitted action is applied or queued.
+    pub(super) fn route(
+        &self,
+        proposer: NodeId,
+        action: &Action,
+        epoch: u64,
+        placement: &Placement,
+    ) -> Result<NodeId, Reason> {
+        if action.is_report() {
+            return self.check_authority(proposer, action, epoch).map(|()| proposer);
+        }
+        // A group that is being created is already bound to the node that creates it.
+        let queued = || self.index.group_intents.get(&self.group_of_action(action)?).next();
+        let owner = self.node_of(action).or_else(|| queued().map(|id| self.intents[id].node));
+        let wanted = match action {
+            // A path has a meaning only on one node.
+            Action::AddDevice(_) | Action::CreateVolume(NewVolume { backing: Backing::Image { .. }, .. }) => {
+                Some(placement.node.unwrap_or(proposer))
+            }
+            Action::CreateVolume(_) => placement.node,
+            _ => None,
+        };
+        wanted.map_or(Ok(()), |node| self.check_member(node))?;
+        match (owner, wanted, action) {
+            (Some(owner), Some(wanted), _) if owner != wanted => {
+                let (owner, wanted) = (self.node_name(owner), self.node_name(wanted));
+                let cause = format!("its group is on node {owner}, not on node {wanted}");
+                Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint(format!("choose another group, or specify --node {owner}")))
+            }
+            (Some(node), ..) | (None, Some(node), _) => Ok(node),
+            (None, None, Action::CreateVolume(new)) => self.place(new, proposer, placement),
+            (None, None, _) => Ok(proposer),
+        }
+    }
+
+    /// Chooses the owner of a new group among the reachable storage nodes: one with enough devices, then the
+    /// lowest provisioned share of its capacity, then the fewest volumes, then the lowest id.
+    fn place(&self, new: &NewVolume, proposer: NodeId, placement: &Placement) -> Result<NodeId, Reason> {
+        let rank = |&node: &NodeId| {
+            let Load { volumes, log_bytes } = self.load_of(node);
+            if !new.backing.is_log() {
+                return (Reverse(0), 0, volumes, node);
+            }
+            let active = self.devices_of(node).filter(|device| device.state == DeviceState::Active);
+            let (devices, capacity_bytes) = active
+                .fold((0, 0), |(count, bytes), device| (count + 1, bytes + u128::from(device.size_bytes)));
+            // If no node has enough devices, the one with the most yields the most helpful error.
+            let usable = usize::min(devices, new.replicas.unwrap_or(1).into());
+            (Reverse(usable), (log_bytes << 32) / u128::max(capacity_bytes, 1), volumes, node)
+        };
+        let candidates = placement.reachable.iter().copied().chain([proposer]);
+        candidates
+            .filter(|node| self.is_storage_node(*node) && !self.is_removed(*node))
+            .min_by_key(rank)
+            .ok_or_else(|| {
+                Reason::new(ApiErrorKind::Unavailable, "no node with the storage role is reachable")
+                    .hint("run `ashlar node list` to see the state of the nodes")
+            })
+    }
+
+    /// Includes the volumes that `node` has yet to create, so that concurrent requests are spread too.
+    fn load_of(&self, node: NodeId) -> Load {
+        let usage = self.usage_of(node);
+        let mut load = Load { volumes: usage.volumes, log_bytes: usage.log_bytes };
+        for id in self.index.node_intents.get(&node) {
+            if let Action::CreateVolume(new) = &self.intents[id].action {
+                load.volumes += 1;
+                load.log_bytes += u128::from(new.size_bytes.filter(|_| new.backing.is_log()).unwrap_or(0));
+            }
+        }
+        load
+    }
+}
+
+struct Load {
+    volumes: usize,
+    log_bytes: u128,
+}

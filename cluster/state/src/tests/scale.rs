@@ -1,0 +1,91 @@
+//! The cost of a command does not depend on the number of objects.
+//!
+//! Cost is counted in allocations, which include one per step of an iteration over a [`Map`]. The depth of the
+//! trees adds a logarithmic factor, while a single scan or copy would add thousands.
+
+use crate::testing::*;
+use crate::*;
+
+/// Adds a volume and a group of each number, and an image, a target and a host for every 4th.
+fn populate(state: &mut State, numbers: std::ops::Range<usize>) {
+    for number in numbers {
+        let text = format!("x{number}");
+        if number % 4 != 0 {
+            run(state, [Action::CreateVolume(log_volume(&text))]);
+            continue;
+        }
+        let (target, volume) = (name(&text), volume_name(&text));
+        let backing = Backing::Image { path: format!("/{text}") };
+        let actions = [
+            Action::CreateVolume(NewVolume { backing, ..new_volume(&text) }),
+            Action::CreateTarget(new_target(&text)),
+            Action::CreateHost(new_host(&text)),
+            Action::AllowHost { target: target.clone(), host: target.clone() },
+            Action::AttachVolume { target, volume, nsid: None },
+        ];
+        run(state, actions);
+    }
+}
+
+/// Returns the cost of each action in the life cycle of the objects, from its submission to its result.
+fn costs(mut state: State) -> Vec<(&'static str, u64)> {
+    let (target, host, volume) = (|| name("t"), || name("h"), || volume_name("db"));
+    let (snapshot, id) = (|| snapshot_name("db@a"), VolumeId(id_of("db")));
+    let change = QosChange { iops_max: Some(100), ..QosChange::default() };
+    let clone =
+        NewClone { id: VolumeId(id_of("c")), from: "db@a".parse().unwrap(), name: volume_name("db/c") };
+    let group = GroupId::from_first_volume(id);
+    let actions = [
+        Action::AddDevice(new_device("/e")),
+        Action::CreateVolume(NewVolume { lazy: true, ..log_volume("db") }),
+        Action::CreateVolume(NewVolume { backing: Backing::Image { path: "/i".into() }, ..new_volume("i") }),
+        Action::LocateDisk { disk: id_of("i"), path: "/j".into(), identity: None },
+        Action::UpdateLane { group, lane: 0, update: LaneUpdate::Written },
+        Action::CreateTarget(new_target("t")),
+        Action::CreateHost(new_host("h")),
+        Action::AllowHost { target: target(), host: host() },
+        Action::SetHostLimits { host: host(), change },
+        Action::SetVolumeLimits { volume: volume(), change },
+        Action::ResizeVolume { volume: volume(), size_bytes: 2 << 20, allow_shrink: false },
+        Action::CreateSnapshot { snapshot: snapshot(), id: None },
+        Action::RestoreSnapshot { snapshot: snapshot(), force: false },
+        Action::CloneVolume(clone),
+        Action::DeleteVolume { volume: volume_name("db/c") },
+        Action::DeleteSnapshot { snapshot: snapshot() },
+        Action::AttachVolume { target: target(), volume: volume(), nsid: None },
+        Action::SetReservation { volume: id, generation: 0, blob: vec![1] },
+        Action::RenameVolume { volume: volume(), to: volume_name("new") },
+        Action::DeleteTarget { target: target(), force: true },
+        Action::DeleteHost { host: host() },
+        Action::DeleteVolume { volume: volume_name("new") },
+        Action::CheckGroups { group: None },
+        Action::DrainDevice { device: id_of("/e") },
+    ];
+    let cost = |action: Action| {
+        let label = action.label();
+        let allocations = allocation_counter::measure(|| {
+            // The control task holds the previous state, so every change has to copy what it touches.
+            let published = state.clone();
+            assert_ne!(perform(&mut state, N1, action), [], "{label}");
+            drop(published);
+        });
+        (label, allocations.count_total)
+    };
+    actions.into_iter().map(cost).collect()
+}
+
+#[test]
+fn cost_of_commands_is_independent_of_the_number_of_objects() {
+    let mut state = cluster_of(1);
+    let listen = vec!["0.0.0.0:3260".parse().unwrap()];
+    run(&mut state, [Action::AddDevice(new_device("/d")), Action::SetPortals { listen }]);
+    populate(&mut state, 0..100);
+    let small = costs(state.clone());
+    populate(&mut state, 100..8000);
+    for ((label, small), (_, large)) in small.into_iter().zip(costs(state.clone())) {
+        assert!(large <= 2 * small, "{label}: {small} allocations with 100 volumes, {large} with 8000");
+    }
+    assert_eq!(allocation_counter::measure(|| drop(state.seen_from(N2))).count_total, 1, "the certificate");
+    let scan = allocation_counter::measure(|| assert!(state.volumes().values().all(|it| !it.read_only)));
+    assert!(scan.count_total >= 8000, "the measure must detect a scan");
+}
