@@ -2,7 +2,7 @@
 //!
 //! The layers above access chunks only through these traits. The store of a local device implements them, and
 //! a store on another node will. Futures may be dropped at any await; an operation that has started
-//! continues.
+//! continues. `docs/design/replication.md` lists what a store on another node must guarantee.
 
 use std::future::{Future, pending, ready};
 
@@ -46,7 +46,10 @@ pub enum StoreError {
     /// Every working device already has a replica of the segment.
     #[error("no device is available for another replica")]
     NoDevice,
-    /// The device failed.
+    /// The coordinator did not reserve a number for a new segment.
+    #[error("the control state did not reserve segment numbers")]
+    NoSegmentNumber,
+    /// The device failed, or the store is unreachable ([`DiskError::Gone`]).
     #[error(transparent)]
     Disk(#[from] DiskError),
 }
@@ -57,6 +60,19 @@ impl StoreError {
     pub fn is_device_error(&self) -> bool {
         matches!(self, Self::Disk(_) | Self::NoDevice)
     }
+}
+
+/// Whether the stores list every chunk that still exists. Ordered from most to least complete.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Inventory {
+    /// Every device is present or was declared lost by an operator. An absent chunk is lost.
+    #[default]
+    Complete,
+    /// Every device is present, but some slot headers cannot be read. Lanes open and serve what they can
+    /// read. An absent chunk may reappear, so nothing that refers to it is dropped.
+    UnidentifiedSlots,
+    /// Devices are missing. A lane opens only if it can read all of its data.
+    Partial,
 }
 
 /// The geometry and state of a store.
@@ -259,4 +275,15 @@ pub trait Chunks: Clone + 'static {
     /// Durably fences lane `key`, rejecting its writers with an epoch below `epoch`. Lowering the fence fails
     /// with [`StoreError::Fenced`].
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static;
+
+    /// Makes [`Self::list`], [`Self::stat`] and [`Self::open`] reflect the chunks of lane `key` as of some
+    /// time after this call. Returns whether they show every chunk of the store. A store that answers them
+    /// from a cache which another writer can outdate must implement this.
+    ///
+    /// # Errors
+    /// [`DiskError::Gone`] if the store is unreachable. Its chunks are then unknown, not absent.
+    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let _ = key;
+        ready(Ok(Inventory::Complete))
+    }
 }

@@ -114,6 +114,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.env.spawn(Rc::clone(&inner).run_repairs());
             inner.env.spawn(Rc::clone(&inner).watch_reads());
         }
+        if inner.segments.is_shared() {
+            inner.env.spawn(Rc::clone(&inner).watch_absent_stores());
+        }
         Self(inner)
     }
 

@@ -55,6 +55,12 @@ pub enum LaneError {
 }
 
 impl LaneError {
+    /// Returns true if a newer writer has taken over the lane.
+    #[must_use]
+    pub const fn is_fenced(&self) -> bool {
+        matches!(self, Self::Store(StoreError::Fenced { .. }) | Self::Log(LogError::Fenced { .. }))
+    }
+
     /// Returns true if the error means that the requested data is missing or corrupt. Other data remains
     /// usable.
     pub(super) const fn is_data_error(&self) -> bool {

@@ -35,7 +35,7 @@ use crate::format::control::Control;
 use crate::format::delta::DeltaBuilder;
 use crate::format::record::stored_bytes;
 use crate::ids::{Epoch, LaneId, SegmentId};
-use crate::log::{Applied, AppliedOp, Event, Log, Op, Sink};
+use crate::log::{Applied, AppliedOp, Event, Log, LogError, Op, Sink};
 use crate::map::Entry;
 use crate::segment::Segments;
 
@@ -62,7 +62,7 @@ pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
 pub use self::io::volume_disk::VolumeDisk;
 pub(crate) use self::io::volume_disk::{disk_error, disk_info};
 pub use self::recovery::Recovery;
-pub(crate) use self::recovery::delete_chunk;
+pub(crate) use self::recovery::issue_epoch;
 pub use self::snapshot::multi_lane;
 pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::state::VolumeNumber;
@@ -165,9 +165,22 @@ impl Sink for Rc<Shared> {
             segment.sealed = Some(length);
         }
     }
+
+    fn fenced(&self, fence: u64) {
+        self.latch(&LogError::Fenced { fence }.into());
+        self.work.notify();
+    }
 }
 
 impl Shared {
+    /// Records the lane's failure. A takeover replaces an earlier error, because it also stops reads.
+    fn latch(&self, error: &LaneError) {
+        let mut failed = self.failed.borrow_mut();
+        if failed.is_none() || error.is_fenced() {
+            *failed = Some(error.clone());
+        }
+    }
+
     fn new(state: LaneState) -> Self {
         Self {
             state: RefCell::new(state),
@@ -227,9 +240,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
+    /// Returns an error if a newer writer is known to have taken over; the maps are stale then.
+    fn check_owner(&self) -> Result<(), LaneError> {
+        match &*self.shared.failed.borrow() {
+            Some(error) if error.is_fenced() => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// Makes the lane reject writes from now on, and returns `error`.
     fn fail(&self, error: LaneError) -> LaneError {
-        self.shared.failed.borrow_mut().get_or_insert_with(|| error.clone());
+        self.shared.latch(&error);
         self.wake_all_tasks();
         error
     }

@@ -16,10 +16,10 @@ use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
-use crate::ids::{LaneId, LaneKey, SegmentKind, SnapshotNumber};
+use crate::ids::{Epoch, LaneId, LaneKey, SegmentKind, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, Recovery, ReplicationStatus, ScrubProgress,
-    VolumeDisk,
+    VolumeDisk, issue_epoch,
 };
 use crate::log::{Coordinator, LocalCoordinator};
 use crate::remote::{AnyPool, AnyStore, ReadHandles, RemotePool};
@@ -226,10 +226,16 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Deletes all remaining chunks of a lane that is not open.
     ///
     /// # Errors
-    /// The first error from a store.
+    /// The first error from a store. If the coordinator issues epochs, the errors of [`Lane::discard`], and
+    /// [`LaneError::Unavailable`] if it issues none to this caller.
     pub async fn discard(&self, key: LaneKey) -> Result<(), LaneError> {
-        self.coordinator().forget(lane_of(key));
-        Ok(self.inner.pool.discard(lane_of(key)).await?)
+        let (inner, lane, coordinator) = (&self.inner, lane_of(key), self.coordinator());
+        let stores = inner.pool.register_lane(lane, None).await;
+        let newest = stores.iter().flat_map(|store| store.list(Some(key))).map(|stat| stat.epoch).max();
+        let issued = issue_epoch(&*coordinator, lane, newest.unwrap_or(Epoch(0))).await?;
+        coordinator.forget(lane);
+        let Some(epoch) = issued else { return Ok(inner.pool.discard(lane).await?) };
+        Lane::discard(inner.env.clone(), stores, lane, epoch, inner.config).await
     }
 
     /// Creates an empty volume, and its unreplicated lane if that does not exist.
@@ -348,8 +354,8 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let created = Lane::create_with(env, stores, lane_of(key), self.coordinator(), inner.config).await;
         let lane = match created {
             Ok(lane) => lane,
-            // The lane had an earlier writer, so this call must not delete its chunks.
-            Err(error @ LaneError::Store(StoreError::Fenced { .. })) => return Err(error),
+            // The lane has another writer, so this call must not delete its chunks.
+            Err(error) if error.is_fenced() || matches!(error, LaneError::InUse(_)) => return Err(error),
             Err(error) => {
                 // Remove the partial lane. If that fails too, the next startup finds it.
                 let _ = self.discard(key).await;

@@ -22,7 +22,11 @@ pub struct LogConfig {
     pub latency_floor: Duration,
     /// Timeout for a store to raise a fence, or to create or seal a chunk, once another store has responded.
     pub response_timeout: Duration,
-    /// Retry interval for creating a segment that the log needs in order to continue.
+    /// Timeout for a store to raise the fence of an issued epoch and list its chunks, once another store has
+    /// responded. A failover waits this long for an unreachable store.
+    pub fence_timeout: Duration,
+    /// Retry interval for creating a segment that the log needs in order to continue, and for fencing a store
+    /// that was unreachable.
     pub create_retry_interval: Duration,
     /// Bugs for the tests to find.
     #[doc(hidden)]
@@ -39,6 +43,7 @@ impl Default for LogConfig {
             latency_multiple: 8,
             latency_floor: Duration::from_millis(20),
             response_timeout: Duration::from_secs(1),
+            fence_timeout: Duration::from_millis(500),
             create_retry_interval: Duration::from_millis(100),
             planted: Planted::default(),
         }
@@ -61,4 +66,8 @@ pub struct Planted {
     pub skip_payload: bool,
     /// Recovery skips the fence, so stores keep accepting appends from older writers.
     pub skip_fence: bool,
+    /// A new owner lists a store's chunks before it fences the store.
+    pub list_before_fence: bool,
+    /// Discarding a lane adopts the epoch of a newer writer's fence.
+    pub delete_with_fence_epoch: bool,
 }

@@ -3,9 +3,11 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{Future, ready};
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 
+use crate::chunks::Inventory;
 use crate::ids::{Epoch, LaneId, SegmentId};
 use crate::segment::ReplicaSet;
 
@@ -33,18 +35,47 @@ pub struct Decision {
 #[error("{0}")]
 pub struct CommitError(pub String);
 
+/// The future of a request to a [`Coordinator`].
+pub type Commit<T> = Pin<Box<dyn Future<Output = Result<T, CommitError>>>>;
+
 /// A durable register of decisions, one for each segment that ended with a failure. The last decision for a
 /// segment is authoritative.
 ///
-/// The coordinator also issues epochs, by an implementation-specific mechanism. Once an epoch is issued,
-/// decisions of older epochs are refused, and no earlier commit becomes visible later. Otherwise a writer
-/// that was superseded during its recovery could refer to a segment that its successor has deleted.
+/// Once an epoch has been issued or has committed, commits of older epochs are refused, and no earlier commit
+/// becomes visible later. Otherwise a writer that was superseded during its recovery could refer to a segment
+/// that its successor has deleted.
 pub trait Coordinator: 'static {
+    /// Durably issues an epoch for `lane` that exceeds `above` and all epochs issued before, even to a lane
+    /// that was forgotten since. Returns `None` if the lane cannot have two writers at a time; it then
+    /// derives its epoch from its chunks.
+    ///
+    /// # Errors
+    /// [`CommitError`] if the caller does not own the lane, or the commit failed.
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+        let _ = (lane, above);
+        Box::pin(ready(Ok(None)))
+    }
+
+    /// Durably reserves segment numbers for the writer with the issued `epoch`. The range starts at `first`
+    /// or above, and after all ranges reserved before. A coordinator that issues epochs must implement this.
+    ///
+    /// # Errors
+    /// [`CommitError`]; the numbers may have been reserved nevertheless.
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        let _ = (lane, epoch, first);
+        Box::pin(ready(Err(CommitError("the coordinator reserves no segment numbers".into()))))
+    }
+
+    /// Returns the highest epoch of `lane` that is known to have been issued or to have committed.
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        self.checkpoint(lane).map(|checkpoint| checkpoint.epoch)
+    }
+
     /// Commits `decision`. Completes when the commit is durable.
     ///
     /// # Errors
     /// [`CommitError`]; the decision may have been committed nevertheless.
-    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>>;
+    fn commit_seal(&self, decision: Decision) -> Commit<()>;
 
     /// Returns the committed decision for `segment`. Recovery calls this after obtaining its epoch, when no
     /// older writer can commit.
@@ -56,10 +87,7 @@ pub trait Coordinator: 'static {
     ///
     /// # Errors
     /// [`CommitError`]; the checkpoint may have been committed nevertheless.
-    fn commit_checkpoint(
-        &self,
-        checkpoint: CheckpointMin,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
         let _ = checkpoint;
         Box::pin(ready(Ok(())))
     }
@@ -69,7 +97,7 @@ pub trait Coordinator: 'static {
     ///
     /// # Errors
     /// [`CommitError`]; the change may have been committed nevertheless.
-    fn commit_written(&self, lane: LaneId) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
+    fn commit_written(&self, lane: LaneId) -> Commit<()> {
         let _ = lane;
         Box::pin(ready(Ok(())))
     }
@@ -79,7 +107,8 @@ pub trait Coordinator: 'static {
         let _ = lane;
     }
 
-    /// Returns the last value committed by `commit_checkpoint` for `lane`, if any.
+    /// Returns the last value committed by `commit_checkpoint` for `lane`, if any. Its epoch is that of the
+    /// last committed checkpoint or decision; issuing an epoch does not change it.
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         let _ = lane;
         None
@@ -89,19 +118,6 @@ pub trait Coordinator: 'static {
     fn inventory(&self) -> Inventory {
         Inventory::Partial
     }
-}
-
-/// Whether the stores list every chunk that still exists.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Inventory {
-    /// Every device is present or was declared lost by an operator. An absent chunk is lost.
-    #[default]
-    Complete,
-    /// Every device is present, but some slot headers cannot be read. Lanes open and serve what they can
-    /// read. An absent chunk may reappear, so nothing that refers to it is dropped.
-    UnidentifiedSlots,
-    /// Devices are missing. A lane opens only if it can read all of its data.
-    Partial,
 }
 
 /// The oldest valid checkpoint of a lane.
@@ -117,6 +133,16 @@ pub struct CheckpointMin {
     pub segment: SegmentId,
 }
 
+/// Size of the ranges that [`LocalCoordinator`] reserves. Small, so that tests often need another.
+const RESERVED_SEGMENTS: u32 = 16;
+
+/// The last epoch and the end of the last segment range that were issued for a lane.
+#[derive(Clone, Copy, Default)]
+struct Issued {
+    epoch: u64,
+    segments_end: u32,
+}
+
 /// An in-memory coordinator for tests and for unreplicated lanes, which never need a decision. Clones share
 /// state.
 #[derive(Clone, Default)]
@@ -125,9 +151,17 @@ pub struct LocalCoordinator {
     checkpoints: Rc<RefCell<BTreeMap<LaneId, CheckpointMin>>>,
     epochs: Rc<RefCell<BTreeMap<LaneId, Epoch>>>,
     inventory: Rc<Cell<Inventory>>,
+    /// `None` unless the coordinator issues epochs.
+    issued: Option<Rc<RefCell<BTreeMap<LaneId, Issued>>>>,
 }
 
 impl LocalCoordinator {
+    /// Creates a coordinator that issues an epoch to every caller.
+    #[must_use]
+    pub fn issuing() -> Self {
+        Self { issued: Some(Rc::default()), ..Self::default() }
+    }
+
     /// Creates a coordinator preloaded with the commits of another one.
     #[must_use]
     pub fn with_commits(decisions: Vec<Decision>, checkpoints: Vec<CheckpointMin>) -> Self {
@@ -144,11 +178,17 @@ impl LocalCoordinator {
         *current = epoch.max(*current);
     }
 
+    /// Fails if a writer of `lane` with an epoch above `epoch` has taken over.
+    fn check_epoch(&self, lane: LaneId, epoch: Epoch) -> Result<(), CommitError> {
+        let newer = self.newest_epoch(lane).filter(|newest| *newest > epoch);
+        newer.map_or(Ok(()), |newer| Err(CommitError(format!("superseded by epoch {}", newer.0))))
+    }
+
     /// Admits a commit by the writer of `lane` with `epoch`, unless a newer writer has taken over.
     fn admit(&self, lane: LaneId, epoch: Epoch) -> Result<(), CommitError> {
+        self.check_epoch(lane, epoch)?;
         self.advance_epoch(lane, epoch);
-        let current = self.epochs.borrow()[&lane];
-        if epoch < current { Err(CommitError(format!("superseded by epoch {}", current.0))) } else { Ok(()) }
+        Ok(())
     }
 
     /// Sets the answer of [`Coordinator::inventory`], which is [`Inventory::Complete`] by default.
@@ -164,7 +204,31 @@ impl LocalCoordinator {
 }
 
 impl Coordinator for LocalCoordinator {
-    fn commit_seal(&self, decision: Decision) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+        let epoch = Epoch(self.newest_epoch(lane).map_or(above, |newest| newest.max(above)).0 + 1);
+        let Some(issued) = &self.issued else { return Box::pin(ready(Ok(None))) };
+        issued.borrow_mut().entry(lane).or_default().epoch = epoch.0;
+        Box::pin(ready(Ok(Some(epoch))))
+    }
+
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        let reserved = self.check_epoch(lane, epoch).and_then(|()| {
+            let issued = self.issued.as_ref().ok_or_else(|| CommitError("no epoch was issued".into()))?;
+            let mut issued = issued.borrow_mut();
+            let end = &mut issued.entry(lane).or_default().segments_end;
+            let start = first.0.max(*end);
+            *end = start.saturating_add(RESERVED_SEGMENTS);
+            Ok(start..*end)
+        });
+        Box::pin(ready(reserved))
+    }
+
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        let issued = self.issued.as_ref().and_then(|issued| issued.borrow().get(&lane).copied());
+        self.epochs.borrow().get(&lane).copied().max(issued.map(|issued| Epoch(issued.epoch)))
+    }
+
+    fn commit_seal(&self, decision: Decision) -> Commit<()> {
         let admitted = self.admit(decision.lane, decision.epoch);
         if admitted.is_ok() {
             self.decisions.borrow_mut().push(decision);
@@ -176,10 +240,7 @@ impl Coordinator for LocalCoordinator {
         let decisions = self.decisions.borrow();
         decisions.iter().rev().find(|d| d.lane == lane && d.segment == segment).copied()
     }
-    fn commit_checkpoint(
-        &self,
-        checkpoint: CheckpointMin,
-    ) -> Pin<Box<dyn Future<Output = Result<(), CommitError>>>> {
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit<()> {
         if let Err(error) = self.admit(checkpoint.lane, checkpoint.epoch) {
             return Box::pin(ready(Err(error)));
         }

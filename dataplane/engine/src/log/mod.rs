@@ -53,9 +53,10 @@ mod slow_replica;
 mod state;
 mod writer;
 
+pub use crate::chunks::Inventory;
 pub use crate::format::record::BlockChecksum;
 pub use config::{LogConfig, Planted};
-pub use coordinator::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator};
+pub use coordinator::{CheckpointMin, Commit, CommitError, Coordinator, Decision, LocalCoordinator};
 pub use op::{Applied, AppliedOp, BlockLocation, LogError, Op, Position, Sink};
 pub use recover::{Event, RecoverError, Recovered, recover};
 pub use writer::{Append, Log};

@@ -155,6 +155,11 @@ pub trait Sink: 'static {
     /// Reports that `segment` is sealed at `length` bytes on all valid replicas. Called some time after its
     /// last operation was applied.
     fn segment_sealed(&self, segment: SegmentId, length: u32);
+
+    /// Reports that the writer with epoch `fence` has taken over. The log has failed.
+    fn fenced(&self, fence: u64) {
+        let _ = fence;
+    }
 }
 
 /// A position in the log, between two records.

@@ -11,7 +11,7 @@ use crate::ids::{SegmentId, SegmentKind};
 use crate::segment::{ReplicaError, ReplicaSet, Replicas};
 use crate::timeout::pause_tolerant_sleep;
 
-use super::op::{LogError, Sink};
+use super::op::Sink;
 use super::state::{OpenSegment, Spare};
 use super::writer::{Log, Shared};
 
@@ -164,7 +164,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             return created.ok().map(|(segment, _)| segment);
         }
         state.spare = Spare::Missing;
-        let mut fenced = None;
+        let mut fatal = None;
         match created {
             Ok((segment, replicas)) => {
                 state.spare = Spare::Ready(OpenSegment { segment, replicas, end: 0 });
@@ -174,16 +174,22 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 state.full = true;
                 state.exhausted = reserved;
             }
-            Err(ReplicaError { error: StoreError::Fenced { fence }, .. }) => fenced = Some(fence),
+            Err(
+                failed @ ReplicaError {
+                    error: StoreError::Fenced { .. } | StoreError::NoSegmentNumber, ..
+                },
+            ) => {
+                fatal = Some(failed);
+            }
             Err(failed) => state.mark_broken(failed),
         }
         let again = matches!(state.spare, Spare::Missing) && !state.full && !state.must_reconfigure();
         drop(state);
-        if again && fenced.is_none() {
+        if again && fatal.is_none() {
             self.preallocate();
         }
-        match fenced {
-            Some(fence) => self.fail(LogError::Fenced { fence }),
+        match fatal {
+            Some(failed) => self.fail(failed.into()),
             None => self.wake(),
         }
         None

@@ -100,7 +100,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                         let again = self.env.now().plus(self.config.create_retry_interval);
                         self.env.sleep_until(again).await;
                     }
-                    StoreError::Fenced { fence } => self.fail(LogError::Fenced { fence }),
+                    StoreError::Fenced { .. } | StoreError::NoSegmentNumber => self.fail(failed.into()),
                     _ => self.state.borrow_mut().mark_broken(failed),
                 },
             }
@@ -132,10 +132,17 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             decisions
         };
         for decision in decisions {
-            let committed = self.coordinator.commit_seal(decision).await;
-            committed.map_err(|error| LogError::Commit(error.to_string()))?;
+            self.commit_decision(decision).await?;
         }
         Ok(())
+    }
+
+    async fn commit_decision(&self, decision: Decision) -> Result<(), LogError> {
+        let Err(error) = self.coordinator.commit_seal(decision).await else { return Ok(()) };
+        match self.coordinator.newest_epoch(decision.lane) {
+            Some(newer) if newer > self.epoch => Err(LogError::Fenced { fence: newer.0 }),
+            _ => Err(LogError::Commit(error.to_string())),
+        }
     }
 
     /// Continues in `next` without the `broken` replicas, whose exclusion is committed. A replica that broke

@@ -309,6 +309,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Latches `error`, failing all queued, in-flight and future operations.
     pub fn fail(&self, error: LogError) {
+        if let LogError::Fenced { fence } = error {
+            self.sink.fenced(fence);
+        }
         let mut state = self.state.borrow_mut();
         let error = state.failed.get_or_insert(error).clone();
         let records = std::mem::take(&mut state.in_flight);

@@ -7,7 +7,9 @@ use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
 use super::{ReadHandles, RemoteChunk, RemotePool, RemoteStore};
-use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
+use crate::chunks::{
+    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
+};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
@@ -219,6 +221,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         begin!(self, store => store.fence(key, epoch))
+    }
+
+    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        begin!(self, store => store.refresh_listing(key))
     }
 }
 

@@ -115,6 +115,10 @@ enum Request {
         lane: LaneId,
         replicas: Option<usize>,
     },
+    /// Requests an immediate update of the lane's chunk list.
+    List {
+        lane: LaneId,
+    },
     /// Requests an immediate update of the pool's state.
     Refresh,
     /// See [`AnyPool::delete_shadowed`].

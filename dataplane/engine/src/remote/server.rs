@@ -236,6 +236,12 @@ impl<E: Env, D: Disk> Inner<E, D> {
                 unreachable!("GC requests bypass the queue")
             }
             Request::Register { lane, replicas } => self.register_lane(from, lane, replicas),
+            Request::List { lane } => {
+                let lanes = vec![(lane, self.chunk_states(lane))];
+                let update = Box::new(Update { pool_state: self.pool_state(), lanes });
+                self.senders[usize::from(from.0)].send(StoreMessage(Message::Update(update)));
+                Response::Done(Ok(()))
+            }
             Request::Refresh => {
                 self.publish_changes(true);
                 Response::Done(Ok(()))
@@ -333,14 +339,18 @@ impl<E: Env, D: Disk> Inner<E, D> {
         self.chunks.borrow_mut().retain(|id, _| id.lane != lane);
     }
 
+    fn pool_state(&self) -> PoolState {
+        let infos = std::array::from_fn(|index| self.pool.info_for(index + 1));
+        PoolState { infos, writable_devices: self.pool.writable_devices() }
+    }
+
     /// Reports pool changes to the reactors that have lanes. With `check_chunks`, checks the chunk lists
     /// even if no device has changed state, because chunks may have moved off a failed device.
     fn publish_changes(&self, check_chunks: bool) {
         if self.lanes.borrow().is_empty() {
             return;
         }
-        let infos = std::array::from_fn(|index| self.pool.info_for(index + 1));
-        let pool_state = PoolState { infos, writable_devices: self.pool.writable_devices() };
+        let pool_state = self.pool_state();
         let health: Vec<_> =
             self.pool.stores().iter().map(|store| (store.device(), store.info().failed)).collect();
         // Chunks move off devices that have failed or are being removed.

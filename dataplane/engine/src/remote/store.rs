@@ -8,7 +8,9 @@ use uuid::Uuid;
 
 use super::client::{CachedChunk, ChunkCache, Client, into_status};
 use super::{Request, Response};
-use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
+use crate::chunks::{
+    Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
+};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::REPLICAS_MAX;
 
@@ -135,6 +137,14 @@ impl Chunks for RemoteStore {
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let call = self.client.request(Request::Fence { key, epoch });
         async move { into_status(call.await) }
+    }
+
+    fn refresh_listing(
+        &self,
+        _key: LaneKey,
+    ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let call = self.client.request(Request::List { lane: self.lane });
+        async move { into_status(call.await).map(|()| Inventory::Complete) }
     }
 }
 

@@ -10,10 +10,11 @@
 //! Log recovery rebuilds replicas this way, as does the lane's repair of missing or corrupt replicas.
 
 mod failover;
+mod fencing;
 mod replica_set;
 mod writer;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::future::{Future, ready};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -31,6 +32,8 @@ use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::timeout::with_deadline;
 
 use failover::ReadWatchdog;
+use fencing::Fencing;
+pub(crate) use fencing::ReserveNumbers;
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use writer::SegmentWriter;
 
@@ -67,7 +70,11 @@ pub struct Segments<C: Chunks> {
 struct Inner<C: Chunks> {
     lane: LaneId,
     stores: Vec<C>,
+    /// Unset unless the lane is shared.
+    fencing: OnceCell<Fencing>,
     next: Cell<u32>,
+    /// The segments that are being created, and so are not registered yet.
+    creating: RefCell<Vec<SegmentId>>,
     registry: RefCell<FxHashMap<SegmentId, SegmentHandles<C::Chunk>>>,
     timer_factory: RefCell<Option<TimerFactory>>,
     watchdog: ReadWatchdog,
@@ -90,6 +97,15 @@ pub(crate) async fn heap_buffer(len: usize) -> BufMut {
 
 /// Creates timers for the store timeout, which applies once another store has responded.
 type TimerFactory = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
+
+/// Lists a segment as being created until it is dropped.
+struct Creation<'a>(&'a RefCell<Vec<SegmentId>>, SegmentId);
+
+impl Drop for Creation<'_> {
+    fn drop(&mut self) {
+        self.0.borrow_mut().retain(|segment| *segment != self.1);
+    }
+}
 
 struct SegmentHandles<K> {
     kind: SegmentKind,
@@ -133,7 +149,9 @@ impl<C: Chunks> Segments<C> {
         let inner = Inner {
             lane,
             stores,
+            fencing: OnceCell::new(),
             next,
+            creating: RefCell::default(),
             registry,
             timer_factory: RefCell::default(),
             watchdog: ReadWatchdog::default(),
@@ -178,7 +196,7 @@ impl<C: Chunks> Segments<C> {
     pub fn placeable(&self, first: ReplicaSet) -> ReplicaSet {
         let mut found = ReplicaSet::EMPTY;
         for replica_index in first.iter().chain(self.all().without(first).iter()) {
-            if self.store(replica_index).can_hold(found.len()) {
+            if !self.absent().contains(replica_index) && self.store(replica_index).can_hold(found.len()) {
                 found = found.with(ReplicaSet::single(replica_index));
             }
         }
@@ -227,12 +245,13 @@ impl<C: Chunks> Segments<C> {
         self.inner.next.set(self.inner.next.get().max(number.saturating_add(1)));
     }
 
-    /// Allocates a segment number. Returns `None` if they are exhausted, which takes 64 PiB of writes to one
-    /// lane or a device that reports such a number.
-    fn allocate_number(&self) -> Option<SegmentId> {
+    /// Allocates a segment number. Fails with [`StoreError::Full`] if they are exhausted, which takes 64 PiB
+    /// of writes to one lane or a device that reports such a number.
+    async fn allocate_number(&self) -> Result<SegmentId, StoreError> {
+        self.reserve_number().await?;
         let number = self.inner.next.get();
-        self.inner.next.set(number.checked_add(1)?);
-        Some(SegmentId(number))
+        self.inner.next.set(number.checked_add(1).ok_or(StoreError::Full)?);
+        Ok(SegmentId(number))
     }
 
     /// Returns the primary chunk ID of a replica.
@@ -329,9 +348,10 @@ impl<C: Chunks> Segments<C> {
         let (mut deadline, mut has_expired) = (pin!(deadline), false);
         let mut last = None;
         for _ in 0..CREATE_ATTEMPTS_MAX {
-            let Some(segment) = self.allocate_number() else {
-                return Err(ReplicaError { replica_index: 0, error: StoreError::Full });
-            };
+            let segment =
+                self.allocate_number().await.map_err(|error| ReplicaError { replica_index: 0, error })?;
+            self.inner.creating.borrow_mut().push(segment);
+            let _creation = Creation(&self.inner.creating, segment);
             let deadline = std::future::poll_fn(|cx| {
                 has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
                 if has_expired { Poll::Ready(()) } else { Poll::Pending }
@@ -370,6 +390,9 @@ impl<C: Chunks> Segments<C> {
         {
             match created.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(chunk) => replicas.push(Replica { replica_index, chunk }),
+                Err(error @ StoreError::Fenced { .. }) => {
+                    failed = Some(ReplicaError { replica_index, error })
+                }
                 Err(error) => {
                     failed.get_or_insert(ReplicaError { replica_index, error });
                 }
@@ -403,7 +426,7 @@ impl<C: Chunks> Segments<C> {
     /// Opens the existing replicas of a segment on `replica_set` and registers them. Returns their number.
     pub fn open(&self, segment: SegmentId, kind: SegmentKind, replica_set: ReplicaSet) -> usize {
         let mut replicas = Replicas::new();
-        for replica_index in replica_set.iter() {
+        for replica_index in replica_set.and(self.visible()).iter() {
             if let Some(chunk) = self.store(replica_index).open(self.find(segment, kind, replica_index)) {
                 replicas.push(Replica { replica_index, chunk });
             }
@@ -425,6 +448,11 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn contains(&self, segment: SegmentId) -> bool {
         self.inner.registry.borrow().contains_key(&segment)
+    }
+
+    /// Returns true if the segment is neither registered nor being created. Its chunks are then garbage.
+    pub(crate) fn is_unknown(&self, segment: SegmentId) -> bool {
+        !self.contains(segment) && !self.inner.creating.borrow().contains(&segment)
     }
 
     /// Returns the stores that have a replica of the segment.
@@ -449,13 +477,13 @@ impl<C: Chunks> Segments<C> {
         }
     }
 
-    /// Returns the lane's chunks on all stores, each with its store's replica index.
+    /// Returns the lane's chunks on the visible stores, each with its store's replica index.
     pub fn list(&self) -> Vec<(u8, ChunkStat)> {
         let lane = self.inner.lane;
         let mut all = Vec::new();
-        for (replica_index, store) in self.inner.stores.iter().enumerate() {
-            let chunks = store.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
-            all.extend(chunks.map(|stat| (replica_index as u8, stat)));
+        for replica_index in self.visible().iter() {
+            let chunks = self.store(replica_index).list(Some(lane.key)).into_iter();
+            all.extend(chunks.filter(|stat| stat.id.lane == lane).map(|stat| (replica_index, stat)));
         }
         all
     }

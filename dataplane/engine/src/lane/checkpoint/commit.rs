@@ -6,7 +6,7 @@ use ashlar_env::buf::{CLASS_BYTES, MAX_BYTES, PoolPlan};
 use ashlar_env::spawn::yield_now;
 
 use super::CheckpointSegments;
-use crate::chunks::Chunks;
+use crate::chunks::{Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::{Inner, LaneError};
@@ -90,14 +90,29 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Commits checkpoint `sequence` as the oldest that recovery may use. `replay_start` is the log segment
     /// in which replay starts. Returns false if the commit failed; the segments of older checkpoints must
     /// then be retained.
-    pub(crate) async fn commit_checkpoint(&self, sequence: u64, replay_start: SegmentId) -> bool {
-        let previous = self.checkpointer.committed.replace(Some(sequence));
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
+    pub(crate) async fn commit_checkpoint(
+        &self,
+        sequence: u64,
+        replay_start: SegmentId,
+    ) -> Result<bool, LaneError> {
+        let (checkpointer, coordinator) = (&self.checkpointer, &self.checkpointer.coordinator);
+        let previous = checkpointer.committed.replace(Some(sequence));
         assert!(previous < Some(sequence), "checkpoint {sequence} is committed after {previous:?}");
-        if !self.segments.is_replicated() {
-            return true;
-        }
+        checkpointer.is_committed.set(false);
         let checkpoint = CheckpointMin { lane: self.id, epoch: self.epoch, sequence, segment: replay_start };
-        self.checkpointer.coordinator.commit_checkpoint(checkpoint).await.is_ok()
+        let is_tracked = self.segments.is_replicated() || self.segments.is_shared();
+        if is_tracked && coordinator.commit_checkpoint(checkpoint).await.is_err() {
+            return match coordinator.newest_epoch(self.id) {
+                Some(newer) if newer > self.epoch => Err(StoreError::Fenced { fence: newer.0 }.into()),
+                _ => Ok(false),
+            };
+        }
+        checkpointer.is_committed.set(true);
+        checkpointer.replay_start.set(replay_start);
+        Ok(true)
     }
 
     /// Commits the last checkpoint and deletes the segments that only older checkpoints need. `replay_start`
@@ -105,7 +120,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     pub(super) async fn commit_and_free_segments(&self, replay_start: SegmentId) -> Result<(), LaneError> {
         // A running checkpoint may refer to segments that are dead by now.
         assert!(!self.state().is_checkpoint_running(), "segments are freed during a full checkpoint");
-        if !self.commit_checkpoint(self.checkpointer.sequence(), replay_start).await {
+        if !self.commit_checkpoint(self.checkpointer.sequence(), replay_start).await? {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }

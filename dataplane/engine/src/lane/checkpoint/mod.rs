@@ -32,6 +32,10 @@ pub(crate) struct Checkpointer<C: Chunks> {
     coordinator: Rc<dyn Coordinator>,
     /// The sequence number of the last checkpoint whose commit was attempted.
     committed: Cell<Option<u64>>,
+    /// True if that commit succeeded.
+    is_committed: Cell<bool>,
+    /// The log segment in which replay from the last committed checkpoint starts.
+    replay_start: Cell<SegmentId>,
     /// The segments with checkpoint records; `None` while a record is being written.
     records: RefCell<Option<CheckpointSegments<C>>>,
     /// The stream that map pages are written to.
@@ -64,6 +68,8 @@ impl<C: Chunks> Checkpointer<C> {
         Self {
             coordinator,
             committed: Cell::new(None),
+            is_committed: Cell::new(false),
+            replay_start: Cell::default(),
             records: RefCell::new(Some(records)),
             pages: RefCell::default(),
             must_roll: Cell::new(false),
@@ -75,6 +81,16 @@ impl<C: Chunks> Checkpointer<C> {
             unsealed_corrupt: RefCell::default(),
             lost: RefCell::default(),
         }
+    }
+
+    /// Returns true if the last attempt to commit a checkpoint has succeeded.
+    pub(crate) fn is_committed(&self) -> bool {
+        self.is_committed.get()
+    }
+
+    /// Returns the oldest log segment that a recovery may replay.
+    pub(crate) fn replay_start(&self) -> SegmentId {
+        self.replay_start.get()
     }
 
     /// Makes the next checkpoint a full one that leaves all open checkpoint, map and relocation segments.

@@ -144,7 +144,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !inner.segments.is_replicated() {
             return Ok(0);
         }
+        inner.fence_returned_stores().await;
         inner.roll_degraded_streams().await?;
+        inner.reconcile_chunks(inner.segments.all()).await;
         let to_rebuild = inner.to_rebuild();
         let total = to_rebuild.iter().map(|to_rebuild| u64::from(to_rebuild.len)).sum();
         let (mut done, mut rebuilt_count, mut failed) = (0, 0, Ok(()));
@@ -226,7 +228,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 .is_ok_and(|rebuilt_count| rebuilt_count)
     }
 
-    fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
+    /// Returns the kind and the length in bytes of `segment`, if it is sealed and has chunks.
+    pub(crate) fn sealed_at(&self, segment: SegmentId) -> Option<(SegmentKind, u32)> {
         let state = self.state();
         let found = state.table.get(segment).filter(|_| state.table.has_chunks(segment))?;
         Some((found.kind, found.sealed?))
@@ -374,6 +377,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Err(StoreError::Exists | StoreError::NotFound) => return Ok(false),
             Err(StoreError::Full) => return Err(LaneError::Full),
             Err(StoreError::NoDevice) => return Ok(false),
+            Err(fenced @ StoreError::Fenced { .. }) => return Err(self.fail(fenced.into())),
             Err(error) => return Err(error.into()),
         };
         if self.sealed_at(segment).is_none() || !self.segments.contains(segment) {

@@ -75,6 +75,8 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
         LaneError::Full => DiskError::NoSpace,
         LaneError::OutOfRange => DiskError::OutOfRange,
         LaneError::Closed | LaneError::NoVolume => DiskError::Gone,
+        // A path error: the host retries, and reaches the new owner.
+        error if error.is_fenced() => DiskError::Gone,
         LaneError::Store(StoreError::Disk(error)) => error,
         LaneError::Log(LogError::Invalid) => DiskError::Unsupported,
         // The device may return, with all acknowledged writes intact.
@@ -96,6 +98,7 @@ impl<E: Env, C: Chunks> VolumeDisk<E, C> {
     }
 
     fn check(&self, start: u64, len: u64) -> Result<(), LaneError> {
+        self.lane.0.check_owner()?;
         let block = u64::from(self.block_bytes);
         let aligned = start.is_multiple_of(block) && len.is_multiple_of(block);
         let inside = start.checked_add(len).is_some_and(|end| end <= self.size_bytes());
@@ -113,6 +116,18 @@ const fn blocks(start: u64, end: u64) -> (u64, u64) {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Converts the error of an operation like [`disk_error`]. Once a shared lane has failed, hosts get a
+    /// path error instead of a fault, because its next owner can serve them.
+    fn host_error(&self, error: LaneError) -> DiskError {
+        let has_stopped = self.shared.failed.borrow().as_ref().is_some_and(|failure| {
+            failure.is_fenced() || (self.segments.is_shared() && !matches!(failure, LaneError::Corrupt(_)))
+        });
+        match disk_error(error) {
+            DiskError::Medium(_) | DiskError::Latched(_) if has_stopped => DiskError::Gone,
+            error => error,
+        }
+    }
+
     pub(super) async fn read_bytes(
         &self,
         volume: VolumeNumber,
@@ -285,14 +300,17 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             let buf = match direct {
                 None => buf,
                 Some(direct) => match inner.read_direct(direct, buf).await {
-                    Ok(buf) => return Ok(buf),
+                    Ok(buf) => return inner.check_owner().map(|()| buf).map_err(disk_error),
                     Err(Some(buf)) => buf,
                     Err(None) => inner.env.buffers().alloc(len).await,
                 },
             };
             let pool = Rc::clone(&inner.pools.reads);
-            let read = async move { inner.read_bytes(volume, start, buf).await };
-            pool.store_future(read).await.map_err(disk_error)
+            let read = async move {
+                let read = inner.read_bytes(volume, start, buf).await;
+                inner.check_owner().and(read).map_err(|error| inner.host_error(error))
+            };
+            pool.store_future(read).await
         }))
     }
 
@@ -306,14 +324,14 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         let checked = self.check(start, data.len() as u64);
         let write = async move {
             checked.map_err(disk_error)?;
-            Inner::write_bytes(&inner, volume, start, data).await.map_err(disk_error)
+            Inner::write_bytes(&inner, volume, start, data).await.map_err(|error| inner.host_error(error))
         };
         self.lane.0.pools.writes.store_future(write)
     }
 
     fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let this = self.clone();
-        async move { this.lane.0.check().map_err(disk_error) }
+        async move { this.lane.0.check().map_err(|error| this.lane.0.host_error(error)) }
     }
 
     fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
@@ -322,7 +340,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             this.check(range.start, range.len).map_err(disk_error)?;
             let cleared =
                 Inner::clear_bytes(&this.lane.0, this.volume, range.start, range.end(), Clear::Unmap);
-            cleared.await.map_err(disk_error)
+            cleared.await.map_err(|error| this.lane.0.host_error(error))
         }
     }
 
@@ -337,7 +355,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             this.check(range.start, range.len).map_err(disk_error)?;
             let cleared =
                 Inner::clear_bytes(&this.lane.0, this.volume, range.start, range.end(), Clear::Zero);
-            cleared.await.map_err(disk_error)
+            cleared.await.map_err(|error| this.lane.0.host_error(error))
         }
     }
 
@@ -348,7 +366,7 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         let this = self.clone();
         async move {
             this.check(range.start, range.len).map_err(disk_error)?;
-            this.lane.0.extents(this.volume, range).await.map_err(disk_error)
+            this.lane.0.extents(this.volume, range).await.map_err(|error| this.lane.0.host_error(error))
         }
     }
 
@@ -357,7 +375,10 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
         async move {
             this.check(from.start, from.len).map_err(disk_error)?;
             this.check(to, from.len).map_err(disk_error)?;
-            this.lane.copy(this.volume, &[from], this.volume, to).await.map_err(disk_error)
+            this.lane
+                .copy(this.volume, &[from], this.volume, to)
+                .await
+                .map_err(|error| this.lane.0.host_error(error))
         }
     }
 
@@ -374,12 +395,20 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
             }
             other.check(from.start, from.len).map_err(disk_error)?;
             this.check(to, from.len).map_err(disk_error)?;
-            this.lane.copy(other.volume, &[from], this.volume, to).await.map_err(disk_error)
+            this.lane
+                .copy(other.volume, &[from], this.volume, to)
+                .await
+                .map_err(|error| this.lane.0.host_error(error))
         }
     }
 
     fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let this = self.clone();
-        async move { this.lane.resize_volume(this.volume, size_bytes).await.map_err(disk_error) }
+        async move {
+            this.lane
+                .resize_volume(this.volume, size_bytes)
+                .await
+                .map_err(|error| this.lane.0.host_error(error))
+        }
     }
 }

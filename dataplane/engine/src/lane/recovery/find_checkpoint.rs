@@ -7,8 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use ashlar_env::Env;
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
+use ashlar_env::{DiskError, Env};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
@@ -21,6 +21,9 @@ use crate::segment::{Replica, ReplicaSet, Segments};
 /// Minimum distance, in bytes, to search for a duplicate when the record's length is unknown. Recovery does
 /// this once per lane, after the last checkpoint.
 const SEARCHED_BYTES: usize = 1 << 20;
+
+/// The error of a read that says nothing about the data.
+const UNREACHABLE: StoreError = StoreError::Disk(DiskError::Gone);
 
 /// Why the search for a checkpoint failed.
 enum FindError {
@@ -127,6 +130,7 @@ pub(super) async fn newest<C: Chunks>(
 ) -> Result<Found, LaneError> {
     let mut found = Last::default();
     let (mut ids, mut ends) = (BTreeSet::new(), Vec::new());
+    let mut missing = LaneError::Corrupt("the group has no valid checkpoint on this node".into());
     for (replica_index, stat) in segments.list() {
         if stat.id.kind != SegmentKind::Checkpoint {
             continue;
@@ -137,7 +141,12 @@ pub(super) async fn newest<C: Chunks>(
         let last = match list.last(committed).await {
             Ok(last) => last,
             // Rely on the other replicas.
-            Err(FindError::Store(_)) if segments.is_replicated() => Last::default(),
+            Err(FindError::Store(error)) if segments.is_replicated() => {
+                if error == UNREACHABLE {
+                    missing = error.into();
+                }
+                Last::default()
+            }
             // This segment might hold the newest checkpoint, and the segments that only older ones need are
             // gone.
             Err(error) => return Err(error.into()),
@@ -154,7 +163,7 @@ pub(super) async fn newest<C: Chunks>(
         segments.open(id, SegmentKind::Checkpoint, segments.all());
     }
     let Last { record: Some(mut record), started_sequence } = found else {
-        return Err(LaneError::Corrupt("the group has no valid checkpoint on this node".into()));
+        return Err(missing);
     };
     let mut parts = Vec::new();
     for address in &record.parts {
@@ -192,13 +201,16 @@ async fn record_at<C: Chunks>(
     address: CheckpointAddress,
 ) -> Result<Checkpoint, LaneError> {
     let (segment, at) = address;
+    let mut missing = part_lost(address);
     for Replica { chunk, .. } in segments.replicas(segment) {
         let list = CheckpointList { segments, segment, chunk: &chunk };
-        if let Ok(Probe::Valid(record, _)) = list.record_or_duplicate(at as usize, 0).await {
-            return Ok(*record);
+        match list.record_or_duplicate(at as usize, 0).await {
+            Ok(Probe::Valid(record, _)) => return Ok(*record),
+            Err(FindError::Store(error)) if error == UNREACHABLE => missing = error.into(),
+            _ => {}
         }
     }
-    Err(part_lost(address))
+    Err(missing)
 }
 
 fn part_lost((segment, at): CheckpointAddress) -> LaneError {

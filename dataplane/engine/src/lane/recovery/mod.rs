@@ -10,11 +10,15 @@
 //!    compaction), and stale replicas. A replica of a sealed segment is valid only if it is sealed at the
 //!    length in the table.
 //!
+//! If the coordinator issues epochs, a `takeover` comes first: the stores are fenced, and only then listed.
+//! Otherwise there is no concurrent writer, and the fence waits until the lane is known not to be corrupt.
+//!
 //! While devices are missing, an absent chunk is unreachable, not lost. The lane then opens only if every
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 
 mod find_checkpoint;
 mod replay;
+mod takeover;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -23,6 +27,8 @@ use ashlar_env::Env;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 
+pub(crate) use self::takeover::issue_epoch;
+use self::takeover::{newest_epoch, take_over};
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
@@ -41,7 +47,7 @@ use crate::lane::state::segment_table::{Location, Segment};
 use crate::lane::state::{LaneState, Volume, snapshot_of, tree_of};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{Event, RecoverError, recover};
-use crate::log::{Coordinator, Inventory, LocalCoordinator, Log};
+use crate::log::{CheckpointMin, Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
 use crate::segment::{ReplicaSet, Segments};
 use crate::timeout::pause_tolerant_sleep;
@@ -73,11 +79,24 @@ fn unreachable_segments(count: usize) -> LaneError {
     ))
 }
 
+fn commit_failed() -> LaneError {
+    LaneError::Unavailable("the control state cannot be written".into())
+}
+
+/// Returns the last committed checkpoint of `lane`. A coordinator that holds only decisions reports number 0.
+fn committed_checkpoint(coordinator: &dyn Coordinator, lane: LaneId) -> Option<CheckpointMin> {
+    coordinator.checkpoint(lane).filter(|committed| committed.sequence > 0)
+}
+
 impl From<RecoverError> for LaneError {
     fn from(error: RecoverError) -> Self {
         match error {
             RecoverError::Full => Self::Full,
             RecoverError::Store(failed) => failed.into(),
+            RecoverError::Fenced { fence } => Self::Store(StoreError::Fenced { fence }),
+            RecoverError::Commit(why) => {
+                Self::Unavailable(format!("the control state cannot be written: {why}"))
+            }
             // A record that was readable before could not be read again. The next attempt does without that
             // device.
             error @ RecoverError::Interrupted { .. } => {
@@ -100,7 +119,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Creates an empty lane on `stores` with the given coordinator, which a replicated lane requires.
     ///
     /// # Errors
-    /// As for [`Self::create`].
+    /// As for [`Self::create`]. If the coordinator issues epochs, [`LaneError::InUse`] if the lane exists,
+    /// and [`LaneError::Unavailable`] if the coordinator cannot commit.
     pub async fn create_with(
         env: E,
         stores: Vec<C>,
@@ -109,17 +129,34 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
         let segments = segments_of(&env, stores, id, &config);
-        let epoch = Epoch(1);
-        for store in segments.stores() {
-            store.fence(id.key, epoch).await?;
-        }
+        let (epoch, sequence) = match take_over(&env, &segments, &coordinator, &config).await? {
+            Some(takeover) => {
+                let is_stored =
+                    segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+                if is_stored || committed_checkpoint(&*coordinator, id).is_some() {
+                    return Err(LaneError::InUse("the group already has data; nothing was changed".into()));
+                }
+                // A deposed creator may have left a checkpoint on an unreachable store.
+                (takeover.epoch, takeover.epoch.0 << 32)
+            }
+            None => {
+                for store in segments.stores() {
+                    store.fence(id.key, Epoch(1)).await?;
+                }
+                (Epoch(1), 0)
+            }
+        };
         let (state, checkpointer) =
-            (LaneState::new(config.shape), Checkpointer::new(Rc::clone(&coordinator), 0, Vec::new()));
+            (LaneState::new(config.shape), Checkpointer::new(Rc::clone(&coordinator), sequence, Vec::new()));
         let inner = Inner::new(env.clone(), epoch, config, segments.clone(), state, checkpointer);
         let log =
             Log::create(env, segments, coordinator, epoch, config.log, Rc::clone(&inner.shared)).await?;
         assert!(inner.log.set(log).is_ok(), "the log is set once");
         inner.checkpoint().await?;
+        if inner.segments.is_shared() && !inner.checkpointer.is_committed() {
+            // The next owner might not find the lane, and create it again.
+            return Err(commit_failed());
+        }
         Ok(Self::start(inner))
     }
 
@@ -149,12 +186,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        let inventory = coordinator.inventory();
-        if inventory == Inventory::Partial && stores.len() == 1 {
+        let segments = segments_of(&env, stores, id, &config);
+        let takeover = take_over(&env, &segments, &coordinator, &config).await?;
+        let listed = takeover.map_or(Inventory::Complete, |takeover| takeover.inventory);
+        let inventory = coordinator.inventory().max(listed);
+        if inventory == Inventory::Partial && !segments.is_replicated() {
             // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
             return Err(LaneError::Unavailable("the group has 1 replica and a device is missing".into()));
         }
-        match Self::recover(env, stores, id, coordinator, config, inventory).await {
+        let issued = takeover.map(|takeover| takeover.epoch);
+        match Self::recover(env, segments, issued, coordinator, config, inventory).await {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
             Err(LaneError::Corrupt(what)) if inventory == Inventory::Partial => Err(LaneError::Unavailable(
                 format!("the group cannot be recovered from the devices that are present ({what})"),
@@ -168,15 +209,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     async fn recover(
         env: E,
-        stores: Vec<C>,
-        id: LaneId,
+        segments: Segments<C>,
+        issued: Option<Epoch>,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
         inventory: Inventory,
     ) -> Result<(Self, Recovery), LaneError> {
-        let segments = segments_of(&env, stores, id, &config);
-        let known = coordinator.checkpoint(id);
-        let found = newest(&segments, known).await?;
+        let known = coordinator.checkpoint(segments.lane());
+        let found = newest(&segments, committed_checkpoint(&*coordinator, segments.lane())).await?;
         let record = &found.record;
         if let Some(known) = known.filter(|known| record.sequence < known.sequence) {
             let (found, wanted) = (record.sequence, known.sequence);
@@ -187,12 +227,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let shape = Shape::new(u32::from(record.fanout_bits))
             .ok_or_else(|| LaneError::Corrupt("the checkpoint has an invalid map fan-out".into()))?;
         let config = LaneConfig { shape, ..config };
-        let newest = segments.list().iter().map(|(_, stat)| stat.epoch).max().unwrap_or(record.epoch);
         let committed = known.map_or(Epoch(0), |known| known.epoch);
-        let before = newest.max(record.epoch).max(committed);
-        replay::check_numbers(record, before)?;
+        let before = newest_epoch(&segments).max(record.epoch).max(committed);
+        replay::check_numbers(record, issued.unwrap_or(before).max(before))?;
         replay::check_maps(record, shape)?;
-        let epoch = Epoch(before.0 + 1);
+        let epoch = issued.unwrap_or(Epoch(before.0 + 1));
+        if epoch <= record.epoch || epoch < committed {
+            return Err(StoreError::Fenced { fence: before.0 }.into());
+        }
         let state = state_from_checkpoint(record, shape);
         // Prefix the epoch, so as not to reuse the number of an earlier writer's checkpoint on a missing
         // device.
@@ -212,8 +254,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
         // device.
-        if !inner.commit_checkpoint(record.sequence, record.position.segment).await {
-            return Err(LaneError::Unavailable("the control state cannot be written".into()));
+        if !inner.commit_checkpoint(record.sequence, record.position.segment).await? {
+            return Err(commit_failed());
         }
         if segments.is_replicated() {
             // Must come first: it determines which replicas are read from now on.
@@ -249,19 +291,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok((Self::start(inner), recovery))
     }
 
-    /// Deletes all chunks of a lane that is not open.
-    ///
-    /// # Errors
-    /// Any error from the stores. Calling it again deletes the remaining chunks.
-    pub async fn discard(stores: Vec<C>, id: LaneId) -> Result<(), LaneError> {
-        for store in &stores {
-            for stat in store.list(Some(id.key)).into_iter().filter(|stat| stat.id.lane == id) {
-                delete_chunk(store, &stat).await?;
-            }
-        }
-        Ok(())
-    }
-
     /// Closes all open segments and continues in new ones, so that a device can be removed.
     ///
     /// # Errors
@@ -269,17 +298,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     pub async fn roll(&self) -> Result<(), LaneError> {
         self.0.roll().await
     }
-}
-
-/// Deletes a chunk of a lane that is not open, regardless of the epoch that last wrote it.
-pub(crate) async fn delete_chunk<C: Chunks>(store: &C, stat: &ChunkStat) -> Result<(), StoreError> {
-    let epoch = Epoch(stat.epoch.0.max(1));
-    let mut deleted = store.delete(stat.id, epoch).await;
-    if let Err(StoreError::Fenced { fence }) = deleted {
-        deleted = store.delete(stat.id, Epoch(fence)).await;
-    }
-    // The lane's preallocated segment may be deleting itself concurrently.
-    if deleted == Err(StoreError::NotFound) { Ok(()) } else { deleted }
 }
 
 /// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
@@ -434,7 +452,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the replicas of a segment that are sealed at `length` bytes.
     fn sealed_replicas(&self, id: SegmentId, kind: SegmentKind, length: u32) -> ReplicaSet {
         self.segments
-            .all()
+            .visible()
             .iter()
             .filter(|replica_index| self.sealed_on(id, kind, *replica_index) == Some(length))
             .collect()
@@ -622,7 +640,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for replica_index in replica_set.iter() {
             let store = self.segments.store(replica_index);
             // Fence first, so that an older writer cannot append after the seal.
-            store.fence(self.id.key, self.epoch).await?;
+            if !self.segments.is_shared() {
+                store.fence(self.id.key, self.epoch).await?;
+            }
             let Some(chunk) = store.open(self.segments.find(segment, kind, replica_index)) else { continue };
             match chunk.seal(self.epoch, Seal { length, next: None }).await {
                 // This device rejects writes. Drop its replica, provided that another one remains.
@@ -719,7 +739,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             };
             self.segments.list().into_iter().filter(|(_, stat)| is_unknown(stat.id)).collect()
         };
-        if !unfinished.is_empty() {
+        if !unfinished.is_empty() && !self.segments.is_shared() {
             // Fence the previous writer before its chunks are deleted.
             for store in self.segments.stores() {
                 match store.fence(self.id.key, self.epoch).await {
@@ -727,8 +747,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     fenced => fenced?,
                 }
             }
-            self.delete_all(&unfinished).await?;
         }
+        self.delete_all(&unfinished).await?;
         Ok(unfinished.len() as u64)
     }
 

@@ -20,6 +20,9 @@
 //! end, in the last segment and in segments that the chain does not reach. If one proves that the missing
 //! record was acknowledged, recovery fails ([`RecoverError::Corrupt`]) before it changes anything.
 //!
+//! An unreachable replica says nothing about the end. At least one valid replica must show that there is no
+//! further record; otherwise recovery fails ([`RecoverError::Interrupted`]).
+//!
 //! Each record may be read from any valid replica, because its sequence number, chain link and checksum
 //! identify it uniquely.
 //!
@@ -110,7 +113,7 @@ pub enum RecoverError {
         /// The expected length of the segment, in bytes.
         length: u32,
     },
-    /// Records that were read earlier in this recovery have become unreadable.
+    /// Records that were read earlier in this recovery have become unreadable, or no replica could be read.
     #[error("a store failed while segment {segment:?} was being recovered; try again")]
     Interrupted {
         /// The segment.
@@ -162,8 +165,11 @@ pub async fn recover<E: Env, C: Chunks>(
 ) -> Result<Recovered<C::Chunk>, RecoverError> {
     let planted = config.planted;
     let deadline = pause_tolerant_sleep(env.clone(), config.response_timeout);
-    let reachable =
-        if planted.skip_fence { segments.all() } else { fence(segments, epoch, deadline).await? };
+    let reachable = match planted.skip_fence || segments.is_shared() {
+        // The new owner of a shared lane has fenced the stores already, and has listed only those.
+        true => segments.visible(),
+        false => fence(segments, epoch, deadline).await?,
+    };
     let recovery = Recovery { segments, coordinator, epoch, reachable, planted };
     let (walked, end) = recovery.walk(from, &mut each).await?;
     recovery.check_end(&walked, &end).await?;
@@ -225,6 +231,11 @@ fn link(mut walked: Vec<WalkedSegment>, new: &Position) -> Vec<WalkedSegment> {
 impl<C: Chunks> Recovery<'_, C> {
     /// Deletes unreferenced log segments from the reachable stores.
     async fn delete_unused(&self, walked: &[WalkedSegment]) -> Result<(), RecoverError> {
+        // Until the log's end is committed, an absent replica may lead a later recovery to such a segment.
+        // The lane deletes it afterwards.
+        let last = walked.last().expect("the walk has at least one segment");
+        let may_be_named =
+            self.segments.is_shared() && self.segments.replica_set(last.segment) != last.members;
         for (replica_index, stat) in self.segments.list() {
             let is_passed = walked.iter().any(|visited| visited.segment == stat.id.segment);
             let is_unused = if is_passed {
@@ -232,7 +243,7 @@ impl<C: Chunks> Recovery<'_, C> {
                 // needed for another replica. Keep an excluded replica, whose data may still be needed.
                 self.segments.find(stat.id.segment, SegmentKind::Log, replica_index) != stat.id
             } else {
-                stat.sealed.is_none()
+                stat.sealed.is_none() && !may_be_named
             };
             if stat.id.kind != SegmentKind::Log || !is_unused || !self.reachable.contains(replica_index) {
                 continue;

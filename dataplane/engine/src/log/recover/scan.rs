@@ -1,9 +1,9 @@
 //! Reading records from the replicas of a segment.
 
-use ashlar_env::BufPool;
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
+use ashlar_env::{BufPool, DiskError};
 
-use crate::chunks::Chunk;
+use crate::chunks::{Chunk, StoreError};
 use crate::ids::{Epoch, GRANULE_BYTES, LaneId, SegmentId};
 use crate::salvage::read_skipping_bad_sectors;
 use crate::segment::Replicas;
@@ -68,6 +68,8 @@ struct Reader<K> {
     /// Segment offset of the first byte of `bytes`.
     start: u32,
     bytes: Vec<u8>,
+    /// True if the last search for a record ended because the device was unreachable.
+    is_unreachable: bool,
 }
 
 impl<K: Chunk> Reader<K> {
@@ -93,6 +95,7 @@ impl<K: Chunk> Reader<K> {
             let read =
                 read_skipping_bad_sectors(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
             if read.is_err() {
+                self.is_unreachable = read == Err(StoreError::Disk(DiskError::Gone));
                 return false;
             }
         }
@@ -106,6 +109,7 @@ impl<K: Chunk> Reader<K> {
     /// Returns true if this replica has the next record of `chain`. The record is then fully buffered.
     async fn has(&mut self, pool: &BufPool, chain: &Chain) -> bool {
         let mut need = crate::format::record::FIXED_BYTES;
+        self.is_unreachable = false;
         loop {
             if !self.fill(pool, chain, need).await {
                 return false;
@@ -133,7 +137,7 @@ pub(super) struct Scan<K> {
 
 impl<K: Chunk> Scan<K> {
     pub fn new(replicas: Replicas<K>, is_unreplicated: bool) -> Self {
-        let reader = |chunk| Reader { chunk, start: 0, bytes: Vec::new() };
+        let reader = |chunk| Reader { chunk, start: 0, bytes: Vec::new(), is_unreachable: false };
         let readers = replicas.into_iter().map(|replica| reader(replica.chunk)).collect();
         Self { readers, at: 0, is_unreplicated, pool: BufPool::on_heap(PLAN) }
     }
@@ -156,6 +160,11 @@ impl<K: Chunk> Scan<K> {
             self.at = (self.at + 1) % all;
         }
         None
+    }
+
+    /// Returns true if the scan stopped because every replica was unreachable.
+    pub fn is_interrupted(&self) -> bool {
+        self.readers.iter().all(|reader| reader.is_unreachable)
     }
 
     /// Follows `chain` to its end, calling `each` with every record and its bytes.

@@ -99,6 +99,9 @@ impl<C: Chunks> Recovery<'_, C> {
             next = record.next();
         })
         .await;
+        if scan.is_interrupted() {
+            return Err(RecoverError::Interrupted { segment });
+        }
         if let Some(Seal { length, .. }) = seal
             && chain.offset != length
         {

@@ -4,9 +4,8 @@ use ashlar_env::{Disk, Env};
 
 use super::Pool;
 use super::timeouts::DeviceTimeouts;
-use crate::chunks::{Chunks, StoreError};
-use crate::ids::LaneId;
-use crate::lane::delete_chunk;
+use crate::chunks::{ChunkStat, Chunks, StoreError};
+use crate::ids::{Epoch, LaneId};
 use crate::segment::REPLICAS_MAX;
 
 impl<E: Env, D: Disk> Pool<E, D> {
@@ -20,6 +19,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// Deletes all remaining chunks of a closed lane, which must be the only lane with its key. Also removes
     /// the lane's fences, which are unnecessary because lane keys are never reused.
     ///
+    /// This overrides the fences, so it is for the node that has the devices, once the lane's deletion is
+    /// committed. A writer that may have been deposed uses [`crate::lane::Lane::discard`].
+    ///
     /// An unresponsive device completes its deletions when it responds.
     ///
     /// # Errors
@@ -28,7 +30,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let mut timeouts = DeviceTimeouts::new(&self.inner.env);
         for stat in self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane) {
             if let Some(chunk) = self.open(stat.id) {
-                timeouts.wait(chunk.device(), delete_chunk(self, &stat)).await.transpose()?;
+                timeouts.wait(chunk.device(), self.discard_chunk(&stat)).await.transpose()?;
             }
         }
         for store in self.stores() {
@@ -38,5 +40,13 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
         }
         Ok(())
+    }
+
+    async fn discard_chunk(&self, stat: &ChunkStat) -> Result<(), StoreError> {
+        match self.delete(stat.id, Epoch(u64::MAX)).await {
+            // The lane's preallocated segment may be deleting itself concurrently.
+            Err(StoreError::NotFound) => Ok(()),
+            deleted => deleted,
+        }
     }
 }

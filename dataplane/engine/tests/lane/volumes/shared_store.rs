@@ -89,9 +89,12 @@ async fn live(world: World, env: SimEnv) {
     // Delete one of the two lanes that share a key. The other lanes must remain.
     let (gone, _) = pairs.remove(1);
     gone.abandon().await;
+    let epoch = gone.epoch();
     drop(gone);
     let store = last.first().expect("it was opened").clone();
-    Lane::<SimEnv, _>::discard(vec![store.clone()], lane_id(1)).await.expect("the disk is healthy");
+    Lane::discard(world.env(), vec![store.clone()], lane_id(1), epoch, world.config)
+        .await
+        .expect("the disk is healthy");
     let left = |lane: LaneId| store.list(None).iter().filter(|stat| stat.id.lane == lane).count();
     assert!(left(lane_id(1)) == 0 && left(lane_id(0)) > 0 && left(lane_id(2)) > 0);
     work(&world, &env, &pairs, Duration::from_secs(600)).await;

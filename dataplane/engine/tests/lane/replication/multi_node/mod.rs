@@ -5,23 +5,27 @@
 //! If the lane's own node crashes, any node recovers all acknowledged writes, even with one node offline. The
 //! same holds if another node takes the lane over from a live owner, which can then no longer write.
 
+mod coordinator;
+mod deposed_owner;
 mod remote_store;
+mod takeover;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::future::Future;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreInfo};
-use ashlar_engine::ids::Epoch;
-use ashlar_engine::lane::{Lane, LaneError};
+use ashlar_engine::lane::{Lane, LaneConfig, LaneError};
 use ashlar_engine::log::Planted;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
-use ashlar_env::disk::{Disk, Durability};
+use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::{Crash, DiskFaults, DiskGeometry, Failure, Marks, NodeId, Prng, Profile, Rate, Sim, SimEnv};
 use uuid::Uuid;
 
+use self::coordinator::{Client, ControlState};
 use self::remote_store::{RemoteStore, Wire, serve};
 use crate::devices::faults::seeds;
 use crate::harness::helpers::filled;
@@ -50,7 +54,10 @@ struct Cluster {
     /// Index in `nodes` of the lane's owner.
     owner: usize,
     hosts: Vec<Host>,
+    /// The clients of each node, until it crashes.
+    clients: RefCell<[Option<[RemoteStore; 3]>; 3]>,
     wire: Rc<Wire>,
+    control_state: Rc<ControlState>,
     info: Cell<Option<StoreInfo>>,
 }
 
@@ -94,14 +101,21 @@ impl Cluster {
     }
 
     fn restart(&self, at: usize) {
+        self.clients.borrow_mut()[at] = None;
         self.world.control.restart(self.nodes[at]);
         self.start(at);
     }
 
+    /// Returns the clients through which the lane's node reaches the stores.
+    fn clients(&self) -> [RemoteStore; 3] {
+        let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
+        let connect = || self.nodes.map(|node| RemoteStore::new(&env, &self.wire, node, info));
+        self.clients.borrow_mut()[self.owner].get_or_insert_with(connect).clone()
+    }
+
     /// Connects the lane's node to all stores, and waits until all except `offline` are up.
     async fn stores(&self, offline: Option<usize>) -> Vec<RemoteStore> {
-        let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
-        let stores = self.nodes.map(|node| RemoteStore::new(&env, &self.wire, node, info));
+        let stores = self.clients();
         while (0..3).any(|at| Some(at) != offline && !stores[at].is_up()) {
             self.pause(Duration::from_millis(10)).await;
         }
@@ -110,17 +124,42 @@ impl Cluster {
 
     async fn open(&self, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
         let stores = self.stores(offline).await;
-        // The previous owner may still be alive. End its epoch at the coordinator and at all reachable stores
-        // first, so that the lane cannot change while it is read. Opening a lane fences the stores only
-        // later, because it must not write to a corrupt lane.
-        let chunks = stores.iter().flat_map(|store| store.list(Some(LANE.key)));
-        let next = Epoch(chunks.map(|stat| stat.epoch.0).max().unwrap_or(0) + 1);
-        self.world.decisions.advance_epoch(LANE, next);
-        for store in &stores {
-            let _ = store.fence(LANE.key, next).await;
-        }
-        let (env, coordinator) = (self.world.env(), self.world.coordinator());
+        let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
+    }
+
+    fn coordinator(&self, node: usize) -> Rc<Client> {
+        let env = self.world.control.env(self.nodes[node], 0);
+        Rc::new(Client { env, node, state: Rc::clone(&self.control_state) })
+    }
+
+    /// Starts the nodes, and creates the lane and its volumes.
+    async fn create(&self) -> RemoteLane {
+        self.format().await;
+        (0..3).for_each(|at| self.start(at));
+        let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
+        let stores = self.stores(None).await;
+        let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
+        let lane = created.expect("there is space");
+        for host in &self.hosts {
+            let id = VolumeId(Uuid::from_u128(host.number.into()));
+            assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
+        }
+        lane
+    }
+
+    /// Checks that each segment was created by the writer for which its number was reserved.
+    fn check_segment_numbers(&self) {
+        let reserved = self.control_state.reserved.borrow();
+        for (segment, creator) in &*self.wire.creators.borrow() {
+            if !reserved.iter().any(|(epoch, range)| epoch == creator && range.contains(&segment.0)) {
+                self.fail(format!("{segment:?} was not reserved for {creator:?}"));
+            }
+        }
+    }
+
+    async fn sleep(&self, time: Duration) {
+        self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
     /// Spawns writers on every volume. Returns a counter of those still running.
@@ -227,6 +266,7 @@ impl Cluster {
     /// Makes node `owner` the owner of the lane.
     fn set_owner(&mut self, owner: usize) {
         self.owner = owner;
+        self.control_state.owner.set(owner);
         self.world.node = self.nodes[owner];
         for host in &mut self.hosts {
             host.world.node = self.world.node;
@@ -324,8 +364,9 @@ impl Cluster {
         let (ends, control) = (Rc::clone(&busy), self.world.control.clone());
         self.world.control.spawn_on(self.nodes[at], 0, move |env| async move {
             for _ in 0..STEPS {
-                if left.disk(1, 512).write(0, filled(4096, 0xEE), Durability::Fua).await.is_ok() {
-                    control.fail("nodes", "a former owner can still write");
+                let written = left.disk(1, 512).write(0, filled(4096, 0xEE), Durability::Fua).await;
+                if written != Err(DiskError::Gone) {
+                    control.fail("nodes", format!("a write through a former owner returned {written:?}"));
                 }
                 env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
             }
@@ -335,16 +376,7 @@ impl Cluster {
     }
 
     async fn live(mut self) {
-        self.format().await;
-        (0..3).for_each(|at| self.start(at));
-        let (env, coordinator) = (self.world.env(), self.world.coordinator());
-        let stores = self.stores(None).await;
-        let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
-        let mut lane = created.expect("there is space");
-        for host in &self.hosts {
-            let id = VolumeId(Uuid::from_u128(host.number.into()));
-            assert_eq!(lane.create_volume(id, host.size_bytes()).await, Ok(host.number));
-        }
+        let mut lane = self.create().await;
         for _ in 0..ROUNDS {
             let busy = self.work(&lane);
             self.pause(Duration::from_millis(40)).await;
@@ -367,6 +399,7 @@ impl Cluster {
             lane = found;
             self.rebuild_all(&lane).await;
         }
+        self.check_segment_numbers();
     }
 }
 
@@ -383,8 +416,34 @@ fn errors() -> DiskFaults {
 
 /// Runs one seed.
 fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
+    simulate(seed, Profile::swarm(seed), marks, |config| config.log.planted = planted, Cluster::live)
+}
+
+/// Runs a scripted test, without random faults.
+fn script<F: Future<Output = ()> + 'static>(
+    seed: u64,
+    configure: impl FnOnce(&mut LaneConfig),
+    body: impl FnOnce(Cluster) -> F,
+) {
+    let result = simulate(seed, Profile::fault_free(), &mut Marks::default(), configure, body);
+    result.unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+/// Configures timeouts at which a replica is dropped long before its connection is closed.
+fn short_timeouts(config: &mut LaneConfig) {
+    config.log.latency_floor = Duration::from_millis(20);
+    config.log.response_timeout = Duration::from_millis(40);
+}
+
+/// Runs `body` on a fourth node, which is never faulty.
+fn simulate<F: Future<Output = ()> + 'static>(
+    seed: u64,
+    mut profile: Profile,
+    marks: &mut Marks,
+    configure: impl FnOnce(&mut LaneConfig),
+    body: impl FnOnce(Cluster) -> F,
+) -> Result<u64, Failure> {
     let mut rng = Prng::split(seed, "nodes", 0);
-    let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
     // Network faults are also injected one at a time.
     profile.net = Profile::fault_free().net;
@@ -396,9 +455,9 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
         ..DiskGeometry::of_bytes(((120 * 64) << 10) + (64 << 10))
     };
     let mut config = tiny(seed);
-    config.log.planted = planted;
     config.log.latency_floor = Duration::from_secs(1000);
     config.log.response_timeout = FAULT_DURATION_MAX;
+    configure(&mut config);
     let world = World::with_disks(&control, config, &[geometry; 3]);
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {
@@ -407,8 +466,20 @@ fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     }
     let nodes = [world.node, control.node("second", 1), control.node("third", 1)];
     let chaos = control.node("chaos", 1);
-    let (wire, info) = (Rc::default(), Cell::new(None));
-    control.goal_on(chaos, 0, |env| Cluster { env, world, nodes, owner: 0, hosts, wire, info }.live());
+    let (wire, control_state, info) = (Rc::default(), Rc::new(ControlState::new()), Cell::new(None));
+    control.goal_on(chaos, 0, |env| {
+        body(Cluster {
+            env,
+            world,
+            nodes,
+            owner: 0,
+            hosts,
+            clients: RefCell::default(),
+            wire,
+            control_state,
+            info,
+        })
+    });
     sim.run()?;
     marks.merge(control.marks());
     Ok(0)

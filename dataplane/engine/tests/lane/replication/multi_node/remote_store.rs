@@ -7,25 +7,26 @@
 //!
 //! A new connection from a node replaces its previous one. The server closes the old connection and drains
 //! its requests before it sends the chunk list. The lane's previous owner may still be alive on another node
-//! or have requests in flight, so fencing also returns the current chunk list. Without this, a log was
-//! misreported as corrupt, or a sealed replica was rebuilt (seeds 66, 99 and 1068).
+//! or have requests in flight, so that list is outdated until the lane has fenced the store and refreshed it.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::future::{Future, poll_fn};
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey};
+use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Inventory, Seal, StoreError, StoreInfo};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::DiskError;
-use ashlar_env::{Buf, BufMut, Clock, Listener, Net, Spawn, Stream};
+use ashlar_env::sync::WaitList;
+use ashlar_env::{Buf, BufMut, Clock, Instant, Listener, Net, Rng, Spawn, Stream};
 use ashlar_sim::{DiskId, NodeId, SimDisk, SimEnv, SimStream};
 
 pub type Store = ChunkStore<SimEnv, SimDisk>;
@@ -50,6 +51,13 @@ pub struct Wire {
     requests: RefCell<BTreeMap<u64, Begin>>,
     /// The store information and chunk list that a node sends on each new connection.
     handshakes: RefCell<BTreeMap<u64, (StoreInfo, Vec<ChunkStat>)>>,
+    /// The epoch that first tried to create each segment.
+    pub creators: RefCell<BTreeMap<SegmentId, Epoch>>,
+    /// The longest delay of a fence request.
+    pub fence_delay_max: Cell<Duration>,
+    /// The number of reads so far, and the reads, by that count, that find their store unreachable.
+    pub reads: Cell<u32>,
+    pub lost_reads: RefCell<Range<u32>>,
 }
 
 impl Wire {
@@ -171,10 +179,11 @@ pub async fn serve(env: SimEnv, wire: Rc<Wire>, disk: DiskId) {
     }
 }
 
-/// The state of a request.
-enum Call {
-    Open(Option<Waker>),
-    Answered,
+/// A request in flight.
+struct Call {
+    deadline: Instant,
+    /// Called with true when the response arrives, and with false when the connection breaks.
+    complete: Box<dyn FnOnce(bool)>,
 }
 
 /// A client for a remote store. Clones share the same state.
@@ -191,6 +200,8 @@ struct Inner {
     session: Cell<u64>,
     /// The requests sent on the current connection.
     calls: RefCell<BTreeMap<u64, Call>>,
+    /// Notified when a request is sent.
+    sent: WaitList,
 }
 
 /// A handle to a remote chunk, tied to the connection on which it was opened.
@@ -201,8 +212,8 @@ pub struct RemoteChunk {
     session: u64,
 }
 
-fn timeout_error() -> StoreError {
-    StoreError::Disk(DiskError::Medium("the remote node timed out".into()))
+fn unreachable_error() -> StoreError {
+    StoreError::Disk(DiskError::Gone)
 }
 
 impl RemoteStore {
@@ -216,9 +227,11 @@ impl RemoteStore {
             outbox: RefCell::default(),
             session: Cell::default(),
             calls: RefCell::default(),
+            sent: WaitList::default(),
         };
         let client = Self(Rc::new(inner));
         env.spawn(client.clone().keep_connected(SocketAddr::new(to.ip(0), PORT)));
+        env.spawn(client.clone().enforce_timeouts());
         client
     }
 
@@ -233,9 +246,7 @@ impl RemoteStore {
                 for (number, call) in calls {
                     // An undelivered request will never arrive. Drop it, because it may hold buffers.
                     drop(self.0.wire.requests.borrow_mut().remove(&number));
-                    if let Call::Open(Some(waker)) = call {
-                        waker.wake();
-                    }
+                    (call.complete)(false);
                 }
             }
             env.sleep_until(env.now().plus(RECONNECT_DELAY)).await;
@@ -250,10 +261,25 @@ impl RemoteStore {
             *self.0.outbox.borrow_mut() = Some(Rc::clone(outbox));
             return;
         }
-        let call =
-            self.0.calls.borrow_mut().get_mut(&number).map(|call| std::mem::replace(call, Call::Answered));
-        if let Some(Call::Open(Some(waker))) = call {
-            waker.wake();
+        let call = self.0.calls.borrow_mut().remove(&number);
+        if let Some(call) = call {
+            (call.complete)(true);
+        }
+    }
+
+    /// Closes the connection whenever its oldest request times out.
+    async fn enforce_timeouts(self) {
+        let inner = &self.0;
+        loop {
+            inner.sent.wait_until(|| !inner.calls.borrow().is_empty()).await;
+            let oldest =
+                inner.calls.borrow().first_key_value().map(|(number, call)| (*number, call.deadline));
+            let (number, deadline) = oldest.expect("a request is in flight");
+            inner.env.sleep_until(deadline).await;
+            if inner.calls.borrow().contains_key(&number) {
+                inner.outbox.borrow().iter().for_each(|outbox| outbox.end());
+                inner.env.sleep_until(inner.env.now().plus(RECONNECT_DELAY)).await;
+            }
         }
     }
 
@@ -271,44 +297,44 @@ impl RemoteStore {
         &self,
         begin: impl FnOnce(&Store) -> Boxed<T> + 'static,
     ) -> impl Future<Output = Option<T>> + 'static {
-        let inner = Rc::clone(&self.0);
-        let answer = Rc::new(RefCell::new(None));
-        let outbox = inner.outbox.borrow().clone();
-        let call = outbox.map(|outbox| {
-            let (number, response) = (inner.wire.number(), Rc::clone(&answer));
+        self.send_request_and_apply(begin, |_, response| response)
+    }
+
+    /// Runs a request like [`Self::send_request`]. Calls `apply` as soon as the response arrives, even if the
+    /// future has been dropped.
+    fn send_request_and_apply<T: 'static, R: 'static>(
+        &self,
+        begin: impl FnOnce(&Store) -> Boxed<T> + 'static,
+        apply: impl FnOnce(&Self, T) -> R + 'static,
+    ) -> impl Future<Output = Option<R>> + 'static {
+        let inner = &self.0;
+        let outcome = Rc::new((RefCell::new(None), WaitList::default()));
+        if let Some(outbox) = &*inner.outbox.borrow() {
+            let (number, response) = (inner.wire.number(), Rc::new(RefCell::new(None)));
+            let (client, received, outcome) = (self.clone(), Rc::clone(&response), Rc::clone(&outcome));
             let begin = |store: &Store| -> Boxed<()> {
                 let started = begin(store);
-                Box::pin(async move { *response.borrow_mut() = Some(started.await) })
+                Box::pin(async move {
+                    let result = started.await;
+                    response.replace(Some(result));
+                })
             };
-            inner.wire.requests.borrow_mut().insert(number, Box::new(begin));
-            inner.calls.borrow_mut().insert(number, Call::Open(None));
-            outbox.send(number);
-            (number, outbox)
-        });
-        async move {
-            let (number, outbox) = call?;
-            let answered = poll_fn(|cx| {
-                let mut calls = inner.calls.borrow_mut();
-                match calls.get_mut(&number) {
-                    Some(Call::Open(waker)) => {
-                        *waker = Some(cx.waker().clone());
-                        Poll::Pending
-                    }
-                    other => {
-                        let is_answered = other.is_some();
-                        calls.remove(&number);
-                        Poll::Ready(is_answered)
-                    }
-                }
+            let complete = Box::new(move |has_arrived: bool| {
+                let response = received.take().filter(|_| has_arrived);
+                outcome.0.replace(Some(response.map(|response| apply(&client, response))));
+                outcome.1.notify();
             });
-            match with_timeout(&inner.env, answered).await {
-                Some(true) => answer.take(),
-                Some(false) => None,
-                None => {
-                    outbox.end();
-                    None
-                }
-            }
+            let deadline = inner.env.now().plus(REQUEST_TIMEOUT);
+            inner.wire.requests.borrow_mut().insert(number, Box::new(begin));
+            inner.calls.borrow_mut().insert(number, Call { deadline, complete });
+            inner.sent.notify();
+            outbox.send(number);
+        } else {
+            outcome.0.replace(Some(None));
+        }
+        async move {
+            outcome.1.wait_until(|| outcome.0.borrow().is_some()).await;
+            outcome.0.take().flatten()
         }
     }
 
@@ -318,20 +344,21 @@ impl RemoteStore {
         id: ChunkId,
         begin: impl FnOnce(&Store) -> Boxed<Result<(), StoreError>> + 'static,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let client = self.clone();
-        let request = self.send_request(move |store| {
-            let (started, store) = (begin(store), store.clone());
-            Box::pin(async move { (started.await, store.stat(id), store.info()) })
-        });
-        async move {
-            let (done, stat, info) = request.await.ok_or_else(timeout_error)?;
-            client.0.info.set(info);
-            match stat {
-                Some(stat) => drop(client.0.chunks.borrow_mut().insert(id, stat)),
-                None => drop(client.0.chunks.borrow_mut().remove(&id)),
-            }
-            done
-        }
+        let request = self.send_request_and_apply(
+            move |store| {
+                let (started, store) = (begin(store), store.clone());
+                Box::pin(async move { (started.await, store.stat(id), store.info()) })
+            },
+            move |client, (done, stat, info)| {
+                client.0.info.set(info);
+                match stat {
+                    Some(stat) => drop(client.0.chunks.borrow_mut().insert(id, stat)),
+                    None => drop(client.0.chunks.borrow_mut().remove(&id)),
+                }
+                done
+            },
+        );
+        async move { request.await.ok_or_else(unreachable_error)? }
     }
 
     fn make(
@@ -341,6 +368,7 @@ impl RemoteStore {
         reserved: bool,
     ) -> impl Future<Output = Result<RemoteChunk, StoreError>> + 'static {
         let client = self.clone();
+        self.0.wire.creators.borrow_mut().entry(id.segment).or_insert(epoch);
         let created = self.change(id, move |store| match reserved {
             true => Box::pin(created(store.create_reserved(id, epoch))),
             false => Box::pin(created(store.create(id, epoch))),
@@ -411,15 +439,21 @@ impl Chunks for RemoteStore {
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let client = self.clone();
-        let request = self.send_request(move |store| {
-            let (fenced, store) = (store.fence(key, epoch), store.clone());
-            Box::pin(async move { (fenced.await, store.info(), store.list(None)) })
-        });
         async move {
-            let (fenced, info, chunks) = request.await.ok_or_else(timeout_error)?;
-            client.update_cache(info, chunks);
-            fenced
+            let (env, delay_max) = (&client.0.env, client.0.wire.fence_delay_max.get());
+            let delay = Duration::from_nanos(env.random_below(delay_max.as_nanos() as u64 + 1));
+            env.sleep_until(env.now().plus(delay)).await;
+            let request = client.send_request(move |store| Box::pin(store.fence(key, epoch)));
+            request.await.ok_or_else(unreachable_error)?
         }
+    }
+
+    fn refresh_listing(&self, _: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let request = self.send_request_and_apply(
+            |store| Box::pin(std::future::ready((store.info(), store.list(None)))),
+            |client, (info, chunks)| client.update_cache(info, chunks),
+        );
+        async move { request.await.map(|()| Inventory::Complete).ok_or_else(unreachable_error) }
     }
 }
 
@@ -441,19 +475,22 @@ impl Chunk for RemoteChunk {
         });
         async move {
             match request {
-                Some(request) => request.await.unwrap_or_else(|| Err(timeout_error())),
-                None => Err(timeout_error()),
+                Some(request) => request.await.unwrap_or_else(|| Err(unreachable_error())),
+                None => Err(unreachable_error()),
             }
         }
     }
 
     fn read(&self, offset: u32, buf: BufMut) -> impl Future<Output = Result<BufMut, StoreError>> + 'static {
         let id = self.id;
+        let wire = &self.client.0.wire;
+        let is_lost = wire.lost_reads.borrow().contains(&wire.reads.replace(wire.reads.get() + 1));
         let request = self.client.send_request(move |store| match store.open(id) {
-            Some(chunk) => Box::pin(chunk.read(offset, buf)) as Boxed<_>,
+            _ if is_lost => Box::pin(std::future::ready(Err(unreachable_error()))) as Boxed<_>,
+            Some(chunk) => Box::pin(chunk.read(offset, buf)),
             None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
         });
-        async move { request.await.unwrap_or_else(|| Err(timeout_error())) }
+        async move { request.await.unwrap_or_else(|| Err(unreachable_error())) }
     }
 
     fn is_failing(&self) -> bool {

@@ -1,0 +1,206 @@
+//! Random takeovers under partitions, with a coordinator that fails or answers late. Each deposed owner keeps
+//! writing, checkpointing, compacting and rebuilding while its successor serves hosts, and is itself deposed
+//! during recovery in some rounds.
+
+use super::*;
+
+const TAKEOVERS: u32 = 4;
+
+/// The tasks of an owner that does not know whether it has been deposed.
+#[derive(Default)]
+struct Load {
+    /// Set once a successor has opened the lane.
+    is_deposed: Cell<bool>,
+    is_stopped: Cell<bool>,
+    tasks: Cell<u32>,
+}
+
+impl Load {
+    /// Spawns writers and maintenance on the owner's node. `writer` is the first of 2 unused writer numbers.
+    fn start(self: &Rc<Self>, lane: &RemoteLane, hosts: &[Host], writer: u32) {
+        let world = &hosts[0].world;
+        for (host, writer) in hosts.iter().flat_map(|host| [(host, writer), (host, writer + 1)]) {
+            // The hosts of an owner may see errors. Its reads are not checked, because they need a lease.
+            let tolerance = Rc::new(Cell::new(Tolerance { faults: true, ..Tolerance::default() }));
+            let host = Host { tolerance, errors: Rc::default(), ..host.clone() };
+            self.repeat(world, lane, async move |load, lane| {
+                let (was_deposed, errors) = (load.is_deposed.get(), host.errors.get());
+                let first = host.world.env().random_below(host.blocks - 2);
+                host.write(lane, writer, first, 2, 0..0).await;
+                if was_deposed && host.errors.get() == errors {
+                    host.fail("a deposed owner acknowledged a write");
+                }
+            });
+        }
+        self.repeat(world, lane, async |_, lane| {
+            let _ = lane.reclaim_space().await;
+            let _ = lane.rebuild(|_, _| {}).await;
+        });
+    }
+
+    fn repeat(
+        self: &Rc<Self>,
+        world: &World,
+        lane: &RemoteLane,
+        step: impl AsyncFn(&Self, &RemoteLane) + 'static,
+    ) {
+        let (load, lane) = (Rc::clone(self), lane.clone());
+        self.tasks.set(self.tasks.get() + 1);
+        world.control.spawn_on(world.node, 0, |env| async move {
+            while !load.is_stopped.get() {
+                step(&load, &lane).await;
+                let pause_ms = if lane.failure().is_some() { 500 } else { env.random_below(40) };
+                env.sleep_until(env.now().plus(Duration::from_millis(pause_ms))).await;
+            }
+            load.tasks.set(load.tasks.get() - 1);
+        });
+    }
+}
+
+impl Cluster {
+    /// Cuts a random set of links.
+    fn partition_randomly(&self) {
+        for at in 0..3 {
+            let is_cut = self.env.random_below(3) == 0;
+            self.world.control.set_partition(self.nodes[at], self.nodes[(at + 1) % 3], is_cut);
+        }
+        if self.env.random_below(2) == 0 {
+            self.mark("the owner was cut off from the coordinator");
+            self.control_state.cut_off.borrow_mut().insert(self.owner);
+        }
+    }
+
+    fn heal(&self) {
+        (0..3).for_each(|at| self.set_partitioned(at, false));
+        self.control_state.cut_off.take();
+        self.control_state.is_faulty.set(false);
+    }
+
+    /// Returns a future that opens the lane on the owner's node, with the stores that it can reach.
+    fn open_anyhow(&self) -> impl Future<Output = Result<RemoteLane, LaneError>> + use<> {
+        let (env, stores) = (self.world.env(), self.clients());
+        let (coordinator, config) = (self.coordinator(self.owner), self.world.config);
+        async move {
+            env.sleep_until(env.now().plus(Duration::from_millis(30))).await;
+            Lane::open_with(env, stores.into(), LANE, coordinator, config).await.map(|(lane, _)| lane)
+        }
+    }
+
+    /// Opens the lane despite the faults, or else once they have ended.
+    async fn open_eventually(&self) -> Option<RemoteLane> {
+        for attempt in 0..8 {
+            match self.open_anyhow().await {
+                Ok(lane) => {
+                    if lane.replication_status().degraded_segments > 0 && attempt < 2 {
+                        self.mark("a lane was opened under a partition");
+                    }
+                    return Some(lane);
+                }
+                Err(error) if attempt == 7 || matches!(error, LaneError::Corrupt(_)) => {
+                    self.fail(format!("the lane does not open: {error}"));
+                    return None;
+                }
+                Err(_) if attempt > 0 => {
+                    self.heal();
+                    self.sleep(SHORT).await;
+                }
+                Err(_) => self.mark("a takeover was refused"),
+            }
+        }
+        None
+    }
+
+    /// Makes another node recover the lane in the background. It uses the lane if it gets that far.
+    async fn start_short_lived_owner(&mut self, load: &Rc<Load>) {
+        self.set_owner(self.random_node_except(Some(self.owner)));
+        let (open, load, hosts) = (self.open_anyhow(), Rc::clone(load), self.hosts.clone());
+        load.tasks.set(load.tasks.get() + 1);
+        self.world.control.spawn_on(self.world.node, 0, |_| async move {
+            match open.await {
+                Ok(lane) => load.start(&lane, &hosts, WRITERS + 2),
+                Err(_) => hosts[0].world.control.marks().hit("a short-lived owner did not open the lane"),
+            }
+            load.tasks.set(load.tasks.get() - 1);
+        });
+        self.pause(Duration::from_millis(150)).await;
+    }
+
+    async fn depose_owners(mut self) {
+        let mut lane = self.create().await;
+        self.wire.fence_delay_max.set(Duration::from_millis(60));
+        for _ in 0..TAKEOVERS {
+            let load = Rc::new(Load::default());
+            let (old_env, old_stores) = (self.world.env(), self.stores(None).await);
+            load.start(&lane, &self.hosts, WRITERS);
+            self.control_state.is_faulty.set(self.env.random_below(2) == 0);
+            self.pause(Duration::from_millis(100)).await;
+            self.partition_randomly();
+            self.pause(Duration::from_millis(100)).await;
+            if self.env.random_below(3) == 0 {
+                self.start_short_lived_owner(&load).await;
+            }
+            self.set_owner(self.random_node_except(Some(self.owner)));
+            let Some(new) = self.open_eventually().await else { return };
+            load.is_deposed.set(true);
+
+            // The faults may fail the new owner too, but it never returns wrong data.
+            self.tolerate(true);
+            self.wait_idle(&self.work(&new)).await;
+            self.heal();
+            self.pause(Duration::from_millis(500)).await;
+            load.is_stopped.set(true);
+            self.wait_idle(&load.tasks).await;
+            self.tolerate(false);
+            self.reset_ledgers();
+            // Let the requests that were sent during the partition time out.
+            self.sleep(FAULT_DURATION_MAX).await;
+            let _ = Lane::discard(old_env, old_stores, LANE, lane.epoch(), self.world.config).await;
+            lane = new;
+            if self.env.random_below(2) == 0 || lane.roll().await.is_err() {
+                self.mark("a lane was reopened with the stores that its predecessor had used");
+                let Some(reopened) = self.open_eventually().await else { return };
+                lane = reopened;
+            }
+            self.audit(&lane).await;
+            self.rebuild_all(&lane).await;
+        }
+        self.check_segment_numbers();
+    }
+}
+
+fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
+    let configure = |config: &mut LaneConfig| {
+        short_timeouts(config);
+        config.log.planted = planted;
+    };
+    simulate(seed, Profile::fault_free(), marks, configure, Cluster::depose_owners)
+}
+
+#[test]
+fn deposed_owners_change_nothing() {
+    let seeds = seeds();
+    let (_, marks) = scenario::all(seeds.clone(), |seed, marks| run(seed, Planted::default(), marks));
+    let required = [
+        "a lane was opened under a partition",
+        "a takeover was refused",
+        "a short-lived owner did not open the lane",
+        "the owner was cut off from the coordinator",
+    ];
+    if seeds.end - seeds.start >= 12 {
+        assert_eq!(marks.missing(&required), [""; 0], "never reached");
+    }
+}
+
+#[test]
+fn planted_bugs_are_detected() {
+    let none = Planted::default();
+    for planted in [
+        Planted { list_before_fence: true, ..none },
+        Planted { acknowledge_first: true, ..none },
+        Planted { delete_with_fence_epoch: true, ..none },
+    ] {
+        let found = (0..30).find_map(|seed| Some((seed, run(seed, planted, &mut Marks::default()).err()?)));
+        let (seed, failure) = found.unwrap_or_else(|| panic!("not detected: {planted:?}"));
+        println!("seed {seed} detects {planted:?}: {failure}");
+    }
+}

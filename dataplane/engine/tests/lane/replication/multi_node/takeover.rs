@@ -1,0 +1,155 @@
+//! Scripted takeovers from an owner that is still running.
+
+use std::collections::BTreeSet;
+
+use ashlar_engine::chunks::StoreError;
+use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
+use ashlar_engine::log::Coordinator;
+
+use super::*;
+use crate::harness::helpers::pool;
+
+pub async fn write(lane: &RemoteLane, block: u64, with: u8) -> Result<(), DiskError> {
+    lane.disk(2, 4096).write(block * 4096, filled(4096, with), Durability::Fua).await
+}
+
+/// Returns the first byte of `block`.
+pub async fn read(lane: &RemoteLane, block: u64) -> Result<u8, DiskError> {
+    lane.disk(2, 4096).read(block * 4096, pool().alloc(4096).await).await.map(|data| data[0])
+}
+
+impl Cluster {
+    /// Returns the segments of which node `at` has a chunk.
+    pub async fn segments_on(&self, at: usize) -> BTreeSet<SegmentId> {
+        let store = self.stores(None).await.remove(at);
+        store.refresh_listing(LANE.key).await.unwrap();
+        store.list(None).iter().map(|stat| stat.id.segment).collect()
+    }
+}
+
+#[test]
+fn fenced_owner_stops_with_path_errors() {
+    script(
+        1,
+        |_| {},
+        |mut cluster| async move {
+            let old = cluster.create().await;
+            write(&old, 0, 1).await.unwrap();
+            // An earlier attempt has used up an epoch, and left no trace on the stores.
+            let unused = cluster.control_state.commits.issue_epoch(LANE, Epoch(0)).await.unwrap().unwrap();
+            cluster.set_owner(1);
+            let new = cluster.open(None).await.unwrap();
+            assert_eq!(new.epoch().0, unused.0 + 1);
+            write(&new, 0, 2).await.unwrap();
+
+            assert_eq!(write(&old, 0, 3).await, Err(DiskError::Gone));
+            assert!(old.failure().is_some_and(|failure| failure.is_fenced()));
+            assert_eq!(read(&old, 0).await, Err(DiskError::Gone));
+            assert_eq!(read(&old, 9).await, Err(DiskError::Gone), "a hole is stale too");
+            assert_eq!(read(&new, 0).await, Ok(2));
+        },
+    );
+}
+
+#[test]
+fn deposed_owner_cannot_discard_or_recreate_the_lane() {
+    script(
+        2,
+        |_| {},
+        |mut cluster| async move {
+            let old = cluster.create().await;
+            write(&old, 0, 1).await.unwrap();
+            let (env, stores, config) =
+                (cluster.world.env(), cluster.stores(None).await, cluster.world.config);
+            cluster.set_owner(1);
+            let new = cluster.open(None).await.unwrap();
+            let discard = |epoch| Lane::discard(env.clone(), stores.clone(), LANE, epoch, config);
+            assert_eq!(discard(old.epoch()).await, Err(StoreError::Fenced { fence: new.epoch().0 }.into()));
+            cluster.set_partitioned(0, true);
+            assert!(discard(old.epoch()).await.is_err());
+            cluster.set_partitioned(0, false);
+            for node in [0, 1] {
+                let stores = cluster.stores(None).await;
+                let created =
+                    Lane::create_with(env.clone(), stores, LANE, cluster.coordinator(node), config).await;
+                assert!(matches!(created, Err(LaneError::Unavailable(_) | LaneError::InUse(_))));
+            }
+
+            let new = cluster.open(None).await.unwrap();
+            assert_eq!(read(&new, 0).await, Ok(1));
+            new.abandon().await;
+            let stores = cluster.stores(None).await;
+            Lane::discard(cluster.world.env(), stores, LANE, Epoch(new.epoch().0 + 1), config).await.unwrap();
+            assert_eq!(cluster.segments_on(2).await, BTreeSet::new());
+        },
+    );
+}
+
+#[test]
+fn returning_store_is_fenced_and_receives_only_what_it_missed() {
+    script(
+        3,
+        |config| config.free_share_min = 0,
+        |mut cluster| async move {
+            let old = cluster.create().await;
+            for block in 0..40 {
+                write(&old, block, 1).await.unwrap();
+            }
+            old.close().await.unwrap();
+            let own_store = cluster.stores(None).await.remove(0);
+            cluster.set_partitioned(0, true);
+            cluster.set_owner(1);
+            let new = cluster.open(Some(0)).await.unwrap();
+            let missing = new.replication_status().degraded_segments;
+
+            // The old owner can still create segments on its own node.
+            let stray = |segment| ChunkId { lane: LANE, segment, kind: SegmentKind::Map, replica_index: 0 };
+            own_store.create(stray(SegmentId(900)), old.epoch()).await.unwrap();
+            cluster.set_partitioned(0, false);
+            let end = cluster.env.now().plus(Duration::from_secs(60));
+            while cluster.segments_on(0).await.contains(&SegmentId(900)) {
+                assert!(cluster.env.now() < end, "the segment is not deleted");
+                cluster.sleep(Duration::from_millis(100)).await;
+            }
+            let created = own_store.create(stray(SegmentId(901)), old.epoch()).await;
+            assert_eq!(created.err(), Some(StoreError::Fenced { fence: new.epoch().0 }));
+            assert!(
+                new.replication_status().degraded_segments + 3 <= missing,
+                "3 full log segments are adopted"
+            );
+            cluster.rebuild_all(&new).await;
+            assert!(new.replication_status().repaired < missing - 3);
+        },
+    );
+}
+
+#[test]
+fn unreachable_replicas_do_not_end_the_log() {
+    script(
+        4,
+        |_| {},
+        |cluster| async move {
+            let mut lane = cluster.create().await;
+            for nth in 0.. {
+                write(&lane, 0, nth).await.unwrap();
+                lane.abandon().await;
+                // All 3 replicas are briefly unreachable, at each point of the recovery in turn.
+                let first = cluster.wire.reads.get() + u32::from(nth);
+                cluster.wire.lost_reads.replace(first..first + 3);
+                let opened = cluster.open(None).await;
+                let is_last = cluster.wire.reads.get() <= first;
+                cluster.wire.lost_reads.take();
+                lane = match opened {
+                    Ok(lane) => lane,
+                    Err(error @ LaneError::Corrupt(_)) => panic!("{error}"),
+                    Err(_) => cluster.open(None).await.unwrap(),
+                };
+                assert_eq!(read(&lane, 0).await, Ok(nth));
+                if is_last {
+                    break;
+                }
+                lane.roll().await.unwrap();
+            }
+        },
+    );
+}
