@@ -137,8 +137,10 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Invalid, cause));
         }
         let kind = OperationKind::CheckGroups { group: group.cloned() };
-        let mut nodes: BTreeSet<_> =
-            self.index.log_groups.keys().copied().filter(|_| group.is_none()).collect();
+        // A removed node would never report.
+        self.check_member(self.local_node())?;
+        let is_involved = |node: &NodeId| group.is_none() && !self.is_removed(*node);
+        let mut nodes: BTreeSet<_> = self.index.log_groups.keys().copied().filter(is_involved).collect();
         if nodes.is_empty() {
             nodes.insert(self.local_node());
         }

@@ -195,6 +195,8 @@ fn removed_node_keeps_its_data_and_blocks_nothing() {
     assert!(!state.operations()[&1].is_running());
     assert_eq!((state.usage_of(N2).volumes, state.devices_of(N2).count()), (1, 1));
     assert_eq!(submit(&mut state, N1, snapshot).unwrap_err().kind, ApiErrorKind::Unavailable);
+    assert!(submit(&mut state, N1, Action::CheckGroups { group: Some(name("v2")) }).is_err());
+    assert_eq!(submit(&mut state, N1, Action::CheckGroups { group: None }).unwrap().nodes, [N1].into());
 }
 
 #[test]
