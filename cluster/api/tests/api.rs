@@ -300,6 +300,22 @@ fn a_data_path_that_hangs_does_not_hang_the_api() {
 }
 
 #[test]
+fn metrics_wait_only_once_for_a_hung_data_path() {
+    let server = Server::start();
+    let is_up = || server.json("GET", "/metrics", "").contains("data_path_up true");
+    assert!(is_up());
+    server.recorded().live_hangs = true;
+    assert!(!is_up());
+    let reports = server.recorded().reports;
+    assert!(!is_up());
+    assert_eq!(server.recorded().reports, reports, "the data path is not asked again");
+    server.recorded().live_hangs = false;
+    while !is_up() {
+        std::thread::yield_now();
+    }
+}
+
+#[test]
 fn state_survives_a_restart() {
     let server = Server::start();
     let client = server.client();
@@ -350,7 +366,7 @@ fn starting_or_draining_node_accepts_only_reservations() {
     let client = server.client();
     let volume = VolumeId(client.create_volume(&memory("db")).unwrap().id);
     for phase in [Phase::Starting, Phase::Draining] {
-        server.recorded().phase = phase;
+        server.control.set_phase(phase);
         expect_error(client.create_volume(&memory("x")), 1, ApiErrorKind::Unavailable);
         assert_eq!(client.status().unwrap().node.phase, phase);
         assert_eq!(client.volume("db").unwrap().name, "db");
@@ -362,8 +378,6 @@ fn starting_or_draining_node_accepts_only_reservations() {
         assert_eq!(done.state.volumes()[&volume].reservation.as_ref().unwrap().generation, generation + 1);
     }
 }
-
-/// The smallest executor: parks the thread until the future is woken.
 
 #[test]
 fn concurrent_attachments_get_distinct_nsids() {
@@ -416,7 +430,9 @@ fn port_in_use_is_reported() {
 #[test]
 fn a_second_node_on_the_same_state_is_refused() {
     let server = Server::start();
-    let error = ashlar_control::service::open(&server.store_path(), &"b".parse().unwrap(), &[]).unwrap_err();
+    let error =
+        ashlar_control::service::open(&server.store_path(), &"b".parse().unwrap(), &[], uuid::Uuid::nil(), 0)
+            .unwrap_err();
     assert_eq!(error.kind.exit_code(), 4);
     assert!(error.cause.contains("control.redb") && error.hint.contains("--data"), "{error:?}");
 }
@@ -429,9 +445,9 @@ fn healthz_fails_for_a_hung_reactor_but_not_for_a_long_recovery() {
     for (phase, silent_s, status) in
         [(Phase::Ready, 10, 503), (Phase::Starting, 10, 200), (Phase::Starting, 600, 503)]
     {
-        server.recorded().phase = phase;
+        server.control.set_phase(phase);
         let waited = Duration::from_secs(silent_s);
-        server.recorded().unanswered = Some(ashlar_control::service::Unanswered { reactor: 1, waited });
+        server.recorded().unanswered = Some(http::Unanswered { reactor: 1, waited });
         let reply = server.raw(HEALTHZ);
         assert!(reply.starts_with(&format!("HTTP/1.1 {status}")), "{reply}");
         assert_eq!(reply.contains("reactor 1 has not answered"), status == 503, "{reply}");
@@ -463,12 +479,12 @@ fn health_readiness_and_metrics() {
     assert!(get("/healthz").starts_with("HTTP/1.1 200"));
     assert!(get("/readyz").starts_with("HTTP/1.1 200"));
     for phase in [Phase::Starting, Phase::Draining] {
-        server.recorded().phase = phase;
+        server.control.set_phase(phase);
         assert!(get("/healthz").starts_with("HTTP/1.1 200"));
         let ready = get("/readyz");
         assert!(ready.starts_with("HTTP/1.1 503") && ready.contains(phase.as_str()), "{ready}");
     }
-    server.recorded().phase = Phase::Ready;
+    server.control.set_phase(Phase::Ready);
     server.client().create_volume(&memory("db")).unwrap();
     expect_error(server.client().create_volume(&memory("db")), 4, ApiErrorKind::Exists);
     let metrics = get("/metrics");

@@ -8,9 +8,9 @@ use utoipa_axum::routes;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
-use super::optional;
+use super::{optional, report};
 use ashlar_control::api::{CheckRequest, CheckView, ErrorBody, OperationView};
-use ashlar_control::service::{ControlHandle, check_view, operation_view};
+use ashlar_control::service::{ControlHandle, Scope, check_view, operation_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name, Operation, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -34,12 +34,12 @@ async fn start(
     ApiJson(request): ApiJson<CheckRequest>,
 ) -> Result<(StatusCode, Json<OperationView>), HttpError> {
     let group = optional(request.group.as_deref(), Name::parse, "verify a group")?;
-    let done = control.submit(Action::CheckGroups { group: group.clone() }).await?;
-    let live = control.live(&done.state).await;
+    let applied = control.submit(Action::CheckGroups { group: group.clone() }).await?;
+    let live = report(&control, &applied.state, Scope::NONE).await;
     // The operation may have ended already.
     let kind = OperationKind::CheckGroups { group };
     let is_this_check = |operation: &&Operation| operation.kind == kind;
-    let operation = done.state.operations().values().rev().find(is_this_check);
+    let operation = applied.state.operations().values().rev().find(is_this_check);
     let operation = operation.expect("the command's resulting state contains the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }
@@ -59,7 +59,8 @@ async fn show(
     // Read the state before the results, so that a check reported as ended has complete results.
     let state = control.state();
     let operation = state.find_operation(number).map_err(|reason| reason.into_error(what.clone()))?;
-    let Some(found) = control.node().storage().checked(number).await else {
+    let found = control.check_result(number).await.map_err(|reason| reason.into_error(&what))?;
+    let Some(found) = found else {
         let cause = match operation.kind {
             OperationKind::CheckGroups { .. } => {
                 "the results have expired; the node retains only the most recent ones, until it restarts"

@@ -11,11 +11,12 @@ use uuid::Uuid;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::report;
 use ashlar_control::api::{
     AddDeviceRequest, DeviceList, DeviceView, ErrorBody, OperationList, OperationView,
 };
-use ashlar_control::service::{ControlHandle, device_view, operation_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, DeviceState};
+use ashlar_control::service::{ControlHandle, Scope, device_view, operation_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Device, DeviceState, Operation};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -26,11 +27,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 }
 
 /// Looks up a device by UUID or path.
-fn find<'a>(
-    state: &'a ashlar_state::State,
-    text: &str,
-    what: &str,
-) -> Result<&'a ashlar_state::Device, ApiError> {
+fn find<'a>(state: &'a ashlar_state::State, text: &str, what: &str) -> Result<&'a Device, ApiError> {
     let found = match Uuid::parse_str(text) {
         Ok(id) => state.find_device(id).map_err(|reason| reason.into_error(what))?,
         Err(_) => state.device_at(text).ok_or_else(|| {
@@ -48,7 +45,7 @@ fn find<'a>(
 )]
 async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     let mut devices: Vec<_> = state.devices().values().map(|d| device_view(&state, &live, d)).collect();
     devices.sort_by(|a, b| (&a.path, a.id).cmp(&(&b.path, b.id)));
     Json(DeviceList { devices })
@@ -67,7 +64,7 @@ async fn show(
 ) -> Result<Json<DeviceView>, HttpError> {
     let state = control.state();
     let found = find(&state, &device, &format!("show device {device}"))?;
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     Ok(Json(device_view(&state, &live, found)))
 }
 
@@ -85,10 +82,10 @@ async fn add(
     ApiJson(request): ApiJson<AddDeviceRequest>,
 ) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
     let AddDeviceRequest { path, size_bytes, force } = request;
-    let (id, done) = control.add_device(path, size_bytes, force).await?;
-    let live = control.live(&done.state).await;
-    let device = done.state.devices().get(&id).expect("the command's resulting state contains the device");
-    Ok((StatusCode::CREATED, Json(device_view(&done.state, &live, device))))
+    let (id, applied) = control.add_device(path, size_bytes, force).await?;
+    let live = report(&control, &applied.state, Scope::NONE).await;
+    let device = applied.state.devices().get(&id).expect("the command's resulting state contains the device");
+    Ok((StatusCode::CREATED, Json(device_view(&applied.state, &live, device))))
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -129,7 +126,7 @@ async fn remove(
     let mut has_failed = found.state == DeviceState::Failed;
     if found.state == DeviceState::Active
         && may_abandon
-        && let Some(cause) = control.live(&state).await.storage.faults.remove(&id)
+        && let Some(cause) = report(&control, &state, Scope::NONE).await.storage.faults.remove(&id)
     {
         // A missing device may never return, so mark it as failed.
         control.submit(Action::FailDevice { device: id, cause }).await?;
@@ -139,11 +136,11 @@ async fn remove(
         control.submit(Action::RemoveDevice { device: id, force: params.force }).await?;
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
-    let done = control.submit(Action::DrainDevice { device: id }).await?;
-    let live = control.live(&done.state).await;
+    let applied = control.submit(Action::DrainDevice { device: id }).await?;
+    let live = report(&control, &applied.state, Scope::NONE).await;
     // The operation may have ended already.
-    let drains = |operation: &&ashlar_state::Operation| operation.kind.drained_device() == Some(id);
-    let operation = done.state.operations().values().rev().find(drains);
+    let drains = |operation: &&Operation| operation.kind.drained_device() == Some(id);
+    let operation = applied.state.operations().values().rev().find(drains);
     let operation = operation.expect("the command's resulting state contains the operation");
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))).into_response())
 }
@@ -154,7 +151,7 @@ async fn remove(
 )]
 async fn list_operations(State(control): State<ControlHandle>) -> Json<OperationList> {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     let operations = state.operations().values().map(|operation| operation_view(&live, operation)).collect();
     Json(OperationList { operations })
 }
@@ -172,7 +169,7 @@ async fn show_operation(
     let state = control.state();
     let found = state.find_operation(number);
     let operation = found.map_err(|reason| reason.into_error(format!("show operation {number}")))?;
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     Ok(Json(operation_view(&live, operation)))
 }
 
@@ -197,10 +194,10 @@ async fn stop_operation(
             let cause = "only checks can be cancelled; drains and rebuilds run to completion";
             return Err(ApiError::new(ApiErrorKind::Conflict, what, cause).into());
         }
-        control.node().storage().stop_check(number).await;
+        control.stop_check(number).await.map_err(|reason| reason.into_error(&what))?;
     }
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     let operation = state.find_operation(number).map_err(|reason| reason.into_error(what))?;
     Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }

@@ -7,9 +7,9 @@ use utoipa_axum::routes;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
-use super::parse;
+use super::{parse, report};
 use ashlar_control::api::{ErrorBody, GroupList, GroupView, UpdateGroupRequest};
-use ashlar_control::service::{ControlHandle, group_view};
+use ashlar_control::service::{ControlHandle, Scope, group_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Name};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -23,7 +23,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 )]
 async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::All).await;
     let groups = state.groups().iter().map(|(name, group)| group_view(&state, &live, name, group));
     Json(GroupList { groups: groups.collect() })
 }
@@ -31,7 +31,9 @@ async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<GroupView>, HttpError> {
     let state = control.state();
     let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
-    let live = control.live(&state).await;
+    let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
+    let scope = Scope::Objects { volumes, groups: vec![group.id] };
+    let live = report(control, &state, scope).await;
     Ok(Json(group_view(&state, &live, name, group)))
 }
 

@@ -1,22 +1,81 @@
 //! Status, health check and Prometheus metrics endpoints.
 
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::IntoResponse;
+use axum::{Extension, Json};
+use tokio::task::JoinHandle;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::report;
 use ashlar_control::api::{LoadView, Phase, StatusView};
 use ashlar_control::metrics::CONTENT_TYPE;
-use ashlar_control::service::{ControlHandle, Unanswered, load_view, status_view};
+use ashlar_control::service::{ControlHandle, Live, Scope, load_view, status_view};
 
 /// How long a reactor may leave a probe unanswered before the node counts as hung.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// That limit during startup and shutdown, when recovery or a checkpoint may occupy a reactor for long.
 const PROBE_TIMEOUT_NOT_READY: Duration = Duration::from_secs(120);
+
+/// How long a scrape waits for the data path.
+const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A reactor that has not answered [`Diagnostics::probe`] yet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unanswered {
+    /// The reactor's number.
+    pub reactor: u32,
+    /// The age of its oldest unanswered probe.
+    pub waited: Duration,
+}
+
+/// Liveness probes and metrics of the node. They bypass the control task, so they work while it hangs. The
+/// methods must not block.
+pub trait Diagnostics: Send + Sync + 'static {
+    /// Probes the reactors that have not answered at or after `since`, and returns the one that has been
+    /// silent longest, or `None` once all have answered. `/healthz` polls it.
+    fn probe(&self, since: Instant) -> Option<Unanswered>;
+
+    /// Renders the metrics as OpenMetrics text. `live` is `None` if the data path did not answer.
+    fn metrics(&self, state: &ashlar_state::State, live: Option<&Live>) -> String;
+}
+
+/// State of the health and metrics endpoints.
+pub(super) struct Monitoring {
+    diagnostics: Arc<dyn Diagnostics>,
+    /// A report that timed out. Until it completes, scrapes do not wait for the data path.
+    overdue: Mutex<Option<JoinHandle<Option<Live>>>>,
+}
+
+impl Monitoring {
+    pub fn new(diagnostics: Arc<dyn Diagnostics>) -> Arc<Self> {
+        Arc::new(Self { diagnostics, overdue: Mutex::default() })
+    }
+
+    /// Returns the data plane's report, or `None` if the data path hangs.
+    async fn live(&self, control: &ControlHandle) -> Option<Live> {
+        let overdue = || self.overdue.lock().expect("no panic while held");
+        if overdue().as_ref().is_some_and(|report| !report.is_finished()) {
+            return None;
+        }
+        let control = control.clone();
+        let mut report =
+            tokio::spawn(async move { control.live_without_timeout(&control.state(), Scope::All).await });
+        match tokio::time::timeout(METRICS_TIMEOUT, &mut report).await {
+            Ok(live) => live.ok().flatten(),
+            Err(_) => {
+                if let Some(previous) = overdue().replace(report) {
+                    previous.abort();
+                }
+                None
+            }
+        }
+    }
+}
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -31,8 +90,8 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 #[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
 async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let state = control.state();
-    let live = control.live(&state).await;
-    Json(status_view(&state, &live, control.node().phase()))
+    let live = report(&control, &state, Scope::All).await;
+    Json(status_view(&state, &live, control.phase()))
 }
 
 /// Get cumulative load counters per reactor and volume
@@ -43,7 +102,7 @@ async fn load(State(control): State<ControlHandle>) -> Json<LoadView> {
 
 async fn load_of(control: &ControlHandle) -> LoadView {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(control, &state, Scope::All).await;
     load_view(&state, &live)
 }
 
@@ -52,10 +111,13 @@ async fn load_of(control: &ControlHandle) -> LoadView {
     get, path = "/healthz", tag = "status",
     responses((status = 200, body = String), (status = 503, body = String))
 )]
-async fn healthz(State(control): State<ControlHandle>) -> impl IntoResponse {
-    let (node, probed_at) = (control.node(), Instant::now());
-    while let Some(Unanswered { reactor, waited }) = node.probe(probed_at) {
-        let is_ready = node.phase() == Phase::Ready;
+async fn healthz(
+    State(control): State<ControlHandle>,
+    Extension(monitoring): Extension<Arc<Monitoring>>,
+) -> impl IntoResponse {
+    let probed_at = Instant::now();
+    while let Some(Unanswered { reactor, waited }) = monitoring.diagnostics.probe(probed_at) {
+        let is_ready = control.phase() == Phase::Ready;
         if waited >= if is_ready { PROBE_TIMEOUT } else { PROBE_TIMEOUT_NOT_READY } {
             let cause = format!(
                 "the data path hangs: reactor {reactor} has not answered for {} s\n",
@@ -78,13 +140,17 @@ async fn healthz(State(control): State<ControlHandle>) -> impl IntoResponse {
     responses((status = 200, body = String), (status = 503, body = String))
 )]
 async fn readyz(State(control): State<ControlHandle>) -> impl IntoResponse {
-    let phase = control.node().phase();
+    let phase = control.phase();
     let code = if phase == Phase::Ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, format!("{}\n", phase.as_str()))
 }
 
 /// Get metrics in OpenMetrics text format; volume I/O counters are omitted if the data path hangs
 #[utoipa::path(get, path = "/metrics", tag = "status", responses((status = 200, body = String)))]
-async fn metrics(State(control): State<ControlHandle>) -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, CONTENT_TYPE)], control.render_metrics().await)
+async fn metrics(
+    State(control): State<ControlHandle>,
+    Extension(monitoring): Extension<Arc<Monitoring>>,
+) -> impl IntoResponse {
+    let live = monitoring.live(&control).await;
+    ([(header::CONTENT_TYPE, CONTENT_TYPE)], monitoring.diagnostics.metrics(&control.state(), live.as_ref()))
 }

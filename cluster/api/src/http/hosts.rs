@@ -9,9 +9,9 @@ use uuid::Uuid;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
-use super::{optional, parse};
+use super::{optional, parse, report};
 use ashlar_control::api::{ChapRequest, CreateHostRequest, ErrorBody, HostList, HostView, UpdateHostRequest};
-use ashlar_control::service::{ControlHandle, host_view};
+use ashlar_control::service::{ControlHandle, Scope, host_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Chap, ChapUser, Iqn, Name, NewHost, Nqn};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -24,7 +24,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<HostView>, HttpError> {
     let state = control.state();
     let host = state.find_host(name).map_err(|reason| reason.into_error(what))?;
-    let live = control.live(&state).await;
+    let live = report(control, &state, Scope::NONE).await;
     Ok(Json(host_view(&state, &live, host)))
 }
 
@@ -35,7 +35,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<H
 )]
 async fn list(State(control): State<ControlHandle>) -> Json<HostList> {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     Json(HostList { hosts: state.hosts().values().map(|host| host_view(&state, &live, host)).collect() })
 }
 

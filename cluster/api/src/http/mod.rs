@@ -31,21 +31,26 @@ mod targets;
 mod volumes;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::http::{Method, StatusCode, Uri, header};
 use axum::routing::get;
+use axum::{Extension, Router};
 use utoipa::OpenApi;
 use utoipa::openapi::RefOr;
 use utoipa_axum::router::OpenApiRouter;
 
-use ashlar_control::service::ControlHandle;
-use ashlar_state::{ApiError, ApiErrorKind, NameError};
+use ashlar_control::service::{ControlHandle, Live, Scope};
+use ashlar_state::{ApiError, ApiErrorKind, NameError, State};
 use error::HttpError;
 
 pub use extract::BODY_BYTES_MAX;
+pub use health::{Diagnostics, Unanswered};
 pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdown};
+
+/// Timeout for a report if the control task hangs. Longer than that task's own timeout for the data plane.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(OpenApi)]
 #[openapi(
@@ -105,7 +110,7 @@ pub fn openapi_json() -> String {
     document.to_pretty_json().expect("the document has string keys and no fallible values")
 }
 
-fn router(control: ControlHandle, names: Arc<[String]>) -> Router {
+fn router(control: ControlHandle, diagnostics: Arc<dyn Diagnostics>, names: Arc<[String]>) -> Router {
     let (router, document) = routes().split_for_parts();
     let document: Arc<str> =
         document.to_json().expect("the document has string keys and no fallible values").into();
@@ -120,6 +125,7 @@ fn router(control: ControlHandle, names: Arc<[String]>) -> Router {
         .method_not_allowed_fallback(no_such_method)
         .layer(axum::middleware::from_fn_with_state(guard, guard::guard))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(Extension(health::Monitoring::new(diagnostics)))
         .with_state(control)
 }
 
@@ -133,6 +139,13 @@ async fn no_such_method(method: Method, uri: Uri) -> HttpError {
     let cause = "the path does not support this method";
     let error = ApiError::new(ApiErrorKind::Invalid, format!("{method} {}", uri.path()), cause);
     HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, error.hint("see /v1/openapi.json"))
+}
+
+/// Returns the data plane's report, or [`Live::unknown`] if the data plane or the control task hangs.
+async fn report(control: &ControlHandle, state: &Arc<State>, scope: Scope) -> Live {
+    tokio::time::timeout(REPORT_TIMEOUT, control.live(state, scope)).await.unwrap_or_else(|_| {
+        Live::unknown(format!("the control task did not answer within {} s", REPORT_TIMEOUT.as_secs()))
+    })
 }
 
 /// Returns the parsed name, or converts its parse error to an error for the request `what`.

@@ -17,9 +17,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
-use super::router;
 use super::slots::{Slot, Slots};
-use ashlar_control::service::ControlPlane;
+use super::{Diagnostics, router};
+use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// Maximum number of concurrent connections, given enough file descriptors and memory.
@@ -96,51 +96,34 @@ pub fn bind(address: SocketAddr) -> Result<TcpListener, ApiError> {
     })
 }
 
-/// Runs the control plane on this thread until `shutdown`. The API runs on another thread, so that a busy
-/// control task does not delay health checks. `names` lists the accepted host names. `connections_max` must
-/// be at least 2.
+/// Serves the API on this thread until `shutdown`. `names` lists the accepted host names. `connections_max`
+/// must be at least 2.
 ///
-/// On shutdown, stops accepting connections, completes in-flight requests and drains the control plane's
-/// queue. The store is closed on return.
+/// On shutdown, stops accepting connections and completes in-flight requests, so the control task must run
+/// until this returns.
 ///
 /// # Errors
 ///
-/// Fails if the listener or a runtime cannot be set up, or if the control plane fails. The node can then no
-/// longer be managed and should stop.
+/// Fails if the listener or the runtime cannot be set up. The node can then not be managed and should stop.
 pub fn serve(
     listener: TcpListener,
-    plane: ControlPlane,
+    control: ControlHandle,
+    diagnostics: Arc<dyn Diagnostics>,
     names: Vec<String>,
     connections_max: usize,
     shutdown: Shutdown,
 ) -> io::Result<()> {
-    let runtime =
-        || tokio::runtime::Builder::new_current_thread().enable_all().max_blocking_threads(4).build();
-    let (control_runtime, api_runtime) = (runtime()?, runtime()?);
-    let listener = {
-        let _context = api_runtime.enter();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
         listener.set_nonblocking(true)?;
         // Listening again changes the backlog, which the standard library fixes at 128.
         let backlog = u32::try_from(connections_max * BACKLOG_PER_SLOT).unwrap_or(u32::MAX);
-        TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?
-    };
-    let router = router(plane.handle(), names.into());
-    // Either side stops the other by dropping its end of the channel. The control plane ends first only if it
-    // panics.
-    let (mut api_end, plane_end) = tokio::sync::oneshot::channel::<()>();
-    let api = std::thread::Builder::new().name("api".into()).spawn(move || {
-        api_runtime.block_on(async move {
-            tokio::select! {
-                () = accept(listener, router, Slots::new(connections_max), shutdown) => {}
-                () = api_end.closed() => {}
-            }
-        });
-    })?;
-    let ended = control_runtime.block_on(control_runtime.spawn(plane.run(async move {
-        let _ = plane_end.await;
-    })));
-    api.join().map_err(|_| io::Error::other("the API thread has panicked"))?;
-    ended.map_err(io::Error::other)
+        let listener =
+            TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?;
+        let router = router(control, diagnostics, names.into());
+        accept(listener, router, Slots::new(connections_max), shutdown).await;
+        Ok(())
+    })
 }
 
 async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Slots>, shutdown: Shutdown) {

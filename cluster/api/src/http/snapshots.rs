@@ -15,12 +15,14 @@ use uuid::Uuid;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
-use super::{optional, parse};
+use super::{optional, parse, report};
 use ashlar_control::api::{
     CloneVolumeRequest, CreateSnapshotRequest, DiffView, ErrorBody, RestoreSnapshotRequest, SnapshotList,
     SnapshotView, VolumeView,
 };
-use ashlar_control::service::{ControlHandle, DiffQuery, Done, SnapshotSpace, snapshot_view, volume_view};
+use ashlar_control::service::{
+    Applied, ControlHandle, DiffQuery, Scope, SnapshotSpace, snapshot_view, volume_view,
+};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Group, Name, NewClone, Snapshot, SnapshotName, SnapshotVolumeName,
     VolumeId, VolumeName,
@@ -89,7 +91,7 @@ async fn space(
     snapshots: Vec<u64>,
     end: Instant,
 ) -> BTreeMap<u64, SnapshotSpace> {
-    let queried = control.node().storage().snapshot_space(group.id, snapshots);
+    let queried = control.snapshot_space(group.id, snapshots);
     tokio::time::timeout_at(end, queried).await.unwrap_or_default()
 }
 
@@ -135,8 +137,8 @@ async fn create(
 ) -> Result<(StatusCode, Json<SnapshotView>), HttpError> {
     let what = format!("create snapshot {}", request.name);
     let name = parse(SnapshotName::parse(&request.name), &what)?;
-    let done = control.submit(Action::CreateSnapshot { snapshot: name.clone(), id: None }).await?;
-    Ok((StatusCode::CREATED, view(&control, &done.state, &name, &what).await?))
+    let applied = control.submit(Action::CreateSnapshot { snapshot: name.clone(), id: None }).await?;
+    Ok((StatusCode::CREATED, view(&control, &applied.state, &name, &what).await?))
 }
 
 /// Delete a snapshot that has no clones
@@ -182,11 +184,11 @@ async fn restore(
     let name = parse(SnapshotName::parse(&name), &what)?;
     // Outside the command queue, because it may take minutes.
     let (group, snapshot) = engine_ids(&control, &name, &what)?;
-    let prepared = control.node().storage().prepare_restore(group, snapshot).await;
+    let prepared = control.prepare_restore(group, snapshot).await;
     prepared.map_err(|reason| reason.into_error(&what))?;
     let action = Action::RestoreSnapshot { snapshot: name.clone(), force: request.force };
-    let done = control.submit(action).await?;
-    view(&control, &done.state, &name, &what).await
+    let applied = control.submit(action).await?;
+    view(&control, &applied.state, &name, &what).await
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -257,7 +259,7 @@ async fn diff(
         offset_bytes: params.offset_bytes,
         extents_max,
     };
-    let found = control.node().storage().diff(query).await.map_err(to_error)?;
+    let found = control.diff(query).await.map_err(to_error)?;
     Ok(Json(DiffView {
         volume: volume.name.to_string(),
         from: from.snapshot.to_string(),
@@ -290,11 +292,11 @@ async fn clone(
     };
     // Outside the command queue, because it may take minutes.
     let (group, snapshot) = engine_ids(&control, &from.snapshot, &what)?;
-    let prepared = control.node().storage().settle_snapshot(group, snapshot).await;
+    let prepared = control.persist_snapshot(group, snapshot).await;
     prepared.map_err(|reason| reason.into_error(&what))?;
     let id = VolumeId(Uuid::new_v4());
-    let Done { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
-    let live = control.live(&state).await;
+    let Applied { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
+    let live = report(&control, &state, Scope::volume(id)).await;
     let volume = state.volumes().get(&id).expect("the command's resulting state contains the volume");
     Ok((StatusCode::CREATED, Json(volume_view(&state, &live, volume))))
 }

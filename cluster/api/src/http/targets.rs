@@ -12,12 +12,12 @@ use uuid::Uuid;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
-use super::{optional, parse};
+use super::{optional, parse, report};
 use ashlar_control::api::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CreateTargetRequest, ErrorBody, TargetList,
     TargetView, UpdateTargetRequest,
 };
-use ashlar_control::service::{ControlHandle, target_view};
+use ashlar_control::service::{ControlHandle, Scope, target_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Iqn, Name, NewTarget, Nqn, VolumeName};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -35,7 +35,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<TargetView>, HttpError> {
     let state = control.state();
     let target = state.find_target(name).map_err(|reason| reason.into_error(what))?;
-    let live = control.live(&state).await;
+    let live = report(control, &state, Scope::NONE).await;
     Ok(Json(target_view(&state, &live, target)))
 }
 
@@ -46,7 +46,7 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<T
 )]
 async fn list(State(control): State<ControlHandle>) -> Json<TargetList> {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::NONE).await;
     Json(TargetList { targets: state.targets().values().map(|t| target_view(&state, &live, t)).collect() })
 }
 

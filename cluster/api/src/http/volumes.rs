@@ -9,11 +9,11 @@ use uuid::Uuid;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
-use super::parse;
+use super::{parse, report};
 use ashlar_control::api::{
     CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
-use ashlar_control::service::{ControlHandle, Done, volume_view};
+use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, Backing, NewVolume, Reason, VolumeId, VolumeName, round_up_to_block,
 };
@@ -25,10 +25,14 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(reopen))
 }
 
-async fn view(control: &ControlHandle, done: &Done, id: VolumeId) -> Result<Json<VolumeView>, HttpError> {
-    let live = control.live(&done.state).await;
-    let volume = done.state.volumes().get(&id).expect("the command's resulting state contains the volume");
-    Ok(Json(volume_view(&done.state, &live, volume)))
+async fn view(
+    control: &ControlHandle,
+    applied: &Applied,
+    id: VolumeId,
+) -> Result<Json<VolumeView>, HttpError> {
+    let live = report(control, &applied.state, Scope::volume(id)).await;
+    let volume = applied.state.volumes().get(&id).expect("the command's resulting state contains the volume");
+    Ok(Json(volume_view(&applied.state, &live, volume)))
 }
 
 /// Notes in the reply that the volume is larger than requested, if it is.
@@ -44,7 +48,7 @@ fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -
 )]
 async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
     let state = control.state();
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::All).await;
     let by_name = state.volume_names().values().map(|id| &state.volumes()[id]);
     Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
 }
@@ -64,7 +68,7 @@ async fn show(
     let name = parse(VolumeName::parse(&name), &what)?;
     let state = control.state();
     let volume = state.find_volume(&name).map_err(|reason| reason.into_error(what))?;
-    let live = control.live(&state).await;
+    let live = report(&control, &state, Scope::volume(volume.id)).await;
     Ok(Json(volume_view(&state, &live, volume)))
 }
 
@@ -103,8 +107,8 @@ async fn create(
         identity: ashlar_state::DiskIdentity::default(),
     };
     let id = new.id;
-    let done = control.submit(Action::CreateVolume(new)).await?;
-    Ok((StatusCode::CREATED, report_rounding(view(&control, &done, id).await?, request.size_bytes)))
+    let applied = control.submit(Action::CreateVolume(new)).await?;
+    Ok((StatusCode::CREATED, report_rounding(view(&control, &applied, id).await?, request.size_bytes)))
 }
 
 /// Resize or rename a volume, or change its limits
@@ -146,8 +150,8 @@ async fn update(
     // Look up the id first, because a rename invalidates the name.
     let found = control.state().find_volume(&volume).map(|volume| volume.id);
     let id = found.map_err(|reason: Reason| reason.into_error(action.describe()))?;
-    let done = control.submit(action).await?;
-    Ok(report_rounding(view(&control, &done, id).await?, requested_bytes))
+    let applied = control.submit(action).await?;
+    Ok(report_rounding(view(&control, &applied, id).await?, requested_bytes))
 }
 
 /// Bring a failed pass-through volume back online, accepting the loss of unflushed writes
@@ -169,8 +173,8 @@ async fn reopen(
         let located = control.submit(Action::LocateDisk { disk: id.0, path, identity: None }).await;
         located.map_err(|error| ApiError { request: format!("reopen volume {name}"), ..error })?;
     }
-    let done = control.submit(Action::ReopenVolume { volume: id }).await?;
-    view(&control, &done, id).await
+    let applied = control.submit(Action::ReopenVolume { volume: id }).await?;
+    view(&control, &applied, id).await
 }
 
 /// Delete a volume that is not attached

@@ -2,22 +2,24 @@
 
 #![allow(dead_code, reason = "each test file uses a part of this")]
 
+mod env;
 pub mod storage;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use ashlar_api::client::Client;
-use ashlar_api::http::{self, ShutdownTrigger};
+use ashlar_api::http::{self, Diagnostics, ShutdownTrigger, Unanswered};
 use ashlar_control::api::{Phase, ReactorLoadView};
 use ashlar_control::service::{
-    self, BoxFuture, ControlHandle, ControlMetrics, ControlPlane, Live, LiveController, LiveSession,
-    LiveTarget, Node, Storage, Unanswered,
+    self, ControlHandle, ControlMetrics, ControlPlane, DataPlane, Live, LiveController, LiveSession,
+    LiveTarget, LocalBoxFuture, Scope, Storage,
 };
 use ashlar_env::counts::VolumeCounts;
 use ashlar_state::{Action, ApiError, ApiErrorKind, Backing, Event, Name, State};
@@ -28,7 +30,6 @@ use tempfile::TempDir;
 /// The fake node's configuration and recorded calls.
 #[derive(Debug)]
 pub struct Recorded {
-    pub phase: Phase,
     /// Sizes of the images that exist, by path.
     pub images: BTreeMap<String, u64>,
     /// Images that are open.
@@ -40,6 +41,10 @@ pub struct Recorded {
     pub abandoned: usize,
     /// How long `live` takes.
     pub live_delay: Duration,
+    /// Number of `live` calls.
+    pub reports: usize,
+    /// While true, `live` does not complete.
+    pub live_hangs: bool,
     /// How long `prepare` takes.
     pub prepare_delay: Duration,
     /// While true, `prepare` blocks the control thread.
@@ -54,24 +59,26 @@ pub struct FakeNode {
     registry: Registry,
 }
 
-impl Node for FakeNode {
+struct FakeDataPlane(Arc<FakeNode>);
+
+impl DataPlane for FakeDataPlane {
     fn prepare<'a>(
         &'a self,
         _: &'a Arc<State>,
         action: &'a mut Action,
-    ) -> BoxFuture<'a, Result<(), ApiError>> {
+    ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             let delay = {
-                let mut recorded = self.recorded.lock().unwrap();
+                let mut recorded = self.0.recorded.lock().unwrap();
                 recorded.preparing += 1;
                 recorded.prepare_delay
             };
             tokio::time::sleep(delay).await;
-            while self.recorded.lock().unwrap().blocks_control {
+            while self.0.recorded.lock().unwrap().blocks_control {
                 std::thread::sleep(Duration::from_millis(1));
             }
             let what = action.describe();
-            let mut recorded = self.recorded.lock().unwrap();
+            let mut recorded = self.0.recorded.lock().unwrap();
             recorded.prepared += 1;
             let Action::CreateVolume(new) = action else { return Ok(()) };
             let Backing::Image { path } = &new.backing else { return Ok(()) };
@@ -88,9 +95,9 @@ impl Node for FakeNode {
         })
     }
 
-    fn abandoned<'a>(&'a self, _: &'a Arc<State>, action: &'a Action) -> BoxFuture<'a, ()> {
+    fn abandoned<'a>(&'a self, _: &'a Arc<State>, action: &'a Action) -> LocalBoxFuture<'a, ()> {
         Box::pin(async move {
-            let mut recorded = self.recorded.lock().unwrap();
+            let mut recorded = self.0.recorded.lock().unwrap();
             recorded.abandoned += 1;
             if let Action::CreateVolume(new) = action
                 && let Backing::Image { path } = &new.backing
@@ -100,14 +107,18 @@ impl Node for FakeNode {
         })
     }
 
-    fn changed<'a>(&'a self, _: &'a Arc<State>, events: &'a [Event]) -> BoxFuture<'a, ()> {
-        Box::pin(async move { self.recorded.lock().unwrap().events.extend_from_slice(events) })
+    fn changed<'a>(&'a self, _: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async move { self.0.recorded.lock().unwrap().events.extend_from_slice(events) })
     }
 
-    fn live<'a>(&'a self, state: &'a Arc<State>) -> BoxFuture<'a, Live> {
+    fn live<'a>(&'a self, state: &'a Arc<State>, scope: &'a Scope) -> LocalBoxFuture<'a, Live> {
         Box::pin(async move {
-            let delay = self.recorded.lock().unwrap().live_delay;
+            self.0.recorded.lock().unwrap().reports += 1;
+            let delay = self.0.recorded.lock().unwrap().live_delay;
             tokio::time::sleep(delay).await;
+            while self.0.recorded.lock().unwrap().live_hangs {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
             let controller = LiveController {
                 controller_id: 7,
                 host_nqn: "nqn.2014-08.org.example:esx1".into(),
@@ -132,7 +143,7 @@ impl Node for FakeNode {
                 (name.clone(), here)
             };
             let io = |id: &_| (*id, VolumeCounts { reads: 3, ..VolumeCounts::default() });
-            let storage = self.storage.report().await;
+            let storage = self.0.storage.report().await;
             Live {
                 storage,
                 uptime_ms: 1234,
@@ -145,7 +156,10 @@ impl Node for FakeNode {
                 iscsi_listen: vec!["127.0.0.1:3260".parse().unwrap()],
                 sessions: 1,
                 targets: state.targets().keys().map(target).collect(),
-                io: state.volumes().keys().map(io).collect(),
+                io: match scope {
+                    Scope::All => state.volumes().keys().map(io).collect(),
+                    Scope::Objects { volumes, .. } => volumes.iter().map(io).collect(),
+                },
                 faults: BTreeMap::new(),
                 warnings: Vec::new(),
                 loads: vec![ReactorLoadView { busy_ns: 5, connections: 5, ..ReactorLoadView::default() }],
@@ -154,19 +168,17 @@ impl Node for FakeNode {
     }
 
     fn storage(&self) -> &dyn Storage {
-        &self.storage
+        &self.0.storage
     }
+}
 
-    fn phase(&self) -> Phase {
-        self.recorded.lock().unwrap().phase
-    }
-
+impl Diagnostics for FakeNode {
     fn probe(&self, _: Instant) -> Option<Unanswered> {
         self.recorded.lock().unwrap().unanswered
     }
 
-    fn metrics(&self, _: &State, _: Option<&Live>) -> String {
-        ashlar_control::metrics::render(&self.registry)
+    fn metrics(&self, _: &State, live: Option<&Live>) -> String {
+        format!("data_path_up {}\n{}", live.is_some(), ashlar_control::metrics::render(&self.registry))
     }
 }
 
@@ -189,7 +201,6 @@ impl Server {
         let mut registry = Registry::default();
         let metrics = ControlMetrics::register(&mut registry);
         let recorded = Recorded {
-            phase: Phase::Ready,
             images: BTreeMap::from([("/srv/disk.raw".into(), 1 << 30)]),
             open: BTreeSet::new(),
             events: Vec::new(),
@@ -197,6 +208,8 @@ impl Server {
             prepared: 0,
             abandoned: 0,
             live_delay: Duration::ZERO,
+            reports: 0,
+            live_hangs: false,
             prepare_delay: Duration::ZERO,
             blocks_control: false,
             unanswered: None,
@@ -204,14 +217,33 @@ impl Server {
         let node =
             Arc::new(FakeNode { recorded: Mutex::new(recorded), storage: FakeStorage::default(), registry });
         let (store, state) =
-            service::open(&store_path(&directory), &"rack1-a".parse().unwrap(), &[]).unwrap();
-        let plane = ControlPlane::new(store, state, node.clone(), metrics);
-        let control = plane.handle();
+            service::open(&store_path(&directory), &"rack1-a".parse().unwrap(), &[], uuid::Uuid::new_v4(), 1)
+                .unwrap();
+        let (store, worker) = store.split();
+        let store_thread = std::thread::spawn(|| worker.run());
+        let (stop_control, control_stopped) = tokio::sync::oneshot::channel::<()>();
+        let (send_handle, handle) = std::sync::mpsc::channel();
+        let data_plane = FakeDataPlane(node.clone());
+        let control_thread = std::thread::spawn(move || {
+            env::run(|env| async move {
+                let plane = ControlPlane::new(env, store, state, metrics);
+                send_handle.send(plane.handle()).unwrap();
+                plane.run(Rc::new(data_plane), async { drop(control_stopped.await) }).await;
+            });
+        });
+        let control = handle.recv().unwrap();
+        control.set_phase(Phase::Ready);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = http::shutdown();
+        let (handle, diagnostics) = (control.clone(), node.clone());
         let thread = std::thread::spawn(move || {
-            http::serve(listener, plane, vec!["rack1-a".into()], http::CONNECTIONS_MAX, stopped)
+            let names = vec!["rack1-a".into()];
+            let served = http::serve(listener, handle, diagnostics, names, http::CONNECTIONS_MAX, stopped);
+            drop(stop_control);
+            control_thread.join().unwrap();
+            store_thread.join().unwrap();
+            served
         });
         Server { address, node, control, stop: Some(stop), thread: Some(thread), directory: Some(directory) }
     }

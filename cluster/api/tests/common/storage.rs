@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_control::api::{DeviceSpaceView, ExtentView, SpaceView};
 use ashlar_control::service::{
-    BoxFuture, Diff, DiffQuery, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage,
+    Diff, DiffQuery, LiveStorage, LocalBoxFuture, LogVolume, Progress, SnapshotSpace, Storage,
 };
 use ashlar_state::{ApiErrorKind, GroupId, NewDevice, Policy, Reason, State, VolumeId};
 use uuid::Uuid;
@@ -44,13 +44,17 @@ fn full() -> Reason {
 }
 
 impl FakeStorage {
-    fn act<'a, T: Send + 'a>(&'a self, act: impl FnOnce(&mut Engine) -> T + Send + 'a) -> BoxFuture<'a, T> {
+    fn act<'a, T: 'a>(&'a self, act: impl FnOnce(&mut Engine) -> T + 'a) -> LocalBoxFuture<'a, T> {
         Box::pin(async move { act(&mut self.engine.lock().unwrap()) })
     }
 }
 
 impl Storage for FakeStorage {
-    fn add_device<'a>(&'a self, _: &'a State, new: &'a mut NewDevice) -> BoxFuture<'a, Result<(), Reason>> {
+    fn add_device<'a>(
+        &'a self,
+        _: &'a State,
+        new: &'a mut NewDevice,
+    ) -> LocalBoxFuture<'a, Result<(), Reason>> {
         self.act(|engine| {
             let size = engine.disks.get(&new.path).copied().or(new.size_bytes);
             let Some(size) = size else {
@@ -62,26 +66,26 @@ impl Storage for FakeStorage {
         })
     }
 
-    fn use_device(&self, device: Uuid) -> BoxFuture<'_, ()> {
+    fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| assert!(engine.devices.contains(&device), "{device} is open"))
     }
 
-    fn close_device(&self, device: Uuid) -> BoxFuture<'_, ()> {
+    fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| {
             engine.draining.remove(&device);
             assert!(engine.devices.remove(&device), "{device} is open");
         })
     }
 
-    fn check_drain<'a>(&'a self, _: &'a State, _: Uuid) -> BoxFuture<'a, Result<(), Reason>> {
+    fn check_drain<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
         self.act(|engine| if engine.full { Err(full()) } else { Ok(()) })
     }
 
-    fn drain_device(&self, device: Uuid, operation: u64) -> BoxFuture<'_, ()> {
+    fn drain_device(&self, device: Uuid, operation: u64) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| assert_eq!(engine.draining.insert(device, operation), None))
     }
 
-    fn create_volume(&self, new: LogVolume) -> BoxFuture<'_, Result<(), Reason>> {
+    fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.act(move |engine| {
             if engine.full && new.thick {
                 return Err(full());
@@ -92,15 +96,15 @@ impl Storage for FakeStorage {
         })
     }
 
-    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> BoxFuture<'_, ()> {
+    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| assert!(engine.volumes.remove(&(group, volume))))
     }
 
-    fn set_policy(&self, group: GroupId, policy: Policy) -> BoxFuture<'_, ()> {
+    fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| assert!(engine.policies.insert(group, policy).is_some()))
     }
 
-    fn create_snapshot(&self, group: GroupId) -> BoxFuture<'_, Result<u64, Reason>> {
+    fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
         self.act(move |engine| {
             if engine.full {
                 return Err(full());
@@ -111,11 +115,11 @@ impl Storage for FakeStorage {
         })
     }
 
-    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, ()> {
+    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()> {
         self.act(move |engine| assert!(engine.snapshots.remove(&(group, snapshot))))
     }
 
-    fn settle_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
+    fn persist_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         Box::pin(async move {
             while self.engine.lock().unwrap().settling {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -125,7 +129,7 @@ impl Storage for FakeStorage {
         })
     }
 
-    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
+    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.act(move |engine| {
             assert!(
                 engine.snapshots.contains(&(group, snapshot)) && engine.settled.contains(&(group, snapshot))
@@ -141,7 +145,7 @@ impl Storage for FakeStorage {
         snapshot: u64,
         from: VolumeId,
         to: VolumeId,
-    ) -> BoxFuture<'_, Result<(), Reason>> {
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.act(move |engine| {
             assert!(
                 engine.snapshots.contains(&(group, snapshot)) && engine.settled.contains(&(group, snapshot))
@@ -153,7 +157,7 @@ impl Storage for FakeStorage {
     }
 
     /// Reports one changed 4 KiB extent per 64 KiB of a 1 MiB volume.
-    fn diff(&self, query: DiffQuery) -> BoxFuture<'_, Result<Diff, Reason>> {
+    fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
         self.act(move |engine| {
             engine.diffs.push(query);
             let all = (0..16).map(|n| ExtentView { offset_bytes: n << 16, length_bytes: 4096 });
@@ -168,7 +172,7 @@ impl Storage for FakeStorage {
         &self,
         group: GroupId,
         snapshots: Vec<u64>,
-    ) -> BoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
+    ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
         Box::pin(async move {
             let is_slow = self.engine.lock().unwrap().slow.contains(&group);
             if is_slow {
@@ -182,7 +186,7 @@ impl Storage for FakeStorage {
         })
     }
 
-    fn report(&self) -> BoxFuture<'_, LiveStorage> {
+    fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
         self.act(|engine| {
             let space = SpaceView { logical_bytes: Some(4096), ..SpaceView::default() };
             let device = DeviceSpaceView {
@@ -192,7 +196,7 @@ impl Storage for FakeStorage {
             };
             let progress = Progress { done_bytes: 1, total_bytes: 3 };
             LiveStorage {
-                routes: BTreeMap::new(),
+                backends: BTreeMap::new(),
                 volumes: engine.volumes.iter().map(|(_, volume)| (*volume, space)).collect(),
                 groups: engine.volumes.iter().map(|(group, _)| (*group, space)).collect(),
                 devices: engine.devices.iter().map(|id| (*id, device)).collect(),

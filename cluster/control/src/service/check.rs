@@ -1,51 +1,51 @@
-//! What a check found, and how it is told.
+//! Results of integrity checks, and their API views.
 
 use uuid::Uuid;
 
 use crate::api::{CheckView, CheckedGroupView, CorruptionView, OperationState};
 use ashlar_state::{Group, GroupId, Name, Operation, State, VolumeId};
 
-/// What was verified of a group, and what was found.
+/// The result of checking one group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedGroup {
     /// The group.
     pub group: GroupId,
-    /// Blocks, each once.
+    /// Distinct blocks verified.
     pub blocks: u64,
-    /// Pages of maps.
+    /// Map pages verified.
     pub pages: u64,
-    /// Bytes that were read, of all copies.
+    /// Bytes read, across all replicas.
     pub read_bytes: u64,
-    /// Segments whose counts were judged.
+    /// Segments whose usage counts were verified.
     pub verified_segments: u64,
-    /// What is damaged.
-    pub damages: Vec<Damaged>,
-    /// How much more is.
-    pub more_damages: u64,
+    /// The corruptions found.
+    pub corruptions: Vec<Corruption>,
+    /// Number of further corruptions that are not listed.
+    pub more_corruptions: u64,
 }
 
-/// Something that is damaged.
+/// One corruption.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Damaged {
-    /// The volume, as far as it is known.
+pub struct Corruption {
+    /// The volume, if known.
     pub volume: Option<VolumeId>,
     /// The earliest snapshot that holds it.
     pub snapshot: Option<u64>,
-    /// Whether the volume as it is holds it.
+    /// Whether the live volume is affected.
     pub in_volume: bool,
-    /// The first and the last block of 4 KiB that are concerned.
+    /// The first and last affected 4 KiB block.
     pub blocks: Option<(u64, u64)>,
     /// The device and its slot.
     pub slot: Option<(Uuid, u32)>,
-    /// The segment, and where in it, in bytes.
-    pub place: Option<(u32, u32)>,
-    /// It was made again from another copy.
-    pub mended: bool,
-    /// What is wrong, without where.
-    pub what: String,
+    /// The segment, and the offset in it in bytes.
+    pub segment_offset: Option<(u32, u32)>,
+    /// Whether it was repaired from another replica.
+    pub repaired: bool,
+    /// The defect, without its location.
+    pub cause: String,
 }
 
-/// The reply about what a check found.
+/// Returns the view of a check's results.
 pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) -> CheckView {
     let named = |id: GroupId| state.groups().iter().find(|(_, group)| group.id == id);
     let mut view = CheckView {
@@ -57,7 +57,7 @@ pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) 
         unlisted_corruptions: 0,
     };
     for checked in found {
-        // One that was deleted meanwhile has nothing that could be damaged.
+        // A group that was deleted since has nothing that could be corrupt.
         let Some((name, group)) = named(checked.group) else { continue };
         view.groups.push(CheckedGroupView {
             group: name.to_string(),
@@ -66,17 +66,21 @@ pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) 
             read_bytes: checked.read_bytes,
             verified_segments: checked.verified_segments,
         });
-        view.corruptions.extend(checked.damages.iter().map(|damage| damage_view(state, name, group, damage)));
-        view.unlisted_corruptions += checked.more_damages;
+        view.corruptions.extend(
+            checked.corruptions.iter().map(|corruption| corruption_view(state, name, group, corruption)),
+        );
+        view.unlisted_corruptions += checked.more_corruptions;
     }
-    let is_damaged = view.unlisted_corruptions > 0 || view.corruptions.iter().any(|damage| !damage.repaired);
-    view.healthy = !is_damaged && view.state != OperationState::Failed;
+    let is_corrupt =
+        view.unlisted_corruptions > 0 || view.corruptions.iter().any(|corruption| !corruption.repaired);
+    view.healthy = !is_corrupt && view.state != OperationState::Failed;
     view
 }
 
-fn damage_view(state: &State, name: &Name, group: &Group, damage: &Damaged) -> CorruptionView {
-    let volume = damage.volume.and_then(|id| state.volumes().get(&id)).map(|volume| volume.name.to_string());
-    let snapshot = damage.snapshot.map(|id| match group.snapshots.get(&id) {
+fn corruption_view(state: &State, name: &Name, group: &Group, corruption: &Corruption) -> CorruptionView {
+    let volume =
+        corruption.volume.and_then(|id| state.volumes().get(&id)).map(|volume| volume.name.to_string());
+    let snapshot = corruption.snapshot.map(|id| match group.snapshots.get(&id) {
         Some(snapshot) => format!("{name}@{}", snapshot.name),
         None => format!("{name}@ (deleted)"),
     });
@@ -85,21 +89,21 @@ fn damage_view(state: &State, name: &Name, group: &Group, damage: &Damaged) -> C
         group: name.to_string(),
         volume,
         snapshot,
-        in_volume: damage.in_volume,
-        first_block: damage.blocks.map(|(first, _)| first),
-        last_block: damage.blocks.map(|(_, last)| last),
-        device: damage.slot.map(|(device, _)| device),
-        slot: damage.slot.map(|(_, slot)| slot),
-        segment: damage.place.map(|(segment, _)| segment),
-        offset_bytes: damage.place.map(|(_, byte)| byte),
-        repaired: damage.mended,
+        in_volume: corruption.in_volume,
+        first_block: corruption.blocks.map(|(first, _)| first),
+        last_block: corruption.blocks.map(|(_, last)| last),
+        device: corruption.slot.map(|(device, _)| device),
+        slot: corruption.slot.map(|(_, slot)| slot),
+        segment: corruption.segment_offset.map(|(segment, _)| segment),
+        offset_bytes: corruption.segment_offset.map(|(_, byte)| byte),
+        repaired: corruption.repaired,
     };
-    view.description = sentence(state, &view, &damage.what);
+    view.description = describe(state, &view, &corruption.cause);
     view
 }
 
-/// Where it is, for hosts and on which device, what is wrong, and what to do.
-fn sentence(state: &State, view: &CorruptionView, what: &str) -> String {
+/// Describes a corruption: its logical and physical location, its cause and the remedy.
+fn describe(state: &State, view: &CorruptionView, cause: &str) -> String {
     let mut text = match (&view.volume, &view.snapshot) {
         (Some(volume), None) => format!("volume {volume}"),
         (Some(volume), Some(snapshot)) if view.in_volume => {
@@ -114,7 +118,7 @@ fn sentence(state: &State, view: &CorruptionView, what: &str) -> String {
         (Some(first), Some(last)) => text += &format!(", the map of blocks {first} to {last} of 4 KiB"),
         _ => {}
     }
-    text += &format!(": {what}");
+    text += &format!(": {cause}");
     if let (Some(device), Some(slot)) = (view.device, view.slot) {
         let path =
             state.devices().get(&device).map_or_else(|| device.to_string(), |device| device.path.clone());

@@ -1,4 +1,4 @@
-//! What the control plane counts about itself.
+//! Counters of the control plane.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -27,7 +27,7 @@ pub struct ControlMetrics {
 }
 
 impl ControlMetrics {
-    /// New counters, registered in `registry`.
+    /// Creates counters and registers them in `registry`.
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = ControlMetrics::default();
         let actions = metrics.actions.clone();
@@ -41,13 +41,12 @@ impl ControlMetrics {
         metrics
     }
 
-    /// Counts a command by its outcome.
-    pub fn count_action(&self, action: &'static str, refusal: Option<ApiErrorKind>) {
-        let outcome = refusal.map_or("done", ApiErrorKind::as_str);
+    pub(crate) fn count_action(&self, action: &'static str, error: Option<ApiErrorKind>) {
+        let outcome = error.map_or("done", ApiErrorKind::as_str);
         self.actions.get_or_create(&ActionLabels { action, outcome }).inc();
     }
 
-    /// `method` is one of a fixed set, so that a hostile client cannot grow the family.
+    /// Counts an API request. `method` must be from a fixed set, so that clients cannot grow the family.
     pub fn count_request(&self, method: &'static str, status: u16) {
         self.requests.get_or_create(&RequestLabels { method, status }).inc();
     }

@@ -1,88 +1,87 @@
-//! What the control plane needs from the storage engine, and when it asks.
+//! The interface between the control task and the storage engine.
 //!
-//! | Action | before it is kept | when it is not kept after all | once it is in force |
+//! | Action | Before the commit | If the commit fails | After the commit |
 //! |---|---|---|---|
 //! | add a device | `add_device` | `close_device` | `use_device` |
-//! | take a device back | `reopen_device` | | |
-//! | a device was taken away | `lose_device` | | |
+//! | bring a device online | `reopen_device` | | |
+//! | hot removal of a device | `lose_device` | | |
 //! | drain a device | `check_drain` | | `drain_device` |
-//! | a drain has ended, a device is removed | | | `close_device` |
-//! | make missing copies | | | `rebuild_copies` |
+//! | end of a drain, removal of a device | | | `close_device` |
+//! | rebuild replicas | | | `rebuild_replicas` |
 //! | verify groups | | | `check_groups` |
 //! | create a volume | `create_volume` | `delete_volume` | |
-//! | delete a volume | | | `delete_volume`, after [`Node::changed`](super::Node::changed) has closed it |
+//! | delete a volume | | | `delete_volume`, after the data plane has closed it |
 //! | create a snapshot | `create_snapshot` | `delete_snapshot` | |
 //! | delete a snapshot | | | `delete_snapshot` |
 //! | restore a snapshot | `restore_snapshot` | | |
 //! | clone a volume | `clone_volume` | `delete_volume` | |
 //! | change a group's policy | | | `set_policy` |
-//! | whatever the state grows by | `expect_growth`, after all others | | `note_growth`, before all others |
+//! | any change of the state generation | `before_generation_change`, last | | `record_generation`, first |
 //!
-//! The control state decides what there is. A crash between two columns leaves the engine with more than the state
-//! knows, never with less: what the state does not know is dropped when the node starts, and a policy that differs is
-//! set again. Nothing is dropped by a state that is older than the one that the devices remember. A restore that was made
-//! and not kept stands, and whoever asked is told so.
+//! The control state is authoritative. A crash between two columns can leave the engine with extra objects,
+//! but never with missing ones. At startup, the node deletes the extra objects and reapplies policies, unless
+//! the state is older than the generation on the devices. A restore cannot be undone, so the error of its
+//! failed commit says that it took effect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::{BoxFuture, CheckedGroup};
+use super::{CheckedGroup, LocalBoxFuture};
 use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewDevice, Policy, Reason, State,
     StateGeneration, Volume, VolumeId,
 };
 
-/// A log-structured volume to be made.
+/// A log-structured volume to be created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogVolume {
     /// UUID.
     pub volume: VolumeId,
-    /// The group; it is made with its first volume.
+    /// The group, which is created with its first volume.
     pub group: GroupId,
-    /// Whether the group has nothing yet, no other volume and no snapshot. Where it has something and cannot be served, as when
-    /// a device is missing, it must not be made anew.
+    /// Whether the group has no other log-structured volume and no snapshot. Otherwise a group that is
+    /// offline must not be recreated.
     pub is_first: bool,
-    /// Whether the group is made with it. Otherwise the engine may have known the group before.
+    /// Whether the group is created with the volume. Otherwise the engine may already know the group.
     pub is_new: bool,
-    /// Whether the group is made with it and takes no space until it is written.
+    /// Whether the group is created with the volume and takes no space until it is written.
     pub is_lazy: bool,
-    /// What the group's storage is to be like, if it is made.
+    /// The storage policy, if the group is created.
     pub policy: Policy,
     /// Size in bytes, a multiple of `block_size_bytes`.
     pub size_bytes: u64,
     /// Logical block size in bytes: 512 or 4096.
     pub block_size_bytes: u32,
-    /// Whether its whole size is reserved at once; refused with [`NoSpace`](ashlar_state::ApiErrorKind::NoSpace) where
-    /// it does not fit.
+    /// Whether its whole size is reserved at once. Fails with [`ApiErrorKind::NoSpace`] if it does not fit.
     pub thick: bool,
 }
 
-/// A part of the difference between two moments of a volume.
+/// A request for one page of the difference between two versions of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DiffQuery {
     /// The group.
     pub group: GroupId,
     /// The volume.
     pub volume: VolumeId,
-    /// The earlier moment: a snapshot that holds the volume.
+    /// The earlier snapshot, which contains the volume.
     pub from: u64,
-    /// The later moment: a later snapshot that holds it; `None` for now.
+    /// A later snapshot that contains the volume, or `None` for the live volume.
     pub to: Option<u64>,
-    /// Where to begin in the volume, in bytes.
+    /// Start offset in the volume, in bytes.
     pub offset_bytes: u64,
-    /// Most extents to answer with, at least 1.
+    /// Maximum number of extents, at least 1.
     pub extents_max: usize,
 }
 
-/// Where a volume changed.
+/// One page of the difference between two versions of a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Diff {
-    /// Extents in which it may differ, in order, not touching each other.
+    /// Extents that may differ, in order and not adjacent.
     pub extents: Vec<ExtentView>,
-    /// Where to go on, in bytes, if there is more.
+    /// Start offset of the next page in bytes, if there is one.
     pub next_offset_bytes: Option<u64>,
 }
 
@@ -104,16 +103,16 @@ pub enum DiskContents {
     },
 }
 
-/// How far an operation is.
+/// Progress of an operation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Progress {
     /// Bytes done.
     pub done_bytes: u64,
-    /// Bytes to be done in all, as far as is known.
+    /// Estimated total, in bytes.
     pub total_bytes: u64,
 }
 
-/// What goes on in the engine. What is missing is not known.
+/// The runtime state of the engine. A missing entry means unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LiveStorage {
     /// Space by volume.
@@ -122,176 +121,177 @@ pub struct LiveStorage {
     pub groups: BTreeMap<GroupId, SpaceView>,
     /// Space by device.
     pub devices: BTreeMap<Uuid, DeviceSpaceView>,
-    /// How a device or image that is open is reached, by the identity of the device or volume.
-    pub routes: BTreeMap<Uuid, SelectedBackend>,
+    /// The I/O backend of each open device and image, by device or volume id.
+    pub backends: BTreeMap<Uuid, SelectedBackend>,
     /// Why a device cannot be used, by device.
     pub faults: BTreeMap<Uuid, String>,
     /// Progress by operation.
     pub operations: BTreeMap<u64, Progress>,
-    /// What is on fewer devices than it should be, by group, in bytes.
+    /// Bytes with too few replicas, by group.
     pub degraded: BTreeMap<GroupId, u64>,
     /// Why a group cannot be read or written, by group.
     pub unavailable: BTreeMap<GroupId, String>,
     /// True if a reactor did not answer, so that groups may be missing from this report.
     pub is_incomplete: bool,
-    /// How far scrubbing has come, by group.
+    /// Scrub progress by group.
     pub scrubs: BTreeMap<GroupId, ScrubView>,
-    /// What takes space on devices and is of no use any more, in bytes: compaction gives it back when it is needed.
+    /// Bytes of garbage that compaction can reclaim.
     pub reclaimable_bytes: u64,
-    /// What part of the devices' space hosts can still fill, in percent, where that is low.
+    /// Free space available to hosts, in percent, if it is low.
     pub low_space_percent: Option<u8>,
 }
 
-/// What a snapshot takes.
+/// Space usage of a snapshot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SnapshotSpace {
-    /// Bytes that come back when it is deleted.
+    /// Bytes that deleting it frees.
     pub exclusive_bytes: u64,
     /// Bytes that volumes or other snapshots hold as well.
     pub shared_bytes: u64,
 }
 
-/// The storage engine of a node. Implemented by the binary.
+/// The storage engine of a node.
 ///
-/// Methods that change something are called by one task, one after the other; that task carries out every other change
-/// as well, so they must not wait for one (an operation's end is submitted by a task of the engine's own). They say why they did not do it as the
-/// state machine does; what was asked is added by the caller. Those without a result cannot fail: what goes wrong
-/// shows in [`Storage::report`], and is tried again when the node starts.
-pub trait Storage: Send + Sync {
-    /// The state is about to grow. One that is older than what is on the devices goes another way than the newest from then on, and
-    /// devices must know that before it does.
-    fn expect_growth(&self) -> BoxFuture<'_, ()> {
+/// Mutating methods are called one at a time by the task that performs all actions, so they must not wait
+/// for another action. Methods without a result report failures through [`Storage::report`], and their work
+/// is retried at startup.
+pub trait Storage {
+    /// Called before the state generation advances. A state that is older than the devices diverges from
+    /// their history at this point, which the devices must record first.
+    fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
-    /// The state has grown so far: devices remember that durably.
-    fn note_growth(&self, growth: StateGeneration) -> BoxFuture<'_, ()> {
-        let _ = growth;
+    /// Durably records the state generation on the devices.
+    fn record_generation(&self, generation: StateGeneration) -> LocalBoxFuture<'_, ()> {
+        let _ = generation;
         Box::pin(async {})
     }
 
-    /// Opens a new device and writes its identity to it; makes a file that is not there. Sets `path` to the canonical
-    /// one and `size_bytes` to what the device has. Refuses a disk that holds something unless `force`, but not one that was
-    /// being added when the node ended: `after`, the state that this leads to, does not know it. Nothing is stored on it yet.
+    /// Opens a new device, creating its file if needed, and writes its superblock. Fills in the canonical
+    /// `path` and `size_bytes`. `after` is the state after the action.
+    ///
+    /// Refuses a disk that holds data unless `force` is set or an interrupted addition wrote that data. The
+    /// device stores nothing until [`Storage::use_device`].
     fn add_device<'a>(
         &'a self,
         after: &'a State,
         new: &'a mut NewDevice,
-    ) -> BoxFuture<'a, Result<(), Reason>>;
+    ) -> LocalBoxFuture<'a, Result<(), Reason>>;
 
     /// Reads the superblock of the disk at `path`, within a bounded time. May be called at any time.
-    fn inspect<'a>(&'a self, path: &'a str) -> BoxFuture<'a, DiskContents> {
+    fn inspect<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskContents> {
         let _ = path;
         Box::pin(async { DiskContents::Unknown })
     }
 
-    /// From now on stores data on a device that was added.
-    fn use_device(&self, device: Uuid) -> BoxFuture<'_, ()>;
+    /// Starts storing data on an added device.
+    fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()>;
 
-    /// Closes a device that holds nothing that is needed; whoever opens it next must not take it for one of this node.
-    fn close_device(&self, device: Uuid) -> BoxFuture<'_, ()>;
+    /// Closes a device that holds no live data, and clears its superblock.
+    fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()>;
 
-    /// Goes on without a device that was taken away: closes what it holds and gives the device back to the machine.
-    fn lose_device<'a>(&'a self, state: &'a State, device: Uuid) -> BoxFuture<'a, Result<(), Reason>> {
+    /// Closes a hot-removed device and continues without it.
+    fn lose_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
         let _ = (state, device);
         Box::pin(async { Ok(()) })
     }
 
-    /// Takes a device into use that could not be opened when the node started, or was taken away, or had failed and is
-    /// active again in `state`; and the groups that can be served now. One that is in use stays so.
-    fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> BoxFuture<'a, Result<(), Reason>> {
+    /// Brings a missing or failed device online, and opens the groups that become available. A device that
+    /// is already online is not changed.
+    fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
         let _ = (state, device);
         Box::pin(async { Err(Reason::new(ApiErrorKind::Conflict, "it is in use")) })
     }
 
-    /// Whether the other devices can take what `device` holds of the groups of `state`.
-    fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> BoxFuture<'a, Result<(), Reason>>;
+    /// Verifies that the other devices can take the data of `device`.
+    fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>>;
 
-    /// Begins to move what `device` holds; at its end submits [`Action::FinishOperation`]. Drains that the state knows
-    /// when the node starts go on without being asked for.
-    fn drain_device(&self, device: Uuid, operation: u64) -> BoxFuture<'_, ()>;
+    /// Starts draining `device`, and submits [`Action::FinishOperation`] at the end. The engine resumes
+    /// running drains at startup by itself.
+    fn drain_device(&self, device: Uuid, operation: u64) -> LocalBoxFuture<'_, ()>;
 
-    /// Begins to make copies that are missing; at its end submits [`Action::FinishOperation`]. What the state knows as under
-    /// way when the node starts goes on without being asked for.
-    fn rebuild_copies(&self, operation: u64) -> BoxFuture<'_, ()> {
+    /// Starts rebuilding missing replicas, and submits [`Action::FinishOperation`] at the end. The engine
+    /// resumes a running rebuild at startup by itself.
+    fn rebuild_replicas(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
         let _ = operation;
         Box::pin(async {})
     }
 
-    /// Begins to verify a group, or all, beside the hosts; at its end submits [`Action::FinishOperation`]. What the state
-    /// knows as under way when the node starts is ended as failed.
-    fn check_groups(&self, operation: u64, group: Option<GroupId>) -> BoxFuture<'_, ()> {
+    /// Starts verifying one group or all groups, and submits [`Action::FinishOperation`] at the end. A check
+    /// that was running before a restart ends as failed.
+    fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {
         let _ = (operation, group);
         Box::pin(async {})
     }
 
-    /// Ends an operation early that verifies groups. May be called at any time.
-    fn stop_check(&self, operation: u64) -> BoxFuture<'_, ()> {
+    /// Cancels a check. May be called at any time.
+    fn stop_check(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
         let _ = operation;
         Box::pin(async {})
     }
 
-    /// What an operation that verifies groups has found so far; `None` where that is not known any more. May be called at
-    /// any time.
-    fn checked(&self, operation: u64) -> BoxFuture<'_, Option<Vec<CheckedGroup>>> {
+    /// Returns the results of a check so far, or `None` if they are no longer retained. May be called at any
+    /// time.
+    fn check_result(&self, operation: u64) -> LocalBoxFuture<'_, Option<Vec<CheckedGroup>>> {
         let _ = operation;
         Box::pin(async { None })
     }
 
-    /// Makes a volume of zeros, durably.
-    fn create_volume(&self, new: LogVolume) -> BoxFuture<'_, Result<(), Reason>>;
+    /// Durably creates a volume that reads as zeros.
+    fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Deletes a volume, and its group with the last one. One that is not there is deleted already.
-    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> BoxFuture<'_, ()>;
+    /// Deletes a volume, and its group if it was the last one. Idempotent.
+    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()>;
 
-    /// From now on stores what is written to a group in this way.
-    fn set_policy(&self, group: GroupId, policy: Policy) -> BoxFuture<'_, ()>;
+    /// Sets the storage policy for future writes to a group.
+    fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()>;
 
-    /// Cuts a group, durably; yields the snapshot's sequence number, larger than those before.
-    fn create_snapshot(&self, group: GroupId) -> BoxFuture<'_, Result<u64, Reason>>;
+    /// Durably creates a snapshot of a group. Returns its sequence number, which exceeds all earlier ones.
+    fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>>;
 
-    /// Deletes a snapshot. One that is not there is deleted already.
-    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, ()>;
+    /// Deletes a snapshot. Idempotent.
+    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()>;
 
-    /// Waits until a snapshot can be cloned and restored at once: the maps of a large group are saved before. May be called at
-    /// any time, and given up.
-    fn settle_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>>;
+    /// Waits until a snapshot's maps are checkpointed, so that it can be cloned without delay. May be called
+    /// at any time, and may be cancelled.
+    fn persist_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Like [`Self::settle_snapshot`], and also waits until later snapshots that were deleted are reclaimed,
-    /// so that a restore does not block other changes for that long.
-    fn prepare_restore(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>> {
-        self.settle_snapshot(group, snapshot)
+    /// Waits until a snapshot is checkpointed and later, deleted snapshots are reclaimed, so that a restore
+    /// does not block other actions for that long. May be called at any time, and may be cancelled.
+    fn prepare_restore(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.persist_snapshot(group, snapshot)
     }
 
-    /// Puts the volumes that the group's latest snapshot holds back to it, contents and sizes, durably.
-    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> BoxFuture<'_, Result<(), Reason>>;
+    /// Durably restores the contents and sizes of the volumes in the group's latest snapshot.
+    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Makes volume `to` of what `snapshot` holds of volume `from`, durably.
+    /// Durably creates the volume `to` as a clone of `from` in `snapshot`.
     fn clone_volume(
         &self,
         group: GroupId,
         snapshot: u64,
         from: VolumeId,
         to: VolumeId,
-    ) -> BoxFuture<'_, Result<(), Reason>>;
+    ) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Where a volume changed between two moments. May be called at any time.
-    fn diff(&self, query: DiffQuery) -> BoxFuture<'_, Result<Diff, Reason>>;
+    /// Returns the extents in which two versions of a volume differ. May be called at any time.
+    fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>>;
 
-    /// What snapshots of a group take, as far as it is known within some seconds. It may have to look through maps, so it is asked for
-    /// only when somebody looks at snapshots; what is not known by then is looked for further. May be called at any time.
+    /// Returns the space usage of `snapshots` within a few seconds. This may scan maps: unfinished results
+    /// are omitted, and their scans continue in the background. May be called at any time.
     fn snapshot_space(
         &self,
         group: GroupId,
         snapshots: Vec<u64>,
-    ) -> BoxFuture<'_, BTreeMap<u64, SnapshotSpace>>;
+    ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>>;
 
-    /// What goes on now: asked for with almost every request, so it looks nothing up. May be called at any time.
-    fn report(&self) -> BoxFuture<'_, LiveStorage>;
+    /// Reports the engine's runtime state, without device I/O. May be called at any time.
+    fn report(&self) -> LocalBoxFuture<'_, LiveStorage>;
 }
 
-/// Has the engine do what must come before `action` is kept. `after` is the state that it would lead to from `before`, with
-/// provisional values where the engine's are not known yet.
+/// Performs the engine's part of `action` that precedes the commit. `after` is the expected next state, with
+/// placeholders for the values that the engine supplies.
 pub(super) async fn prepare(
     storage: &dyn Storage,
     before: &State,
@@ -325,7 +325,7 @@ pub(super) async fn prepare(
         _ => Ok(()),
     };
     if done.is_ok() && after.generation() != before.generation() {
-        storage.expect_growth().await;
+        storage.before_generation_change().await;
     }
     done.map_err(|reason| reason.into_error(what))
 }
@@ -352,8 +352,8 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
     })
 }
 
-/// Has the engine take back what [`prepare`] had it do for an action that is not kept.
-pub(super) async fn abandon(storage: &dyn Storage, after: &State, action: &Action) {
+/// Undoes [`prepare`] for an action that was not committed.
+pub(super) async fn undo(storage: &dyn Storage, after: &State, action: &Action) {
     match action {
         Action::AddDevice(new) => storage.close_device(new.id).await,
         Action::CreateVolume(new) => {
@@ -372,22 +372,27 @@ pub(super) async fn abandon(storage: &dyn Storage, after: &State, action: &Actio
     }
 }
 
-/// Why `action` was not kept, with what the engine cannot take back.
-pub(super) fn tell(refusal: ApiError, action: &Action) -> ApiError {
+/// Adds to the error of a failed commit the effects of `action` that cannot be undone.
+pub(super) fn with_impact(error: ApiError, action: &Action) -> ApiError {
     match action {
-        Action::RestoreSnapshot { snapshot, .. } => refusal
+        Action::RestoreSnapshot { snapshot, .. } => error
             .impact(format!(
                 "the volumes were restored to {snapshot} and later writes are lost, but the restored sizes are not recorded yet"
             ))
             .hint("make the node's data directory writable, then repeat the restore"),
-        _ => refusal,
+        _ => error,
     }
 }
 
-/// Has the engine do what follows from `events`, which led from `before` to `state`, after the node has.
-pub(super) async fn follow(storage: &dyn Storage, before: &State, state: &Arc<State>, events: &[Event]) {
+/// Applies to the engine the `events` that led from `before` to `state`.
+pub(super) async fn apply_events(
+    storage: &dyn Storage,
+    before: &State,
+    state: &Arc<State>,
+    events: &[Event],
+) {
     if state.generation() != before.generation() {
-        storage.note_growth(state.generation()).await;
+        storage.record_generation(state.generation()).await;
     }
     for event in events {
         match event {
@@ -395,7 +400,7 @@ pub(super) async fn follow(storage: &dyn Storage, before: &State, state: &Arc<St
             Event::DeviceClosed { device } => storage.close_device(*device).await,
             Event::DeviceDraining { device, operation } => storage.drain_device(*device, *operation).await,
             Event::CheckStarted { operation, group } => storage.check_groups(*operation, *group).await,
-            Event::RebuildStarted { operation } => storage.rebuild_copies(*operation).await,
+            Event::RebuildStarted { operation } => storage.rebuild_replicas(*operation).await,
             Event::GroupPolicyChanged { group } => {
                 let group = &state.groups()[group];
                 storage.set_policy(group.id, group.policy).await;

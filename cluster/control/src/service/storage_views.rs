@@ -1,15 +1,15 @@
-//! Replies about devices, groups, snapshots and operations.
+//! API views of devices, groups, snapshots and operations.
 
 use super::health::group_health;
 use super::{Live, SnapshotSpace};
 use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
 use ashlar_state::{Device, Group, Name, Operation, OperationKind, Snapshot, State};
 
-/// The reply about one device.
+/// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
     let drains =
         |operation: &&Operation| operation.is_running() && operation.kind.drained_device() == Some(device.id);
-    let route = live.storage.routes.get(&device.id);
+    let selected = live.storage.backends.get(&device.id);
     DeviceView {
         id: device.id,
         path: device.path.clone(),
@@ -17,14 +17,14 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         state: device.state,
         added_ms: device.added_ms,
         space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),
-        backend: route.map(|route| route.backend),
-        fallback_reason: route.and_then(|route| route.fallback_reason.clone()),
+        backend: selected.map(|selected| selected.backend),
+        fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         fault: device.failure.clone().or_else(|| live.storage.faults.get(&device.id).cloned()),
         operation: state.operations().values().find(drains).map(|operation| operation.id),
     }
 }
 
-/// The reply about one group.
+/// Returns the view of one group.
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
     let volumes: Vec<_> = state.volumes_of(name).collect();
     GroupView {
@@ -41,7 +41,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
     }
 }
 
-/// The reply about one snapshot.
+/// Returns the view of one snapshot.
 pub fn snapshot_view(
     state: &State,
     name: &Name,
@@ -67,7 +67,7 @@ pub fn snapshot_view(
     }
 }
 
-/// The reply about one operation.
+/// Returns the view of one operation.
 pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
     let description = match &operation.kind {
         OperationKind::DrainDevice { path, .. } => format!("drain device {path}"),

@@ -1,4 +1,4 @@
-//! Replies made of the state and of what goes on in the node.
+//! API views, built from the control state and the data plane's report.
 
 use super::health::{group_warnings, node_health};
 use super::{Live, LiveTarget};
@@ -9,11 +9,11 @@ use crate::api::{
 };
 use ashlar_state::{Host, State, Target, Volume};
 
-/// The reply about one volume.
+/// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
     let attached = state.attachments(volume.id);
     let group = &state.groups()[&volume.group()];
-    let route = live.storage.routes.get(&volume.id.0);
+    let selected = live.storage.backends.get(&volume.id.0);
     VolumeView {
         id: volume.id.0,
         name: volume.name.to_string(),
@@ -35,14 +35,14 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
             .into_iter()
             .map(|(target, nsid)| AttachmentView { target: target.to_string(), nsid })
             .collect(),
-        backend: route.map(|route| route.backend),
-        fallback_reason: route.and_then(|route| route.fallback_reason.clone()),
+        backend: selected.map(|selected| selected.backend),
+        fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         io: live.io.get(&volume.id).map(IoCountersView::from),
         fault: live.faults.get(&volume.id).cloned(),
     }
 }
 
-/// The reply about one target.
+/// Returns the view of one target.
 pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     let nothing = LiveTarget::default();
     let here = live.targets.get(&target.name).unwrap_or(&nothing);
@@ -115,7 +115,7 @@ fn is_host(host: &Host, nqn: &str) -> bool {
     host.nqn.as_ref().is_some_and(|own| own.as_str() == nqn)
 }
 
-/// The reply about one host.
+/// Returns the view of one host.
 pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
     let controllers = live.targets.values().flat_map(|target| &target.controllers);
     let sessions = live.targets.values().flat_map(|target| &target.sessions);
@@ -143,7 +143,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
     }
 }
 
-/// What a node has done.
+/// Returns the node's cumulative load counters.
 #[must_use]
 pub fn load_view(state: &State, live: &Live) -> LoadView {
     let served = state.volumes().values().filter_map(|volume| {
@@ -158,7 +158,7 @@ pub fn load_view(state: &State, live: &Live) -> LoadView {
     LoadView { uptime_ms: live.uptime_ms, reactors: live.loads.clone(), volumes: served.collect() }
 }
 
-/// The reply about the node as a whole.
+/// Returns the view of the node as a whole.
 pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
     let (id, name, created_ms) = match state.node() {
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
@@ -208,7 +208,7 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
     }
 }
 
-/// What an operator should look at, one sentence each.
+/// Returns the warnings for the operator, one sentence each.
 fn warnings(state: &State, live: &Live) -> Vec<String> {
     let mut warnings = live.warnings.clone();
     for (id, fault) in &live.faults {
@@ -232,8 +232,8 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
     }
     warnings.extend(group_warnings(state, live));
     for target in state.targets().values() {
-        let lets_in = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
-        if !target.namespaces.is_empty() && !lets_in {
+        let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
+        if !target.namespaces.is_empty() && !admits_hosts {
             let name = &target.name;
             warnings.push(format!(
                 "target {name} allows no hosts; add one with `ashlar target allow {name} HOST`"

@@ -31,6 +31,8 @@ mod catch_panic;
 mod error;
 mod file;
 mod lock;
+mod memory;
+mod persistence;
 mod verify;
 
 use std::fs::{self, File};
@@ -45,6 +47,8 @@ pub use abort_marker::abort_marker_path;
 pub use error::StoreError;
 use file::FileOpener;
 use lock::Lock;
+pub use memory::{MemoryDisk, MemoryStore};
+pub use persistence::{Persistence, StoreClient, StoreWorker};
 
 use ashlar_state::{Command, DecodeError, State};
 
@@ -341,5 +345,3 @@ fn seal(database: &Database, index: u64, chain: Chain, snapshot: Option<&State>)
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-pub(crate) use tests::{Faults, store_with_faults};

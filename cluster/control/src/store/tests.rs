@@ -40,11 +40,6 @@ impl Faults {
     }
 }
 
-/// Creates a store in `directory` on a disk with `faults`.
-pub fn store_with_faults(directory: &Path, faults: &Faults) -> (Store, State) {
-    Store::open_on(&directory.join(FILE_NAME), FileOpener { faults: faults.clone() }).unwrap()
-}
-
 #[derive(Debug)]
 pub struct FaultyBackend {
     inner: FileBackend,

@@ -1,0 +1,416 @@
+//! Tests of the control task in the simulator.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+
+use futures_lite::future::poll_once;
+
+use super::*;
+use crate::service::{
+    Diff, DiffQuery, Live, LiveStorage, LocalBoxFuture, LogVolume, Scope, SnapshotSpace, Storage,
+};
+use ashlar_sim::{Profile, Sim, SimEnv};
+use ashlar_state::testing::{id_of, log_volume, name, new_device, new_volume, snapshot_name, volume_name};
+use ashlar_state::{GroupId, NewClone, NewDevice, Policy, Reason};
+
+/// A data plane that records its calls.
+#[derive(Default)]
+struct Recorder {
+    calls: RefCell<Vec<&'static str>>,
+    /// If set, every call waits for a reservation save of this volume.
+    saves: RefCell<Option<(ControlHandle, VolumeId)>>,
+    engine_refuses: Cell<bool>,
+    hangs: Cell<bool>,
+    snapshots: Cell<u64>,
+}
+
+impl Recorder {
+    async fn record(&self, what: &'static str) {
+        self.calls.borrow_mut().push(what);
+        let saves = self.saves.borrow().clone();
+        if let Some((control, volume)) = saves {
+            control.save_reservation(volume, what.into()).await.unwrap();
+        }
+    }
+
+    fn take(&self) -> Vec<&'static str> {
+        self.calls.take()
+    }
+}
+
+impl DataPlane for Recorder {
+    fn prepare<'a>(
+        &'a self,
+        _: &'a Arc<State>,
+        _: &'a mut Action,
+    ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
+        self.done("prepare", Ok(()))
+    }
+    fn abandoned<'a>(&'a self, _: &'a Arc<State>, _: &'a Action) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.record("abandoned"))
+    }
+    fn changed<'a>(&'a self, _: &'a Arc<State>, _: &'a [Event]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.record("changed"))
+    }
+    fn live<'a>(&'a self, _: &'a Arc<State>, _: &'a Scope) -> LocalBoxFuture<'a, Live> {
+        if self.hangs.get() { Box::pin(std::future::pending()) } else { Box::pin(async { Live::default() }) }
+    }
+    fn storage(&self) -> &dyn Storage {
+        self
+    }
+}
+
+impl Recorder {
+    fn done<T: 'static>(&self, what: &'static str, value: T) -> LocalBoxFuture<'_, T> {
+        Box::pin(async move {
+            self.record(what).await;
+            value
+        })
+    }
+
+    /// Returns `value`, or an error while `engine_refuses` is set.
+    fn answer<T: 'static>(&self, what: &'static str, value: T) -> LocalBoxFuture<'_, Result<T, Reason>> {
+        let error = Reason::new(ApiErrorKind::NoSpace, "the devices are full");
+        let refused = self.engine_refuses.get();
+        self.done(what, if refused { Err(error) } else { Ok(value) })
+    }
+}
+
+impl Storage for Recorder {
+    fn add_device<'a>(
+        &'a self,
+        _: &'a State,
+        new: &'a mut NewDevice,
+    ) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        new.size_bytes.get_or_insert(1 << 40);
+        self.answer("add_device", ())
+    }
+    fn use_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
+        self.done("use_device", ())
+    }
+    fn close_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
+        self.done("close_device", ())
+    }
+    fn reopen_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        self.answer("reopen_device", ())
+    }
+    fn check_drain<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        self.answer("check_drain", ())
+    }
+    fn drain_device(&self, _: Uuid, _: u64) -> LocalBoxFuture<'_, ()> {
+        self.done("drain_device", ())
+    }
+    fn create_volume(&self, _: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.answer("create_volume", ())
+    }
+    fn delete_volume(&self, _: GroupId, _: VolumeId) -> LocalBoxFuture<'_, ()> {
+        self.done("delete_volume", ())
+    }
+    fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
+        self.done("set_policy", ())
+    }
+    fn create_snapshot(&self, _: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
+        self.answer("create_snapshot", self.snapshots.replace(self.snapshots.get() + 1) + 10)
+    }
+    fn delete_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, ()> {
+        self.done("delete_snapshot", ())
+    }
+    fn persist_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.answer("persist_snapshot", ())
+    }
+    fn restore_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.answer("restore_snapshot", ())
+    }
+    fn clone_volume(
+        &self,
+        _: GroupId,
+        _: u64,
+        _: VolumeId,
+        _: VolumeId,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.answer("clone_volume", ())
+    }
+    fn diff(&self, _: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
+        self.answer("diff", Diff::default())
+    }
+    fn snapshot_space(&self, _: GroupId, _: Vec<u64>) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
+        self.done("snapshot_space", BTreeMap::new())
+    }
+    fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
+        self.done("report", LiveStorage::default())
+    }
+}
+
+struct Bench {
+    control: ControlHandle,
+    node: Rc<Recorder>,
+    disk: MemoryDisk,
+    stop: oneshot::Sender<()>,
+    stopped: oneshot::Receiver<()>,
+}
+
+/// Runs `test` against a ready control task.
+fn simulate(test: impl AsyncFnOnce(Bench) + 'static) {
+    let sim = Sim::new(1, Profile::fault_free());
+    sim.goal_on(sim.node("node", 1), 0, |env| async move { test(Bench::start(env).await).await });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+impl Bench {
+    async fn start(env: SimEnv) -> Self {
+        let (disk, node) = (MemoryDisk::default(), Rc::new(Recorder::default()));
+        let (store, state) = open_in_memory(&env, &disk, &name("node"), &[]).await.unwrap();
+        let plane = ControlPlane::new(env.clone(), store, state, ControlMetrics::default());
+        let control = plane.handle();
+        control.set_phase(Phase::Ready);
+        let ((stop, stopping), (has_stopped, stopped)) = (oneshot::channel(), oneshot::channel());
+        let task = plane.run(node.clone(), async { stopping.await.unwrap_or_default() });
+        env.spawn(async {
+            task.await;
+            let _ = has_stopped.send(());
+        });
+        Bench { control, node, disk, stop, stopped }
+    }
+
+    async fn create(&self, name: &str) -> Result<Applied, ApiError> {
+        self.control.submit(Action::CreateVolume(new_volume(name))).await
+    }
+}
+
+#[test]
+fn full_disk_refuses_changes_and_preserves_the_state() {
+    simulate(async |bench| {
+        bench.create("a").await.unwrap();
+        assert_eq!(bench.node.take(), ["prepare", "changed"]);
+        let before = bench.control.state();
+
+        bench.disk.set_full(true);
+        for _ in 0..3 {
+            let error = bench.create("b").await.unwrap_err();
+            assert_eq!((error.kind, error.kind.http_status()), (ApiErrorKind::NoSpace, 507));
+            assert_eq!(error.request, "create volume b");
+            assert!(error.impact.contains("all earlier changes are intact"), "{error:?}");
+            assert_eq!(bench.node.take(), ["prepare", "abandoned"]);
+            assert_eq!(bench.control.state(), before);
+        }
+        bench.disk.set_full(false);
+        bench.create("b").await.unwrap();
+        assert_eq!(bench.control.state().volumes().len(), 2);
+    });
+}
+
+#[test]
+fn no_op_is_not_persisted() {
+    simulate(async |bench| {
+        bench.create("a").await.unwrap();
+        bench.node.take();
+        let before = bench.control.state();
+        // The disk would refuse it.
+        bench.disk.set_full(true);
+        let same =
+            Action::ResizeVolume { volume: volume_name("a"), size_bytes: 1 << 20, allow_shrink: false };
+        let done = bench.control.submit(same).await.unwrap();
+        assert!(done.events.is_empty());
+        assert_eq!(done.state, before);
+        assert_eq!(bench.node.take(), Vec::<&str>::new());
+    });
+}
+
+#[test]
+fn reservation_saves_bypass_the_data_plane() {
+    simulate(async |bench| {
+        let done = bench.create("a").await.unwrap();
+        bench.node.take();
+        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        let save = |generation| Action::SetReservation { volume, generation, blob: vec![9] };
+        bench.control.submit(save(1)).await.unwrap();
+        assert_eq!(bench.node.take(), Vec::<&str>::new());
+        bench.disk.set_full(true);
+        assert_eq!(bench.control.submit(save(2)).await.unwrap_err().kind, ApiErrorKind::NoSpace);
+        assert_eq!(bench.node.take(), Vec::<&str>::new());
+        assert_eq!(bench.control.state().volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
+    });
+}
+
+#[test]
+fn last_save_wins_even_if_earlier_futures_are_dropped() {
+    simulate(async |bench| {
+        let done = bench.create("a").await.unwrap();
+        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        for blob in 1..=5 {
+            let mut save = Box::pin(bench.control.save_reservation(volume, vec![blob]));
+            // Enters the queue, and is dropped before it is done.
+            assert!(poll_once(&mut save).await.is_none());
+        }
+        bench.control.save_reservation(volume, vec![6]).await.unwrap();
+        let state = bench.control.state();
+        let saved = state.volumes()[&volume].reservation.as_ref().unwrap();
+        assert_eq!((saved.generation, saved.blob.as_slice()), (6, &[6][..]));
+        let missing = VolumeId(Uuid::from_u128(77));
+        assert_eq!(
+            bench.control.save_reservation(missing, vec![]).await.unwrap_err().kind,
+            ApiErrorKind::NotFound
+        );
+    });
+}
+
+#[test]
+fn data_plane_can_wait_for_a_save() {
+    simulate(async |bench| {
+        let done = bench.create("a").await.unwrap();
+        let volume: VolumeId = *done.state.volumes().keys().next().unwrap();
+        *bench.node.saves.borrow_mut() = Some((bench.control.clone(), volume));
+        bench.create("b").await.unwrap();
+        let state = bench.control.state();
+        assert_eq!(state.volumes().len(), 2);
+        let saved = state.volumes()[&volume].reservation.as_ref().unwrap();
+        assert_eq!((saved.generation, saved.blob.as_slice()), (2, &b"changed"[..]));
+    });
+}
+
+#[test]
+fn stop_drains_the_queue() {
+    simulate(async |bench| {
+        let create = |i| Box::pin(bench.control.submit(Action::CreateVolume(new_volume(&format!("v{i}")))));
+        let mut submitted: Vec<_> = (0..20).map(create).collect();
+        for action in &mut submitted {
+            assert!(poll_once(action).await.is_none());
+        }
+        bench.stop.send(()).unwrap();
+        bench.stopped.await.unwrap();
+        for outcome in submitted {
+            outcome.await.unwrap();
+        }
+        assert_eq!(bench.control.state().volumes().len(), 20);
+        let late = bench.control.submit(Action::CreateVolume(new_volume("late"))).await;
+        assert_eq!(late.unwrap_err().kind, ApiErrorKind::Unavailable);
+    });
+}
+
+#[test]
+fn report_of_a_hung_data_plane_times_out() {
+    simulate(async |bench| {
+        let state = bench.control.state();
+        assert_eq!(bench.control.live(&state, Scope::All).await, Live::default());
+        bench.node.hangs.set(true);
+        assert!(bench.control.live(&state, Scope::All).await.warnings[0].contains("did not answer"));
+        bench.create("a").await.unwrap();
+    });
+}
+
+/// Returns a valid sequence of actions, each with its engine call and the call that undoes it.
+fn engine_actions() -> Vec<(Action, &'static str, Option<&'static str>)> {
+    let clone = NewClone {
+        id: VolumeId(id_of("db/clone")),
+        from: "db@a".parse().unwrap(),
+        name: volume_name("db/clone"),
+    };
+    vec![
+        (Action::AddDevice(new_device("/d1")), "add_device", Some("close_device")),
+        (Action::CreateVolume(log_volume("db")), "create_volume", Some("delete_volume")),
+        (
+            Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None },
+            "create_snapshot",
+            Some("delete_snapshot"),
+        ),
+        (Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: false }, "restore_snapshot", None),
+        (Action::CloneVolume(clone), "clone_volume", Some("delete_volume")),
+    ]
+}
+
+#[test]
+fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
+    simulate(async |bench| {
+        for (action, done, undo) in engine_actions() {
+            let before = bench.control.state();
+            bench.disk.set_full(true);
+            let error = bench.control.submit(action.clone()).await.unwrap_err();
+            assert_eq!(error.kind, ApiErrorKind::NoSpace, "{error:?}");
+            // A restore cannot be undone.
+            let says_so = error.impact.contains("later writes are lost");
+            assert_eq!(says_so, undo.is_none(), "{error:?}");
+            let mut calls = vec!["prepare", done];
+            calls.extend(undo);
+            calls.push("abandoned");
+            assert_eq!(bench.node.take(), calls);
+            bench.disk.set_full(false);
+
+            bench.node.engine_refuses.set(true);
+            let error = bench.control.submit(action.clone()).await.unwrap_err();
+            assert_eq!((error.request, error.cause.as_str()), (action.describe(), "the devices are full"));
+            assert_eq!(bench.node.take(), ["prepare", done, "abandoned"]);
+            assert_eq!(bench.control.state(), before);
+            bench.node.engine_refuses.set(false);
+
+            bench.control.submit(action).await.unwrap();
+            let mut calls = vec!["prepare", done, "changed"];
+            // Only after the commit, because a restart would not find the data otherwise.
+            calls.extend((done == "add_device").then_some("use_device"));
+            assert_eq!(bench.node.take(), calls);
+        }
+        let state = bench.control.state();
+        // Two numbers went to snapshots that were not committed.
+        assert_eq!(state.groups()[&name("db")].snapshots.keys().copied().collect::<Vec<_>>(), [12]);
+        assert_eq!(state.devices()[&id_of("/d1")].size_bytes, 1 << 40);
+    });
+}
+
+/// Reopening a device closes groups, and opening them again needs a commit.
+#[test]
+fn no_device_is_undo_while_nothing_can_be_kept() {
+    simulate(async |bench| {
+        bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
+        bench.node.take();
+        let reopen = Action::ReopenDevice { device: id_of("/d1"), clear_failure: false };
+        bench.disk.set_full(true);
+        for _ in 0..2 {
+            assert_eq!(bench.control.submit(reopen.clone()).await.unwrap_err().kind, ApiErrorKind::NoSpace);
+            assert_eq!(bench.node.take(), Vec::<&str>::new());
+        }
+        bench.disk.set_full(false);
+        bench.control.submit(reopen).await.unwrap();
+        assert_eq!(bench.node.take(), ["prepare", "reopen_device", "changed"]);
+    });
+}
+
+#[test]
+fn engine_deletes_only_after_the_commit() {
+    simulate(async |bench| {
+        for (action, ..) in engine_actions() {
+            bench.control.submit(action).await.unwrap();
+        }
+        let second = Action::AddDevice(new_device("/d2"));
+        bench.control.submit(second).await.unwrap();
+        bench.node.take();
+        let policy =
+            Action::SetGroupPolicy { group: name("db"), compression: Some(ashlar_state::Compression::Lz4) };
+        let drained = Action::FinishOperation { operation: 1, failure: None };
+        for (action, calls) in [
+            (policy, &["prepare", "changed", "set_policy"][..]),
+            (
+                Action::DeleteVolume { volume: volume_name("db/clone") },
+                &["prepare", "changed", "delete_volume"],
+            ),
+            (
+                Action::DeleteSnapshot { snapshot: snapshot_name("db@a") },
+                &["prepare", "changed", "delete_snapshot"],
+            ),
+            (Action::DeleteVolume { volume: volume_name("db") }, &["prepare", "changed", "delete_volume"]),
+            (
+                Action::DrainDevice { device: id_of("/d1") },
+                &["prepare", "check_drain", "changed", "drain_device"],
+            ),
+            (drained, &["prepare", "changed", "close_device"]),
+        ] {
+            bench.disk.set_full(true);
+            bench.control.submit(action.clone()).await.unwrap_err();
+            let before = bench.node.take();
+            assert!(
+                before.iter().all(|call| calls[..calls.len() - 2].contains(call) || *call == "abandoned")
+            );
+            bench.disk.set_full(false);
+            bench.control.submit(action).await.unwrap();
+            assert_eq!(bench.node.take(), calls);
+        }
+    });
+}
