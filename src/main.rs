@@ -1,7 +1,8 @@
 //! The `ashlar` binary: assembly of a node, and the command line.
 
 mod cli;
-mod node;
+mod metrics;
+mod platform;
 mod serve;
 
 use std::process::ExitCode;

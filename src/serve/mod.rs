@@ -1,29 +1,47 @@
 //! `ashlar serve`: runs a node from startup to clean shutdown.
+//!
+//! | Thread | Runs |
+//! |---|---|
+//! | main | the startup and shutdown sequence; waits for signals in between |
+//! | `reactor-N` | the data path |
+//! | `control` | the control task and the node's control logic |
+//! | `store` | writes to the control state's file |
+//! | `api` | the HTTP server |
 
+mod api;
 mod log;
+mod node;
 
 use std::io::{ErrorKind, Write};
 use std::net::TcpListener;
+use std::path::Path;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use ashlar_api::http;
 use ashlar_config::Config;
-use ashlar_control::api::Phase;
-use ashlar_control::service::{self, ControlMetrics, ControlPlane};
+use ashlar_control::service::{self, ControlMetrics};
+use ashlar_control::store::Store;
+use ashlar_engine::store::FormatOptions;
+use ashlar_node::{CannotListen, Settings};
 use ashlar_runtime::Resources;
 use ashlar_state::{ApiError, ApiErrorKind, Name, State};
 use prometheus_client::registry::Registry;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::iterator::Signals;
+use uuid::Uuid;
 
-use crate::node::{CannotListen, Monitor, NodeMetrics, RunningNode, UnassignedAddress};
+use crate::metrics::NodeMetrics;
+use crate::platform::{Machine, pending_mount};
+use api::{ApiServer, Diagnostics};
+use node::NodeHandle;
 
 /// The control state's file in the data directory.
 const CONTROL_FILE: &str = "control.redb";
 
-/// Runs a node until it receives a stop signal. `embedded` is true if there is no configuration file. For
-/// `drop_newer`, see [`RunningNode::open_all`].
+/// The environment variable with which tests set the number of bytes logged between checkpoints.
+const CHECKPOINT_BYTES_VARIABLE: &str = "ASHLAR_TEST_CHECKPOINT_BYTES";
+
+/// Runs a node until it receives a stop signal. See [`Settings`] for `embedded` and `drop_newer`.
 pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode {
     let resources = Resources::acquire();
     let log = match log::start(&config.log) {
@@ -67,77 +85,86 @@ fn serve(
     let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]);
     let mut signals = signals.map_err(|error| failed("install signal handlers", &error))?;
     let data = &config.node.data;
+    create_data_directory(data)?;
+    let name = node_name(config)?;
+    let (store, state) = open_store(config, &name)?;
+    let listener = api::bind(config.api.listen)?;
+    let api_address = listener.local_addr().unwrap_or(config.api.listen);
+
+    let machine = Machine::start(config, resources, &state);
+    let machine = machine.map_err(|reason| reason.into_error("start the node"))?;
+    let mut registry = Registry::default();
+    log.register(&mut registry);
+    let control_metrics = ControlMetrics::register(&mut registry);
+    let settings = settings(config, &machine, embedded, drop_newer);
+    let node = NodeHandle::spawn(&machine, settings, store, state, control_metrics)?;
+    let metrics = NodeMetrics::new(registry, node.counters.clone());
+    let api = ApiServer::start(
+        listener,
+        node.control.clone(),
+        Diagnostics { watchdog: machine.watchdog(), metrics },
+        [&config.api.names[..], &[name.to_string(), host_name()]].concat(),
+        machine.budget().api_connections,
+    )?;
+
+    let started = node.call(|node| async move { node.start().await });
+    if let Ok(addresses) = &started {
+        if !config.is_loopback_only() {
+            log_open_targets(&node.control.state());
+        }
+        let (nvme, iscsi) = (&addresses.nvme, &addresses.iscsi);
+        tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
+        let signal = wait_for_stop_signal(&mut signals);
+        tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
+        node.call(|node| async move { node.stop().await });
+    }
+    api.stop();
+    node.close();
+    drop(machine);
+    started.map_err(listen_error)?;
+    tracing::info!("stopped");
+    Ok(())
+}
+
+/// Creates the data directory, unless it belongs on a file system that is not mounted yet.
+fn create_data_directory(data: &Path) -> Result<(), ApiError> {
     let request = format!("create the data directory {}", data.display());
     // An empty control state in its place would tell hosts that their targets do not exist.
     if !data.join(CONTROL_FILE).exists()
-        && let Some(point) = crate::node::pending_mount(data)
+        && let Some(point) = pending_mount(data)
     {
         let cause = format!("{} is in /etc/fstab and not mounted", point.display());
         return Err(ApiError::new(ApiErrorKind::Unavailable, request, cause)
             .hint("mount it and start again; in a systemd unit, RequiresMountsFor= waits for it"));
     }
-    std::fs::create_dir_all(data).map_err(|error| failed(&request, &error))?;
-    let name = node_name(config)?;
-    let (store, state) = service::open(&data.join(CONTROL_FILE), &name, &config.iscsi.listen)?;
-    let unassigned_api = UnassignedAddress::of_api(config.api.listen);
-    let early = unassigned_api.as_ref().and_then(|_| ashlar_runtime::listen_freebind(config.api.listen).ok());
-    let api = early.map_or_else(|| http::bind(config.api.listen), Ok)?;
-    let api_address = api.local_addr().unwrap_or(config.api.listen);
+    std::fs::create_dir_all(data).map_err(|error| failed(&request, &error))
+}
 
-    let open_to_all = embedded && config.is_loopback_only();
-    let node = RunningNode::start(config, resources, &state, open_to_all, first_session());
-    let node = node.map_err(|reason| reason.into_error("start the node"))?;
-    let mut registry = Registry::default();
-    log.register(&mut registry);
-    let control_metrics = ControlMetrics::register(&mut registry);
-    node.set_metrics(NodeMetrics::new(registry, node.stats().to_vec(), node.scrub_counts(), node.waits()));
-    let opened = state.clone();
-    let plane = ControlPlane::new(store, state, node.clone(), control_metrics);
-    node.connect_control(plane.handle());
-    // Start the control plane before opening devices, because log recovery may need to persist metadata.
-    let (stop, shutdown) = http::shutdown();
-    let control_thread = std::thread::Builder::new().name("control".into());
-    let names = [&config.api.names[..], &[name.to_string(), host_name()]].concat();
-    let api_connections = node.api_connections();
-    let control_thread =
-        control_thread.spawn(move || http::serve(api, plane, names, api_connections, shutdown));
-    let control_thread = control_thread.map_err(|error| failed("start the control thread", &error))?;
-    let mut monitor = Monitor::new(&node, &config.devices, embedded);
-    let (opened, refused) = monitor.locate_all(&opened);
-    node.open_all(&opened, &refused, drop_newer);
-    let bound = match node.listen(&opened) {
-        Ok(bound) => bound,
-        Err(failed) => {
-            stop.stop();
-            let _ = control_thread.join();
-            return Err(listen_error(failed));
-        }
-    };
-    if !config.is_loopback_only() {
-        log_open_targets(&opened);
-    }
-    // An embedded node's file was sized to fit its file system; the default size is only an upper limit.
-    let sized = if embedded { &[] } else { &config.devices[..] };
-    monitor.finish_startup(bound.unassigned.into_iter().chain(unassigned_api).collect(), sized);
-    node.set_phase(Phase::Ready);
-    // It is not joined: it may be waiting for a disk that hangs.
-    let monitor_thread = std::thread::Builder::new().name("monitor".into()).spawn(move || monitor.run());
-    monitor_thread.map_err(|error| failed("start the monitor thread", &error))?;
-    let (nvme, iscsi) = (&bound.nvme, &bound.iscsi);
-    tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
+/// Opens the control state, and creates it at the first startup.
+fn open_store(config: &Config, name: &Name) -> Result<(Store, State), ApiError> {
+    let now_ms = u64::try_from(wall_time().as_millis()).unwrap_or(u64::MAX);
+    service::open(&config.node.data.join(CONTROL_FILE), name, &config.iscsi.listen, Uuid::new_v4(), now_ms)
+}
 
-    let signal = wait_for_stop_signal(&mut signals);
-    tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
-    node.drain();
-    stop.stop();
-    match control_thread.join() {
-        Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::error!(%error, "the control plane exited with an error"),
-        Err(_) => tracing::error!("the control thread panicked"),
+/// Returns the node's settings: `config`, fitted to the budget of `machine`.
+fn settings(config: &Config, machine: &Machine, embedded: bool, drop_newer: bool) -> Settings {
+    let budget = machine.budget();
+    let mut lanes = budget.lane_config();
+    if let Some(bytes) = std::env::var(CHECKPOINT_BYTES_VARIABLE).ok().and_then(|text| text.parse().ok()) {
+        lanes.checkpoint_bytes = bytes;
     }
-    node.stop();
-    tracing::info!("stopped");
-    Ok(())
+    Settings {
+        config: config.clone(),
+        embedded,
+        open_to_all: embedded && config.is_loopback_only(),
+        drop_newer,
+        // The startup time in microseconds exceeds all session numbers of earlier runs.
+        first_session: u64::try_from(wall_time().as_micros()).unwrap_or(1),
+        targets: budget.targets.clone(),
+        lanes,
+        slot_bytes: FormatOptions::new(Uuid::nil(), Uuid::nil()).slot_bytes,
+        reduced_limits: budget.reduced.clone(),
+    }
 }
 
 /// Logs the targets that admit any host, because that setting may have been intended for loopback only.
@@ -155,7 +182,7 @@ fn log_open_targets(state: &State) {
 
 /// Builds the error for a listener that failed. The reactor reports only the error text, so this binds again
 /// to get the error kind.
-fn listen_error(CannotListen { protocol, address, why: cause }: CannotListen) -> ApiError {
+fn listen_error(CannotListen { protocol, address, cause }: CannotListen) -> ApiError {
     let request = format!("listen for {protocol} on {address}");
     let table = protocol.table();
     match TcpListener::bind(address).map_err(|error| error.kind()) {
@@ -217,8 +244,7 @@ fn node_name(config: &Config) -> Result<Name, ApiError> {
     })
 }
 
-/// Returns a number above all session numbers of this node's earlier runs: the startup time in microseconds.
-fn first_session() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_micros()).unwrap_or(1)
+/// Returns the time since 1970-01-01 00:00 UTC.
+fn wall_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }

@@ -15,7 +15,7 @@ use ashlar_env::buf::PoolPlan;
 use ashlar_env::{BufPool, ReactorId, Spawn};
 use glommio::{LocalExecutorBuilder, Placement};
 
-use crate::config::{BufferRegistration, RuntimeConfig};
+use crate::config::{BufferRegistration, RuntimeConfig, Spin};
 use crate::env::ReactorEnv;
 use crate::memory::{BufferMemory, Slab};
 use crate::messaging::doorbell::Doorbell;
@@ -93,10 +93,20 @@ impl<M: Send + 'static> Clone for ReactorHandle<M> {
     }
 }
 
+/// What the reactors of a runtime are for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Role {
+    /// Host and disk I/O: pinned, with buffers in slabs.
+    Data,
+    /// The control plane: unpinned, with buffers on the heap.
+    Control,
+}
+
 /// The state passed to a reactor's thread.
 struct ReactorInit<M: Send + 'static> {
     id: ReactorId,
-    core: usize,
+    /// The core to pin the thread to.
+    core: Option<usize>,
     config: Arc<RuntimeConfig>,
     buffers: BufPool,
     /// Supplies the memory of the node's internal pools.
@@ -117,6 +127,26 @@ impl<M: Send + 'static> Runtime<M> {
     /// # Errors
     /// [`StartError`]; reactors already started are stopped.
     pub fn start(config: RuntimeConfig) -> Result<Self, StartError> {
+        Self::start_as(Role::Data, config)
+    }
+
+    /// Starts a single reactor for work that is not latency-critical, on a thread named `control`. It is not
+    /// pinned and never spins. Its few buffers are allocated on the heap on first use, so it takes no
+    /// hugepages from the data path.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn start_control() -> Result<Self, StartError> {
+        let config = RuntimeConfig {
+            spin: Spin::NEVER,
+            buffer_bytes: 0,
+            link_capacity: 1,
+            ..RuntimeConfig::default()
+        };
+        Self::start_as(Role::Control, config)
+    }
+
+    fn start_as(role: Role, config: RuntimeConfig) -> Result<Self, StartError> {
         let count = config.cores.len();
         match count {
             0 => return Err(StartError::NoCores),
@@ -130,7 +160,13 @@ impl<M: Send + 'static> Runtime<M> {
             .map(|at| Doorbell::new().map(Arc::new).map_err(kernel(at)))
             .collect::<Result<Vec<_>, _>>()?;
         let config = Arc::new(config);
-        let (pools, slabs, memory) = buffers(&config)?;
+        let (pools, slabs, memory) = match role {
+            Role::Data => buffers(&config)?,
+            Role::Control => {
+                let pool = || BufPool::on_heap(PoolPlan::for_bytes(config.buffer_bytes));
+                (vec![(pool(), pool())], Arc::default(), Arc::default())
+            }
+        };
         let (started, starting) = mpsc::channel();
         let mut runtime = Self { handles: Vec::with_capacity(count), threads: Vec::with_capacity(count) };
         let endpoints = mesh::links(doorbells.clone(), config.link_capacity);
@@ -139,7 +175,7 @@ impl<M: Send + 'static> Runtime<M> {
         {
             let init = ReactorInit {
                 id: ReactorId(at as u16),
-                core: config.cores[at],
+                core: (role == Role::Data).then_some(config.cores[at]),
                 config: Arc::clone(&config),
                 buffers,
                 internal_buffers,
@@ -160,8 +196,12 @@ impl<M: Send + 'static> Runtime<M> {
                 stats: Arc::clone(&init.stats),
             });
             let started = started.clone();
+            let name = match role {
+                Role::Data => format!("reactor-{at}"),
+                Role::Control => "control".to_owned(),
+            };
             let thread = std::thread::Builder::new()
-                .name(format!("reactor-{at}"))
+                .name(name)
                 .spawn(move || abort_on_panic(|| run_reactor(init, &started)))
                 .map_err(kernel(at))?;
             runtime.threads.push(thread);
@@ -315,10 +355,12 @@ fn abort_on_panic(body: impl FnOnce()) {
 /// The body of a reactor's thread.
 fn run_reactor<M: Send + 'static>(init: ReactorInit<M>, started: &mpsc::Sender<Result<(), StartError>>) {
     let reactor = usize::from(init.id.0);
-    if let Err(error) = sys::pin_thread(init.core) {
-        tracing::warn!(reactor, core = init.core, %error, "cannot pin a reactor; running it unpinned");
+    if let Some(core) = init.core {
+        if let Err(error) = sys::pin_thread(core) {
+            tracing::warn!(reactor, core, %error, "cannot pin a reactor; running it unpinned");
+        }
+        sys::minimize_timer_slack();
     }
-    sys::minimize_timer_slack();
     let executor = LocalExecutorBuilder::new(Placement::Unbound)
         .name(&format!("reactor-{reactor}"))
         .io_memory(GLOMMIO_MEMORY_BYTES)

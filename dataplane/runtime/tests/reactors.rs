@@ -374,3 +374,20 @@ fn startup_requires_a_core_and_tolerates_an_unusable_one() {
     let runtime = Runtime::<()>::start(config).unwrap();
     assert_eq!(runtime.reactors()[0].call(|_, _| async { 1 }).wait(), Ok(1));
 }
+
+#[test]
+fn the_control_reactor_is_unpinned_has_no_slabs_and_is_woken_by_other_threads() {
+    let runtime = Runtime::<()>::start_control().unwrap();
+    let reply = runtime.reactors()[0].call(|env, _| async move {
+        let stats = Arc::clone(env.stats());
+        for _ in 0..100 {
+            // The reactor has no timer, so only the reply can end its sleep.
+            ashlar_runtime::spawn_blocking(std::thread::yield_now).await.unwrap();
+        }
+        let slab = env.buffers().try_alloc(4096).unwrap().slab();
+        let name = std::thread::current().name().map(str::to_owned);
+        (name, ashlar_runtime::usable_cores(), slab, stats.asleep_ns.get() > 0)
+    });
+    let expected = (Some("control".to_owned()), ashlar_runtime::usable_cores(), None, true);
+    assert_eq!(reply.wait_timeout(Duration::from_secs(60)), Some(Ok(expected)));
+}

@@ -234,7 +234,8 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     fs::create_dir(dir.data()).unwrap();
     let file = dir.data().join("control.redb");
     let (mut store, before) =
-        ashlar_control::service::open(&file, &Name::parse("test").unwrap(), &[]).unwrap();
+        ashlar_control::service::open(&file, &Name::parse("test").unwrap(), &[], uuid::Uuid::new_v4(), 0)
+            .unwrap();
     let action = Action::CreateVolume(NewVolume {
         id: VolumeId(uuid::Uuid::new_v4()),
         name: VolumeName::parse("lab").unwrap(),

@@ -268,7 +268,7 @@ pub enum OperationState {
 
 impl OperationState {
     /// Returns the state of `operation`.
-    pub fn of(operation: &Operation) -> Self {
+    pub(crate) fn of(operation: &Operation) -> Self {
         match (operation.is_running(), &operation.failure) {
             (true, _) => Self::Running,
             (false, None) => Self::Done,

@@ -544,6 +544,12 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.scrub_progress())).collect()
     }
 
+    /// Returns the report of an open lane, including one that was never written.
+    #[must_use]
+    pub fn report(&self, key: LaneKey) -> Option<LaneReport> {
+        self.lane(key).map(|lane| lane.report()).or_else(|| Some(self.unwritten(key)?.report()))
+    }
+
     /// Returns a report for each open lane.
     #[must_use]
     pub fn reports(&self) -> BTreeMap<LaneKey, LaneReport> {

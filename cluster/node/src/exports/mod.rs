@@ -1,0 +1,227 @@
+//! The configuration of both targets, derived from the control state: addresses, targets and QoS limits.
+
+mod iscsi;
+mod listen;
+mod nvmeof;
+mod qos;
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_env::Clock;
+use ashlar_env::units::VolumeId;
+use ashlar_iscsi::view::Portal;
+use ashlar_nvmeof::view::{Port, addresses_on};
+use ashlar_state::{AnaState, State, Target};
+use ashlar_volume::qos::Limits;
+
+pub(crate) use self::iscsi::port_group_change;
+use self::listen::PendingAddress;
+pub use self::listen::{Addresses, CannotListen, Protocol};
+use crate::counters::ThrottleTable;
+use crate::disks::POLL_INTERVAL;
+use crate::platform::Platform;
+use crate::reactor::{MANAGER_REACTOR, Reactors};
+use crate::settings::Settings;
+use crate::storage::NodeStorage;
+use crate::volumes::Volumes;
+
+/// Distributes the targets' configuration to the data reactors.
+pub(crate) struct Exports<P: Platform> {
+    platform: Rc<P>,
+    settings: Rc<Settings>,
+    reactors: Reactors<P>,
+    storage: Rc<NodeStorage<P>>,
+    volumes: Rc<Volumes<P>>,
+    /// The NVMe/TCP ports for I/O.
+    ports: RefCell<Vec<Port>>,
+    portals: RefCell<Vec<Portal>>,
+    pending: RefCell<Vec<PendingAddress>>,
+    /// The QoS limits that the reactors have.
+    limits: RefCell<Arc<Limits>>,
+    throttles: ThrottleTable,
+}
+
+impl<P: Platform> Exports<P> {
+    pub fn new(
+        platform: Rc<P>,
+        settings: Rc<Settings>,
+        reactors: Reactors<P>,
+        storage: Rc<NodeStorage<P>>,
+        volumes: Rc<Volumes<P>>,
+    ) -> Rc<Self> {
+        Rc::new(Self {
+            platform,
+            settings,
+            reactors,
+            storage,
+            volumes,
+            ports: RefCell::default(),
+            portals: RefCell::default(),
+            pending: RefCell::default(),
+            limits: RefCell::default(),
+            throttles: ThrottleTable::default(),
+        })
+    }
+
+    pub fn throttles(&self) -> ThrottleTable {
+        self.throttles.clone()
+    }
+
+    /// Starts serving the targets of `state` at the configured addresses. An address that no interface has yet
+    /// is left to [`Self::watch_addresses`].
+    pub async fn start(&self, state: &State) -> Result<Addresses, CannotListen> {
+        let config = &self.settings.config;
+        let nvme = [&config.nvmeof.listen[..], &config.nvmeof.discovery[..]].concat();
+        let mut addresses = Addresses { nvme, iscsi: config.iscsi.listen.clone() };
+        // Hosts that wait for this node connect at once, and give up permanently if their target is unknown.
+        self.update_limits(state).await;
+        self.set_addresses(state, &addresses).await;
+        for (protocol, addresses) in
+            [(Protocol::Nvme, &mut addresses.nvme), (Protocol::Iscsi, &mut addresses.iscsi)]
+        {
+            for address in addresses {
+                // Discovery announces a pending address from the start, so its port must be known.
+                if address.port() != 0 && !self.platform.is_assigned(*address) {
+                    self.pending.borrow_mut().push(PendingAddress::new(Some(protocol), *address));
+                } else {
+                    let bound = self.listen(protocol, *address).await;
+                    *address = bound.map_err(|cause| CannotListen { protocol, address: *address, cause })?;
+                }
+            }
+        }
+        if !self.platform.is_assigned(config.api.listen) {
+            self.pending.borrow_mut().push(PendingAddress::new(None, config.api.listen));
+        }
+        self.set_addresses(state, &addresses).await;
+        Ok(addresses)
+    }
+
+    async fn set_addresses(&self, state: &State, addresses: &Addresses) {
+        let config = &self.settings.config;
+        self.ports.replace(nvmeof::ports(&addresses.nvme[..config.nvmeof.listen.len()], &config.nvmeof));
+        self.portals.replace(iscsi::portals(state, &addresses.iscsi, &config.iscsi));
+        self.update_targets(state).await;
+    }
+
+    async fn listen(&self, protocol: Protocol, address: SocketAddr) -> Result<SocketAddr, String> {
+        self.reactors.run(MANAGER_REACTOR, move |reactor| reactor.listen(protocol, address)).await?
+    }
+
+    /// Listens at each pending address once an interface has it. Returns when none is left, or when
+    /// `is_serving` returns false.
+    pub async fn watch_addresses(self: Rc<Self>, is_serving: impl Fn() -> bool) {
+        let env = self.platform.env();
+        while !self.pending.borrow().is_empty() {
+            env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
+            if !is_serving() {
+                return;
+            }
+            let pending: Vec<_> = self.pending.borrow().iter().map(|it| (it.protocol, it.address)).collect();
+            for (index, (protocol, address)) in pending.into_iter().enumerate().rev() {
+                if !self.platform.is_assigned(address) {
+                    continue;
+                }
+                if let Some(protocol) = protocol
+                    && let Err(cause) = self.listen(protocol, address).await
+                {
+                    self.pending.borrow_mut()[index].cause = cause;
+                    continue;
+                }
+                tracing::info!(%address, "configured address was assigned to an interface; now listening");
+                self.pending.borrow_mut().remove(index);
+            }
+        }
+    }
+
+    /// Gives all reactors the targets of `state`.
+    pub async fn update_targets(&self, state: &State) {
+        let mut offline = self.storage.offline_groups();
+        offline.extend(self.volumes.offline_groups(state));
+        let attached = state.targets().values().flat_map(|target| target.namespaces.values());
+        let open: BTreeMap<_, _> =
+            attached.filter_map(|id| Some((VolumeId(id.0), self.volumes.info(*id)?))).collect();
+        let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
+        let nvmeof =
+            Arc::new(nvmeof::targets(state, &open, &offline, open_to_all, &self.ports.borrow(), referrals));
+        let iscsi = Arc::new(iscsi::targets(state, &open, &offline, open_to_all, &self.portals.borrow()));
+        self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi)).await;
+    }
+
+    /// Gives all reactors the QoS limits of `state`.
+    pub async fn update_limits(&self, state: &State) {
+        let before = Arc::clone(&self.limits.borrow());
+        let (limits, rows) = qos::limits(state, &before, self.platform.env().now());
+        self.throttles.replace(rows);
+        if !qos::is_same(&before, &limits) {
+            let limits = Arc::new(limits);
+            self.limits.replace(Arc::clone(&limits));
+            self.reactors.run_on_all(move |reactor| reactor.volumes().set_limits(limits)).await;
+        }
+    }
+
+    /// Returns the addresses at which the NVMe/TCP target accepts I/O, and those of the iSCSI target.
+    pub fn listen_addresses(&self) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
+        (ports.iter().map(|port| port.listen).collect(), portals.iter().map(|portal| portal.listen).collect())
+    }
+
+    /// Returns the NVMe/TCP and the iSCSI addresses that discovery announces for `target`.
+    pub fn addresses_of(&self, target: &Target) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+        let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
+        (
+            announced(&target.listen, ports.iter().map(|port| (port.listen, port.advertise))),
+            announced(&target.listen, portals.iter().map(|portal| (portal.listen, portal.advertise))),
+        )
+    }
+
+    /// Returns a warning for each configured address at which the node does not listen yet.
+    pub fn warnings(&self) -> Vec<String> {
+        self.pending.borrow().iter().map(PendingAddress::warning).collect()
+    }
+}
+
+/// Returns the addresses to announce for a target that is restricted to `wanted`, or unrestricted if that is
+/// empty. `listeners` yields each bound address, and the address to advertise in its place.
+fn announced(
+    wanted: &BTreeSet<SocketAddr>,
+    listeners: impl Iterator<Item = (SocketAddr, Option<SocketAddr>)>,
+) -> Vec<SocketAddr> {
+    let of_listener = |(bound, advertise): (SocketAddr, Option<SocketAddr>)| {
+        let addresses: Vec<_> = addresses_on(wanted, bound).collect();
+        advertise.filter(|_| !addresses.is_empty()).map_or(addresses, |advertise| vec![advertise])
+    };
+    listeners.flat_map(of_listener).collect()
+}
+
+/// Returns the address to advertise for the listener at `index`: the entry of `advertise` with the same port,
+/// or else the one at the same index.
+fn advertised(advertise: &[SocketAddr], index: usize, listen: SocketAddr) -> Option<SocketAddr> {
+    let same_port = advertise.iter().find(|address| address.port() == listen.port());
+    same_port.or_else(|| advertise.get(index)).copied()
+}
+
+/// Returns the path state of a group: the configured one, unless the group is temporarily offline.
+fn path_state(configured: AnaState, is_offline: bool) -> AnaState {
+    match configured {
+        AnaState::Optimized | AnaState::NonOptimized if is_offline => AnaState::Inaccessible,
+        _ => configured,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advertised_addresses_replace_bound_ones() {
+        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
+        let (private, public) = (at("10.0.0.5:4420"), at("192.0.2.7:4420"));
+        let listeners = [(private, Some(at("203.0.113.9:4420"))), (public, None)];
+        assert_eq!(announced(&BTreeSet::new(), listeners.into_iter()), [at("203.0.113.9:4420"), public]);
+        assert_eq!(announced(&BTreeSet::from([public]), listeners.into_iter()), [public]);
+    }
+}

@@ -1,0 +1,115 @@
+//! Derives the NVMe/TCP target's configuration from the control state.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use ashlar_config::Nvmeof;
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::VolumeInfo;
+use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
+use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_state::{self as state, GroupId, State};
+
+// The controller manager hides namespaces beyond its limits, so the control state must never produce one.
+const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX <= NAMESPACES_MAX);
+const _: () = assert!(state::ANA_GROUP_ID_MAX <= ANA_GROUPS_MAX);
+
+/// Returns the targets of `state`. `volumes` has the open volumes, and `offline` the groups that are
+/// temporarily unavailable. With `open_to_all`, every target admits any host.
+pub(super) fn targets(
+    state: &State,
+    volumes: &BTreeMap<VolumeId, VolumeInfo>,
+    offline: &BTreeSet<GroupId>,
+    open_to_all: bool,
+    ports: &[Port],
+    referrals: &[SocketAddr],
+) -> Targets {
+    let subsystems = state.targets().values().map(|target| {
+        let namespaces = target.namespaces.iter().filter_map(|(&nsid, id)| {
+            let volume = *volumes.get(&VolumeId(id.0))?;
+            let group = state.volumes().get(id)?.group();
+            let ana_group = target.ana_group_id(state.groups().get(&group)?);
+            Some((nsid, Namespace { volume, ana_group }))
+        });
+        let groups = target.namespaces.values().filter_map(|id| {
+            let group = state.volumes().get(id)?.group();
+            let known = state.groups().get(&group)?;
+            let ana = super::path_state(target.ana_state(&group), offline.contains(&known.id));
+            Some((target.ana_group_id(known), ana_state(ana)))
+        });
+        let access = if open_to_all || target.access.any_host {
+            Access::AnyHost
+        } else {
+            let allowed = target.access.hosts.iter().filter_map(|name| state.hosts().get(name));
+            Access::Hosts(allowed.filter_map(|host| Some(host.nqn.as_ref()?.to_string())).collect())
+        };
+        let subsystem = Subsystem {
+            serial: target.serial.clone(),
+            volatile_cache: state.has_volatile_cache(target),
+            access,
+            listen: target.listen.clone(),
+            namespaces: namespaces.collect(),
+            ana_groups: groups.collect(),
+        };
+        (target.nqn.to_string(), subsystem)
+    });
+    Targets { subsystems: subsystems.collect(), ports: ports.to_vec(), referrals: referrals.to_vec() }
+}
+
+/// Returns the ports of a node that has bound `bound` for I/O. The controller manager serves volumes only at
+/// these ports, and discovery at every address.
+pub(super) fn ports(bound: &[SocketAddr], nvmeof: &Nvmeof) -> Vec<Port> {
+    let port = |(index, &listen): (usize, &SocketAddr)| Port {
+        id: index as u16 + 1,
+        listen,
+        advertise: super::advertised(&nvmeof.advertise, index, listen),
+    };
+    bound.iter().enumerate().map(port).collect()
+}
+
+fn ana_state(state: state::AnaState) -> AnaState {
+    match state {
+        state::AnaState::Optimized => AnaState::Optimized,
+        state::AnaState::NonOptimized => AnaState::NonOptimized,
+        state::AnaState::Inaccessible => AnaState::Inaccessible,
+        state::AnaState::PersistentLoss => AnaState::PersistentLoss,
+        state::AnaState::Change => AnaState::Change,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_env::units::BlockSize;
+    use serde_json::{from_value, json};
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn the_2100th_group_of_a_node_has_an_ana_group_id_that_hosts_accept() {
+        let apply = |state: &mut State, action| {
+            state.apply(&state::Command { time_ms: 0, action: from_value(action).unwrap() }).unwrap();
+        };
+        let (id, mut state) = (Uuid::max(), State::default());
+        let volume = json!({
+            "do": "create_volume", "id": id, "name": "v", "backing": { "type": "null" }, "size_bytes": 512,
+            "read_only": false,
+        });
+        apply(&mut state, volume);
+        let text = String::from_utf8(state.encode()).unwrap();
+        let text = text.replace("\"ana_group_id\":1", "\"ana_group_id\":2100");
+        let mut state = State::decode(text.as_bytes()).unwrap();
+        apply(
+            &mut state,
+            json!({ "do": "create_target", "id": id, "name": "t", "listen": [], "any_host": true }),
+        );
+        apply(&mut state, json!({ "do": "attach_volume", "target": "t", "volume": "v" }));
+
+        let null = ashlar_volume::Null::new(VolumeId(id), BlockSize::B512, 1).unwrap();
+        let volumes = BTreeMap::from([(VolumeId(id), ashlar_env::Volume::info(&null))]);
+        let view = targets(&state, &volumes, &BTreeSet::new(), false, &[], &[]);
+        let subsystem = view.subsystems.values().next().unwrap();
+        assert_eq!(subsystem.namespaces[&1].ana_group, ANA_GROUPS_MAX);
+        assert_eq!(subsystem.ana_groups, BTreeMap::from([(ANA_GROUPS_MAX, AnaState::Optimized)]));
+    }
+}

@@ -1,0 +1,37 @@
+//! The data plane of a node, assembled from the engine, the volumes and both targets.
+//!
+//! A [`Node`] is generic over its [`Platform`]: the `ashlar` binary supplies Linux, and the simulator supplies
+//! a model. It runs on the platform's control reactor, next to the control task, and implements the control
+//! plane's `DataPlane` interface. Host I/O runs on the data reactors and never passes through it.
+//!
+//! | Module | Runs on | Contents |
+//! |---|---|---|
+//! | `node` | control reactor | startup, shutdown, and the reaction to each change of the control state |
+//! | `disks` | control reactor | finding, identifying and opening disks |
+//! | `storage` | both | the pool of devices, and the lanes of log-structured volumes |
+//! | `volumes` | control reactor | opening, resizing and closing volumes of all kinds |
+//! | `exports` | control reactor | listen addresses, and the configuration of targets and QoS limits |
+//! | `reactor` | data reactors | the targets, the volume handles, and the queue of control messages |
+//!
+//! **Architecture invariant:** this crate reaches disks, sockets, clocks and other reactors only through
+//! `ashlar-env` and [`Platform`]. It has no threads and no process-wide state, so many nodes can share one
+//! simulation.
+
+mod counters;
+mod disks;
+mod exports;
+mod node;
+pub mod platform;
+mod reactor;
+mod report;
+mod settings;
+mod storage;
+mod volumes;
+
+pub use counters::{Counters, TargetCounters, ThrottleRow, ThrottleTable};
+pub use exports::{Addresses, CannotListen, Protocol};
+pub use node::Node;
+pub use platform::Platform;
+pub use reactor::Message;
+pub use settings::{Settings, TargetLimits};
+pub use storage::EngineCounters;

@@ -1,0 +1,362 @@
+//! The assembly of a node, its startup and shutdown, and its side of the interface to the control plane.
+
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::api::Phase;
+use ashlar_control::service::{ControlHandle, DataPlane, Live, LocalBoxFuture, Scope, Storage};
+use ashlar_env::counts::VolumeCounts;
+use ashlar_env::join::join;
+use ashlar_env::{Clock, Instant, Spawn};
+use ashlar_state::{Action, ApiError, Backing, Event, Reason, State, Volume, VolumeId};
+
+use crate::counters::Counters;
+use crate::disks::{self, Disks, Monitor};
+use crate::exports::{Addresses, CannotListen, Exports};
+use crate::platform::Platform;
+use crate::reactor::{Common, Reactor, Reactors};
+use crate::report;
+use crate::settings::Settings;
+use crate::storage::NodeStorage;
+use crate::volumes::Volumes;
+
+/// How long a shutdown waits for the commands that hosts have in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// The interval at which a shutdown checks for remaining connections.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The data plane of one node. It lives on the control reactor and holds no part of the I/O path; it sends
+/// messages to the data reactors, which do.
+pub struct Node<P: Platform> {
+    platform: Rc<P>,
+    settings: Rc<Settings>,
+    control: ControlHandle,
+    reactors: Reactors<P>,
+    disks: Rc<Disks<P>>,
+    storage: Rc<NodeStorage<P>>,
+    volumes: Rc<Volumes<P>>,
+    exports: Rc<Exports<P>>,
+    monitor: Rc<Monitor<P>>,
+    counters: Counters,
+    started: Instant,
+}
+
+impl<P: Platform> Node<P> {
+    /// Sets up the data reactors of `platform`. The node opens no disk and accepts no connection until
+    /// [`Self::start`].
+    pub async fn new(platform: P, settings: Settings, control: ControlHandle) -> Rc<Self> {
+        let (platform, settings) = (Rc::new(platform), Rc::new(settings));
+        let (reactors, inboxes) = Reactors::new(platform.reactors());
+        let disks = Disks::new(platform.clone());
+        let storage =
+            NodeStorage::new(platform.clone(), disks.clone(), reactors.clone(), control.clone(), &settings);
+        let volumes = Volumes::new(platform.clone(), reactors.clone(), disks.clone(), storage.clone());
+        let exports = Exports::new(
+            platform.clone(),
+            settings.clone(),
+            reactors.clone(),
+            storage.clone(),
+            volumes.clone(),
+        );
+        let monitor =
+            Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
+
+        let common = Common::new(&settings, control.clone(), &reactors);
+        for (id, inbox) in reactors.ids().zip(inboxes) {
+            let (common, engine) = (common.clone(), storage.engine_setup());
+            platform
+                .spawn_on(id, Box::new(move |env, mesh| Reactor::start(&env, &mesh, common, engine, inbox)));
+        }
+        let counters = Counters {
+            reactors: reactors.run_on_all(Reactor::counters).await.into_iter().rev().collect(),
+            engine: storage.counters(),
+            throttles: exports.throttles(),
+        };
+        let started = platform.env().now();
+        Rc::new(Self {
+            platform,
+            settings,
+            control,
+            reactors,
+            disks,
+            storage,
+            volumes,
+            exports,
+            monitor,
+            counters,
+            started,
+        })
+    }
+
+    /// Returns the node's counters.
+    #[must_use]
+    pub fn counters(&self) -> Counters {
+        self.counters.clone()
+    }
+
+    /// Opens the node's disks, recovers its groups, starts serving hosts, and sets the phase to ready. A device
+    /// or volume that cannot be opened becomes a fault, and the others are served.
+    ///
+    /// The control task must be running, because recovery may have to persist metadata.
+    ///
+    /// # Errors
+    /// A target cannot listen at a configured address.
+    pub async fn start(&self) -> Result<Addresses, CannotListen> {
+        let (state, rejected) = self.monitor.locate_all(&self.control.state()).await;
+        for (id, cause) in &rejected {
+            if let Some(device) = state.devices().get(id) {
+                tracing::error!(path = device.path, "cannot open device: {cause}");
+                self.storage.skip_device(*id, cause.clone());
+            }
+        }
+        self.storage.start(&state, self.settings.drop_newer).await;
+        for volume in state.local_volumes() {
+            match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
+                Some(cause) => {
+                    tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
+                    self.volumes.mark_offline(volume, cause.clone());
+                }
+                None => self.open_volume(&state, volume).await,
+            }
+        }
+        let addresses = self.exports.start(&state).await?;
+        self.monitor.finish_startup().await;
+        self.control.set_phase(Phase::Ready);
+
+        let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
+        env.spawn(async move { monitor.run().await });
+        env.spawn(self.volumes.clone().watch_images(control.clone()));
+        env.spawn(self.exports.clone().watch_addresses(move || control.phase() == Phase::Ready));
+        Ok(addresses)
+    }
+
+    /// Closes all host connections once their commands have completed, waiting at most 8 s, and then makes all
+    /// volumes durable and closes the engine. The control task must still be running.
+    pub async fn stop(&self) {
+        self.control.set_phase(Phase::Draining);
+        let env = self.platform.env();
+        let deadline = env.now().plus(DRAIN_TIMEOUT);
+        self.reactors.run_on_all(Reactor::drain).await;
+        while self.reactors.run_on_all(Reactor::connections).await.iter().any(|count| *count > 0)
+            && env.now() < deadline
+        {
+            env.sleep_until(env.now().plus(DRAIN_POLL_INTERVAL)).await;
+        }
+        let flush = |id| self.reactors.call(id, |reactor| async move { reactor.volumes().flush().await });
+        join(self.reactors.ids().map(flush)).await;
+        self.storage.stop().await;
+    }
+
+    async fn open_volume(&self, state: &State, volume: &Volume) {
+        if let Err(cause) = self.volumes.open(state, volume).await {
+            tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
+        }
+    }
+
+    /// Implements [`DataPlane::prepare`].
+    async fn prepare_action(&self, state: &State, action: &mut Action) -> Result<(), Reason> {
+        match action {
+            Action::AddDevice(_) => self.platform.check_disk_count(state.disks().count())?,
+            Action::CreateVolume(new) if matches!(new.backing, Backing::Image { .. }) => {
+                self.platform.check_disk_count(state.disks().count())?;
+            }
+            Action::CreateVolume(new) => self.storage.check_lane_limit(state, new).await?,
+            _ => {}
+        }
+        disks::admit(&self.disks, &self.storage, state, action).await?;
+        match action {
+            Action::CreateVolume(new) => self.volumes.prepare(new).await?,
+            Action::ResizeVolume { volume, size_bytes, .. } => {
+                if let Some(volume) = state.volume(volume).filter(|volume| *size_bytes > volume.size_bytes) {
+                    self.volumes.grow(state, volume, *size_bytes).await?;
+                }
+            }
+            Action::LoseVolume { volume, failure } => *failure = self.volumes.lose_image(*volume).await,
+            Action::ReopenVolume { volume } => {
+                self.volumes.reopen_image(state, &state.volumes()[volume]).await?
+            }
+            Action::FinishOperation { operation, failure: failure @ None } => {
+                *failure = self.storage.drain_failure(state, *operation).await;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Implements [`DataPlane::changed`].
+    async fn reconcile(&self, state: &State, events: &[Event]) {
+        for event in events {
+            match event {
+                Event::VolumeCreated { volume } => {
+                    if let Some(volume) = local_volume(state, *volume) {
+                        self.open_volume(state, volume).await;
+                    }
+                }
+                Event::DeviceReopened { .. } => {
+                    for volume in state.log_volumes().filter(|volume| self.volumes.info(volume.id).is_none())
+                    {
+                        self.open_volume(state, volume).await;
+                    }
+                }
+                // The engine has restored the snapshot's sizes, but hosts do not see them yet.
+                Event::SnapshotRestored { volumes, .. } => {
+                    for volume in volumes.iter().filter_map(|id| local_volume(state, *id)) {
+                        if let Err(cause) = self.volumes.resize(volume.id, volume.size_bytes).await {
+                            tracing::error!(volume = %volume.name, "cannot resize a restored volume: {cause}");
+                        }
+                    }
+                }
+                Event::VolumeResized { volume, size_bytes, .. } if local_volume(state, *volume).is_some() => {
+                    if let Err(cause) = self.volumes.resize(*volume, *size_bytes).await {
+                        tracing::error!(%volume, "cannot apply the new volume size: {cause}");
+                    }
+                }
+                _ => {}
+            }
+        }
+        if events.iter().any(|event| affects_limits(state, event)) {
+            self.exports.update_limits(state).await;
+        }
+        if events.iter().any(|event| affects_targets(state, event)) {
+            self.exports.update_targets(state).await;
+        }
+        for event in events {
+            if let Event::VolumeDeleted { volume, .. } = event {
+                self.volumes.close(volume.id).await;
+            }
+        }
+    }
+
+    /// Implements [`DataPlane::live`].
+    async fn report(&self, state: &Arc<State>, scope: &Scope) -> Live {
+        let (nvme_listen, iscsi_listen) = self.exports.listen_addresses();
+        let mut live = Live {
+            uptime_ms: self.platform.env().now().since(self.started).as_millis() as u64,
+            reactors: self.reactors.count().into(),
+            reduced_limits: self.settings.reduced_limits.clone(),
+            storage: self.storage.report_of(scope).await,
+            open_to_all: self.settings.open_to_all,
+            nvme_listen,
+            iscsi_listen,
+            faults: self.volumes.faults(),
+            warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
+            ..Live::default()
+        };
+        let open = match scope {
+            Scope::All => {
+                live.warnings.extend(self.storage.warnings(state).await);
+                self.volumes.open_ids()
+            }
+            Scope::Objects { volumes, .. } => {
+                volumes.iter().copied().filter(|id| self.volumes.info(*id).is_some()).collect()
+            }
+        };
+        live.io = open.into_iter().map(|id| (id, VolumeCounts::default())).collect();
+
+        for target in state.targets().values() {
+            let entry = live.targets.entry(target.name.clone()).or_default();
+            (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.addresses_of(target);
+            if entry.nvme_addresses.is_empty()
+                && entry.iscsi_addresses.is_empty()
+                && !live.nvme_listen.is_empty()
+            {
+                let name = &target.name;
+                live.warnings.push(format!(
+                    "target {name} is unreachable: this node listens on none of its addresses"
+                ));
+            }
+        }
+
+        let reports = join(self.reactors.ids().map(|id| self.reactors.run(id, Reactor::report))).await;
+        let (mut nvme_connections, mut iscsi_connections) = (0, 0);
+        for (id, report) in self.reactors.ids().zip(reports) {
+            let Ok(report) = report else { continue };
+            nvme_connections += report.nvme_connections;
+            iscsi_connections += report.iscsi_connections;
+            report::add_reactor(&mut live, state, id, self.platform.load(id), &report);
+        }
+        live.warnings.extend(self.settings.targets.warnings(nvme_connections, iscsi_connections));
+        live
+    }
+}
+
+impl<P: Platform> DataPlane for Node<P> {
+    fn prepare<'a>(
+        &'a self,
+        state: &'a Arc<State>,
+        action: &'a mut Action,
+    ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let request = action.describe();
+            self.prepare_action(state, action).await.map_err(|reason| reason.into_error(request))
+        })
+    }
+
+    fn abandoned<'a>(&'a self, state: &'a Arc<State>, action: &'a Action) -> LocalBoxFuture<'a, ()> {
+        tracing::warn!(action = action.describe(), "change was prepared but not committed; rolling back");
+        Box::pin(async move {
+            self.volumes.discard_prepared();
+            if let Action::ResizeVolume { volume, .. } = action
+                && let Some(volume) = state.volume(volume)
+            {
+                self.volumes.cancel_growth(volume).await;
+            }
+        })
+    }
+
+    fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.reconcile(state, events))
+    }
+
+    fn storage(&self) -> &dyn Storage {
+        &*self.storage
+    }
+
+    fn live<'a>(&'a self, state: &'a Arc<State>, scope: &'a Scope) -> LocalBoxFuture<'a, Live> {
+        Box::pin(self.report(state, scope))
+    }
+}
+
+/// Returns a volume if this node serves it.
+fn local_volume(state: &State, id: VolumeId) -> Option<&Volume> {
+    state.volumes().get(&id).filter(|volume| state.is_local(volume))
+}
+
+/// Returns false if `event` cannot change the QoS limits, or the names under which their metrics appear.
+fn affects_limits(state: &State, event: &Event) -> bool {
+    match event {
+        Event::VolumeCreated { volume } | Event::VolumeRenamed { volume, .. } => {
+            state.volumes().get(volume).is_some_and(|volume| !volume.limits.is_none())
+        }
+        Event::VolumeDeleted { volume, .. } => !volume.limits.is_none(),
+        Event::VolumeLimitsChanged { .. }
+        | Event::HostLimitsChanged { .. }
+        | Event::HostCreated { .. }
+        | Event::HostChanged { .. }
+        | Event::HostDeleted { .. } => true,
+        _ => false,
+    }
+}
+
+/// Returns false if `event` cannot change what hosts see. Rebuilding the targets' configuration takes time in
+/// proportion to the number of attached volumes.
+fn affects_targets(state: &State, event: &Event) -> bool {
+    match event {
+        Event::VolumeResized { volume, .. } | Event::VolumeRenamed { volume, .. } => {
+            !state.attachments(*volume).is_empty()
+        }
+        Event::VolumeCreated { .. }
+        | Event::VolumeDeleted { .. }
+        | Event::VolumeLimitsChanged { .. }
+        | Event::HostLimitsChanged { .. }
+        | Event::SnapshotCreated { .. }
+        | Event::SnapshotDeleted { .. }
+        | Event::GroupPolicyChanged { .. }
+        | Event::LaneUpdated { .. }
+        | Event::ReservationSaved { .. }
+        | Event::DiskLocated { .. } => false,
+        _ => true,
+    }
+}

@@ -1,0 +1,68 @@
+//! The interface between a node and the machine that it runs on.
+
+mod disks;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use ashlar_env::{Mesh, Net, ReactorId};
+use ashlar_state::Reason;
+
+pub use self::disks::*;
+use crate::reactor::Message;
+
+/// The message type of the mesh between the data reactors of platform `P`.
+pub type MeshMessage<P> = Message<<<P as DiskAccess>::Env as Net>::Accepted>;
+
+/// A function that runs once on a data reactor, with its environment and its end of the mesh.
+pub type ReactorSetup<P> = Box<dyn FnOnce(<P as DiskAccess>::Env, <P as Platform>::Mesh) + Send>;
+
+/// A machine with reactors, disks and network addresses: Linux, or a simulated node.
+///
+/// The value lives on the control reactor, which is separate from the data reactors and not part of their
+/// mesh.
+pub trait Platform: DiskAccess + Sized + 'static {
+    /// A data reactor's end of the links to the other data reactors.
+    type Mesh: Mesh<MeshMessage<Self>>;
+
+    /// Returns the environment of the control reactor.
+    fn env(&self) -> &Self::Env;
+
+    /// Returns the number of data reactors, at least 1.
+    fn reactors(&self) -> u16;
+
+    /// Runs `setup` on a data reactor. The node calls this once per reactor.
+    fn spawn_on(&self, reactor: ReactorId, setup: ReactorSetup<Self>);
+
+    /// Returns how a data reactor has spent its time since it started.
+    fn load(&self, reactor: ReactorId) -> ReactorLoad;
+
+    /// Creates a disk of `size_bytes` in memory, on the data reactor of `env`.
+    fn memory_disk(env: &Self::Env, size_bytes: u64) -> Self::Disk;
+
+    /// Returns false if no network interface has the IP address of `address`.
+    fn is_assigned(&self, address: SocketAddr) -> bool;
+
+    /// Checks that one more device or image can be opened while `disks` are in use.
+    ///
+    /// # Errors
+    /// The resource limit that forbids it.
+    fn check_disk_count(&self, disks: usize) -> Result<(), Reason>;
+
+    /// Checks that a memory volume of `size_bytes` can be filled while others take `used_bytes`.
+    ///
+    /// # Errors
+    /// The resource limit that forbids it.
+    fn check_memory_volume(&self, size_bytes: u64, used_bytes: u64) -> Result<(), Reason>;
+}
+
+/// How a reactor has spent its time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ReactorLoad {
+    /// Time spent running tasks.
+    pub busy: Duration,
+    /// Time spent polling for work.
+    pub polling: Duration,
+    /// Time spent asleep.
+    pub asleep: Duration,
+}

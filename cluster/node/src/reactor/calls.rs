@@ -1,0 +1,199 @@
+//! Control messages to the data reactors.
+//!
+//! Each reactor has a queue of closures and a task that runs them in order. A closure receives the reactor's
+//! state, which is reachable in no other way.
+
+use std::future::{Future, poll_fn};
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
+
+use ashlar_env::spawn::yield_now;
+use ashlar_env::{ReactorId, Spawn};
+use ashlar_state::{ApiErrorKind, Reason};
+use atomic_waker::AtomicWaker;
+use crossbeam_channel::{Receiver, Sender};
+use event_listener::Event;
+use futures_channel::oneshot;
+
+use super::Reactor;
+use crate::platform::Platform;
+
+/// The queue length at which a call waits before it is sent.
+const CALLS_MAX: usize = 1024;
+
+/// The queue length at which a notification is dropped. Only a hung reactor reaches it.
+const NOTIFICATIONS_MAX: usize = 1 << 16;
+
+/// The number of jobs that a reactor starts before it lets I/O run.
+const BATCH_MAX: usize = 16;
+
+type Job<P> = Box<dyn FnOnce(Rc<Reactor<P>>) + Send>;
+
+/// The reactor stopped before it replied, because the node is shutting down.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the reactor has stopped")]
+pub(crate) struct Stopped;
+
+impl From<Stopped> for Reason {
+    fn from(stopped: Stopped) -> Self {
+        Self::new(ApiErrorKind::Unavailable, stopped.to_string())
+    }
+}
+
+impl From<Stopped> for String {
+    fn from(stopped: Stopped) -> Self {
+        stopped.to_string()
+    }
+}
+
+/// The wakeups of one queue.
+#[derive(Default)]
+struct Signals {
+    receiver: AtomicWaker,
+    has_space: Event,
+    is_closed: AtomicBool,
+}
+
+/// A handle to all data reactors of a node, for use on any reactor. Clones are cheap.
+pub(crate) struct Reactors<P: Platform> {
+    queues: Arc<[(Sender<Job<P>>, Arc<Signals>)]>,
+}
+
+impl<P: Platform> Clone for Reactors<P> {
+    fn clone(&self) -> Self {
+        Self { queues: Arc::clone(&self.queues) }
+    }
+}
+
+impl<P: Platform> Reactors<P> {
+    /// Creates the queues of `count` reactors, and returns their receiving ends in reactor order.
+    pub fn new(count: u16) -> (Self, Vec<Inbox<P>>) {
+        let queue = |_| {
+            // Unbounded only in that it allocates on demand: both kinds of sender check its length.
+            let (sender, jobs) = crossbeam_channel::unbounded();
+            let signals = Arc::<Signals>::default();
+            ((sender, Arc::clone(&signals)), Inbox { jobs, signals })
+        };
+        let (queues, inboxes): (Vec<_>, _) = (0..count).map(queue).unzip();
+        (Self { queues: queues.into() }, inboxes)
+    }
+
+    /// Returns the number of data reactors.
+    pub fn count(&self) -> u16 {
+        self.queues.len() as u16
+    }
+
+    /// Returns the ids of the data reactors in ascending order.
+    pub fn ids(&self) -> impl DoubleEndedIterator<Item = ReactorId> + use<P> {
+        (0..self.count()).map(ReactorId)
+    }
+
+    /// Runs `task` on reactor `id` and returns its output.
+    ///
+    /// The call is sent on the first poll, or as soon as the queue has space. From then on it runs to
+    /// completion even if the returned future is dropped.
+    pub fn call<T, F, C>(
+        &self,
+        id: ReactorId,
+        task: C,
+    ) -> impl Future<Output = Result<T, Stopped>> + use<P, T, F, C>
+    where
+        T: Send + 'static,
+        F: Future<Output = T> + 'static,
+        C: FnOnce(Rc<Reactor<P>>) -> F + Send + 'static,
+    {
+        let (reply, output) = oneshot::channel();
+        let job: Job<P> = Box::new(move |reactor| {
+            let env = reactor.env().clone();
+            let task = task(reactor);
+            // Calls are rare but have many types. Boxing them avoids compiling the executor for each.
+            let task: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
+                let _ = reply.send(task.await);
+            });
+            env.spawn(task);
+        });
+        let sent = self.clone().send(id, job);
+        async move {
+            sent.await;
+            output.await.map_err(|_| Stopped)
+        }
+    }
+
+    /// Runs the synchronous `task` on reactor `id` and returns its output. See [`Self::call`].
+    pub async fn run<T: Send + 'static>(
+        &self,
+        id: ReactorId,
+        task: impl FnOnce(&Reactor<P>) -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        let (reply, output) = oneshot::channel();
+        self.clone().send(id, Box::new(move |reactor| drop(reply.send(task(&reactor))))).await;
+        output.await.map_err(|_| Stopped)
+    }
+
+    /// Runs the synchronous `task` on each reactor in turn, and returns the outputs of those that are still
+    /// running. Reactor 0 is last, because it announces changes to hosts.
+    pub async fn run_on_all<T: Send + 'static>(
+        &self,
+        task: impl FnOnce(&Reactor<P>) -> T + Clone + Send + 'static,
+    ) -> Vec<T> {
+        let mut outputs = Vec::new();
+        for id in self.ids().rev() {
+            outputs.extend(self.run(id, task.clone()).await);
+        }
+        outputs
+    }
+
+    /// Queues `task` for reactor `id` without waiting. Returns false if the reactor is hung or has stopped.
+    pub fn notify(&self, id: ReactorId, task: impl FnOnce(Rc<Reactor<P>>) + Send + 'static) -> bool {
+        let (sender, signals) = &self.queues[usize::from(id.0)];
+        let is_sent = sender.len() < NOTIFICATIONS_MAX && sender.send(Box::new(task)).is_ok();
+        signals.receiver.wake();
+        is_sent
+    }
+
+    /// Queues `job` once there is space. Drops it if the reactor has stopped.
+    async fn send(self, id: ReactorId, job: Job<P>) {
+        let (sender, signals) = &self.queues[usize::from(id.0)];
+        let is_full = || sender.len() >= CALLS_MAX && !signals.is_closed.load(Ordering::SeqCst);
+        while is_full() {
+            let has_space = signals.has_space.listen();
+            if is_full() {
+                has_space.await;
+            }
+        }
+        let _ = sender.send(job);
+        signals.receiver.wake();
+    }
+}
+
+/// The receiving end of a reactor's queue. Dropping it fails all queued and future calls.
+pub(crate) struct Inbox<P: Platform> {
+    jobs: Receiver<Job<P>>,
+    signals: Arc<Signals>,
+}
+
+impl<P: Platform> Inbox<P> {
+    /// Runs jobs for as long as the reactor runs.
+    pub async fn run(self, reactor: Rc<Reactor<P>>) {
+        loop {
+            poll_fn(|cx| {
+                self.signals.receiver.register(cx.waker());
+                if self.jobs.is_empty() { Poll::Pending } else { Poll::Ready(()) }
+            })
+            .await;
+            self.jobs.try_iter().take(BATCH_MAX).for_each(|job| job(Rc::clone(&reactor)));
+            self.signals.has_space.notify(usize::MAX);
+            yield_now().await;
+        }
+    }
+}
+
+impl<P: Platform> Drop for Inbox<P> {
+    fn drop(&mut self) {
+        self.signals.is_closed.store(true, Ordering::SeqCst);
+        self.signals.has_space.notify(usize::MAX);
+    }
+}

@@ -1,0 +1,246 @@
+//! The state of one data reactor: its share of both targets, its volume handles, and its part of the engine.
+
+mod calls;
+pub(crate) mod disk;
+mod message;
+mod port_groups;
+mod rejection_log;
+mod reservations;
+mod volume_table;
+
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_env::counts::VolumeCounts;
+use ashlar_env::time_slice::TimeSlicer;
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::VolumeInfo;
+use ashlar_env::{Clock, Instant, Mesh, ReactorId, Spawn};
+use ashlar_iscsi::scsi::Shared;
+use ashlar_iscsi::scsi::space::Space;
+use ashlar_iscsi::server::SessionReport;
+use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
+use ashlar_volume::Watcher;
+use ashlar_volume::remote;
+use ashlar_volume::striped::FifoMutex;
+
+pub(crate) use self::calls::{Inbox, Reactors, Stopped};
+pub(crate) use self::disk::{LogDisk, NodeDisk};
+pub use self::message::Message;
+use self::port_groups::PortGroupChanges;
+use self::rejection_log::RejectionLog;
+use self::volume_table::ExportedVolume;
+pub(crate) use self::volume_table::{Part, VolumeSpec, VolumeTable};
+use crate::counters::TargetCounters;
+use crate::exports::Protocol;
+use crate::platform::{DiskAccess, MeshMessage, Platform};
+use crate::settings::{Settings, TargetLimits};
+use crate::storage::{Engine, EngineSetup};
+
+/// The reactor that accepts connections and runs the NVMe controller manager and the iSCSI session registry.
+pub(crate) const MANAGER_REACTOR: ReactorId = ReactorId(0);
+
+/// The bit that distinguishes iSCSI session numbers from those of NVMe.
+const ISCSI_SESSION_BIT: u64 = 1 << 62;
+
+type NvmeServer<P> = ashlar_nvmeof::server::Server<
+    <P as DiskAccess>::Env,
+    ExportedVolume<P>,
+    MeshMessage<P>,
+    <P as Platform>::Mesh,
+>;
+type IscsiServer<P> = ashlar_iscsi::server::Server<
+    <P as DiskAccess>::Env,
+    ExportedVolume<P>,
+    MeshMessage<P>,
+    <P as Platform>::Mesh,
+>;
+
+/// The parameters and the shared state with which every data reactor of a node starts.
+#[derive(Clone)]
+pub(crate) struct Common {
+    limits: TargetLimits,
+    first_session: u64,
+    control: ControlHandle,
+    scsi: Arc<Shared>,
+    cross_stripe_lock: FifoMutex,
+    rejection_log: RejectionLog,
+}
+
+impl Common {
+    pub fn new<P: Platform>(settings: &Settings, control: ControlHandle, reactors: &Reactors<P>) -> Self {
+        let scsi = Arc::<Shared>::default();
+        let reactors = reactors.clone();
+        // Hosts of both protocols learn of a reservation change, whichever protocol made it.
+        scsi.set_notice_forwarder(move |notices| {
+            let notices = notices.to_vec();
+            if !reactors.notify(MANAGER_REACTOR, move |reactor| reactor.nvme.notify(&notices)) {
+                tracing::warn!(
+                    "cannot notify NVMe hosts of a reservation change: reactor 0 does not respond"
+                );
+            }
+        });
+        Self {
+            limits: settings.targets.clone(),
+            first_session: settings.first_session,
+            control,
+            scsi,
+            cross_stripe_lock: FifoMutex::default(),
+            rejection_log: RejectionLog::default(),
+        }
+    }
+}
+
+/// One data reactor's part of the node. Other reactors reach it through [`Reactors`].
+pub(crate) struct Reactor<P: Platform> {
+    env: P::Env,
+    nvme: NvmeServer<P>,
+    iscsi: IscsiServer<P>,
+    scsi: Arc<Shared>,
+    volumes: VolumeTable<P>,
+    engine: Rc<Engine<P>>,
+}
+
+impl<P: Platform> Reactor<P> {
+    /// Sets up the current reactor, and spawns the tasks that receive its messages and calls.
+    pub fn start(env: &P::Env, mesh: &P::Mesh, common: Common, engine: EngineSetup<P>, inbox: Inbox<P>) {
+        let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log } = common;
+        let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
+            limits: limits.nvmeof.clone(),
+            cntlid_min: 1,
+            cntlid_max: 0xFFEF,
+            model: "Ashlar".into(),
+            firmware: env!("CARGO_PKG_VERSION").into(),
+            first_session,
+        });
+        let time_slicer = TimeSlicer::default();
+
+        let nvme = NvmeServer::<P>::new(env.clone(), mesh.clone(), limits.nvmeof, MANAGER_REACTOR, manager);
+        nvme.set_time_slicer(&time_slicer);
+        nvme.on_rejection(rejection_log.callback(env.clone(), Protocol::Nvme));
+        let scsi_hosts = Arc::clone(&scsi);
+        nvme.set_notice_forwarder(move |notices| scsi_hosts.notify(notices));
+
+        let iscsi = IscsiServer::<P>::new(
+            env.clone(),
+            mesh.clone(),
+            limits.iscsi,
+            MANAGER_REACTOR,
+            Arc::clone(&scsi),
+            first_session | ISCSI_SESSION_BIT,
+        );
+        iscsi.set_time_slicer(&time_slicer);
+        iscsi.on_rejection(rejection_log.callback(env.clone(), Protocol::Iscsi));
+        let changes = Rc::new(PortGroupChanges::new(env.clone(), control.clone()));
+        iscsi.on_change_group(Rc::new(move |target, group, state| {
+            let (changes, target) = (Rc::clone(&changes), target.to_owned());
+            Box::pin(async move { changes.submit(target, group, state).await })
+        }));
+
+        let watcher = Watcher::new(scsi.tokens.watch(), env.clone());
+        let volumes = VolumeTable::new(env, mesh, control, watcher, cross_stripe_lock);
+        let engine = Engine::new(env, mesh, engine);
+        let reactor = Rc::new(Self { env: env.clone(), nvme, iscsi, scsi, volumes, engine });
+
+        let receiver = Rc::clone(&reactor);
+        env.spawn(reactor.volumes.exchange().run(move |event| match event {
+            remote::Event::Other(_, Message::Nvme(message)) => receiver.nvme.deliver(message),
+            remote::Event::Other(_, Message::Iscsi(message)) => receiver.iscsi.deliver(message),
+            remote::Event::Other(from, Message::Store(message)) => receiver.engine.receive(from, message),
+            _ => {}
+        }));
+        env.spawn(inbox.run(reactor));
+    }
+
+    pub fn env(&self) -> &P::Env {
+        &self.env
+    }
+
+    pub fn engine(&self) -> &Rc<Engine<P>> {
+        &self.engine
+    }
+
+    pub fn volumes(&self) -> &VolumeTable<P> {
+        &self.volumes
+    }
+
+    pub fn counters(&self) -> TargetCounters {
+        TargetCounters { nvme: self.nvme.stats(), iscsi: self.iscsi.stats() }
+    }
+
+    /// Opens a log-structured volume, or one part of it, whose lane runs on this reactor.
+    pub fn open_log(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
+        self.volumes.open(spec, disk)
+    }
+
+    /// Closes a volume. Operations in flight complete normally.
+    pub fn close(&self, volume: VolumeId) {
+        self.volumes.remove(volume);
+        self.nvme.forget_volume(volume);
+        self.iscsi.forget_volume(volume);
+    }
+
+    /// Applies a new configuration to both targets.
+    pub fn set_targets(
+        &self,
+        nvmeof: &Arc<ashlar_nvmeof::view::Targets>,
+        iscsi: &Arc<ashlar_iscsi::view::Targets>,
+    ) {
+        let namespaces = nvmeof.subsystems.values().flat_map(|subsystem| subsystem.namespaces.values());
+        self.volumes.set_attached(namespaces.map(|namespace| namespace.volume.id).collect());
+        self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));
+        self.iscsi.set_targets(iscsi, |id| self.volumes.exported(id));
+    }
+
+    /// Accepts connections at `address`. Returns the bound address, which has a port even if `address` has
+    /// none.
+    pub fn listen(&self, protocol: Protocol, address: SocketAddr) -> Result<SocketAddr, String> {
+        let bound = match protocol {
+            Protocol::Nvme => self.nvme.listen(address),
+            Protocol::Iscsi => self.iscsi.listen(address),
+        };
+        bound.map_err(|error| error.to_string())
+    }
+
+    /// Lifts all QoS limits, and closes each connection once its commands have completed.
+    pub fn drain(&self) {
+        self.volumes.set_limits(Arc::default());
+        self.nvme.drain();
+        self.iscsi.drain();
+    }
+
+    /// Sets the free space that thin volumes share. iSCSI hosts are notified when it becomes low.
+    pub fn set_space(&self, space: Space) {
+        self.scsi.set_space(space);
+    }
+
+    /// Returns the number of connections of both protocols.
+    pub fn connections(&self) -> usize {
+        self.nvme.connections() + self.iscsi.connections()
+    }
+
+    pub fn report(&self) -> ReactorReport {
+        ReactorReport {
+            now: self.env.now(),
+            nvme_connections: self.nvme.connections(),
+            iscsi_connections: self.iscsi.connections(),
+            controllers: self.nvme.controllers(),
+            sessions: self.iscsi.sessions(),
+            volumes: [self.nvme.volume_counts(), self.iscsi.volume_counts()].concat(),
+        }
+    }
+}
+
+/// The connections and I/O counts of one reactor.
+pub(crate) struct ReactorReport {
+    /// The reactor's time, to which the start times of controllers and sessions refer.
+    pub now: Instant,
+    pub nvme_connections: usize,
+    pub iscsi_connections: usize,
+    pub controllers: Vec<ControllerReport>,
+    pub sessions: Vec<SessionReport>,
+    /// The I/O counts of volumes, with one entry per volume and protocol.
+    pub volumes: Vec<(VolumeId, VolumeCounts)>,
+}

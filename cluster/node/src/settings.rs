@@ -1,0 +1,83 @@
+//! The parameters with which a node runs.
+
+use ashlar_config::Config;
+use ashlar_engine::lane::LaneConfig;
+
+/// The configuration of a node, after the platform has fitted it to the machine.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// The configuration file. `targets` and `lanes` take precedence over its limits.
+    pub config: Config,
+    /// True if the node runs without a configuration file. Its device file may then be created smaller than
+    /// configured.
+    pub embedded: bool,
+    /// True if every target admits any host, regardless of the control state. This is never persisted,
+    /// because the next run may be reachable from other machines.
+    pub open_to_all: bool,
+    /// True to delete data that is newer than a control state restored from a backup.
+    pub drop_newer: bool,
+    /// The first session number. It must exceed all session numbers of this node's earlier runs, and be less
+    /// than 2^62.
+    pub first_session: u64,
+    /// The limits of both targets.
+    pub targets: TargetLimits,
+    /// The engine's memory limits and checkpoint interval.
+    pub lanes: LaneConfig,
+    /// The slot size of newly formatted devices, in bytes. The simulator lowers it to reach compaction sooner.
+    pub slot_bytes: u32,
+    /// One sentence for each setting that the platform has lowered, for `ashlar status`.
+    pub reduced_limits: Vec<String>,
+}
+
+/// The connection and queue limits of both targets.
+#[derive(Clone, Debug)]
+pub struct TargetLimits {
+    /// The limits of the NVMe/TCP target.
+    pub nvmeof: ashlar_nvmeof::limits::Limits,
+    /// The limits of the iSCSI target.
+    pub iscsi: ashlar_iscsi::limits::Limits,
+}
+
+impl TargetLimits {
+    /// Returns the limits that `config` asks for.
+    #[must_use]
+    pub fn of(config: &Config) -> Self {
+        let (nvmeof, iscsi) = (&config.nvmeof.limits, &config.iscsi.limits);
+        Self {
+            nvmeof: ashlar_nvmeof::limits::Limits {
+                max_transfer_bytes: u32::try_from(nvmeof.max_transfer.get()).unwrap_or(u32::MAX),
+                io_queue_entries_max: nvmeof.queue_depth,
+                io_queues_max: nvmeof.io_queues,
+                controllers_max: nvmeof.max_controllers,
+                connections_max: nvmeof.max_connections,
+                connections_per_host_max: nvmeof.max_connections_per_host,
+                unauthenticated_per_address_max: nvmeof.max_handshakes_per_address,
+                handshake_timeout: nvmeof.handshake_timeout,
+            },
+            iscsi: ashlar_iscsi::limits::Limits {
+                connections_max: iscsi.max_connections,
+                unauthenticated_per_address_max: iscsi.max_logins_per_address,
+                sessions_max: iscsi.max_sessions.into(),
+                sessions_per_initiator_max: iscsi.max_sessions_per_host.into(),
+                queue_depth: iscsi.queue_depth,
+                login_timeout: iscsi.login_timeout,
+                ..ashlar_iscsi::limits::Limits::default()
+            },
+        }
+    }
+
+    /// Returns a warning for each target that uses 90 % of its connection limit or more.
+    pub(crate) fn warnings(&self, nvme: usize, iscsi: usize) -> impl Iterator<Item = String> {
+        let targets = [
+            ("NVMe/TCP", "nvmeof", nvme as u64, self.nvmeof.connections_max),
+            ("iSCSI", "iscsi", iscsi as u64, self.iscsi.connections_max),
+        ];
+        let nearly_full = targets.into_iter().filter(|(.., used, most)| used * 10 >= u64::from(*most) * 9);
+        nearly_full.map(|(protocol, table, used, most)| {
+            format!(
+                "{protocol} uses {used} of at most {most} connections; connections beyond the limit are \
+                 refused. Raise {table}.limits.max_connections, or the system limit that reduced it"
+            )
+        })
+    }
+}

@@ -1,0 +1,146 @@
+//! The coordinator of the engine's logs. It persists their decisions in the control state, where recovery
+//! finds them regardless of which devices are missing.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ashlar_control::api::Phase;
+use ashlar_control::service::{ControlHandle, LocalBoxFuture};
+use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
+use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
+use ashlar_engine::segment::ReplicaSet;
+use ashlar_env::Env;
+use ashlar_state::{Action, GroupId, LaneRecord, LaneSeal, LaneUpdate};
+
+use crate::storage::error::is_transient;
+
+/// Interval between attempts to write the control state, whose disk may be full for a while.
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Time after which a commit fails. Host writes to the lane wait until then.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the
+/// coordinators on all reactors read it.
+#[derive(Clone)]
+pub(in crate::storage) struct SharedInventory(Arc<Mutex<Inventory>>);
+
+impl Default for SharedInventory {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Inventory::Partial)))
+    }
+}
+
+impl SharedInventory {
+    pub fn set(&self, inventory: Inventory) {
+        *self.0.lock().expect("no panic while held") = inventory;
+    }
+
+    fn get(&self) -> Inventory {
+        *self.0.lock().expect("no panic while held")
+    }
+}
+
+type Commit = LocalBoxFuture<'static, Result<(), CommitError>>;
+
+/// A coordinator whose decisions take effect once they are durable in the control state.
+pub(super) struct ControlCoordinator<E> {
+    env: E,
+    control: ControlHandle,
+    inventory: SharedInventory,
+}
+
+impl<E: Env> ControlCoordinator<E> {
+    pub fn new(env: E, control: ControlHandle, inventory: SharedInventory) -> Self {
+        Self { env, control, inventory }
+    }
+
+    fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
+        self.control.state().lanes().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
+    }
+
+    fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
+        let (env, control) = (self.env.clone(), self.control.clone());
+        let deadline = env.now().plus(COMMIT_TIMEOUT);
+        let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
+        Box::pin(async move {
+            loop {
+                let Err(error) = control.submit(action.clone()).await else { return Ok(()) };
+                let should_retry = match control.phase() {
+                    Phase::Ready => true,
+                    // Waiting would delay all volumes. The device monitor opens the lane after startup.
+                    Phase::Starting => false,
+                    // The final checkpoint only shortens the next recovery.
+                    Phase::Draining => !matches!(update, LaneUpdate::Checkpoint { .. }),
+                };
+                if !is_transient(&error) || !should_retry || env.now() >= deadline {
+                    return Err(CommitError(error.cause));
+                }
+                tracing::warn!("cannot write the control state; host writes are paused: {}", error.cause);
+                env.sleep_until(env.now().plus(RETRY_INTERVAL)).await;
+            }
+        })
+    }
+}
+
+impl<E: Env> Coordinator for ControlCoordinator<E> {
+    fn commit_seal(&self, decision: Decision) -> Commit {
+        let seal = LaneSeal {
+            epoch: decision.epoch.0,
+            length: decision.length,
+            stale_replicas: decision.without.0,
+            next: decision.next.0,
+            next_replicas: decision.next_replica_set.0,
+        };
+        self.commit(decision.lane, LaneUpdate::Seal { segment: decision.segment.0, seal })
+    }
+
+    fn decision(&self, lane: LaneId, segment: SegmentId) -> Option<Decision> {
+        let seal = self.read_record(lane, |record| record.seals.get(&segment.0).copied())??;
+        Some(Decision {
+            lane,
+            epoch: Epoch(seal.epoch),
+            segment,
+            length: seal.length,
+            without: ReplicaSet(seal.stale_replicas),
+            next: SegmentId(seal.next),
+            next_replica_set: ReplicaSet(seal.next_replicas),
+        })
+    }
+
+    fn commit_checkpoint(&self, checkpoint: CheckpointMin) -> Commit {
+        let CheckpointMin { lane, epoch, sequence, segment } = checkpoint;
+        let update =
+            LaneUpdate::Checkpoint { epoch: epoch.0, checkpoint: sequence, start_segment: segment.0 };
+        self.commit(lane, update)
+    }
+
+    fn commit_written(&self, lane: LaneId) -> Commit {
+        self.commit(lane, LaneUpdate::Written)
+    }
+
+    fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
+        self.read_record(lane, |record| CheckpointMin {
+            lane,
+            epoch: Epoch(record.epoch),
+            sequence: record.checkpoint,
+            segment: SegmentId(record.start_segment),
+        })
+    }
+
+    fn inventory(&self) -> Inventory {
+        self.inventory.get()
+    }
+
+    fn forget(&self, lane: LaneId) {
+        if self.read_record(lane, |_| ()).is_none() {
+            return;
+        }
+        let commit = self.commit(lane, LaneUpdate::Deleted);
+        self.env.spawn(async move {
+            if let Err(error) = commit.await {
+                tracing::warn!(group = ?lane.key, "cannot delete a lane's recovery metadata: {error}");
+            }
+        });
+    }
+}

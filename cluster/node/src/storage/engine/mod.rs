@@ -1,0 +1,251 @@
+//! The storage engine on one data reactor. The control reactor calls it through the `dispatch` module.
+
+mod backing;
+mod coordinator;
+mod exclusive_space;
+mod pool;
+mod served;
+mod shared_space;
+mod verifier;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::marker::PhantomData;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, Progress};
+use ashlar_engine::ids::SnapshotNumber;
+use ashlar_engine::lane::{Compression, LaneConfig};
+use ashlar_engine::lane_set::{LaneSet, PoolLane};
+use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
+use ashlar_env::{Mesh, ReactorId};
+use uuid::Uuid;
+
+use crate::platform::{DiskAccess, OpenDisk, Platform};
+use crate::settings::Settings;
+use coordinator::ControlCoordinator;
+pub(super) use coordinator::SharedInventory;
+use exclusive_space::ExclusiveSpace;
+pub(super) use pool::{DevicePool, FENCES_MIN};
+use served::ServedDisks;
+use shared_space::SharedSpace;
+use verifier::Verifier;
+
+/// Minimum append latency at which a replicated log continues without a device. Rebuilding the device's
+/// replicas is expensive, so the limit is well above the stalls of a busy machine.
+const SLOW_DEVICE_LATENCY: Duration = Duration::from_secs(2);
+
+/// Timeout for creating or sealing a chunk.
+const DEVICE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, <P as DiskAccess>::Disk>;
+pub(super) type Lane<P> = PoolLane<<P as DiskAccess>::Env, <P as DiskAccess>::Disk>;
+
+/// The parameters of [`Engine::new`], which are the same for all reactors.
+pub(crate) struct EngineSetup<P: Platform> {
+    device_reactor: ReactorId,
+    config: LaneConfig,
+    slot_bytes: u32,
+    warn_below_percent: u8,
+    control: ControlHandle,
+    inventory: SharedInventory,
+    platform: PhantomData<fn() -> P>,
+}
+
+impl<P: Platform> Clone for EngineSetup<P> {
+    fn clone(&self) -> Self {
+        Self { control: self.control.clone(), inventory: self.inventory.clone(), ..*self }
+    }
+}
+
+impl<P: Platform> EngineSetup<P> {
+    pub(super) fn new(
+        device_reactor: ReactorId,
+        settings: &Settings,
+        control: ControlHandle,
+        inventory: SharedInventory,
+    ) -> Self {
+        let mut config = settings.lanes;
+        config.scrub_bytes_per_second = settings.config.scrub.rate.get();
+        config.log.latency_floor = SLOW_DEVICE_LATENCY;
+        config.log.response_timeout = DEVICE_RESPONSE_TIMEOUT;
+        let (slot_bytes, warn_below_percent) =
+            (settings.slot_bytes, settings.config.space.warn_below_percent);
+        Self {
+            device_reactor,
+            config,
+            slot_bytes,
+            warn_below_percent,
+            control,
+            inventory,
+            platform: PhantomData,
+        }
+    }
+}
+
+/// The lanes of one reactor and their access to the node's devices.
+pub(crate) struct Engine<P: Platform> {
+    env: P::Env,
+    lanes: Lanes<P>,
+    pool: PoolAccess<P>,
+    is_scrub_enabled: bool,
+    served: ServedDisks<P>,
+    progress: ProgressTable,
+    verifier: Verifier<P>,
+    exclusive_space: ExclusiveSpace,
+    shared_space: SharedSpace,
+}
+
+enum PoolAccess<P: Platform> {
+    /// This reactor owns the devices and serves the other reactors' requests.
+    Local(DevicePool<P>, PoolServer<P::Env, P::Disk>),
+    /// Another reactor owns the devices.
+    Remote(RemotePool),
+}
+
+impl<P: Platform> Engine<P> {
+    /// Creates the engine of the calling reactor.
+    pub fn new(env: &P::Env, mesh: &P::Mesh, setup: EngineSetup<P>) -> Rc<Self> {
+        let EngineSetup {
+            device_reactor, config, slot_bytes, warn_below_percent, control, inventory, ..
+        } = setup;
+        let (lanes, pool) = if mesh.local_id() == device_reactor {
+            let lanes = LaneSet::new(env.clone(), Uuid::nil(), config);
+            let server = PoolServer::start(env, mesh, lanes.pool().clone());
+            let pool = DevicePool::new(env.clone(), lanes.clone(), slot_bytes, warn_below_percent);
+            (lanes, PoolAccess::Local(pool, server))
+        } else {
+            let pool = RemotePool::new(env, mesh, device_reactor);
+            (LaneSet::remote(env.clone(), pool.clone(), config), PoolAccess::Remote(pool))
+        };
+        lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory)));
+        let progress = ProgressTable::default();
+        Rc::new(Self {
+            env: env.clone(),
+            pool,
+            is_scrub_enabled: config.scrub_bytes_per_second > 0,
+            served: ServedDisks::new(lanes.clone()),
+            verifier: Verifier::new(env.clone(), lanes.clone(), progress.clone()),
+            progress,
+            exclusive_space: ExclusiveSpace::default(),
+            shared_space: SharedSpace::default(),
+            lanes,
+        })
+    }
+
+    /// Handles a message from the engine of another reactor.
+    pub fn receive(&self, from: ReactorId, message: StoreMessage) {
+        match &self.pool {
+            PoolAccess::Local(_, server) => server.handle_message(from, message),
+            PoolAccess::Remote(pool) => pool.handle_message(message),
+        }
+    }
+
+    pub(super) fn env(&self) -> &P::Env {
+        &self.env
+    }
+
+    pub(super) fn lanes(&self) -> &Lanes<P> {
+        &self.lanes
+    }
+
+    /// Returns the devices, if this reactor owns them.
+    pub(super) fn local_pool(&self) -> Option<&DevicePool<P>> {
+        match &self.pool {
+            PoolAccess::Local(pool, _) => Some(pool),
+            PoolAccess::Remote(_) => None,
+        }
+    }
+
+    /// Returns the devices.
+    ///
+    /// # Panics
+    /// If another reactor owns them.
+    pub(super) fn pool(&self) -> &DevicePool<P> {
+        self.local_pool().expect("this reactor owns the devices")
+    }
+
+    pub(super) fn is_scrub_enabled(&self) -> bool {
+        self.is_scrub_enabled
+    }
+
+    pub(super) fn served(&self) -> &ServedDisks<P> {
+        &self.served
+    }
+
+    pub(super) fn progress(&self) -> &ProgressTable {
+        &self.progress
+    }
+
+    pub(super) fn verifier(&self) -> &Verifier<P> {
+        &self.verifier
+    }
+
+    pub(super) fn exclusive_space(&self) -> &ExclusiveSpace {
+        &self.exclusive_space
+    }
+
+    pub(super) fn shared_space(&self) -> &SharedSpace {
+        &self.shared_space
+    }
+
+    /// Lets this reactor read directly from a device that another reactor owns. If the disk cannot be
+    /// shared, reads go through its owner.
+    pub(super) fn add_read_handle(&self, device: Uuid, disk: P::OpenDisk) {
+        let Some(handles) = self.lanes.read_handles() else { return };
+        match disk.attach_read_only(&self.env) {
+            Ok(disk) => handles.insert(device, disk),
+            Err(error) => tracing::debug!(
+                %device,
+                "cannot share a read handle; only the device's own reactor will read it: {error}"
+            ),
+        }
+    }
+
+    /// Drops the handle that [`Self::add_read_handle`] added, if any.
+    pub(super) fn remove_read_handle(&self, device: Uuid) {
+        if let Some(handles) = self.lanes.read_handles() {
+            handles.remove(device);
+        }
+    }
+}
+
+/// One reactor's share of the progress of drains, rebuilds and checks, by operation. Clones share state.
+#[derive(Clone, Default)]
+pub(super) struct ProgressTable(Rc<RefCell<BTreeMap<u64, Progress>>>);
+
+impl ProgressTable {
+    pub fn set(&self, operation: u64, done_bytes: u64, total_bytes: u64) {
+        self.0.borrow_mut().insert(operation, Progress { done_bytes, total_bytes });
+    }
+
+    /// Updates the bytes done of an existing entry, and raises its total if that was too low.
+    pub fn advance(&self, operation: u64, done_bytes: u64) {
+        if let Some(progress) = self.0.borrow_mut().get_mut(&operation) {
+            *progress = Progress { done_bytes, total_bytes: progress.total_bytes.max(done_bytes) };
+        }
+    }
+
+    pub fn remove(&self, operation: u64) {
+        self.0.borrow_mut().remove(&operation);
+    }
+
+    pub fn all(&self) -> BTreeMap<u64, Progress> {
+        self.0.borrow().clone()
+    }
+}
+
+/// Converts a group's compression policy to the engine's type.
+pub(super) fn compression_of(policy: ashlar_state::Compression) -> Compression {
+    match policy {
+        ashlar_state::Compression::None => Compression::None,
+        ashlar_state::Compression::Lz4 => Compression::Lz4,
+        ashlar_state::Compression::Zstd => Compression::Zstd,
+    }
+}
+
+/// Converts a snapshot id to the engine's 32-bit number. An id that is out of range matches no snapshot.
+pub(super) fn snapshot_number(id: u64) -> SnapshotNumber {
+    u32::try_from(id).map_or(SnapshotNumber::MAX, SnapshotNumber)
+}

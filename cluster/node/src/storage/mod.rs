@@ -1,0 +1,403 @@
+//! The node's log-structured storage.
+//!
+//! Every data reactor has an [`Engine`] with some of the node's lanes, and the last one also owns the
+//! devices. Everything else runs on the control reactor and calls the engines through `dispatch`.
+//! [`NodeStorage`] wires these components together and implements [`Storage`], which documents when each
+//! method is called.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `ownership` | the devices and groups that this node is responsible for |
+//! | `placement`, `dispatch` | the reactor of each lane, and calls to it |
+//! | `devices` | adding, opening, losing and reopening devices |
+//! | `groups` | recovery, and groups that are offline |
+//! | `rollback` | detection of a control state that was restored from a backup |
+//! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
+//! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
+//! | `operations` | drains, rebuilds and checks |
+//! | `monitor` | polling for device failures, groups to reopen and replicas to rebuild |
+//! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
+
+mod counters;
+mod devices;
+mod diff;
+mod dispatch;
+mod engine;
+mod error;
+mod free_space;
+mod groups;
+mod lane_limit;
+mod monitor;
+mod multi_lane;
+mod operations;
+mod ownership;
+mod placement;
+mod report;
+mod rollback;
+mod snapshots;
+mod volumes;
+mod warnings;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_control::service::{
+    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, LiveStorage, LocalBoxFuture, LogVolume,
+    Scope, SnapshotSpace, Storage,
+};
+use ashlar_env::units::VolumeId as EngineVolumeId;
+use ashlar_env::{ReactorId, Spawn};
+use ashlar_state::{
+    Group, GroupId, NewDevice, NewVolume, OperationKind, Policy, Reason, State, StateGeneration, Volume,
+    VolumeId,
+};
+use uuid::Uuid;
+
+use crate::disks::Disks;
+use crate::platform::Platform;
+use crate::reactor::{Part, Reactors, VolumeSpec};
+use crate::settings::Settings;
+pub use counters::EngineCounters;
+use devices::{Devices, MissingDevices};
+use dispatch::Dispatcher;
+use engine::SharedInventory;
+pub(crate) use engine::{Engine, EngineSetup};
+use free_space::FreeSpace;
+use groups::Groups;
+use lane_limit::LaneLimit;
+use monitor::DeviceMonitor;
+use operations::{Checker, Drainer, Rebuilder};
+use rollback::RollbackDetector;
+use snapshots::Snapshots;
+use volumes::LogVolumes;
+
+/// The node's devices and the groups on them. Lives on the control reactor.
+pub(crate) struct NodeStorage<P: Platform> {
+    env: P::Env,
+    control: ControlHandle,
+    disks: Rc<Disks<P>>,
+    engine_setup: EngineSetup<P>,
+    dispatcher: Rc<Dispatcher<P>>,
+    missing_devices: MissingDevices,
+    devices: Devices<P>,
+    rollback: Rc<RollbackDetector<P>>,
+    groups: Rc<Groups<P>>,
+    volumes: LogVolumes<P>,
+    lane_limit: LaneLimit<P>,
+    snapshots: Snapshots<P>,
+    drainer: Rc<Drainer<P>>,
+    rebuilder: Rc<Rebuilder<P>>,
+    checker: Rc<Checker<P>>,
+    free_space: Rc<FreeSpace<P>>,
+    counters: Arc<EngineCounters>,
+}
+
+impl<P: Platform> NodeStorage<P> {
+    /// Creates the storage without devices. Each of `reactors` needs an [`Engine`] before [`Self::start`].
+    pub fn new(
+        platform: Rc<P>,
+        disks: Rc<Disks<P>>,
+        reactors: Reactors<P>,
+        control: ControlHandle,
+        settings: &Settings,
+    ) -> Rc<Self> {
+        let env = platform.env().clone();
+        let dispatcher = Rc::new(Dispatcher::new(reactors));
+        let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
+        let engine_setup =
+            EngineSetup::new(dispatcher.device_reactor(), settings, control.clone(), inventory.clone());
+        let rollback = Rc::new(RollbackDetector::new(dispatcher.clone(), control.clone()));
+        let groups =
+            Groups::new(dispatcher.clone(), rollback.clone(), control.clone(), missing.clone(), inventory);
+        let groups = Rc::new(groups);
+        let devices =
+            Devices::new(dispatcher.clone(), disks.clone(), groups.clone(), control.clone(), missing.clone());
+        let warn_below_percent = settings.config.space.warn_below_percent;
+        let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
+        Rc::new(Self {
+            volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone()),
+            lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
+            snapshots: Snapshots::new(dispatcher.clone(), groups.clone(), control.clone()),
+            drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
+            rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone())),
+            checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
+            free_space: Rc::new(free_space),
+            counters: Arc::default(),
+            missing_devices: missing,
+            env,
+            control,
+            disks,
+            engine_setup,
+            dispatcher,
+            devices,
+            rollback,
+            groups,
+        })
+    }
+
+    /// Returns the parameters for the [`Engine`] of each data reactor.
+    pub fn engine_setup(&self) -> EngineSetup<P> {
+        self.engine_setup.clone()
+    }
+
+    /// Returns the reactor that owns the devices and drives NVMe controllers.
+    pub fn device_reactor(&self) -> ReactorId {
+        self.dispatcher.device_reactor()
+    }
+
+    /// Starts the monitors, opens the devices of `state`, recovers its groups and resumes its operations.
+    ///
+    /// A device or group that cannot be opened is reported as a fault, and the others are used. If `state` is
+    /// older than the data on the devices, the newer data is deleted only with `drop_newer`.
+    pub async fn start(&self, state: &State, drop_newer: bool) {
+        let (env, dispatcher) = (&self.env, &self.dispatcher);
+        let monitor = DeviceMonitor::new(
+            env.clone(),
+            dispatcher.clone(),
+            self.control.clone(),
+            self.free_space.clone(),
+            self.rebuilder.clone(),
+        );
+        env.spawn(monitor.run());
+        env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
+        self.devices.open_all(state).await;
+        if drop_newer {
+            self.rollback.accept_rollback().await;
+        }
+        self.devices.enable_failed_if_needed(state).await;
+        self.groups.recover(state).await;
+        for operation in state.local_operations() {
+            match operation.kind {
+                OperationKind::DrainDevice { device, .. } => self.drainer.start(device, operation.id),
+                OperationKind::RebuildReplicas {} => self.rebuilder.start(operation.id),
+                OperationKind::CheckGroups { .. } => self.checker.fail_interrupted(operation.id),
+            }
+        }
+    }
+
+    /// Checkpoints and closes all lanes.
+    pub async fn stop(&self) {
+        let _ = self.dispatcher.on_all(async |engine| engine.lanes().close().await).await;
+    }
+
+    /// Serves a log-structured volume on the reactors of its lanes, and returns its parts in order. A volume
+    /// whose stored size differs is resized, unless the control state is rolled back.
+    ///
+    /// # Errors
+    /// The cause, for the operator.
+    pub async fn open_volume(&self, volume: &Volume, group: &Group) -> Result<Vec<Part>, String> {
+        self.volumes.open(group.id, VolumeSpec::of(volume)?, !self.rollback.is_rolled_back()).await
+    }
+
+    /// Grows a log-structured volume to `size_bytes`, if it is smaller.
+    ///
+    /// # Errors
+    /// [`ashlar_state::ApiErrorKind::NoSpace`] if the volume is thick and the space cannot be reserved.
+    pub async fn grow_volume(&self, group: GroupId, volume: VolumeId, size_bytes: u64) -> Result<(), Reason> {
+        self.volumes.grow(group, EngineVolumeId(volume.0), size_bytes).await
+    }
+
+    /// Rejects a volume whose group would need more lanes than the devices have fences for. Must be called
+    /// for every new volume.
+    pub async fn check_lane_limit(&self, state: &State, new: &NewVolume) -> Result<(), Reason> {
+        self.lane_limit.admit(state, new).await
+    }
+
+    /// Returns why `operation` must not be recorded as successful: it is a drain, and its device is not
+    /// empty.
+    pub async fn drain_failure(&self, state: &State, operation: u64) -> Option<String> {
+        let device = state.operations().get(&operation)?.kind.drained_device()?;
+        self.drainer.confirm_empty(device).await.err()
+    }
+
+    /// Returns the groups that are closed until their devices return.
+    pub fn offline_groups(&self) -> BTreeSet<GroupId> {
+        self.groups.offline()
+    }
+
+    /// Returns the devices that could not be opened or were hot-removed.
+    pub fn missing_devices(&self) -> BTreeSet<Uuid> {
+        self.missing_devices.ids()
+    }
+
+    /// Marks a device as missing before [`Self::start`], which then does not open its path.
+    pub fn skip_device(&self, device: Uuid, cause: String) {
+        self.missing_devices.insert(device, cause);
+    }
+
+    /// Replaces the reported fault of `device`, if it is still missing.
+    pub fn explain_fault(&self, device: Uuid, cause: String) {
+        self.missing_devices.update_cause(device, cause);
+    }
+
+    /// Extends the file of an open `device` to `size_bytes_min` if it is smaller, and uses all of its size.
+    pub async fn grow_device(&self, device: Uuid, size_bytes_min: u64) {
+        self.devices.grow(device, size_bytes_min).await;
+    }
+
+    pub fn counters(&self) -> Arc<EngineCounters> {
+        Arc::clone(&self.counters)
+    }
+
+    /// Returns the warnings for the operator, one sentence each. Visits every lane.
+    pub async fn warnings(&self, state: &State) -> Vec<String> {
+        let warnings = warnings::collect(&self.dispatcher, state).await;
+        self.rollback.warning().into_iter().chain(warnings).collect()
+    }
+
+    /// Returns the status of the devices, the operations, and the volumes and groups in `scope`.
+    ///
+    /// With [`Scope::Objects`] the cost does not depend on the number of groups: the reclaimable bytes cover
+    /// only the groups in scope, and the free space is that of the last poll.
+    pub async fn report_of(&self, scope: &Scope) -> LiveStorage {
+        let only = match scope {
+            Scope::All => {
+                // Space can run out between two polls, and the warning must not trail a failed write.
+                let _ = self.free_space.measure().await;
+                None
+            }
+            Scope::Objects { volumes, groups } => {
+                let state = self.control.state();
+                let group_of = |id| Some(state.groups().get(&state.volumes().get(id)?.group())?.id);
+                Some(volumes.iter().filter_map(group_of).chain(groups.iter().copied()).collect())
+            }
+        };
+        let mut live = report::collect(&self.dispatcher, only.as_ref()).await;
+        live.unavailable.extend(self.groups.outages(only.as_ref()));
+        live.faults.extend(self.missing_devices.causes());
+        live.backends = self.disks.backends();
+        live.low_space_percent = self.free_space.low_percent();
+        live
+    }
+}
+
+impl<P: Platform> Storage for NodeStorage<P> {
+    fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.rollback.before_generation_change())
+    }
+
+    fn record_generation(&self, generation: StateGeneration) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.rollback.record(generation))
+    }
+
+    fn add_device<'a>(
+        &'a self,
+        after: &'a State,
+        new: &'a mut NewDevice,
+    ) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(async move {
+            self.rollback.check_current()?;
+            self.devices.add(after, new).await
+        })
+    }
+
+    fn inspect<'a>(&'a self, path: &'a str) -> LocalBoxFuture<'a, DiskContents> {
+        Box::pin(async move { self.devices.inspect(path).await.unwrap_or(DiskContents::Unknown) })
+    }
+
+    fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move {
+            // If the device has already failed, the device monitor records that.
+            let _ = self.devices.enable_writes(device).await;
+        })
+    }
+
+    fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.devices.close(device))
+    }
+
+    fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(self.devices.reopen(state, device))
+    }
+
+    fn lose_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(self.devices.lose(state, device))
+    }
+
+    fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        Box::pin(async move {
+            let groups = self.devices.groups_on(state, device).await?;
+            let replicas = groups.iter().map(|group| group.policy.replicas).max().unwrap_or(0);
+            self.drainer.admit(device, replicas.into()).await
+        })
+    }
+
+    fn drain_device(&self, device: Uuid, operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move { self.drainer.start(device, operation) })
+    }
+
+    fn rebuild_replicas(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move { self.rebuilder.start(operation) })
+    }
+
+    fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.checker.start(operation, group))
+    }
+
+    fn stop_check(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.checker.cancel(operation))
+    }
+
+    fn check_result(&self, operation: u64) -> LocalBoxFuture<'_, Option<Vec<CheckedGroup>>> {
+        Box::pin(self.checker.findings(operation))
+    }
+
+    fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.volumes.create(new))
+    }
+
+    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.volumes.delete(group, EngineVolumeId(volume.0)))
+    }
+
+    fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.groups.set_policy(group, policy))
+    }
+
+    fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
+        Box::pin(self.snapshots.create(group))
+    }
+
+    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.snapshots.delete(group, snapshot))
+    }
+
+    fn persist_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.persist(group, snapshot))
+    }
+
+    fn prepare_restore(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.prepare_restore(group, snapshot))
+    }
+
+    fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.snapshots.restore(group, snapshot))
+    }
+
+    fn clone_volume(
+        &self,
+        group: GroupId,
+        snapshot: u64,
+        from: VolumeId,
+        to: VolumeId,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.volumes.create_clone(group, snapshot, EngineVolumeId(from.0), EngineVolumeId(to.0)))
+    }
+
+    fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
+        Box::pin(diff::query(&self.dispatcher, query))
+    }
+
+    fn snapshot_space(
+        &self,
+        group: GroupId,
+        snapshots: Vec<u64>,
+    ) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
+        Box::pin(self.snapshots.space(group, snapshots.into_iter().collect()))
+    }
+
+    fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
+        Box::pin(self.report_of(&Scope::All))
+    }
+}

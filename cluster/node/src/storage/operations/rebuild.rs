@@ -1,0 +1,94 @@
+//! Rebuilding the replicas that lanes lost with a failed or missing device.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_env::{Clock, Instant, Spawn};
+
+use super::finish;
+use crate::platform::Platform;
+use crate::reactor::Stopped;
+use crate::storage::dispatch::Dispatcher;
+
+/// Delay after a rebuild that failed or made no progress.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Runs one rebuild at a time, and decides when the next is due.
+pub(in crate::storage) struct Rebuilder<P: Platform> {
+    env: P::Env,
+    dispatcher: Rc<Dispatcher<P>>,
+    control: ControlHandle,
+    is_running: Cell<bool>,
+    /// The earliest start of the next rebuild, unless the number of writable devices changes.
+    not_before: Cell<Instant>,
+    /// The number of writable devices when the last rebuild started.
+    writable_devices: Cell<usize>,
+}
+
+impl<P: Platform> Rebuilder<P> {
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+        let not_before = Cell::new(env.now());
+        Self {
+            env,
+            dispatcher,
+            control,
+            is_running: Cell::new(false),
+            not_before,
+            writable_devices: Cell::new(0),
+        }
+    }
+
+    /// Cancels the delay after an unsuccessful rebuild, because more space is available.
+    pub fn reset_delay(&self) {
+        self.not_before.set(self.env.now());
+    }
+
+    /// Returns true if a rebuild should start now, given the current number of `writable_devices`.
+    pub async fn is_due(&self, writable_devices: usize) -> Result<bool, Stopped> {
+        let is_delayed =
+            writable_devices == self.writable_devices.get() && self.env.now() < self.not_before.get();
+        if is_delayed || self.is_running.get() {
+            return Ok(false);
+        }
+        let has_work = self.dispatcher.on_all(async |engine| {
+            engine.lanes().replication().values().any(|status| status.rebuildable_segments > 0)
+        });
+        Ok(has_work.await?.contains(&true))
+    }
+
+    /// Starts a rebuild in the background, unless one is running.
+    pub fn start(self: &Rc<Self>, operation: u64) {
+        if self.is_running.replace(true) {
+            return;
+        }
+        let rebuilder = Rc::clone(self);
+        self.env.spawn(async move {
+            let _ = rebuilder.run(operation).await;
+            rebuilder.is_running.set(false);
+        });
+    }
+
+    async fn run(&self, operation: u64) -> Result<(), Stopped> {
+        self.writable_devices
+            .set(self.dispatcher.on_pool(async |pool| pool.chunks().writable_devices()).await?);
+        let estimate = self.dispatcher.on_all(async move |engine| {
+            let total_bytes = engine.lanes().replication().values().map(|status| status.degraded_bytes).sum();
+            engine.progress().set(operation, 0, total_bytes);
+        });
+        estimate.await?;
+        // A failure on one reactor does not prevent the rebuild on the others.
+        let results = self.dispatcher.on_all(async move |engine| {
+            let rebuilt = engine.lanes().rebuild(|done, total| engine.progress().set(operation, done, total));
+            rebuilt.await.map_err(|error| error.to_string())
+        });
+        let rebuilt: Result<u64, String> = results.await?.into_iter().sum();
+        self.dispatcher.on_all(async move |engine| engine.progress().remove(operation)).await?;
+        if !matches!(rebuilt, Ok(1..)) {
+            self.not_before.set(self.env.now().plus(RETRY_DELAY));
+        }
+        finish(&self.env, &self.control, operation, rebuilt.err()).await;
+        Ok(())
+    }
+}

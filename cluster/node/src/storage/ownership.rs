@@ -1,0 +1,26 @@
+//! The devices and groups of the control state that this node is responsible for.
+//!
+//! The other storage modules enumerate devices and groups through these functions.
+
+use ashlar_engine::ids::LaneKey;
+use ashlar_state::{Device, Group, Name, State};
+
+/// Returns the node's devices, including removed ones.
+pub(super) fn devices(state: &State) -> impl Iterator<Item = &Device> {
+    state.local_devices()
+}
+
+/// Returns the node's groups.
+pub(super) fn groups(state: &State) -> impl Iterator<Item = (&Name, &Group)> {
+    state.local_groups()
+}
+
+/// Returns the node's groups that contain a log-structured volume.
+pub(super) fn log_groups(state: &State) -> impl Iterator<Item = (&Name, &Group)> {
+    state.log_groups()
+}
+
+/// Returns the keys of a group's lanes, in order.
+pub(super) fn lane_keys(group: &Group) -> impl Iterator<Item = LaneKey> + use<> {
+    group.lanes().map(|lane| LaneKey(lane.0))
+}

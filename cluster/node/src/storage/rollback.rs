@@ -1,0 +1,167 @@
+//! Rollback detection: recognises a control state that is older than the data on the devices, because its
+//! file was restored from a backup. Data that such a state does not list is not garbage.
+//!
+//! The devices record the newest [`StateGeneration`] as the fences of two reserved lane keys, which a device
+//! inherits when it joins the pool. A rolled-back state serves the volumes that it lists. Once it creates an
+//! object, its history has diverged: neither it nor the lost state counts as current until an operator
+//! decides.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::store::ChunkStore;
+use ashlar_engine::store::pool::Pool;
+use ashlar_env::{Disk, Env};
+use ashlar_state::{Action, ApiErrorKind, Reason, StateGeneration};
+
+use super::dispatch::Dispatcher;
+use crate::platform::Platform;
+
+/// The lane key whose fence records [`StateGeneration::current`].
+const CURRENT_KEY: LaneKey = LaneKey(u64::MAX);
+
+/// The lane key whose fence records [`StateGeneration::at_last_device`].
+const LAST_DEVICE_KEY: LaneKey = LaneKey(u64::MAX - 1);
+
+/// Added to the recorded generation when histories diverge, which puts the devices ahead of both.
+const DIVERGENCE_STEP: u64 = 1 << 32;
+
+const ROLLBACK_WARNING: &str = "the control state is older than the data on the devices, probably because \
+     it was restored from a backup. Newer volumes and snapshots are retained but offline. Stop the node and \
+     restore the latest control.redb; if it is lost, start the node once with `ashlar serve --drop-newer`, \
+     which deletes them";
+
+/// Compares the generation of the control state with the one that the devices record.
+pub(super) struct RollbackDetector<P: Platform> {
+    dispatcher: Rc<Dispatcher<P>>,
+    control: ControlHandle,
+    is_rolled_back: Cell<bool>,
+}
+
+impl<P: Platform> RollbackDetector<P> {
+    pub fn new(dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+        Self { dispatcher, control, is_rolled_back: Cell::new(false) }
+    }
+
+    /// Returns true if the last [`Self::detect`] found a newer generation on the devices.
+    pub fn is_rolled_back(&self) -> bool {
+        self.is_rolled_back.get()
+    }
+
+    /// Returns the warning for the operator, if the control state is rolled back.
+    pub fn warning(&self) -> Option<String> {
+        self.is_rolled_back().then(|| ROLLBACK_WARNING.to_owned())
+    }
+
+    /// Fails if the control state is rolled back.
+    pub fn check_current(&self) -> Result<(), Reason> {
+        if self.is_rolled_back() {
+            let cause = "the control state is older than the data on the devices";
+            return Err(
+                Reason::new(ApiErrorKind::Conflict, cause).hint("see `ashlar status` for the recovery steps")
+            );
+        }
+        Ok(())
+    }
+
+    /// Updates [`Self::is_rolled_back`]. Returns false if no lane may be opened, because its newest data may
+    /// be on a device that the control state does not list.
+    pub async fn detect(&self) -> bool {
+        let Some(recorded) = self.recorded().await else { return false };
+        let generation = self.control.state().generation();
+        let was_rolled_back = self.is_rolled_back.replace(recorded.current > generation.current);
+        if !self.is_rolled_back() {
+            // The devices are behind if they were missing, or after a crash that followed a commit.
+            self.record(generation).await;
+            return true;
+        }
+        if !was_rolled_back {
+            tracing::error!("{ROLLBACK_WARNING}");
+        }
+        let lists_all_devices = recorded.at_last_device <= generation.at_last_device;
+        if !lists_all_devices {
+            tracing::error!(
+                "the control state does not list all devices; all log-structured volumes are offline"
+            );
+        }
+        lists_all_devices
+    }
+
+    /// Declares the control state current, so that recovery deletes the data that it does not list.
+    pub async fn accept_rollback(&self) {
+        let Some(generation) = self.recorded().await else { return };
+        if let Err(error) = self.control.submit(Action::AcceptRollback { generation }).await {
+            tracing::error!("cannot delete the data that is newer than the control state: {}", error.cause);
+        }
+    }
+
+    /// Marks the histories as diverged if the control state, which is about to change, is rolled back.
+    pub async fn before_generation_change(&self) {
+        if !self.is_rolled_back() {
+            return;
+        }
+        let diverge = self.dispatcher.on_pool(async |pool| {
+            let recorded = read_generation(pool.chunks());
+            let current = recorded.current.saturating_add(DIVERGENCE_STEP);
+            write_generation(pool.chunks(), StateGeneration { current, ..recorded }).await;
+        });
+        let _ = diverge.await;
+    }
+
+    /// Records `generation` on the devices, unless the control state is rolled back.
+    pub async fn record(&self, generation: StateGeneration) {
+        if !self.is_rolled_back() {
+            let write =
+                self.dispatcher.on_pool(async move |pool| write_generation(pool.chunks(), generation).await);
+            let _ = write.await;
+        }
+    }
+
+    async fn recorded(&self) -> Option<StateGeneration> {
+        self.dispatcher.on_pool(async |pool| read_generation(pool.chunks())).await.ok()
+    }
+}
+
+/// Returns the newest generation that a device of `pool` records.
+fn read_generation<E: Env, D: Disk>(pool: &Pool<E, D>) -> StateGeneration {
+    let stores = pool.stores();
+    let highest = |key| stores.iter().map(|store| store.fence_of(key).0).max().unwrap_or(0);
+    StateGeneration { current: highest(CURRENT_KEY), at_last_device: highest(LAST_DEVICE_KEY) }
+}
+
+/// Raises the recorded generation. The device generation is written first, so that after a crash a state
+/// that lacks the newest device cannot pass for one that lists all devices.
+async fn write_generation<E: Env, D: Disk>(pool: &Pool<E, D>, generation: StateGeneration) {
+    let recorded = read_generation(pool);
+    for (key, old, new) in [
+        (LAST_DEVICE_KEY, recorded.at_last_device, generation.at_last_device),
+        (CURRENT_KEY, recorded.current, generation.current),
+    ] {
+        if new > old
+            && !pool.stores().is_empty()
+            && let Err(error) = pool.fence(key, Epoch(new)).await
+        {
+            tracing::warn!("cannot record the control state generation on the devices: {error}");
+        }
+    }
+}
+
+/// Returns true if the returning `store` has chunks of `open_lanes` and has seen changes that `pool` has not.
+/// Its chunks are then not obsolete, and only a restart may reconcile them.
+pub(super) fn has_newer_history<E: Env, D: Disk>(
+    pool: &Pool<E, D>,
+    store: &ChunkStore<E, D>,
+    open_lanes: &BTreeSet<LaneKey>,
+) -> bool {
+    let (stores, in_pool) = (pool.stores(), pool.lane_keys());
+    let is_ahead = |key: LaneKey| stores.iter().all(|other| other.fence_of(key) < store.fence_of(key));
+    let on_store: BTreeSet<_> = store.list(None).iter().map(|stat| stat.id.lane.key).collect();
+    // An open lane without chunks in the pool is one that the control state records as never written.
+    on_store
+        .intersection(open_lanes)
+        .any(|key| is_ahead(CURRENT_KEY) || is_ahead(*key) || !in_pool.contains(key))
+}

@@ -1,0 +1,306 @@
+//! The node's Prometheus metrics. Collectors read the counters when `/metrics` is scraped.
+
+mod space;
+mod volumes;
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use ashlar_control::api::LoadView;
+use ashlar_control::service::{Live, load_view};
+use ashlar_env::memcpy::{CopyPath, total_copied_bytes};
+use ashlar_node::{Counters, EngineCounters, TargetCounters, ThrottleTable};
+use ashlar_runtime::ControllerReport;
+use ashlar_state::State;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::MetricType;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::{Registry, Unit};
+
+use space::{Space, SpaceMetrics};
+use volumes::Volumes;
+
+/// The registry behind `/metrics`.
+pub(crate) struct NodeMetrics {
+    registry: Registry,
+    sample: Arc<Mutex<Sample>>,
+}
+
+/// The values that are queried from the data path for each scrape. Empty if it does not respond.
+#[derive(Debug, Default)]
+struct Sample {
+    /// Per-volume I/O counters and latencies.
+    load: Option<LoadView>,
+    space: Space,
+}
+
+impl NodeMetrics {
+    /// Adds collectors for the node's `counters` to `registry`.
+    pub fn new(mut registry: Registry, counters: Counters) -> Self {
+        let sample = Arc::<Mutex<Sample>>::default();
+        registry.register_collector(Box::new(Throttles(counters.throttles)));
+        registry.register_collector(Box::new(Targets(counters.reactors)));
+        registry.register_collector(Box::new(Engine { counters: counters.engine }));
+        registry.register_collector(Box::new(Controllers));
+        registry.register_collector(Box::new(Copies));
+        registry.register_collector(Box::new(Volumes(Arc::clone(&sample))));
+        registry.register_collector(Box::new(SpaceMetrics(Arc::clone(&sample))));
+        Self { registry, sample }
+    }
+
+    /// Renders all metrics in the text format. `live` is `None` if the data path did not respond.
+    pub fn render(&self, state: &State, live: Option<&Live>) -> String {
+        let sample =
+            live.map(|live| Sample { load: Some(load_view(state, live)), space: Space::of(state, live) });
+        *self.sample.lock().expect("no panic while held") = sample.unwrap_or_default();
+        ashlar_control::metrics::render(&self.registry)
+    }
+}
+
+/// The counters of scrubbing and repair.
+#[derive(Debug)]
+struct Engine {
+    counters: Arc<EngineCounters>,
+}
+
+impl Engine {
+    /// Encodes the progress of scrubbing. A metric whose value is unknown is described, but has no sample.
+    fn encode_scrub(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let scrub = *self.counters.scrub.lock().expect("no panic while held");
+        let mut gauge = |name, help, unit: Option<&Unit>, value: Option<u64>| {
+            let metric = encoder.encode_descriptor(name, help, unit, MetricType::Gauge)?;
+            value.map_or(Ok(()), |value| ConstGauge::new(value).encode(metric))
+        };
+        let help = "1 while a scrub pass is running";
+        gauge("ashlar_scrub_running", help, None, scrub.map(|scrub| scrub.running.into()))?;
+        let help = "Bytes that the running scrub passes have verified";
+        gauge("ashlar_scrub_done", help, Some(&Unit::Bytes), scrub.map(|scrub| scrub.done_bytes))?;
+        let help = "Total bytes that the running scrub passes will verify";
+        gauge("ashlar_scrub_size", help, Some(&Unit::Bytes), scrub.map(|scrub| scrub.total_bytes))?;
+        let age_ms = scrub.and_then(|scrub| scrub.last_pass_age_ms);
+        let help = "Time since the last scrub pass ended; absent if none has ended since startup";
+        gauge("ashlar_scrub_last_pass_age", help, Some(&Unit::Seconds), age_ms.map(|age_ms| age_ms / 1000))
+    }
+}
+
+impl Collector for Engine {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let bytes = ConstCounter::new(self.counters.scrubbed_bytes.load(Ordering::Relaxed));
+        let help = "Bytes read and verified by scrubbing";
+        let metric =
+            encoder.encode_descriptor("ashlar_scrub_read", help, Some(&Unit::Bytes), bytes.metric_type())?;
+        bytes.encode(metric)?;
+        let corruptions = ConstGauge::new(self.counters.corruptions.load(Ordering::Relaxed));
+        let help = "Corrupt blocks and metadata structures found by scrubbing and not yet repaired";
+        let metric =
+            encoder.encode_descriptor("ashlar_scrub_corruptions", help, None, corruptions.metric_type())?;
+        corruptions.encode(metric)?;
+        self.encode_scrub(&mut encoder)?;
+        let help = "Corrupt or missing segment replicas that were rebuilt";
+        counter(&mut encoder, "ashlar_repaired_replicas", help, &self.counters.repaired)?;
+        let help = "Repairs of a corrupt segment replica that failed because no replica was intact";
+        counter(&mut encoder, "ashlar_failed_replica_repairs", help, &self.counters.unrepaired)
+    }
+}
+
+/// In-memory copies of payload between sockets and devices.
+#[derive(Debug)]
+struct Copies;
+
+impl Collector for Copies {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let kind = ConstCounter::new(0_u64).metric_type();
+        let help = "Payload bytes copied in memory between socket and device, by code path";
+        let mut metrics = encoder.encode_descriptor("ashlar_copied", help, Some(&Unit::Bytes), kind)?;
+        for path in CopyPath::ALL {
+            let label = [("path", path.as_str())];
+            ConstCounter::new(total_copied_bytes(path)).encode(metrics.encode_family(&label)?)?;
+        }
+        Ok(())
+    }
+}
+
+/// The NVMe controllers that this process drives.
+#[derive(Debug)]
+struct Controllers;
+
+/// Name, help and value of a controller metric. The value is `None` until the controller has reported it.
+type ControllerRow<T> = (&'static str, &'static str, fn(&ControllerReport) -> Option<T>);
+
+const CONTROLLER_COUNTERS: [ControllerRow<u64>; 5] = [
+    ("ashlar_controller_commands", "Commands submitted to the NVMe controller, including retries", |c| {
+        Some(c.counters.sent)
+    }),
+    ("ashlar_controller_retried_commands", "Commands resubmitted to the NVMe controller", |c| {
+        Some(c.counters.retried)
+    }),
+    ("ashlar_controller_aborts", "Abort commands issued for timed-out commands", |c| Some(c.counters.aborts)),
+    ("ashlar_controller_resets", "Resets of the NVMe controller or one of its queues", |c| {
+        Some(c.counters.resets + c.counters.queue_resets)
+    }),
+    ("ashlar_controller_media_errors", "Media and data integrity errors in the SMART log", |c| {
+        c.health.map(|health| u64::try_from(health.media_errors).unwrap_or(u64::MAX))
+    }),
+];
+
+const CONTROLLER_STATES: [ControllerRow<u64>; 2] = [
+    ("ashlar_controller_failed", "1 if the NVMe controller has failed and receives no more writes", |c| {
+        Some(c.failed.into())
+    }),
+    ("ashlar_controller_critical_warning", "Critical Warning bit field of the SMART log", |c| {
+        c.health.map(|health| health.critical_warning.into())
+    }),
+];
+
+const CONTROLLER_READINGS: [ControllerRow<f64>; 3] = [
+    ("ashlar_controller_temperature_celsius", "Composite temperature in the SMART log", |c| {
+        c.health.map(|health| f64::from(health.temperature_k) - 273.0)
+    }),
+    (
+        "ashlar_controller_available_spare_ratio",
+        "Remaining spare capacity in the SMART log, from 0 to 1",
+        |c| c.health.map(|health| f64::from(health.spare_percent) / 100.0),
+    ),
+    (
+        "ashlar_controller_endurance_used_ratio",
+        "Share of the rated endurance that is used; may exceed 1",
+        |c| c.health.map(|health| f64::from(health.used_percent) / 100.0),
+    ),
+];
+
+/// Encodes each row once per controller, as the kind of metric that `metric` creates.
+fn encode_controllers<T: Default, M: EncodeMetric>(
+    encoder: &mut DescriptorEncoder<'_>,
+    controllers: &[ControllerReport],
+    rows: &[ControllerRow<T>],
+    metric: fn(T) -> M,
+) -> Result<(), std::fmt::Error> {
+    for (name, help, value) in rows {
+        let mut metrics = encoder.encode_descriptor(name, help, None, metric(T::default()).metric_type())?;
+        for controller in controllers {
+            if let Some(value) = value(controller) {
+                let label = [("pci", controller.address.as_str())];
+                metric(value).encode(metrics.encode_family(&label)?)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Collector for Controllers {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let controllers = ashlar_runtime::controllers();
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_STATES, ConstGauge::new)?;
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_COUNTERS, ConstCounter::new)?;
+        encode_controllers(&mut encoder, &controllers, &CONTROLLER_READINGS, ConstGauge::new)
+    }
+}
+
+fn counter(
+    encoder: &mut DescriptorEncoder<'_>,
+    name: &str,
+    help: &str,
+    count: &AtomicU64,
+) -> Result<(), std::fmt::Error> {
+    let count = ConstCounter::new(count.load(Ordering::Relaxed));
+    let metric = encoder.encode_descriptor(name, help, None, count.metric_type())?;
+    count.encode(metric)
+}
+
+/// The delays that QoS limits have caused.
+#[derive(Debug)]
+struct Throttles(ThrottleTable);
+
+impl Collector for Throttles {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let rows = self.0.rows();
+        let kind = ConstCounter::new(0_u64).metric_type();
+        let help = "Operations delayed by the QoS limits of a volume or host";
+        let mut metrics = encoder.encode_descriptor("ashlar_throttled_operations", help, None, kind)?;
+        for (label, name, stats) in &rows {
+            let label = [(*label, name.as_str())];
+            ConstCounter::new(stats.get().0).encode(metrics.encode_family(&label)?)?;
+        }
+        let help = "Total delay caused by the QoS limits of a volume or host";
+        let mut metrics = encoder.encode_descriptor("ashlar_throttled", help, Some(&Unit::Seconds), kind)?;
+        for (label, name, stats) in &rows {
+            let label = [(*label, name.as_str())];
+            ConstCounter::new(stats.get().1.as_secs_f64()).encode(metrics.encode_family(&label)?)?;
+        }
+        Ok(())
+    }
+}
+
+/// The counters of both targets, by reactor.
+#[derive(Debug)]
+struct Targets(Vec<TargetCounters>);
+
+/// Name, help, unit and value of a counter.
+type Row<C> = (&'static str, &'static str, Option<Unit>, fn(&C) -> u64);
+
+const NVME: [Row<ashlar_nvmeof::server::stats::IoCounts>; 8] = [
+    ("ashlar_nvme_reads", "NVMe read commands completed", None, |c| c.reads),
+    ("ashlar_nvme_writes", "NVMe write commands completed", None, |c| c.writes),
+    ("ashlar_nvme_other_commands", "Other NVMe I/O commands completed", None, |c| c.others),
+    ("ashlar_nvme_read", "Bytes read by NVMe hosts", Some(Unit::Bytes), |c| c.read_bytes),
+    ("ashlar_nvme_written", "Bytes written by NVMe hosts", Some(Unit::Bytes), |c| c.written_bytes),
+    ("ashlar_nvme_failed_commands", "NVMe I/O commands that failed", None, |c| c.failed),
+    ("ashlar_nvme_connections", "NVMe/TCP connections accepted", None, |c| c.connections),
+    ("ashlar_nvme_refused_connections", "NVMe/TCP connections refused at a limit", None, |c| c.refused),
+];
+
+const ISCSI: [Row<ashlar_iscsi::server::stats::IoCounts>; 12] = [
+    ("ashlar_iscsi_reads", "SCSI read commands completed", None, |c| c.reads),
+    ("ashlar_iscsi_writes", "SCSI write commands completed", None, |c| c.writes),
+    ("ashlar_iscsi_other_commands", "Other SCSI commands completed", None, |c| c.others),
+    ("ashlar_iscsi_read", "Bytes read by iSCSI initiators", Some(Unit::Bytes), |c| c.read_bytes),
+    ("ashlar_iscsi_written", "Bytes written by iSCSI initiators", Some(Unit::Bytes), |c| c.written_bytes),
+    ("ashlar_iscsi_failed_commands", "SCSI commands that failed", None, |c| c.failed),
+    ("ashlar_iscsi_connections", "iSCSI connections accepted", None, |c| c.connections),
+    ("ashlar_iscsi_refused_connections", "iSCSI connections refused at a limit", None, |c| c.refused),
+    ("ashlar_iscsi_logins", "Successful iSCSI logins", None, |c| c.logins),
+    ("ashlar_iscsi_refused_logins", "iSCSI logins refused", None, |c| c.refused_logins),
+    ("ashlar_iscsi_received_pdus", "iSCSI PDUs received", None, |c| c.received_pdus),
+    ("ashlar_iscsi_sent_pdus", "iSCSI PDUs sent", None, |c| c.sent_pdus),
+];
+
+/// Encodes the sum over the reactors of each row.
+fn encode<C>(
+    encoder: &mut DescriptorEncoder<'_>,
+    rows: &[Row<C>],
+    counts: &[C],
+) -> Result<(), std::fmt::Error> {
+    for (name, help, unit, value) in rows {
+        let sum = ConstCounter::new(counts.iter().map(value).sum::<u64>());
+        let metric = encoder.encode_descriptor(name, help, unit.as_ref(), sum.metric_type())?;
+        sum.encode(metric)?;
+    }
+    Ok(())
+}
+
+impl Collector for Targets {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        let nvme: Vec<_> = self.0.iter().map(|stats| stats.nvme.snapshot()).collect();
+        encode(&mut encoder, &NVME, &nvme)?;
+        let iscsi: Vec<_> = self.0.iter().map(|stats| stats.iscsi.snapshot()).collect();
+        encode(&mut encoder, &ISCSI, &iscsi)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_availability_of_the_data_path_is_reported() {
+        let counters =
+            Counters { reactors: Vec::new(), engine: Arc::default(), throttles: ThrottleTable::default() };
+        let metrics = NodeMetrics::new(Registry::default(), counters);
+        for (live, is_up) in [(Some(Live::default()), 1), (None, 0)] {
+            let text = metrics.render(&State::default(), live.as_ref());
+            assert!(text.contains(&format!("ashlar_data_path_up {is_up}\n")), "{text}");
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Space metrics of devices, groups and volumes, computed from the same views as the API responses.
+
+use std::fmt::Error;
+use std::sync::{Arc, Mutex};
+
+use ashlar_control::api::{DeviceView, GroupView, VolumeView};
+use ashlar_control::service::{Live, device_view, group_view, volume_view};
+use ashlar_state::State;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Unit;
+
+use super::Sample;
+
+/// The API views that contain space figures.
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    is_low: bool,
+    devices: Vec<DeviceView>,
+    /// Each group with its id.
+    groups: Vec<(String, GroupView)>,
+    volumes: Vec<VolumeView>,
+}
+
+impl Space {
+    pub fn of(state: &State, live: &Live) -> Self {
+        let groups = state
+            .local_groups()
+            .map(|(name, group)| (format!("{:016x}", group.id.0), group_view(state, live, name, group)));
+        Self {
+            is_low: live.storage.low_space_percent.is_some(),
+            devices: state.local_devices().map(|device| device_view(state, live, device)).collect(),
+            groups: groups.collect(),
+            volumes: state.local_volumes().map(|volume| volume_view(state, live, volume)).collect(),
+        }
+    }
+}
+
+/// Encodes the space figures of the current sample.
+#[derive(Debug)]
+pub(super) struct SpaceMetrics(pub Arc<Mutex<Sample>>);
+
+/// Name, help and value of a gauge; `None` where it is not known.
+type Row<V> = (&'static str, &'static str, fn(&V) -> Option<u64>);
+
+const DEVICES: [Row<DeviceView>; 4] = [
+    ("ashlar_device_size", "Size of the device", |device| Some(device.size_bytes)),
+    (
+        "ashlar_device_used",
+        "Used space on the device, including space that compaction can reclaim",
+        |device| device.space.used_bytes,
+    ),
+    ("ashlar_device_reserved", "Space on the device reserved for checkpoints and compaction", |device| {
+        device.space.reserved_bytes
+    }),
+    ("ashlar_device_free", "Space on the device available for host writes", |device| device.space.free_bytes),
+];
+
+const GROUPS: [Row<GroupView>; 6] = [
+    ("ashlar_group_logical", "Mapped data in the group's volumes, before compression", |group| {
+        group.space.logical_bytes
+    }),
+    ("ashlar_group_stored", "Data exclusive to one of the group's volumes, after compression", |group| {
+        group.space.stored_bytes
+    }),
+    ("ashlar_group_shared", "Other live data of the group: shared blocks, snapshots and maps", |group| {
+        group.space.shared_bytes
+    }),
+    ("ashlar_group_compression_saved", "Space saved by compression in the group's volumes", |group| {
+        group.space.compression_saved_bytes
+    }),
+    ("ashlar_group_physical", "Device space used by the group, including reclaimable space", |group| {
+        group.space.physical_bytes
+    }),
+    ("ashlar_group_reserved", "Unused space reservation of the group's thick volumes", |group| {
+        group.space.reserved_bytes
+    }),
+];
+
+const VOLUMES: [Row<VolumeView>; 7] = [
+    ("ashlar_volume_size", "Provisioned size of the volume", |volume| Some(volume.size_bytes)),
+    ("ashlar_volume_logical", "Mapped data in the volume, before compression", |volume| {
+        volume.space.logical_bytes
+    }),
+    ("ashlar_volume_stored", "Data exclusive to the volume, after compression", |volume| {
+        volume.space.stored_bytes
+    }),
+    (
+        "ashlar_volume_shared",
+        "Data that the volume shares with snapshots, clones or offloaded copies",
+        |volume| volume.space.shared_bytes,
+    ),
+    ("ashlar_volume_compression_saved", "Space saved by compression in the volume", |volume| {
+        volume.space.compression_saved_bytes
+    }),
+    ("ashlar_volume_physical", "Data exclusive to the volume, summed over all replicas", |volume| {
+        volume.space.physical_bytes
+    }),
+    ("ashlar_volume_reserved", "Space reserved for a thick volume beyond its exclusive data", |volume| {
+        volume.space.reserved_bytes
+    }),
+];
+
+/// Encodes `rows` for all objects of one `kind`, labelled with their names and ids.
+fn encode<V>(
+    encoder: &mut DescriptorEncoder<'_>,
+    kind: &str,
+    rows: &[Row<V>],
+    all: &[(&str, String, &V)],
+) -> Result<(), Error> {
+    for (name, help, value) in rows {
+        let gauge = |bytes| ConstGauge::new(bytes);
+        let mut metrics =
+            encoder.encode_descriptor(name, help, Some(&Unit::Bytes), gauge(0_u64).metric_type())?;
+        for (name, id, view) in all {
+            // Two devices may have had the same path.
+            let labels = [(kind, *name), ("id", id.as_str())];
+            if let Some(bytes) = value(view) {
+                gauge(bytes).encode(metrics.encode_family(&labels)?)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Collector for SpaceMetrics {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        let sample = self.0.lock().expect("no panic while held");
+        let Space { is_low, devices, groups, volumes } = &sample.space;
+        if sample.load.is_some() {
+            let low = ConstGauge::new(u64::from(*is_low));
+            let help = "1 if free space is below the configured `space.warn_below`";
+            low.encode(encoder.encode_descriptor("ashlar_space_low", help, None, low.metric_type())?)?;
+        }
+        let devices = devices.iter().map(|view| (view.path.as_str(), view.id.to_string(), view));
+        encode(&mut encoder, "device", &DEVICES, &devices.collect::<Vec<_>>())?;
+        let groups = groups.iter().map(|(id, view)| (view.name.as_str(), id.clone(), view));
+        encode(&mut encoder, "group", &GROUPS, &groups.collect::<Vec<_>>())?;
+        let volumes = volumes.iter().map(|view| (view.name.as_str(), view.id.to_string(), view));
+        encode(&mut encoder, "volume", &VOLUMES, &volumes.collect::<Vec<_>>())
+    }
+}
