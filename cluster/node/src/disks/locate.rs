@@ -28,7 +28,7 @@ const PLAIN_DISK_PREFIXES: [&str; 6] = ["sd", "vd", "xvd", "nvme", "mmcblk", "lo
 pub(super) enum Location {
     /// The disk is at `path`.
     At { path: String, identity: DiskIdentity },
-    /// Something is at the recorded path that only opening can identify, or that opening reports an error for.
+    /// The recorded path exists, but only opening it can identify the disk or yield an error.
     Unverified,
     /// Nothing is at the recorded path, and the disk is nowhere else.
     Absent,
@@ -216,15 +216,15 @@ impl<'a> RecordedDisk<'a> {
     }
 }
 
-/// Returns why `probe`, which has the superblock of `device`, may be a copy of it; `None` if there is evidence
-/// that it is the device.
+/// Returns why `probe`, which has the superblock of `device`, may be a copy of it; `None` if there is
+/// evidence that it is the device.
 fn possible_copy(device: &Device, probe: &Probe, configured: &[String]) -> Option<String> {
     let is_at_recorded_path = probe.path == device.path;
     let is_device = match (device.identity.matches(&probe.disk.identity), probe.disk.is_block) {
         (Some(true), _) => true,
         (Some(false), true) => false,
         (None, true) => is_at_recorded_path || is_renamed(device, probe),
-        // A file has a new identity after every restore or migration, so the operator's choice of path counts.
+        // A restore or migration changes a file's identity, so the operator's choice of path counts.
         (_, false) => {
             let replaces_recorded_path = configured.contains(&probe.path)
                 && !configured.contains(&device.path)
@@ -241,7 +241,7 @@ fn possible_copy(device: &Device, probe: &Probe, configured: &[String]) -> Optio
     })
 }
 
-/// Returns true if `probe` differs from `device`, which has no recorded names, only in the order of discovery.
+/// Returns true if `probe` differs from `device`, which has no recorded names, only in discovery order.
 fn is_renamed(device: &Device, probe: &Probe) -> bool {
     fn prefix(path: &str) -> Option<&'static str> {
         let name = path.strip_prefix("/dev/").filter(|name| !name.contains('/'))?;

@@ -136,7 +136,7 @@ pub trait OpenDisk: Clone + Send + 'static {
     fn attach_read_only(self, env: &Self::Env) -> io::Result<Self::Disk>;
 }
 
-/// What a disk is opened for.
+/// The purpose for which a disk is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenMode {
     /// A pool device: exclusive, with the backend that the configuration selects.
@@ -184,7 +184,7 @@ impl From<OpenError> for Reason {
     }
 }
 
-/// What is known about a file or block device without reading it.
+/// The properties of a file or block device that are known without reading it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskMetadata {
     /// The path of the disk itself, with all links resolved.
