@@ -142,7 +142,7 @@ impl<P: Platform> Admission<'_, P> {
     /// Checks the disk that an operator assigns to `volume`, normalizes `path`, and returns its identity.
     async fn check_replacement(&self, volume: &Volume, path: &mut String) -> Result<DiskIdentity, Reason> {
         *path = self.disks.find_image(path).await?;
-        // Hosts may have written anything to the volume's own_id disk.
+        // Hosts may have written anything to the volume's own disk.
         let probe = self.disks.examine(path).await;
         let is_own = probe.is_some_and(|probe| volume.identity.matches(&probe.disk.identity) == Some(true));
         match self.check_image(path, volume.id.0, is_own).await? {
