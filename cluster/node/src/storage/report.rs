@@ -61,9 +61,12 @@ struct DeviceStatus {
 impl EngineStatus {
     /// Reads the status of the reactor's lanes among `only`, or of all its lanes.
     fn read<P: Platform>(engine: &Engine<P>, only: Option<Vec<LaneKey>>) -> Self {
+        let is_full_report = only.is_none();
         let keys = only.unwrap_or_else(|| engine.lanes().open_lanes());
         let lanes: Vec<_> = keys.into_iter().filter_map(|key| LaneStatus::read(engine, key)).collect();
-        if lanes.iter().flat_map(|lane| &lane.report.volumes).any(|volume| volume.may_share) {
+        // A refresh visits every lane, which a report on unshared volumes does not need.
+        if is_full_report || lanes.iter().flat_map(|lane| &lane.report.volumes).any(|volume| volume.may_share)
+        {
             engine.shared_space().refresh(engine.env(), engine.lanes());
         }
         let stores = engine.local_pool().map(|pool| pool.stores()).unwrap_or_default();
