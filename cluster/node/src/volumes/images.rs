@@ -169,10 +169,7 @@ impl<P: Platform> Images<P> {
 
     /// Returns the volumes whose failure `state` does not record. A restart would serve them again.
     pub fn unrecorded_failures(&self, state: &State) -> Vec<VolumeId> {
-        let mut failed = self.select(|image| matches!(image, Image::Failed));
-        failed
-            .retain(|id| state.volumes().get(&state::VolumeId(id.0)).is_some_and(|it| it.failure.is_none()));
-        failed
+        unrecorded_failures(&self.table.borrow(), state)
     }
 
     /// Returns the volumes of `state` that are served from a disk whose identity it does not record.
@@ -184,6 +181,13 @@ impl<P: Platform> Images<P> {
         };
         self.table.borrow().iter().filter_map(unidentified).collect()
     }
+}
+
+fn unrecorded_failures<D>(table: &BTreeMap<VolumeId, Image<D>>, state: &State) -> Vec<VolumeId> {
+    let failed = table.iter().filter(|(_, image)| matches!(image, Image::Failed)).map(|(id, _)| *id);
+    failed
+        .filter(|id| state.volumes().get(&state::VolumeId(id.0)).is_some_and(|it| it.failure.is_none()))
+        .collect()
 }
 
 /// Gives a new volume the size of its disk, and the disk's block size unless another was requested.
@@ -200,4 +204,25 @@ fn adopt_geometry(new: &mut NewVolume, disk: DiskInfo, path: &str) -> Result<(),
     }
     new.read_only |= disk.read_only;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use ashlar_state::Action;
+    use ashlar_state::testing::{new_volume, run};
+
+    use super::*;
+
+    #[test]
+    fn a_failure_is_reported_until_the_control_state_records_it() {
+        let new = NewVolume { backing: Backing::Image { path: "/dev/sdb".into() }, ..new_volume("lab") };
+        let (volume, id) = (new.id, VolumeId(new.id.0));
+        let mut state = State::default();
+        run(&mut state, [Action::CreateVolume(new)]);
+        assert!(unrecorded_failures(&BTreeMap::from([(id, Image::<()>::Missing)]), &state).is_empty());
+        let failed = BTreeMap::from([(id, Image::<()>::Failed)]);
+        assert_eq!(unrecorded_failures(&failed, &state), [id]);
+        run(&mut state, [Action::LoseVolume { volume, failure: Some("writes are lost".into()) }]);
+        assert!(unrecorded_failures(&failed, &state).is_empty());
+    }
 }
