@@ -85,6 +85,21 @@ const TABLE: &[Row] = &[
         true,
     ),
     row(
+        "ashlar-node",
+        &[
+            "ashlar-config",
+            "ashlar-control",
+            "ashlar-engine",
+            "ashlar-env",
+            "ashlar-iscsi",
+            "ashlar-nvmeof",
+            "ashlar-state",
+            "ashlar-volume",
+        ],
+        &["ashlar-sim"],
+        true,
+    ),
+    row(
         "ashlar-perf",
         &["ashlar-codec", "ashlar-config", "ashlar-env", "ashlar-nvmeof", "ashlar-iscsi", "ashlar-volume"],
         // Benches measure the engine on a real reactor.
@@ -101,12 +116,12 @@ const TABLE: &[Row] = &[
             "ashlar-engine",
             "ashlar-env",
             "ashlar-iscsi",
+            "ashlar-node",
             "ashlar-nvmeof",
             "ashlar-runtime",
             "ashlar-state",
-            "ashlar-volume",
         ],
-        &["ashlar-sim", "ashlar-perf"],
+        &["ashlar-sim", "ashlar-perf", "ashlar-volume"],
         false,
     ),
 ];

@@ -5,10 +5,12 @@ use crate::Violation;
 use crate::scan::{is_allowed, is_word, line_of, scan, without_tests, words};
 
 /// Directories that this rule covers. The other modules of `cluster` are glue code.
-const DETERMINISTIC: [&str; 13] = [
+const DETERMINISTIC: &[&str] = &[
     "cluster/consensus/src/",
     "cluster/control/src/api/",
+    "cluster/control/src/service/",
     "cluster/member/src/",
+    "cluster/node/src/",
     "cluster/state/src/",
     "dataplane/codec/src/",
     "dataplane/engine/src/",
