@@ -12,12 +12,15 @@ use rcgen::{
     PublicKeyData, SerialNumber, SignatureAlgorithm,
 };
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 
 use crate::tls;
 
 /// The DER encoding of a PKCS #8 Ed25519 key up to its seed (RFC 8410, section 7).
 const PKCS8_PREFIX: [u8; 16] = [0x30, 0x2E, 2, 1, 0, 0x30, 5, 6, 3, 0x2B, 0x65, 0x70, 4, 0x22, 4, 0x20];
+
+/// The suffix of node names. The top-level domain `invalid` is never assigned (RFC 6761, section 6.4).
+const NODE_DOMAIN: &str = ".ashlar.invalid";
 
 /// Identifies a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +97,9 @@ impl PrivateKey {
         Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed")
     }
 
-    pub(crate) fn der(&self) -> PrivateKeyDer<'static> {
+    /// Returns the key in PKCS #8 encoding, for rustls.
+    #[must_use]
+    pub fn der(&self) -> PrivateKeyDer<'static> {
         PrivatePkcs8KeyDer::from([&PKCS8_PREFIX[..], &self.0].concat()).into()
     }
 
@@ -190,6 +195,36 @@ impl ClusterCa {
             ca_certificate: self.certificate.clone(),
         }
     }
+
+    /// Certifies that `key` belongs to an HTTPS server with these host names and IP addresses.
+    ///
+    /// The certificate is no peer identity: it does not permit client authentication, and omits names in the
+    /// domain of node names. Wildcards and other invalid names are omitted too.
+    #[must_use]
+    pub fn issue_server<'a>(&self, names: impl IntoIterator<Item = &'a str>, key: &PublicKey) -> Certificate {
+        let mut serial_source = key.0.to_vec();
+        let alt_name = |name: &str| {
+            serial_source.extend(name.bytes().chain([0]));
+            if let Ok(address) = name.parse() {
+                return Some(rcgen::SanType::IpAddress(address));
+            }
+            let name = name.trim_end_matches('.').to_ascii_lowercase();
+            let is_allowed = DnsName::try_from(name.as_str()).is_ok() && !name.ends_with(NODE_DOMAIN);
+            name.try_into().ok().filter(|_| is_allowed).map(rcgen::SanType::DnsName)
+        };
+        let alt_names = names.into_iter().filter_map(alt_name).collect();
+        let mut params = base_params("Ashlar API".into(), &serial_source);
+        params.subject_alt_names = alt_names;
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        // Strict verifiers, such as Python's, require it (RFC 5280, section 4.2.1.1).
+        params.use_authority_key_identifier_extension = true;
+        let issuer = Issuer::new(ca_params(self.cluster), self.key.signer());
+        Certificate(
+            params.signed_by(&Subject(key), &issuer).expect("the parameters are valid").der().to_vec(),
+        )
+    }
 }
 
 fn ca_params(cluster: ClusterId) -> CertificateParams {
@@ -250,9 +285,8 @@ impl Identity {
     }
 }
 
-/// The top-level domain `invalid` is never assigned (RFC 6761, section 6.4).
 fn dns_name(cluster: ClusterId, node: NodeId) -> String {
-    format!("n{:016x}.c{:032x}.ashlar.invalid", node.0, cluster.0)
+    format!("n{:016x}.c{:032x}{NODE_DOMAIN}", node.0, cluster.0)
 }
 
 /// Returns the name in the certificate of `node`.

@@ -298,6 +298,23 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_https_certificate_is_no_peer_identity() {
+        let (crypto, node) = (Crypto::default(), NodeId(1));
+        let ca = ClusterCa::create(ClusterId(1), key(1));
+        let real = ca.issue(node, &key(2).public_key());
+        let honest = Tls::build(&crypto, &real, &key(2)).unwrap();
+        let name = node_name(ClusterId(1), node).to_str().into_owned();
+        let wildcard = format!("*.{}", name.split_once('.').unwrap().1);
+        for name in [name.to_uppercase(), format!("{name}."), wildcard, name] {
+            let certificate = ca.issue_server(["rack1", &name], &key(3).public_key());
+            assert!(!honest.is_node(&[certificate.der()], node), "{name}");
+            let other = Tls::build(&crypto, &Credentials { certificate, ..real.clone() }, &key(3)).unwrap();
+            assert!(shake(honest.connect(node, 0).unwrap(), other.accept(0).unwrap()).is_err(), "{name}");
+            assert!(shake(other.connect(node, 0).unwrap(), honest.accept(0).unwrap()).is_err(), "{name}");
+        }
+    }
+
     /// These impostors trust the real CA and present its certificate, so only the signatures expose them.
     #[test]
     fn forged_and_stolen_certificates_fail_in_every_role() {
