@@ -280,9 +280,8 @@ impl Config {
         let mut warnings = Vec::new();
         if !self.api.listen.ip().is_loopback() {
             warnings.push(format!(
-                "the API on {} is reachable from the network and has no authentication: any client can delete \
-                 volumes, and read and write every disk of this machine; listen on 127.0.0.1 or protect the \
-                 port with a firewall",
+                "the API on {} is reachable from the network; remote clients must use HTTPS, and need a \
+                 token and the file ca.pem from the data directory",
                 self.api.listen
             ));
         }

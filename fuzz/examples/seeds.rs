@@ -92,6 +92,8 @@ fn requests() -> Seeds {
     one("restore", 12, json!({ "force": true }));
     one("clone", 13, json!({ "from": "vm42@before-upgrade/boot", "name": "test" }));
     one("device", 14, json!({ "path": "/dev/nvme1n1", "size_bytes": 1_u64 << 40, "force": false }));
+    one("token", 16, json!({ "name": "grafana", "role": "viewer" }));
+    seeds.push(("token-secret".into(), format!("\x11ashlar_{}", "0a".repeat(32)).into_bytes()));
     seeds.push(("snapshot-names".into(), b"\x0fvm42@a\nvm42@a/boot\nvm42/boot@a\n@\nvm42@a@b".to_vec()));
     let log = |number: u8, text: &str| {
         Action::CreateVolume(NewVolume {

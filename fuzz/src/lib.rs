@@ -4,8 +4,8 @@
 use ashlar_config::{Bytes, Config, duration};
 use ashlar_control::api::{
     AddDeviceRequest, AllowHostRequest, AnaStateRequest, AttachVolumeRequest, CloneVolumeRequest,
-    CreateHostRequest, CreateSnapshotRequest, CreateTargetRequest, CreateVolumeRequest,
-    RestoreSnapshotRequest, UpdateGroupRequest, UpdateTargetRequest, UpdateVolumeRequest,
+    CreateHostRequest, CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest,
+    RestoreSnapshotRequest, TokenSecret, UpdateGroupRequest, UpdateTargetRequest, UpdateVolumeRequest,
 };
 use ashlar_env::reservation::{HostId, ReservationAction, ReservationType};
 use ashlar_state::{Command, NodeId, Proposal, SnapshotName, SnapshotVolumeName, State};
@@ -86,7 +86,7 @@ fn action(which: u8, key: u64, more: u8) -> ReservationAction {
 /// If a round trip or an invariant fails.
 pub fn api_request(data: &[u8]) {
     let Some((&which, body)) = data.split_first() else { return };
-    match which % 16 {
+    match which % 18 {
         0 => round_trip::<CreateVolumeRequest>(body),
         1 => round_trip::<UpdateVolumeRequest>(body),
         2 => round_trip::<CreateTargetRequest>(body),
@@ -106,7 +106,13 @@ pub fn api_request(data: &[u8]) {
         12 => round_trip::<RestoreSnapshotRequest>(body),
         13 => round_trip::<CloneVolumeRequest>(body),
         14 => round_trip::<AddDeviceRequest>(body),
-        _ => snapshot_names(body),
+        15 => snapshot_names(body),
+        16 => round_trip::<CreateTokenRequest>(body),
+        _ => {
+            if let Ok(token) = TokenSecret::parse(body) {
+                assert!(token.expose().as_bytes().eq_ignore_ascii_case(body));
+            }
+        }
     }
 }
 

@@ -8,8 +8,8 @@ use ashlar_api::client::ClientError;
 /// Exit codes for errors that the command line itself detects. The numbers are a stable interface for
 /// scripts.
 ///
-/// API errors carry their own code ([`ClientError::exit_code`]). They also use 4 for conflicts, and 5 if no
-/// node responded.
+/// API errors carry their own code ([`ClientError::exit_code`]). They also use 4 for conflicts and denied
+/// access, and 5 if no node responded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Exit {
     /// The command was attempted and failed.

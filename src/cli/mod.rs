@@ -16,13 +16,15 @@ mod shell;
 mod snapshot;
 mod status;
 mod target;
+mod token;
 mod top;
 mod volume;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use ashlar_api::client::Client;
+use ashlar_api::credentials::Credentials;
 use ashlar_config::Config;
 use clap::{Args, Parser, Subcommand};
 
@@ -35,7 +37,7 @@ const DEFAULT_DATA_DIR: &str = "ashlar-data";
 /// Ashlar: a software-defined block store.
 ///
 /// `ashlar serve` runs a node; the other commands manage one. Exit codes: 0 success, 1 failure, 2 usage
-/// error, 3 not found, 4 conflict or in use, 5 no response from a node.
+/// error, 3 not found, 4 conflict, in use or not permitted, 5 no response from a node.
 #[derive(Debug, Parser)]
 #[command(name = "ashlar", version, max_term_width = 100)]
 struct Cli {
@@ -65,12 +67,20 @@ struct Global {
         value_name = "ADDR"
     )]
     api: String,
+    /// File with an API token; by default admin.token in ./ashlar-data or /var/lib/ashlar
+    #[arg(long, global = true, env = "ASHLAR_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// Certificate of the cluster's CA; by default ca.pem next to the token file
+    #[arg(long, global = true, env = "ASHLAR_CA_FILE", hide_env_values = true, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
 }
 
 impl Global {
     /// Returns a client for the node that `--api` names.
     fn client(&self) -> Client {
-        Client::new(&self.api)
+        let data_directories = [Path::new(DEFAULT_DATA_DIR), &Config::default().node.data];
+        let (token_file, ca_file) = (self.token_file.as_deref(), self.ca_file.as_deref());
+        Client::new(&self.api, Credentials::load(token_file, ca_file, &data_directories))
     }
 }
 
@@ -106,6 +116,9 @@ enum Command {
     /// Manage hosts (initiators) and their credentials
     #[command(subcommand)]
     Host(host::HostCommand),
+    /// Manage API tokens
+    #[command(subcommand)]
+    Token(token::TokenCommand),
     /// Validate a configuration file, or print the defaults
     #[command(subcommand)]
     Config(config::ConfigCommand),
@@ -167,6 +180,7 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Operation(command) => operation::run(command, &global),
         Command::Target(command) => target::run(command, &global),
         Command::Host(command) => host::run(command, &global),
+        Command::Token(command) => token::run(command, &global),
         Command::Config(command) => config::run(command, &global),
         Command::Completions(command) => shell::completions(&command),
         Command::Man(command) => shell::man(&command),

@@ -52,12 +52,14 @@ impl ApiServer {
         listener: TcpListener,
         control: ControlHandle,
         diagnostics: Diagnostics,
+        keyring: Arc<http::Keyring>,
         names: Vec<String>,
         connections_max: usize,
     ) -> Result<Self, ApiError> {
         let (trigger, shutdown) = http::shutdown();
-        let serve =
-            move || http::serve(listener, control, Arc::new(diagnostics), names, connections_max, shutdown);
+        let serve = move || {
+            http::serve(listener, control, Arc::new(diagnostics), keyring, names, connections_max, shutdown)
+        };
         let thread = std::thread::Builder::new().name("api".into()).spawn(serve);
         Ok(Self { trigger, thread: thread.map_err(|error| failed("start the API thread", &error))? })
     }

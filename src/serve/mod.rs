@@ -18,6 +18,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use ashlar_api::http::Keyring;
 use ashlar_config::Config;
 use ashlar_control::service::{self, ControlMetrics};
 use ashlar_control::store::Store;
@@ -99,16 +100,20 @@ fn serve(
     let settings = settings(config, &machine, embedded, drop_newer);
     let node = NodeHandle::spawn(&machine, settings, store, state, control_metrics)?;
     let metrics = NodeMetrics::new(registry, node.counters.clone());
+    let keyring = Keyring::new(data, &node.control);
     let api = ApiServer::start(
         listener,
         node.control.clone(),
         Diagnostics { watchdog: machine.watchdog(), metrics },
+        keyring.clone(),
         [&config.api.names[..], &[name.to_string(), host_name()]].concat(),
         machine.budget().api_connections,
     )?;
 
     let started = node.call(|node| async move { node.start().await });
     if let Ok(addresses) = &started {
+        // A failure is logged and retried. It must not keep the node from serving hosts.
+        keyring.update();
         if !config.is_loopback_only() {
             log_open_targets(&node.control.state());
         }

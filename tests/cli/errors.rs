@@ -70,6 +70,7 @@ impl Sandbox {
     fn command(&self, line: &str) -> Command {
         let mut command = ashlar(&line.split(' ').collect::<Vec<_>>());
         command.current_dir(&self.dir).env_clear().env("COLUMNS", "100").env("ASHLAR_API", &self.api);
+        command.env("ASHLAR_TOKEN_FILE", "data/admin.token");
         command
     }
 
@@ -252,4 +253,30 @@ fn api_errors() {
         "host remove esx1",
     ];
     sandbox.assert_errors("unconfirmed", &unconfirmed);
+}
+
+#[test]
+fn authentication_errors() {
+    let sandbox = Sandbox::with_node();
+    for role in ["operator", "viewer"] {
+        let (token, _) = run(sandbox.command(&format!("token create {role} --role {role}")), 0);
+        sandbox.write(&format!("{role}.token"), &token);
+    }
+    sandbox.write("unknown.token", &format!("ashlar_{}", "0".repeat(64)));
+    sandbox.write("disk.raw", "");
+    let lines = [
+        "status --token-file missing.token",
+        "status --token-file node.toml",
+        "status --token-file unknown.token",
+        "status --ca-file missing.pem",
+        "status --ca-file node.toml",
+        "status --api http://192.0.2.1:7070",
+        "target create vm --token-file viewer.token",
+        "token list --token-file operator.token",
+        "volume create lab --image disk.raw --token-file operator.token",
+        "token create viewer --role viewer",
+        "token revoke viewer",
+        "token revoke nothing --yes",
+    ];
+    sandbox.assert_errors("authentication", &lines);
 }

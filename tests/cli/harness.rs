@@ -10,6 +10,8 @@ use serde_json::Value;
 pub fn ashlar(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
     command.args(arguments).env_remove("ASHLAR_API").stdin(Stdio::null());
+    // The CA of a node on this machine would make the client speak HTTPS to a mock node.
+    command.env("ASHLAR_TOKEN_FILE", "/nowhere/admin.token").env_remove("ASHLAR_CA_FILE");
     command
 }
 

@@ -1,11 +1,14 @@
 //! Blocking client of `/v1`, for the command line.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use ureq::http::{Method, Request};
+use ureq::http::{Method, Request, Uri, header};
+use ureq::tls::{Certificate, RootCerts, TlsConfig};
 
+use crate::credentials::Credentials;
 use crate::timeout::client_timeout;
 use ashlar_control::api::{
     AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
@@ -15,6 +18,7 @@ use ashlar_control::api::{
     RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
     UpdateGroupRequest, UpdateHostRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
+use ashlar_control::api::{CreateTokenRequest, CreatedTokenView, TokenList, TokenView};
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// Default listen address of a node's API.
@@ -56,12 +60,24 @@ pub type Reply<T> = Result<T, ClientError>;
 pub struct Client {
     agent: ureq::Agent,
     base: String,
+    credentials: Credentials,
 }
 
 impl Client {
-    /// Creates a client for the node at `address` (`HOST:PORT` or `http://HOST:PORT`). Does not connect yet.
-    pub fn new(address: &str) -> Self {
+    /// Creates a client for the node at `address`: `HOST:PORT`, optionally after `https://` or `http://`.
+    /// Does not connect yet.
+    ///
+    /// The default is HTTPS, except on loopback if there is no CA to verify the node with. Any local process
+    /// can take the port of a stopped node, and only HTTPS keeps the token from it.
+    pub fn new(address: &str, credentials: Credentials) -> Self {
+        let trusted = credentials.ca.iter().flatten().flat_map(|(_, certificates)| certificates);
+        let trusted: Vec<_> = trusted.map(|der| Certificate::from_der(der).to_owned()).collect();
+        let tls = TlsConfig::builder()
+            .unversioned_rustls_crypto_provider(crate::crypto_provider())
+            .root_certs(RootCerts::new_with_certs(&trusted))
+            .build();
         let config = ureq::Agent::config_builder()
+            .tls_config(tls)
             .http_status_as_error(false)
             .timeout_connect(Some(CONNECT_TIMEOUT))
             // Connect directly: API traffic must not pass through a configured web proxy.
@@ -70,8 +86,14 @@ impl Client {
             .user_agent(concat!("ashlar/", env!("CARGO_PKG_VERSION")))
             .build();
         let address = address.trim_end_matches('/');
-        let base = if address.contains("://") { address.to_owned() } else { format!("http://{address}") };
-        Client { agent: config.into(), base }
+        let base = if address.contains("://") {
+            address.to_owned()
+        } else if credentials.ca.is_none() && address.parse().is_ok_and(|uri| is_loopback(&uri)) {
+            format!("http://{address}")
+        } else {
+            format!("https://{address}")
+        };
+        Client { agent: config.into(), base, credentials }
     }
 
     /// Returns the base URL of requests, without a path.
@@ -334,6 +356,22 @@ impl Client {
         self.delete(&format!("/v1/hosts/{}", segment(name)))
     }
 
+    /// `GET /v1/tokens`
+    pub fn tokens(&self) -> Reply<TokenList> {
+        self.get("/v1/tokens")
+    }
+
+    /// `POST /v1/tokens`
+    pub fn create_token(&self, request: &CreateTokenRequest) -> Reply<CreatedTokenView> {
+        self.send(Method::POST, "/v1/tokens", request)
+    }
+
+    /// `DELETE /v1/tokens/{name}`: returns the revoked token.
+    pub fn revoke_token(&self, name: &str) -> Reply<TokenView> {
+        let path = format!("/v1/tokens/{}", segment(name));
+        self.parse(&path, &self.request(Method::DELETE, &path, Vec::new())?)
+    }
+
     fn get<T: DeserializeOwned>(&self, path: &str) -> Reply<T> {
         self.parse(path, &self.request(Method::GET, path, Vec::new())?)
     }
@@ -354,12 +392,17 @@ impl Client {
         if !body.is_empty() {
             builder = builder.header("content-type", "application/json");
         }
-        let request = builder.body(body).map_err(|e| {
-            ClientError::from(
-                ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), e.to_string())
-                    .hint("specify the node's address as HOST:PORT"),
-            )
-        })?;
+        if let Ok((_, token)) = &self.credentials.token {
+            builder = builder.header(header::AUTHORIZATION, format!("Bearer {}", token.expose()));
+        }
+        let invalid_address = |cause: &str| {
+            ApiError::new(ApiErrorKind::Invalid, format!("reach a node at {}", self.base), cause)
+                .hint("specify the node's address as HOST:PORT")
+        };
+        let request = builder.body(body).map_err(|e| invalid_address(&e.to_string()))?;
+        if request.uri().scheme_str() != Some("https") && !is_loopback(request.uri()) {
+            return Err(invalid_address("the API requires HTTPS on every address but loopback").into());
+        }
         let request =
             self.agent.configure_request(request).timeout_global(Some(client_timeout(path))).build();
         let mut response = self.agent.run(request).map_err(|e| self.no_response(&e, changes))?;
@@ -374,6 +417,7 @@ impl Client {
             return Ok(bytes);
         }
         match serde_json::from_slice::<ErrorBody>(&bytes) {
+            Ok(body) if body.error.kind == ApiErrorKind::Unauthenticated => Err(self.unauthenticated()),
             Ok(body) => Err(body.error.into()),
             Err(_) => Err(self
                 .invalid_response(path, &format!("the response has status {status} and no error details"))),
@@ -385,8 +429,41 @@ impl Client {
             .map_err(|e| self.invalid_response(path, &format!("the response cannot be parsed: {e}")))
     }
 
+    /// Builds the error for a 401 response. Unlike the node, the client knows where its token came from.
+    fn unauthenticated(&self) -> ClientError {
+        let cause = match &self.credentials.token {
+            Ok((path, _)) => format!("the token in {} is unknown or has been revoked", path.display()),
+            Err(cause) => cause.clone(),
+        };
+        let request = format!("authenticate to the node at {}", self.base);
+        let error = ApiError::new(ApiErrorKind::Unauthenticated, request, cause).hint(
+            "set --token-file or ASHLAR_TOKEN_FILE to admin.token in the node's data directory, or to a file \
+             with a token from `ashlar token create`",
+        );
+        error.into()
+    }
+
+    /// Builds the error for a server that failed verification, and therefore received no request.
+    fn unverified(&self, error: &rustls::Error) -> ClientError {
+        let cause = match &self.credentials.ca {
+            Some(Ok((path, _))) => format!("the CA in {} does not certify it: {error}", path.display()),
+            Some(Err(cause)) => cause.clone(),
+            None => "no CA certificate was specified or found".into(),
+        };
+        let error = ApiError::new(ApiErrorKind::Failed, format!("verify the node at {}", self.base), cause);
+        let hint = "set --token-file to admin.token in that node's data directory, or --ca-file to a copy of its \
+                    ca.pem; a host name must be listed in the node's [api] names";
+        error.impact("nothing was changed, and no token was sent").hint(hint).into()
+    }
+
     /// Builds the error for a missing response. If the request was sent, the outcome of a change is unknown.
     fn no_response(&self, error: &ureq::Error, changes: bool) -> ClientError {
+        if let ureq::Error::Io(error) = error
+            && let Some(error @ rustls::Error::InvalidCertificate(_)) =
+                error.get_ref().and_then(|inner| inner.downcast_ref())
+        {
+            return self.unverified(error);
+        }
         let never_sent = matches!(
             error,
             ureq::Error::HostNotFound
@@ -415,6 +492,11 @@ impl Client {
             .hint("check that the address belongs to an Ashlar node of the same release");
         ClientError { outcome_unknown: true, ..error.into() }
     }
+}
+
+fn is_loopback(uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    host.eq_ignore_ascii_case("localhost") || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
 /// Encodes `text` as one path segment, percent-encoding all but unreserved characters (RFC 3986, section
@@ -446,7 +528,7 @@ mod tests {
     fn no_node_is_exit_code_5() {
         // A port that was just free, so it has no listener.
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let client = Client::new(&format!("127.0.0.1:{port}"));
+        let client = Client::new(&format!("127.0.0.1:{port}"), Credentials::none());
         let error = client.status().unwrap_err();
         assert_eq!(error.exit_code, EXIT_NO_NODE);
         assert!(error.detail.hint.contains("ashlar serve"), "{error:?}");
@@ -455,8 +537,21 @@ mod tests {
     }
 
     #[test]
+    fn plain_http_is_used_only_on_loopback() {
+        let client = |address| Client::new(address, Credentials::none());
+        for address in ["127.0.0.1:7070", "127.9.0.1:7070", "[::1]:7070", "localhost:7070"] {
+            assert_eq!(client(address).base(), format!("http://{address}"));
+        }
+        for address in ["192.0.2.1:7070", "[fd00::1]:7070", "localhost.example:1", "127.0.0.1@192.0.2.1:1"] {
+            assert_eq!(client(address).base(), format!("https://{address}"));
+            let error = Client::new(&format!("http://{address}"), Credentials::none()).status().unwrap_err();
+            assert!(error.exit_code == 2 && error.detail.cause.contains("HTTPS"), "{error:?}");
+        }
+    }
+
+    #[test]
     fn invalid_address_is_a_usage_error() {
-        let error = Client::new("not an address").status().unwrap_err();
+        let error = Client::new("not an address", Credentials::none()).status().unwrap_err();
         assert_eq!(error.exit_code, 2, "{error:?}");
     }
 }

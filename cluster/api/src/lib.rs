@@ -4,7 +4,15 @@
 //! |---|---|
 //! | [`http`] | the server: `/v1`, `/healthz`, `/readyz`, `/metrics` |
 //! | [`client`] | a blocking client of `/v1` for the command line |
+//! | [`credentials`] | the token and CA files that the client reads |
 
 pub mod client;
+pub mod credentials;
 pub mod http;
 mod timeout;
+
+/// Returns the TLS primitives of the server and the client.
+#[allow(deprecated, reason = "the provider lacks post-quantum key exchange, as in the peer transport")]
+fn crypto_provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
+    rustls::crypto::ring::default_provider().into()
+}

@@ -246,7 +246,7 @@ fn chap_secrets_are_write_only() {
 
     for path in ["/v1/hosts", "/v1/hosts/win1", "/v1/status", "/v1/targets", "/metrics"] {
         let reply =
-            server.raw(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"));
+            server.as_admin(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"));
         assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
         assert!(!reply.contains(first) && !reply.contains(second), "{reply}");
     }
@@ -474,7 +474,7 @@ fn healthz_and_status_answer_while_the_control_thread_is_blocked() {
 fn health_readiness_and_metrics() {
     let server = Server::start();
     let get = |path: &str| {
-        server.raw(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"))
+        server.as_admin(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"))
     };
     assert!(get("/healthz").starts_with("HTTP/1.1 200"));
     assert!(get("/readyz").starts_with("HTTP/1.1 200"));
@@ -554,6 +554,9 @@ fn openapi_document_covers_every_client_request() {
         ("/v1/hosts/{name}/chap", "put"),
         ("/v1/hosts/{name}/chap", "delete"),
         ("/v1/hosts/{name}", "patch"),
+        ("/v1/tokens", "get"),
+        ("/v1/tokens", "post"),
+        ("/v1/tokens/{name}", "delete"),
     ];
     let mut ids = std::collections::BTreeSet::new();
     for (path, method) in expected {

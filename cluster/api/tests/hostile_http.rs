@@ -9,6 +9,9 @@ use ashlar_api::http::{BODY_BYTES_MAX, CONNECTIONS_MAX};
 use ashlar_control::api::ErrorBody;
 use common::Server;
 
+/// The first bytes of a TLS handshake.
+const TLS_PREFIX: &str = "\x16\x03\x01";
+
 /// Parses the status code and error body of a response.
 #[track_caller]
 fn expect_error(reply: &str) -> (u16, ErrorBody) {
@@ -61,7 +64,7 @@ fn other_content_types_are_rejected() {
         "multipart/form-data",
         "text/plain;application/json",
     ] {
-        let reply = server.raw(format!(
+        let reply = server.as_admin(format!(
             "POST /v1/volumes HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-type: {kind}\r\n\
              content-length: {}\r\n\r\n{body}",
             body.len()
@@ -82,6 +85,7 @@ fn oversized_bodies_are_rejected_with_or_without_content_length() {
 
     // A declared length of 8 EiB, with no body sent.
     let head = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nconnection: close\r\n";
+    let head = server.authorized(head);
     let reply = server.raw(format!("{head}content-length: 9223372036854775807\r\n\r\n"));
     assert_eq!(expect_error(&reply).0, 413);
 
@@ -122,7 +126,8 @@ fn server_survives_malformed_requests() {
     for bytes in [
         &b"\x00\x00\x00\x00"[..],
         b"GET\r\n\r\n",
-        b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
+        b"\x16\x03\x01\x00\x06\x01\x00\x00\x02\x03\x03",
+        b"\x16\x03\x01\xff\xff",
         b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
         b"GET /healthz HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\ncontent-length: 2\r\n\r\n",
         b"POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\ncontent-type: application/json\r\n\r\nzz\r\n",
@@ -130,8 +135,14 @@ fn server_survives_malformed_requests() {
         &[0xff; 40_000],
     ] {
         let reply = server.raw(bytes);
-        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 4"), "{reply}");
+        let is_tls_alert = bytes[0] == 0x16 && reply.starts_with('\x15');
+        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 4") || is_tls_alert, "{reply}");
     }
+    let reply = server.as_admin(
+        "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\
+         content-type: application/json\r\n\r\nzz\r\n",
+    );
+    assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 400"), "{reply}");
     assert!(server.client().status().is_ok());
 }
 
@@ -178,11 +189,10 @@ fn slow_clients_time_out_without_blocking_others() {
     let mut slow_head = server.connect();
     slow_head.write_all(b"GET /healthz HTTP/1.1\r\nhost: loc").unwrap();
     let mut slow_body = server.connect();
-    slow_body
-        .write_all(
-            b"POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{",
-        )
-        .unwrap();
+    let request = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\ncontent-length: 100\r\n\r\n{";
+    slow_body.write_all(server.authorized(request).as_bytes()).unwrap();
+    let mut slow_handshake = server.connect();
+    slow_handshake.write_all(TLS_PREFIX.as_bytes()).unwrap();
     // Kept alive after a request, and then left idle.
     let mut idle = server.connect();
     idle.write_all(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n").unwrap();
@@ -194,7 +204,7 @@ fn slow_clients_time_out_without_blocking_others() {
     let mut reply = String::new();
     idle.read_to_string(&mut reply).unwrap();
     assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
-    for stream in [&mut silent, &mut slow_head] {
+    for stream in [&mut silent, &mut slow_head, &mut slow_handshake] {
         let mut rest = Vec::new();
         let _ = stream.read_to_end(&mut rest);
         assert!(start.elapsed() < Duration::from_secs(9), "{:?}", start.elapsed());
@@ -209,8 +219,9 @@ fn slow_clients_time_out_without_blocking_others() {
 fn a_flood_of_idle_and_slow_connections_does_not_block_new_clients() {
     let slow_body = "POST /v1/hosts HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\n\
                      content-length: 100\r\n\r\n{";
-    for sent in ["", "GET /healthz HTTP/1.1\r\nhost: loc", slow_body] {
+    for sent in ["", "GET /healthz HTTP/1.1\r\nhost: loc", TLS_PREFIX, slow_body] {
         let server = Server::start();
+        let sent = server.authorized(sent);
         let connect = |_| {
             let mut stream = server.connect();
             stream.write_all(sent.as_bytes()).unwrap();

@@ -113,7 +113,8 @@ fn devices_from_addition_to_removal() {
     let paths: Vec<_> = client.devices().unwrap().devices.into_iter().map(|device| device.path).collect();
     assert_eq!(paths, ["/dev/nvme2n1"]);
     expect_error(client.operation(7), 3, "no operation 7");
-    let reply = server.raw("GET /v1/operations/x HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
+    let reply =
+        server.as_admin("GET /v1/operations/x HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n");
     assert!(reply.starts_with("HTTP/1.1 400"), "{reply}");
 }
 
@@ -296,7 +297,7 @@ fn diff_is_paginated() {
     expect_error(client.diff("vm@a", Some("vm@c"), Some("data"), 0), 3, "no snapshot vm@c");
     expect_error(client.diff("vm@a", None, Some("none"), 0), 3, "no such volume");
     let get = |path: &str| {
-        server.raw(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"))
+        server.as_admin(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n"))
     };
     assert!(get("/v1/snapshots/db@a/diff?extents_max=0").starts_with("HTTP/1.1 400"));
     assert!(get("/v1/snapshots/db@a/diff?extents_max=2").contains("\"next_offset_bytes\":131072"));

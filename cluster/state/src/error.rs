@@ -14,6 +14,8 @@ pub enum ApiErrorKind {
     Exists,
     /// The request was valid, but the node failed to execute it.
     Failed,
+    /// The role of the caller's token does not permit the request.
+    Forbidden,
     /// The object is in use and must be released first.
     InUse,
     /// The request has an invalid name, size or combination of options.
@@ -24,6 +26,8 @@ pub enum ApiErrorKind {
     NoSpace,
     /// There is no such object.
     NotFound,
+    /// The request has no valid token.
+    Unauthenticated,
     /// The node is starting or draining and does not accept changes.
     Unavailable,
 }
@@ -33,6 +37,8 @@ impl ApiErrorKind {
     pub fn http_status(self) -> u16 {
         match self {
             ApiErrorKind::Invalid => 400,
+            ApiErrorKind::Unauthenticated => 401,
+            ApiErrorKind::Forbidden => 403,
             ApiErrorKind::NotFound => 404,
             ApiErrorKind::Conflict | ApiErrorKind::Exists | ApiErrorKind::InUse | ApiErrorKind::Limit => 409,
             ApiErrorKind::Failed => 500,
@@ -50,6 +56,7 @@ impl ApiErrorKind {
             ApiErrorKind::Invalid => 2,
             ApiErrorKind::NotFound => 3,
             ApiErrorKind::Conflict | ApiErrorKind::Exists | ApiErrorKind::InUse | ApiErrorKind::Limit => 4,
+            ApiErrorKind::Forbidden | ApiErrorKind::Unauthenticated => 4,
         }
     }
 
@@ -59,11 +66,13 @@ impl ApiErrorKind {
             ApiErrorKind::Conflict => "conflict",
             ApiErrorKind::Exists => "exists",
             ApiErrorKind::Failed => "failed",
+            ApiErrorKind::Forbidden => "forbidden",
             ApiErrorKind::InUse => "in_use",
             ApiErrorKind::Invalid => "invalid",
             ApiErrorKind::Limit => "limit",
             ApiErrorKind::NoSpace => "no_space",
             ApiErrorKind::NotFound => "not_found",
+            ApiErrorKind::Unauthenticated => "unauthenticated",
             ApiErrorKind::Unavailable => "unavailable",
         }
     }
@@ -155,11 +164,13 @@ mod tests {
             (Conflict, 409, 4),
             (Exists, 409, 4),
             (Failed, 500, 1),
+            (Forbidden, 403, 4),
             (InUse, 409, 4),
             (Invalid, 400, 2),
             (Limit, 409, 4),
             (NoSpace, 507, 1),
             (NotFound, 404, 3),
+            (Unauthenticated, 401, 4),
             (Unavailable, 503, 1),
         ];
         for (kind, status, exit) in table {

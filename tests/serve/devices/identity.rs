@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use ashlar_api::client::Client;
+use ashlar_api::credentials::Credentials;
 use ashlar_control::api::{Backing, Phase};
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::{self as state, Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
@@ -323,10 +324,9 @@ fn a_node_is_ready_only_with_all_configured_devices() {
     fs::write(dir.config(), config).unwrap();
     std::thread::scope(|scope| {
         let starting = scope.spawn(|| dir.start());
-        let client = Client::new(&api.to_string());
         let status = loop {
             let has_started = starting.is_finished();
-            match client.status() {
+            match Client::new(&api.to_string(), Credentials::of_node(&dir.data())).status() {
                 Ok(status) if status.node.phase == Phase::Ready => break status,
                 other => assert!(!has_started, "{other:?}"),
             }

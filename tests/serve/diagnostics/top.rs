@@ -9,7 +9,8 @@ use crate::harness::node::{NodeDir, volume};
 
 #[test]
 fn top_reports_volume_and_reactor_activity() {
-    let node = NodeDir::new().start();
+    let dir = NodeDir::new();
+    let node = dir.start();
     for name in ["busy", "quiet"] {
         node.client.create_volume(&volume(name, Backing::Memory, Some(1 << 20))).unwrap();
     }

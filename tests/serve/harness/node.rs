@@ -8,6 +8,7 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
 use ashlar_api::client::Client;
+use ashlar_api::credentials::{Credentials, TOKEN_FILE};
 use ashlar_control::api::{
     AttachVolumeRequest, CreateHostRequest, CreateTargetRequest, CreateVolumeRequest, TargetView, VolumeView,
 };
@@ -85,8 +86,10 @@ impl NodeDir {
         let file = OpenOptions::new().create(true).append(true).open(&log).unwrap();
         let skip = file.metadata().unwrap().len() as usize;
         let child = command.stdout(Stdio::null()).stderr(file).spawn().unwrap();
-        let (client, nvme, iscsi) = (Client::new("127.0.0.1:1"), String::new(), String::new());
-        let mut node = Node { child, log, skip, client, nvme, iscsi };
+        let (client, nvme, iscsi) =
+            (Client::new("127.0.0.1:1", Credentials::none()), String::new(), String::new());
+        let mut node =
+            Node { child, log, skip, data: PathBuf::new(), api: String::new(), client, nvme, iscsi };
         node.wait_until_ready();
         node
     }
@@ -133,6 +136,9 @@ pub struct Node {
     log: PathBuf,
     /// Bytes of the log that earlier nodes wrote.
     skip: usize,
+    data: PathBuf,
+    /// The API's listen address.
+    pub api: String,
     pub client: Client,
     /// The NVMe/TCP listen address.
     pub nvme: String,
@@ -150,16 +156,16 @@ impl Drop for Node {
 impl Node {
     fn wait_until_ready(&mut self) {
         let deadline = Instant::now() + TIMEOUT;
-        let api = loop {
+        (self.api, self.data) = loop {
             let log = self.log();
             if let Some(line) = log.lines().find(|line| line.contains(" ready ")) {
-                break word_after(line, "api=").to_owned();
+                break (word_after(line, "api=").to_owned(), word_after(line, "data=").into());
             }
             assert_eq!(self.child.try_wait().unwrap(), None, "the node exited: {log}");
             assert!(Instant::now() < deadline, "the node is not ready: {log}");
             std::thread::sleep(Duration::from_millis(5));
         };
-        self.client = Client::new(&api);
+        self.client = Client::new(&self.api, Credentials::of_node(&self.data));
         let node = self.client.status().unwrap().node;
         (self.nvme, self.iscsi) = (node.nvme_listen[0].to_string(), node.iscsi_listen[0].to_string());
     }
@@ -224,9 +230,7 @@ impl Node {
 
     /// Returns the response to `GET /metrics`.
     pub fn metrics(&self) -> String {
-        let mut stream =
-            TcpStream::connect(self.client.base().trim_start_matches("http://").trim_end_matches('/'))
-                .unwrap();
+        let mut stream = TcpStream::connect(&self.api).unwrap();
         stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").unwrap();
         let mut text = String::new();
         stream.read_to_string(&mut text).unwrap();
@@ -245,7 +249,8 @@ impl Node {
     /// Runs a CLI command against this node. Returns the exit code, and stdout followed by stderr.
     pub fn cli(&self, arguments: &[&str]) -> (i32, String) {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
-        let output = command.args(arguments).env("ASHLAR_API", self.client.base()).output().unwrap();
+        command.env("ASHLAR_API", &self.api).env("ASHLAR_TOKEN_FILE", self.data.join(TOKEN_FILE));
+        let output = command.env_remove("ASHLAR_CA_FILE").args(arguments).output().unwrap();
         let text = [output.stdout, output.stderr].concat();
         (output.status.code().unwrap(), String::from_utf8(text).unwrap())
     }

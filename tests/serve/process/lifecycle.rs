@@ -129,12 +129,13 @@ fn host_is_rejected_until_it_is_allowed() {
 /// Runs `script` in a new network namespace, with the binary and the data directory as its arguments. The
 /// namespace is needed because an unconfigured node listens on ports that may be in use. Returns `None` if no
 /// namespace can be created, which is a failure in the test gate.
-fn run_in_network_namespace(dir: &NodeDir, script: &str) -> Option<String> {
+pub fn run_in_network_namespace(dir: &NodeDir, script: &str) -> Option<String> {
     let unshare = |script: &str| {
         let mut command = Command::new("timeout");
         command.args([&TIMEOUT.as_secs().to_string(), "unshare", "-rn", "sh", "-c", script]);
         command.arg(env!("CARGO_BIN_EXE_ashlar")).arg(dir.data());
-        command.env_remove("ASHLAR_API").output().unwrap()
+        command.env("ASHLAR_TOKEN_FILE", dir.data().join("admin.token"));
+        command.env_remove("ASHLAR_API").env_remove("ASHLAR_CA_FILE").output().unwrap()
     };
     if !unshare("ip link set lo up").status.success() {
         assert!(

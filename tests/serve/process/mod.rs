@@ -1,5 +1,6 @@
 //! The node as a process: startup, shutdown, signals and resource use.
 
+mod authentication;
 mod full_data_directory;
 mod graceful_shutdown;
 mod idle;

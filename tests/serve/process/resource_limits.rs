@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use ashlar_api::client::Client;
+use ashlar_api::credentials::Credentials;
 use ashlar_nvmeof::wire::Status;
 use ashlar_state::Backing;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
@@ -28,7 +29,6 @@ fn serve_memory_volume(node: &Node) {
 }
 
 fn flood(address: &str, count: usize) -> Vec<TcpStream> {
-    let address = address.trim_start_matches("http://").trim_end_matches('/');
     (0..count).map(|_| TcpStream::connect(address).unwrap()).collect()
 }
 
@@ -44,7 +44,7 @@ fn the_api_and_the_targets_cannot_take_each_others_descriptors() {
     assert!(code == 0 && status.contains("open files is 200"), "the soft limit was not raised: {status}");
     serve_memory_volume(&node);
 
-    let idle = (flood(node.client.base(), 200), flood(&node.iscsi, 200));
+    let idle = (flood(&node.api, 200), flood(&node.iscsi, 200));
     let mut hosts = vec![node.connect("vm")];
     assert_eq!(hosts[0].write(1, 0, &[7; 512]), Status::SUCCESS);
     cli_ok(&node, &["status"]);
@@ -71,7 +71,7 @@ fn listeners_survive_running_out_of_descriptors() {
     let set_limit =
         |current| prlimit(Some(pid(node.id())), Resource::Nofile, Rlimit { current, maximum }).unwrap();
     set_limit(Some(0));
-    let waiting = [node.client.base(), &node.nvme, &node.iscsi].map(|address| flood(address, 1));
+    let waiting = [&node.api, &node.nvme, &node.iscsi].map(|address| flood(address, 1));
     node.wait_until("all 3 listeners warn", || node.log().matches("cannot accept").count() >= 3);
     set_limit(maximum);
     drop(waiting);
@@ -137,7 +137,8 @@ fn a_stalled_log_reader_blocks_neither_reactors_nor_changes_nor_shutdown() {
     let mut child = KillOnDrop(child.unwrap());
     let mut reader = BufReader::new(reader);
     let ready = reader.by_ref().lines().map(Result::unwrap).find(|line| line.contains(" ready ")).unwrap();
-    let client = Client::new(ready.split_once("api=").unwrap().1.split_whitespace().next().unwrap());
+    let api = ready.split_once("api=").unwrap().1.split_whitespace().next().unwrap();
+    let client = Client::new(api, Credentials::of_node(&dir.data()));
 
     // The control thread logs about 150 bytes per error, in total more than a pipe holds.
     for _ in 0..600 {

@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use ashlar_api::client::Client;
+use ashlar_api::credentials::Credentials;
 
 use crate::harness::node::{NodeDir, TIMEOUT};
 
@@ -37,7 +38,7 @@ fn closed_log_pipe_does_not_terminate_the_node() {
     drop(log);
     let line = text.lines().last().unwrap();
     let api = line.split_once("api=").unwrap().1.split_whitespace().next().unwrap();
-    let client = Client::new(api);
+    let client = Client::new(api, Credentials::of_node(&dir.data()));
     // The control thread logs one line per error.
     for _ in 0..3 {
         assert_eq!(client.delete_volume("nothing").unwrap_err().exit_code, 3);

@@ -9,6 +9,7 @@ use axum::extract::{FromRequest, FromRequestParts, Path, Query, Request};
 use axum::http::{StatusCode, header, request::Parts};
 use serde::de::DeserializeOwned;
 
+use super::auth::{RequestBody, authorize_body};
 use super::error::HttpError;
 use super::slots::Slot;
 use ashlar_state::{ApiError, ApiErrorKind};
@@ -22,7 +23,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct ApiJson<T>(pub T);
 
-impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
+impl<S: Send + Sync, T: DeserializeOwned + RequestBody> FromRequest<S> for ApiJson<T> {
     type Rejection = HttpError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, HttpError> {
@@ -46,6 +47,7 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
         if let Some(slot) = &slot {
             slot.await_client();
         }
+        let role = request.extensions().get().copied();
         let read = tokio::time::timeout(BODY_TIMEOUT, Bytes::from_request(request, state)).await;
         let bytes = match read {
             Ok(Ok(bytes)) => bytes,
@@ -68,7 +70,10 @@ impl<S: Send + Sync, T: DeserializeOwned> FromRequest<S> for ApiJson<T> {
             slot.begin_work(&what, uri.path())?;
         }
         match axum::Json::<T>::from_bytes(&bytes) {
-            Ok(axum::Json(value)) => Ok(ApiJson(value)),
+            Ok(axum::Json(value)) => {
+                authorize_body(role, &value, &what)?;
+                Ok(ApiJson(value))
+            }
             Err(JsonRejection::JsonDataError(e)) => bad(StatusCode::BAD_REQUEST, cause(&e)),
             Err(e) => bad(StatusCode::BAD_REQUEST, format!("the body is not valid JSON: {}", cause(&e))),
         }

@@ -6,16 +6,20 @@
 //! |---|---|
 //! | connections | at most [`CONNECTIONS_MAX`]; a further one evicts the longest idle one |
 //! | requests in progress | 3/4 of the connections, then 503; status and health checks are exempt |
+//! | a connection's first byte and TLS handshake | 5 s |
 //! | a request's head | 16 KiB, 64 headers, 5 s |
 //! | a request's body | [`BODY_BYTES_MAX`], 5 s |
 //! | answering a request | 30 s |
 //! | a client that does not read its reply | 15 s without progress |
 //! | a connection | 10 min |
 //!
-//! Two rules keep web pages from using the API. Bodies must have the JSON content type, which browsers do not
-//! send cross-origin without a CORS preflight. The node also accepts only its own names and addresses in the
-//! `Host` header, which defeats DNS rebinding.
+//! Requests need a token, and HTTPS unless they arrive on loopback; `auth.rs` has the policy.
+//!
+//! Two further rules keep web pages from using the API. Bodies must have the JSON content type, which browsers
+//! do not send cross-origin without a CORS preflight. The node also accepts only its own names and addresses in
+//! the `Host` header, which defeats DNS rebinding.
 
+mod auth;
 mod checks;
 mod devices;
 mod error;
@@ -24,10 +28,13 @@ mod groups;
 mod guard;
 mod health;
 mod hosts;
+mod keyring;
 mod server;
 mod slots;
 mod snapshots;
 mod targets;
+mod tls;
+mod tokens;
 mod volumes;
 
 use std::sync::Arc;
@@ -47,6 +54,7 @@ use error::HttpError;
 
 pub use extract::BODY_BYTES_MAX;
 pub use health::{Diagnostics, Unanswered};
+pub use keyring::Keyring;
 pub use server::{CONNECTIONS_MAX, Shutdown, ShutdownTrigger, bind, serve, shutdown};
 
 /// Timeout for a report if the control task hangs. Longer than that task's own timeout for the data plane.
@@ -69,7 +77,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
         (name = "devices", description = "Disks that store log-structured volumes"),
         (name = "operations", description = "Long-running operations: drains, rebuilds and checks"),
         (name = "targets", description = "NVMe subsystems and iSCSI targets that export volumes"),
-        (name = "hosts", description = "Initiators and their credentials")
+        (name = "hosts", description = "Initiators and their credentials"),
+        (name = "tokens", description = "API tokens and their roles")
     )
 )]
 struct Document;
@@ -84,7 +93,9 @@ fn routes() -> OpenApiRouter<ControlHandle> {
         .merge(devices::routes())
         .merge(checks::routes())
         .merge(targets::routes())
-        .merge(hosts::routes());
+        .merge(hosts::routes())
+        .merge(tokens::routes());
+    auth::describe(routes.get_openapi_mut());
     describe_responses(routes.get_openapi_mut());
     routes
 }
@@ -110,7 +121,12 @@ pub fn openapi_json() -> String {
     document.to_pretty_json().expect("the document has string keys and no fallible values")
 }
 
-fn router(control: ControlHandle, diagnostics: Arc<dyn Diagnostics>, names: Arc<[String]>) -> Router {
+fn router(
+    control: ControlHandle,
+    diagnostics: Arc<dyn Diagnostics>,
+    keyring: Arc<Keyring>,
+    names: Arc<[String]>,
+) -> Router {
     let (router, document) = routes().split_for_parts();
     let document: Arc<str> =
         document.to_json().expect("the document has string keys and no fallible values").into();
@@ -123,9 +139,11 @@ fn router(control: ControlHandle, diagnostics: Arc<dyn Diagnostics>, names: Arc<
         .route("/v1/openapi.json", get(document))
         .fallback(no_such_path)
         .method_not_allowed_fallback(no_such_method)
+        .layer(axum::middleware::from_fn_with_state(Arc::clone(&keyring), auth::authorize))
         .layer(axum::middleware::from_fn_with_state(guard, guard::guard))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(Extension(health::Monitoring::new(diagnostics)))
+        .layer(Extension(keyring))
         .with_state(control)
 }
 

@@ -17,7 +17,10 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
+use super::auth::Transport;
+use super::keyring::Keyring;
 use super::slots::{Slot, Slots};
+use super::tls::{HANDSHAKE_RECORD, Tls};
 use super::{Diagnostics, router};
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
@@ -30,6 +33,8 @@ const BACKLOG_PER_SLOT: usize = 16;
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
+/// Timeout for the first byte of a connection and its TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for receiving a request head, and therefore the idle timeout of a connection.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a response write that makes no progress.
@@ -109,31 +114,50 @@ pub fn serve(
     listener: TcpListener,
     control: ControlHandle,
     diagnostics: Arc<dyn Diagnostics>,
+    keyring: Arc<Keyring>,
     names: Vec<String>,
     connections_max: usize,
     shutdown: Shutdown,
 ) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async {
+    let served = runtime.block_on(async {
         listener.set_nonblocking(true)?;
         // Listening again changes the backlog, which the standard library fixes at 128.
         let backlog = u32::try_from(connections_max * BACKLOG_PER_SLOT).unwrap_or(u32::MAX);
         let listener =
             TcpSocket::from_std_stream(std::net::TcpStream::from(OwnedFd::from(listener))).listen(backlog)?;
-        let router = router(control, diagnostics, names.into());
-        accept(listener, router, Slots::new(connections_max), shutdown).await;
+        let names: Arc<[String]> = names.into();
+        let tls = Arc::new(Tls::new(control.clone(), Arc::clone(&names)));
+        let _maintenance = Arc::clone(&keyring).maintain()?;
+        let router = router(control, diagnostics, keyring, names);
+        accept(listener, router, tls, Slots::new(connections_max), shutdown).await;
         Ok(())
-    })
+    });
+    // A revocation may be waiting for a disk or for the control task.
+    runtime.shutdown_background();
+    served
 }
 
-async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Slots>, shutdown: Shutdown) {
+async fn accept(
+    listener: tokio::net::TcpListener,
+    router: Router,
+    tls: Arc<Tls>,
+    slots: Arc<Slots>,
+    shutdown: Shutdown,
+) {
     let accepting = async {
         let mut warned: Option<Instant> = None;
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let slot = Arc::new(slots.acquire().await);
-                    tokio::spawn(connection(stream, router.clone(), shutdown.clone(), slot));
+                    tokio::spawn(connection(
+                        stream,
+                        router.clone(),
+                        Arc::clone(&tls),
+                        shutdown.clone(),
+                        slot,
+                    ));
                 }
                 Err(error) => {
                     if warned.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
@@ -156,13 +180,41 @@ async fn accept(listener: tokio::net::TcpListener, router: Router, slots: Arc<Sl
     }
 }
 
+/// A TCP or TLS stream.
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+/// Performs a TLS handshake if the client starts one. Plain HTTP is accepted on every address, so that
+/// `auth.rs` can answer it with an error that the client understands.
+async fn handshake(stream: TcpStream, tls: &Tls) -> io::Result<(Box<dyn Stream>, Transport)> {
+    let ends = [stream.local_addr()?, stream.peer_addr()?];
+    let is_loopback = ends.iter().all(|end| end.ip().to_canonical().is_loopback());
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    let is_tls = first == [HANDSHAKE_RECORD];
+    let stream: Box<dyn Stream> = if is_tls { Box::new(tls.accept(stream).await?) } else { Box::new(stream) };
+    Ok((stream, Transport { is_loopback, is_tls }))
+}
+
 /// Serves one connection until either side ends it, or it is evicted.
-async fn connection(stream: TcpStream, router: Router, shutdown: Shutdown, slot: Arc<Slot>) {
+async fn connection(stream: TcpStream, router: Router, tls: Arc<Tls>, shutdown: Shutdown, slot: Arc<Slot>) {
     // Responses are written in one piece, so Nagle's algorithm would only add latency.
     let _ = stream.set_nodelay(true);
+    let (stream, transport) = tokio::select! {
+        biased;
+        () = slot.evicted() => return,
+        outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake(stream, &tls)) => match outcome {
+            Ok(Ok(established)) => established,
+            Ok(Err(error)) => return tracing::debug!(%error, "the handshake of an API connection failed"),
+            Err(_) => return,
+        },
+        () = shutdown.clone().wait() => return,
+    };
     let (routes, request_slot) = (TowerToHyperService::new(router), Arc::clone(&slot));
     let service = service_fn(move |mut request: hyper::Request<hyper::body::Incoming>| {
         request.extensions_mut().insert(Arc::clone(&request_slot));
+        request.extensions_mut().insert(transport);
         routes.call(request)
     });
     let connection = hyper::server::conn::http1::Builder::new()

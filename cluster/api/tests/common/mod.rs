@@ -8,14 +8,15 @@ pub mod storage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use ashlar_api::client::Client;
-use ashlar_api::http::{self, Diagnostics, ShutdownTrigger, Unanswered};
+use ashlar_api::credentials::{Credentials, TOKEN_FILE};
+use ashlar_api::http::{self, Diagnostics, Keyring, ShutdownTrigger, Unanswered};
 use ashlar_control::api::{Phase, ReactorLoadView};
 use ashlar_control::service::{
     self, ControlHandle, ControlMetrics, ControlPlane, DataPlane, Live, LiveController, LiveSession,
@@ -187,6 +188,7 @@ pub struct Server {
     pub address: SocketAddr,
     pub node: Arc<FakeNode>,
     pub control: ControlHandle,
+    pub keyring: Arc<Keyring>,
     stop: Option<ShutdownTrigger>,
     thread: Option<JoinHandle<std::io::Result<()>>>,
     directory: Option<TempDir>,
@@ -194,10 +196,14 @@ pub struct Server {
 
 impl Server {
     pub fn start() -> Self {
-        Self::start_in(tempfile::tempdir().unwrap())
+        Self::start_on("127.0.0.1:0")
     }
 
-    fn start_in(directory: TempDir) -> Self {
+    pub fn start_on(address: &str) -> Self {
+        Self::start_in(tempfile::tempdir().unwrap(), address)
+    }
+
+    fn start_in(directory: TempDir, address: &str) -> Self {
         let mut registry = Registry::default();
         let metrics = ControlMetrics::register(&mut registry);
         let recorded = Recorded {
@@ -233,23 +239,53 @@ impl Server {
         });
         let control = handle.recv().unwrap();
         control.set_phase(Phase::Ready);
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let keyring = Keyring::new(directory.path(), &control);
+        assert!(keyring.update());
+        // Tests count only what they cause.
+        let mut recorded = node.recorded.lock().unwrap();
+        (recorded.events, recorded.preparing, recorded.prepared) = (Vec::new(), 0, 0);
+        drop(recorded);
+        let listener = TcpListener::bind(address).unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = http::shutdown();
-        let (handle, diagnostics) = (control.clone(), node.clone());
+        let (handle, diagnostics, tokens) = (control.clone(), node.clone(), keyring.clone());
         let thread = std::thread::spawn(move || {
             let names = vec!["rack1-a".into()];
-            let served = http::serve(listener, handle, diagnostics, names, http::CONNECTIONS_MAX, stopped);
+            let served =
+                http::serve(listener, handle, diagnostics, tokens, names, http::CONNECTIONS_MAX, stopped);
             drop(stop_control);
             control_thread.join().unwrap();
             store_thread.join().unwrap();
             served
         });
-        Server { address, node, control, stop: Some(stop), thread: Some(thread), directory: Some(directory) }
+        Server {
+            address,
+            node,
+            control,
+            keyring,
+            stop: Some(stop),
+            thread: Some(thread),
+            directory: Some(directory),
+        }
     }
 
     pub fn client(&self) -> Client {
-        Client::new(&self.address.to_string())
+        Client::new(&self.address.to_string(), Credentials::of_node(self.directory()))
+    }
+
+    /// Returns the data directory.
+    pub fn directory(&self) -> &Path {
+        self.directory.as_ref().unwrap().path()
+    }
+
+    /// Returns the node's admin token.
+    pub fn token(&self) -> String {
+        std::fs::read_to_string(self.directory().join(TOKEN_FILE)).unwrap().trim_end().to_owned()
+    }
+
+    /// Inserts the admin token after the request line of `request`.
+    pub fn authorized(&self, request: &str) -> String {
+        request.replacen("\r\n", &format!("\r\nauthorization: Bearer {}\r\n", self.token()), 1)
     }
 
     pub fn store_path(&self) -> PathBuf {
@@ -267,7 +303,7 @@ impl Server {
     /// Stops the server and starts another one over the same store.
     pub fn restart(mut self) -> Self {
         self.stop();
-        Self::start_in(self.directory.take().unwrap())
+        Self::start_in(self.directory.take().unwrap(), "127.0.0.1:0")
     }
 
     /// Stops the server and waits until its thread has ended.
@@ -295,9 +331,14 @@ impl Server {
         String::from_utf8_lossy(&reply).into_owned()
     }
 
-    /// Sends a request with a JSON body and `connection: close`, and returns the response as text.
+    /// Sends `request` with the admin token, and returns the response as text.
+    pub fn as_admin(&self, request: impl AsRef<str>) -> String {
+        self.raw(self.authorized(request.as_ref()))
+    }
+
+    /// Sends a request with the admin token, a JSON body and `connection: close`, and returns the response as text.
     pub fn json(&self, method: &str, path: &str, body: &str) -> String {
-        self.raw(format!(
+        self.as_admin(format!(
             "{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\ncontent-type: application/json\r\n\
              content-length: {}\r\n\r\n{body}",
             body.len()

@@ -8,6 +8,7 @@ mod load;
 mod requests;
 mod scrub;
 mod storage;
+mod tokens;
 mod views;
 
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
@@ -24,6 +25,7 @@ pub use storage::{
     RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, SpaceView,
     UpdateGroupRequest,
 };
+pub use tokens::{CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView};
 pub use views::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, ErrorBody, Health,
     HostList, HostView, IoCountersView, NamespaceView, NodeView, Phase, SessionView, StatusView, TargetList,
@@ -31,5 +33,5 @@ pub use views::{
 };
 
 pub use ashlar_state::{
-    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, QosChange, QosLimits,
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, QosChange, QosLimits, Role,
 };

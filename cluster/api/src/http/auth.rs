@@ -1,0 +1,255 @@
+//! Authentication and authorization. This file contains the whole access policy.
+//!
+//! [`authorize`] runs before any handler, and so before a request's body is read. A route that [`POLICY`] does
+//! not list is restricted to admins. A body can only raise the required role; see [`RequestBody`].
+
+use std::sync::Arc;
+
+use ashlar_control::api::{self, Backing, Role, TokenSecret};
+use ashlar_state::{ApiError, ApiErrorKind};
+use axum::extract::{MatchedPath, Request, State};
+use axum::http::{HeaderMap, Method, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
+use utoipa::openapi::{ContentBuilder, OpenApi, Ref, ResponseBuilder};
+
+use super::error::HttpError;
+use super::keyring::Keyring;
+
+/// The properties of a connection. Each request carries them as an extension.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Transport {
+    /// True if both ends have a loopback address.
+    pub is_loopback: bool,
+    pub is_tls: bool,
+}
+
+/// The callers that a route admits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Access {
+    Public,
+    /// Public on loopback, and for viewers elsewhere.
+    Local,
+    AtLeast(Role),
+}
+
+const VIEWER: Access = Access::AtLeast(Role::Viewer);
+const OPERATOR: Access = Access::AtLeast(Role::Operator);
+const ADMIN: Access = Access::AtLeast(Role::Admin);
+
+/// The method, path and access of every route.
+const POLICY: &[(&str, &str, Access)] = &[
+    ("GET", "/healthz", Access::Public),
+    ("GET", "/readyz", Access::Public),
+    ("GET", "/v1/openapi.json", Access::Public),
+    ("GET", "/metrics", Access::Local),
+    ("GET", "/v1/status", VIEWER),
+    ("GET", "/v1/load", VIEWER),
+    ("GET", "/v1/volumes", VIEWER),
+    ("POST", "/v1/volumes", OPERATOR),
+    ("GET", "/v1/volumes/{name}", VIEWER),
+    ("PATCH", "/v1/volumes/{name}", OPERATOR),
+    ("DELETE", "/v1/volumes/{name}", OPERATOR),
+    ("POST", "/v1/volumes/{name}/reopen", OPERATOR),
+    ("POST", "/v1/clones", OPERATOR),
+    ("GET", "/v1/groups", VIEWER),
+    ("GET", "/v1/groups/{name}", VIEWER),
+    ("PATCH", "/v1/groups/{name}", OPERATOR),
+    ("GET", "/v1/snapshots", VIEWER),
+    ("POST", "/v1/snapshots", OPERATOR),
+    ("GET", "/v1/snapshots/{name}", VIEWER),
+    ("DELETE", "/v1/snapshots/{name}", OPERATOR),
+    ("POST", "/v1/snapshots/{name}/restore", OPERATOR),
+    ("GET", "/v1/snapshots/{name}/diff", VIEWER),
+    ("GET", "/v1/devices", VIEWER),
+    ("POST", "/v1/devices", ADMIN),
+    ("GET", "/v1/devices/{device}", VIEWER),
+    ("DELETE", "/v1/devices/{device}", ADMIN),
+    ("GET", "/v1/operations", VIEWER),
+    ("GET", "/v1/operations/{number}", VIEWER),
+    ("DELETE", "/v1/operations/{number}", OPERATOR),
+    ("POST", "/v1/checks", OPERATOR),
+    ("GET", "/v1/checks/{number}", VIEWER),
+    ("GET", "/v1/targets", VIEWER),
+    ("POST", "/v1/targets", OPERATOR),
+    ("GET", "/v1/targets/{name}", VIEWER),
+    ("PATCH", "/v1/targets/{name}", OPERATOR),
+    ("DELETE", "/v1/targets/{name}", OPERATOR),
+    ("POST", "/v1/targets/{name}/volumes", OPERATOR),
+    ("DELETE", "/v1/targets/{name}/volumes/{volume}", OPERATOR),
+    ("POST", "/v1/targets/{name}/hosts", OPERATOR),
+    ("DELETE", "/v1/targets/{name}/hosts/{host}", OPERATOR),
+    ("PUT", "/v1/targets/{name}/ana/{group}", OPERATOR),
+    ("GET", "/v1/hosts", VIEWER),
+    ("POST", "/v1/hosts", OPERATOR),
+    ("GET", "/v1/hosts/{name}", VIEWER),
+    ("PATCH", "/v1/hosts/{name}", OPERATOR),
+    ("DELETE", "/v1/hosts/{name}", OPERATOR),
+    ("PUT", "/v1/hosts/{name}/chap", OPERATOR),
+    ("DELETE", "/v1/hosts/{name}/chap", OPERATOR),
+    ("GET", "/v1/tokens", ADMIN),
+    ("POST", "/v1/tokens", ADMIN),
+    ("DELETE", "/v1/tokens/{name}", ADMIN),
+];
+
+fn listed_access(method: &str, route: &str) -> Option<Access> {
+    POLICY.iter().find(|row| (row.0, row.1) == (method, route)).map(|row| row.2)
+}
+
+/// A JSON request body. No handler can receive a type that has not been classified here.
+pub trait RequestBody {
+    /// Returns true if the request makes the node open a file or disk. The node does so with its own
+    /// privileges, so only an admin may send such a request.
+    fn names_node_path(&self) -> bool {
+        false
+    }
+}
+
+impl RequestBody for api::AddDeviceRequest {
+    fn names_node_path(&self) -> bool {
+        true
+    }
+}
+
+impl RequestBody for api::CreateVolumeRequest {
+    fn names_node_path(&self) -> bool {
+        !matches!(self.backing, Backing::Log { .. } | Backing::Memory | Backing::Null)
+    }
+}
+
+impl RequestBody for api::ReopenVolumeRequest {
+    fn names_node_path(&self) -> bool {
+        self.image.is_some()
+    }
+}
+
+impl RequestBody for api::AllowHostRequest {}
+impl RequestBody for api::AnaStateRequest {}
+impl RequestBody for api::AttachVolumeRequest {}
+impl RequestBody for api::ChapRequest {}
+impl RequestBody for api::CheckRequest {}
+impl RequestBody for api::CloneVolumeRequest {}
+impl RequestBody for api::CreateHostRequest {}
+impl RequestBody for api::CreateSnapshotRequest {}
+impl RequestBody for api::CreateTargetRequest {}
+impl RequestBody for api::CreateTokenRequest {}
+impl RequestBody for api::RestoreSnapshotRequest {}
+impl RequestBody for api::UpdateGroupRequest {}
+impl RequestBody for api::UpdateHostRequest {}
+impl RequestBody for api::UpdateTargetRequest {}
+impl RequestBody for api::UpdateVolumeRequest {}
+
+/// Checks that a caller with `role` may send `body` in the request `what`.
+pub fn authorize_body(role: Option<Role>, body: &impl RequestBody, what: &str) -> Result<(), ApiError> {
+    if body.names_node_path() && role != Some(Role::Admin) {
+        let cause = "only the admin role may name a file or disk of a node";
+        return Err(ApiError::new(ApiErrorKind::Forbidden, what, cause).hint("use an admin token"));
+    }
+    Ok(())
+}
+
+/// Rejects a request unless the policy admits it. Adds the caller's [`Role`] to it as an extension.
+pub async fn authorize(State(keyring): State<Arc<Keyring>>, mut request: Request, next: Next) -> Response {
+    match check(&keyring, &request) {
+        Ok(role) => {
+            if let Some(role) = role {
+                request.extensions_mut().insert(role);
+            }
+            next.run(request).await
+        }
+        Err(error) => HttpError::from(error).into_response(),
+    }
+}
+
+/// Returns the caller's role, or `None` if the request needs no token.
+fn check(keyring: &Keyring, request: &Request) -> Result<Option<Role>, ApiError> {
+    let error = |kind, cause: &str| {
+        ApiError::new(kind, format!("{} {}", request.method(), request.uri().path()), cause)
+    };
+    let transport = request.extensions().get::<Transport>().copied().unwrap_or_default();
+    if !transport.is_loopback && !transport.is_tls {
+        return Err(error(ApiErrorKind::Invalid, "the API accepts only HTTPS on this address").hint(
+            "use https:// with the certificate in ca.pem of the node's data directory; if the request had a \
+             token, revoke it, because it was sent unencrypted",
+        ));
+    }
+    // The router answers HEAD with the handler of GET.
+    let method = if request.method() == Method::HEAD { "GET" } else { request.method().as_str() };
+    let route = request.extensions().get::<MatchedPath>();
+    let required = match route.and_then(|route| listed_access(method, route.as_str())).unwrap_or(ADMIN) {
+        Access::Public => return Ok(None),
+        Access::Local if transport.is_loopback => return Ok(None),
+        Access::Local => Role::Viewer,
+        Access::AtLeast(role) => role,
+    };
+    let role = bearer_token(request.headers())
+        .and_then(|token| keyring.role_of(&token).ok_or("the token is unknown or has been revoked"))
+        .map_err(|cause| {
+            error(ApiErrorKind::Unauthenticated, cause).hint(
+                "send the header `Authorization: Bearer TOKEN`, with a token from `ashlar token create` or \
+                 from admin.token in the node's data directory",
+            )
+        })?;
+    if role < required {
+        let (role, required) = (role.as_str(), required.as_str());
+        let cause = format!("the token has the role {role}, but the request requires {required}");
+        let hint = format!("ask an admin for a token from `ashlar token create --role {required}`");
+        return Err(error(ApiErrorKind::Forbidden, &cause).hint(hint));
+    }
+    Ok(Some(role))
+}
+
+/// Parses the `Authorization` header (RFC 6750, section 2.1). Errors never quote it.
+fn bearer_token(headers: &HeaderMap) -> Result<TokenSecret, &'static str> {
+    let value = headers.get(header::AUTHORIZATION).ok_or("the request has no token")?;
+    let token = match value.as_bytes().split_at_checked("Bearer ".len()) {
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case(b"Bearer ") => token.trim_ascii(),
+        _ => return Err("the Authorization header does not use the Bearer scheme"),
+    };
+    TokenSecret::parse(token).map_err(|_| "the token is malformed")
+}
+
+/// Adds the policy to the OpenAPI document: each operation's minimum role, and its 401 and 403 responses.
+pub fn describe(document: &mut OpenApi) {
+    const SCHEME: &str = "token";
+    let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+    document.components.get_or_insert_default().add_security_scheme(SCHEME, bearer);
+    for (route, item) in &mut document.paths.paths {
+        let operations = [&mut item.get, &mut item.put, &mut item.post, &mut item.delete, &mut item.patch];
+        for (method, operation) in ["GET", "PUT", "POST", "DELETE", "PATCH"].into_iter().zip(operations) {
+            let Some(operation) = operation else { continue };
+            let requirement = |role: Role| SecurityRequirement::new(SCHEME, [role.as_str()]);
+            operation.security = Some(match listed_access(method, route).unwrap_or(ADMIN) {
+                Access::Public => continue,
+                Access::Local => vec![SecurityRequirement::default(), requirement(Role::Viewer)],
+                Access::AtLeast(role) => vec![requirement(role)],
+            });
+            for status in ["401", "403"] {
+                let body = ContentBuilder::new().schema(Some(Ref::from_schema_name("ErrorBody"))).build();
+                let response = ResponseBuilder::new().content("application/json", body).build();
+                operation.responses.responses.insert(status.into(), response.into());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn the_policy_lists_exactly_the_documented_routes() {
+        let document: serde_json::Value = serde_json::from_str(&crate::http::openapi_json()).unwrap();
+        let mut routes = BTreeSet::from(["GET /v1/openapi.json".to_owned()]);
+        for (path, item) in document["paths"].as_object().unwrap() {
+            let methods = item.as_object().unwrap().keys();
+            routes.extend(methods.map(|method| format!("{} {path}", method.to_uppercase())));
+        }
+        let listed: BTreeSet<_> = POLICY.iter().map(|(method, path, _)| format!("{method} {path}")).collect();
+        assert_eq!(listed.symmetric_difference(&routes).collect::<Vec<_>>(), [""; 0]);
+        assert_eq!(listed.len(), POLICY.len());
+    }
+}

@@ -1,0 +1,84 @@
+//! `/v1/tokens`
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::error::HttpError;
+use super::extract::{ApiJson, ApiPath};
+use super::keyring::{Keyring, create_token, random_bytes};
+use super::{optional, parse};
+use ashlar_control::api::{
+    CreateTokenRequest, CreatedTokenView, ErrorBody, TokenList, TokenSecret, TokenView,
+};
+use ashlar_control::service::ControlHandle;
+use ashlar_state::{self as state, Action, ApiToken, Name};
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new().routes(routes!(list, create)).routes(routes!(revoke))
+}
+
+fn view(state: &state::State, token: &ApiToken) -> TokenView {
+    let node = token.node.and_then(|id| state.nodes().get(&id)).map(|node| node.name.to_string());
+    TokenView { name: token.name.to_string(), role: token.role, node, created_ms: token.created_ms }
+}
+
+/// List API tokens, without their secrets
+#[utoipa::path(
+    get, path = "/v1/tokens", operation_id = "list_tokens",
+    tag = "tokens", responses((status = 200, body = TokenList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<TokenList> {
+    let state = control.state();
+    Json(TokenList { tokens: state.tokens().values().map(|token| view(&state, token)).collect() })
+}
+
+/// Create an API token
+///
+/// Only this response contains the secret. The cluster stores its hash.
+#[utoipa::path(
+    post, path = "/v1/tokens", operation_id = "create_token",
+    tag = "tokens", request_body = CreateTokenRequest,
+    responses(
+        (status = 201, body = CreatedTokenView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody)
+    )
+)]
+async fn create(
+    State(control): State<ControlHandle>,
+    ApiJson(CreateTokenRequest { name, role }): ApiJson<CreateTokenRequest>,
+) -> Result<(StatusCode, Json<CreatedTokenView>), HttpError> {
+    let name = optional(name.as_deref(), Name::parse, "create a token")?;
+    let token = TokenSecret::from_random_bytes(random_bytes());
+    let (name, action) = create_token(name, role, token.hash(), None);
+    control.submit(action).await?;
+    Ok((StatusCode::CREATED, Json(CreatedTokenView { name: name.to_string(), role, token })))
+}
+
+/// Revoke an API token
+///
+/// A node whose own admin token is revoked writes a new one to its data directory.
+#[utoipa::path(
+    delete, path = "/v1/tokens/{name}", operation_id = "revoke_token",
+    tag = "tokens",
+    params(("name" = String, Path, description = "Name of the token")),
+    responses((status = 200, body = TokenView), (status = 404, body = ErrorBody))
+)]
+async fn revoke(
+    State(control): State<ControlHandle>,
+    Extension(keyring): Extension<Arc<Keyring>>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<TokenView>, HttpError> {
+    let what = format!("revoke token {name}");
+    let name = parse(Name::parse(&name), &what)?;
+    // The control task logs failed actions, and a secret that was given by mistake is a valid name.
+    let state = control.state();
+    let token = view(&state, state.find_token(&name).map_err(|reason| reason.into_error(what))?);
+    control.submit(Action::RevokeToken { token: name }).await?;
+    // The caller's next command may read the admin token's file.
+    let _ = tokio::task::spawn_blocking(move || keyring.update()).await;
+    Ok(Json(token))
+}
