@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 fn main() -> io::Result<()> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let all = [("api_request", requests()), ("config", configs(root)?), ("reservation_record", records())];
+    let messages = [requests(), peer_messages()].concat();
+    let all = [("api_request", messages), ("config", configs(root)?), ("reservation_record", records())];
     for (target, seeds) in all {
         let folder = root.join("corpus").join(target);
         fs::create_dir_all(&folder)?;
@@ -24,6 +25,13 @@ fn main() -> io::Result<()> {
 }
 
 type Seeds = Vec<(String, Vec<u8>)>;
+
+/// Returns a request between nodes, and a reply.
+fn peer_messages() -> Seeds {
+    let call = r#"{"request":{"applied":7,"request":{"snapshot_space":{"group":1,"snapshots":[2,3]}}}}"#;
+    let reply = r#"{"Ok":{"snapshot_space":{"2":{"exclusive_bytes":1,"shared_bytes":2}}}}"#;
+    vec![("peer-call".into(), call.into()), ("peer-reply".into(), reply.into())]
+}
 
 /// Returns configuration seeds: the defaults, and the test files of the config crate.
 fn configs(root: &Path) -> io::Result<Seeds> {

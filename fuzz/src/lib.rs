@@ -85,6 +85,8 @@ fn action(which: u8, key: u64, more: u8) -> ReservationAction {
 /// # Panics
 /// If a round trip or an invariant fails.
 pub fn api_request(data: &[u8]) {
+    // The requests and replies between nodes are JSON too, and have no type byte.
+    ashlar_control::service::decode_peer_message(data);
     let Some((&which, body)) = data.split_first() else { return };
     match which % 18 {
         0 => round_trip::<CreateVolumeRequest>(body),

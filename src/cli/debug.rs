@@ -6,7 +6,8 @@ use std::process::ExitCode;
 
 use ashlar_config::Bytes;
 use ashlar_control::api::{CheckRequest, CheckView, CheckedGroupView, OperationState};
-use ashlar_control::store::{FILE_NAME, Store, abort_marker_path};
+use ashlar_control::store::legacy::abort_marker_path;
+use ashlar_control::store::{FILE_NAME, read_state};
 use ashlar_engine::debug::{self, ControlState, DumpTarget, Finding, StoreCheck};
 use ashlar_engine::ids::{Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::log::{CheckpointMin, Decision};
@@ -196,7 +197,7 @@ impl Check {
         }
         let state = self.data.as_deref().map(load_state).transpose()?;
         if self.device.is_empty() {
-            let devices = state.iter().flat_map(|state| state.devices().values());
+            let devices = state.iter().flat_map(|state| state.local_devices());
             self.device =
                 devices.filter(|device| device.is_open()).map(|device| (&device.path).into()).collect();
         }
@@ -252,7 +253,7 @@ fn online_report_text(view: &CheckView) -> String {
     lines.join("\n")
 }
 
-/// Loads the control state in `dir`. Works on a copy of the file, because opening a store may write to it.
+/// Loads the control state in `dir`. Works on a copy of the file, because reading it takes its lock.
 fn load_state(dir: &Path) -> Result<State, CliError> {
     let file = dir.join(FILE_NAME);
     let read_error = |error: std::io::Error| {
@@ -262,10 +263,9 @@ fn load_state(dir: &Path) -> Result<State, CliError> {
     let copy = tempfile::tempdir().map_err(read_error)?;
     let path = copy.path().join(FILE_NAME);
     std::fs::copy(&file, &path).map_err(read_error)?;
-    // Also copy the failed-command marker. Earlier releases did not create one.
+    // Only a file that has not been imported yet has an abort marker.
     let _ = std::fs::copy(abort_marker_path(&file), abort_marker_path(&path));
-    let opened = Store::open(&path);
-    opened.map(|(_, state)| state).map_err(|error| read_error(std::io::Error::other(error.to_string())))
+    read_state(&path).map_err(|error| read_error(std::io::Error::other(error.to_string())))
 }
 
 /// Collects the replica counts and lane recovery metadata from the control state.

@@ -11,30 +11,30 @@
 mod api;
 mod log;
 mod node;
+mod signals;
 
 use std::io::{ErrorKind, Write};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_api::http::Keyring;
 use ashlar_config::Config;
-use ashlar_control::service::{self, ControlMetrics};
-use ashlar_control::store::Store;
+use ashlar_control::service::{ControlMetrics, NodeConfig, Startup};
+use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Settings};
 use ashlar_runtime::Resources;
 use ashlar_state::{ApiError, ApiErrorKind, Name, State};
 use prometheus_client::registry::Registry;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGXFSZ};
-use signal_hook::iterator::Signals;
 use uuid::Uuid;
 
 use crate::metrics::NodeMetrics;
 use crate::platform::{Machine, pending_mount};
 use api::{ApiServer, Diagnostics};
-use node::NodeHandle;
+use node::{ControlSetup, NodeHandle};
+use signals::StopSignals;
 
 /// The control state's file in the data directory.
 const CONTROL_FILE: &str = "control.redb";
@@ -83,12 +83,11 @@ fn serve(
     drop_newer: bool,
 ) -> Result<(), ApiError> {
     // First of all, so that a signal during startup does not kill the node.
-    let signals = Signals::new([SIGTERM, SIGINT, SIGHUP, SIGXFSZ]);
-    let mut signals = signals.map_err(|error| failed("install signal handlers", &error))?;
+    let mut signals = StopSignals::install().map_err(|error| failed("install signal handlers", &error))?;
     let data = &config.node.data;
     create_data_directory(data)?;
     let name = node_name(config)?;
-    let (store, state) = open_store(config, &name)?;
+    let (store, state) = store::open(&data.join(CONTROL_FILE))?;
     let listener = api::bind(config.api.listen)?;
     let api_address = listener.local_addr().unwrap_or(config.api.listen);
 
@@ -98,7 +97,10 @@ fn serve(
     log.register(&mut registry);
     let control_metrics = ControlMetrics::register(&mut registry);
     let settings = settings(config, &machine, embedded, drop_newer);
-    let node = NodeHandle::spawn(&machine, settings, store, state, control_metrics)?;
+    let control_config = control_config(config, &name, api_address);
+    let setup =
+        ControlSetup { store, config: control_config, startup: Startup::Normal, metrics: control_metrics };
+    let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
     let metrics = NodeMetrics::new(registry, node.counters.clone());
     let keyring = Keyring::new(data, &node.control);
     let api = ApiServer::start(
@@ -110,8 +112,9 @@ fn serve(
         machine.budget().api_connections,
     )?;
 
-    let started = node.call(|node| async move { node.start().await });
-    if let Ok(addresses) = &started {
+    let started =
+        node.wait_until_current(&mut signals).then(|| node.call(|node| async move { node.start().await }));
+    if let Some(Ok(addresses)) = &started {
         // A failure is logged and retried. It must not keep the node from serving hosts.
         keyring.update();
         if !config.is_loopback_only() {
@@ -119,14 +122,15 @@ fn serve(
         }
         let (nvme, iscsi) = (&addresses.nvme, &addresses.iscsi);
         tracing::info!(node = %name, data = %data.display(), api = %api_address, ?nvme, ?iscsi, "ready");
-        let signal = wait_for_stop_signal(&mut signals);
+        let signal = signals.wait();
         tracing::info!(signal, "stopping: rejecting new connections and completing in-flight I/O");
         node.call(|node| async move { node.stop().await });
     }
     api.stop();
-    node.close();
+    let closed = node.close();
     drop(machine);
-    started.map_err(listen_error)?;
+    started.transpose().map_err(listen_error)?;
+    closed?;
     tracing::info!("stopped");
     Ok(())
 }
@@ -145,10 +149,12 @@ fn create_data_directory(data: &Path) -> Result<(), ApiError> {
     std::fs::create_dir_all(data).map_err(|error| failed(&request, &error))
 }
 
-/// Opens the control state, and creates it at the first startup.
-fn open_store(config: &Config, name: &Name) -> Result<(Store, State), ApiError> {
-    let now_ms = u64::try_from(wall_time().as_millis()).unwrap_or(u64::MAX);
-    service::open(&config.node.data.join(CONTROL_FILE), name, &config.iscsi.listen, Uuid::new_v4(), now_ms)
+/// Returns the part of `config` that the control plane needs.
+fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> NodeConfig {
+    let portals = config.iscsi.listen.clone();
+    // A port that the system chooses would change the control state at every startup.
+    let api_address = (config.api.listen.port() != 0).then_some(api_address);
+    NodeConfig { portals, api_address, ..NodeConfig::new(name.clone()) }
 }
 
 /// Returns the node's settings: `config`, fitted to the budget of `machine`.
@@ -207,24 +213,6 @@ fn listen_error(CannotListen { protocol, address, cause }: CannotListen) -> ApiE
             .hint("ports below 1024 need CAP_NET_BIND_SERVICE; choose a higher one"),
         _ => ApiError::new(ApiErrorKind::Failed, request, cause),
     }
-}
-
-/// Waits for a signal that stops the node, and returns its name.
-fn wait_for_stop_signal(signals: &mut Signals) -> &'static str {
-    for signal in signals.forever() {
-        match signal {
-            SIGTERM => return "SIGTERM",
-            SIGINT => return "SIGINT",
-            SIGHUP => tracing::warn!(
-                "SIGHUP ignored: restart the node to reload the configuration file; change targets, volumes \
-                 and hosts with `ashlar`"
-            ),
-            // SIGXFSZ: a write exceeded the file size limit. The write itself fails, and the signal must not
-            // kill the node.
-            _ => {}
-        }
-    }
-    "none"
 }
 
 fn failed(request: &str, error: &dyn std::error::Error) -> ApiError {

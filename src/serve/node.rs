@@ -1,62 +1,89 @@
 //! The main thread's handle to the node and the control task, which live on the control reactor.
 
 use std::rc::Rc;
-use std::sync::mpsc::sync_channel;
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Receiver, sync_channel};
 
-use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane};
-use ashlar_control::store::Store;
+use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane, NodeConfig, Startup};
+use ashlar_control::store::StoreFile;
 use ashlar_env::Spawn;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Counters, Node, Settings};
 use ashlar_runtime::ReactorEnv;
-use ashlar_state::{ApiError, State};
+use ashlar_state::ApiError;
+use futures_lite::future::zip;
 
 use super::failed;
+use super::signals::StopSignals;
 use crate::platform::{Linux, Machine};
 
 /// A request from the main thread, run on the control reactor.
 type Call = Box<dyn FnOnce(&ReactorEnv, Rc<Node<Linux>>) + Send>;
 
-/// A node whose control task is running.
+/// The arguments of [`ControlPlane::start`].
+pub(super) struct ControlSetup {
+    pub store: StoreFile,
+    pub config: NodeConfig,
+    pub startup: Startup,
+    pub metrics: ControlMetrics,
+}
+
+/// A node whose control task has started.
 pub(super) struct NodeHandle {
     pub control: ControlHandle,
     pub counters: Counters,
     /// Closing it stops the control task.
     calls: async_channel::Sender<Call>,
-    store_thread: JoinHandle<()>,
+    ended: Receiver<Result<(), ApiError>>,
 }
 
 impl NodeHandle {
-    /// Creates the node and starts the control task. Opens no device: log recovery may need the control task
-    /// to persist metadata.
+    /// Starts the control task, which may join a cluster, and creates the node. Opens no device: log recovery
+    /// may need the control task to persist metadata. Returns `None` if a signal interrupts the join.
+    ///
+    /// If the control task ends by itself later, it interrupts `signals`.
     pub fn spawn(
         machine: &Machine,
         settings: Settings,
-        store: Store,
-        state: State,
-        metrics: ControlMetrics,
-    ) -> Result<Self, ApiError> {
-        let (store, worker) = store.split();
-        let store_thread = std::thread::Builder::new().name("store".into()).spawn(move || worker.run());
-        let store_thread = store_thread.map_err(|error| failed("start the store thread", &error))?;
+        ControlSetup { store, config, startup, metrics }: ControlSetup,
+        signals: &mut StopSignals,
+    ) -> Result<Option<Self>, ApiError> {
         let (calls, pending_calls) = async_channel::bounded::<Call>(1);
-        let (created, on_created) = sync_channel(1);
+        let ((created, on_created), (has_ended, ended)) = (sync_channel(1), sync_channel(1));
+        let interrupt = signals.interrupter();
         let task = move |platform: Linux| async move {
             let env = platform.env().clone();
-            let plane = ControlPlane::new(env.clone(), store, state, metrics);
+            let plane = match ControlPlane::start(env.clone(), store, config, startup, metrics).await {
+                Ok(plane) => plane,
+                Err(error) => return drop(created.send(Err(error))),
+            };
             let node = Node::new(platform, settings, plane.handle()).await;
-            let _ = created.send((plane.handle(), node.counters()));
+            let _ = created.send(Ok((plane.handle(), node.counters())));
+            let (stop, stopped) = async_channel::bounded::<()>(1);
+            // Calls outlive a failed control task, so that the node can still flush its volumes.
             let run_calls = async {
                 while let Ok(call) = pending_calls.recv().await {
                     call(&env, Rc::clone(&node));
                 }
+                drop(stop);
             };
-            plane.run(node.clone(), run_calls).await;
+            let run_plane = async {
+                let result = plane.run(node.clone(), async { _ = stopped.recv().await }).await;
+                let _ = has_ended.send(result);
+                interrupt();
+            };
+            zip(run_calls, run_plane).await;
         };
         machine.spawn_control(task).map_err(|error| failed("start the node", &error))?;
-        let (control, counters) = on_created.recv().map_err(|error| failed("start the node", &error))?;
-        Ok(Self { control, counters, calls, store_thread })
+        let created = signals.wait_for(&on_created).map_err(|error| failed("start the node", &error))?;
+        Ok(created.transpose()?.map(|(control, counters)| Self { control, counters, calls, ended }))
+    }
+
+    /// Waits until the control state has caught up with the cluster. Returns false if a signal arrives or the
+    /// control task ends first.
+    pub fn wait_until_current(&self, signals: &mut StopSignals) -> bool {
+        let control = self.control.clone();
+        let is_current = self.send(|_| async move { control.wait_until_current().await.is_ok() });
+        signals.wait_for(&is_current) == Ok(Some(true))
     }
 
     /// Runs `task` on the control reactor, and blocks until it has completed.
@@ -64,6 +91,14 @@ impl NodeHandle {
         &self,
         task: impl FnOnce(Rc<Node<Linux>>) -> F + Send + 'static,
     ) -> T {
+        self.send(task).recv().expect("the control reactor outlives this handle")
+    }
+
+    /// Starts `task` on the control reactor, and returns the receiver of its output.
+    fn send<T: Send + 'static, F: Future<Output = T> + 'static>(
+        &self,
+        task: impl FnOnce(Rc<Node<Linux>>) -> F + Send + 'static,
+    ) -> Receiver<T> {
         let (reply, on_reply) = sync_channel(1);
         let call: Call = Box::new(move |env, node| {
             let task = task(node);
@@ -71,14 +106,16 @@ impl NodeHandle {
         });
         // If the call is not delivered, its reply channel is closed.
         let _ = self.calls.send_blocking(call);
-        on_reply.recv().expect("the control reactor outlives this handle")
+        on_reply
     }
 
     /// Stops the control task once it has performed the queued actions, and closes the store.
-    pub fn close(self) {
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which the control task had ended by itself.
+    pub fn close(self) -> Result<(), ApiError> {
         drop(self.calls);
-        if self.store_thread.join().is_err() {
-            tracing::error!("the store thread panicked");
-        }
+        self.ended.recv().map_err(|error| failed("stop the control task", &error))?
     }
 }

@@ -74,7 +74,7 @@ const TABLE: &[Row] = &[
     ),
     row("ashlar-config", &[], &[], true),
     row("ashlar-state", &["ashlar-env"], &[], true),
-    row("ashlar-control", &["ashlar-env", "ashlar-state"], &["ashlar-sim"], false),
+    row("ashlar-control", &["ashlar-env", "ashlar-member", "ashlar-state"], &["ashlar-sim"], false),
     row("ashlar-api", &["ashlar-control", "ashlar-env", "ashlar-peer", "ashlar-state"], &[], false),
     // Depends on redb for one module. The determinism rule covers its sources.
     row("ashlar-consensus", &["ashlar-env"], &["ashlar-consensus", "ashlar-sim"], false),

@@ -7,7 +7,11 @@ use std::time::{Duration, Instant};
 use ashlar_api::client::{ClientError, EXIT_NO_NODE};
 use ashlar_api::http;
 use ashlar_control::api::*;
-use ashlar_state::{Action, ChapSecret, VolumeId};
+use ashlar_control::service::Startup;
+use ashlar_control::store::FILE_NAME;
+use ashlar_control::store::legacy::write_for_test;
+use ashlar_state::testing::{command, new_volume};
+use ashlar_state::{Action, ChapSecret, State, VolumeId};
 use common::{Server, block_on};
 
 fn memory(name: &str) -> CreateVolumeRequest {
@@ -430,9 +434,7 @@ fn port_in_use_is_reported() {
 #[test]
 fn a_second_node_on_the_same_state_is_refused() {
     let server = Server::start();
-    let error =
-        ashlar_control::service::open(&server.store_path(), &"b".parse().unwrap(), &[], uuid::Uuid::nil(), 0)
-            .unwrap_err();
+    let error = ashlar_control::store::open(&server.store_path()).err().unwrap();
     assert_eq!(error.kind.exit_code(), 4);
     assert!(error.cause.contains("control.redb") && error.hint.contains("--data"), "{error:?}");
 }
@@ -601,4 +603,47 @@ fn check_references(document: &serde_json::Value, node: &serde_json::Value) {
         Value::Array(list) => list.iter().for_each(|value| check_references(document, value)),
         _ => {}
     }
+}
+
+fn volume_names(server: &Server) -> Vec<String> {
+    server.client().volumes().unwrap().volumes.into_iter().map(|volume| volume.name).collect()
+}
+
+#[test]
+fn a_legacy_store_is_imported_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let create = command(Action::CreateVolume(new_volume("old")));
+    write_for_test(&directory.path().join(FILE_NAME), &State::default().encode(), &[create]);
+    let server = Server::start_in(directory);
+    let (node, volume) =
+        (server.client().status().unwrap().node.id, server.client().volume("old").unwrap().id);
+    server.client().create_volume(&memory("new")).unwrap();
+    let server = server.restart();
+    assert_eq!(volume_names(&server), ["new", "old"]);
+    assert_eq!(server.client().status().unwrap().node.id, node);
+    assert_eq!(server.client().volume("old").unwrap().id, volume);
+}
+
+#[test]
+fn any_node_answers_and_only_diagnostics_work_without_a_quorum() {
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut voter = Server::start_member(directories[0].path(), "a", Startup::Normal);
+    let (token, _) = block_on(voter.control.create_join_token(Duration::from_secs(600))).unwrap();
+    let learner = Server::start_member(directories[1].path(), "b", Startup::Join(token));
+    learner.client().create_volume(&memory("db")).unwrap();
+    assert_eq!(volume_names(&voter), ["db"]);
+    let status = learner.client().status().unwrap();
+    assert!(!status.warnings.iter().any(|warning| warning.contains("quorum")), "{status:?}");
+
+    voter.stop();
+    let client = learner.client();
+    let read = std::thread::spawn(move || client.volumes());
+    let status = learner.client().status().unwrap();
+    assert_eq!((status.health, status.counts.volumes), (Health::Unavailable, 1));
+    assert!(status.warnings[0].contains("no quorum"), "{status:?}");
+    for path in ["/v1/load", "/v1/openapi.json", "/healthz", "/metrics"] {
+        assert!(learner.json("GET", path, "").starts_with("HTTP/1.1 200"), "{path}");
+    }
+    let error = read.join().unwrap().unwrap_err().detail;
+    assert!(error.kind == ApiErrorKind::Unavailable && error.cause.contains("no quorum"), "{error:?}");
 }

@@ -2,8 +2,8 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | [`store`] | the control state on disk: a log of commands and a snapshot, in redb |
-//! | [`service`] | the control task, which owns the state and the store, and the node that it drives |
+//! | [`store`] | the control state on disk: the Raft store, and the import of older files |
+//! | [`service`] | the control task, which replicates the state and drives the data plane |
 //! | [`api`] | request and response types shared by the server and the client |
 
 pub mod api;

@@ -99,7 +99,9 @@ impl<P: Platform> Node<P> {
     /// Opens the node's disks, recovers its groups, starts serving hosts, and sets the phase to ready. A device
     /// or volume that cannot be opened becomes a fault, and the others are served.
     ///
-    /// The control task must be running, because recovery may have to persist metadata.
+    /// The control task must be running, because recovery may have to persist metadata. The caller must have
+    /// awaited [`ControlHandle::wait_until_current`], because recovery deletes data that the control state does
+    /// not list.
     ///
     /// # Errors
     /// A target cannot listen at a configured address.
@@ -121,7 +123,8 @@ impl<P: Platform> Node<P> {
                 None => self.open_volume(&state, volume).await,
             }
         }
-        let addresses = self.exports.start(&state).await?;
+        // Recovery may have taken minutes, during which other nodes may have revoked a host's access.
+        let addresses = self.exports.start(&self.control.state()).await?;
         self.monitor.finish_startup().await;
         self.control.set_phase(Phase::Ready);
 
@@ -229,6 +232,31 @@ impl<P: Platform> Node<P> {
         }
     }
 
+    /// Implements [`DataPlane::resync`].
+    async fn reconcile_all(&self, state: &State) {
+        for volume in state.local_volumes() {
+            let Some(info) = self.volumes.info(volume.id) else {
+                // A volume with a fault is reopened when its disks return.
+                if !self.volumes.has_fault(volume.id) {
+                    self.open_volume(state, volume).await;
+                }
+                continue;
+            };
+            if info.blocks << info.block_size.shift() != volume.size_bytes
+                && let Err(cause) = self.volumes.resize(volume.id, volume.size_bytes).await
+            {
+                tracing::error!(volume = %volume.name, "cannot apply the new volume size: {cause}");
+            }
+        }
+        self.exports.update_limits(state).await;
+        self.exports.update_targets(state).await;
+        for id in self.volumes.open_ids().into_iter().chain(self.volumes.faults().into_keys()) {
+            if local_volume(state, id).is_none() {
+                self.volumes.close(id).await;
+            }
+        }
+    }
+
     /// Implements [`DataPlane::live`].
     async fn report(&self, state: &Arc<State>, scope: &Scope) -> Live {
         let (nvme_listen, iscsi_listen) = self.exports.listen_addresses();
@@ -308,6 +336,10 @@ impl<P: Platform> DataPlane for Node<P> {
 
     fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
         Box::pin(self.reconcile(state, events))
+    }
+
+    fn resync<'a>(&'a self, state: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.reconcile_all(state))
     }
 
     fn storage(&self) -> &dyn Storage {

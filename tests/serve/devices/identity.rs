@@ -10,7 +10,7 @@ use ashlar_api::client::Client;
 use ashlar_api::credentials::Credentials;
 use ashlar_control::api::{Backing, Phase};
 use ashlar_nvmeof::wire::Status;
-use ashlar_state::{self as state, Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
+use ashlar_state::{Action, DiskIdentity, Name, NewVolume, QosLimits, VolumeId, VolumeName};
 
 use super::faults::LoopDevice;
 use crate::harness::node::{Node, NodeDir, cli_ok, overwrite, volume};
@@ -234,9 +234,6 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
     let (image, moved) = (dir.image("image", MIB), dir.path("away"));
     fs::create_dir(dir.data()).unwrap();
     let file = dir.data().join("control.redb");
-    let (mut store, before) =
-        ashlar_control::service::open(&file, &Name::parse("test").unwrap(), &[], uuid::Uuid::new_v4(), 0)
-            .unwrap();
     let action = Action::CreateVolume(NewVolume {
         id: VolumeId(uuid::Uuid::new_v4()),
         name: VolumeName::parse("lab").unwrap(),
@@ -252,10 +249,9 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
         force: false,
         identity: DiskIdentity::default(),
     });
-    let (command, mut after) = (state::Command { time_ms: 0, action }, before.clone());
-    after.apply(&command).unwrap();
-    store.append(&command, &before, &after).unwrap();
-    drop(store);
+    let init = Action::InitNode { id: uuid::Uuid::new_v4(), name: Name::parse("test").unwrap() };
+    let commands = [init, action].map(|action| ashlar_state::Command { time_ms: 0, action });
+    ashlar_control::store::legacy::write_for_test(&file, &ashlar_state::State::default().encode(), &commands);
     // Children forked by other tests share the file lock until they exec. A copy of the file has no lock.
     copy(&file, &moved);
     fs::rename(&moved, &file).unwrap();

@@ -82,10 +82,10 @@ async fn add(
     ApiJson(request): ApiJson<AddDeviceRequest>,
 ) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
     let AddDeviceRequest { path, size_bytes, force } = request;
-    let (id, applied) = control.add_device(path, size_bytes, force).await?;
-    let live = report(&control, &applied.state, Scope::NONE).await;
-    let device = applied.state.devices().get(&id).expect("the command's resulting state contains the device");
-    Ok((StatusCode::CREATED, Json(device_view(&applied.state, &live, device))))
+    let (id, state) = control.add_device(path, size_bytes, force).await?;
+    let live = report(&control, &state, Scope::NONE).await;
+    let device = state.devices().get(&id).expect("the command's resulting state contains the device");
+    Ok((StatusCode::CREATED, Json(device_view(&state, &live, device))))
 }
 
 #[derive(Debug, Deserialize, utoipa::IntoParams)]
@@ -122,15 +122,11 @@ async fn remove(
     let state = control.state();
     let found = find(&state, &device, &format!("remove device {device}"))?;
     let id = found.id;
-    let may_abandon = params.force || state.log_volumes().next().is_none();
+    let may_abandon = params.force || state.usage_of(found.node).log_volumes == 0;
     let mut has_failed = found.state == DeviceState::Failed;
-    if found.state == DeviceState::Active
-        && may_abandon
-        && let Some(cause) = report(&control, &state, Scope::NONE).await.storage.faults.remove(&id)
-    {
+    if found.state == DeviceState::Active && may_abandon {
         // A missing device may never return, so mark it as failed.
-        control.submit(Action::FailDevice { device: id, cause }).await?;
-        has_failed = true;
+        has_failed = control.fail_missing_device(id).await?;
     }
     if found.state == DeviceState::Removed || has_failed && may_abandon {
         control.submit(Action::RemoveDevice { device: id, force: params.force }).await?;
@@ -194,7 +190,7 @@ async fn stop_operation(
             let cause = "only checks can be cancelled; drains and rebuilds run to completion";
             return Err(ApiError::new(ApiErrorKind::Conflict, what, cause).into());
         }
-        control.stop_check(number).await.map_err(|reason| reason.into_error(&what))?;
+        control.stop_check(number).await?;
     }
     let state = control.state();
     let live = report(&control, &state, Scope::NONE).await;

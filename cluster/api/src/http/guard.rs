@@ -1,4 +1,4 @@
-//! Middleware for all requests: `Host` header validation, timeout and metrics.
+//! Middleware for all requests: `Host` header validation, the read barrier, timeout and metrics.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,6 +13,9 @@ use super::slots::Slot;
 use crate::timeout::server_timeout;
 use ashlar_control::service::ControlHandle;
 use ashlar_state::{ApiError, ApiErrorKind};
+
+/// The paths under `/v1` that are answered without a quorum, so that an operator can diagnose its loss.
+const LOCAL_PATHS: [&str; 3] = ["/v1/status", "/v1/load", "/v1/openapi.json"];
 
 /// State of the middleware.
 #[derive(Clone)]
@@ -41,7 +44,7 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
         overloaded.into_response()
     } else {
         let timeout = server_timeout(request.uri().path());
-        match tokio::time::timeout(timeout, next.run(request)).await {
+        match tokio::time::timeout(timeout, run_current(&control, &what, request, next)).await {
             Ok(response) => response,
             Err(_) => {
                 let cause = format!("the request timed out after {} s", timeout.as_secs());
@@ -63,6 +66,17 @@ pub async fn guard(State(Guard { control, names }): State<Guard>, request: Reque
     }
     control.metrics().count_request(method, response.status().as_u16());
     response
+}
+
+/// Runs a request once the local state has every change that any node has acknowledged. Handlers can therefore
+/// read that state directly.
+async fn run_current(control: &ControlHandle, what: &str, request: Request, next: Next) -> Response {
+    let path = request.uri().path();
+    let needs_barrier = path.starts_with("/v1/") && !LOCAL_PATHS.contains(&path);
+    if needs_barrier && let Err(reason) = control.read_barrier().await {
+        return HttpError::from(reason.into_error(what).impact("nothing was changed")).into_response();
+    }
+    next.run(request).await
 }
 
 /// Returns the `Host` header without the port, or `None` if it is absent. HTTP/1.0 has no such header, but

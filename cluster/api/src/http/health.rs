@@ -12,7 +12,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::report;
-use ashlar_control::api::{LoadView, Phase, StatusView};
+use ashlar_control::api::{Health, LoadView, Phase, StatusView};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::{ControlHandle, Live, Scope, load_view, status_view};
 
@@ -20,6 +20,9 @@ use ashlar_control::service::{ControlHandle, Live, Scope, load_view, status_view
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// That limit during startup and shutdown, when recovery or a checkpoint may occupy a reactor for long.
 const PROBE_TIMEOUT_NOT_READY: Duration = Duration::from_secs(120);
+
+/// How long `/v1/status` waits for a quorum. Longer than an election.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// How long a scrape waits for the data path.
 const METRICS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -89,9 +92,18 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 /// Get the node's health summary
 #[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
 async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
+    let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
-    Json(status_view(&state, &live, control.phase()))
+    let mut view = status_view(&state, &live, control.phase());
+    let cause = match barrier {
+        Ok(Ok(())) => return Json(view),
+        Ok(Err(reason)) => reason.cause,
+        Err(_) => "this node has no quorum: it cannot reach a majority of the voting nodes".to_owned(),
+    };
+    view.health = Health::Unavailable;
+    view.warnings.insert(0, format!("{cause}. It accepts no changes, and this report may be out of date"));
+    Json(view)
 }
 
 /// Get cumulative load counters per reactor and volume

@@ -11,7 +11,7 @@ use std::time::Duration;
 use ashlar_control::api::{Phase, Role, TokenSecret};
 use ashlar_control::service::ControlHandle;
 use ashlar_peer::{Certificate, ClusterCa, ClusterId, PrivateKey};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Cluster, Name, NewToken, NodeId, SecretHash, SecretKey};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Cluster, Name, NewToken, NodeId, SecretHash};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_lite::future::block_on;
 use subtle::ConstantTimeEq;
@@ -61,8 +61,8 @@ impl Keyring {
         listed.chain(is_unregistered.then_some(Role::Admin)).max()
     }
 
-    /// Replaces the admin token if it is missing or revoked, creates the cluster's CA if there is none, and
-    /// writes both files. Changes to the control state are deferred while the node is starting.
+    /// Replaces the admin token if it is missing or revoked, and writes both files. Changes to the control
+    /// state are deferred while the node is starting.
     ///
     /// Blocks until the control task has answered. Logs errors, and returns false if there were any. The
     /// server repeats this periodically.
@@ -111,9 +111,6 @@ impl Keyring {
     }
 
     fn update_ca(&self) -> Result<(), ApiError> {
-        if self.control.state().cluster().is_none() && self.control.phase() != Phase::Starting {
-            block_on(self.control.submit(Action::InitCluster(new_cluster())))?;
-        }
         let Some(pem) = self.control.state().cluster().map(|cluster| pem(&cluster.ca_certificate)) else {
             return Ok(());
         };
@@ -148,13 +145,7 @@ pub(super) fn random_bytes() -> [u8; 32] {
     bytes
 }
 
-fn new_cluster() -> Cluster {
-    let (id, key) = (Uuid::new_v4(), random_bytes());
-    let ca = ClusterCa::create(ClusterId(id.as_u128()), PrivateKey::from_secret_bytes(key));
-    Cluster { id, ca_certificate: ca.certificate().0.clone(), ca_key: SecretKey::new(key) }
-}
-
-/// Returns the CA that [`new_cluster`] created.
+/// Returns the cluster's certificate authority.
 pub(super) fn cluster_ca(cluster: &Cluster) -> io::Result<ClusterCa> {
     let key = PrivateKey::from_secret_bytes(*cluster.ca_key.expose());
     let certificate = Certificate(cluster.ca_certificate.clone());

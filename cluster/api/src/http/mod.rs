@@ -159,10 +159,13 @@ async fn no_such_method(method: Method, uri: Uri) -> HttpError {
     HttpError::with_status(StatusCode::METHOD_NOT_ALLOWED, error.hint("see /v1/openapi.json"))
 }
 
-/// Returns the data plane's report, or [`Live::unknown`] if the data plane or the control task hangs.
+/// Returns the data plane's report, in which a node that hangs or is unreachable counts as unknown.
 async fn report(control: &ControlHandle, state: &Arc<State>, scope: Scope) -> Live {
     tokio::time::timeout(REPORT_TIMEOUT, control.live(state, scope)).await.unwrap_or_else(|_| {
-        Live::unknown(format!("the control task did not answer within {} s", REPORT_TIMEOUT.as_secs()))
+        Live::all_unknown(
+            state,
+            &format!("the control task did not answer within {} s", REPORT_TIMEOUT.as_secs()),
+        )
     })
 }
 

@@ -19,14 +19,17 @@ use ashlar_api::credentials::{Credentials, TOKEN_FILE};
 use ashlar_api::http::{self, Diagnostics, Keyring, ShutdownTrigger, Unanswered};
 use ashlar_control::api::{Phase, ReactorLoadView};
 use ashlar_control::service::{
-    self, ControlHandle, ControlMetrics, ControlPlane, DataPlane, Live, LiveController, LiveSession,
-    LiveTarget, LocalBoxFuture, Scope, Storage,
+    ControlHandle, ControlMetrics, ControlPlane, DataPlane, Live, LiveController, LiveSession, LiveTarget,
+    LocalBoxFuture, NodeConfig, Scope, Startup, Storage,
 };
+use ashlar_control::store;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_state::{Action, ApiError, ApiErrorKind, Backing, Event, Name, State};
 use prometheus_client::registry::Registry;
 use storage::{Engine, FakeStorage};
 use tempfile::TempDir;
+
+const ANY_PORT: &str = "127.0.0.1:0";
 
 /// The fake node's configuration and recorded calls.
 #[derive(Debug)]
@@ -161,11 +164,14 @@ impl DataPlane for FakeDataPlane {
                     Scope::All => state.volumes().keys().map(io).collect(),
                     Scope::Objects { volumes, .. } => volumes.iter().map(io).collect(),
                 },
-                faults: BTreeMap::new(),
-                warnings: Vec::new(),
                 loads: vec![ReactorLoadView { busy_ns: 5, connections: 5, ..ReactorLoadView::default() }],
+                ..Live::default()
             }
         })
+    }
+
+    fn resync<'a>(&'a self, _: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async {})
     }
 
     fn storage(&self) -> &dyn Storage {
@@ -191,19 +197,42 @@ pub struct Server {
     pub keyring: Arc<Keyring>,
     stop: Option<ShutdownTrigger>,
     thread: Option<JoinHandle<std::io::Result<()>>>,
+    data: PathBuf,
     directory: Option<TempDir>,
 }
 
 impl Server {
     pub fn start() -> Self {
-        Self::start_on("127.0.0.1:0")
+        Self::start_on(ANY_PORT)
     }
 
     pub fn start_on(address: &str) -> Self {
-        Self::start_in(tempfile::tempdir().unwrap(), address)
+        let (directory, config) = (tempfile::tempdir().unwrap(), NodeConfig::new("rack1-a".parse().unwrap()));
+        let mut server = Self::start_with(directory.path(), config, Startup::Normal, address);
+        server.directory = Some(directory);
+        server
     }
 
-    fn start_in(directory: TempDir, address: &str) -> Self {
+    /// Starts a single node on the store in `directory`, which is removed with the server.
+    pub fn start_in(directory: TempDir) -> Self {
+        let mut server = Self::start_at(directory.path());
+        server.directory = Some(directory);
+        server
+    }
+
+    /// Starts a single node on the store in `directory`.
+    pub fn start_at(directory: &Path) -> Self {
+        Self::start_with(directory, NodeConfig::new("rack1-a".parse().unwrap()), Startup::Normal, ANY_PORT)
+    }
+
+    /// Starts a node that listens for other nodes.
+    pub fn start_member(directory: &Path, name: &str, startup: Startup) -> Self {
+        let mut config = NodeConfig::new(name.parse().unwrap());
+        config.member.listen = Some("127.0.0.1:0".parse().unwrap());
+        Self::start_with(directory, config, startup, ANY_PORT)
+    }
+
+    fn start_with(directory: &Path, config: NodeConfig, startup: Startup, address: &str) -> Self {
         let mut registry = Registry::default();
         let metrics = ControlMetrics::register(&mut registry);
         let recorded = Recorded {
@@ -222,24 +251,21 @@ impl Server {
         };
         let node =
             Arc::new(FakeNode { recorded: Mutex::new(recorded), storage: FakeStorage::default(), registry });
-        let (store, state) =
-            service::open(&store_path(&directory), &"rack1-a".parse().unwrap(), &[], uuid::Uuid::new_v4(), 1)
-                .unwrap();
-        let (store, worker) = store.split();
-        let store_thread = std::thread::spawn(|| worker.run());
+        let (store, _) = store::open(&directory.join(store::FILE_NAME)).unwrap();
         let (stop_control, control_stopped) = tokio::sync::oneshot::channel::<()>();
         let (send_handle, handle) = std::sync::mpsc::channel();
         let data_plane = FakeDataPlane(node.clone());
         let control_thread = std::thread::spawn(move || {
             env::run(|env| async move {
-                let plane = ControlPlane::new(env, store, state, metrics);
+                let plane = ControlPlane::start(env, store, config, startup, metrics).await.unwrap();
                 send_handle.send(plane.handle()).unwrap();
-                plane.run(Rc::new(data_plane), async { drop(control_stopped.await) }).await;
+                plane.run(Rc::new(data_plane), async { drop(control_stopped.await) }).await.unwrap();
             });
         });
         let control = handle.recv().unwrap();
+        block_on(control.wait_until_current()).unwrap();
         control.set_phase(Phase::Ready);
-        let keyring = Keyring::new(directory.path(), &control);
+        let keyring = Keyring::new(directory, &control);
         assert!(keyring.update());
         // Tests count only what they cause.
         let mut recorded = node.recorded.lock().unwrap();
@@ -255,7 +281,6 @@ impl Server {
                 http::serve(listener, handle, diagnostics, tokens, names, http::CONNECTIONS_MAX, stopped);
             drop(stop_control);
             control_thread.join().unwrap();
-            store_thread.join().unwrap();
             served
         });
         Server {
@@ -263,9 +288,10 @@ impl Server {
             node,
             control,
             keyring,
+            data: directory.to_owned(),
             stop: Some(stop),
             thread: Some(thread),
-            directory: Some(directory),
+            directory: None,
         }
     }
 
@@ -275,7 +301,7 @@ impl Server {
 
     /// Returns the data directory.
     pub fn directory(&self) -> &Path {
-        self.directory.as_ref().unwrap().path()
+        &self.data
     }
 
     /// Returns the node's admin token.
@@ -289,7 +315,7 @@ impl Server {
     }
 
     pub fn store_path(&self) -> PathBuf {
-        store_path(self.directory.as_ref().unwrap())
+        self.data.join(store::FILE_NAME)
     }
 
     pub fn recorded(&self) -> std::sync::MutexGuard<'_, Recorded> {
@@ -303,7 +329,7 @@ impl Server {
     /// Stops the server and starts another one over the same store.
     pub fn restart(mut self) -> Self {
         self.stop();
-        Self::start_in(self.directory.take().unwrap(), "127.0.0.1:0")
+        Self::start_in(self.directory.take().unwrap())
     }
 
     /// Stops the server and waits until its thread has ended.
@@ -352,10 +378,6 @@ impl Drop for Server {
             self.stop();
         }
     }
-}
-
-fn store_path(directory: &TempDir) -> PathBuf {
-    directory.path().join(ashlar_control::store::FILE_NAME)
 }
 
 /// Waits for a future that needs no executor of its own.

@@ -204,8 +204,6 @@ pub struct ReopenVolumeRequest {
 
 #[cfg(test)]
 mod tests {
-    use ashlar_state::*;
-
     #[test]
     fn the_api_does_not_accept_stored_names() {
         let parse = serde_json::from_str::<super::CreateVolumeRequest>;

@@ -54,7 +54,7 @@ pub enum DeviceBackend {
 }
 
 /// The backend in use for a device, with the fallback reason.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelectedBackend {
     /// The I/O backend.
     pub backend: DeviceBackend,

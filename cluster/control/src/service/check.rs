@@ -1,12 +1,13 @@
 //! Results of integrity checks, and their API views.
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::api::{CheckView, CheckedGroupView, CorruptionView, OperationState};
 use ashlar_state::{Group, GroupId, Name, Operation, State, VolumeId};
 
 /// The result of checking one group.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CheckedGroup {
     /// The group.
     pub group: GroupId,
@@ -25,7 +26,7 @@ pub struct CheckedGroup {
 }
 
 /// One corruption.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Corruption {
     /// The volume, if known.
     pub volume: Option<VolumeId>,

@@ -7,16 +7,17 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use ashlar_env::counts::VolumeCounts;
+use serde::{Deserialize, Serialize};
 
 use super::{LiveStorage, Storage};
-use crate::api::ReactorLoadView;
-use ashlar_state::{Action, ApiError, Event, GroupId, Name, State, VolumeId};
+use crate::api::{IoCountersView, LatencyView, ReactorLoadView};
+use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
 
 /// A boxed future that stays on its reactor.
 pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
 /// An NVMe controller that a host has created.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveController {
     /// Controller id (CNTLID).
     pub controller_id: u16,
@@ -29,7 +30,7 @@ pub struct LiveController {
 }
 
 /// An iSCSI session.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveSession {
     /// Target session identifying handle (TSIH).
     pub tsih: u16,
@@ -44,7 +45,7 @@ pub struct LiveSession {
 }
 
 /// The runtime state of one target.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveTarget {
     /// Transport connections of hosts.
     pub connections: u64,
@@ -59,7 +60,7 @@ pub struct LiveTarget {
 }
 
 /// The objects that a report must cover.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Scope {
     /// All objects.
     All,
@@ -81,10 +82,19 @@ impl Scope {
     pub fn volume(volume: VolumeId) -> Self {
         Self::Objects { volumes: vec![volume], groups: Vec::new() }
     }
+
+    /// Returns the part of the scope that `node` owns.
+    pub(super) fn restricted_to(mut self, state: &State, node: NodeId) -> Self {
+        if let Self::Objects { volumes, groups } = &mut self {
+            volumes.retain(|id| state.volumes().get(id).is_some_and(|volume| state.owner_of(volume) == node));
+            groups.retain(|id| state.group_by_id(*id).is_some_and(|(_, group)| group.owner == node));
+        }
+        self
+    }
 }
 
-/// The runtime state of a node, gathered on request.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// The runtime state of a node or of the cluster, gathered on request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
     /// Milliseconds since the node was started.
     pub uptime_ms: u64,
@@ -108,8 +118,13 @@ pub struct Live {
     pub sessions: u64,
     /// By target. A target that is missing has no hosts.
     pub targets: BTreeMap<Name, LiveTarget>,
-    /// I/O counters by volume. A volume that is missing is not served.
+    /// I/O counters of the volumes that this node serves.
+    #[serde(skip)]
     pub io: BTreeMap<VolumeId, VolumeCounts>,
+    /// I/O statistics of the volumes that other nodes serve. Filled in by the control plane.
+    pub remote_io: BTreeMap<VolumeId, IoReport>,
+    /// The nodes whose report is missing, with the reason. Filled in by the control plane.
+    pub unknown: BTreeMap<NodeId, String>,
     /// Why a volume cannot be served, by volume.
     pub faults: BTreeMap<VolumeId, String>,
     /// The runtime state of the storage engine.
@@ -119,16 +134,54 @@ pub struct Live {
 }
 
 impl Live {
-    /// Returns the report of a data plane that did not answer, with `warning` as the explanation.
-    pub fn unknown(warning: String) -> Self {
-        Live { warnings: vec![warning], ..Live::default() }
+    /// Returns a report in which no node has answered, for the reason `cause`.
+    pub fn all_unknown(state: &State, cause: &str) -> Self {
+        let unknown = state.nodes().keys().map(|node| (*node, cause.to_owned())).collect();
+        Live { unknown, warnings: vec![cause.to_owned()], ..Live::default() }
+    }
+
+    pub(super) fn set_unknown(&mut self, node: NodeId, cause: String) {
+        self.warnings.push(cause.clone());
+        self.unknown.insert(node, cause);
+    }
+
+    /// Returns the I/O statistics of a volume on any node, or `None` if it is not known to be served.
+    pub(super) fn io_of(&self, volume: VolumeId) -> Option<IoReport> {
+        self.io.get(&volume).map(IoReport::from).or_else(|| self.remote_io.get(&volume).cloned())
+    }
+
+    /// Returns the reason why `volume` is not served, or is not known to be.
+    pub(super) fn volume_fault(&self, state: &State, volume: &Volume) -> Option<&String> {
+        self.faults.get(&volume.id).or_else(|| self.unknown.get(&state.owner_of(volume)))
+    }
+
+    /// Returns the reason why `device` is not usable, or is not known to be.
+    pub(super) fn device_fault<'a>(&'a self, device: &'a Device) -> Option<&'a String> {
+        let unknown = self.unknown.get(&device.node).filter(|_| device.is_open());
+        device.failure.as_ref().or_else(|| self.storage.faults.get(&device.id)).or(unknown)
+    }
+}
+
+/// I/O statistics of a volume, in the form that nodes exchange.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IoReport {
+    pub(super) counters: IoCountersView,
+    pub(super) read_latency: LatencyView,
+    pub(super) write_latency: LatencyView,
+}
+
+impl From<&VolumeCounts> for IoReport {
+    fn from(counts: &VolumeCounts) -> Self {
+        let (read_latency, write_latency) =
+            ((&counts.read_latencies).into(), (&counts.write_latencies).into());
+        Self { counters: counts.into(), read_latency, write_latency }
     }
 }
 
 /// A node's devices, reactors and targets, as the control task drives them.
 ///
-/// Calls of `prepare`, `changed` and `abandoned` never overlap. Reservation saves and lane updates bypass
-/// them and are committed while they wait, so all three may wait for host I/O.
+/// Calls of `prepare`, `abandoned`, `changed` and `resync` never overlap. Reservation saves and lane updates
+/// bypass them, so all four may wait for host I/O.
 pub trait DataPlane: 'static {
     /// Verifies that `action` can be performed, and fills in the values that only the node knows. `state` is
     /// the state before the action.
@@ -138,25 +191,32 @@ pub trait DataPlane: 'static {
     /// its data until then. The storage engine's part of the action runs afterwards, through
     /// [`DataPlane::storage`].
     ///
-    /// After a success, either `changed` or `abandoned` is called. After an error, neither is.
+    /// Called only for this node's objects, and at most once per action. After a success, `changed` delivers
+    /// the action's events or `abandoned` is called, possibly after `changed` for other actions. The node's
+    /// own reports ([`Action::is_report`]) are never abandoned.
     fn prepare<'a>(
         &'a self,
         state: &'a Arc<State>,
         action: &'a mut Action,
     ) -> LocalBoxFuture<'a, Result<(), ApiError>>;
 
-    /// Releases the resources of a prepared action that was not committed. `state` is unchanged.
+    /// Releases the resources of a prepared action that `state` does not use. If the action's result was
+    /// missed, this follows `resync`, and the action may have succeeded.
     fn abandoned<'a>(&'a self, state: &'a Arc<State>, action: &'a Action) -> LocalBoxFuture<'a, ()>;
 
-    /// Applies the committed `events`, which led to `state`.
+    /// Applies the committed `events` of one action, which led to `state`. They may concern any node.
     ///
     /// The submitter is answered after this returns, so a client can connect to a new volume at once.
     /// Failures are reported as faults in [`Live`].
     fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()>;
 
+    /// Catches up with `state` after events were skipped: opens, resizes and closes this node's volumes, and
+    /// rebuilds all target views and limits.
+    fn resync<'a>(&'a self, state: &'a Arc<State>) -> LocalBoxFuture<'a, ()>;
+
     /// Returns the storage engine.
     fn storage(&self) -> &dyn Storage;
 
-    /// Reports the current runtime state. May be called at any time, and may be cancelled.
+    /// Reports the runtime state of this node's objects. May be called at any time, and may be cancelled.
     fn live<'a>(&'a self, state: &'a Arc<State>, scope: &'a Scope) -> LocalBoxFuture<'a, Live>;
 }

@@ -1,29 +1,23 @@
 //! The handle through which other tasks and threads reach the control task.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_channel::oneshot;
-use futures_lite::FutureExt;
 use uuid::Uuid;
 
-use super::{
-    CheckedGroup, ControlMetrics, DataPlane, Diff, DiffQuery, Live, LocalBoxFuture, Scope, SnapshotSpace,
-};
+use super::peer::{Request, Response, unexpected_response};
+use super::submit::SaveKey;
+use super::{CheckedGroup, ControlMetrics, Diff, DiffQuery, JoinToken, Live, Scope, SnapshotSpace};
 use crate::api::Phase;
-use ashlar_env::{Clock, Rng};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Event, GroupId, Reason, State, VolumeId};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Event, GroupId, NodeId, Reason, State, VolumeId};
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
 const QUEUE_MAX: usize = 256;
 
-/// Timeout for the data plane's report, after which a response is built without it.
-const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A placeholder that the control task replaces by the successor of the saved reservation generation.
-pub(super) const NEXT_GENERATION: u64 = 0;
+/// A placeholder that the state machine replaces by the successor of the saved reservation generation.
+const NEXT_GENERATION: u64 = 0;
 
 /// The result of a successful action.
 #[derive(Debug, Clone)]
@@ -34,46 +28,59 @@ pub struct Applied {
     pub events: Arc<[Event]>,
 }
 
+/// The state of consensus, as one node sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterStatus {
+    /// The Raft leader, if known.
+    pub leader: Option<NodeId>,
+    /// The Raft term.
+    pub term: u64,
+    /// The highest log index that is known to be committed.
+    pub commit_index: u64,
+    /// The log index that the local state reflects.
+    pub applied_index: u64,
+    /// The members of the cluster.
+    pub members: BTreeMap<NodeId, MemberStatus>,
+}
+
+/// A member of the cluster, as one node sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemberStatus {
+    /// Whether it votes in Raft.
+    pub is_voter: bool,
+    /// The reason, if it cannot be reached.
+    pub unreachable: Option<String>,
+}
+
+type Reply<T> = oneshot::Sender<T>;
+
 /// A submitted action.
 pub(super) struct Job {
     pub action: Action,
-    pub reply: oneshot::Sender<Result<Applied, ApiError>>,
+    /// See [`ControlHandle::submit_on`].
+    pub node: Option<NodeId>,
+    pub reply: Reply<Result<Applied, ApiError>>,
     /// See [`ControlHandle::for_startup`].
     pub for_startup: bool,
 }
 
-/// The object-safe part of the environment that queries use.
-pub(super) trait QueryEnv {
-    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'static, ()>;
-    fn random_uuid(&self) -> Uuid;
+/// A request other than an action. It is cancelled if its reply's receiver is dropped.
+pub(super) enum Query {
+    ReadBarrier(Reply<Result<(), Reason>>),
+    Live { state: Arc<State>, scope: Scope, reply: Reply<Live> },
+    LocalLive { state: Arc<State>, scope: Scope, reply: Reply<Live> },
+    Ask { control: ControlHandle, node: NodeId, request: Request, reply: Reply<Result<Response, Reason>> },
+    Status(Reply<ClusterStatus>),
+    RemoveNode { node: NodeId, force: bool, reply: Reply<Result<(), ApiError>> },
+    Backup(Reply<Result<Vec<u8>, ApiError>>),
+    JoinToken { valid_for: Duration, reply: Reply<Result<(JoinToken, u64), ApiError>> },
 }
-
-impl<E: Clock + Rng> QueryEnv for E {
-    fn sleep(&self, duration: Duration) -> LocalBoxFuture<'static, ()> {
-        Box::pin(self.sleep_until(self.now().plus(duration)))
-    }
-
-    fn random_uuid(&self) -> Uuid {
-        let bits = u128::from(self.random_u64()) << 64 | u128::from(self.random_u64());
-        uuid::Builder::from_random_bytes(bits.to_le_bytes()).into_uuid()
-    }
-}
-
-/// The control reactor's resources that a query can use.
-#[derive(Clone)]
-pub(super) struct QueryContext {
-    pub env: Rc<dyn QueryEnv>,
-    pub data_plane: Rc<dyn DataPlane>,
-}
-
-/// Work that runs on the control reactor, concurrently with actions.
-pub(super) type Query = Box<dyn FnOnce(QueryContext) -> LocalBoxFuture<'static, ()> + Send>;
 
 /// The control task's ends of the queues.
 pub(super) struct Queues {
-    /// Actions that involve the data plane. They run one at a time.
+    /// All actions except saves.
     pub jobs: async_channel::Receiver<Job>,
-    /// Reservation saves and lane updates. Host I/O waits for them, so they overtake `jobs`.
+    /// Reservation saves and lane updates. Host I/O waits for them, so `jobs` must not crowd them out.
     pub saves: async_channel::Receiver<Job>,
     pub queries: async_channel::Receiver<Query>,
 }
@@ -94,6 +101,10 @@ impl Drop for Queues {
 struct Published {
     state: Arc<State>,
     phase: Phase,
+    /// Whether the cluster has no other member.
+    is_alone: bool,
+    /// The result of [`ControlHandle::wait_until_current`], once it is known.
+    recovery: Option<Result<(), ApiError>>,
 }
 
 /// A handle to the control task, usable from any thread and any executor. Cheap to clone.
@@ -103,6 +114,8 @@ pub struct ControlHandle {
     saves: async_channel::Sender<Job>,
     queries: async_channel::Sender<Query>,
     published: Arc<Mutex<Published>>,
+    /// Signals every change that a task of the control plane may wait for.
+    changed: Arc<event_listener::Event>,
     metrics: ControlMetrics,
     for_startup: bool,
 }
@@ -114,34 +127,70 @@ impl std::fmt::Debug for ControlHandle {
 }
 
 impl ControlHandle {
-    pub(super) fn new(state: State, metrics: ControlMetrics) -> (Self, Queues) {
+    pub(super) fn new(metrics: ControlMetrics) -> (Self, Queues) {
         let (to_jobs, jobs) = async_channel::bounded(QUEUE_MAX);
         let (to_saves, saves) = async_channel::bounded(QUEUE_MAX);
         let (to_queries, queries) = async_channel::bounded(QUEUE_MAX);
-        let published = Arc::new(Mutex::new(Published { state: Arc::new(state), phase: Phase::Starting }));
+        let published =
+            Published { state: Arc::default(), phase: Phase::Starting, is_alone: false, recovery: None };
         let handle = Self {
             jobs: to_jobs,
             saves: to_saves,
             queries: to_queries,
-            published,
+            published: Arc::new(Mutex::new(published)),
+            changed: Arc::default(),
             metrics,
             for_startup: false,
         };
         (handle, Queues { jobs, saves, queries })
     }
 
-    /// Performs `action`, and waits until it is durable and the data plane has applied it.
+    /// Waits until [`ControlHandle::state`] has caught up with the cluster after startup, which takes as long
+    /// as there is no quorum. The node must not open its storage earlier, because it deletes the objects that
+    /// the state does not list.
     ///
-    /// Dropping the future does not cancel an action that is already queued.
+    /// # Errors
+    ///
+    /// Fails if the control task has ended first.
+    pub async fn wait_until_current(&self) -> Result<(), ApiError> {
+        self.wait_for(|| self.published().recovery.clone()).await
+    }
+
+    /// Waits until [`ControlHandle::state`] contains every change that any node had acknowledged before the
+    /// call.
+    ///
+    /// # Errors
+    ///
+    /// Fails after about 5 s without a quorum.
+    pub async fn read_barrier(&self) -> Result<(), Reason> {
+        if self.is_alone() {
+            return Ok(());
+        }
+        self.query(Query::ReadBarrier).await?
+    }
+
+    /// Performs `action` on the responsible node, and waits until it is committed and the data planes have
+    /// applied it. Dropping the future does not cancel an action that is already queued.
+    ///
+    /// # Errors
+    ///
+    /// The error's impact says whether the action may still take effect. Without a quorum, or if the
+    /// responsible node is unreachable, the call fails within about 10 s.
     pub async fn submit(&self, action: Action) -> Result<Applied, ApiError> {
+        self.submit_on(action, None).await
+    }
+
+    /// Like [`ControlHandle::submit`]. If the action creates a group, `node` is its owner.
+    pub async fn submit_on(&self, action: Action, node: Option<NodeId>) -> Result<Applied, ApiError> {
         let request = action.describe();
         let (reply, answer) = oneshot::channel();
-        let is_save = matches!(action, Action::SetReservation { .. } | Action::UpdateLane { .. });
-        let queue = if is_save { &self.saves } else { &self.jobs };
-        if queue.send(Job { action, reply, for_startup: self.for_startup }).await.is_err() {
+        let queue = if SaveKey::of(&action).is_some() { &self.saves } else { &self.jobs };
+        if queue.send(Job { action, node, reply, for_startup: self.for_startup }).await.is_err() {
             return Err(stopping().into_error(request));
         }
-        answer.await.unwrap_or_else(|_| Err(stopping().into_error(request)))
+        answer
+            .await
+            .unwrap_or_else(|_| Err(stopping().into_error(request).impact(super::replica::OUTCOME_UNKNOWN)))
     }
 
     /// Durably saves the persistent reservation state of a volume.
@@ -159,7 +208,7 @@ impl ControlHandle {
         Self { for_startup: true, ..self.clone() }
     }
 
-    /// Returns the current state.
+    /// Returns the latest state on this node. It may lag; see [`ControlHandle::read_barrier`].
     pub fn state(&self) -> Arc<State> {
         self.published().state.clone()
     }
@@ -172,6 +221,7 @@ impl ControlHandle {
     /// Sets the node's lifecycle phase. Operators' actions are accepted only in [`Phase::Ready`].
     pub fn set_phase(&self, phase: Phase) {
         self.published().phase = phase;
+        self.notify();
     }
 
     /// Returns the control plane's counters.
@@ -179,96 +229,218 @@ impl ControlHandle {
         &self.metrics
     }
 
-    /// Returns the data plane's report, or [`Live::unknown`] if it takes longer than 2 s.
-    pub async fn live(&self, state: &Arc<State>, scope: Scope) -> Live {
-        let state = state.clone();
-        let report = self.query(move |context| async move {
-            let timeout = async {
-                context.env.sleep(LIVE_TIMEOUT).await;
-                Live::unknown(format!("the data path did not answer within {} s", LIVE_TIMEOUT.as_secs()))
-            };
-            context.data_plane.live(&state, &scope).or(timeout).await
-        });
-        report.await.unwrap_or_else(|_| Live::unknown("the node is stopping".into()))
+    /// Returns the state of consensus without contacting other nodes.
+    pub async fn cluster_status(&self) -> Result<ClusterStatus, Reason> {
+        self.query(Query::Status).await
     }
 
-    /// Returns the data plane's report, however long it takes. Returns `None` if the node is stopping.
+    /// Creates a token with which one node can join the cluster within `valid_for`. Also returns its expiry,
+    /// in milliseconds since 1970 UTC.
+    pub async fn create_join_token(&self, valid_for: Duration) -> Result<(JoinToken, u64), ApiError> {
+        let created = self.query(|reply| Query::JoinToken { valid_for, reply }).await;
+        created.map_err(|reason| reason.into_error("create a join token"))?
+    }
+
+    /// Removes `node` from the cluster for good, and waits until it has left. Another node then takes its
+    /// place as a voter.
+    ///
+    /// # Errors
+    ///
+    /// Refuses this node itself. Without `force`, also refuses a node that has volumes or devices; with it,
+    /// these stay listed as unavailable.
+    pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
+        let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;
+        removed.map_err(|reason| reason.into_error("remove a node"))?
+    }
+
+    /// Returns a backup of the current control state, for [`Startup::Restore`](super::Startup::Restore). It
+    /// contains the cluster's private key and the CHAP secrets.
+    pub async fn backup(&self) -> Result<Vec<u8>, ApiError> {
+        self.query(Query::Backup).await.map_err(|reason| reason.into_error("back up the control state"))?
+    }
+
+    /// Gathers the reports of the nodes that `scope` concerns, within about 2 s. Nodes that do not answer are
+    /// listed in [`Live::unknown`].
+    pub async fn live(&self, state: &Arc<State>, scope: Scope) -> Live {
+        let report = self.query(|reply| Query::Live { state: state.clone(), scope, reply }).await;
+        report.unwrap_or_else(|reason| Live::all_unknown(state, &reason.cause))
+    }
+
+    /// Returns this node's own report, however long it takes. Returns `None` if the node is stopping.
     pub async fn live_without_timeout(&self, state: &Arc<State>, scope: Scope) -> Option<Live> {
-        let state = state.clone();
-        self.query(move |context| async move { context.data_plane.live(&state, &scope).await }).await.ok()
+        self.query(|reply| Query::LocalLive { state: state.clone(), scope, reply }).await.ok()
+    }
+
+    /// Adds the disk at `path` on this node, and returns the id of its device with the resulting state.
+    ///
+    /// A disk that carries the superblock of a missing device is brought back online, regardless of its path
+    /// and of `force`. Any other disk becomes a new device; see [`NewDevice`](ashlar_state::NewDevice) for
+    /// the arguments.
+    pub async fn add_device(
+        &self,
+        path: String,
+        size_bytes: Option<u64>,
+        force: bool,
+    ) -> Result<(Uuid, Arc<State>), ApiError> {
+        self.add_device_on(None, path, size_bytes, force).await
+    }
+
+    /// Like [`ControlHandle::add_device`], for a disk of `node`. `None` is this node.
+    pub async fn add_device_on(
+        &self,
+        node: Option<NodeId>,
+        path: String,
+        size_bytes: Option<u64>,
+        force: bool,
+    ) -> Result<(Uuid, Arc<State>), ApiError> {
+        let (node, request) = (node.unwrap_or(self.state().local_node()), format!("add device {path}"));
+        let added =
+            self.change_device(node, Request::AddDevice { path, size_bytes, force }, &request).await?;
+        let state = self.state();
+        match added.filter(|device| state.devices().contains_key(device)) {
+            Some(device) => Ok((device, state)),
+            None => {
+                Err(ApiError::new(ApiErrorKind::Conflict, request, "another request has removed it again"))
+            }
+        }
+    }
+
+    /// Marks `device` as failed if its node reports it as missing. Returns true in that case.
+    pub async fn fail_missing_device(&self, device: Uuid) -> Result<bool, ApiError> {
+        let request = format!("mark device {device} as failed");
+        let node = self.state().find_device(device).map_err(|reason| reason.into_error(&request))?.node;
+        Ok(self.change_device(node, Request::FailMissingDevice { device }, &request).await?.is_some())
+    }
+
+    async fn change_device(
+        &self,
+        node: NodeId,
+        change: Request,
+        request: &str,
+    ) -> Result<Option<Uuid>, ApiError> {
+        let unknown = |reason: Reason| reason.into_error(request).impact(super::replica::OUTCOME_UNKNOWN);
+        let Response::Device(result) = self.ask(node, change).await.map_err(unknown)? else {
+            return Err(unknown(unexpected_response()));
+        };
+        let device = result?;
+        self.read_barrier().await.map_err(unknown)?;
+        Ok(device)
     }
 
     /// Returns the extents in which two versions of a volume differ.
     pub async fn diff(&self, query: DiffQuery) -> Result<Diff, Reason> {
-        self.query(move |context| async move { context.data_plane.storage().diff(query).await }).await?
+        match self.ask_owner(query.group, Request::Diff(query)).await? {
+            Response::Diff(diff) => Ok(diff),
+            _ => Err(unexpected_response()),
+        }
     }
 
-    /// Returns the space usage of `snapshots`. Snapshots whose usage is not known yet are omitted.
+    /// Returns the space usage of `snapshots`. Snapshots whose usage is not known are omitted.
     pub async fn snapshot_space(&self, group: GroupId, snapshots: Vec<u64>) -> BTreeMap<u64, SnapshotSpace> {
-        self.query(move |context| async move {
-            context.data_plane.storage().snapshot_space(group, snapshots).await
-        })
-        .await
-        .unwrap_or_default()
+        match self.ask_owner(group, Request::SnapshotSpace { group, snapshots }).await {
+            Ok(Response::SnapshotSpace(space)) => space,
+            _ => BTreeMap::new(),
+        }
     }
 
     /// Waits until a snapshot can be cloned without delay. May take minutes, and does not block actions.
     pub async fn persist_snapshot(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
-        self.query(move |context| async move {
-            context.data_plane.storage().persist_snapshot(group, snapshot).await
-        })
-        .await?
+        self.ask_owner(group, Request::PersistSnapshot { group, snapshot }).await.map(drop)
     }
 
     /// Waits until a snapshot can be restored without delay. May take minutes, and does not block actions.
     pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
-        self.query(move |context| async move {
-            context.data_plane.storage().prepare_restore(group, snapshot).await
-        })
-        .await?
+        self.ask_owner(group, Request::PrepareRestore { group, snapshot }).await.map(drop)
     }
 
-    /// Returns the results of a check so far, or `None` if they are no longer retained.
+    /// Returns the results of a check so far, or `None` if a node no longer retains its part.
+    ///
+    /// # Errors
+    ///
+    /// Fails if one of the check's nodes is unreachable, because partial results could pass as healthy.
     pub async fn check_result(&self, operation: u64) -> Result<Option<Vec<CheckedGroup>>, Reason> {
-        self.query(move |context| async move { context.data_plane.storage().check_result(operation).await })
+        let state = self.state();
+        let mut groups = Vec::new();
+        for node in &state.find_operation(operation)?.nodes {
+            match self.ask(*node, Request::CheckResult { operation }).await? {
+                Response::CheckResult(Some(part)) => groups.extend(part),
+                Response::CheckResult(None) => return Ok(None),
+                _ => return Err(unexpected_response()),
+            }
+        }
+        Ok(Some(groups))
+    }
+
+    /// Cancels a check. It ends once each of its nodes has stopped, or at once if one is unreachable.
+    pub async fn stop_check(&self, operation: u64) -> Result<(), ApiError> {
+        let state = self.state();
+        let mut have_all_stopped = true;
+        for node in state.operations().get(&operation).iter().flat_map(|operation| &operation.pending) {
+            have_all_stopped &= self.ask(*node, Request::StopCheck { operation }).await.is_ok();
+        }
+        if !have_all_stopped {
+            self.submit(Action::StopCheck { operation }).await?;
+        }
+        Ok(())
+    }
+
+    async fn ask_owner(&self, group: GroupId, request: Request) -> Result<Response, Reason> {
+        let owner = self.state().group_by_id(group).map(|(_, group)| group.owner);
+        self.ask(owner.ok_or_else(|| Reason::new(ApiErrorKind::NotFound, "the group was deleted"))?, request)
             .await
     }
 
-    /// Cancels a check.
-    pub async fn stop_check(&self, operation: u64) -> Result<(), Reason> {
-        self.query(move |context| async move { context.data_plane.storage().stop_check(operation).await })
-            .await
+    async fn ask(&self, node: NodeId, request: Request) -> Result<Response, Reason> {
+        self.query(|reply| Query::Ask { control: self.clone(), node, request, reply }).await?
     }
 
-    /// Runs `work` on the control reactor. Dropping the future cancels the work.
-    pub(super) async fn query<T, F>(
-        &self,
-        work: impl FnOnce(QueryContext) -> F + Send + 'static,
-    ) -> Result<T, Reason>
-    where
-        T: Send + 'static,
-        F: Future<Output = T> + 'static,
-    {
-        let (mut reply, answer) = oneshot::channel();
-        let query: Query = Box::new(move |context| {
-            Box::pin(async move {
-                let cancelled = async {
-                    reply.cancellation().await;
-                    None
-                };
-                let output = cancelled.or(async { Some(work(context).await) }).await;
-                if let Some(output) = output {
-                    let _ = reply.send(output);
-                }
-            })
-        });
-        self.queries.send(query).await.map_err(|_| stopping())?;
+    async fn query<T>(&self, query: impl FnOnce(Reply<T>) -> Query) -> Result<T, Reason> {
+        let (reply, answer) = oneshot::channel();
+        self.queries.send(query(reply)).await.map_err(|_| stopping())?;
         answer.await.map_err(|_| stopping())
     }
 
-    pub(super) fn publish(&self, state: Arc<State>) {
+    pub(super) fn publish(&self, state: Arc<State>, is_alone: bool) {
+        let mut published = self.published();
+        published.is_alone = is_alone;
         // Drop the previous state outside the lock.
-        let _previous = std::mem::replace(&mut self.published().state, state);
+        let _previous = std::mem::replace(&mut published.state, state);
+        drop(published);
+        self.notify();
+    }
+
+    /// Returns true if the cluster has no other member.
+    pub(super) fn is_alone(&self) -> bool {
+        self.published().is_alone
+    }
+
+    /// Completes [`ControlHandle::wait_until_current`].
+    pub(super) fn set_current(&self) {
+        self.published().recovery = Some(Ok(()));
+        self.notify();
+    }
+
+    /// Records that the control task has ended, with `error` if it failed.
+    pub(super) fn set_ended(&self, error: Option<ApiError>) {
+        let error = error.unwrap_or_else(|| stopping().into_error("start the node"));
+        self.published().recovery = Some(Err(error));
+        self.notify();
+    }
+
+    /// Makes all callers of [`ControlHandle::wait_for`] check their conditions.
+    pub(super) fn notify(&self) {
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Waits until `condition` returns a value.
+    pub(super) async fn wait_for<T>(&self, mut condition: impl FnMut() -> Option<T>) -> T {
+        loop {
+            let listener = self.changed.listen();
+            if let Some(value) = condition() {
+                return value;
+            }
+            listener.await;
+        }
     }
 
     fn published(&self) -> MutexGuard<'_, Published> {
@@ -276,6 +448,6 @@ impl ControlHandle {
     }
 }
 
-fn stopping() -> Reason {
+pub(super) fn stopping() -> Reason {
     Reason::new(ApiErrorKind::Unavailable, "the node is stopping").hint("retry after the node has restarted")
 }

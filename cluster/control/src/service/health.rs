@@ -1,28 +1,33 @@
-//! Health of volume groups and of the node, derived from the control state and the data path's report.
+//! Health of volume groups and of the cluster, derived from the control state and the data path's report.
 
 use super::Live;
 use crate::api::Health;
-use ashlar_state::{Device, Group, Name, State, Volume};
+use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
 
 /// Returns true unless the volume is known to be served.
-fn is_down(live: &Live, volume: &Volume) -> bool {
-    live.faults.contains_key(&volume.id) || (live.storage.is_incomplete && volume.backing.is_log())
+fn is_down(state: &State, live: &Live, volume: &Volume) -> bool {
+    live.volume_fault(state, volume).is_some()
+        || (live.storage.is_incomplete && volume.backing.is_log() && state.is_local(volume))
 }
 
-/// Returns true if the device has failed or is missing.
+/// Returns true if the device has failed, is missing, or is on a node that did not answer.
 fn is_faulty(live: &Live, device: &Device) -> bool {
-    device.failure.is_some() || live.storage.faults.contains_key(&device.id)
+    live.device_fault(device).is_some()
+}
+
+fn usable_devices(state: &State, live: &Live, node: NodeId) -> usize {
+    let is_usable = |device: &&Device| device.node == node && device.is_open() && !is_faulty(live, device);
+    state.devices().values().filter(is_usable).count()
 }
 
 /// Returns the health of one group.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
     // A group that is idle or was never written does not notice that it has too few devices.
-    let devices =
-        state.devices().values().filter(|device| device.is_open() && !is_faulty(live, device)).count();
+    let devices = usable_devices(state, live, group.owner);
     let has_fewer_devices_than =
         |needed: u8| devices < needed.into() && state.volumes_of(name).any(|volume| volume.backing.is_log());
     if live.storage.unavailable.contains_key(&group.id)
-        || state.volumes_of(name).any(|volume| is_down(live, volume))
+        || state.volumes_of(name).any(|volume| is_down(state, live, volume))
         || has_fewer_devices_than(1)
     {
         Health::Unavailable
@@ -33,17 +38,21 @@ pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Grou
     }
 }
 
-/// Returns the health of the node: that of its worst group, and at best degraded while a device is unusable.
+/// Returns the health of the cluster: that of its worst group, and at best degraded while a device is
+/// unusable or a node does not answer.
 pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let storage = &live.storage;
     let devices = || state.devices().values().filter(|device| device.is_open());
+    let lacks_devices =
+        |node: &NodeId| state.usage_of(*node).log_volumes > 0 && usable_devices(state, live, *node) == 0;
     if state.groups().values().any(|group| storage.unavailable.contains_key(&group.id))
-        || state.volumes().values().any(|volume| is_down(live, volume))
-        || (devices().all(|device| is_faulty(live, device)) && state.log_volumes().next().is_some())
+        || state.volumes().values().any(|volume| is_down(state, live, volume))
+        || state.nodes().keys().any(lacks_devices)
     {
         Health::Unavailable
     } else if !storage.degraded.is_empty()
         || storage.is_incomplete
+        || !live.unknown.is_empty()
         || devices().any(|device| is_faulty(live, device))
     {
         Health::Degraded

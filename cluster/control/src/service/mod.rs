@@ -1,24 +1,39 @@
 //! The control plane: the layer between requests and the state machine.
 //!
-//! [`ControlPlane`] is a task on the control reactor. It commits actions and drives the [`DataPlane`]. Other
-//! threads reach it through a [`ControlHandle`].
+//! [`ControlPlane`] is a task on the control reactor. It replicates the state with Raft and drives the
+//! [`DataPlane`]. Other threads reach it through a [`ControlHandle`]. `docs/design/control-plane.md` has the
+//! design.
 
-mod add_device;
 mod check;
 mod data_plane;
+mod devices;
+mod gather;
 mod handle;
 mod health;
+pub(crate) mod machine;
 mod metrics;
+mod peer;
 mod plane;
+mod reconciler;
+mod replica;
+mod startup;
 mod storage;
 mod storage_views;
+mod submit;
+#[cfg(test)]
+mod tests;
 mod views;
 
+pub use ashlar_member::JoinToken;
 pub use check::{CheckedGroup, Corruption, check_view};
-pub use data_plane::{DataPlane, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope};
-pub use handle::{Applied, ControlHandle};
+pub use data_plane::{
+    DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope,
+};
+pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use metrics::ControlMetrics;
-pub use plane::{ControlPlane, open, open_in_memory};
+pub use peer::decode_peer_message;
+pub use plane::ControlPlane;
+pub use startup::{NodeConfig, Startup};
 pub use storage::{Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage};
 pub use storage_views::{device_view, group_view, operation_view, snapshot_view};
 pub use views::{host_view, load_view, status_view, target_view, volume_view};

@@ -1,301 +1,264 @@
-//! The control task, which owns the state and the store.
+//! The control task, which runs the parts of the control plane on the control reactor.
 
-use std::net::SocketAddr;
-use std::path::Path;
-use std::pin::pin;
+use std::future::{pending, poll_fn};
 use std::rc::Rc;
-use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
 
 use futures_channel::oneshot;
 use futures_lite::FutureExt;
-use uuid::Uuid;
+use futures_lite::future::zip;
 
-use super::handle::{Job, NEXT_GENERATION, QueryContext, QueryEnv, Queues};
-use super::{Applied, ControlHandle, ControlMetrics, DataPlane, storage};
-use crate::api::Phase;
-use crate::store::{MemoryDisk, MemoryStore, Persistence, Store};
-use ashlar_env::{Clock, Rng, Spawn};
-use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, Command, DEVICE_BYTES_MIN, Event, Name, State, Target, VolumeId,
-};
+use super::gather::gather;
+use super::handle::{Query, Queues};
+use super::machine::{member_id, node_id};
+use super::peer::Peers;
+use super::reconciler::Reconciler;
+use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
+use super::startup::{recover, start_member, voter_profile};
+use super::submit::Submitter;
+use super::{ControlHandle, ControlMetrics, DataPlane, LocalBoxFuture, NodeConfig, Startup};
+use crate::store::Store;
+use ashlar_env::{Env, Slots};
+use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, SecretHash};
 
-/// Opens the control state in `path`, and records the node's name and its iSCSI listen addresses `portals`.
-/// A new node gets the id `new_id`. `time_ms` is the time since 1970 UTC. Blocks on file I/O.
-///
-/// # Errors
-///
-/// The error names the file. Nothing was overwritten.
-pub fn open(
-    path: &Path,
-    name: &Name,
-    portals: &[SocketAddr],
-    new_id: Uuid,
-    time_ms: u64,
-) -> Result<(Store, State), ApiError> {
-    let request = format!("open the control state in {}", path.display());
-    let (mut store, mut state) = Store::open(path).map_err(|e| e.to_api_error(&request, true))?;
-    for action in startup_actions(&state, name, portals, new_id) {
-        let command = Command { time_ms, action };
-        let (after, _) = apply_to_copy(&state, &command)?;
-        store.append(&command, &state, &after).map_err(|e| e.to_api_error(&request, false))?;
-        state = after;
-    }
-    Ok((store, state))
-}
+/// Maximum number of requests in progress, for each kind: actions, saves, queries and peers' calls.
+const CONCURRENCY_MAX: usize = 512;
 
-/// Opens the control state on a simulated `disk`, and initializes it as [`open`] does.
-///
-/// # Errors
-///
-/// Fails if the disk is full and the state has to change.
-pub async fn open_in_memory<E: Clock + Rng + Clone + 'static>(
-    env: &E,
-    disk: &MemoryDisk,
-    name: &Name,
-    portals: &[SocketAddr],
-) -> Result<(MemoryStore<E>, State), ApiError> {
-    let (mut store, mut state) = disk.open(env.clone());
-    for action in startup_actions(&state, name, portals, env.random_uuid()) {
-        let command = Command { time_ms: env.wall_ms(), action };
-        let (after, _) = apply_to_copy(&state, &command)?;
-        let appended = store.append(command, Arc::new(state), Arc::new(after.clone())).await;
-        appended.map_err(|e| e.to_api_error("open the control state", false))?;
-        state = after;
-    }
-    Ok((store, state))
-}
+/// Interval at which the leader compares the nodes' roles and labels with the Raft membership.
+const PROFILE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Returns the actions that bring `state` in line with the node's configuration.
-fn startup_actions(state: &State, name: &Name, portals: &[SocketAddr], new_id: Uuid) -> Vec<Action> {
-    let identity = match state.node() {
-        None => Some(Action::InitNode { id: new_id, name: name.clone() }),
-        Some(node) if node.name != *name => Some(Action::RenameNode { name: name.clone() }),
-        Some(_) => None,
-    };
-    let portals = (!state.has_portals(portals)).then(|| Action::SetPortals { listen: portals.to_vec() });
-    identity.into_iter().chain(portals).collect()
-}
+/// Timeout for a removed node to leave, which includes the expiry of its lease.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The control task.
-pub struct ControlPlane<E> {
-    env: E,
-    handle: ControlHandle,
+pub struct ControlPlane<E: Env> {
+    replica: Replica<E>,
     queues: Queues,
-    store: Box<dyn Persistence>,
+    config: NodeConfig,
 }
 
-impl<E> std::fmt::Debug for ControlPlane<E> {
+impl<E: Env> std::fmt::Debug for ControlPlane<E> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ControlPlane").finish_non_exhaustive()
     }
 }
 
-impl<E: Clock + Rng + Spawn + Clone + 'static> ControlPlane<E> {
-    /// Creates the control task for `state`, which must be the contents of `store`.
-    pub fn new(env: E, store: impl Persistence, state: State, metrics: ControlMetrics) -> Self {
-        let (handle, queues) = ControlHandle::new(state, metrics);
-        ControlPlane { env, handle, queues, store: Box::new(store) }
+impl<E: Env> ControlPlane<E> {
+    /// Loads the control state from `store` and starts this node's Raft member. Only joining needs a quorum,
+    /// so the state may lag until [`ControlHandle::wait_until_current`] returns.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the store is unusable or does not suit `startup`, the peer address cannot be bound, or the
+    /// cluster refuses the node.
+    pub async fn start(
+        env: E,
+        store: impl Into<Store>,
+        config: NodeConfig,
+        startup: Startup,
+        metrics: ControlMetrics,
+    ) -> Result<Self, ApiError> {
+        let member = start_member(&env, store.into(), &config, startup).await?;
+        let (handle, queues) = ControlHandle::new(metrics);
+        Ok(Self { replica: Replica::new(env, member, handle), queues, config })
     }
 
     /// Returns a handle to the task. Requests are queued until the task runs.
     pub fn handle(&self) -> ControlHandle {
-        self.handle.clone()
+        self.replica.handle().clone()
     }
 
-    /// Performs actions in order and answers queries, until `stop` completes and the queues are empty. Drops
-    /// the store on return.
-    pub async fn run(mut self, data_plane: Rc<dyn DataPlane>, stop: impl Future<Output = ()>) {
-        let (env, queries) = (self.env.clone(), self.queues.queries.clone());
-        let (jobs, saves) = (self.queues.jobs.clone(), self.queues.saves.clone());
-        let context = QueryContext { env: Rc::new(env.clone()), data_plane: data_plane.clone() };
-        let answer_queries = async {
-            while let Ok(query) = queries.recv().await {
-                env.spawn(query(context.clone()));
-            }
-        };
-        let close_queues = async {
-            stop.await;
-            jobs.close();
-            std::future::pending().await
-        };
-        let perform_actions = async {
-            while let Ok(Job { action, reply, for_startup }) = self.while_saving(jobs.recv()).await {
-                let (request, label) = (action.describe(), action.label());
-                let result = self.perform(&*data_plane, action, for_startup).await;
-                self.answer(&request, label, reply, result);
-            }
-            // Closed last, because the data plane may wait for a save while it performs an action.
-            saves.close();
-            while let Ok(job) = saves.try_recv() {
-                self.save(job).await;
-            }
-        };
-        close_queues.or(answer_queries).or(perform_actions).await;
+    /// Closes the store of a task that will not run.
+    pub async fn close(self) {
+        self.replica.member().stop().await;
     }
 
-    /// Records the result of an action in the metrics and the log, and sends it to the submitter.
-    fn answer(
+    /// Runs until `stop` completes and the queued actions are answered, and then closes the store.
+    ///
+    /// # Errors
+    ///
+    /// Ends early if the configuration cannot be recorded, or if the node must not continue: it was removed
+    /// from the cluster, or its data directory is a copy of another node's. The process should exit.
+    pub async fn run(
+        self,
+        data_plane: Rc<dyn DataPlane>,
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), ApiError> {
+        let result = self.serve(&*data_plane, stop).await;
+        self.replica.handle().set_ended(result.clone().err());
+        self.close().await;
+        result
+    }
+
+    async fn serve(
         &self,
-        request: &str,
-        label: &'static str,
-        reply: oneshot::Sender<Result<Applied, ApiError>>,
-        result: Result<Applied, ApiError>,
-    ) {
-        self.handle.metrics().count_action(label, result.as_ref().err().map(|error| error.kind));
-        match &result {
-            Ok(applied) if applied.events.is_empty() => tracing::debug!(request, "nothing to change"),
-            // Every checkpoint submits one of these.
-            Ok(applied) if label == "update_lane" => {
-                tracing::debug!(request, change = applied.state.applied(), "control state changed");
-            }
-            Ok(applied) => tracing::info!(request, change = applied.state.applied(), "control state changed"),
-            Err(error) => {
-                tracing::warn!(request, kind = error.kind.as_str(), cause = error.cause, "request failed");
-            }
-        }
-        // The action stands even if the submitter is gone.
-        let _ = reply.send(result);
-    }
-
-    async fn perform(
-        &mut self,
         data_plane: &dyn DataPlane,
-        mut action: Action,
-        for_startup: bool,
-    ) -> Result<Applied, ApiError> {
-        self.check_phase(&action, for_startup)?;
-        let before = self.handle.state();
-        // Validate first, so that an invalid action does not open or grow a file.
-        let command = Command { time_ms: 0, action: provisional(&before, &action) };
-        let (expected, events) = apply_to_copy(&before, &command)?;
-        if events.is_empty() {
-            return Ok(Applied { state: before, events: events.into() });
-        }
-        before.admit(&action).map_err(|reason| reason.into_error(action.describe()))?;
-        if let Action::AttachVolume { target, nsid: nsid @ None, .. } = &mut action {
-            *nsid = before.targets().get(target).and_then(Target::next_nsid);
-        }
-        if matches!(action, Action::ReopenDevice { .. }) {
-            // This closes groups, and reopening them needs a writable store.
-            let checked = self.store.check(before.clone()).await;
-            checked.map_err(|e| e.to_api_error(action.describe(), false))?;
-        }
-        let engine = data_plane.storage();
-        self.while_saving(data_plane.prepare(&before, &mut action)).await?;
-        if let Err(error) = self.while_saving(storage::prepare(engine, &before, &expected, &mut action)).await
-        {
-            self.while_saving(data_plane.abandoned(&before, &action)).await;
-            return Err(error);
-        }
-        let command = Command { time_ms: self.env.wall_ms(), action };
-        match self.commit(&command).await {
-            Ok(applied) => {
-                self.while_saving(data_plane.changed(&applied.state, &applied.events)).await;
-                self.while_saving(storage::apply_events(engine, &before, &applied.state, &applied.events))
-                    .await;
-                Ok(applied)
-            }
-            Err(error) => {
-                self.while_saving(storage::undo(engine, &expected, &command.action)).await;
-                self.while_saving(data_plane.abandoned(&before, &command.action)).await;
-                Err(storage::with_impact(error, &command.action))
-            }
-        }
-    }
-
-    /// Waits for `work`, and processes saves in the meantime.
-    async fn while_saving<T>(&mut self, work: impl Future<Output = T>) -> T {
-        let mut work = pin!(work);
-        loop {
-            let save =
-                async { Err(self.queues.saves.recv().await.expect("the queue is closed after all work")) };
-            let next = save.or(async { Ok(work.as_mut().await) }).await;
-            match next {
-                Ok(output) => return output,
-                Err(job) => self.save(job).await,
-            }
-        }
-    }
-
-    /// Commits a reservation save or a lane update. These come from the data plane, so it is not notified.
-    async fn save(&mut self, Job { mut action, reply, .. }: Job) {
-        if let Action::SetReservation { volume, generation, .. } = &mut action
-            && *generation == NEXT_GENERATION
-        {
-            *generation = next_generation(&self.handle.state(), *volume);
-        }
-        let (request, label) = (action.describe(), action.label());
-        let result = self.commit(&Command { time_ms: self.env.wall_ms(), action }).await;
-        self.answer(&request, label, reply, result);
-    }
-
-    /// Refuses operators' actions during startup and shutdown. The node's own reports are always accepted.
-    fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), ApiError> {
-        let is_report = matches!(
-            action,
-            Action::AcceptRollback { .. }
-                | Action::FailDevice { .. }
-                | Action::GrowDevice { .. }
-                | Action::FinishOperation { .. }
-                | Action::RebuildReplicas
-        );
-        let cause = match self.handle.phase() {
-            _ if is_report => return Ok(()),
-            Phase::Ready => return Ok(()),
-            Phase::Starting if for_startup => return Ok(()),
-            Phase::Starting => "the node is starting",
-            Phase::Draining => "the node is stopping",
+        stop: impl Future<Output = ()>,
+    ) -> Result<(), ApiError> {
+        let Self { replica, queues, config } = self;
+        let (to_reconciler, reports) = async_channel::bounded(CONCURRENCY_MAX);
+        let peers = Peers::new(replica, data_plane);
+        let submitter = Submitter::new(replica, &peers, to_reconciler);
+        let submit = |job| submitter.start(job).boxed_local();
+        let actions = async {
+            let close = async {
+                stop.await;
+                queues.jobs.close();
+            };
+            zip(close, for_each(async || queues.jobs.recv().await.ok(), submit)).await;
+            // Closed last, because the data plane may wait for a save while it performs an action.
+            queues.saves.close();
         };
-        Err(ApiError::new(ApiErrorKind::Unavailable, action.describe(), cause)
-            .hint("retry when `ashlar status` reports that the node is ready"))
+        let submissions = async {
+            zip(actions, for_each(async || queues.saves.recv().await.ok(), submit)).await;
+            Ok(())
+        };
+        let reconciler = async {
+            recover(replica, config).await?;
+            let reconciler = Reconciler::new(replica, data_plane, reports);
+            replica.handle().set_current();
+            match reconciler.run().await {}
+        };
+        let services = async {
+            let queries = for_each(
+                async || queues.queries.recv().await.ok(),
+                |query| self.answer(&peers, data_plane, query).boxed_local(),
+            );
+            let calls = for_each(
+                async || Some(replica.member().next_request().await),
+                |call| peers.serve(call).boxed_local(),
+            );
+            zip(zip(queries, calls), self.update_profiles()).await;
+            pending().await
+        };
+        let halted = async {
+            let halt = replica.member().halted().await;
+            Err(ApiError::new(ApiErrorKind::Failed, "continue as a member of the cluster", halt.to_string())
+                .impact("the data on the devices is unchanged"))
+        };
+        let changes = async { match replica.publish_changes().await {} };
+        halted.or(changes).or(submissions).or(reconciler).or(services).await
     }
 
-    /// Applies `command` to a copy of the state, persists it, and publishes the copy.
-    async fn commit(&mut self, command: &Command) -> Result<Applied, ApiError> {
-        let before = self.handle.state();
-        let (after, events) = apply_to_copy(&before, command)?;
-        if events.is_empty() {
-            return Ok(Applied { state: before, events: events.into() });
+    async fn answer(&self, peers: &Peers<'_, E>, data_plane: &dyn DataPlane, query: Query) {
+        let replica = &self.replica;
+        match query {
+            Query::ReadBarrier(reply) => {
+                respond(reply, async { replica.read_barrier().await.map(drop) }).await
+            }
+            Query::Live { state, scope, reply } => respond(reply, gather(peers, &state, &scope)).await,
+            Query::LocalLive { state, scope, reply } => respond(reply, data_plane.live(&state, &scope)).await,
+            Query::Ask { control, node, request, reply } => {
+                respond(reply, peers.ask_as(&control, node, request)).await;
+            }
+            Query::Status(reply) => respond(reply, async { replica.status() }).await,
+            Query::RemoveNode { node, force, reply } => respond(reply, self.remove_node(node, force)).await,
+            Query::Backup(reply) => {
+                let backup = async {
+                    let bytes = replica.member().backup().await;
+                    bytes.map(Vec::from).map_err(|error| explain(&error, "back up the control state"))
+                };
+                respond(reply, backup).await;
+            }
+            Query::JoinToken { valid_for, reply } => {
+                let create = async {
+                    let generated = replica.member().generate_token();
+                    let (token, hash) = generated.map_err(|error| explain(&error, "create a join token"))?;
+                    let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
+                    let expires_at_ms = replica.env().wall_ms().saturating_add(valid_ms);
+                    let action = Action::CreateJoinToken { hash: SecretHash(hash), expires_at_ms };
+                    replica.handle().submit(action).await?;
+                    Ok((token, expires_at_ms))
+                };
+                respond(reply, create).await;
+            }
         }
-        let after = Arc::new(after);
-        let appended = self.store.append(command.clone(), before, after.clone()).await;
-        appended.map_err(|e| e.to_api_error(command.action.describe(), false))?;
-        self.handle.publish(after.clone());
-        Ok(Applied { state: after, events: events.into() })
+    }
+
+    async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
+        let replica = &self.replica;
+        let request = format!("remove node {}", replica.state().node_name(node));
+        let state = replica.read_barrier().await.map_err(|reason| reason.into_error(&request))?;
+        let has_left = || replica.state().nodes().get(&node).is_none_or(|node| node.removed).then_some(());
+        if has_left().is_some() {
+            return Err(ApiError::new(ApiErrorKind::NotFound, request, "it is not a member of the cluster"));
+        }
+        if node == replica.id() {
+            return Err(ApiError::new(ApiErrorKind::Conflict, request, "a node cannot remove itself")
+                .hint("send the request to another node"));
+        }
+        let volumes = state.usage_of(node).volumes;
+        let devices = state.devices_of(node).filter(|device| device.is_open()).count();
+        if volumes + devices > 0 && !force {
+            let cause = format!("it still has data (volumes: {volumes}, devices: {devices})");
+            return Err(ApiError::new(ApiErrorKind::InUse, request, cause).hint(
+                "delete its volumes and remove its devices first, or use --force if it is lost for good",
+            ));
+        }
+        replica.member().remove(member_id(node)).await.map_err(|error| explain(&error, &request))?;
+        replica.timeout(REMOVAL_TIMEOUT, replica.handle().wait_for(has_left)).await.ok_or_else(|| {
+            ApiError::new(ApiErrorKind::Unavailable, request, "it has not left yet")
+                .impact(OUTCOME_UNKNOWN)
+                .hint("the removal continues once a majority of the remaining voters is reachable")
+        })
+    }
+
+    /// Copies the nodes' roles and labels to the Raft membership while this node is the leader, so that the
+    /// choice of voters follows them even for a node that is down.
+    async fn update_profiles(&self) {
+        let member = self.replica.member();
+        loop {
+            // A single node has no choice of voters, and should not wake up while it is idle.
+            self.replica.handle().wait_for(|| (!self.replica.handle().is_alone()).then_some(())).await;
+            self.replica.sleep(PROFILE_INTERVAL).await;
+            if member.status().leader != Some(member.id()) {
+                continue;
+            }
+            let (state, members) = (self.replica.state(), member.members());
+            for (id, current) in members.iter() {
+                let Some(node) = state.nodes().get(&node_id(id)) else { continue };
+                let profile = voter_profile(&node.profile);
+                if profile != current.profile
+                    && let Err(error) = member.set_profile(member_id(node.node_id), profile).await
+                {
+                    tracing::debug!(node = %node.name, %error, "cannot update the node's eligibility as a voter");
+                }
+            }
+        }
     }
 }
 
-fn next_generation(state: &State, volume: VolumeId) -> u64 {
-    let saved = state.volumes().get(&volume).and_then(|volume| volume.reservation.as_ref());
-    saved.map_or(0, |reservation| reservation.generation) + 1
-}
-
-fn apply_to_copy(state: &State, command: &Command) -> Result<(State, Vec<Event>), ApiError> {
-    let mut copy = state.clone();
-    let events = copy.apply(command)?;
-    Ok((copy, events))
-}
-
-/// Returns `action` with placeholders for the values that the data plane fills in.
-fn provisional(state: &State, action: &Action) -> Action {
-    let mut action = action.clone();
-    match &mut action {
-        Action::CreateVolume(new) if matches!(new.backing, Backing::Image { .. }) => {
-            let block_size_bytes = *new.block_size_bytes.get_or_insert(512);
-            new.size_bytes.get_or_insert(u64::from(block_size_bytes));
-        }
-        Action::AddDevice(new) => {
-            new.size_bytes.get_or_insert(DEVICE_BYTES_MIN);
-        }
-        Action::CreateSnapshot { snapshot, id } => {
-            let group = state.groups().get(&snapshot.group);
-            let last = group.and_then(|group| group.snapshots.last_key_value());
-            *id = Some(last.map_or(0, |(last, _)| *last) + 1);
-        }
-        _ => {}
+/// Sends the output of `work` to `reply`. Cancels `work` if the receiver is dropped.
+async fn respond<T>(mut reply: oneshot::Sender<T>, work: impl Future<Output = T>) {
+    let cancelled = async {
+        reply.cancellation().await;
+        None
+    };
+    if let Some(output) = cancelled.or(async { Some(work.await) }).await {
+        let _ = reply.send(output);
     }
-    action
 }
 
-#[cfg(test)]
-mod tests;
+/// Runs `start` for each item of `next`, up to [`CONCURRENCY_MAX`] at a time. Returns once `next` has
+/// returned `None` and all work is complete. `next` must be cancel-safe.
+async fn for_each<'a, T>(
+    mut next: impl AsyncFnMut() -> Option<T>,
+    mut start: impl FnMut(T) -> LocalBoxFuture<'a, ()>,
+) {
+    let mut running = Slots::new(CONCURRENCY_MAX);
+    loop {
+        let is_full = running.is_full();
+        let completed = poll_fn(|cx| match running.poll_next(cx) {
+            Poll::Ready(Some(_)) => Poll::Ready(None),
+            Poll::Ready(None) | Poll::Pending => Poll::Pending,
+        });
+        let arrived = async { if is_full { pending().await } else { Some(next().await) } };
+        match completed.or(arrived).await {
+            Some(Some(item)) => assert!(running.insert(start(item)).is_ok(), "a slot is free"),
+            Some(None) => break,
+            None => {}
+        }
+    }
+    while poll_fn(|cx| running.poll_next(cx)).await.is_some() {}
+}

@@ -24,15 +24,15 @@
 //! failed commit says that it took effect.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{CheckedGroup, LocalBoxFuture};
 use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewDevice, Policy, Reason, State,
-    StateGeneration, Volume, VolumeId,
+    Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
+    OperationKind, Policy, Reason, State, StateGeneration, Tombstone, Volume, VolumeId,
 };
 
 /// A log-structured volume to be created.
@@ -60,7 +60,7 @@ pub struct LogVolume {
 }
 
 /// A request for one page of the difference between two versions of a volume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiffQuery {
     /// The group.
     pub group: GroupId,
@@ -77,7 +77,7 @@ pub struct DiffQuery {
 }
 
 /// One page of the difference between two versions of a volume.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Diff {
     /// Extents that may differ, in order and not adjacent.
     pub extents: Vec<ExtentView>,
@@ -104,7 +104,7 @@ pub enum DiskContents {
 }
 
 /// Progress of an operation.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Progress {
     /// Bytes done.
     pub done_bytes: u64,
@@ -113,7 +113,7 @@ pub struct Progress {
 }
 
 /// The runtime state of the engine. A missing entry means unknown.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveStorage {
     /// Space by volume.
     pub volumes: BTreeMap<VolumeId, SpaceView>,
@@ -142,7 +142,7 @@ pub struct LiveStorage {
 }
 
 /// Space usage of a snapshot.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSpace {
     /// Bytes that deleting it frees.
     pub exclusive_bytes: u64,
@@ -156,6 +156,9 @@ pub struct SnapshotSpace {
 /// for another action. Methods without a result report failures through [`Storage::report`], and their work
 /// is retried at startup.
 pub trait Storage {
+    /// Returns true if the devices have recorded a newer generation than that of the control state.
+    fn is_rolled_back(&self) -> bool;
+
     /// Called before the state generation advances. A state that is older than the devices diverges from
     /// their history at this point, which the devices must record first.
     fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
@@ -188,7 +191,7 @@ pub trait Storage {
     /// Starts storing data on an added device.
     fn use_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()>;
 
-    /// Closes a device that holds no live data, and clears its superblock.
+    /// Closes a device that holds no live data, and clears its superblock. Idempotent.
     fn close_device(&self, device: Uuid) -> LocalBoxFuture<'_, ()>;
 
     /// Closes a hot-removed device and continues without it.
@@ -301,7 +304,6 @@ pub(super) async fn prepare(
     let what = action.describe();
     let done = match action {
         Action::AddDevice(new) => storage.add_device(after, new).await,
-        Action::LoseDevice { device } => storage.lose_device(after, *device).await,
         Action::ReopenDevice { device, .. } => storage.reopen_device(after, *device).await,
         Action::DrainDevice { device } => storage.check_drain(after, *device).await,
         Action::CreateVolume(new) => match log_volume(after, new.id) {
@@ -334,17 +336,13 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
     let volume: &Volume = &after.volumes()[&id];
     let ashlar_state::Backing::Log { thick } = volume.backing else { return None };
     let group = &after.groups()[&volume.group()];
-    let is_other = |(other, it): (&VolumeId, &Volume)| {
-        *other != id
-            && it.group() == volume.group()
-            && matches!(it.backing, ashlar_state::Backing::Log { .. })
-    };
+    let is_other = |other: &Volume| other.id != id && other.backing.is_log();
     Some(LogVolume {
         volume: id,
         group: group.id,
-        is_first: group.snapshots.is_empty() && !after.volumes().iter().any(is_other),
-        is_new: after.volumes_of(&volume.group()).count() == 1 && group.snapshots.is_empty(),
-        is_lazy: !group.unwritten_lanes.is_empty() && after.volumes_of(&volume.group()).count() == 1,
+        is_first: group.snapshots.is_empty() && !after.volumes_of(&volume.group()).any(is_other),
+        is_new: after.volumes_of(&volume.group()).nth(1).is_none() && group.snapshots.is_empty(),
+        is_lazy: !group.unwritten_lanes.is_empty() && after.volumes_of(&volume.group()).nth(1).is_none(),
         policy: group.policy,
         size_bytes: volume.size_bytes,
         block_size_bytes: volume.block_size_bytes,
@@ -352,45 +350,53 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
     })
 }
 
-/// Undoes [`prepare`] for an action that was not committed.
-pub(super) async fn undo(storage: &dyn Storage, after: &State, action: &Action) {
+/// Performs the engine's part of a report that precedes the commit. `after` is the expected next state.
+pub(super) async fn prepare_report(
+    storage: &dyn Storage,
+    after: &State,
+    action: &Action,
+) -> Result<(), ApiError> {
+    let Action::LoseDevice { device } = action else { return Ok(()) };
+    storage.lose_device(after, *device).await.map_err(|reason| reason.into_error(action.describe()))
+}
+
+/// Deletes the object that [`prepare`] created for `action`, unless `state` lists it. `expected` is the state
+/// that was passed to [`prepare`]. The action must have no chance left of being committed.
+pub(super) async fn undo(storage: &dyn Storage, state: &State, expected: &State, action: &Action) {
     match action {
-        Action::AddDevice(new) => storage.close_device(new.id).await,
-        Action::CreateVolume(new) => {
-            if let Some(volume) = log_volume(after, new.id) {
-                storage.delete_volume(volume.group, new.id).await;
+        Action::AddDevice(new) if !state.devices().contains_key(&new.id) => {
+            storage.close_device(new.id).await
+        }
+        Action::CreateVolume(NewVolume { id, .. }) | Action::CloneVolume(NewClone { id, .. }) => {
+            let volume = &expected.volumes()[id];
+            if volume.backing.is_log() && !state.volumes().contains_key(id) {
+                storage.delete_volume(expected.groups()[&volume.group()].id, *id).await;
             }
         }
         Action::CreateSnapshot { snapshot, id: Some(id) } => {
-            storage.delete_snapshot(after.groups()[&snapshot.group].id, *id).await;
-        }
-        Action::CloneVolume(new) => {
-            let group = after.volumes()[&new.id].group();
-            storage.delete_volume(after.groups()[&group].id, new.id).await;
+            let group = expected.groups()[&snapshot.group].id;
+            if state.group_by_id(group).is_none_or(|(_, group)| !group.snapshots.contains_key(id)) {
+                storage.delete_snapshot(group, *id).await;
+            }
         }
         _ => {}
     }
 }
 
-/// Adds to the error of a failed commit the effects of `action` that cannot be undone.
-pub(super) fn with_impact(error: ApiError, action: &Action) -> ApiError {
-    match action {
-        Action::RestoreSnapshot { snapshot, .. } => error
-            .impact(format!(
-                "the volumes were restored to {snapshot} and later writes are lost, but the restored sizes are not recorded yet"
-            ))
-            .hint("make the node's data directory writable, then repeat the restore"),
-        _ => error,
+/// Deletes the object of `tombstone`.
+pub(super) async fn delete(storage: &dyn Storage, tombstone: &Tombstone) {
+    match *tombstone {
+        Tombstone::Volume { group, volume } => storage.delete_volume(group, volume).await,
+        Tombstone::Snapshot { group, snapshot } => storage.delete_snapshot(group, snapshot).await,
+        Tombstone::Device { device } => storage.close_device(device).await,
+        // The process that prepared the intent has undone it. If that process crashed, startup has.
+        Tombstone::UnlistedSnapshots { .. } | Tombstone::Growth { .. } => {}
     }
 }
 
-/// Applies to the engine the `events` that led from `before` to `state`.
-pub(super) async fn apply_events(
-    storage: &dyn Storage,
-    before: &State,
-    state: &Arc<State>,
-    events: &[Event],
-) {
+/// Applies to the engine the `events` that led from `before` to `state`. Volumes and snapshots are
+/// deleted through their tombstones instead.
+pub(super) async fn apply_events(storage: &dyn Storage, before: &State, state: &State, events: &[Event]) {
     if state.generation() != before.generation() {
         storage.record_generation(state.generation()).await;
     }
@@ -405,13 +411,39 @@ pub(super) async fn apply_events(
                 let group = &state.groups()[group];
                 storage.set_policy(group.id, group.policy).await;
             }
-            Event::SnapshotDeleted { group_id, snapshot, .. } => {
-                storage.delete_snapshot(*group_id, *snapshot).await;
-            }
-            Event::VolumeDeleted { volume, group_id } if volume.backing.is_log() => {
-                storage.delete_volume(*group_id, volume.id).await;
-            }
             _ => {}
         }
     }
+}
+
+/// Brings the engine from `before` to `state` when the events in between are not available.
+pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State) {
+    let mut events = Vec::new();
+    for device in state.active_devices().filter(|device| !before.devices().contains_key(&device.id)) {
+        events.push(Event::DeviceAdded { device: device.id });
+    }
+    for device in before.local_devices().filter(|device| device.is_open()) {
+        if state.devices().get(&device.id).is_none_or(|device| !device.is_open()) {
+            events.push(Event::DeviceClosed { device: device.id });
+        }
+    }
+    for (name, group) in state.groups().iter().filter(|(_, group)| group.owner == state.local_node()) {
+        let previous = before.group_by_id(group.id).map(|(_, group)| group.policy);
+        if previous != Some(group.policy) && state.has_log_volume(name) {
+            events.push(Event::GroupPolicyChanged { group: name.clone() });
+        }
+    }
+    for new in state.local_operations().filter(|operation| !before.operations().contains_key(&operation.id)) {
+        let operation = new.id;
+        events.push(match &new.kind {
+            OperationKind::DrainDevice { device, .. } => Event::DeviceDraining { device: *device, operation },
+            OperationKind::RebuildReplicas {} => Event::RebuildStarted { operation },
+            OperationKind::CheckGroups { group } => {
+                // If the group was renamed or deleted, checking all groups still ends the operation.
+                let group = group.as_ref().and_then(|name| state.groups().get(name));
+                Event::CheckStarted { operation, group: group.map(|group| group.id) }
+            }
+        });
+    }
+    apply_events(storage, before, state, &events).await;
 }

@@ -19,7 +19,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
         space: live.storage.devices.get(&device.id).copied().unwrap_or_default(),
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
-        fault: device.failure.clone().or_else(|| live.storage.faults.get(&device.id).cloned()),
+        fault: live.device_fault(device).cloned(),
         operation: state.operations().values().find(drains).map(|operation| operation.id),
     }
 }

@@ -3,11 +3,11 @@
 use super::health::{group_warnings, node_health};
 use super::{Live, LiveTarget};
 use crate::api::{
-    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView,
-    IoCountersView, LoadView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
-    VolumeLoadView, VolumeView,
+    AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView, LoadView,
+    NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView, VolumeLoadView,
+    VolumeView,
 };
-use ashlar_state::{Host, State, Target, Volume};
+use ashlar_state::{DeviceState, Host, State, Target, Volume};
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -37,8 +37,8 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
             .collect(),
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
-        io: live.io.get(&volume.id).map(IoCountersView::from),
-        fault: live.faults.get(&volume.id).cloned(),
+        io: live.io_of(volume.id).map(|io| io.counters),
+        fault: live.volume_fault(state, volume).cloned(),
     }
 }
 
@@ -147,12 +147,12 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
 #[must_use]
 pub fn load_view(state: &State, live: &Live) -> LoadView {
     let served = state.volumes().values().filter_map(|volume| {
-        let counts = live.io.get(&volume.id)?;
+        let io = live.io_of(volume.id)?;
         Some(VolumeLoadView {
             name: volume.name.to_string(),
-            io: counts.into(),
-            read_latency: (&counts.read_latencies).into(),
-            write_latency: (&counts.write_latencies).into(),
+            io: io.counters,
+            read_latency: io.read_latency,
+            write_latency: io.write_latency,
         })
     });
     LoadView { uptime_ms: live.uptime_ms, reactors: live.loads.clone(), volumes: served.collect() }
@@ -164,6 +164,7 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
+    let active_devices = || state.devices().values().filter(|device| device.state == DeviceState::Active);
     StatusView {
         node: NodeView {
             id,
@@ -196,9 +197,8 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
                 .volumes()
                 .values()
                 .fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
-            device_bytes: state.active_devices().map(|device| device.size_bytes).sum(),
-            used_bytes: state
-                .active_devices()
+            device_bytes: active_devices().map(|device| device.size_bytes).sum(),
+            used_bytes: active_devices()
                 .map(|device| live.storage.devices.get(&device.id).and_then(|space| space.used_bytes))
                 .sum(),
             reclaimable_bytes: live.storage.reclaimable_bytes,

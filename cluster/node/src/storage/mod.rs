@@ -273,6 +273,10 @@ impl<P: Platform> NodeStorage<P> {
 }
 
 impl<P: Platform> Storage for NodeStorage<P> {
+    fn is_rolled_back(&self) -> bool {
+        self.rollback.is_rolled_back()
+    }
+
     fn before_generation_change(&self) -> LocalBoxFuture<'_, ()> {
         Box::pin(self.rollback.before_generation_change())
     }

@@ -94,6 +94,11 @@ impl<P: Platform> Volumes<P> {
         self.open.borrow().keys().map(|id| state::VolumeId(id.0)).collect()
     }
 
+    /// Returns true if the volume cannot be served.
+    pub fn has_fault(&self, id: state::VolumeId) -> bool {
+        self.faults.borrow().contains_key(&VolumeId(id.0))
+    }
+
     /// Returns the cause for each volume that cannot be served.
     pub fn faults(&self) -> BTreeMap<state::VolumeId, String> {
         self.faults.borrow().iter().map(|(id, cause)| (state::VolumeId(id.0), cause.clone())).collect()

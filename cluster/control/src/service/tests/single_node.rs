@@ -1,17 +1,25 @@
-//! Tests of the control task in the simulator.
+//! The order of the data plane's calls on one node, whose disk fills up.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
 
+use futures_channel::oneshot;
 use futures_lite::future::poll_once;
+use uuid::Uuid;
 
-use super::*;
-use crate::service::{
-    Diff, DiffQuery, Live, LiveStorage, LocalBoxFuture, LogVolume, Scope, SnapshotSpace, Storage,
-};
+use super::{DISK_FULL, wait_until};
+use crate::api::Phase;
+use crate::service::*;
+use crate::store::Store;
+use ashlar_env::Spawn;
+use ashlar_member::testing::MemoryDisk;
 use ashlar_sim::{Profile, Sim, SimEnv};
 use ashlar_state::testing::{id_of, log_volume, name, new_device, new_volume, snapshot_name, volume_name};
-use ashlar_state::{GroupId, NewClone, NewDevice, Policy, Reason};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Event, GroupId, NewClone, NewDevice, Policy, Reason, State, VolumeId,
+};
 
 /// A data plane that records its calls.
 #[derive(Default)]
@@ -22,11 +30,20 @@ struct Recorder {
     engine_refuses: Cell<bool>,
     hangs: Cell<bool>,
     snapshots: Cell<u64>,
+    is_rolled_back: bool,
+    /// The disk of the control state.
+    disk: MemoryDisk,
+    /// The call during which the disk fills up.
+    fills_disk: Cell<Option<&'static str>>,
 }
 
 impl Recorder {
     async fn record(&self, what: &'static str) {
         self.calls.borrow_mut().push(what);
+        if self.fills_disk.get() == Some(what) {
+            self.fills_disk.set(None);
+            self.disk.set_fault(DISK_FULL);
+        }
         let saves = self.saves.borrow().clone();
         if let Some((control, volume)) = saves {
             control.save_reservation(volume, what.into()).await.unwrap();
@@ -55,6 +72,9 @@ impl DataPlane for Recorder {
     fn live<'a>(&'a self, _: &'a Arc<State>, _: &'a Scope) -> LocalBoxFuture<'a, Live> {
         if self.hangs.get() { Box::pin(std::future::pending()) } else { Box::pin(async { Live::default() }) }
     }
+    fn resync<'a>(&'a self, _: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
+        Box::pin(self.record("resync"))
+    }
     fn storage(&self) -> &dyn Storage {
         self
     }
@@ -77,6 +97,12 @@ impl Recorder {
 }
 
 impl Storage for Recorder {
+    fn is_rolled_back(&self) -> bool {
+        self.is_rolled_back
+    }
+    fn lose_device<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        self.answer("lose_device", ())
+    }
     fn add_device<'a>(
         &'a self,
         _: &'a State,
@@ -144,7 +170,7 @@ impl Storage for Recorder {
 struct Bench {
     control: ControlHandle,
     node: Rc<Recorder>,
-    disk: MemoryDisk,
+    env: SimEnv,
     stop: oneshot::Sender<()>,
     stopped: oneshot::Receiver<()>,
 }
@@ -152,24 +178,42 @@ struct Bench {
 /// Runs `test` against a ready control task.
 fn simulate(test: impl AsyncFnOnce(Bench) + 'static) {
     let sim = Sim::new(1, Profile::fault_free());
-    sim.goal_on(sim.node("node", 1), 0, |env| async move { test(Bench::start(env).await).await });
+    sim.goal_on(sim.node("node", 1), 0, |env| async move {
+        test(Bench::start(env, Recorder::default()).await).await
+    });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
 impl Bench {
-    async fn start(env: SimEnv) -> Self {
-        let (disk, node) = (MemoryDisk::default(), Rc::new(Recorder::default()));
-        let (store, state) = open_in_memory(&env, &disk, &name("node"), &[]).await.unwrap();
-        let plane = ControlPlane::new(env.clone(), store, state, ControlMetrics::default());
+    /// Stops the task and starts another on the same disk, with `node` as its data plane.
+    async fn restart(self, node: Recorder) -> Self {
+        self.stop.send(()).unwrap();
+        self.stopped.await.unwrap();
+        Self::start(self.env, Recorder { disk: self.node.disk.clone(), ..node }).await
+    }
+
+    /// Makes the disk writable again, and waits until no intent is left.
+    async fn free_space(&self) {
+        self.node.disk.set_fault(None);
+        wait_until(&self.env, "all intents have ended", || self.control.state().intents().is_empty()).await;
+    }
+
+    async fn start(env: SimEnv, node: Recorder) -> Self {
+        let (store, node) = (Store::in_memory(node.disk.executor(env.clone())), Rc::new(node));
+        let config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name("node")) };
+        let plane =
+            ControlPlane::start(env.clone(), store, config, Startup::Normal, ControlMetrics::default());
+        let plane = plane.await.unwrap();
         let control = plane.handle();
-        control.set_phase(Phase::Ready);
         let ((stop, stopping), (has_stopped, stopped)) = (oneshot::channel(), oneshot::channel());
         let task = plane.run(node.clone(), async { stopping.await.unwrap_or_default() });
         env.spawn(async {
-            task.await;
+            task.await.unwrap();
             let _ = has_stopped.send(());
         });
-        Bench { control, node, disk, stop, stopped }
+        control.wait_until_current().await.unwrap();
+        control.set_phase(Phase::Ready);
+        Bench { control, node, env, stop, stopped }
     }
 
     async fn create(&self, name: &str) -> Result<Applied, ApiError> {
@@ -184,16 +228,16 @@ fn full_disk_refuses_changes_and_preserves_the_state() {
         assert_eq!(bench.node.take(), ["prepare", "changed"]);
         let before = bench.control.state();
 
-        bench.disk.set_full(true);
+        bench.node.disk.set_fault(DISK_FULL);
         for _ in 0..3 {
             let error = bench.create("b").await.unwrap_err();
             assert_eq!((error.kind, error.kind.http_status()), (ApiErrorKind::NoSpace, 507));
             assert_eq!(error.request, "create volume b");
             assert!(error.impact.contains("all earlier changes are intact"), "{error:?}");
-            assert_eq!(bench.node.take(), ["prepare", "abandoned"]);
+            assert_eq!(bench.node.take(), Vec::<&str>::new());
             assert_eq!(bench.control.state(), before);
         }
-        bench.disk.set_full(false);
+        bench.node.disk.set_fault(None);
         bench.create("b").await.unwrap();
         assert_eq!(bench.control.state().volumes().len(), 2);
     });
@@ -206,7 +250,7 @@ fn no_op_is_not_persisted() {
         bench.node.take();
         let before = bench.control.state();
         // The disk would refuse it.
-        bench.disk.set_full(true);
+        bench.node.disk.set_fault(DISK_FULL);
         let same =
             Action::ResizeVolume { volume: volume_name("a"), size_bytes: 1 << 20, allow_shrink: false };
         let done = bench.control.submit(same).await.unwrap();
@@ -225,7 +269,7 @@ fn reservation_saves_bypass_the_data_plane() {
         let save = |generation| Action::SetReservation { volume, generation, blob: vec![9] };
         bench.control.submit(save(1)).await.unwrap();
         assert_eq!(bench.node.take(), Vec::<&str>::new());
-        bench.disk.set_full(true);
+        bench.node.disk.set_fault(DISK_FULL);
         assert_eq!(bench.control.submit(save(2)).await.unwrap_err().kind, ApiErrorKind::NoSpace);
         assert_eq!(bench.node.take(), Vec::<&str>::new());
         assert_eq!(bench.control.state().volumes()[&volume].reservation.as_ref().unwrap().generation, 1);
@@ -323,23 +367,25 @@ fn engine_work_precedes_the_commit_and_is_undone_if_it_fails() {
     simulate(async |bench| {
         for (action, done, undo) in engine_actions() {
             let before = bench.control.state();
-            bench.disk.set_full(true);
+            bench.node.fills_disk.set(Some(done));
             let error = bench.control.submit(action.clone()).await.unwrap_err();
             assert_eq!(error.kind, ApiErrorKind::NoSpace, "{error:?}");
             // A restore cannot be undone.
             let says_so = error.impact.contains("later writes are lost");
             assert_eq!(says_so, undo.is_none(), "{error:?}");
             let mut calls = vec!["prepare", done];
-            calls.extend(undo);
-            calls.push("abandoned");
+            calls.extend(undo.into_iter().flat_map(|undo| [undo, "abandoned"]));
             assert_eq!(bench.node.take(), calls);
-            bench.disk.set_full(false);
+            bench.free_space().await;
+            assert_eq!(bench.node.take(), Vec::from_iter(undo.is_none().then_some("changed")));
 
             bench.node.engine_refuses.set(true);
             let error = bench.control.submit(action.clone()).await.unwrap_err();
             assert_eq!((error.request, error.cause.as_str()), (action.describe(), "the devices are full"));
             assert_eq!(bench.node.take(), ["prepare", done, "abandoned"]);
-            assert_eq!(bench.control.state(), before);
+            let objects =
+                |state: &State| (state.volumes().clone(), state.groups().clone(), state.devices().clone());
+            assert_eq!(objects(&bench.control.state()), objects(&before));
             bench.node.engine_refuses.set(false);
 
             bench.control.submit(action).await.unwrap();
@@ -362,12 +408,12 @@ fn no_device_is_undo_while_nothing_can_be_kept() {
         bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
         bench.node.take();
         let reopen = Action::ReopenDevice { device: id_of("/d1"), clear_failure: false };
-        bench.disk.set_full(true);
+        bench.node.disk.set_fault(DISK_FULL);
         for _ in 0..2 {
             assert_eq!(bench.control.submit(reopen.clone()).await.unwrap_err().kind, ApiErrorKind::NoSpace);
             assert_eq!(bench.node.take(), Vec::<&str>::new());
         }
-        bench.disk.set_full(false);
+        bench.node.disk.set_fault(None);
         bench.control.submit(reopen).await.unwrap();
         assert_eq!(bench.node.take(), ["prepare", "reopen_device", "changed"]);
     });
@@ -386,31 +432,65 @@ fn engine_deletes_only_after_the_commit() {
             Action::SetGroupPolicy { group: name("db"), compression: Some(ashlar_state::Compression::Lz4) };
         let drained = Action::FinishOperation { operation: 1, failure: None };
         for (action, calls) in [
-            (policy, &["prepare", "changed", "set_policy"][..]),
-            (
-                Action::DeleteVolume { volume: volume_name("db/clone") },
-                &["prepare", "changed", "delete_volume"],
-            ),
-            (
-                Action::DeleteSnapshot { snapshot: snapshot_name("db@a") },
-                &["prepare", "changed", "delete_snapshot"],
-            ),
-            (Action::DeleteVolume { volume: volume_name("db") }, &["prepare", "changed", "delete_volume"]),
+            (policy, &["changed", "set_policy"][..]),
+            (Action::DeleteVolume { volume: volume_name("db/clone") }, &["changed", "delete_volume"]),
+            (Action::DeleteSnapshot { snapshot: snapshot_name("db@a") }, &["changed", "delete_snapshot"]),
+            (Action::DeleteVolume { volume: volume_name("db") }, &["changed", "delete_volume"]),
             (
                 Action::DrainDevice { device: id_of("/d1") },
                 &["prepare", "check_drain", "changed", "drain_device"],
             ),
             (drained, &["prepare", "changed", "close_device"]),
         ] {
-            bench.disk.set_full(true);
+            bench.node.disk.set_fault(DISK_FULL);
             bench.control.submit(action.clone()).await.unwrap_err();
             let before = bench.node.take();
-            assert!(
-                before.iter().all(|call| calls[..calls.len() - 2].contains(call) || *call == "abandoned")
-            );
-            bench.disk.set_full(false);
+            assert!(before.iter().all(|call| *call == "prepare"), "{before:?}");
+            bench.node.disk.set_fault(None);
             bench.control.submit(action).await.unwrap();
             assert_eq!(bench.node.take(), calls);
         }
+    });
+}
+
+#[test]
+fn action_that_failed_on_a_full_disk_is_not_performed_after_a_restart() {
+    simulate(async |bench| {
+        bench.node.fills_disk.set(Some("prepare"));
+        assert_eq!(bench.create("a").await.unwrap_err().kind, ApiErrorKind::NoSpace);
+        assert_eq!(bench.control.state().intents().len(), 1);
+        let bench = bench.restart(Recorder::default()).await;
+        bench.free_space().await;
+        assert!(bench.control.state().volumes().is_empty());
+        assert_eq!(bench.node.take(), Vec::<&str>::new());
+    });
+}
+
+#[test]
+fn tombstones_survive_a_restart_unless_the_state_was_rolled_back() {
+    for is_rolled_back in [false, true] {
+        simulate(async move |bench| {
+            bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
+            bench.control.submit(Action::CreateVolume(log_volume("db"))).await.unwrap();
+            bench.node.fills_disk.set(Some("delete_volume"));
+            bench.control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
+            let bench = bench.restart(Recorder { is_rolled_back, ..Recorder::default() }).await;
+            bench.free_space().await;
+            let is_cleared =
+                || bench.control.state().tombstones_of(ashlar_state::NodeId::FIRST).next().is_none();
+            wait_until(&bench.env, "the tombstone is cleared", is_cleared).await;
+            assert_eq!(bench.node.take(), Vec::from_iter((!is_rolled_back).then_some("delete_volume")));
+        });
+    }
+}
+
+#[test]
+fn hot_removed_device_is_closed_even_if_the_store_is_full() {
+    simulate(async |bench| {
+        bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
+        bench.node.take();
+        bench.node.disk.set_fault(DISK_FULL);
+        bench.control.submit(Action::LoseDevice { device: id_of("/d1") }).await.unwrap_err();
+        assert_eq!(bench.node.take(), ["prepare", "lose_device"]);
     });
 }

@@ -1,0 +1,65 @@
+//! Requests about a device that depend on whether it is missing, which only its node knows.
+
+use uuid::Uuid;
+
+use super::{ControlHandle, DiskContents, Storage};
+use ashlar_state::{Action, ApiError, DeviceState, DiskIdentity, NewDevice};
+
+/// Marks `device` as failed if it is missing, and returns it in that case.
+pub(super) async fn fail_if_missing(
+    control: &ControlHandle,
+    storage: &dyn Storage,
+    device: Uuid,
+) -> Result<Option<Uuid>, ApiError> {
+    let Some(cause) = storage.report().await.faults.remove(&device) else { return Ok(None) };
+    control.submit(Action::FailDevice { device, cause }).await.map(|_| Some(device))
+}
+
+/// Implements [`ControlHandle::add_device`] on the disk's node. A new device gets the id `new_id`.
+pub(super) async fn add(
+    control: &ControlHandle,
+    storage: &dyn Storage,
+    new_id: Uuid,
+    path: String,
+    size_bytes: Option<u64>,
+    force: bool,
+) -> Result<Uuid, ApiError> {
+    let state = control.state();
+    let faults = storage.report().await.faults;
+    let is_missing =
+        |id: &Uuid| faults.contains_key(id) && state.devices().get(id).is_some_and(|it| it.is_open());
+    let mut known = state.device_at(&path).filter(|device| device.is_open());
+    let contents = match faults.keys().any(is_missing) {
+        true => storage.inspect(&path).await,
+        false => DiskContents::Unknown,
+    };
+    match contents {
+        DiskContents::Device { device, path, identity } if is_missing(&device) => {
+            let locate = Action::LocateDisk { disk: device, path: path.clone(), identity: Some(identity) };
+            if let Err(error) = control.submit(locate).await {
+                // The node looks for missing devices too, and may have opened this disk in the meantime.
+                let is_back = !storage.report().await.faults.contains_key(&device);
+                if !is_back || control.state().device_at(&path).is_none_or(|found| found.id != device) {
+                    return Err(error);
+                }
+            }
+            known = state.devices().get(&device);
+        }
+        DiskContents::Device { .. } | DiskContents::Other => {
+            // A replacement often gets the name of the disk that it replaces.
+            if let Some(device) = known.take_if(|device| is_missing(&device.id)) {
+                control.submit(Action::DisplaceDisk { disk: device.id }).await?;
+            }
+        }
+        DiskContents::Unknown => {}
+    }
+    let unused = known.filter(|device| device.state == DeviceState::Failed || is_missing(&device.id));
+    let (id, action) = match unused {
+        Some(device) => (device.id, Action::ReopenDevice { device: device.id, clear_failure: true }),
+        None => {
+            let (id, identity) = (new_id, DiskIdentity::default());
+            (id, Action::AddDevice(NewDevice { id, path, size_bytes, force, identity }))
+        }
+    };
+    control.submit(action).await.map(|_| id)
+}

@@ -1,0 +1,173 @@
+//! The control state as a replicated state machine.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use ashlar_member::{Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Token};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Change, Cluster, Effects, Event, Name, NewNode, NodeChange, NodeId,
+    NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
+};
+
+/// The effect of one log entry.
+#[derive(Debug, Clone)]
+pub(crate) struct Transition {
+    /// The state after the entry.
+    pub state: Arc<State>,
+    pub events: Arc<[Event]>,
+    /// The node that proposed the entry, or `None` for a change of membership.
+    pub proposer: Option<NodeId>,
+    /// The nodes whose storage the events concern.
+    pub nodes: BTreeSet<NodeId>,
+}
+
+/// A node's description of itself when it founds or joins a cluster.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NodeDetails {
+    pub id: Uuid,
+    pub name: Name,
+    pub roles: BTreeSet<NodeRole>,
+}
+
+/// The state, and the transitions that the control task has not collected yet.
+#[derive(Default)]
+pub(crate) struct ControlMachine {
+    state: State,
+    /// `None` until the first [`ControlMachine::collect`], so that replaying the log retains nothing.
+    transitions: Option<Vec<Transition>>,
+}
+
+impl ControlMachine {
+    pub fn new(state: State) -> Self {
+        Self { state, transitions: None }
+    }
+
+    /// Returns the state as seen from `local`, and the transitions since the previous call. These are `None`
+    /// on the first call, and therefore after a snapshot has replaced the machine.
+    pub fn collect(&mut self, local: NodeId) -> (State, Option<Vec<Transition>>) {
+        self.state.set_local_node(local);
+        (self.state.clone(), self.transitions.replace(Vec::new()))
+    }
+
+    fn propose(&mut self, proposer: NodeId, proposal: &Proposal) -> Result<Transition, ApiError> {
+        let effects = self.state.apply_proposal(proposer, proposal)?;
+        Ok(self.record(Some(proposer), effects))
+    }
+
+    fn record(&mut self, proposer: Option<NodeId>, Effects { events, nodes }: Effects) -> Transition {
+        let transition =
+            Transition { state: Arc::new(self.state.clone()), events: events.into(), proposer, nodes };
+        if let Some(transitions) = &mut self.transitions
+            && !transition.events.is_empty()
+        {
+            transitions.push(transition.clone());
+        }
+        transition
+    }
+}
+
+impl StateMachine for ControlMachine {
+    type Output = Result<Transition, ApiError>;
+
+    fn apply(&mut self, batch: &[Committed]) -> Vec<Self::Output> {
+        let mut outputs = Vec::with_capacity(batch.len());
+        for committed in batch {
+            match &committed.input {
+                Input::Command { proposer, data } => {
+                    let proposal = Proposal::decode(data).map_err(|error| {
+                        ApiError::new(ApiErrorKind::Invalid, "apply a command", error.to_string())
+                    });
+                    outputs.push(proposal.and_then(|proposal| self.propose(node_id(*proposer), &proposal)));
+                }
+                Input::Notice(Notice::Removed(node)) => {
+                    // A notice has no timestamp, so the node's operations end at the latest known time.
+                    let started = self.state.operations().values().map(|operation| operation.started_ms);
+                    let time_ms = started.max().unwrap_or(0);
+                    let events = self.state.remove_node(node_id(*node), time_ms);
+                    self.record(None, Effects { events, nodes: BTreeSet::new() });
+                }
+                Input::Notice(Notice::Joined(_) | Notice::Began(_) | Notice::Ended(_)) => {}
+            }
+        }
+        outputs
+    }
+
+    fn snapshot(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.state.encode());
+    }
+
+    fn restore(bytes: &[u8]) -> Result<Self, String> {
+        State::decode(bytes).map(Self::new).map_err(|error| format!("the snapshot is invalid: {error}"))
+    }
+}
+
+impl Machine for ControlMachine {
+    fn found(&mut self, authority: Authority, founder: &ashlar_member::NewNode) {
+        let cluster = Cluster {
+            id: Uuid::from_u128(authority.cluster.0),
+            ca_certificate: authority.certificate,
+            ca_key: SecretKey::new(authority.key),
+        };
+        let node = new_node(founder).expect("the founder is this process, which encoded the details");
+        let founded = self.state.found(cluster, node, founder.time_ms);
+        founded.expect("the founder's profile was validated, and it replaces a node with its name");
+    }
+
+    fn authority(&self) -> Option<Authority> {
+        self.state.cluster().map(|cluster| Authority {
+            cluster: ClusterId(cluster.id.as_u128()),
+            key: *cluster.ca_key.expose(),
+            certificate: cluster.ca_certificate.clone(),
+        })
+    }
+
+    fn token(&self, hash: &[u8; 32]) -> Option<Token> {
+        let token = self.state.join_tokens().get(&SecretHash(*hash))?;
+        let used_by = token.used_by.map(|(key, node)| (key.0, member_id(node)));
+        Some(Token { expires_at_ms: token.expires_at_ms, used_by })
+    }
+
+    fn add_node(&mut self, token: &[u8; 32], node: &ashlar_member::NewNode) -> Result<(), String> {
+        let action = Action::JoinNode { token: SecretHash(*token), node: new_node(node)? };
+        let change = Change::submit(&self.state, action, Placement::default());
+        let joined = self.propose(node_id(node.id), &Proposal { time_ms: node.time_ms, change });
+        joined.map(drop).map_err(|error| match error.hint.as_str() {
+            "" => error.cause,
+            hint => format!("{}; {hint}", error.cause),
+        })
+    }
+
+    fn peer_address(&self, node: ashlar_member::NodeId) -> Option<SocketAddr> {
+        self.state.nodes().get(&node_id(node))?.profile.peer_address
+    }
+
+    fn address_command(&self, node: ashlar_member::NodeId, address: SocketAddr, time_ms: u64) -> Bytes {
+        let change = NodeChange { peer_address: Some(address), ..NodeChange::default() };
+        let action = Action::UpdateNode { node: node_id(node), change };
+        Proposal { time_ms, change: Change::submit(&self.state, action, Placement::default()) }
+            .encode()
+            .into()
+    }
+}
+
+fn new_node(node: &ashlar_member::NewNode) -> Result<NewNode, String> {
+    let NodeDetails { id, name, roles } = serde_json::from_slice(&node.details)
+        .map_err(|error| format!("the description of the node cannot be parsed: {error}"))?;
+    let profile = NodeProfile { peer_address: node.address, roles, ..NodeProfile::default() };
+    Ok(NewNode { node_id: node_id(node.id), id, name, public_key: PublicKey(node.key), profile })
+}
+
+/// Converts the id of a Raft member to the id of its node.
+pub(crate) fn node_id(member: ashlar_member::NodeId) -> NodeId {
+    NodeId(member.get())
+}
+
+/// Converts the id of a node to the id of its Raft member.
+pub(crate) fn member_id(node: NodeId) -> ashlar_member::NodeId {
+    ashlar_member::NodeId::new(node.0).expect("the state has no node 0")
+}

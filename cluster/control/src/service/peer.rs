@@ -1,0 +1,305 @@
+//! Requests that a particular node must answer, and their transport between nodes.
+//!
+//! A call is a [`Call`] in JSON. A reply is a ticket of 8 bytes, followed by a page of the JSON of the
+//! result. If the ticket is not 0, [`Call::NextPage`] fetches more.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::machine::{member_id, node_id};
+use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
+use super::startup::random_uuid;
+use super::{CheckedGroup, ControlHandle, DataPlane, Diff, DiffQuery, Live, Scope, SnapshotSpace, devices};
+use crate::api::Phase;
+use ashlar_env::Env;
+use ashlar_state::{ApiError, ApiErrorKind, GroupId, NodeId, Reason};
+
+/// Timeout for a data plane's report, after which a response is built without it.
+const LIVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Extra time that a caller waits, so that it receives the remote node's own timeout error.
+const NETWORK_MARGIN: Duration = Duration::from_millis(400);
+/// Size of a page of a reply, in bytes.
+const PAGE_BYTES: usize = 1 << 20;
+/// Maximum size of a reply, in bytes.
+const REPLY_BYTES_MAX: usize = 512 << 20;
+/// Maximum number of replies with pages that have not been fetched. A further one evicts the oldest.
+const PAGED_REPLIES_MAX: usize = 16;
+
+/// A request to one node's data plane.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(super) enum Request {
+    /// Waits until the data plane reflects the caller's state.
+    Reconcile,
+    /// Succeeds if the node is ready, has caught up with the caller, and can write its control state.
+    Probe,
+    Live(Scope),
+    Diff(DiffQuery),
+    SnapshotSpace {
+        group: GroupId,
+        snapshots: Vec<u64>,
+    },
+    PersistSnapshot {
+        group: GroupId,
+        snapshot: u64,
+    },
+    PrepareRestore {
+        group: GroupId,
+        snapshot: u64,
+    },
+    CheckResult {
+        operation: u64,
+    },
+    StopCheck {
+        operation: u64,
+    },
+    AddDevice {
+        path: String,
+        size_bytes: Option<u64>,
+        force: bool,
+    },
+    FailMissingDevice {
+        device: Uuid,
+    },
+}
+
+impl Request {
+    /// Returns the time limit on a remote node.
+    fn timeout(&self) -> Duration {
+        match self {
+            Request::Reconcile | Request::Probe | Request::Live(_) => LIVE_TIMEOUT,
+            // These may wait for a checkpoint of several TiB.
+            Request::PersistSnapshot { .. } | Request::PrepareRestore { .. } => Duration::from_secs(15 * 60),
+            _ => Duration::from_secs(28),
+        }
+    }
+}
+
+/// The successful result of a [`Request`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Response {
+    Done,
+    Live(Box<Live>),
+    Diff(Diff),
+    SnapshotSpace(BTreeMap<u64, SnapshotSpace>),
+    CheckResult(Option<Vec<CheckedGroup>>),
+    /// The device that was added or failed, if any.
+    Device(Result<Option<Uuid>, ApiError>),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+enum Call {
+    Request {
+        /// The callee first waits until its state has this [`State::applied`](ashlar_state::State::applied).
+        applied: u64,
+        request: Request,
+    },
+    NextPage {
+        ticket: u64,
+    },
+}
+
+/// Returns the error for a response of the wrong type.
+pub(super) fn unexpected_response() -> Reason {
+    Reason::new(ApiErrorKind::Failed, "another node sent an unexpected response")
+        .hint("verify that all nodes run compatible releases")
+}
+
+/// Decodes `bytes` as a call and as a reply, for fuzzing.
+#[doc(hidden)]
+pub fn decode_peer_message(bytes: &[u8]) {
+    let _ = (serde_json::from_slice::<Call>(bytes), decode_reply(bytes));
+}
+
+fn decode_reply(bytes: &[u8]) -> Result<Response, Reason> {
+    let result: Result<Response, ApiError> =
+        serde_json::from_slice(bytes).map_err(|_| unexpected_response())?;
+    result.map_err(|error| Reason::new(error.kind, error.cause).hint(error.hint))
+}
+
+/// The unsent pages of a reply.
+struct PagedReply {
+    caller: NodeId,
+    bytes: Vec<u8>,
+    offset: usize,
+}
+
+/// The client and the server of [`Request`]s.
+pub(super) struct Peers<'a, E: Env> {
+    replica: &'a Replica<E>,
+    data_plane: &'a dyn DataPlane,
+    paged: RefCell<BTreeMap<u64, PagedReply>>,
+    last_ticket: Cell<u64>,
+}
+
+impl<'a, E: Env> Peers<'a, E> {
+    pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane) -> Self {
+        // A caller must not continue a reply of an earlier process.
+        let last_ticket = Cell::new(replica.env().random_u64() >> 1);
+        Self { replica, data_plane, paged: RefCell::default(), last_ticket }
+    }
+
+    /// Has `node`, which may be this one, answer `request`.
+    pub async fn ask(&self, node: NodeId, request: Request) -> Result<Response, Reason> {
+        self.ask_as(self.replica.handle(), node, request).await
+    }
+
+    /// Like [`Peers::ask`]. If `node` is this one, it submits actions through `control`.
+    pub async fn ask_as(
+        &self,
+        control: &ControlHandle,
+        node: NodeId,
+        request: Request,
+    ) -> Result<Response, Reason> {
+        if node == self.replica.id() {
+            return self.execute(control, request).await;
+        }
+        let lost = async {
+            loop {
+                self.replica.sleep(REACHABILITY_DELAY).await;
+                self.replica.reachability(node)?;
+            }
+        };
+        let reply = lost.or(self.call(node, request)).await;
+        decode_reply(&reply.map_err(|cause| unreachable(&self.replica.state(), node, &cause))?)
+    }
+
+    /// Sends `request` to another node, and returns all pages of the reply.
+    async fn call(&self, node: NodeId, request: Request) -> Result<Vec<u8>, String> {
+        let deadline = self.replica.env().now().plus(request.timeout() + NETWORK_MARGIN);
+        let mut call = Call::Request { applied: self.replica.state().applied(), request };
+        let mut reply = Vec::new();
+        loop {
+            let payload = serde_json::to_vec(&call).expect("a call has no fallible values");
+            let page = self.replica.member().call(member_id(node), &payload, deadline).await;
+            let page = page.map_err(|error| error.to_string())?;
+            let (ticket, bytes) = page.split_first_chunk().ok_or("its reply is truncated")?;
+            if reply.len() + bytes.len() > REPLY_BYTES_MAX {
+                return Err("its reply is too large".to_owned());
+            }
+            reply.extend_from_slice(bytes);
+            match u64::from_le_bytes(*ticket) {
+                0 => return Ok(reply),
+                ticket => call = Call::NextPage { ticket },
+            }
+        }
+    }
+
+    /// Answers a call of another node. An invalid call is dropped, which fails it.
+    pub async fn serve(&self, incoming: ashlar_member::Request) {
+        let caller = node_id(incoming.from());
+        let reply = match serde_json::from_slice(&incoming.payload()) {
+            Ok(Call::Request { applied, request }) => {
+                let result = self.execute_for_peer(applied, request).await;
+                let mut result = result.map_err(|reason| reason.into_error(""));
+                if let Ok(Response::Live(live)) = &mut result {
+                    live.remote_io = live.io.iter().map(|(id, counts)| (*id, counts.into())).collect();
+                }
+                let bytes = serde_json::to_vec(&result).expect("a response has no fallible values");
+                Some(PagedReply { caller, bytes, offset: 0 })
+            }
+            Ok(Call::NextPage { ticket }) => {
+                self.paged.borrow_mut().remove(&ticket).filter(|reply| reply.caller == caller)
+            }
+            Err(error) => {
+                tracing::debug!(node = caller.0, %error, "invalid request from another node");
+                None
+            }
+        };
+        if let Some(reply) = reply {
+            incoming.reply(&self.next_page(reply));
+        }
+    }
+
+    fn next_page(&self, mut reply: PagedReply) -> Vec<u8> {
+        let end = reply.bytes.len().min(reply.offset + PAGE_BYTES);
+        let has_more = end < reply.bytes.len();
+        let ticket = if has_more { self.last_ticket.get() + 1 } else { 0 };
+        let page = [&ticket.to_le_bytes(), &reply.bytes[reply.offset..end]].concat();
+        if has_more {
+            reply.offset = end;
+            self.last_ticket.set(ticket);
+            let mut paged = self.paged.borrow_mut();
+            paged.insert(ticket, reply);
+            if paged.len() > PAGED_REPLIES_MAX {
+                paged.pop_first();
+            }
+        }
+        page
+    }
+
+    async fn execute_for_peer(&self, applied: u64, request: Request) -> Result<Response, Reason> {
+        let (control, timeout) = (self.replica.handle(), request.timeout());
+        let name = || control.state().node_name(self.replica.id());
+        // Storage that is not open would be reported as empty.
+        if control.phase() != Phase::Ready {
+            let cause = format!("node {} is {}", name(), control.phase().as_str());
+            return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is ready"));
+        }
+        let executed = async {
+            match request {
+                Request::Reconcile => self.replica.reconciled(applied).await,
+                _ => control.wait_for(|| (control.state().applied() >= applied).then_some(())).await,
+            }
+            self.execute(control, request).await
+        };
+        self.replica.timeout(timeout, executed).await.unwrap_or_else(|| {
+            let cause = format!("node {} did not answer within {} s", name(), timeout.as_secs());
+            Err(Reason::new(ApiErrorKind::Unavailable, cause))
+        })
+    }
+
+    async fn execute(&self, control: &ControlHandle, request: Request) -> Result<Response, Reason> {
+        let storage = self.data_plane.storage();
+        Ok(match request {
+            Request::Reconcile => Response::Done,
+            Request::Probe => {
+                let Some(error) = self.replica.member().status().storage_error else {
+                    return Ok(Response::Done);
+                };
+                let name = control.state().node_name(self.replica.id());
+                return Err(Reason::new(ApiErrorKind::Unavailable, format!("on node {name}, {error}")));
+            }
+            Request::Live(scope) => {
+                let state = control.state();
+                let scope = scope.restricted_to(&state, self.replica.id());
+                let live = self.replica.timeout(LIVE_TIMEOUT, self.data_plane.live(&state, &scope)).await;
+                Response::Live(Box::new(live.ok_or_else(|| {
+                    let cause = format!("the data path did not answer within {} s", LIVE_TIMEOUT.as_secs());
+                    Reason::new(ApiErrorKind::Unavailable, cause)
+                })?))
+            }
+            Request::Diff(query) => Response::Diff(storage.diff(query).await?),
+            Request::SnapshotSpace { group, snapshots } => {
+                Response::SnapshotSpace(storage.snapshot_space(group, snapshots).await)
+            }
+            Request::PersistSnapshot { group, snapshot } => {
+                storage.persist_snapshot(group, snapshot).await.map(|()| Response::Done)?
+            }
+            Request::PrepareRestore { group, snapshot } => {
+                storage.prepare_restore(group, snapshot).await.map(|()| Response::Done)?
+            }
+            Request::CheckResult { operation } => {
+                Response::CheckResult(storage.check_result(operation).await)
+            }
+            Request::StopCheck { operation } => {
+                storage.stop_check(operation).await;
+                Response::Done
+            }
+            Request::AddDevice { path, size_bytes, force } => {
+                let id = random_uuid(self.replica.env());
+                Response::Device(devices::add(control, storage, id, path, size_bytes, force).await.map(Some))
+            }
+            Request::FailMissingDevice { device } => {
+                Response::Device(devices::fail_if_missing(control, storage, device).await)
+            }
+        })
+    }
+}

@@ -1,0 +1,374 @@
+//! The task that drives this node's data plane from the replicated state.
+//!
+//! It does one thing at a time, in this order of priority: it applies committed changes, deletes the objects
+//! that have tombstones, commits the node's own reports, and performs the node's next intent.
+//! `docs/design/control-plane.md` explains why each failure leaves the data plane consistent with the state.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_lite::FutureExt;
+
+use super::machine::Transition;
+use super::replica::{IntentResult, ProposeError, Replica};
+use super::{DataPlane, storage};
+use crate::api::Phase;
+use ashlar_env::{Env, Instant};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, CLEARED_TOMBSTONES_MAX, Change, Event, Intent, State, Tombstone,
+};
+
+/// Delay before a failed commit is retried.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A report of this node about its own disks. It needs no intent, because no other node can contradict it.
+pub(super) struct Report {
+    pub action: Action,
+    /// Receives `None` if the report changes nothing.
+    pub reply: oneshot::Sender<Result<Option<Transition>, ApiError>>,
+}
+
+/// An intent that this node has performed or failed, and whose end it has not applied yet.
+struct Unfinished {
+    intent: Intent,
+    epoch: u64,
+    /// The result to commit.
+    result: Result<Prepared, ApiError>,
+    /// Whether an attempt to commit a successful result has an unknown outcome.
+    may_be_committed: bool,
+}
+
+struct Prepared {
+    /// The action, as the data plane completed it.
+    action: Action,
+    /// The state that it was expected to lead to. `None` if the data plane had nothing to do.
+    expected: Option<State>,
+}
+
+pub(super) struct Reconciler<'a, E: Env> {
+    replica: &'a Replica<E>,
+    data_plane: &'a dyn DataPlane,
+    reports: async_channel::Receiver<Report>,
+    /// The state after the last change that was taken from the backlog.
+    state: Arc<State>,
+    /// The state before the first change that the data plane missed, until it is resynchronized.
+    missed_since: Option<Arc<State>>,
+    /// Intents from before this process started. They are cancelled, never performed.
+    inherited_intents: BTreeSet<u64>,
+    /// Whether the node has been ready. Tombstones wait for that, because they need open storage.
+    was_ready: bool,
+    /// Tombstones whose objects are deleted, and which are not cleared yet.
+    completed: BTreeSet<Tombstone>,
+    unfinished: Option<Unfinished>,
+    /// The earliest time of the next commit attempt, after a failed one.
+    retry_at: Option<Instant>,
+}
+
+impl<'a, E: Env> Reconciler<'a, E> {
+    /// Starts from the current state, from which the data plane then opens its storage.
+    pub fn new(
+        replica: &'a Replica<E>,
+        data_plane: &'a dyn DataPlane,
+        reports: async_channel::Receiver<Report>,
+    ) -> Self {
+        drop(replica.take_backlog());
+        let state = replica.state();
+        replica.set_reconciled(&state);
+        Self {
+            replica,
+            data_plane,
+            reports,
+            inherited_intents: own_intents(&state).map(|intent| intent.id).collect(),
+            state,
+            missed_since: None,
+            was_ready: false,
+            completed: BTreeSet::new(),
+            unfinished: None,
+            retry_at: None,
+        }
+    }
+
+    pub async fn run(mut self) -> Infallible {
+        loop {
+            let phase = self.phase();
+            self.retry_at.take_if(|at| *at <= self.replica.env().now());
+            self.apply_backlog().await;
+            if phase == Phase::Ready {
+                self.delete_tombstoned().await;
+            }
+            self.replica.set_reconciled(&self.state);
+            if let Ok(report) = self.reports.try_recv() {
+                self.report(report).await;
+            } else if self.retry_at.is_none() && self.unfinished.is_some() {
+                self.finish().await;
+            } else if let Some(intent) = self.next_intent() {
+                self.perform(intent).await;
+            } else if let Some(report) = self.wait(phase).await {
+                self.report(report).await;
+            }
+        }
+    }
+
+    fn phase(&self) -> Phase {
+        self.replica.handle().phase()
+    }
+
+    /// Waits until there may be work, or the phase is no longer `phase`.
+    async fn wait(&self, phase: Phase) -> Option<Report> {
+        let has_work = || {
+            let has_tombstones =
+                phase == Phase::Ready && self.retry_at.is_none() && self.tombstones().next().is_some();
+            (self.replica.has_backlog() || self.phase() != phase || has_tombstones).then_some(None)
+        };
+        let retry = async {
+            self.replica.env().sleep_until(self.retry_at.unwrap_or(Instant::FAR_FUTURE)).await;
+            None
+        };
+        let report = async { self.reports.recv().await.ok() };
+        self.replica.handle().wait_for(has_work).or(report).or(retry).await
+    }
+
+    fn retry_later(&mut self) {
+        self.retry_at = Some(self.replica.env().now().plus(RETRY_INTERVAL));
+    }
+
+    /// Applies the committed changes to the data plane.
+    async fn apply_backlog(&mut self) {
+        let backlog = self.replica.take_backlog();
+        if let Some(state) = backlog.skipped_to {
+            let before = std::mem::replace(&mut self.state, state);
+            self.missed_since.get_or_insert(before);
+        }
+        self.resync_if_needed().await;
+        for transition in backlog.transitions {
+            self.apply(&transition).await;
+        }
+        self.resync_if_needed().await;
+        // A snapshot can replace the transition that ended the intent.
+        if let Some(unfinished) =
+            self.unfinished.take_if(|it| !self.state.intents().contains_key(&it.intent.id))
+        {
+            self.abandon(unfinished).await;
+        }
+    }
+
+    async fn apply(&mut self, transition: &Transition) {
+        let before = std::mem::replace(&mut self.state, transition.state.clone());
+        let events: Vec<_> =
+            transition.events.iter().filter(|event| is_for_data_plane(event)).cloned().collect();
+        let id = self.replica.id();
+        // While the node opens or closes its storage, it follows only the changes that it asked for.
+        let is_wanted = transition.proposer == Some(id) || self.phase() == Phase::Ready;
+        if !events.is_empty() && !is_wanted {
+            self.missed_since.get_or_insert(before);
+        } else if !events.is_empty() {
+            self.data_plane.changed(&self.state, &events).await;
+            if transition.nodes.contains(&id) {
+                storage::apply_events(self.data_plane.storage(), &before, &self.state, &events).await;
+            }
+        }
+        for event in transition.events.iter() {
+            if let Event::IntentEnded { intent, error, .. } = event
+                && let Some(unfinished) = self.unfinished.take_if(|it| it.intent.id == *intent)
+                && (error.is_some() || events.is_empty())
+            {
+                self.abandon(unfinished).await;
+            }
+        }
+    }
+
+    async fn resync_if_needed(&mut self) {
+        if self.phase() == Phase::Ready
+            && let Some(before) = self.missed_since.take()
+        {
+            tracing::info!(
+                change = self.state.applied(),
+                "resynchronizing the data plane with the control state"
+            );
+            self.data_plane.resync(&self.state).await;
+            storage::resync(self.data_plane.storage(), &before, &self.state).await;
+        }
+    }
+
+    /// Releases what was prepared for an intent that has ended, unless the state has adopted it.
+    async fn abandon(&self, unfinished: Unfinished) {
+        let Ok(Prepared { action, expected: Some(expected) }) = unfinished.result else { return };
+        storage::undo(self.data_plane.storage(), &self.state, &expected, &action).await;
+        self.data_plane.abandoned(&self.state, &action).await;
+    }
+
+    /// Returns this node's tombstones as of the data plane's state, which has closed their volumes.
+    fn tombstones(&self) -> impl Iterator<Item = &Tombstone> {
+        self.state.tombstones_of(self.replica.id())
+    }
+
+    /// Deletes the objects that have tombstones, and clears these.
+    async fn delete_tombstoned(&mut self) {
+        let engine = self.data_plane.storage();
+        let tombstones: Vec<_> = self.tombstones().copied().collect();
+        // In the history that the devices have followed, the objects may be in use.
+        let is_obsolete = !std::mem::replace(&mut self.was_ready, true) && engine.is_rolled_back();
+        let previous = std::mem::replace(&mut self.completed, tombstones.iter().copied().collect());
+        for tombstone in tombstones.iter().filter(|tombstone| !is_obsolete && !previous.contains(tombstone)) {
+            storage::delete(engine, tombstone).await;
+        }
+        if self.retry_at.is_some() {
+            return;
+        }
+        for chunk in tombstones.chunks(CLEARED_TOMBSTONES_MAX) {
+            let change = Change::ClearTombstones { tombstones: chunk.to_vec() };
+            if self.replica.propose(change, "clear tombstones").await.is_err() {
+                return self.retry_later();
+            }
+        }
+    }
+
+    /// Returns the intent to perform now.
+    fn next_intent(&self) -> Option<Intent> {
+        let intent = self.state.next_intent(self.replica.id())?;
+        // If it has ended in the backlog, its work would only have to be undone.
+        let is_due = self.unfinished.is_none() && self.replica.state().intents().contains_key(&intent.id);
+        is_due.then(|| intent.clone())
+    }
+
+    /// Performs the data plane's part of `intent`. The next iterations commit the result.
+    async fn perform(&mut self, intent: Intent) {
+        let epoch = self.state.epoch_of(&intent.action);
+        let result = self.prepare_intent(&intent).await;
+        self.unfinished = Some(Unfinished { intent, epoch, result, may_be_committed: false });
+    }
+
+    async fn prepare_intent(&self, intent: &Intent) -> Result<Prepared, ApiError> {
+        if self.inherited_intents.contains(&intent.id) {
+            return Err(interrupted(&self.state, intent));
+        }
+        let activity = match self.phase() {
+            Phase::Ready => None,
+            Phase::Starting if intent.origin == self.replica.id() => None,
+            Phase::Starting => Some("starting"),
+            Phase::Draining => Some("stopping"),
+        };
+        if let Some(activity) = activity {
+            let cause = format!("node {} is {activity}", self.state.node_name(intent.node));
+            return Err(ApiError::new(ApiErrorKind::Unavailable, intent.action.describe(), cause)
+                .hint("retry when the node is ready"));
+        }
+        let preview = self.state.preview(intent)?;
+        let mut action = intent.action.clone();
+        if preview.events.is_empty() {
+            return Ok(Prepared { action, expected: None });
+        }
+        self.prepare(&preview.after, &mut action).await?;
+        Ok(Prepared { action, expected: Some(preview.after) })
+    }
+
+    /// Runs the steps of `action` that precede its commit.
+    async fn prepare(&self, expected: &State, action: &mut Action) -> Result<(), ApiError> {
+        self.data_plane.prepare(&self.state, action).await?;
+        let prepared = storage::prepare(self.data_plane.storage(), &self.state, expected, action).await;
+        if prepared.is_err() {
+            self.data_plane.abandoned(&self.state, action).await;
+        }
+        prepared
+    }
+
+    /// Makes one attempt to commit the result of the unfinished intent.
+    async fn finish(&mut self) {
+        let Some(mut unfinished) = self.unfinished.take() else { return };
+        let (intent, request) = (unfinished.intent.id, unfinished.intent.action.describe());
+        let result = unfinished.result.as_ref().map(|prepared| prepared.action.clone()).map_err(Clone::clone);
+        let change = Change::Finish { intent, epoch: unfinished.epoch, result };
+        let finished = self.replica.propose(change, &request).await;
+        let is_pending = self.replica.state().intents().contains_key(&intent);
+        if is_pending {
+            self.retry_later();
+        }
+        match finished {
+            Err(ProposeError::Unknown(_)) => unfinished.may_be_committed |= unfinished.result.is_ok(),
+            Err(ProposeError::NotCommitted(error) | ProposeError::Rejected(error))
+                if is_pending && !unfinished.may_be_committed =>
+            {
+                unfinished = self.fail(unfinished, error).await;
+            }
+            _ => {}
+        }
+        self.unfinished = Some(unfinished);
+    }
+
+    /// Answers an intent whose result could not be committed. Its work is undone if possible, so that the
+    /// error remains true: only a failure is committed from now on, and a restart cancels the intent.
+    async fn fail(&self, unfinished: Unfinished, error: ApiError) -> Unfinished {
+        let intent = unfinished.intent.clone();
+        let (error, unfinished) = match (&unfinished.result, &intent.action) {
+            (Err(first), _) => (first.clone(), unfinished),
+            (Ok(_), Action::RestoreSnapshot { snapshot, .. }) => {
+                let impact = format!(
+                    "the volumes were restored to {snapshot} and later writes are lost, but the restored sizes \
+                     are not recorded yet"
+                );
+                (error.impact(impact), unfinished)
+            }
+            (Ok(_), _) => {
+                let epoch = unfinished.epoch;
+                self.abandon(unfinished).await;
+                let result = Err(error.clone());
+                (error, Unfinished { intent: intent.clone(), epoch, result, may_be_committed: false })
+            }
+        };
+        if intent.origin == self.replica.id() {
+            self.replica
+                .set_result(intent.id, IntentResult { applied: self.state.applied(), result: Err(error) });
+        }
+        unfinished
+    }
+
+    async fn report(&self, Report { mut action, reply }: Report) {
+        let request = action.describe();
+        let committed = async {
+            let (expected, events) = self.replica.preview(&self.replica.submission(action.clone(), None))?;
+            if events.is_empty() {
+                return Ok(None);
+            }
+            self.data_plane.prepare(&self.state, &mut action).await?;
+            storage::prepare_report(self.data_plane.storage(), &expected, &action).await?;
+            Ok(Some(self.replica.propose(self.replica.submission(action, None), &request).await?))
+        };
+        let _ = reply.send(committed.await);
+    }
+}
+
+/// Returns false for the events that only the control plane needs, and for those that the data plane
+/// submitted itself.
+pub(super) fn is_for_data_plane(event: &Event) -> bool {
+    !matches!(
+        event,
+        Event::IntentQueued { .. }
+            | Event::IntentEnded { .. }
+            | Event::TombstoneAdded { .. }
+            | Event::TombstonesCleared { .. }
+            | Event::ReservationSaved { .. }
+            | Event::LaneUpdated { .. }
+    )
+}
+
+/// Returns the intents that the local node of `state` is responsible for, oldest first.
+pub(super) fn own_intents(state: &State) -> impl Iterator<Item = &Intent> {
+    state.intents().values().filter(|intent| intent.node == state.local_node())
+}
+
+/// Returns the error of an intent that was pending when its node restarted.
+pub(super) fn interrupted(state: &State, intent: &Intent) -> ApiError {
+    let cause = format!("node {} restarted before it completed the request", state.node_name(intent.node));
+    let error = ApiError::new(ApiErrorKind::Unavailable, intent.action.describe(), cause).hint("retry");
+    match &intent.action {
+        Action::RestoreSnapshot { snapshot, .. } => error
+            .impact(format!(
+                "the volumes may have been restored to {snapshot}, but their sizes are unchanged"
+            ))
+            .hint("repeat the restore"),
+        _ => error,
+    }
+}

@@ -1,0 +1,309 @@
+//! This node's replica of the control state: proposals, read barriers, and the stream of applied changes.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+
+use super::machine::{ControlMachine, Transition, member_id, node_id};
+use super::{ClusterStatus, ControlHandle, MemberStatus};
+use crate::store;
+use ashlar_env::Env;
+use ashlar_member::{Error, Member, Rejection};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Change, Event, NodeId, Placement, Proposal, Reason, State,
+};
+
+/// Transitions that may wait for the reconciler. Beyond that, it resynchronizes from the latest state.
+const BACKLOG_MAX: usize = 4096;
+
+/// Results of intents that are retained for their submitters.
+const RESULTS_MAX: usize = 1024;
+
+/// The time within which a node that has joined or returned is known to be reachable.
+pub(super) const REACHABILITY_DELAY: Duration = Duration::from_millis(600);
+
+/// The impact of a request whose commit may or may not have happened.
+pub(super) const OUTCOME_UNKNOWN: &str = "the change may still be applied; earlier changes are intact";
+
+/// The reason why a proposal did not succeed.
+#[derive(Debug)]
+pub(super) enum ProposeError {
+    /// It was committed, and the state machine rejected it.
+    Rejected(ApiError),
+    /// It was not committed and never will be.
+    NotCommitted(ApiError),
+    /// It may have been committed, or may be committed until a later proposal of this node is.
+    Unknown(ApiError),
+}
+
+impl From<ProposeError> for ApiError {
+    fn from(error: ProposeError) -> Self {
+        let (ProposeError::Rejected(error)
+        | ProposeError::NotCommitted(error)
+        | ProposeError::Unknown(error)) = error;
+        error
+    }
+}
+
+/// The result of an intent.
+pub(super) struct IntentResult {
+    /// The [`State::applied`] of the state in which the result became known.
+    pub applied: u64,
+    pub result: Result<Transition, ApiError>,
+}
+
+/// The applied changes that the reconciler has not taken yet.
+#[derive(Default)]
+pub(super) struct Backlog {
+    /// If set, the changes up to this state are not available as transitions.
+    pub skipped_to: Option<Arc<State>>,
+    /// The changes after that, in order.
+    pub transitions: Vec<Transition>,
+}
+
+/// The Raft member of this node, and the bookkeeping that the control task's parts share.
+pub(super) struct Replica<E: Env> {
+    env: E,
+    member: Member<E, ControlMachine>,
+    handle: ControlHandle,
+    backlog: RefCell<Backlog>,
+    /// The results of intents that this node submitted.
+    results: RefCell<BTreeMap<u64, IntentResult>>,
+    /// The data plane reflects the state with this [`State::applied`].
+    reconciled: Cell<u64>,
+}
+
+impl<E: Env> Replica<E> {
+    /// Publishes the state of `member` through `handle`.
+    pub fn new(env: E, member: Member<E, ControlMachine>, handle: ControlHandle) -> Self {
+        let (backlog, results, reconciled) = Default::default();
+        let replica = Self { env, member, handle, backlog, results, reconciled };
+        replica.refresh();
+        replica
+    }
+
+    pub fn env(&self) -> &E {
+        &self.env
+    }
+
+    pub fn member(&self) -> &Member<E, ControlMachine> {
+        &self.member
+    }
+
+    pub fn handle(&self) -> &ControlHandle {
+        &self.handle
+    }
+
+    pub fn id(&self) -> NodeId {
+        node_id(self.member.id())
+    }
+
+    /// Returns the latest applied state, which may lag behind the cluster.
+    pub fn state(&self) -> Arc<State> {
+        self.handle.state()
+    }
+
+    /// Returns true if no other node votes. The local state is then always current.
+    pub fn is_sole_voter(&self) -> bool {
+        self.member.members().voters().eq([self.member.id()])
+    }
+
+    /// Returns the reason if `node` is not reachable.
+    pub fn reachability(&self, node: NodeId) -> Result<(), String> {
+        self.member.reachability(member_id(node))
+    }
+
+    /// Waits up to [`REACHABILITY_DELAY`] for `node` to become reachable.
+    pub async fn await_reachable(&self, node: NodeId) {
+        let reachable = async {
+            while self.reachability(node).is_err() {
+                self.sleep(REACHABILITY_DELAY / 16).await;
+            }
+        };
+        self.timeout(REACHABILITY_DELAY, reachable).await;
+    }
+
+    /// Returns the reachable nodes, including this one.
+    pub fn reachable_nodes(&self) -> BTreeSet<NodeId> {
+        let state = self.state();
+        state.nodes().keys().copied().filter(|node| self.member.is_reachable(member_id(*node))).collect()
+    }
+
+    pub fn status(&self) -> ClusterStatus {
+        let (status, members) = (self.member.status(), self.member.members());
+        let members = members.iter().map(|(id, member)| {
+            let unreachable = self.member.reachability(id).err();
+            (node_id(id), MemberStatus { is_voter: member.voter, unreachable })
+        });
+        ClusterStatus {
+            leader: status.leader.map(node_id),
+            term: status.term,
+            commit_index: status.commit_index,
+            applied_index: status.applied_index,
+            members: members.collect(),
+        }
+    }
+
+    /// Publishes the member's changes as they are applied. Never returns.
+    pub async fn publish_changes(&self) -> std::convert::Infallible {
+        loop {
+            self.member.changed().await;
+            self.refresh();
+        }
+    }
+
+    /// Publishes the member's state, and distributes the transitions that led to it.
+    fn refresh(&self) {
+        let id = self.id();
+        let (state, transitions) = self.member.with_machine_mut(|machine| machine.collect(id));
+        let state = Arc::new(state);
+        for transition in transitions.iter().flatten() {
+            for event in transition.events.iter() {
+                if let Event::IntentEnded { intent, origin, error, .. } = event
+                    && *origin == id
+                {
+                    let result = error.clone().map_or_else(|| Ok(transition.clone()), Err);
+                    self.set_result(*intent, IntentResult { applied: transition.state.applied(), result });
+                }
+            }
+        }
+        let mut backlog = self.backlog.borrow_mut();
+        match transitions {
+            Some(new) if backlog.transitions.len() + new.len() <= BACKLOG_MAX => {
+                backlog.transitions.extend(new)
+            }
+            _ => *backlog = Backlog { skipped_to: Some(state.clone()), transitions: Vec::new() },
+        }
+        let is_alone = self.member.members().iter().len() == 1;
+        self.handle.publish(state, is_alone);
+    }
+
+    /// Waits until the local state contains every change that was committed before the call.
+    pub async fn read_barrier(&self) -> Result<Arc<State>, Reason> {
+        self.member.read_barrier().await.map_err(|error| {
+            let ApiError { kind, cause, hint, .. } = explain(&error, "");
+            Reason::new(kind, cause).hint(hint)
+        })?;
+        self.refresh();
+        Ok(self.state())
+    }
+
+    /// Wraps `action` for a proposal. `node` is the node that the operator chose for a new object.
+    pub fn submission(&self, action: Action, node: Option<NodeId>) -> Change {
+        Change::submit(&self.state(), action, Placement { node, reachable: self.reachable_nodes() })
+    }
+
+    /// Returns the effect that `change` would have on the local state.
+    pub fn preview(&self, change: &Change) -> Result<(State, Vec<Event>), ApiError> {
+        let mut state = State::clone(&self.state());
+        let proposal = Proposal { time_ms: self.env.wall_ms(), change: change.clone() };
+        let effects = state.apply_proposal(self.id(), &proposal)?;
+        Ok((state, effects.events))
+    }
+
+    /// Commits `change` and applies it to the local state, within about 5 s. Errors name `request`.
+    pub async fn propose(&self, change: Change, request: &str) -> Result<Transition, ProposeError> {
+        let proposal = Proposal { time_ms: self.env.wall_ms(), change };
+        let output = self.member.propose(proposal.encode().into()).await;
+        self.refresh();
+        match output {
+            Ok(output) => output.map_err(ProposeError::Rejected),
+            Err(error) if error.is_outcome_known() => {
+                Err(ProposeError::NotCommitted(explain(&error, request)))
+            }
+            Err(error) => Err(ProposeError::Unknown(explain(&error, request))),
+        }
+    }
+
+    /// Takes the changes that were applied since the previous call.
+    pub fn take_backlog(&self) -> Backlog {
+        self.backlog.take()
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        let backlog = self.backlog.borrow();
+        backlog.skipped_to.is_some() || !backlog.transitions.is_empty()
+    }
+
+    /// Records the result of an intent for its submitter on this node. The first result stands.
+    pub fn set_result(&self, intent: u64, result: IntentResult) {
+        let mut results = self.results.borrow_mut();
+        results.entry(intent).or_insert(result);
+        // Submitters that timed out leave their results behind.
+        if results.len() > RESULTS_MAX {
+            results.pop_first();
+        }
+        self.handle.notify();
+    }
+
+    pub fn take_result(&self, intent: u64) -> Option<IntentResult> {
+        self.results.borrow_mut().remove(&intent)
+    }
+
+    /// Records that the data plane reflects `state`.
+    pub fn set_reconciled(&self, state: &State) {
+        if self.reconciled.replace(state.applied()) != state.applied() {
+            self.handle.notify();
+        }
+    }
+
+    /// Waits until the data plane reflects the state with this [`State::applied`].
+    pub async fn reconciled(&self, applied: u64) {
+        self.handle.wait_for(|| (self.reconciled.get() >= applied).then_some(())).await;
+    }
+
+    pub fn sleep(&self, duration: Duration) -> impl Future<Output = ()> + use<E> {
+        let (env, deadline) = (self.env.clone(), self.env.now().plus(duration));
+        async move { env.sleep_until(deadline).await }
+    }
+
+    /// Returns the output of `work`, or `None` after `duration`.
+    pub async fn timeout<T>(&self, duration: Duration, work: impl Future<Output = T>) -> Option<T> {
+        let expiry = self.sleep(duration);
+        let expired = async {
+            expiry.await;
+            None
+        };
+        async { Some(work.await) }.or(expired).await
+    }
+}
+
+/// Converts an error of the Raft member to an error for `request`.
+pub(super) fn explain(error: &Error, request: &str) -> ApiError {
+    let unavailable = |cause: &str| ApiError::new(ApiErrorKind::Unavailable, request, cause);
+    let explained = match error {
+        Error::Storage { error, .. } => store::to_api_error(error, request)
+            .impact("the change was not applied; all earlier changes are intact"),
+        Error::Rejected(Rejection::Unavailable) | Error::Unknown => {
+            unavailable("this node has no quorum: it cannot reach a majority of the voting nodes")
+                .hint("use another node, or restore the unreachable nodes; `ashlar status` lists them")
+        }
+        Error::Rejected(Rejection::Busy) => {
+            unavailable("too many requests are pending on this node").hint("retry later")
+        }
+        Error::Rejected(Rejection::WriteFailed) => unavailable("this node cannot write its control state")
+            .hint("check the disk of its data directory, then retry"),
+        Error::Rejected(Rejection::TooLarge) => {
+            ApiError::new(ApiErrorKind::Limit, request, "the request is too large")
+        }
+        Error::Rejected(Rejection::Removed) => {
+            unavailable("this node was removed from the cluster").hint("use another node")
+        }
+        Error::NoListener => {
+            ApiError::new(ApiErrorKind::Conflict, request, "this node does not listen for other nodes")
+                .hint("set [cluster] listen in its configuration, and restart it")
+        }
+        Error::Membership(error) => ApiError::new(ApiErrorKind::Conflict, request, error.to_string()),
+        Error::Halted(halt) => unavailable(&halt.to_string()),
+    };
+    if error.is_outcome_known() { explained } else { explained.impact(OUTCOME_UNKNOWN) }
+}
+
+/// Returns the reason for a request that needs `node` while it is unreachable.
+pub(super) fn unreachable(state: &State, node: NodeId, cause: &str) -> Reason {
+    Reason::new(ApiErrorKind::Unavailable, format!("node {} is unreachable: {cause}", state.node_name(node)))
+        .hint("retry when `ashlar node list` shows that the node is up")
+}

@@ -1,0 +1,197 @@
+//! Starting the Raft member, and bringing its state up to date before the node opens its storage.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+
+use uuid::Uuid;
+
+use super::machine::{ControlMachine, NodeDetails};
+use super::reconciler::{RETRY_INTERVAL, interrupted, own_intents};
+use super::replica::{ProposeError, Replica};
+use crate::store::{self, Store};
+use ashlar_env::{Env, Rng};
+use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Change, Name, NodeChange, NodeProfile, NodeRole};
+
+/// The labels that make up a node's failure domain when voters are chosen.
+const DOMAIN_LABELS: [&str; 2] = ["zone", "rack"];
+
+/// The configuration of a node, as far as the control plane needs it.
+#[derive(Clone)]
+pub struct NodeConfig {
+    /// The node's name, unique in the cluster.
+    pub name: Name,
+    /// The iSCSI listen addresses.
+    pub portals: Vec<SocketAddr>,
+    /// The node's roles. With `None`, a new node gets all roles, and an existing node's are unchanged.
+    pub roles: Option<BTreeSet<NodeRole>>,
+    /// Labels to set at each startup. Other labels are unchanged.
+    pub labels: BTreeMap<Name, String>,
+    /// The address at which clients reach the node's API.
+    pub api_address: Option<SocketAddr>,
+    /// The peer address, and parameters of Raft and the transport. The profile and details are ignored.
+    pub member: ashlar_member::Config,
+}
+
+impl NodeConfig {
+    /// Returns the configuration of a node that listens nowhere.
+    pub fn new(name: Name) -> Self {
+        let (portals, labels, member) = Default::default();
+        Self { name, portals, roles: None, labels, api_address: None, member }
+    }
+}
+
+/// How a node gets its control state.
+pub enum Startup {
+    /// Restarts from the store, or creates a cluster of one node if the store is empty.
+    Normal,
+    /// Joins a cluster if the store is empty, and otherwise restarts as a member of that cluster.
+    Join(JoinToken),
+    /// Makes this node the only member, after the permanent loss of a quorum. All other members must be
+    /// stopped. Their groups and devices remain in the state, as unavailable.
+    Rebuild,
+    /// Creates a cluster of one node in an empty store, from [`ControlHandle::backup`]. The node takes over
+    /// the groups and devices of the former node with its name.
+    ///
+    /// [`ControlHandle::backup`]: super::ControlHandle::backup
+    Restore(Vec<u8>),
+}
+
+pub(super) async fn start_member<E: Env>(
+    env: &E,
+    store: Store,
+    config: &NodeConfig,
+    startup: Startup,
+) -> Result<Member<E, ControlMachine>, ApiError> {
+    let Store { executor, imported, location } = store;
+    let request = match startup {
+        Startup::Normal => format!("open the control state in {location}"),
+        Startup::Join(_) => "join the cluster".to_owned(),
+        Startup::Rebuild => "rebuild the quorum".to_owned(),
+        Startup::Restore(_) => "restore the control state".to_owned(),
+    };
+    let start = match (startup, imported) {
+        (Startup::Normal, imported) => Start::Create(ControlMachine::new(imported.unwrap_or_default())),
+        // The old file reads as empty, and would be replaced.
+        (_, Some(_)) => {
+            let cause = format!("{location} holds the control state of a single node of an earlier release");
+            return Err(ApiError::new(ApiErrorKind::Conflict, request, cause)
+                .hint("start the node without this option, or use an empty data directory"));
+        }
+        (Startup::Join(token), None) => Start::Join(token),
+        (Startup::Rebuild, None) => Start::Rebuild,
+        (Startup::Restore(backup), None) => Start::Restore(backup.into()),
+    };
+    let roles = config.roles.clone().unwrap_or_else(|| NodeProfile::default().roles);
+    let profile =
+        NodeProfile { roles: roles.clone(), labels: config.labels.clone(), ..NodeProfile::default() };
+    profile.check().map_err(|reason| reason.into_error("start the node"))?;
+    let details = NodeDetails { id: random_uuid(env), name: config.name.clone(), roles };
+    let member_config = ashlar_member::Config {
+        profile: voter_profile(&profile),
+        details: serde_json::to_vec(&details).expect("the details have no fallible values"),
+        ..config.member.clone()
+    };
+    Member::start(env.clone(), executor, member_config, start).await.map_err(|error| match error {
+        StartError::Storage(error) => store::to_api_error(&error, request).impact(store::NOT_MODIFIED),
+        StartError::Listen(..) => {
+            ApiError::new(ApiErrorKind::InUse, "listen for other nodes", error.to_string())
+        }
+        StartError::Invalid(_) => ApiError::new(ApiErrorKind::Invalid, request, error.to_string()),
+        _ => ApiError::new(ApiErrorKind::Failed, request, error.to_string()),
+    })
+}
+
+/// Waits until the local state is current and no proposal of an earlier process can change it any more. Then
+/// cancels that process's intents, and records the configuration. Waits for a quorum without a time limit.
+///
+/// # Errors
+///
+/// Fails if the name or the portals cannot be recorded.
+pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<(), ApiError> {
+    let mut has_warned = false;
+    while let Err(error) = try_recover(replica, config).await {
+        match error {
+            ProposeError::Rejected(error) => return Err(error),
+            // Only the store can fail here, and waiting would hide that.
+            error if replica.is_sole_voter() => return Err(error.into()),
+            error if !std::mem::replace(&mut has_warned, true) => {
+                tracing::warn!(
+                    "waiting for the cluster before opening storage: {}",
+                    ApiError::from(error).cause
+                );
+            }
+            _ => {}
+        }
+        replica.sleep(RETRY_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<(), ProposeError> {
+    let request = "start the node";
+    if !replica.is_sole_voter() {
+        // A read barrier is not enough, because a proposal of the previous process may still be in transit.
+        // The first commit of this process invalidates it.
+        replica.propose(Change::ClearTombstones { tombstones: Vec::new() }, request).await?;
+    }
+    let current = replica.read_barrier().await;
+    let state = current.map_err(|reason| ProposeError::NotCommitted(reason.into_error(request)))?;
+    let submit = async |action: Action| {
+        let (request, change) = (action.describe(), replica.submission(action, None));
+        if replica.preview(&change).map_err(ProposeError::Rejected)?.1.is_empty() {
+            return Ok(());
+        }
+        replica.propose(change, &request).await.map(drop)
+    };
+    submit(Action::RenameNode { name: config.name.clone() }).await?;
+    if !state.has_portals(&config.portals) {
+        submit(Action::SetPortals { listen: config.portals.clone() }).await?;
+    }
+    // A full disk must not prevent startup, so the remaining steps may fail. The reconciler fails the
+    // intents that are left.
+    for intent in own_intents(&state) {
+        let change = match intent.action {
+            // It cannot be cancelled. Repeating it could discard writes that followed the first attempt.
+            Action::RestoreSnapshot { .. } => {
+                let epoch = state.epoch_of(&intent.action);
+                Change::Finish { intent: intent.id, epoch, result: Err(interrupted(&state, intent)) }
+            }
+            _ => Change::Cancel { intent: intent.id },
+        };
+        let request = intent.action.describe();
+        tracing::warn!(request, "cancelling a request that the restart interrupted");
+        let _ = replica.propose(change, &request).await;
+    }
+    let change = NodeChange {
+        api_address: config.api_address,
+        roles: config.roles.clone(),
+        labels: config.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect(),
+        version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        ..NodeChange::default()
+    };
+    match submit(Action::UpdateNode { node: replica.id(), change }).await {
+        Err(error @ ProposeError::Rejected(_)) => return Err(error),
+        Err(error) => {
+            tracing::warn!("cannot record the node's configuration: {}", ApiError::from(error).cause)
+        }
+        Ok(()) => {}
+    }
+    Ok(())
+}
+
+/// Returns the properties of a node by which voters are chosen. Nodes without these labels share one
+/// failure domain.
+pub(super) fn voter_profile(node: &NodeProfile) -> Profile {
+    let value =
+        |label: &str| node.labels.iter().find(|(key, _)| key.as_str() == label).map(|(_, value)| &**value);
+    let values: Vec<_> = DOMAIN_LABELS.into_iter().filter_map(value).collect();
+    let mut domain = values.join("/");
+    domain.truncate(domain.floor_char_boundary(255));
+    Profile { domain, eligible: node.roles.contains(&NodeRole::Control) }
+}
+
+pub(super) fn random_uuid(rng: &impl Rng) -> Uuid {
+    let bits = u128::from(rng.random_u64()) << 64 | u128::from(rng.random_u64());
+    uuid::Builder::from_random_bytes(bits.to_le_bytes()).into_uuid()
+}

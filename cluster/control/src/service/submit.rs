@@ -1,0 +1,263 @@
+//! Submission of actions, on the node that received them.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+
+use super::Applied;
+use super::handle::{Job, stopping};
+use super::machine::Transition;
+use super::peer::{Peers, Request};
+use super::reconciler::{Report, is_for_data_plane};
+use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
+use crate::api::Phase;
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_state::{Action, ApiError, ApiErrorKind, Change, Event, GroupId, NodeId, Reason, VolumeId};
+
+/// Interval at which a submitter verifies that its intent can still complete.
+const INTENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Consecutive failed checks of the responsible node after which an intent is cancelled.
+const FAILED_CHECKS_MAX: u32 = 3;
+
+/// The object of a save. Saves of one object are committed in submission order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SaveKey {
+    Reservation(VolumeId),
+    Lane(GroupId, u16),
+}
+
+impl SaveKey {
+    /// Returns `None` unless `action` is a reservation save or a lane update.
+    pub fn of(action: &Action) -> Option<Self> {
+        match action {
+            Action::SetReservation { volume, .. } => Some(Self::Reservation(*volume)),
+            Action::UpdateLane { group, lane, .. } => Some(Self::Lane(*group, *lane)),
+            _ => None,
+        }
+    }
+}
+
+/// Takes actions from submission to their result.
+pub(super) struct Submitter<'a, E: Env> {
+    replica: &'a Replica<E>,
+    peers: &'a Peers<'a, E>,
+    reports: async_channel::Sender<Report>,
+    /// The saves in progress, each with its position in the submission order.
+    saves: RefCell<BTreeSet<(SaveKey, u64)>>,
+    save_count: Cell<u64>,
+}
+
+impl<'a, E: Env> Submitter<'a, E> {
+    pub fn new(
+        replica: &'a Replica<E>,
+        peers: &'a Peers<'a, E>,
+        reports: async_channel::Sender<Report>,
+    ) -> Self {
+        Self { replica, peers, reports, saves: RefCell::default(), save_count: Cell::new(0) }
+    }
+
+    /// Performs `job` and answers it. The order of saves is the order of the calls.
+    pub fn start(&self, Job { action, node, reply, for_startup }: Job) -> impl Future<Output = ()> {
+        let ticket =
+            SaveKey::of(&action).map(|key| (key, self.save_count.replace(self.save_count.get() + 1)));
+        self.saves.borrow_mut().extend(ticket);
+        async move {
+            let (request, label) = (action.describe(), action.label());
+            let result = match ticket {
+                Some(ticket) => self.save(ticket, action, &request).await,
+                None => self.perform(action, node, for_startup, &request).await,
+            };
+            self.record(&request, label, &result);
+            // The action stands even if the submitter is gone.
+            let _ = reply.send(result);
+        }
+    }
+
+    /// Records the result of an action in the metrics and the log.
+    fn record(&self, request: &str, label: &'static str, result: &Result<Applied, ApiError>) {
+        self.replica.handle().metrics().count_action(label, result.as_ref().err().map(|error| error.kind));
+        match result {
+            Ok(applied) if applied.events.is_empty() => tracing::debug!(request, "nothing to change"),
+            // Every checkpoint submits one of these.
+            Ok(applied) if label == "update_lane" => {
+                tracing::debug!(request, change = applied.state.applied(), "control state changed");
+            }
+            Ok(applied) => tracing::info!(request, change = applied.state.applied(), "control state changed"),
+            Err(error) => {
+                tracing::warn!(request, kind = error.kind.as_str(), cause = error.cause, "request failed");
+            }
+        }
+    }
+
+    /// Commits a reservation save or a lane update. Host I/O waits for these, so they wait neither for the
+    /// reconciler nor for a read barrier.
+    async fn save(&self, ticket: (SaveKey, u64), action: Action, request: &str) -> Result<Applied, ApiError> {
+        let is_next = || (self.saves.borrow().range((ticket.0, 0)..).next() == Some(&ticket)).then_some(());
+        self.replica.handle().wait_for(is_next).await;
+        let change = self.replica.submission(action, None);
+        // With other voters, an earlier save that timed out may still be committed until this one is.
+        let is_no_op = self.replica.is_sole_voter()
+            && self.replica.preview(&change).is_ok_and(|(_, events)| events.is_empty());
+        let result = match is_no_op {
+            true => Ok(self.unchanged()),
+            false => self.replica.propose(change, request).await.map(applied),
+        };
+        self.saves.borrow_mut().remove(&ticket);
+        self.replica.handle().notify();
+        Ok(result?)
+    }
+
+    async fn perform(
+        &self,
+        action: Action,
+        node: Option<NodeId>,
+        for_startup: bool,
+        request: &str,
+    ) -> Result<Applied, ApiError> {
+        self.check_phase(&action, for_startup)?;
+        let is_report = action.is_report();
+        let transition = match is_report {
+            true => self.report(action, request).await?,
+            false => self.command(action, node, request).await?,
+        };
+        let Some(transition) = transition else { return Ok(self.unchanged()) };
+        // A client can use a new volume, or rely on a revocation, as soon as it has the response. A node that
+        // does not answer in time catches up later.
+        let mut others = if is_report { BTreeSet::new() } else { self.replica.reachable_nodes() };
+        others.remove(&self.replica.id());
+        let others = join(others.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
+        futures_lite::future::zip(self.replica.reconciled(transition.state.applied()), others).await;
+        Ok(applied(transition))
+    }
+
+    /// Passes a report about this node's own disks to the reconciler. Returns `None` if it changes nothing.
+    async fn report(&self, action: Action, request: &str) -> Result<Option<Transition>, ApiError> {
+        let (reply, answer) = oneshot::channel();
+        // If the reconciler is gone, this drops `reply`.
+        drop(self.reports.send(Report { action, reply }).await);
+        answer.await.unwrap_or_else(|_| Err(stopping().into_error(request)))
+    }
+
+    /// Commits a command, and waits for its intent if it has one. Returns `None` if it changes nothing.
+    async fn command(
+        &self,
+        action: Action,
+        node: Option<NodeId>,
+        request: &str,
+    ) -> Result<Option<Transition>, ApiError> {
+        // Without a quorum, the barrier fails with a definite error, whereas a proposal may end as unknown.
+        let state = self.replica.read_barrier().await.map_err(|reason| reason.into_error(request))?;
+        if let Some(responsible) = state.node_of(&action).or(node).filter(|_| action.needs_data_plane()) {
+            self.replica.await_reachable(responsible).await;
+        }
+        let change = self.replica.submission(action, node);
+        // Invalid and redundant commands stay out of the log, so they are answered on a full disk too.
+        if self.replica.preview(&change)?.1.is_empty() {
+            return Ok(None);
+        }
+        let transition = self.replica.propose(change, request).await?;
+        match transition.events[..] {
+            [Event::IntentQueued { intent, node }] => {
+                let IntentResult { applied, result } = self.await_intent(intent, node, request).await?;
+                // After a failure too, so that a disk which this node opened for the action is closed again.
+                if node == self.replica.id() {
+                    self.replica.reconciled(applied).await;
+                }
+                result.map(Some)
+            }
+            _ => Ok(Some(transition)),
+        }
+    }
+
+    /// Waits for the result of `intent`, as long as `node` can work on it and the result can be committed.
+    async fn await_intent(&self, intent: u64, node: NodeId, request: &str) -> Result<IntentResult, ApiError> {
+        let replica = self.replica;
+        let unknown =
+            |error: ApiError| ApiError { request: request.to_owned(), ..error }.impact(OUTCOME_UNKNOWN);
+        let mut failed_checks = 0;
+        loop {
+            let result = replica.handle().wait_for(|| replica.take_result(intent));
+            if let Some(result) = replica.timeout(INTENT_CHECK_INTERVAL, result).await {
+                return Ok(result);
+            }
+            let current = replica.read_barrier().await;
+            if let Some(result) = replica.take_result(intent) {
+                return Ok(result);
+            }
+            let state = current.map_err(|reason| unknown(reason.into_error(request)))?;
+            if !state.intents().contains_key(&intent) {
+                let cause = "it has ended, but this node fell behind and missed the result";
+                let error = ApiError::new(ApiErrorKind::Unavailable, request, cause);
+                return Err(unknown(error.hint("check the current state before you retry")));
+            }
+            if let Some(error) = replica.member().status().storage_error {
+                return Err(unknown(crate::store::to_api_error(&error, request)));
+            }
+            let Err(reason) = self.probe(node).await else {
+                failed_checks = 0;
+                continue;
+            };
+            failed_checks += 1;
+            if failed_checks < FAILED_CHECKS_MAX {
+                continue;
+            }
+            let error = reason.into_error(request);
+            let cancelled = replica.propose(Change::Cancel { intent }, request).await;
+            let result = replica.take_result(intent);
+            return match cancelled {
+                Ok(transition) if !transition.events.is_empty() => Err(error),
+                // The node may have finished just before the cancellation.
+                _ => result.ok_or_else(|| unknown(error)),
+            };
+        }
+    }
+
+    /// Fails if a submitter should no longer wait for `node`.
+    async fn probe(&self, node: NodeId) -> Result<(), Reason> {
+        match self.replica.handle().phase() {
+            // Another node must not delay this one's shutdown.
+            Phase::Draining if node != self.replica.id() => Err(stopping()),
+            _ => self.peers.ask(node, Request::Probe).await.map(drop),
+        }
+    }
+
+    /// Refuses operators' actions during startup and shutdown.
+    fn check_phase(&self, action: &Action, for_startup: bool) -> Result<(), ApiError> {
+        let is_always_accepted = matches!(
+            action,
+            Action::AcceptRollback { .. }
+                | Action::FailDevice { .. }
+                | Action::GrowDevice { .. }
+                | Action::FinishOperation { .. }
+                | Action::RebuildReplicas
+        );
+        let cause = match self.replica.handle().phase() {
+            _ if is_always_accepted => return Ok(()),
+            Phase::Ready => return Ok(()),
+            Phase::Starting if for_startup => return Ok(()),
+            Phase::Starting => "the node is starting",
+            Phase::Draining => "the node is stopping",
+        };
+        Err(ApiError::new(ApiErrorKind::Unavailable, action.describe(), cause)
+            .hint("retry when `ashlar status` reports that the node is ready"))
+    }
+
+    fn unchanged(&self) -> Applied {
+        Applied { state: self.replica.state(), events: [].into() }
+    }
+}
+
+fn applied(transition: Transition) -> Applied {
+    let is_visible = |event: &&Event| {
+        is_for_data_plane(event)
+            || matches!(event, Event::ReservationSaved { .. } | Event::LaneUpdated { .. })
+    };
+    Applied {
+        events: transition.events.iter().filter(is_visible).cloned().collect(),
+        state: transition.state,
+    }
+}

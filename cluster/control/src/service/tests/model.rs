@@ -1,0 +1,376 @@
+//! A model data plane, and a simulated cluster of nodes that run it.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use uuid::Uuid;
+
+use super::{sleep_ms, wait_until};
+use crate::api::Phase;
+use crate::service::*;
+use crate::store::Store;
+use ashlar_env::counts::VolumeCounts;
+use ashlar_env::{Rng, Spawn};
+use ashlar_member::testing::MemoryDisk;
+use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
+use ashlar_state::testing::name;
+use ashlar_state::{Action, ApiError, Event, GroupId, Name, NewDevice, Policy, Reason, State, VolumeId};
+
+/// The contents of a node's devices, which survive crashes.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Objects {
+    pub volumes: BTreeSet<(GroupId, VolumeId)>,
+    pub snapshots: BTreeSet<(GroupId, u64)>,
+}
+
+impl Objects {
+    /// Returns the objects that `state` lists for its local node.
+    pub fn of(state: &State) -> Self {
+        let volumes = state.log_volumes().map(|volume| (state.groups()[&volume.group()].id, volume.id));
+        let groups = state.groups().values().filter(|group| group.owner == state.local_node());
+        let snapshots = groups.flat_map(|group| group.snapshots.keys().map(|id| (group.id, *id)));
+        Self { volumes: volumes.collect(), snapshots: snapshots.collect() }
+    }
+}
+
+/// The data plane of one process.
+pub struct Model {
+    env: SimEnv,
+    objects: Rc<RefCell<Objects>>,
+    pub open: RefCell<BTreeSet<VolumeId>>,
+    pub hosts: RefCell<BTreeSet<Name>>,
+    /// While true, the engine's operations do not return after they have taken effect.
+    pub hangs: Cell<bool>,
+    pub restores: Cell<u32>,
+    pub resyncs: Cell<u32>,
+    /// The size of a warning in each report, in bytes.
+    pub warning_bytes: Cell<usize>,
+}
+
+impl Model {
+    fn follow(&self, state: &State) {
+        self.open.replace(state.local_volumes().map(|volume| volume.id).collect());
+        self.hosts.replace(state.hosts().keys().cloned().collect());
+    }
+
+    /// Runs `effect` between two random delays, so that crashes occur before and after it.
+    fn io<'a, T: 'a>(&'a self, effect: impl FnOnce(&mut Objects) -> T + 'a) -> LocalBoxFuture<'a, T> {
+        Box::pin(async move {
+            sleep_ms(&self.env, self.env.random_below(40)).await;
+            let output = effect(&mut self.objects.borrow_mut());
+            sleep_ms(&self.env, self.env.random_below(40)).await;
+            while self.hangs.get() {
+                sleep_ms(&self.env, 50).await;
+            }
+            output
+        })
+    }
+}
+
+impl DataPlane for Model {
+    fn prepare<'a>(
+        &'a self,
+        _: &'a Arc<State>,
+        _: &'a mut Action,
+    ) -> LocalBoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async { Ok(()) })
+    }
+    fn abandoned<'a>(&'a self, _: &'a Arc<State>, _: &'a Action) -> LocalBoxFuture<'a, ()> {
+        Box::pin(async {})
+    }
+    /// Follows the events only, so that a missed one shows.
+    fn changed<'a>(&'a self, state: &'a Arc<State>, events: &'a [Event]) -> LocalBoxFuture<'a, ()> {
+        for event in events {
+            match event {
+                Event::VolumeCreated { volume } if state.is_local(&state.volumes()[volume]) => {
+                    self.open.borrow_mut().insert(*volume);
+                }
+                Event::VolumeDeleted { volume, .. } => _ = self.open.borrow_mut().remove(&volume.id),
+                Event::HostCreated { host } => _ = self.hosts.borrow_mut().insert(host.clone()),
+                _ => {}
+            }
+        }
+        Box::pin(async {})
+    }
+    fn resync<'a>(&'a self, state: &'a Arc<State>) -> LocalBoxFuture<'a, ()> {
+        self.resyncs.set(self.resyncs.get() + 1);
+        Box::pin(async { self.follow(state) })
+    }
+    fn storage(&self) -> &dyn Storage {
+        self
+    }
+    fn live<'a>(&'a self, _: &'a Arc<State>, _: &'a Scope) -> LocalBoxFuture<'a, Live> {
+        let counts = VolumeCounts { reads: 3, ..VolumeCounts::default() };
+        let io = self.open.borrow().iter().map(|id| (*id, counts.clone())).collect();
+        let warnings = (self.warning_bytes.get() > 0).then(|| "w".repeat(self.warning_bytes.get()));
+        Box::pin(async { Live { io, connections: 1, warnings: Vec::from_iter(warnings), ..Live::default() } })
+    }
+}
+
+impl Storage for Model {
+    fn is_rolled_back(&self) -> bool {
+        false
+    }
+    fn add_device<'a>(
+        &'a self,
+        _: &'a State,
+        new: &'a mut NewDevice,
+    ) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        new.size_bytes.get_or_insert(1 << 40);
+        self.io(|_| Ok(()))
+    }
+    fn use_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
+        self.io(|_| ())
+    }
+    fn close_device(&self, _: Uuid) -> LocalBoxFuture<'_, ()> {
+        self.io(|_| ())
+    }
+    fn check_drain<'a>(&'a self, _: &'a State, _: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
+        self.io(|_| Ok(()))
+    }
+    fn drain_device(&self, _: Uuid, _: u64) -> LocalBoxFuture<'_, ()> {
+        self.io(|_| ())
+    }
+    fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.io(move |objects| {
+            assert!(objects.volumes.insert((new.group, new.volume)), "an intent is performed at most once");
+            Ok(())
+        })
+    }
+    fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {
+        assert!(!self.open.borrow().contains(&volume), "a volume is closed before it is deleted");
+        self.io(move |objects| _ = objects.volumes.remove(&(group, volume)))
+    }
+    fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
+        self.io(|_| ())
+    }
+    fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
+        self.io(move |objects| {
+            let id = self.env.true_time().0;
+            objects.snapshots.insert((group, id));
+            Ok(id)
+        })
+    }
+    fn delete_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, ()> {
+        self.io(move |objects| _ = objects.snapshots.remove(&(group, snapshot)))
+    }
+    fn persist_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.io(|_| Ok(()))
+    }
+    fn restore_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.io(|_| {
+            self.restores.set(self.restores.get() + 1);
+            Ok(())
+        })
+    }
+    fn clone_volume(
+        &self,
+        group: GroupId,
+        _: u64,
+        _: VolumeId,
+        to: VolumeId,
+    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.io(move |objects| {
+            objects.volumes.insert((group, to));
+            Ok(())
+        })
+    }
+    fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
+        self.io(move |objects| {
+            assert!(objects.snapshots.contains(&(query.group, query.from)), "the owner is asked");
+            Ok(Diff { extents: Vec::new(), next_offset_bytes: Some(7) })
+        })
+    }
+    fn snapshot_space(&self, _: GroupId, _: Vec<u64>) -> LocalBoxFuture<'_, BTreeMap<u64, SnapshotSpace>> {
+        self.io(|_| BTreeMap::new())
+    }
+    fn report(&self) -> LocalBoxFuture<'_, LiveStorage> {
+        Box::pin(async { LiveStorage::default() })
+    }
+}
+
+/// A running process.
+#[derive(Clone)]
+pub struct Process {
+    pub control: ControlHandle,
+    pub model: Rc<Model>,
+}
+
+/// A simulated machine.
+pub struct Machine {
+    pub node: ashlar_sim::NodeId,
+    pub name: Name,
+    pub disk: RefCell<MemoryDisk>,
+    pub objects: Rc<RefCell<Objects>>,
+    pub process: RefCell<Option<Process>>,
+    /// The error with which the last process ended.
+    pub error: RefCell<Option<ApiError>>,
+    pub crashes: Cell<u32>,
+}
+
+/// Machines, and the environment of a client on a further one.
+pub struct Cluster {
+    pub env: SimEnv,
+    pub sim: Control,
+    pub machines: Vec<Rc<Machine>>,
+}
+
+/// Runs `test` against a cluster of 3 voters with one device each. A fourth machine is unused.
+pub fn simulate(seed: u64, test: impl AsyncFnOnce(Rc<Cluster>) + 'static) {
+    let sim = Sim::new(seed, Profile::fault_free());
+    let machine = |text| {
+        let (disk, objects, process, error, crashes) = Default::default();
+        Rc::new(Machine { node: sim.node(text, 1), name: name(text), disk, objects, process, error, crashes })
+    };
+    let (machines, control) = (["a", "b", "c", "d"].map(machine).into(), sim.control());
+    sim.goal_on(sim.node("client", 1), 0, |env| async move {
+        let cluster = Rc::new(Cluster { env, sim: control, machines });
+        cluster.form().await;
+        test(cluster).await;
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+impl Cluster {
+    async fn form(&self) {
+        self.start(0, Startup::Normal);
+        let first = self.ready(0).await.control;
+        for index in 1..3 {
+            self.start(index, Startup::Join(self.token(0).await));
+            self.ready(index).await;
+        }
+        while first.cluster_status().await.unwrap().members.values().any(|member| !member.is_voter) {
+            sleep_ms(&self.env, 50).await;
+        }
+        for node in first.state().nodes().keys() {
+            first.add_device_on(Some(*node), "/dev/x".into(), None, false).await.unwrap();
+        }
+    }
+
+    pub async fn token(&self, index: usize) -> JoinToken {
+        self.process(index).control.create_join_token(Duration::from_secs(600)).await.unwrap().0
+    }
+
+    pub fn start(&self, index: usize, startup: Startup) {
+        self.start_as(index, self.machines[index].name.clone(), startup);
+    }
+
+    /// Starts a process that opens its storage as a real node does.
+    pub fn start_as(&self, index: usize, name: Name, startup: Startup) {
+        let machine = self.machines[index].clone();
+        if !self.sim.is_up(machine.node) {
+            self.sim.restart(machine.node);
+        }
+        self.sim.spawn_on(machine.node, 0, |env| async move {
+            let mut config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name) };
+            config.member.listen = Some((machine.node.ip(0), 7071).into());
+            // A node that lags by a few commands needs a snapshot.
+            (config.member.consensus.snapshot_interval_bytes, config.member.consensus.retained_entries) =
+                (1, 4);
+            let store = Store::in_memory(machine.disk.borrow().executor(env.clone()));
+            let plane =
+                match ControlPlane::start(env.clone(), store, config, startup, Default::default()).await {
+                    Ok(plane) => plane,
+                    Err(error) => return drop(machine.error.replace(Some(error))),
+                };
+            let (open, hosts, hangs, restores, resyncs, warning_bytes) = Default::default();
+            let (control, objects) = (plane.handle(), machine.objects.clone());
+            let model = Rc::new(Model {
+                env: env.clone(),
+                objects,
+                open,
+                hosts,
+                hangs,
+                restores,
+                resyncs,
+                warning_bytes,
+            });
+            machine.process.replace(Some(Process { control: control.clone(), model: model.clone() }));
+            let data_plane = model.clone();
+            env.spawn(async move {
+                machine.error.replace(plane.run(data_plane, std::future::pending()).await.err());
+            });
+            if control.wait_until_current().await.is_ok() {
+                let state = control.state();
+                let listed = Objects::of(&state);
+                let delete_unlisted = |objects: &mut Objects| {
+                    objects.volumes.retain(|volume| listed.volumes.contains(volume));
+                    objects.snapshots.retain(|snapshot| listed.snapshots.contains(snapshot));
+                    assert_eq!(*objects, listed, "the devices have every listed object");
+                };
+                model.io(delete_unlisted).await;
+                model.follow(&state);
+                control.set_phase(Phase::Ready);
+            }
+        });
+    }
+
+    pub fn crash(&self, index: usize) {
+        let machine = &self.machines[index];
+        self.sim.crash(machine.node, Crash::Process);
+        machine.process.take();
+        machine.crashes.set(machine.crashes.get() + 1);
+    }
+
+    /// Cuts or heals the links between one machine and all others.
+    pub fn isolate(&self, index: usize, is_isolated: bool) {
+        let node = self.machines[index].node;
+        for other in self.machines.iter().filter(|other| other.node != node) {
+            self.sim.set_partition(node, other.node, is_isolated);
+        }
+    }
+
+    pub fn process(&self, index: usize) -> Process {
+        self.machines[index].process.borrow().clone().expect("the process is running")
+    }
+
+    pub async fn ready(&self, index: usize) -> Process {
+        let machine = &self.machines[index];
+        let is_ready = || {
+            assert_eq!(*machine.error.borrow(), None);
+            machine.process.borrow().as_ref().is_some_and(|process| process.control.phase() == Phase::Ready)
+        };
+        wait_until(&self.env, "the node is ready", is_ready).await;
+        self.process(index)
+    }
+
+    pub async fn error(&self, index: usize) -> ApiError {
+        let error = &self.machines[index].error;
+        wait_until(&self.env, "the process fails", || error.borrow().is_some()).await;
+        error.take().unwrap()
+    }
+
+    /// Waits until the first 3 nodes are idle with equal states, and verifies their data planes.
+    pub async fn converge(&self) -> Arc<State> {
+        let mut processes = Vec::new();
+        for index in 0..3 {
+            processes.push(self.ready(index).await);
+            while processes[index].control.read_barrier().await.is_err() {}
+        }
+        let is_idle = |(process, machine): (&Process, &Rc<Machine>)| {
+            let state = process.control.state();
+            state.applied() == processes[0].control.state().applied()
+                && state.intents().is_empty()
+                && state.tombstones_of(state.local_node()).next().is_none()
+                && *machine.objects.borrow() == Objects::of(&state)
+                && process
+                    .model
+                    .open
+                    .borrow()
+                    .iter()
+                    .copied()
+                    .eq(state.local_volumes().map(|it| it.id).collect::<BTreeSet<_>>())
+                && process.model.hosts.borrow().iter().eq(state.hosts().keys())
+        };
+        wait_until(&self.env, "the data planes match the state", || {
+            processes.iter().zip(&self.machines).all(is_idle)
+        })
+        .await;
+        let state = processes[0].control.state();
+        assert!(processes.iter().all(|process| process.control.state().hash() == state.hash()));
+        state
+    }
+}
