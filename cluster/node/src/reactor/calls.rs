@@ -32,6 +32,8 @@ const BATCH_MAX: usize = 16;
 
 type Job<P> = Box<dyn FnOnce(Rc<Reactor<P>>) + Send>;
 
+type Queue<P> = (Sender<Job<P>>, Arc<Signals>);
+
 /// The reactor stopped before it replied, because the node is shutting down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the reactor has stopped")]
@@ -59,7 +61,7 @@ struct Signals {
 
 /// A handle to all data reactors of a node, for use on any reactor. Clones are cheap.
 pub(crate) struct Reactors<P: Platform> {
-    queues: Arc<[(Sender<Job<P>>, Arc<Signals>)]>,
+    queues: Arc<[Queue<P>]>,
 }
 
 impl<P: Platform> Clone for Reactors<P> {
