@@ -13,8 +13,8 @@ pub(crate) struct Table {
 }
 
 /// The schema, except for `[[device]]`, which repeats, and `node.labels`, whose keys are user-defined.
-pub(crate) const TABLES: [Table; 11] = [
-    Table { path: "node", keys: &["name", "data", "labels"] },
+pub(crate) const TABLES: [Table; 12] = [
+    Table { path: "node", keys: &["name", "data", "labels", "roles"] },
     Table { path: "reactors", keys: &["cores", "numa_node", "spin"] },
     Table { path: "memory", keys: &["buffers", "map_cache"] },
     Table { path: "scrub", keys: &["rate"] },
@@ -46,6 +46,7 @@ pub(crate) const TABLES: [Table; 11] = [
         ],
     },
     Table { path: "api", keys: &["listen", "names"] },
+    Table { path: "cluster", keys: &["listen", "advertise"] },
     Table { path: "log", keys: &["format", "level"] },
 ];
 

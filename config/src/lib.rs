@@ -36,8 +36,8 @@ pub use diagnostic::{ConfigError, Diagnostic};
 pub use load::LoadError;
 pub use nearest::nearest;
 pub use schema::{
-    Api, Config, Iscsi, IscsiLimits, Limits, Log, LogFormat, LogLevel, Memory, Node, NumaNode, Nvmeof,
-    Reactors, Scrub, Space, Spin,
+    Api, Cluster, Config, Iscsi, IscsiLimits, Limits, Log, LogFormat, LogLevel, Memory, Node, NumaNode,
+    Nvmeof, Reactors, Role, Scrub, Space, Spin,
 };
 pub use size::{Bytes, ParseBytesError};
 

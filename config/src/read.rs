@@ -8,11 +8,11 @@ use toml::de::DeTable;
 
 use crate::device;
 use crate::keys;
-use crate::schema::{API_PORT, DISCOVERY_PORT, ISCSI_PORT, NVME_TCP_PORT};
+use crate::schema::{API_PORT, CLUSTER_PORT, DISCOVERY_PORT, ISCSI_PORT, NVME_TCP_PORT};
 use crate::section::{Errors, Section};
 use crate::{
-    Api, Bytes, Config, ConfigError, Iscsi, IscsiLimits, Limits, Log, Memory, Node, Nvmeof, Reactors, Scrub,
-    Space, validate, value,
+    Api, Bytes, Cluster, Config, ConfigError, Iscsi, IscsiLimits, Limits, Log, Memory, Node, Nvmeof,
+    Reactors, Scrub, Space, validate, value,
 };
 
 /// Maximum file size in bytes. A typical configuration has a few KiB.
@@ -79,9 +79,10 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
     let (nvmeof, limits) = (open("nvmeof"), open("nvmeof.limits"));
     let (scrub, space) = (open("scrub"), open("space"));
     let (iscsi, iscsi_limits) = (open("iscsi"), open("iscsi.limits"));
+    let (node, cluster) = (open("node"), open("cluster"));
     let default = Config::default();
     let config = Config {
-        node: read_node(&open("node"), default.node),
+        node: read_node(&node, default.node),
         reactors: Reactors {
             cores: reactors.read("cores", default.reactors.cores, value::cores),
             numa_node: reactors.read("numa_node", default.reactors.numa_node, value::numa_node),
@@ -110,13 +111,14 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
             listen: api.read("listen", default.api.listen, value::address(API_PORT)),
             names: api.read("names", default.api.names, value::host_names),
         },
+        cluster: read_cluster(&cluster),
         log: Log {
             format: log.read("format", default.log.format, value::log_format),
             level: log.read("level", default.log.level, value::log_level),
         },
     };
     if errors.is_empty() {
-        let sections = validate::Sections { memory, nvmeof, limits, iscsi, iscsi_limits, api };
+        let sections = validate::Sections { node, memory, nvmeof, limits, iscsi, iscsi_limits, api, cluster };
         validate::check(&config, &sections, errors);
     }
     config
@@ -127,7 +129,18 @@ fn read_node(section: &Section<'_, '_>, default: Node) -> Node {
         name: section.read("name", default.name, value::name),
         data: section.read("data", default.data, value::directory),
         labels: section.read("labels", default.labels, value::labels),
+        roles: section.read("roles", default.roles, value::roles),
     }
+}
+
+fn read_cluster(section: &Section<'_, '_>) -> Cluster {
+    let listen = section.read("listen", None, |value| value::address(CLUSTER_PORT)(value).map(Some));
+    let port = listen.map_or(CLUSTER_PORT, |listen| listen.port());
+    let advertise = section.read("advertise", None, |value| {
+        let (ip, own_port) = value::connectable_address(value, CLUSTER_PORT, "other nodes")?;
+        Ok(Some(SocketAddr::new(ip, own_port.unwrap_or(port))))
+    });
+    Cluster { listen, advertise }
 }
 
 fn read_nvmeof(section: &Section<'_, '_>, limits: Limits, default: Nvmeof) -> Nvmeof {

@@ -1,6 +1,6 @@
 //! The typed and validated configuration of a node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -15,6 +15,8 @@ pub(crate) const DISCOVERY_PORT: u16 = 8009;
 pub(crate) const ISCSI_PORT: u16 = 3260;
 /// Default port of the API.
 pub(crate) const API_PORT: u16 = 7070;
+/// Suggested port for connections between nodes.
+pub(crate) const CLUSTER_PORT: u16 = 7071;
 
 /// The file that holds the volumes of an embedded node, in its data directory.
 const EMBEDDED_DISK: &str = "disk0";
@@ -44,6 +46,8 @@ pub struct Config {
     pub iscsi: Iscsi,
     /// `[api]`: the HTTP interface that the command line and other tools use.
     pub api: Api,
+    /// `[cluster]`: connections between nodes.
+    pub cluster: Cluster,
     /// `[log]`: logging to standard error.
     pub log: Log,
 }
@@ -57,6 +61,19 @@ pub struct Node {
     pub data: PathBuf,
     /// `labels`: user-defined key-value pairs, such as the node's rack.
     pub labels: BTreeMap<String, String>,
+    /// `roles`: not empty. With `None`, a new node gets all roles, and an existing node's are unchanged.
+    pub roles: Option<BTreeSet<Role>>,
+}
+
+/// A function that a node may perform in its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// `"storage"`: the node may have devices and volumes.
+    Storage,
+    /// `"gateway"`: the node accepts connections from hosts.
+    Gateway,
+    /// `"control"`: the node may vote on changes to the control state.
+    Control,
 }
 
 /// `[reactors]`
@@ -207,6 +224,16 @@ pub struct Api {
     pub names: Vec<String>,
 }
 
+/// `[cluster]`
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cluster {
+    /// `listen`: the address for connections from other nodes. With `None`, the node opens no such port.
+    pub listen: Option<SocketAddr>,
+    /// `advertise`: the address that other nodes connect to. `None` means `listen`, which is then not a
+    /// wildcard address.
+    pub advertise: Option<SocketAddr>,
+}
+
 /// `[log]`
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Log {
@@ -288,6 +315,13 @@ impl Config {
         warnings
     }
 
+    /// Returns true if the node's addresses belong in the control state. Ports that the kernel chooses would
+    /// change that state at every startup, which is worthwhile only if other nodes can read it.
+    pub fn publishes_addresses(&self) -> bool {
+        let mut listen = self.nvmeof.listen.iter().chain(&self.iscsi.listen).chain([&self.api.listen]);
+        self.cluster.listen.is_some() || listen.all(|address| address.port() != 0)
+    }
+
     /// Returns true if the targets of all protocols listen only on loopback addresses.
     pub fn is_loopback_only(&self) -> bool {
         let nvmeof = self.nvmeof.listen.iter().chain(&self.nvmeof.discovery);
@@ -297,7 +331,7 @@ impl Config {
 
 impl Default for Node {
     fn default() -> Self {
-        Self { name: None, data: PathBuf::from("/var/lib/ashlar"), labels: BTreeMap::new() }
+        Self { name: None, data: PathBuf::from("/var/lib/ashlar"), labels: BTreeMap::new(), roles: None }
     }
 }
 
@@ -385,6 +419,7 @@ mod tests {
         assert_eq!(config.nvmeof.listen, ["127.0.0.1:4420".parse().unwrap()]);
         assert_eq!(config.api.listen, "127.0.0.1:7070".parse().unwrap());
         assert_eq!(config.iscsi.listen, ["127.0.0.1:3260".parse().unwrap()]);
+        assert_eq!(config.cluster.listen, None);
         assert!(config.is_loopback_only());
         let open = Iscsi::default();
         assert!(!Config { iscsi: open, ..config }.is_loopback_only());

@@ -4,16 +4,18 @@ use std::net::SocketAddr;
 use std::ops::Range;
 
 use crate::section::{Errors, Section};
-use crate::{Bytes, Config, IscsiLimits, Limits};
+use crate::{Bytes, Config, IscsiLimits, Limits, Role};
 
 /// The tables with cross-key constraints, for locating errors.
 pub(crate) struct Sections<'s, 'a> {
+    pub(crate) node: Section<'s, 'a>,
     pub(crate) memory: Section<'s, 'a>,
     pub(crate) nvmeof: Section<'s, 'a>,
     pub(crate) limits: Section<'s, 'a>,
     pub(crate) iscsi: Section<'s, 'a>,
     pub(crate) iscsi_limits: Section<'s, 'a>,
     pub(crate) api: Section<'s, 'a>,
+    pub(crate) cluster: Section<'s, 'a>,
 }
 
 /// Returns the span of the first of `keys` that the file sets. One must be set, because the defaults are
@@ -28,6 +30,36 @@ pub(crate) fn check(config: &Config, sections: &Sections<'_, '_>, errors: &Error
     check_sessions(&config.iscsi.limits, &sections.iscsi_limits, errors);
     check_buffers(config, sections, errors);
     check_listeners(config, sections, errors);
+    check_cluster(config, &sections.cluster, errors);
+    if config.node.roles.as_ref().is_some_and(|roles| !roles.contains(&Role::Storage))
+        && !config.devices.is_empty()
+    {
+        errors.add(
+            first_set(&[(&sections.node, "roles")]),
+            "`node.roles` lacks \"storage\", so the node cannot have devices".to_owned(),
+            Some("add the role, or remove the [[device]] tables".to_owned()),
+        );
+    }
+}
+
+fn check_cluster(config: &Config, section: &Section<'_, '_>, errors: &Errors<'_>) {
+    let (message, help) = match (config.cluster.listen, config.cluster.advertise) {
+        (None, Some(_)) => (
+            "`cluster.advertise` is set without `cluster.listen`".to_owned(),
+            "set `listen`, such as \"0.0.0.0:7071\"",
+        ),
+        (Some(listen), None) if listen.ip().is_unspecified() => (
+            format!("other nodes cannot connect to the wildcard address {listen}"),
+            "set `advertise` to an address of this machine, or listen on that address only",
+        ),
+        (Some(listen), Some(_)) if listen.port() == 0 => (
+            "`cluster.advertise` needs a fixed port in `cluster.listen`".to_owned(),
+            "choose a port, such as 7071",
+        ),
+        _ => return,
+    };
+    let span = first_set(&[(section, "listen"), (section, "advertise")]);
+    errors.add(span, message, Some(help.to_owned()));
 }
 
 fn check_sessions(limits: &IscsiLimits, section: &Section<'_, '_>, errors: &Errors<'_>) {
@@ -107,6 +139,7 @@ fn check_listeners(config: &Config, sections: &Sections<'_, '_>, errors: &Errors
     listeners.extend(keyed("nvmeof.discovery", &sections.nvmeof, "discovery", &nvmeof.discovery));
     listeners.extend(keyed("iscsi.listen", &sections.iscsi, "listen", &config.iscsi.listen));
     listeners.extend(keyed("api.listen", &sections.api, "listen", &[config.api.listen]));
+    listeners.extend(keyed("cluster.listen", &sections.cluster, "listen", config.cluster.listen.as_slice()));
     for (index, (name, section, key, address)) in listeners.iter().enumerate() {
         let earlier = listeners[..index].iter().find(|(.., other)| overlap(*address, *other));
         if let Some((other_name, other_section, other_key, other)) = earlier {

@@ -1,6 +1,6 @@
 //! Parsers for individual values.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -12,7 +12,7 @@ use toml::de::DeValue;
 use crate::decimal::Decimal;
 use crate::device::Backend;
 use crate::section::ValueError;
-use crate::{Bytes, Cores, CoresError, LogFormat, LogLevel, NumaNode, Spin, duration, keys, nearest};
+use crate::{Bytes, Cores, CoresError, LogFormat, LogLevel, NumaNode, Role, Spin, duration, keys, nearest};
 
 type Value<'a> = Spanned<DeValue<'a>>;
 
@@ -289,6 +289,18 @@ pub(crate) fn labels(value: &Value<'_>) -> Result<BTreeMap<String, String>, Valu
     Ok(labels)
 }
 
+/// Parses a list of at least one role.
+pub(crate) fn roles(value: &Value<'_>) -> Result<Option<BTreeSet<Role>>, ValueError> {
+    let help = "write one or more roles, such as [\"storage\", \"gateway\", \"control\"]";
+    let array = value.get_ref().as_array().ok_or_else(|| wrong_type("a list of roles", value).help(help))?;
+    if array.is_empty() {
+        return Err(ValueError::must("not be empty").help(help));
+    }
+    let roles = [("storage", Role::Storage), ("gateway", Role::Gateway), ("control", Role::Control)];
+    let role = |element: &Value<'_>| one_of(element, &roles).map_err(|error| error.at(element.span()));
+    array.iter().map(role).collect::<Result<_, _>>().map(Some)
+}
+
 /// Parses a list of host names without ports.
 pub(crate) fn host_names(value: &Value<'_>) -> Result<Vec<String>, ValueError> {
     let help = "write names without ports, such as [\"rack1.example.com\"]";
@@ -328,7 +340,7 @@ pub(crate) fn addresses(port: u16) -> ListParser<SocketAddr> {
 
 /// Returns a parser for a list of advertised addresses, whose ports are optional.
 pub(crate) fn advertised(port: u16) -> ListParser<(IpAddr, Option<u16>)> {
-    ListParser { port, element: advertised_address }
+    ListParser { port, element: |value, port| connectable_address(value, port, "hosts") }
 }
 
 /// Returns a parser for a list of discovery referrals.
@@ -344,7 +356,12 @@ pub(crate) fn referrals(port: u16) -> ListParser<SocketAddr> {
     ListParser { port, element: reached }
 }
 
-fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u16>), ValueError> {
+/// Parses an address, with an optional port, that `clients` connect to. Errors suggest `port`.
+pub(crate) fn connectable_address(
+    value: &Value<'_>,
+    port: u16,
+    clients: &str,
+) -> Result<(IpAddr, Option<u16>), ValueError> {
     let text = text("an address", value)?;
     let (ip, port) = match (text.parse::<SocketAddr>(), text.parse::<IpAddr>()) {
         (Ok(address), _) => (address.ip(), Some(address.port())),
@@ -352,8 +369,8 @@ fn advertised_address(value: &Value<'_>, port: u16) -> Result<(IpAddr, Option<u1
         _ => return Err(bad_address(text, port)),
     };
     if ip.is_unspecified() || port == Some(0) {
-        return Err(ValueError::because(format!("hosts cannot connect to {text}"))
-            .help("specify an address and port at which hosts can reach this node"));
+        return Err(ValueError::because(format!("{clients} cannot connect to {text}"))
+            .help(format!("specify an address and port at which {clients} can reach this node")));
     }
     Ok((ip, port))
 }

@@ -66,6 +66,9 @@ fn commented_defaults_are_keys() {
     let config = Config::parse("defaults.toml", &uncommented).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(config.node.name.as_deref(), Some("rack1-a"));
     assert_eq!(config.devices.len(), 3);
+    assert_eq!(config.node.roles.map(|roles| roles.len()), Some(3));
+    assert_eq!(config.cluster.listen, "0.0.0.0:7071".parse().ok());
+    assert_eq!(config.cluster.advertise, "10.0.0.11:7071".parse().ok());
 }
 
 #[test]
