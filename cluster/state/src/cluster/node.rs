@@ -107,6 +107,14 @@ impl Default for NodeProfile {
 }
 
 impl NodeProfile {
+    /// Returns `address`, a listen address of this node, with a wildcard replaced by the node's peer address.
+    pub fn resolve(&self, address: SocketAddr) -> SocketAddr {
+        match self.peer_address {
+            Some(peer) if address.ip().is_unspecified() => SocketAddr::new(peer.ip(), address.port()),
+            _ => address,
+        }
+    }
+
     /// Validates the profile.
     ///
     /// # Errors

@@ -177,19 +177,28 @@ impl State {
     }
 
     /// Chooses the owner of a new group among the reachable storage nodes: one with enough devices, then the
-    /// lowest provisioned share of its capacity, then the fewest volumes, then the lowest id.
+    /// proposer, then the lowest provisioned share of its capacity, then the fewest volumes, then the lowest id.
+    ///
+    /// The proposer precedes the load because a target cannot span nodes: volumes that an operator creates
+    /// through one node must be able to share a target.
     fn place(&self, new: &NewVolume, proposer: NodeId, placement: &Placement) -> Result<NodeId, Reason> {
         let rank = |&node: &NodeId| {
             let Load { volumes, log_bytes } = self.load_of(node);
             if !new.backing.is_log() {
-                return (Reverse(0), 0, volumes, node);
+                return (Reverse(0), node != proposer, 0, volumes, node);
             }
             let active = self.devices_of(node).filter(|device| device.state == DeviceState::Active);
             let (devices, capacity_bytes) = active
                 .fold((0, 0), |(count, bytes), device| (count + 1, bytes + u128::from(device.size_bytes)));
             // If no node has enough devices, the one with the most yields the most helpful error.
             let usable = usize::min(devices, new.replicas.unwrap_or(1).into());
-            (Reverse(usable), (log_bytes << 32) / u128::max(capacity_bytes, 1), volumes, node)
+            (
+                Reverse(usable),
+                node != proposer,
+                (log_bytes << 32) / u128::max(capacity_bytes, 1),
+                volumes,
+                node,
+            )
         };
         let candidates = placement.reachable.iter().copied().chain([proposer]);
         candidates

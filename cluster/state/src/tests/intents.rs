@@ -49,6 +49,31 @@ fn new_group_goes_to_the_least_provisioned_node_with_enough_devices() {
 }
 
 #[test]
+fn new_group_stays_on_the_proposer_if_it_has_enough_devices() {
+    let mut state = cluster_with_volumes();
+    for volume in [log_volume("a"), log_volume("b"), new_volume("c")] {
+        let group = volume.name.to_string();
+        perform(&mut state, N2, Action::CreateVolume(volume));
+        assert_eq!(owner(&state, &group), N2);
+    }
+}
+
+#[test]
+fn target_is_exported_by_the_one_node_that_owns_its_volumes() {
+    let mut state = cluster_with_volumes();
+    let attach = |volume| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
+    let exporters = |state: &State| [N1, N2, N3].map(|node| state.seen_from(node).local_targets().count());
+    perform(&mut state, N3, Action::CreateTarget(new_target("t")));
+    assert_eq!(exporters(&state), [1, 1, 1]);
+    perform(&mut state, N3, attach("v2"));
+    assert_eq!(exporters(&state), [0, 1, 0]);
+    assert_eq!(submit(&mut state, N1, attach("v1")).unwrap_err().kind, ApiErrorKind::Conflict);
+    perform(&mut state, N3, Action::DetachVolume { target: name("t"), volume: volume_name("v2") });
+    perform(&mut state, N3, attach("v1"));
+    assert_eq!(exporters(&state), [1, 0, 0]);
+}
+
+#[test]
 fn placement_respects_the_named_node_the_group_and_reachability() {
     let mut state = cluster_with_volumes();
     let mut create = |new: NewVolume, node: Option<NodeId>, reachable: &[NodeId]| {
