@@ -1,15 +1,16 @@
-//! `ashlar device`: disks of the node.
+//! `ashlar device`: disks of the nodes.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use ashlar_api::client::Client;
 use ashlar_config::Bytes;
 use ashlar_control::api::{AddDeviceRequest, DeviceBackend, DeviceList, DeviceState, DeviceView};
 use clap::{Args, Subcommand};
 use uuid::Uuid;
 
 use super::bind::Bind;
-use super::error::CliError;
+use super::error::{CliError, Exit};
 use super::output::{bytes_or_dash, fields, or_dash, time_ago};
 use super::{Global, operation, output, volume};
 
@@ -21,10 +22,7 @@ pub(crate) enum DeviceCommand {
     #[command(visible_alias = "ls")]
     List,
     /// Show one device
-    Show {
-        /// The device: its path on the node, or its UUID
-        device: String,
-    },
+    Show(Selector),
     /// Drain a device to the other devices and close it, or remove a closed device from the list
     #[command(visible_alias = "rm")]
     Remove(Remove),
@@ -44,12 +42,24 @@ pub(crate) struct Add {
     /// Erase a disk that contains data. A device of this node is never erased; it is brought back online
     #[arg(long)]
     force: bool,
+    /// The node that has the disk; by default the node that --api names
+    #[arg(long)]
+    node: Option<String>,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Selector {
+    /// The device: its path on the node, or its UUID
+    device: String,
+    /// The node that has the device; by default a path refers to the node that --api names
+    #[arg(long)]
+    node: Option<String>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Remove {
-    /// The device: its path on the node, or its UUID
-    device: String,
+    #[command(flatten)]
+    device: Selector,
     /// Remove a failed or missing device, accepting the loss of data that has no other replica
     #[arg(long)]
     force: bool,
@@ -63,20 +73,29 @@ pub(crate) fn run(command: DeviceCommand, global: &Global) -> Result<(), CliErro
     match command {
         DeviceCommand::Add(add) => add.run(global),
         DeviceCommand::List => output::show(global.output, &client.devices()?, list_table),
-        DeviceCommand::Show { device } => {
-            output::show(global.output, &client.device(&device_key(&device)?)?, show_table)
-        }
+        DeviceCommand::Show(device) => output::show(global.output, &device.find(&client)?, show_table),
         DeviceCommand::Remove(remove) => remove.run(global),
         DeviceCommand::Bind(bind) => bind.bind(),
         DeviceCommand::Unbind(bind) => bind.unbind(),
     }
 }
 
-/// Converts a device argument for the API: a UUID is unchanged, and a path is made absolute.
-fn device_key(device: &str) -> Result<String, CliError> {
-    match device.parse::<Uuid>() {
-        Ok(_) => Ok(device.to_owned()),
-        Err(_) => volume::absolute_path(Path::new(device), "device"),
+impl Selector {
+    fn find(&self, client: &Client) -> Result<DeviceView, CliError> {
+        let key = match self.device.parse::<Uuid>() {
+            Ok(id) => id.to_string(),
+            Err(_) => volume::absolute_path(Path::new(&self.device), "device")?,
+        };
+        let Some(node) = &self.node else { return Ok(client.device(&key)?) };
+        let matches = |device: &DeviceView| {
+            device.node == *node && (device.path == key || device.id.to_string() == key)
+        };
+        // A drained device may still be listed under the path of its successor.
+        let found = client.devices()?.devices.into_iter().filter(matches);
+        found.min_by_key(|device| device.state == DeviceState::Removed).ok_or_else(|| {
+            let help = "run `ashlar device list` to see the existing devices";
+            CliError::new(Exit::NotFound, format_args!("node {node} has no device {key}"), help)
+        })
     }
 }
 
@@ -89,7 +108,12 @@ impl Add {
                 &format!("All data on {path} will be erased, unless it is a device of this node."),
             )?;
         }
-        let request = AddDeviceRequest { path, size_bytes: self.size.map(Bytes::get), force: self.force };
+        let request = AddDeviceRequest {
+            path,
+            size_bytes: self.size.map(Bytes::get),
+            force: self.force,
+            node: self.node,
+        };
         let device = global.client().add_device(&request)?;
         output::show(global.output, &device, |device| {
             format!("added {}: {}", device.path, Bytes::new(device.size_bytes).rounded())
@@ -103,7 +127,7 @@ const FORCED_REMOVAL: &str = "will be removed; data that has no other replica wi
 impl Remove {
     fn run(self, global: &Global) -> Result<(), CliError> {
         let client = global.client();
-        let device = client.device(&device_key(&self.device)?)?;
+        let device = self.device.find(&client)?;
         let path = &device.path;
         let effect = match device.state {
             DeviceState::Active if self.force && device.fault.is_some() => FORCED_REMOVAL,
@@ -164,9 +188,10 @@ fn list_table(list: &DeviceList) -> String {
             bytes_or_dash(device.space.free_bytes),
             backend(device.backend),
             state(device),
+            device.node.clone(),
         ]
     });
-    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE"];
+    let header = ["PATH", "SIZE", "USED", "RESERVED", "FREE", "BACKEND", "STATE", "NODE"];
     output::table(header, &[1, 2, 3, 4], rows.collect()) + &fallback_reasons(&list.devices)
 }
 
@@ -187,6 +212,7 @@ fn fallback_reasons(devices: &[DeviceView]) -> String {
 fn show_table(device: &DeviceView) -> String {
     fields(vec![
         ("Path", device.path.clone()),
+        ("Node", device.node.clone()),
         ("Size", format!("{} ({} bytes)", Bytes::new(device.size_bytes).rounded(), device.size_bytes)),
         ("Used", bytes_or_dash(device.space.used_bytes)),
         ("Reserved", bytes_or_dash(device.space.reserved_bytes)),

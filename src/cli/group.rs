@@ -67,16 +67,28 @@ fn list_table(list: &GroupList) -> String {
             group.health.as_str().to_owned(),
             bytes_or_dash(group.space.logical_bytes),
             bytes_or_dash(group.space.physical_bytes),
+            group.owner.clone(),
         ]
     });
-    let header =
-        ["NAME", "VOLUMES", "SIZE", "SNAPSHOTS", "COMPRESSION", "REPLICAS", "HEALTH", "LOGICAL", "PHYSICAL"];
+    let header = [
+        "NAME",
+        "VOLUMES",
+        "SIZE",
+        "SNAPSHOTS",
+        "COMPRESSION",
+        "REPLICAS",
+        "HEALTH",
+        "LOGICAL",
+        "PHYSICAL",
+        "OWNER",
+    ];
     output::table(header, &[1, 2, 3, 7, 8], rows.collect())
 }
 
 fn show_table(group: &GroupView) -> String {
     let mut rows = vec![
         ("Name", group.name.clone()),
+        ("Owner", group.owner.clone()),
         ("Volumes", or_dash(group.volumes.join("\n"))),
         ("Size", Bytes::new(group.size_bytes).rounded()),
         ("Snapshots", group.snapshots.to_string()),

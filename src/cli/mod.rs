@@ -2,6 +2,7 @@
 
 mod bind;
 mod chap;
+mod cluster;
 mod config;
 mod connect_help;
 mod debug;
@@ -9,11 +10,13 @@ mod device;
 mod error;
 mod group;
 mod host;
+mod node;
 mod operation;
 mod output;
 mod qos;
 mod shell;
 mod snapshot;
+mod startup;
 mod status;
 mod target;
 mod token;
@@ -95,6 +98,12 @@ enum Command {
     Status,
     /// Show live reactor and volume statistics
     Top(top::Top),
+    /// Create join tokens, and back up the control state
+    #[command(subcommand)]
+    Cluster(cluster::ClusterCommand),
+    /// Manage the nodes of the cluster
+    #[command(subcommand)]
+    Node(node::NodeCommand),
     /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -145,6 +154,8 @@ struct Serve {
     /// found.
     #[arg(long)]
     drop_newer: bool,
+    #[command(flatten)]
+    startup: startup::StartupArgs,
 }
 
 /// Runs the command line of this process.
@@ -168,11 +179,15 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
     match cli.command {
         Command::Serve(serve) => {
             let (embedded, drop_newer) = (serve.config.is_none(), serve.drop_newer);
-            return Ok(crate::serve::run(&serve.config()?, embedded, drop_newer));
+            let config = serve.config()?;
+            let startup = serve.startup.resolve(&config, global.yes)?;
+            return Ok(crate::serve::run(&config, startup, embedded, drop_newer));
         }
         Command::Status => return status::run(&global),
         Command::Top(top) => top::run(&top, &global),
         Command::Debug(command) => return debug::run(command, &global),
+        Command::Cluster(command) => cluster::run(command, &global),
+        Command::Node(command) => node::run(command, &global),
         Command::Volume(command) => volume::run(command, &global),
         Command::Group(command) => group::run(command, &global),
         Command::Snapshot(command) => snapshot::run(command, &global),
@@ -190,13 +205,13 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
 
 impl Serve {
     /// Returns the effective configuration.
-    fn config(self) -> Result<Config, CliError> {
-        let Some(file) = self.config else {
-            return Ok(Config::embedded(self.data.unwrap_or_else(|| DEFAULT_DATA_DIR.into())));
+    fn config(&self) -> Result<Config, CliError> {
+        let Some(file) = &self.config else {
+            return Ok(Config::embedded(self.data.clone().unwrap_or_else(|| DEFAULT_DATA_DIR.into())));
         };
-        let mut config = config::load(&file, "the node was not started")?;
-        if let Some(data) = self.data {
-            config.node.data = data;
+        let mut config = config::load(file, "the node was not started")?;
+        if let Some(data) = &self.data {
+            config.node.data.clone_from(data);
         }
         Ok(config)
     }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use ashlar_config::Bytes;
-use ashlar_control::api::{Phase, StatusView};
+use ashlar_control::api::{MemberState, Phase, StatusView};
 
 use super::error::CliError;
 use super::output::{age, count, fields, or_dash, scrub};
@@ -49,6 +49,12 @@ fn table(status: &StatusView) -> String {
             ),
         ),
     ];
+    if status.nodes.len() > 1 {
+        let up = status.nodes.iter().filter(|node| node.state == MemberState::Up).count();
+        let leader =
+            status.leader.as_ref().map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
+        rows.insert(1, ("Cluster", format!("{up} of {} nodes up, {leader}", status.nodes.len())));
+    }
     rows.extend(status.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     if !node.reduced_limits.is_empty() {
         rows.push(("Limits", node.reduced_limits.join("\n")));

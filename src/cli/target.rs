@@ -273,6 +273,7 @@ fn show_table(target: &TargetView) -> String {
         ("NQN", target.nqn.clone()),
         ("IQN", target.iqn.clone()),
         ("Serial", target.serial.clone()),
+        ("Node", or_dash(target.node.clone().unwrap_or_default())),
         ("NVMe/TCP", lines(addresses(&target.nvme_addresses))),
         ("iSCSI", lines(addresses(&target.iscsi_addresses))),
         ("Hosts", allowed_hosts(target)),

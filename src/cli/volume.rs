@@ -108,6 +108,10 @@ pub(crate) struct Create {
     /// default that of the existing group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
+    /// The node that stores and serves the volume; by default the owner of its group. A new group goes to the
+    /// node that --api names, or to another one if that node lacks the storage role or enough devices
+    #[arg(long)]
+    node: Option<String>,
     /// Logical block size in bytes: 512 or 4096; by default the image's own, or 512
     #[arg(long, value_name = "BYTES", value_parser = parse_block_size)]
     block_size: Option<u32>,
@@ -208,6 +212,7 @@ impl Create {
             lanes: self.lanes,
             limits: self.limits.limits(),
             force: self.force,
+            node: self.node,
         })
     }
 }
@@ -356,6 +361,7 @@ fn show_table(volume: &VolumeView) -> String {
     let mut rows = vec![
         ("Name", volume.name.clone()),
         ("Group", volume.group.clone()),
+        ("Node", volume.node.clone()),
         ("Size", format!("{} ({} bytes)", Bytes::new(volume.size_bytes).rounded(), volume.size_bytes)),
         ("Block size", Bytes::new(volume.block_size_bytes.into()).to_string()),
         ("Backing", backing(&volume.backing)),

@@ -20,13 +20,13 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_api::http::Keyring;
-use ashlar_config::Config;
+use ashlar_config::{Config, Role};
 use ashlar_control::service::{ControlMetrics, NodeConfig, Startup};
 use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Settings};
 use ashlar_runtime::Resources;
-use ashlar_state::{ApiError, ApiErrorKind, Name, State};
+use ashlar_state::{ApiError, ApiErrorKind, Name, NodeRole, State};
 use prometheus_client::registry::Registry;
 use uuid::Uuid;
 
@@ -43,7 +43,7 @@ const CONTROL_FILE: &str = "control.redb";
 const CHECKPOINT_BYTES_VARIABLE: &str = "ASHLAR_TEST_CHECKPOINT_BYTES";
 
 /// Runs a node until it receives a stop signal. See [`Settings`] for `embedded` and `drop_newer`.
-pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode {
+pub(crate) fn run(config: &Config, startup: Startup, embedded: bool, drop_newer: bool) -> ExitCode {
     let resources = Resources::acquire();
     let log = match log::start(&config.log) {
         Ok(log) => log,
@@ -58,7 +58,7 @@ pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode
     for warning in config.warnings() {
         tracing::warn!("{warning}");
     }
-    let code = match serve(config, &resources, &log, embedded, drop_newer) {
+    let code = match serve(config, startup, &resources, &log, embedded, drop_newer) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             let mut text = format!("error: cannot {}: {}\n", error.request, error.cause);
@@ -77,6 +77,7 @@ pub(crate) fn run(config: &Config, embedded: bool, drop_newer: bool) -> ExitCode
 
 fn serve(
     config: &Config,
+    startup: Startup,
     resources: &Resources,
     log: &log::Queue,
     embedded: bool,
@@ -97,9 +98,8 @@ fn serve(
     log.register(&mut registry);
     let control_metrics = ControlMetrics::register(&mut registry);
     let settings = settings(config, &machine, embedded, drop_newer);
-    let control_config = control_config(config, &name, api_address);
-    let setup =
-        ControlSetup { store, config: control_config, startup: Startup::Normal, metrics: control_metrics };
+    let control_config = control_config(config, &name, api_address)?;
+    let setup = ControlSetup { store, config: control_config, startup, metrics: control_metrics };
     let Some(node) = NodeHandle::spawn(&machine, settings, setup, &mut signals)? else { return Ok(()) };
     let metrics = NodeMetrics::new(registry, node.counters.clone());
     let keyring = Keyring::new(data, &node.control);
@@ -150,11 +150,27 @@ fn create_data_directory(data: &Path) -> Result<(), ApiError> {
 }
 
 /// Returns the part of `config` that the control plane needs.
-fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> NodeConfig {
-    let portals = config.iscsi.listen.clone();
-    // A port that the system chooses would change the control state at every startup.
-    let api_address = (config.api.listen.port() != 0).then_some(api_address);
-    NodeConfig { portals, api_address, ..NodeConfig::new(name.clone()) }
+fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Result<NodeConfig, ApiError> {
+    let role = |role: &Role| match role {
+        Role::Storage => NodeRole::Storage,
+        Role::Gateway => NodeRole::Gateway,
+        Role::Control => NodeRole::Control,
+    };
+    let label = |(key, value): (&String, &String)| match Name::parse(key) {
+        Ok(key) => Ok((key, value.clone())),
+        Err(error) => {
+            Err(ApiError::new(ApiErrorKind::Invalid, format!("use {key:?} as a label"), error.to_string()))
+        }
+    };
+    let mut node = NodeConfig {
+        portals: config.iscsi.listen.clone(),
+        roles: config.node.roles.as_ref().map(|roles| roles.iter().map(role).collect()),
+        labels: config.node.labels.iter().map(label).collect::<Result<_, _>>()?,
+        api_address: config.publishes_addresses().then_some(api_address),
+        ..NodeConfig::new(name.clone())
+    };
+    (node.member.listen, node.member.advertise) = (config.cluster.listen, config.cluster.advertise);
+    Ok(node)
 }
 
 /// Returns the node's settings: `config`, fitted to the budget of `machine`.

@@ -18,7 +18,8 @@ use serde_json::{Value, json};
 
 fn volume(name: &str, size: u64) -> Value {
     json!({
-        "id": "00000000-0000-0000-0000-000000000001", "name": name, "group": name, "size_bytes": size,
+        "id": "00000000-0000-0000-0000-000000000001", "name": name, "group": name, "node": "a",
+        "size_bytes": size,
         "block_size_bytes": 512, "backing": { "type": "image", "path": "/srv/disk.raw" }, "read_only": false,
         "created_ms": 0, "snapshots": 0, "attached": [{ "target": "vm", "nsid": 1 }],
         "space": { "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compression_saved_bytes": null,

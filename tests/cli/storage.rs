@@ -35,7 +35,7 @@ fn snapshot(name: &str) -> Value {
 
 fn device(state: &str) -> Value {
     json!({
-        "id": UUID, "path": "/dev/nvme1n1", "size_bytes": 1_u64 << 40, "state": state, "added_ms": 0,
+        "id": UUID, "node": "a", "path": "/dev/nvme1n1", "size_bytes": 1_u64 << 40, "state": state, "added_ms": 0,
         "space": { "used_bytes": 1_u64 << 39, "reserved_bytes": 1_u64 << 30, "free_bytes": null },
     })
 }
@@ -101,13 +101,13 @@ vm/boot  10 GiB   4096  log            -       -       -      -         -       
 #[test]
 fn groups_are_shown_and_changed() {
     let group = json!({
-        "name": "vm", "compression": "lz4", "volumes": ["vm/boot", "vm/data"],
+        "name": "vm", "owner": "a", "compression": "lz4", "volumes": ["vm/boot", "vm/data"],
         "size_bytes": 3_u64 << 30, "snapshots": 4, "health": "ok", "space": space(),
     });
     let (stdout, _, _) = run_with(&["group", "ls"], vec![(200, json!({ "groups": [group] }))], 0);
     let expected = "\
-NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICAL
-vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB
+NAME  VOLUMES   SIZE  SNAPSHOTS  COMPRESSION  REPLICAS  HEALTH  LOGICAL  PHYSICAL  OWNER
+vm          2  3 GiB          4  lz4          1         ok        3 GiB   2.5 GiB  a
 ";
     assert_eq!(stdout, expected);
     let mut degraded = group.clone();
@@ -210,9 +210,9 @@ fn devices_are_added_and_removed() {
     let list = json!({ "devices": [device("active"), device("failed")] });
     let (stdout, _, _) = run_with(&["device", "list"], vec![(200, list)], 0);
     let expected = "\
-PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active
-/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed
+PATH           SIZE     USED  RESERVED  FREE  BACKEND  STATE   NODE
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        active  a
+/dev/nvme1n1  1 TiB  512 GiB     1 GiB     -  -        failed  a
 ";
     assert_eq!(stdout, expected);
     let on = |path: &str, backend: &str, fallback_reason: Value| {

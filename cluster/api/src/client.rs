@@ -12,13 +12,14 @@ use crate::credentials::Credentials;
 use crate::timeout::client_timeout;
 use ashlar_control::api::{
     AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
-    CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateSnapshotRequest,
-    CreateTargetRequest, CreateVolumeRequest, DeviceList, DeviceView, DiffView, ErrorBody, GroupList,
-    GroupView, HostList, HostView, LoadView, OperationList, OperationView, ReopenVolumeRequest,
-    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView,
-    UpdateGroupRequest, UpdateHostRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+    CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
+    CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
+    DeviceList, DeviceView, DiffView, ErrorBody, GroupList, GroupView, HostList, HostView, JoinTokenView,
+    LoadView, MemberList, MemberView, OperationList, OperationView, ReopenVolumeRequest,
+    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
+    TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
+    UpdateVolumeRequest, VolumeList, VolumeView,
 };
-use ashlar_control::api::{CreateTokenRequest, CreatedTokenView, TokenList, TokenView};
 use ashlar_state::{ApiError, ApiErrorKind};
 
 /// Default listen address of a node's API.
@@ -114,6 +115,36 @@ impl Client {
     /// `GET /v1/openapi.json`
     pub fn openapi(&self) -> Reply<serde_json::Value> {
         self.get("/v1/openapi.json")
+    }
+
+    /// `GET /v1/nodes`
+    pub fn nodes(&self) -> Reply<MemberList> {
+        self.get("/v1/nodes")
+    }
+
+    /// `GET /v1/nodes/{name}`
+    pub fn node(&self, name: &str) -> Reply<MemberView> {
+        self.get(&format!("/v1/nodes/{}", segment(name)))
+    }
+
+    /// `PATCH /v1/nodes/{name}`: roles and labels.
+    pub fn update_node(&self, name: &str, request: &UpdateNodeRequest) -> Reply<MemberView> {
+        self.send(Method::PATCH, &format!("/v1/nodes/{}", segment(name)), request)
+    }
+
+    /// `DELETE /v1/nodes/{name}`; `force` also removes a node that has volumes or devices.
+    pub fn remove_node(&self, name: &str, force: bool) -> Reply<()> {
+        self.delete(&format!("/v1/nodes/{}?force={force}", segment(name)))
+    }
+
+    /// `POST /v1/cluster/join-tokens`
+    pub fn create_join_token(&self, request: &CreateJoinTokenRequest) -> Reply<JoinTokenView> {
+        self.send(Method::POST, "/v1/cluster/join-tokens", request)
+    }
+
+    /// `GET /v1/cluster/backup`: returns the control state, including its secrets.
+    pub fn backup(&self) -> Reply<Vec<u8>> {
+        self.request(Method::GET, "/v1/cluster/backup", Vec::new())
     }
 
     /// `GET /v1/volumes`

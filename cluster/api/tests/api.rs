@@ -26,6 +26,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         lanes: None,
         limits: QosLimits::default(),
         force: false,
+        node: None,
     }
 }
 

@@ -50,7 +50,7 @@ fn required_role(method: &str, path: &str) -> Option<Role> {
     let collection = path.split('/').nth(2).unwrap_or_default();
     match (method, collection) {
         _ if ["/healthz", "/readyz", "/metrics"].contains(&path) => None,
-        (_, "tokens") => Some(Role::Admin),
+        (_, "tokens" | "cluster") => Some(Role::Admin),
         ("GET", _) => Some(Role::Viewer),
         (
             _,

@@ -21,11 +21,12 @@ fn log(name: &str) -> CreateVolumeRequest {
         lanes: None,
         limits: QosLimits::default(),
         force: false,
+        node: None,
     }
 }
 
 fn device(path: &str) -> AddDeviceRequest {
-    AddDeviceRequest { path: path.into(), size_bytes: None, force: false }
+    AddDeviceRequest { path: path.into(), size_bytes: None, force: false, node: None }
 }
 
 #[track_caller]

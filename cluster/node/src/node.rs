@@ -1,5 +1,6 @@
 //! The assembly of a node, its startup and shutdown, and its side of the interface to the control plane.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,9 @@ use ashlar_control::service::{ControlHandle, DataPlane, Live, LocalBoxFuture, Sc
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, Spawn};
-use ashlar_state::{Action, ApiError, Backing, Event, Reason, State, Volume, VolumeId};
+use ashlar_state::{
+    Action, ApiError, Backing, Event, NodeChange, NodeProfile, Reason, State, Volume, VolumeId,
+};
 
 use crate::counters::Counters;
 use crate::disks::{self, Disks, Monitor};
@@ -125,6 +128,9 @@ impl<P: Platform> Node<P> {
         }
         // Recovery may have taken minutes, during which other nodes may have revoked a host's access.
         let addresses = self.exports.start(&self.control.state()).await?;
+        if self.settings.config.publishes_addresses() {
+            self.record_addresses().await;
+        }
         self.monitor.finish_startup().await;
         self.control.set_phase(Phase::Ready);
 
@@ -150,6 +156,23 @@ impl<P: Platform> Node<P> {
         let flush = |id| self.reactors.call(id, |reactor| async move { reactor.volumes().flush().await });
         join(self.reactors.ids().map(flush)).await;
         self.storage.stop().await;
+    }
+
+    /// Records the addresses for hosts, so that other nodes can report them while this one is down.
+    async fn record_addresses(&self) {
+        let (nvme, iscsi) = self.exports.announced_addresses(&BTreeSet::new());
+        let state = self.control.state();
+        let is_recorded =
+            |profile: &NodeProfile| profile.nvme_addresses == nvme && profile.iscsi_addresses == iscsi;
+        let Some(node) = state.node().filter(|node| !is_recorded(&node.profile)) else { return };
+        let change =
+            NodeChange { nvme_addresses: Some(nvme), iscsi_addresses: Some(iscsi), ..NodeChange::default() };
+        // A full disk must not prevent startup.
+        if let Err(error) =
+            self.control.for_startup().submit(Action::UpdateNode { node: node.node_id, change }).await
+        {
+            tracing::warn!("cannot record the node's listen addresses: {}", error.cause);
+        }
     }
 
     async fn open_volume(&self, state: &State, volume: &Volume) {
@@ -283,10 +306,13 @@ impl<P: Platform> Node<P> {
         };
         live.io = open.into_iter().map(|id| (id, VolumeCounts::default())).collect();
 
-        for target in state.targets().values() {
+        for target in state.local_targets() {
             let entry = live.targets.entry(target.name.clone()).or_default();
-            (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.addresses_of(target);
-            if entry.nvme_addresses.is_empty()
+            (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.announced_addresses(&target.listen);
+            // The addresses of an empty target may be those of the node that will get its volumes.
+            let is_bound_here = !target.namespaces.is_empty() || state.nodes().len() == 1;
+            if is_bound_here
+                && entry.nvme_addresses.is_empty()
                 && entry.iscsi_addresses.is_empty()
                 && !live.nvme_listen.is_empty()
             {
@@ -388,6 +414,7 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::GroupPolicyChanged { .. }
         | Event::LaneUpdated { .. }
         | Event::ReservationSaved { .. }
+        | Event::NodeChanged { .. }
         | Event::DiskLocated { .. } => false,
         _ => true,
     }

@@ -72,7 +72,13 @@ pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), CliError> 
         iscsi: reachable(&target.iscsi_addresses, node),
         hosts,
     };
-    output::show(global.output, &Help::new(&access), Help::text)
+    let mut help = Help::new(&access);
+    if target.namespaces.is_empty() && global.client().nodes().is_ok_and(|list| list.nodes.len() > 1) {
+        help.notes.push(
+            "the target moves to the node of its first volume, so repeat this command afterwards".to_owned(),
+        );
+    }
+    output::show(global.output, &help, Help::text)
 }
 
 fn is_wildcard(address: &SocketAddr) -> bool {
@@ -148,7 +154,7 @@ fn notes(access: &TargetAccess<'_>) -> Vec<String> {
     let name = &target.name;
     let mut notes = Vec::new();
     if addresses.is_empty() {
-        notes.push("the target is unreachable: this node listens on none of its addresses".to_owned());
+        notes.push("the target is unreachable: its node listens on none of its addresses".to_owned());
     }
     if addresses.iter().any(|address| is_wildcard(address)) {
         notes.push("replace the wildcard address below with an address of the node".to_owned());

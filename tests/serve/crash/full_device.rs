@@ -305,7 +305,9 @@ fn device_removal_compacts_to_free_space() {
     let node = fixture.start();
     wait_for_devices(&node, 1);
     let path = fixture.dir.path("disk1").to_str().unwrap().to_owned();
-    node.client.add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false }).unwrap();
+    node.client
+        .add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None })
+        .unwrap();
     let live_mib = DEVICE_BYTES / MIB * 3 / 8;
     let log = Backing::Log { thick: false };
     node.client.create_volume(&volume("db", log, Some(live_mib * MIB))).unwrap();
@@ -408,7 +410,12 @@ fn draining_device_cannot_be_added_again() {
     set_failing(&disk, false);
     let add = |path: &Path| {
         let path = path.to_str().unwrap().to_owned();
-        node.client.add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false })
+        node.client.add_device(&AddDeviceRequest {
+            path,
+            size_bytes: Some(DEVICE_BYTES),
+            force: false,
+            node: None,
+        })
     };
     add(&fixture.dir.path("disk1")).unwrap();
     let id = node

@@ -96,7 +96,9 @@ fn device_removal_under_load() {
     load.wait_for(300);
     let second = fixture.dir.path("disk1");
     let path = second.to_str().unwrap().to_owned();
-    node.client.add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false }).unwrap();
+    node.client
+        .add_device(&AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None })
+        .unwrap();
     let (expected, created) = fixture.snapshot(&node, "db@two");
     assert!(created);
     load.wait_for(600);
@@ -130,7 +132,7 @@ fn kill_during_device_add_loses_no_data() {
         let path = fixture.dir.path(&format!("more{round}")).to_str().unwrap().to_owned();
         let killer = Killer::after(&node, Duration::from_millis(fixture.random.within(0, ADDING_MS)));
         // The outcome is unknown: the device may or may not have been added.
-        let request = AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false };
+        let request = AddDeviceRequest { path, size_bytes: Some(DEVICE_BYTES), force: false, node: None };
         let _ = node.client.add_device(&request);
         killer.join();
         node.crash();

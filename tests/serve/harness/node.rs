@@ -71,7 +71,11 @@ impl NodeDir {
     pub fn command(&self) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ashlar"));
         command.arg("serve").arg("--config").arg(self.config());
-        command.env_remove("ASHLAR_LOG").env_remove("ASHLAR_API").stdin(Stdio::null());
+        command
+            .env_remove("ASHLAR_LOG")
+            .env_remove("ASHLAR_API")
+            .env_remove("ASHLAR_JOIN_TOKEN")
+            .stdin(Stdio::null());
         command
     }
 
@@ -309,6 +313,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         lanes: None,
         limits: QosLimits::default(),
         force: false,
+        node: None,
     }
 }
 

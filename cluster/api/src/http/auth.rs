@@ -46,6 +46,12 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("GET", "/metrics", Access::Local),
     ("GET", "/v1/status", VIEWER),
     ("GET", "/v1/load", VIEWER),
+    ("GET", "/v1/nodes", VIEWER),
+    ("GET", "/v1/nodes/{name}", VIEWER),
+    ("PATCH", "/v1/nodes/{name}", ADMIN),
+    ("DELETE", "/v1/nodes/{name}", ADMIN),
+    ("POST", "/v1/cluster/join-tokens", ADMIN),
+    ("GET", "/v1/cluster/backup", ADMIN),
     ("GET", "/v1/volumes", VIEWER),
     ("POST", "/v1/volumes", OPERATOR),
     ("GET", "/v1/volumes/{name}", VIEWER),
@@ -131,12 +137,14 @@ impl RequestBody for api::ChapRequest {}
 impl RequestBody for api::CheckRequest {}
 impl RequestBody for api::CloneVolumeRequest {}
 impl RequestBody for api::CreateHostRequest {}
+impl RequestBody for api::CreateJoinTokenRequest {}
 impl RequestBody for api::CreateSnapshotRequest {}
 impl RequestBody for api::CreateTargetRequest {}
 impl RequestBody for api::CreateTokenRequest {}
 impl RequestBody for api::RestoreSnapshotRequest {}
 impl RequestBody for api::UpdateGroupRequest {}
 impl RequestBody for api::UpdateHostRequest {}
+impl RequestBody for api::UpdateNodeRequest {}
 impl RequestBody for api::UpdateTargetRequest {}
 impl RequestBody for api::UpdateVolumeRequest {}
 

@@ -9,6 +9,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
+use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use super::report;
@@ -26,7 +27,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(show_operation, stop_operation))
 }
 
-/// Looks up a device by UUID or path.
+/// Looks up a device by UUID, or by its path on this node.
 fn find<'a>(state: &'a ashlar_state::State, text: &str, what: &str) -> Result<&'a Device, ApiError> {
     let found = match Uuid::parse_str(text) {
         Ok(id) => state.find_device(id).map_err(|reason| reason.into_error(what))?,
@@ -47,7 +48,7 @@ async fn list(State(control): State<ControlHandle>) -> Json<DeviceList> {
     let state = control.state();
     let live = report(&control, &state, Scope::NONE).await;
     let mut devices: Vec<_> = state.devices().values().map(|d| device_view(&state, &live, d)).collect();
-    devices.sort_by(|a, b| (&a.path, a.id).cmp(&(&b.path, b.id)));
+    devices.sort_by(|a, b| (&a.node, &a.path, a.id).cmp(&(&b.node, &b.path, b.id)));
     Json(DeviceList { devices })
 }
 
@@ -81,8 +82,9 @@ async fn add(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<AddDeviceRequest>,
 ) -> Result<(StatusCode, Json<DeviceView>), HttpError> {
-    let AddDeviceRequest { path, size_bytes, force } = request;
-    let (id, state) = control.add_device(path, size_bytes, force).await?;
+    let AddDeviceRequest { path, size_bytes, force, node } = request;
+    let node = named_node(&control, node.as_deref(), &format!("add device {path}"))?;
+    let (id, state) = control.add_device_on(node, path, size_bytes, force).await?;
     let live = report(&control, &state, Scope::NONE).await;
     let device = state.devices().get(&id).expect("the command's resulting state contains the device");
     Ok((StatusCode::CREATED, Json(device_view(&state, &live, device))))

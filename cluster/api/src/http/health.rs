@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use super::report;
+use super::{cluster, report};
 use ashlar_control::api::{Health, LoadView, Phase, StatusView};
 use ashlar_control::metrics::CONTENT_TYPE;
 use ashlar_control::service::{ControlHandle, Live, Scope, load_view, status_view};
@@ -89,13 +89,13 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(metrics))
 }
 
-/// Get the node's health summary
+/// Get the cluster's health summary
 #[utoipa::path(get, path = "/v1/status", tag = "status", responses((status = 200, body = StatusView)))]
 async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
     let state = control.state();
-    let live = report(&control, &state, Scope::All).await;
-    let mut view = status_view(&state, &live, control.phase());
+    let (live, cluster) = tokio::join!(report(&control, &state, Scope::All), cluster::status(&control));
+    let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
     let cause = match barrier {
         Ok(Ok(())) => return Json(view),
         Ok(Err(reason)) => reason.cause,

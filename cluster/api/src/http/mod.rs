@@ -21,6 +21,7 @@
 
 mod auth;
 mod checks;
+mod cluster;
 mod devices;
 mod error;
 mod extract;
@@ -71,6 +72,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
     ),
     tags(
         (name = "status", description = "Health, load and metrics of the node"),
+        (name = "cluster", description = "Nodes, join tokens and backups of the control state"),
         (name = "volumes", description = "Virtual disks"),
         (name = "groups", description = "Volume groups: the unit of snapshots and storage policy"),
         (name = "snapshots", description = "Crash-consistent snapshots of volume groups, and clones"),
@@ -87,6 +89,7 @@ struct Document;
 fn routes() -> OpenApiRouter<ControlHandle> {
     let mut routes = OpenApiRouter::with_openapi(Document::openapi())
         .merge(health::routes())
+        .merge(cluster::routes())
         .merge(volumes::routes())
         .merge(groups::routes())
         .merge(snapshots::routes())

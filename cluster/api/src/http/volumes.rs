@@ -7,6 +7,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
+use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::{parse, report};
@@ -86,6 +87,7 @@ async fn create(
     ApiJson(request): ApiJson<CreateVolumeRequest>,
 ) -> Result<(StatusCode, Json<VolumeView>), HttpError> {
     let what = format!("create volume {}", request.name);
+    let node = named_node(&control, request.node.as_deref(), &what)?;
     let size_bytes = match request.backing {
         // An image keeps its actual size, without rounding.
         Backing::Image { .. } => request.size_bytes,
@@ -107,7 +109,7 @@ async fn create(
         identity: ashlar_state::DiskIdentity::default(),
     };
     let id = new.id;
-    let applied = control.submit(Action::CreateVolume(new)).await?;
+    let applied = control.submit_on(Action::CreateVolume(new), node).await?;
     Ok((StatusCode::CREATED, report_rounding(view(&control, &applied, id).await?, request.size_bytes)))
 }
 

@@ -4,6 +4,7 @@
 //! Sizes are in bytes and times in milliseconds since 1970 UTC. Field names end in the unit.
 
 mod check;
+mod cluster;
 mod load;
 mod requests;
 mod scrub;
@@ -12,6 +13,9 @@ mod tokens;
 mod views;
 
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
+pub use cluster::{
+    CreateJoinTokenRequest, JoinTokenView, MemberList, MemberState, MemberView, UpdateNodeRequest,
+};
 pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
 pub use requests::{
     AllowHostRequest, AnaStateRequest, AttachVolumeRequest, ChapRequest, CreateHostRequest,
@@ -33,5 +37,5 @@ pub use views::{
 };
 
 pub use ashlar_state::{
-    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, QosChange, QosLimits, Role,
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, NodeRole, QosChange, QosLimits, Role,
 };

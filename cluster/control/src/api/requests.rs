@@ -45,6 +45,11 @@ pub struct CreateVolumeRequest {
     /// another Ashlar node.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub force: bool,
+    /// Name of the node that stores and serves the volume. By default the owner of the existing group, otherwise
+    /// the responding node. If that node lacks the storage role or enough devices, the least provisioned node
+    /// that has them is used, except for an image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 fn thin() -> Backing {

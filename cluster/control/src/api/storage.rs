@@ -83,13 +83,19 @@ pub struct AddDeviceRequest {
     /// Whether existing data on the disk may be overwritten.
     #[serde(default)]
     pub force: bool,
+    /// Name of the node that has the disk; by default the responding node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
-/// A disk of the node.
+/// A disk of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviceView {
     /// UUID; also stored on the disk itself.
     pub id: Uuid,
+    /// Name of its node.
+    #[serde(default)]
+    pub node: String,
     /// Absolute path on the node.
     pub path: String,
     /// Size in bytes.
@@ -115,7 +121,7 @@ pub struct DeviceView {
     pub operation: Option<u64>,
 }
 
-/// All devices, in the order of their paths.
+/// All devices, in the order of their nodes and paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeviceList {
     /// The devices.
@@ -140,6 +146,9 @@ fn one() -> u8 {
 pub struct GroupView {
     /// Name.
     pub name: String,
+    /// Name of the node that stores and serves it.
+    #[serde(default)]
+    pub owner: String,
     /// How blocks are compressed.
     pub compression: Compression,
     /// Number of replicas, each on a different device.

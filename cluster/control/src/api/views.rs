@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::{DeviceBackend, ScrubView, SpaceView};
+use super::{DeviceBackend, MemberView, ScrubView, SpaceView};
 use ashlar_state::{AnaState, ApiError, Backing, QosLimits};
 
 /// Lifecycle phase of a node.
@@ -56,12 +56,19 @@ impl Health {
     }
 }
 
-/// Health summary of a node.
+/// Health summary of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StatusView {
     /// The responding node.
     pub node: NodeView,
-    /// Health of the worst group; at best `degraded` while a device is missing or has failed.
+    /// Name of the node that leads the control plane; null if none is known.
+    #[serde(default)]
+    pub leader: Option<String>,
+    /// All nodes, in the order of their names.
+    #[serde(default)]
+    pub nodes: Vec<MemberView>,
+    /// Health of the worst group. At best `degraded` while a device is unusable or a node does not answer, and
+    /// `unavailable` without a quorum.
     pub health: Health,
     /// Object counts.
     pub counts: CountsView,
@@ -157,6 +164,9 @@ pub struct VolumeView {
     pub name: String,
     /// The volume group it belongs to.
     pub group: String,
+    /// Name of the node that stores and serves it.
+    #[serde(default)]
+    pub node: String,
     /// Size in bytes.
     pub size_bytes: u64,
     /// The size that was requested, in bytes. Only in the reply to a create or resize request whose size was
@@ -270,10 +280,13 @@ pub struct TargetView {
     /// Configured listen addresses; empty means every address the node listens on.
     #[schema(value_type = Vec<String>)]
     pub listen: Vec<SocketAddr>,
-    /// Effective NVMe/TCP addresses on this node.
+    /// Name of the node that serves its volumes; null if it has none.
+    #[serde(default)]
+    pub node: Option<String>,
+    /// Effective NVMe/TCP addresses on that node, or on the responding node if it has no volumes.
     #[schema(value_type = Vec<String>)]
     pub nvme_addresses: Vec<SocketAddr>,
-    /// Effective iSCSI addresses on this node.
+    /// Effective iSCSI addresses on the same node.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub iscsi_addresses: Vec<SocketAddr>,

@@ -23,7 +23,7 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
             _ => Err(unexpected_response()),
         }) {
             Ok(mut live) => {
-                hide_unused_addresses(state, node, &mut live);
+                select_addresses(state, node, &mut live);
                 if node == local { total = live } else { add(&mut total, state, node, live) }
             }
             Err(reason) => total.set_unknown(node, reason.cause),
@@ -38,18 +38,28 @@ fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
             let volumes = volumes.iter().filter_map(|id| Some(state.owner_of(state.volumes().get(id)?)));
             volumes.chain(groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.1.owner))).collect()
         }
-        _ => state.nodes().keys().copied().collect(),
+        _ => {
+            let has_storage =
+                |node| state.usage_of(node).volumes > 0 || state.devices_of(node).any(|it| it.is_open());
+            let nodes = state.nodes().values().filter(|node| !node.removed || has_storage(node.node_id));
+            nodes.map(|node| node.node_id).collect()
+        }
     }
 }
 
-/// Removes the addresses of `node` from the targets whose volumes are all served by other nodes.
-fn hide_unused_addresses(state: &State, node: NodeId, live: &mut Live) {
+/// Leaves each target with the addresses of one node: the owner of its volumes, or else the local node. Hosts
+/// must not connect to one target through two nodes.
+fn select_addresses(state: &State, node: NodeId, live: &mut Live) {
+    // A client can resolve only the wildcard addresses of the node that it is connected to.
+    let remote = state.nodes().get(&node).filter(|_| node != state.local_node());
     for (name, report) in &mut live.targets {
-        let Some(target) = state.targets().get(name) else { continue };
-        let mut owners = target.namespaces.values().map(|id| state.owner_of(&state.volumes()[id]));
-        if !target.namespaces.is_empty() && !owners.any(|owner| owner == node) {
-            report.nvme_addresses.clear();
-            report.iscsi_addresses.clear();
+        let owner = state.targets().get(name).and_then(|target| state.node_of_target(target));
+        for addresses in [&mut report.nvme_addresses, &mut report.iscsi_addresses] {
+            if owner.unwrap_or(state.local_node()) != node {
+                addresses.clear();
+            } else if let Some(remote) = remote {
+                addresses.iter_mut().for_each(|address| *address = remote.profile.resolve(*address));
+            }
         }
     }
 }

@@ -96,7 +96,9 @@ pub(super) async fn start_member<E: Env>(
         StartError::Storage(error) => store::to_api_error(&error, request).impact(store::NOT_MODIFIED),
         StartError::Listen(..) => {
             ApiError::new(ApiErrorKind::InUse, "listen for other nodes", error.to_string())
+                .hint("check [cluster] listen; `ss -ltnp` shows the ports that are in use")
         }
+        StartError::Join(cause) => ApiError::new(ApiErrorKind::Failed, request, cause.to_string()),
         StartError::Invalid(_) => ApiError::new(ApiErrorKind::Invalid, request, error.to_string()),
         _ => ApiError::new(ApiErrorKind::Failed, request, error.to_string()),
     })

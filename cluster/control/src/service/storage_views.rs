@@ -12,6 +12,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
     let selected = live.storage.backends.get(&device.id);
     DeviceView {
         id: device.id,
+        node: state.node_name(device.node),
         path: device.path.clone(),
         size_bytes: device.size_bytes,
         state: device.state,
@@ -29,6 +30,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
     let volumes: Vec<_> = state.volumes_of(name).collect();
     GroupView {
         name: name.to_string(),
+        owner: state.node_name(group.owner),
         compression: group.policy.compression,
         replicas: group.policy.replicas,
         lanes: group.policy.lanes,

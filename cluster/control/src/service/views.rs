@@ -1,13 +1,15 @@
 //! API views, built from the control state and the data plane's report.
 
+use core::net::SocketAddr;
+
 use super::health::{group_warnings, node_health};
-use super::{Live, LiveTarget};
+use super::{ClusterStatus, Live, LiveTarget};
 use crate::api::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView, LoadView,
-    NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView, VolumeLoadView,
-    VolumeView,
+    MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
+    VolumeLoadView, VolumeView,
 };
-use ashlar_state::{DeviceState, Host, State, Target, Volume};
+use ashlar_state::{DeviceState, Host, Node, NodeProfile, State, Target, Volume};
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -18,6 +20,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         id: volume.id.0,
         name: volume.name.to_string(),
         group: volume.group().to_string(),
+        node: state.node_name(group.owner),
         size_bytes: volume.size_bytes,
         rounded_up_from_bytes: None,
         block_size_bytes: volume.block_size_bytes,
@@ -63,6 +66,11 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
             group: group.to_string(),
         });
     }
+    let node = state.node_of_target(target);
+    let [nvme_addresses, iscsi_addresses] = match node.filter(|node| live.unknown.contains_key(node)) {
+        Some(node) => recorded_addresses(&state.nodes()[&node].profile, target),
+        None => [here.nvme_addresses.clone(), here.iscsi_addresses.clone()],
+    };
     TargetView {
         id: target.id,
         name: target.name.to_string(),
@@ -73,14 +81,23 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         any_host: live.open_to_all || target.access.any_host,
         hosts: target.access.hosts.iter().map(ToString::to_string).collect(),
         listen: target.listen.iter().copied().collect(),
-        nvme_addresses: here.nvme_addresses.clone(),
-        iscsi_addresses: here.iscsi_addresses.clone(),
+        node: node.map(|node| state.node_name(node)),
+        nvme_addresses,
+        iscsi_addresses,
         groups: groups.into_values().collect(),
         created_ms: target.created_ms,
         connections: here.connections,
         controllers: here.controllers.iter().map(|controller| controller_view(state, controller)).collect(),
         sessions: here.sessions.iter().map(|session| session_view(state, session)).collect(),
     }
+}
+
+/// Returns the NVMe/TCP and iSCSI addresses of `target` according to the record of its node.
+fn recorded_addresses(node: &NodeProfile, target: &Target) -> [Vec<SocketAddr>; 2] {
+    [&node.nvme_addresses, &node.iscsi_addresses].map(|addresses| {
+        let resolved = addresses.iter().map(|address| node.resolve(*address));
+        resolved.filter(|address| target.listen.is_empty() || target.listen.contains(address)).collect()
+    })
 }
 
 fn controller_view(state: &State, controller: &super::LiveController) -> ControllerView {
@@ -158,8 +175,48 @@ pub fn load_view(state: &State, live: &Live) -> LoadView {
     LoadView { uptime_ms: live.uptime_ms, reactors: live.loads.clone(), volumes: served.collect() }
 }
 
-/// Returns the view of the node as a whole.
-pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
+/// Returns the view of one node of the cluster. `cluster` is `None` if the control task did not answer.
+pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) -> MemberView {
+    let (id, profile) = (node.node_id, &node.profile);
+    let member = cluster.and_then(|cluster| cluster.members.get(&id));
+    let resolve =
+        |addresses: &[SocketAddr]| addresses.iter().map(|address| profile.resolve(*address)).collect();
+    let devices = || state.devices_of(id).filter(|device| device.is_open());
+    MemberView {
+        id: node.id,
+        name: node.name.to_string(),
+        state: match member {
+            _ if node.removed => MemberState::Removed,
+            None => MemberState::Unknown,
+            Some(member) if member.unreachable.is_some() => MemberState::Unreachable,
+            Some(_) => MemberState::Up,
+        },
+        fault: member.and_then(|member| member.unreachable.clone()),
+        voter: member.is_some_and(|member| member.is_voter),
+        leader: cluster.is_some_and(|cluster| cluster.leader == Some(id)),
+        roles: profile.roles.clone(),
+        labels: profile.labels.iter().map(|(key, value)| (key.to_string(), value.clone())).collect(),
+        version: profile.version.clone(),
+        peer_address: profile.peer_address,
+        api_address: profile.api_address.map(|address| profile.resolve(address)),
+        nvme_addresses: resolve(&profile.nvme_addresses),
+        iscsi_addresses: resolve(&profile.iscsi_addresses),
+        devices: devices().count() as u64,
+        device_bytes: devices().fold(0, |sum, device| device.size_bytes.saturating_add(sum)),
+        volumes: state.usage_of(id).volumes as u64,
+        created_ms: node.created_ms,
+    }
+}
+
+/// Returns the views of all nodes, in the order of their names.
+pub fn member_views(state: &State, cluster: Option<&ClusterStatus>) -> Vec<MemberView> {
+    let mut nodes: Vec<_> = state.nodes().values().map(|node| member_view(state, cluster, node)).collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    nodes
+}
+
+/// Returns the health summary of the cluster. `cluster` is `None` if the control task did not answer.
+pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, phase: Phase) -> StatusView {
     let (id, name, created_ms) = match state.node() {
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
         None => (uuid::Uuid::nil(), String::new(), 0),
@@ -180,6 +237,8 @@ pub fn status_view(state: &State, live: &Live, phase: Phase) -> StatusView {
             changes: state.applied(),
             state_hash: state.hash().to_string(),
         },
+        leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.node_name(leader)),
+        nodes: member_views(state, cluster),
         health: node_health(state, live),
         counts: CountsView {
             volumes: state.volumes().len() as u64,
@@ -221,7 +280,12 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
         if let Some(fault) = fault
             && device.is_open()
         {
-            warnings.push(format!("device {} cannot be used: {fault}", device.path));
+            let node = if state.nodes().len() > 1 {
+                format!("node {}: ", state.node_name(device.node))
+            } else {
+                String::new()
+            };
+            warnings.push(format!("{node}device {} cannot be used: {fault}", device.path));
         }
     }
     if let Some(percent) = live.storage.low_space_percent {

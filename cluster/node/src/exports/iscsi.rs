@@ -23,7 +23,7 @@ pub(super) fn targets(
     portals: &[Portal],
 ) -> Targets {
     let known = Arc::new(hosts_with_chap(state));
-    let targets = state.targets().values().map(|target| {
+    let targets = state.local_targets().map(|target| {
         let access = match open_to_all || target.access.any_host {
             true => Access::AnyHost(Arc::clone(&known)),
             false => Access::Hosts(listed(state, target)),

@@ -15,7 +15,7 @@ use ashlar_env::Clock;
 use ashlar_env::units::VolumeId;
 use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::view::{Port, addresses_on};
-use ashlar_state::{AnaState, State, Target};
+use ashlar_state::{AnaState, State};
 use ashlar_volume::qos::Limits;
 
 pub(crate) use self::iscsi::port_group_change;
@@ -141,7 +141,7 @@ impl<P: Platform> Exports<P> {
     pub async fn update_targets(&self, state: &State) {
         let mut offline = self.storage.offline_groups();
         offline.extend(self.volumes.offline_groups(state));
-        let attached = state.targets().values().flat_map(|target| target.namespaces.values());
+        let attached = state.local_targets().flat_map(|target| target.namespaces.values());
         let open: BTreeMap<_, _> =
             attached.filter_map(|id| Some((VolumeId(id.0), self.volumes.info(*id)?))).collect();
         let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
@@ -169,12 +169,13 @@ impl<P: Platform> Exports<P> {
         (ports.iter().map(|port| port.listen).collect(), portals.iter().map(|portal| portal.listen).collect())
     }
 
-    /// Returns the NVMe/TCP and the iSCSI addresses that discovery announces for `target`.
-    pub fn addresses_of(&self, target: &Target) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
+    /// Returns the NVMe/TCP and the iSCSI addresses that discovery announces for a target that is restricted
+    /// to `listen`, or unrestricted if that is empty.
+    pub fn announced_addresses(&self, listen: &BTreeSet<SocketAddr>) -> (Vec<SocketAddr>, Vec<SocketAddr>) {
         let (ports, portals) = (self.ports.borrow(), self.portals.borrow());
         (
-            announced(&target.listen, ports.iter().map(|port| (port.listen, port.advertise))),
-            announced(&target.listen, portals.iter().map(|portal| (portal.listen, portal.advertise))),
+            announced(listen, ports.iter().map(|port| (port.listen, port.advertise))),
+            announced(listen, portals.iter().map(|portal| (portal.listen, portal.advertise))),
         )
     }
 

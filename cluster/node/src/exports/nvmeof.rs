@@ -24,7 +24,7 @@ pub(super) fn targets(
     ports: &[Port],
     referrals: &[SocketAddr],
 ) -> Targets {
-    let subsystems = state.targets().values().map(|target| {
+    let subsystems = state.local_targets().map(|target| {
         let namespaces = target.namespaces.iter().filter_map(|(&nsid, id)| {
             let volume = *volumes.get(&VolumeId(id.0))?;
             let group = state.volumes().get(id)?.group();

@@ -49,7 +49,7 @@ fn any_node_accepts_commands_and_reports_for_all() {
 
         let live = control.live(&state, Scope::volume(volume.id)).await;
         assert_eq!(volume_view(&state, &live, volume).io.unwrap().reads, 3);
-        let status = status_view(&state, &control.live(&state, Scope::All).await, Phase::Ready);
+        let status = status_view(&state, &control.live(&state, Scope::All).await, None, Phase::Ready);
         assert_eq!((status.health, status.counts.connections, status.counts.devices), (Health::Ok, 3, 3));
 
         // This report takes several pages.
@@ -84,7 +84,7 @@ fn isolated_node_fails_requests_and_is_reported_as_unreachable() {
             group_view(&state, &live, &name("db"), &state.groups()[&name("db")]).health,
             Health::Unavailable
         );
-        let status = status_view(&state, &live, Phase::Ready);
+        let status = status_view(&state, &live, None, Phase::Ready);
         assert_eq!((status.health, status.capacity.used_bytes), (Health::Unavailable, None));
 
         // The isolated node misses a deletion, and so many commands that it needs a snapshot.

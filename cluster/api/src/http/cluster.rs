@@ -1,0 +1,162 @@
+//! `/v1/nodes`, `/v1/cluster`
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{StatusCode, header};
+use axum::response::IntoResponse;
+use serde::Deserialize;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::error::HttpError;
+use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::{REPORT_TIMEOUT, parse};
+use ashlar_control::api::{
+    CreateJoinTokenRequest, ErrorBody, JoinTokenView, MemberList, MemberView, UpdateNodeRequest,
+};
+use ashlar_control::service::{ClusterStatus, ControlHandle, member_view, member_views};
+use ashlar_state::{Action, ApiError, ApiErrorKind, Name, Node, NodeChange, NodeId};
+
+/// Default lifetime of a join token.
+const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
+/// Permitted lifetimes of a join token.
+const JOIN_TOKEN_LIFETIMES: RangeInclusive<Duration> =
+    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+
+pub fn routes() -> OpenApiRouter<ControlHandle> {
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(show, update, remove))
+        .routes(routes!(create_join_token))
+        .routes(routes!(backup))
+}
+
+/// Returns the state of consensus, or `None` if the control task hangs or has stopped.
+pub(super) async fn status(control: &ControlHandle) -> Option<ClusterStatus> {
+    tokio::time::timeout(REPORT_TIMEOUT, control.cluster_status()).await.ok()?.ok()
+}
+
+fn find<'a>(state: &'a ashlar_state::State, name: &str, what: &str) -> Result<&'a Node, ApiError> {
+    state.find_node(&parse(Name::parse(name), what)?).map_err(|reason| reason.into_error(what))
+}
+
+/// Returns the id of the node that the request `what` names, if it names one.
+pub(super) fn named_node(
+    control: &ControlHandle,
+    name: Option<&str>,
+    what: &str,
+) -> Result<Option<NodeId>, ApiError> {
+    name.map(|name| Ok(find(&control.state(), name, what)?.node_id)).transpose()
+}
+
+/// List nodes
+#[utoipa::path(
+    get, path = "/v1/nodes", operation_id = "list_nodes",
+    tag = "cluster", responses((status = 200, body = MemberList))
+)]
+async fn list(State(control): State<ControlHandle>) -> Json<MemberList> {
+    let cluster = status(&control).await;
+    Json(MemberList { nodes: member_views(&control.state(), cluster.as_ref()) })
+}
+
+/// Get a node
+#[utoipa::path(
+    get, path = "/v1/nodes/{name}", operation_id = "show_node",
+    tag = "cluster",
+    params(("name" = String, Path, description = "Name of the node")),
+    responses((status = 200, body = MemberView), (status = 404, body = ErrorBody))
+)]
+async fn show(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<MemberView>, HttpError> {
+    let state = control.state();
+    let node = find(&state, &name, &format!("show node {name}"))?;
+    Ok(Json(member_view(&state, status(&control).await.as_ref(), node)))
+}
+
+/// Change the roles or labels of a node
+#[utoipa::path(
+    patch, path = "/v1/nodes/{name}", operation_id = "update_node",
+    tag = "cluster", request_body = UpdateNodeRequest,
+    params(("name" = String, Path, description = "Name of the node")),
+    responses(
+        (status = 200, body = MemberView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn update(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(UpdateNodeRequest { roles, labels }): ApiJson<UpdateNodeRequest>,
+) -> Result<Json<MemberView>, HttpError> {
+    let what = format!("change node {name}");
+    let node = find(&control.state(), &name, &what)?.node_id;
+    let labels = labels.into_iter().map(|(key, value)| Ok((parse(Name::parse(&key), &what)?, value)));
+    let change =
+        NodeChange { roles, labels: labels.collect::<Result<_, ApiError>>()?, ..NodeChange::default() };
+    let state = control.submit(Action::UpdateNode { node, change }).await?.state;
+    let node = state.nodes().get(&node).expect("the command's resulting state contains the node");
+    Ok(Json(member_view(&state, status(&control).await.as_ref(), node)))
+}
+
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[serde(deny_unknown_fields)]
+struct RemoveParams {
+    /// Whether to remove a node that has volumes or devices. They stay listed, and are unavailable.
+    #[serde(default)]
+    force: bool,
+}
+
+/// Remove another node from the cluster for good
+#[utoipa::path(
+    delete, path = "/v1/nodes/{name}", operation_id = "remove_node",
+    tag = "cluster",
+    params(("name" = String, Path, description = "Name of the node"), RemoveParams),
+    responses((status = 204), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn remove(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiQuery(params): ApiQuery<RemoveParams>,
+) -> Result<StatusCode, HttpError> {
+    let node = find(&control.state(), &name, &format!("remove node {name}"))?.node_id;
+    control.remove_node(node, params.force).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Create a token with which one node can join the cluster
+///
+/// Only this response contains the token. A node that joins receives all secrets of the cluster.
+#[utoipa::path(
+    post, path = "/v1/cluster/join-tokens", tag = "cluster", request_body = CreateJoinTokenRequest,
+    responses((status = 201, body = JoinTokenView), (status = 400, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn create_join_token(
+    State(control): State<ControlHandle>,
+    ApiJson(request): ApiJson<CreateJoinTokenRequest>,
+) -> Result<(StatusCode, Json<JoinTokenView>), HttpError> {
+    let valid_for = request.valid_for_ms.map_or(JOIN_TOKEN_LIFETIME, Duration::from_millis);
+    if !JOIN_TOKEN_LIFETIMES.contains(&valid_for) {
+        let cause = "its lifetime must be from 1 s to 7 days";
+        return Err(ApiError::new(ApiErrorKind::Invalid, "create a join token", cause).into());
+    }
+    let (token, expires_at_ms) = control.create_join_token(valid_for).await?;
+    Ok((StatusCode::CREATED, Json(JoinTokenView { token: token.to_string(), expires_at_ms })))
+}
+
+/// Download a backup of the control state
+///
+/// The backup contains the cluster's private key and the CHAP secrets, but no data of volumes.
+#[utoipa::path(
+    get, path = "/v1/cluster/backup", operation_id = "back_up_cluster", tag = "cluster",
+    responses((status = 200, content_type = "application/octet-stream"), (status = 503, body = ErrorBody))
+)]
+async fn backup(State(control): State<ControlHandle>) -> Result<impl IntoResponse, HttpError> {
+    let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
+    Ok((headers, control.backup().await?))
+}

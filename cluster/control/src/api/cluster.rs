@@ -1,0 +1,124 @@
+//! Request and response bodies for nodes and the cluster.
+
+use core::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use uuid::Uuid;
+
+use ashlar_state::NodeRole;
+
+/// The state of a node, as the responding node sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MemberState {
+    /// It answers probes.
+    Up,
+    /// It does not answer probes.
+    Unreachable,
+    /// It has left the cluster, and is listed because it had devices or volumes.
+    Removed,
+    /// The responding node could not determine the state.
+    Unknown,
+}
+
+impl MemberState {
+    /// Returns the name used on the command line and in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Unreachable => "unreachable",
+            Self::Removed => "removed",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// A node of the cluster. A wildcard in a listen address is replaced by the node's peer address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MemberView {
+    /// UUID.
+    pub id: Uuid,
+    /// Name.
+    pub name: String,
+    /// Whether it is reachable.
+    pub state: MemberState,
+    /// Why it is unreachable; absent otherwise.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<String>,
+    /// Whether it votes on changes to the control state.
+    pub voter: bool,
+    /// Whether it leads the control plane.
+    pub leader: bool,
+    /// Roles.
+    pub roles: BTreeSet<NodeRole>,
+    /// Labels.
+    pub labels: BTreeMap<String, String>,
+    /// Software version at its last startup.
+    pub version: String,
+    /// The address at which other nodes reach it; null if it does not listen for them.
+    #[schema(value_type = Option<String>)]
+    pub peer_address: Option<SocketAddr>,
+    /// The address of its API; null if unknown.
+    #[schema(value_type = Option<String>)]
+    pub api_address: Option<SocketAddr>,
+    /// The addresses at which hosts reach it over NVMe/TCP.
+    #[schema(value_type = Vec<String>)]
+    pub nvme_addresses: Vec<SocketAddr>,
+    /// The addresses at which hosts reach it over iSCSI.
+    #[schema(value_type = Vec<String>)]
+    pub iscsi_addresses: Vec<SocketAddr>,
+    /// Number of its devices.
+    pub devices: u64,
+    /// Total size of its devices, in bytes.
+    pub device_bytes: u64,
+    /// Number of its volumes.
+    pub volumes: u64,
+    /// When it founded or joined the cluster, in milliseconds since 1970 UTC.
+    pub created_ms: u64,
+}
+
+/// All nodes, in the order of their names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MemberList {
+    /// The nodes.
+    pub nodes: Vec<MemberView>,
+}
+
+/// An update of a node. Omitted fields are unchanged. At its next startup, the node reapplies the roles and
+/// labels that its configuration file sets.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct UpdateNodeRequest {
+    /// New set of roles; at least one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub roles: Option<BTreeSet<NodeRole>>,
+    /// Labels to set, or to remove where the value is null. Other labels are unchanged.
+    #[serde(default)]
+    pub labels: BTreeMap<String, Option<String>>,
+}
+
+/// A join token to create.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CreateJoinTokenRequest {
+    /// Lifetime of the token in milliseconds, from 1 s to 7 days; by default 1 hour.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub valid_for_ms: Option<u64>,
+}
+
+/// A token with which one node can join the cluster.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+pub struct JoinTokenView {
+    /// The token. It is a secret, and cannot be shown again.
+    pub token: String,
+    /// When it expires, in milliseconds since 1970 UTC.
+    pub expires_at_ms: u64,
+}
+
+impl std::fmt::Debug for JoinTokenView {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("JoinTokenView").field("expires_at_ms", &self.expires_at_ms).finish_non_exhaustive()
+    }
+}

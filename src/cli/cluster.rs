@@ -1,0 +1,76 @@
+//! `ashlar cluster`: join tokens and backups of the control state.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use ashlar_config::{Bytes, duration};
+use ashlar_control::api::CreateJoinTokenRequest;
+use clap::Subcommand;
+use serde::Serialize;
+
+use super::error::{CliError, Exit};
+use super::{Global, output};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Print a token with which one node can join the cluster
+    ///
+    /// Pass it to `ashlar serve --join` on the new node. Its holder gains full control of the cluster.
+    JoinToken {
+        /// Lifetime of the token, from 1s to 168h; by default 1h
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
+        valid_for: Option<Duration>,
+    },
+    /// Write a backup of the control state, for `ashlar serve --restore`
+    ///
+    /// The backup has the definitions of all objects and the cluster's secrets, but no data of volumes.
+    Backup {
+        /// The file to create, with mode 0600; it must not exist
+        file: PathBuf,
+    },
+}
+
+/// A backup that was written.
+#[derive(Serialize)]
+struct Backup {
+    file: String,
+    size_bytes: u64,
+}
+
+pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    match command {
+        ClusterCommand::JoinToken { valid_for } => {
+            let valid_for_ms = valid_for.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+            let created = client.create_join_token(&CreateJoinTokenRequest { valid_for_ms })?;
+            output::show(global.output, &created, |created| created.token.clone())
+        }
+        ClusterCommand::Backup { file } => {
+            let bytes = client.backup()?;
+            write_secret(&file, &bytes).map_err(|error| {
+                let summary = format!("cannot write the backup to {}: {error}", file.display());
+                match error.kind() {
+                    io::ErrorKind::AlreadyExists => {
+                        CliError::new(Exit::InUse, summary, "choose another name")
+                    }
+                    _ => CliError::new(Exit::Failed, summary, ""),
+                }
+            })?;
+            let backup = Backup { file: file.display().to_string(), size_bytes: bytes.len() as u64 };
+            output::show(global.output, &backup, |backup| {
+                let size = Bytes::new(backup.size_bytes).rounded();
+                format!("wrote {} ({size}); it contains the cluster's secrets", backup.file)
+            })
+        }
+    }
+}
+
+/// Durably creates a file that only its owner can read. Removes it if it cannot be written in full.
+fn write_secret(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(bytes).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))?;
+    File::open(path.with_file_name("."))?.sync_all()
+}
