@@ -156,7 +156,7 @@ impl<E: Env, M: Machine> Driver<E, M> {
     pub fn lease(&self) -> Option<Lease> {
         self.check_running().ok()?;
         let mut node = self.node.borrow_mut();
-        node.renew_lease(self.env.now());
+        node.renew_lease(self.env.now_uncached());
         node.lease()
     }
 
@@ -261,7 +261,8 @@ impl<E: Env, M: Machine> Driver<E, M> {
 
     /// Passes an input to the node, and delivers the resulting events.
     fn input<T>(&self, input: impl FnOnce(&mut Node<Replicated<M>>, Instant) -> T) -> T {
-        let result = input(&mut self.node.borrow_mut(), self.env.now());
+        // A cached time may precede the request that a voter grants, and the grant would then expire early.
+        let result = input(&mut self.node.borrow_mut(), self.env.now_uncached());
         while let Some(event) = self.poll_event() {
             self.deliver(event);
         }

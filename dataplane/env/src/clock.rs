@@ -30,6 +30,13 @@ pub trait Clock {
     /// Returns the monotonic time. May be cached for one reactor loop iteration (tens of microseconds).
     fn now(&self) -> Instant;
 
+    /// Reads the clock of [`Self::now`] without the cache. The result includes any time for which the thread
+    /// or the machine was suspended, so lease decisions must use it. An implementation that caches
+    /// [`Self::now`] must override this method.
+    fn now_uncached(&self) -> Instant {
+        self.now()
+    }
+
     /// Milliseconds since 1970-01-01 00:00 UTC. For timestamps shown to people or hosts, never for decisions.
     fn wall_ms(&self) -> u64;
 

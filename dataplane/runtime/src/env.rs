@@ -92,6 +92,10 @@ impl Clock for ReactorEnv {
         Instant(self.inner.reactor.now_ns())
     }
 
+    fn now_uncached(&self) -> Instant {
+        Instant(self.inner.reactor.read_clock())
+    }
+
     fn wall_ms(&self) -> u64 {
         SystemTime::now()
             .duration_since(SystemTime::UNIX_EPOCH)

@@ -24,9 +24,10 @@ pub(crate) fn check(result: libc::c_int) -> io::Result<libc::c_int> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// Returns the monotonic clock in nanoseconds since boot.
+/// Returns the monotonic clock in nanoseconds since boot. Unlike `CLOCK_MONOTONIC`, it includes the time for
+/// which the machine was suspended, during which a lease must expire.
 pub(crate) fn monotonic_ns() -> u64 {
-    let time = clock_gettime(ClockId::Monotonic);
+    let time = clock_gettime(ClockId::Boottime);
     (time.tv_sec as u64).wrapping_mul(1_000_000_000).wrapping_add(time.tv_nsec as u64)
 }
 

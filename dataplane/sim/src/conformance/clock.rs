@@ -9,6 +9,7 @@ use super::{join_all, sleep, within};
 /// Runs all clock checks.
 pub async fn all<C: Clock>(clock: C) {
     time_never_goes_back(&clock).await;
+    both_readings_share_a_time_base(&clock).await;
     a_sleep_lasts_until_its_deadline(&clock).await;
     a_past_deadline_does_not_wait(&clock).await;
     sleeps_end_in_the_order_of_their_deadlines(&clock).await;
@@ -24,6 +25,13 @@ async fn time_never_goes_back(clock: &impl Clock) {
         assert!(now >= last, "time went back from {last:?} to {now:?}");
         last = now;
     }
+}
+
+async fn both_readings_share_a_time_base(clock: &impl Clock) {
+    let (before, uncached) = (clock.now(), clock.now_uncached());
+    sleep(clock, Duration::from_millis(1)).await;
+    let after = clock.now();
+    assert!(before <= uncached && uncached <= after, "read {uncached:?} between {before:?} and {after:?}");
 }
 
 async fn a_sleep_lasts_until_its_deadline(clock: &impl Clock) {
