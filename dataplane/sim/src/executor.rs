@@ -488,6 +488,14 @@ impl Control {
         self.world.nodes.borrow_mut().get_mut(node).jump(ns);
     }
 
+    /// Stops the node's clock for `time`, which the clock never makes up. Timers are delayed accordingly.
+    /// Together with [`Self::pause`], this models a virtual machine that is not told about its suspension.
+    pub fn freeze_clock(&self, node: NodeId, time: Duration) {
+        let (now, ns) = (self.world.now.get(), time.as_nanos() as u64);
+        self.world.log(Kind::Fault, u64::from(node.0), ns, 1);
+        self.world.nodes.borrow_mut().get_mut(node).freeze(now..now.saturating_add(ns));
+    }
+
     /// Cuts or heals the one-way path between two nodes on network `path`, or on all networks if it is
     /// `None`.
     pub fn set_path_down(&self, from: NodeId, to: NodeId, path: Option<u8>, is_down: bool) {

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::future::Future;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll};
@@ -57,6 +58,10 @@ pub(crate) struct Node {
     /// The node's clock at the start of the simulation, in nanoseconds. `clock_ppm` is its drift.
     clock_start: u64,
     clock_ppm: i64,
+    /// The latest period in which the clock stands still, in nanoseconds of true time.
+    frozen: Range<u64>,
+    /// The total length of all earlier such periods.
+    frozen_before_ns: u64,
     envs: Vec<SimEnv>,
 }
 
@@ -80,6 +85,8 @@ impl Nodes {
             held: Vec::new(),
             clock_start: rng.below(1 << 40),
             clock_ppm,
+            frozen: 0..0,
+            frozen_before_ns: 0,
             envs: Vec::new(),
         });
         id
@@ -119,8 +126,20 @@ impl Node {
         self.clock_start = self.clock_start.saturating_add(ns);
     }
 
+    /// Stops the clock for `period` of true time, which begins now.
+    pub fn freeze(&mut self, period: Range<u64>) {
+        self.frozen_before_ns = self.frozen_ns_at(period.start);
+        self.frozen = period.start..period.end.max(self.frozen.end);
+    }
+
+    /// Returns for how long the clock has stood still at true time `ns`.
+    fn frozen_ns_at(&self, ns: u64) -> u64 {
+        self.frozen_before_ns + ns.min(self.frozen.end).saturating_sub(self.frozen.start)
+    }
+
     /// Returns the node's clock reading at true time `ns`.
     fn clock_at(&self, ns: u64) -> u64 {
+        let ns = ns - self.frozen_ns_at(ns);
         let gained = i128::from(ns) * i128::from(self.clock_ppm) / 1_000_000;
         self.clock_start.saturating_add((i128::from(ns) + gained) as u64)
     }
@@ -128,7 +147,8 @@ impl Node {
     /// Returns a true time at which the node's clock reads at least `clock`.
     fn true_time_of(&self, clock: u64) -> u64 {
         let passed = i128::from(clock.saturating_sub(self.clock_start));
-        (passed * 1_000_000 / (1_000_000 + i128::from(self.clock_ppm)) + 2) as u64
+        let running_ns = (passed * 1_000_000 / (1_000_000 + i128::from(self.clock_ppm)) + 2) as u64;
+        running_ns.saturating_add(self.frozen_ns_at(u64::MAX))
     }
 }
 
