@@ -7,6 +7,7 @@
 //! * [`Striped`] is striped across several reactors, with one part on each.
 //! * [`AnyVolume`] is an enum over the volume types.
 //! * [`Watched`] reports writes to commands that depend on a volume's blocks staying unchanged.
+//! * [`Leased`] releases results only while the node's lease is valid.
 //!
 //! [`reservation`] is the persistent reservation state machine.
 //!
@@ -14,6 +15,7 @@
 
 pub mod any;
 pub mod check;
+mod leased;
 pub mod null;
 pub mod pass_through;
 pub mod qos;
@@ -24,6 +26,7 @@ pub mod striped;
 mod watched;
 
 pub use any::AnyVolume;
+pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
 pub use pass_through::{OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool};
 pub use remote::{Exchange, Remote, VolumeMessage};

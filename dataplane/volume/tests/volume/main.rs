@@ -3,6 +3,7 @@
 mod allocations;
 mod common;
 mod concurrent;
+mod leased;
 mod pass_through;
 mod qos;
 mod reflink;

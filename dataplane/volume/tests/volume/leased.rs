@@ -1,0 +1,126 @@
+//! The lease guard: which results it releases, and what it costs a node without peers.
+
+use std::pin::pin;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use crate::common::mesh::Message;
+use crate::common::{issuer, range, settings};
+use ashlar_env::reservation::ReservationAction;
+use ashlar_env::units::BlockSize;
+use ashlar_env::volume::Operation;
+use ashlar_env::{Buf, Clock, Instant, Spawn, Volume, VolumeError};
+use ashlar_sim::conformance::sleep;
+use ashlar_sim::no_alloc::NoAllocDisk;
+use ashlar_sim::{Control, Profile, Sim, SimEnv, SimMesh};
+use ashlar_volume::qos::{Limited, Throttle};
+use ashlar_volume::{AnyVolume, Lease, LeasePublisher, Leased, NoStore, PassThrough, Reservations};
+
+type Any = AnyVolume<SimEnv, NoAllocDisk, SimMesh<Message>, Message>;
+type Guarded = Leased<SimEnv, Limited<SimEnv, Any>>;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn volume(env: &SimEnv, lease: Lease, yields: bool) -> Guarded {
+    let settings = settings(BlockSize::B512, Reservations::default());
+    let volume = PassThrough::new(env.clone(), NoAllocDisk::new(1 << 16, yields), settings, NoStore).unwrap();
+    Leased::new(env.clone(), Limited::new(Any::PassThrough(volume), Throttle::new(env.clone())), lease)
+}
+
+fn read() -> Operation {
+    Operation::Read { range: range(0, 1) }
+}
+
+fn run(test: impl AsyncFnOnce(Control, SimEnv, LeasePublisher) + 'static) {
+    let sim = Sim::new(1, Profile::fault_free());
+    let control = sim.control();
+    sim.goal_on(sim.node("node", 1), 0, move |env| test(control, env, LeasePublisher::default()));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn every_kind_of_result_needs_a_valid_lease() {
+    run(async |_, env, publisher| {
+        let volume = volume(&env, publisher.lease(), false);
+        let cases = [
+            (read(), None),
+            (Operation::Allocation { range: range(0, 8) }, None),
+            (Operation::Reserve(ReservationAction::Report), None),
+            (Operation::Read { range: range(1 << 20, 1) }, Some(VolumeError::OutOfRange)),
+            (
+                Operation::Compare { range: range(0, 1), expected: Buf::from_static(&[1; 512]) },
+                Some(VolumeError::Miscompare { at_bytes: 0 }),
+            ),
+        ];
+        assert!(volume.try_execute(issuer(1), &read()).is_none(), "no lease has been granted");
+        for (operation, error) in cases {
+            publisher.publish(env.now().plus(SECOND));
+            assert_eq!(volume.execute(issuer(1), operation.clone()).await.err(), error);
+            assert!(volume.try_execute(issuer(1), &read()).is_some());
+            sleep(&env, SECOND).await;
+            assert_eq!(volume.execute(issuer(1), operation).await.err(), Some(VolumeError::NotServed));
+            assert!(volume.try_execute(issuer(1), &read()).is_none());
+        }
+    });
+}
+
+#[test]
+fn the_lease_is_checked_after_the_operation() {
+    run(async |control, env, publisher| {
+        publisher.publish(env.now().plus(SECOND));
+        let volume = volume(&env, publisher.lease(), true);
+        let mut running = pin!(volume.execute(issuer(1), read()));
+        assert!(running.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        control.jump_clock(env.node(), SECOND);
+        assert_eq!(running.await.err(), Some(VolumeError::NotServed));
+    });
+}
+
+#[test]
+fn a_result_waits_for_a_renewal_but_not_after_the_incarnation() {
+    run(async |_, env, publisher| {
+        let (volume, clock) = (volume(&env, publisher.lease(), false), env.clone());
+        env.spawn(async move {
+            sleep(&clock, SECOND / 5).await;
+            publisher.publish(clock.now().plus(10 * SECOND));
+            sleep(&clock, SECOND / 5).await;
+        });
+        assert!(volume.execute(issuer(1), read()).await.is_ok());
+        sleep(&env, SECOND).await;
+        let start = env.now();
+        assert_eq!(volume.execute(issuer(1), read()).await.err(), Some(VolumeError::NotServed));
+        assert!(env.now().since(start) < SECOND / 100);
+    });
+}
+
+/// The documented limit of leases.
+#[test]
+fn a_frozen_clock_prolongs_the_lease() {
+    run(async |control, env, publisher| {
+        let start = env.true_time();
+        publisher.publish(env.now().plus(SECOND));
+        control.freeze_clock(env.node(), 3 * SECOND);
+        control.freeze_clock(env.node(), SECOND);
+        sleep(&env, SECOND / 2).await;
+        assert!((3490..3510).contains(&env.true_time().since(start).as_millis()));
+        assert!(publisher.lease().is_valid(&env));
+        control.freeze_clock(env.node(), SECOND);
+        sleep(&env, SECOND / 2).await;
+        assert!((4990..5010).contains(&env.true_time().since(start).as_millis()));
+        assert!(!publisher.lease().is_valid(&env));
+    });
+}
+
+#[test]
+fn a_node_without_peers_pays_nothing() {
+    run(async |control, env, publisher| {
+        publisher.publish(Instant::FAR_FUTURE);
+        let volume = volume(&env, publisher.lease(), false);
+        let (guarded, bare) = (volume.execute(issuer(1), read()), volume.volume().execute(issuer(1), read()));
+        assert_eq!(size_of_val(&guarded), size_of_val(&bare));
+        // No comparison with this clock reading could succeed.
+        control.jump_clock(env.node(), Duration::from_nanos(u64::MAX));
+        assert!(volume.try_execute(issuer(1), &read()).is_some());
+        assert!(guarded.await.is_ok());
+    });
+}
