@@ -65,6 +65,18 @@ impl InitiatorKey {
     /// No host at all: the node itself.
     pub const NODE: Self = Self(0);
 
+    /// Returns the key as an integer, for transmission to another node.
+    #[must_use]
+    pub const fn to_bits(self) -> u64 {
+        self.0
+    }
+
+    /// Returns the key for a result of [`Self::to_bits`].
+    #[must_use]
+    pub const fn from_bits(bits: u64) -> Self {
+        Self(bits)
+    }
+
     /// Returns the key for an NQN or a lower-case iSCSI name. A hash collision only makes two hosts share a
     /// limit, which an attacker could also achieve by claiming the other's name.
     #[must_use]

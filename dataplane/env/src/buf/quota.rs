@@ -30,6 +30,18 @@ impl BufOwner {
     /// The node itself, which has no quota.
     pub const NODE: Self = Self(0);
 
+    /// Returns the owner as an integer, for transmission to another node.
+    #[must_use]
+    pub const fn to_bits(self) -> u64 {
+        self.0
+    }
+
+    /// Returns the owner for a result of [`Self::to_bits`].
+    #[must_use]
+    pub const fn from_bits(bits: u64) -> Self {
+        Self(bits)
+    }
+
     /// Returns this owner with the urgent quota, for unsolicited data. Until such data has a buffer, it
     /// blocks everything behind it on the connection.
     #[must_use]
