@@ -15,6 +15,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/codec/src/",
     "dataplane/engine/src/",
     "dataplane/env/src/",
+    "dataplane/forwarding/src/",
     "dataplane/peer/src/",
     "dataplane/sim/src/",
     "dataplane/volume/src/",

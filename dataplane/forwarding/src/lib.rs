@@ -1,0 +1,81 @@
+//! Forwards volume operations from a gateway to the volume's owner.
+//!
+//! * [`Forwarded`] is the gateway's volume. It sends every operation along its [`Route`].
+//! * [`Owner`] executes forwarded operations, and orders them with those of its own hosts ([`Local`]).
+//! * [`watch_notices`] receives the reservation notices that other nodes' hosts have caused.
+//! * The targets implement [`Hosts`].
+//!
+//! `docs/design/forwarding.md` describes the protocol, and why a late write cannot overwrite a newer one.
+//!
+//! **Architecture invariant:** this crate has no `unsafe` and does all I/O through the environment.
+
+mod gateway;
+mod notices;
+mod order;
+mod owner;
+mod wire;
+
+use std::future::Future;
+use std::pin::Pin;
+use std::time::Duration;
+
+use ashlar_env::reservation::Notice;
+use ashlar_env::{Clock, Instant};
+use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
+
+pub use gateway::{Forwarded, Route};
+pub use notices::watch_notices;
+pub use owner::{Local, Owner};
+#[doc(hidden)]
+pub use wire::fuzz;
+
+/// The service for operations.
+const OPERATIONS: ServiceId = ServiceId::new(8).unwrap();
+/// The service for messages that operations wait for, and that therefore must not share their window.
+const CONTROL: ServiceId = ServiceId::new(9).unwrap();
+
+/// How long a write holds its place in the owner's order while its session is being confirmed.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the services that the endpoint of an [`Owner`] must offer.
+#[must_use]
+pub fn services(encryption: Encryption) -> [Service; 2] {
+    // Control messages have no payload, and their window must never be the limit.
+    [(OPERATIONS, 16 << 20), (CONTROL, 1 << 30)].map(|(id, window_bytes)| Service {
+        id,
+        window_bytes,
+        encryption,
+    })
+}
+
+/// Distinguishes the processes that have run on one node, because session numbers restart. All reactors
+/// of a process use the same value, such as the node's durable boot count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BootId(pub u64);
+
+/// The process to which a host is connected: a gateway, or `None` for the owner itself.
+type Origin = Option<(NodeId, BootId)>;
+
+/// The hosts that are connected to this node, by [`Issuer::session`](ashlar_env::volume::Issuer::session).
+pub trait Hosts: 'static {
+    /// Makes a round trip to the host, and returns true if the host still used `session` at some moment after
+    /// this call. Data that the host may have sent earlier, such as a keepalive, proves nothing. The future may
+    /// be dropped.
+    fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = bool>>>;
+
+    /// Ends `session` at once, without completing its commands, aborts or resets. Called when one of its
+    /// writes may still take effect, so that the host's retry arrives in another session.
+    fn disconnect(&self, session: u64);
+
+    /// Delivers a notice that a host of another node has caused.
+    fn notify(&self, notice: Notice);
+}
+
+/// Returns the output of `future`, or `None` at `deadline`.
+async fn before<T>(clock: &impl Clock, deadline: Instant, future: impl Future<Output = T>) -> Option<T> {
+    let expired = async {
+        clock.sleep_until(deadline).await;
+        None
+    };
+    futures_lite::future::or(async { Some(future.await) }, expired).await
+}

@@ -1,0 +1,309 @@
+//! The owner's side: executes forwarded and local operations in one order.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::rc::Rc;
+use std::task::{Context, Waker};
+
+use ashlar_env::sync::{PooledDetacher, WaitList};
+use ashlar_env::units::VolumeId;
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
+use ashlar_env::{Env, Volume, VolumeError};
+use ashlar_peer::{Endpoint, NodeId, Request as Call};
+use futures_lite::future::{or, zip};
+
+use crate::notices::NoticeLog;
+use crate::order::{Order, Place};
+use crate::wire::{Reply, Request, Target, decode, encode};
+use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
+
+/// The memory that forwarded operations may occupy on one reactor, in bytes. The transport's windows do not
+/// cover operations that await a confirmation, or whose connection has closed.
+const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
+/// The least that an operation counts against [`IN_FLIGHT_BYTES_MAX`].
+const OPERATION_BYTES_MIN: usize = 16 << 10;
+
+/// The volumes that one reactor serves to gateways. Clones share it.
+#[derive(Clone)]
+pub struct Owner<E, V>(Rc<Shared<E, V>>);
+
+struct Shared<E, V> {
+    env: E,
+    hosts: Rc<dyn Hosts>,
+    volumes: RefCell<BTreeMap<VolumeId, Rc<Served<V>>>>,
+    /// The operations that await [`Request::Decide`], by gateway and ticket.
+    undecided: RefCell<BTreeMap<(NodeId, u64), Rc<Decision>>>,
+    /// Starts at a random value, so that a restarted owner does not accept a ticket of its predecessor.
+    next_ticket: Cell<u64>,
+    in_flight_bytes: Cell<usize>,
+    notices: NoticeLog,
+    local_futures: PooledDetacher,
+}
+
+struct Served<V> {
+    epoch: u64,
+    volume: RefCell<V>,
+    order: Order,
+    is_withdrawn: Cell<bool>,
+}
+
+#[derive(Default)]
+struct Decision {
+    /// The gateway's call, and whether it has confirmed the session.
+    received: RefCell<Option<(Call, bool)>>,
+    arrived: WaitList,
+}
+
+impl<E: Env, V: Volume> Owner<E, V> {
+    /// Creates an owner without volumes.
+    pub fn new(env: E, hosts: Rc<dyn Hosts>) -> Self {
+        Self(Rc::new(Shared {
+            hosts,
+            volumes: RefCell::default(),
+            undecided: RefCell::default(),
+            next_ticket: Cell::new(env.random_u64()),
+            in_flight_bytes: Cell::new(0),
+            notices: NoticeLog::new(env.random_u64()),
+            local_futures: PooledDetacher::default(),
+            env,
+        }))
+    }
+
+    /// Serves `volume` under `epoch`, and returns the handle that this node's own hosts must use.
+    ///
+    /// No operation of an earlier epoch may be able to take effect any more, and `volume` must check the node's
+    /// lease ([`Leased`](ashlar_volume::Leased)). Serving the current epoch again only replaces the handle, as
+    /// after a resize. A withdrawn volume needs a new epoch.
+    pub fn serve(&self, volume: V, epoch: u64) -> Local<E, V> {
+        let id = volume.info().id;
+        let served = if let Some(served) = self.0.find(Target { volume: id, epoch }) {
+            served.volume.replace(volume);
+            served
+        } else {
+            self.withdraw(id);
+            let (order, is_withdrawn) = Default::default();
+            Rc::new(Served { epoch, volume: RefCell::new(volume), order, is_withdrawn })
+        };
+        self.0.volumes.borrow_mut().insert(id, Rc::clone(&served));
+        Local { shared: Rc::clone(&self.0), served }
+    }
+
+    /// Stops serving a volume. Operations that have started continue, and no others start.
+    pub fn withdraw(&self, id: VolumeId) {
+        if let Some(served) = self.0.volumes.borrow_mut().remove(&id) {
+            served.is_withdrawn.set(true);
+        }
+    }
+
+    /// Answers the requests that reach `endpoint`, which must offer [`services`](crate::services). Never
+    /// completes.
+    pub async fn run(&self, endpoint: &Endpoint<E>) {
+        let receive = async |service| {
+            loop {
+                self.0.dispatch(endpoint.receive(service).await);
+            }
+        };
+        zip(receive(CONTROL), receive(OPERATIONS)).await;
+    }
+}
+
+fn respond(call: Call, reply: &Reply) {
+    let encoded = encode(reply);
+    call.reply(&encoded.args, &encoded.payload);
+}
+
+/// Returns `issuer` with a session number for the owner's volumes. The sessions of one process stay distinct.
+/// Two sessions of different processes collide with probability 2^-64.
+fn localize(node: NodeId, boot: BootId, issuer: Issuer) -> Issuer {
+    // The output function of SplitMix64, a bijection.
+    let mix = |value: u64| {
+        let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let value = (value ^ (value >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        value ^ (value >> 31)
+    };
+    Issuer { session: mix(mix(node.0) ^ boot.0).wrapping_add(issuer.session), ..issuer }
+}
+
+impl<E: Env, V: Volume> Shared<E, V> {
+    fn find(&self, target: Target) -> Option<Rc<Served<V>>> {
+        self.volumes.borrow().get(&target.volume).filter(|served| served.epoch == target.epoch).cloned()
+    }
+
+    /// Handles one request. An update takes its place before this returns, so the places of a connection's
+    /// updates are in the order in which they were sent.
+    fn dispatch(self: &Rc<Self>, mut call: Call) {
+        let (node, message) = (call.peer(), std::mem::take(&mut call.message));
+        let payload_bytes: usize = message.payload.iter().map(|buf| buf.len()).sum();
+        match decode(message) {
+            None => respond(call, &Reply::Failed { error: VolumeError::Unsupported }),
+            Some(Request::Execute { target, boot, issuer, operation }) => {
+                let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
+                let fits = self.in_flight_bytes.get() + cost <= IN_FLIGHT_BYTES_MAX;
+                let Some(served) = self.find(target).filter(|_| fits) else {
+                    return respond(call, &Reply::Rejected);
+                };
+                self.in_flight_bytes.update(|bytes| bytes + cost);
+                let this = Rc::clone(self);
+                let mut task = Box::pin(async move {
+                    this.execute_forwarded(call, boot, &served, issuer, operation).await;
+                    this.in_flight_bytes.update(|bytes| bytes - cost);
+                });
+                // The first poll takes the place. Spawned tasks start in no particular order.
+                if task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending() {
+                    self.env.spawn(task);
+                }
+            }
+            Some(Request::Decide { ticket, is_confirmed }) => {
+                let Some(decision) = self.undecided.borrow_mut().remove(&(node, ticket)) else {
+                    return respond(call, &Reply::Rejected);
+                };
+                decision.received.replace(Some((call, is_confirmed)));
+                decision.arrived.notify();
+            }
+            Some(Request::AbortQueued { target, boot, issuer }) => {
+                if let Some(served) = self.find(target) {
+                    served.volume().abort_queued(localize(node, boot, issuer));
+                }
+            }
+            Some(Request::Watch { boot, cursor }) => {
+                let this = Rc::clone(self);
+                self.env.spawn(async move {
+                    or(this.notices.wait(cursor), call.cancelled()).await;
+                    respond(call, &this.notices.read(this.env.now(), Some((node, boot)), cursor));
+                });
+            }
+        }
+    }
+
+    async fn execute_forwarded(
+        &self,
+        mut call: Call,
+        boot: BootId,
+        served: &Served<V>,
+        issuer: Issuer,
+        operation: Operation,
+    ) {
+        let node = call.peer();
+        let origin = Some((node, boot));
+        let mut place = served.order.enter(issuer.initiator, (origin, issuer.session), &operation);
+        let issuer = localize(node, boot, issuer);
+        if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
+            match self.ask_gateway(call).await {
+                Some((decide, true)) => call = decide,
+                Some((decide, false)) => return respond(decide, &Reply::Rejected),
+                None => return,
+            }
+            place.confirm();
+        }
+        let reply = match self.execute(origin, served, place, issuer, operation).await {
+            Some(Ok(outcome)) => Reply::Done { outcome },
+            Some(Err(error)) => Reply::Failed { error },
+            None => Reply::Rejected,
+        };
+        respond(call, &reply);
+    }
+
+    /// Answers `call` with a request for a confirmation. Returns the gateway's decision, or `None` if it does
+    /// not arrive in time.
+    async fn ask_gateway(&self, call: Call) -> Option<(Call, bool)> {
+        let ticket = self.next_ticket.replace(self.next_ticket.get().wrapping_add(1));
+        let (key, decision) = ((call.peer(), ticket), Rc::new(Decision::default()));
+        self.undecided.borrow_mut().insert(key, Rc::clone(&decision));
+        respond(call, &Reply::Confirm { ticket });
+        let arrived = decision.arrived.wait_until(|| decision.received.borrow().is_some());
+        before(&self.env, self.env.now().plus(CONFIRM_TIMEOUT), arrived).await;
+        self.undecided.borrow_mut().remove(&key);
+        decision.received.take()
+    }
+
+    /// Executes an operation in its turn. Returns `None` if the volume was withdrawn before that.
+    async fn execute(
+        &self,
+        origin: Origin,
+        served: &Served<V>,
+        place: Option<Place<'_>>,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> Option<Result<Outcome, VolumeError>> {
+        let _guard = match place {
+            Some(place) => Some(place.reached().await),
+            None => None,
+        };
+        if matches!(operation, Operation::Barrier) {
+            served.order.drain().await;
+        }
+        if served.is_withdrawn.get() {
+            return None;
+        }
+        let result = served.volume().execute(issuer, operation).await;
+        if let Ok(Outcome::Reservation { notices, .. }) = &result {
+            for &notice in notices {
+                self.notices.append(self.env.now(), origin, notice);
+                if origin.is_some() {
+                    self.hosts.notify(notice);
+                }
+            }
+        }
+        Some(result)
+    }
+}
+
+impl<V: Volume> Served<V> {
+    fn volume(&self) -> V {
+        self.volume.borrow().clone()
+    }
+}
+
+/// A served volume as the owner's own hosts access it. Their updates are ordered with the forwarded ones.
+#[derive(Clone)]
+pub struct Local<E, V> {
+    shared: Rc<Shared<E, V>>,
+    served: Rc<Served<V>>,
+}
+
+impl<E: Env, V: Volume> Volume for Local<E, V> {
+    fn info(&self) -> VolumeInfo {
+        self.served.volume.borrow().info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        let Self { shared, served } = self.clone();
+        let run = async move {
+            let mut place = served.order.enter(issuer.initiator, (None, issuer.session), &operation);
+            if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
+                let deadline = shared.env.now().plus(CONFIRM_TIMEOUT);
+                if before(&shared.env, deadline, shared.hosts.confirm(issuer.session)).await != Some(true) {
+                    return Err(VolumeError::NotServed);
+                }
+                place.confirm();
+            }
+            shared
+                .execute(None, &served, place, issuer, operation)
+                .await
+                .unwrap_or(Err(VolumeError::NotServed))
+        };
+        self.shared.local_futures.start(&self.shared.env, run, true)
+    }
+
+    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
+        if self.served.is_withdrawn.get() {
+            None
+        } else {
+            self.served.volume.borrow().try_execute(issuer, operation)
+        }
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.served.volume().abort_queued(issuer);
+    }
+
+    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
+        self.served.volume().set_write_policy(issuer, policy);
+    }
+}

@@ -1,0 +1,5 @@
+//! Forwarding over simulated peer connections.
+
+mod cluster;
+mod random;
+mod scenarios;

@@ -1,0 +1,252 @@
+//! Scripted cases, with a real volume on the owner.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::rc::Rc;
+
+use ashlar_env::disk::Durability;
+use ashlar_env::reservation::{NexusAction, NoticeKind, ReservationAction, ReservationType};
+use ashlar_env::sync::WaitList;
+use ashlar_env::units::{BlockRange, BlockSize, Lba};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::{Buf, Clock, Spawn, Volume, VolumeError};
+use ashlar_forwarding::watch_notices;
+use ashlar_sim::conformance::sleep;
+use ashlar_sim::no_alloc::NoAllocDisk;
+use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
+use ashlar_volume::{NoStore, PassThrough, Reservations, Settings, scratch_pool};
+use futures_lite::future::zip;
+
+use crate::cluster::{BOOT, NODES, Node, VOLUME, block, data, info, issuer, ms, number, start, write};
+
+type Real = PassThrough<SimEnv, NoAllocDisk>;
+
+fn real(env: &SimEnv) -> Real {
+    let (block_size, reservations) = (BlockSize::B512, Reservations::default().into());
+    let settings =
+        Settings { id: VOLUME, block_size, read_only: false, reservations, scratch: scratch_pool() };
+    PassThrough::new(env.clone(), NoAllocDisk::new(info().blocks * 512, true), settings, NoStore).unwrap()
+}
+
+fn run<V: Volume>(test: impl AsyncFnOnce(Control, SimEnv, [Node<V>; NODES]) + 'static) {
+    let sim = Sim::new(1, Profile::fault_free());
+    let control = sim.control();
+    sim.goal_on(sim.node("test", 1), 0, move |env| test(control.clone(), env, start(&control)));
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+async fn read(volume: &impl Volume, lba: u64) -> u64 {
+    match volume.execute(issuer(9, 9), Operation::Read { range: block(lba) }).await {
+        Ok(Outcome::Data(data)) => number(&data, 0),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn swap(lba: u64, from: u64, to: u64) -> Operation {
+    let (expected, data) = (data(from, 0), data(to, 0));
+    Operation::CompareAndWrite { range: block(lba), expected, data, durability: Durability::Fua }
+}
+
+#[test]
+fn every_operation_has_the_result_that_it_has_locally() {
+    run(async |_, env, [owner, gateway, _]| {
+        owner.owner.serve(real(&owner.env), 1);
+        let (reference, durability) = (real(&env), Durability::Cached);
+        let large = BlockRange::new(Lba(1024), 1536).unwrap();
+        let (expected, ones) = (Buf::zeroes(768 << 10), Buf::from_heap(vec![1; 768 << 10].into()));
+        let operations = [
+            write(0, data(1, 0)),
+            swap(0, 1, 2),
+            swap(0, 1, 3),
+            Operation::CompareAndWrite { range: large, expected, data: ones, durability },
+            Operation::Read { range: large },
+            Operation::Compare { range: block(1024), expected: data(1, 0) },
+            Operation::Copy { sources: [block(0); 9].into(), to: Lba(1), durability },
+            Operation::CopyFrom { volume: VOLUME, source: block(0), to: Lba(20) },
+            Operation::WriteZeroes { range: block(2), free: true, durability },
+            Operation::Unmap { ranges: [block(3), block(5)].into() },
+            Operation::Read { range: BlockRange::new(Lba(0), 32).unwrap() },
+            Operation::Read { range: block(4096) },
+            Operation::Verify { range: large },
+            Operation::Allocation { range: large },
+            Operation::Usage,
+            Operation::Flush,
+            Operation::Barrier,
+            Operation::CheckAccess(ashlar_env::reservation::Access::Write),
+            Operation::Reserve(ReservationAction::Register { key: 7, persist: None }),
+            Operation::Reserve(ReservationAction::Report),
+        ];
+        for operation in operations {
+            let forwarded = gateway.forwarded.execute(issuer(1, 1), operation.clone()).await;
+            match (forwarded, reference.execute(issuer(1, 1), operation.clone()).await) {
+                (Ok(Outcome::Data(got)), Ok(Outcome::Data(due))) => {
+                    assert!(got[..] == due[..], "{operation:?}")
+                }
+                (got, due) => assert_eq!(format!("{got:?}"), format!("{due:?}"), "{operation:?}"),
+            }
+        }
+        assert_eq!(gateway.sessions.confirmations.get(), 1, "a host with one path is asked once");
+    });
+}
+
+#[test]
+fn a_host_with_one_path_survives_the_death_of_the_owner() {
+    run(async |control, env, [owner, gateway, heir]| {
+        owner.owner.serve(real(&owner.env), 1);
+        let volume = &gateway.forwarded;
+        volume.execute(issuer(1, 1), write(0, data(1, 0))).await.unwrap();
+        control.crash(owner.env.node(), Crash::Power);
+        let updates = zip(
+            volume.execute(issuer(1, 1), write(0, data(2, 0))),
+            volume.execute(issuer(1, 1), swap(1, 0, 3)),
+        );
+        let takeover = async {
+            sleep(&env, ms(1000)).await;
+            gateway.route(2, 2);
+            sleep(&env, ms(500)).await;
+            heir.owner.serve(real(&heir.env), 2);
+        };
+        let (((written, swapped), _), ()) = zip(zip(updates, read(volume, 2)), takeover).await;
+        assert!(written.is_ok());
+        assert_eq!(swapped.err(), Some(VolumeError::NotServed));
+        assert_eq!((read(volume, 0).await, read(volume, 1).await), (2, 0));
+        assert!(gateway.sessions.disconnected.borrow().is_empty());
+    });
+}
+
+#[test]
+fn a_write_that_no_owner_settles_ends_its_session() {
+    run(async |control, env, [owner, gateway, _]| {
+        owner.owner.serve(real(&owner.env), 1);
+        read(&gateway.forwarded, 0).await;
+        control.set_partition(owner.env.node(), gateway.env.node(), true);
+        let start = env.now();
+        let writing = gateway.forwarded.execute(issuer(1, 1), write(0, data(1, 0)));
+        let reading = gateway.forwarded.execute(issuer(1, 2), Operation::Read { range: block(0) });
+        let (written, read) = zip(writing, reading).await;
+        assert_eq!([written.err(), read.err()], [Some(VolumeError::NotServed), Some(VolumeError::NotServed)]);
+        assert!(env.now().since(start) < ms(15_000));
+        assert_eq!(gateway.sessions.disconnected.take(), [1].into());
+    });
+}
+
+#[test]
+fn a_host_that_writes_on_all_paths_at_once_makes_progress_on_each() {
+    run(async |_, env, [owner, first, second]| {
+        async fn writes(volume: &impl Volume) {
+            for value in 0..30 {
+                volume.execute(issuer(1, 1), write(0, data(value, 0))).await.unwrap();
+            }
+        }
+        let (local, start) = (owner.owner.serve(real(&owner.env), 1), env.now());
+        zip(writes(&local), zip(writes(&first.forwarded), writes(&second.forwarded))).await;
+        assert!(env.now().since(start) < ms(1000));
+    });
+}
+
+#[test]
+fn equal_session_numbers_of_two_gateways_are_different_sessions() {
+    run(async |_, _, [owner, first, second]| {
+        owner.owner.serve(real(&owner.env), 1);
+        let unit = |action| Operation::ReserveNexus(Box::new(action));
+        let intrude = || second.forwarded.execute(issuer(2, 2), write(0, data(1, 0)));
+        first.forwarded.execute(issuer(1, 1), unit(NexusAction::ReserveUnit)).await.unwrap();
+        second.forwarded.execute(issuer(1, 1), unit(NexusAction::ReleaseUnit)).await.unwrap();
+        assert_eq!(intrude().await.err(), Some(VolumeError::ReservationConflict));
+        // The release at the end of a session needs no host.
+        first.sessions.abandoned.borrow_mut().insert(1);
+        first.forwarded.execute(issuer(1, 1), unit(NexusAction::ReleaseUnit)).await.unwrap();
+        assert!(intrude().await.is_ok());
+    });
+}
+
+#[test]
+fn a_notice_reaches_every_node_once() {
+    run(async |control, env, nodes| {
+        let [owner, first, second] = &nodes;
+        owner.owner.serve(real(&owner.env), 1);
+        for node in [first, second] {
+            let (env, client, sessions) =
+                (node.env.clone(), Rc::clone(&node.clients[0]), Rc::clone(&node.sessions));
+            node.env.spawn(async move { watch_notices(&env, &client, BOOT, &*sessions).await });
+        }
+        for (host, node) in [(1, first), (2, second)] {
+            let register = ReservationAction::Register { key: host.into(), persist: None };
+            node.forwarded.execute(issuer(host, 1), Operation::Reserve(register)).await.unwrap();
+        }
+        control.reset_connections(second.env.node());
+        let preempt = ReservationAction::Preempt {
+            key: 1,
+            victim: 2,
+            kind: ReservationType::WriteExclusive,
+            abort: true,
+        };
+        let outcome = first.forwarded.execute(issuer(1, 1), Operation::Reserve(preempt)).await;
+        let Ok(Outcome::Reservation { notices, .. }) = outcome else { panic!("{outcome:?}") };
+        assert_eq!(
+            (notices[0].host, notices[0].kind),
+            (issuer(2, 1).host, NoticeKind::RegistrationPreempted)
+        );
+        sleep(&env, ms(2000)).await;
+        control.reset_connections(second.env.node());
+        sleep(&env, ms(2000)).await;
+        assert_eq!(
+            nodes.each_ref().map(|node| node.sessions.notices.take()),
+            [notices.to_vec(), vec![], notices.to_vec()]
+        );
+    });
+}
+
+/// A volume whose writes stay throttled until they are aborted.
+#[derive(Clone, Default)]
+struct Throttled(Rc<(RefCell<Vec<Issuer>>, WaitList)>);
+
+impl Volume for Throttled {
+    fn info(&self) -> VolumeInfo {
+        info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        let state = Rc::clone(&self.0);
+        async move {
+            if !operation.is_write() {
+                return Ok(Outcome::Done);
+            }
+            state.1.wait_until(|| state.0.borrow().iter().any(|abort| abort.aborts(issuer))).await;
+            Err(VolumeError::Aborted)
+        }
+    }
+
+    fn abort_queued(&self, issuer: Issuer) {
+        self.0.0.borrow_mut().push(issuer);
+        self.0.1.notify();
+    }
+}
+
+#[test]
+fn an_abort_and_a_barrier_wait_for_the_owner() {
+    run(async |control, env, [owner, gateway, other]| {
+        owner.owner.serve(Throttled::default(), 1);
+        let start = env.now();
+        let writing = async {
+            let result = gateway.forwarded.execute(issuer(1, 1), write(0, data(1, 0))).await;
+            assert_eq!(result.err(), Some(VolumeError::Aborted));
+            assert!(env.now().since(start) > ms(1100));
+        };
+        let barrier = async {
+            sleep(&env, ms(100)).await;
+            other.forwarded.execute(issuer(2, 1), Operation::Barrier).await.unwrap();
+            assert!(env.now().since(start) > ms(1100));
+        };
+        let abort = async {
+            sleep(&env, ms(200)).await;
+            control.pause(owner.env.node(), ms(1000));
+            gateway.forwarded.abort_queued(issuer(1, 1));
+        };
+        zip(writing, zip(barrier, abort)).await;
+    });
+}
