@@ -11,6 +11,7 @@ const DETERMINISTIC: &[&str] = &[
     "cluster/control/src/service/",
     "cluster/member/src/",
     "cluster/node/src/",
+    "cluster/sim/src/",
     "cluster/state/src/",
     "dataplane/codec/src/",
     "dataplane/engine/src/",

@@ -370,6 +370,12 @@ impl Control {
     #[must_use]
     pub fn mesh<M: Send + 'static>(&self, node: NodeId) -> Vec<SimMesh<M>> {
         let reactors = self.world.nodes.borrow().get(node).reactors;
+        self.mesh_of(node, reactors)
+    }
+
+    /// Creates links like [`Self::mesh`], but only between the node's first `reactors` reactors.
+    #[must_use]
+    pub fn mesh_of<M: Send + 'static>(&self, node: NodeId, reactors: u16) -> Vec<SimMesh<M>> {
         let envs = (0..reactors).map(|reactor| self.env(node, reactor)).collect();
         SimMesh::ends(envs)
     }
@@ -406,6 +412,13 @@ impl Control {
     pub fn replace_disk(&self, disk: DiskId) {
         self.world.log(Kind::Fault, u64::from(disk.0), 0, 0);
         self.world.disks.borrow_mut().replace(disk);
+    }
+
+    /// Hot-removes `disk`, which loses its volatile cache. Existing handles fail with `DiskError::Gone` from
+    /// now on. Opening the disk again reconnects it.
+    pub fn unplug_disk(&self, disk: DiskId) {
+        self.world.log(Kind::Fault, u64::from(disk.0), 0, 1);
+        crate::disk::unplug(&self.world, disk);
     }
 
     /// Makes each sector in the `bytes` bytes from `start` unreadable until it is rewritten.

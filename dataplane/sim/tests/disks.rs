@@ -445,3 +445,19 @@ fn a_disk_can_be_created_from_an_image() {
     });
     run(&second);
 }
+
+#[test]
+fn hot_removal_fails_old_handles_and_loses_the_cache() {
+    let change = |profile: &mut Profile| profile.disk.drop_at_crash = Rate::percent(100);
+    run_with_disk(1, geometry(), change, |env, disk, control, id, _| async move {
+        write(&env, &disk, 0, 1, 512, Durability::Fua).await;
+        write(&env, &disk, 0, 2, 512, Durability::Cached).await;
+        let in_flight = disk.write(0, filled(env.buffers(), 3, 512), Durability::Fua);
+        control.unplug_disk(id);
+        assert_eq!(in_flight.await, Err(DiskError::Gone));
+        assert_eq!(disk.write(0, filled(env.buffers(), 4, 512), Durability::Fua).await, Err(DiskError::Gone));
+        assert_eq!(read(&env, &disk, 0, 512).await, Err(DiskError::Gone));
+        assert_eq!(disk.probe().await.err(), Some(DiskError::Gone));
+        assert_eq!(read(&env, &env.open_disk(id), 0, 512).await, Ok(vec![1; 512]));
+    });
+}

@@ -154,6 +154,21 @@ impl Checker {
         result
     }
 
+    /// Returns when the write of `value` to `unit` began, if a read may still return that value.
+    #[must_use]
+    pub fn write_began(&self, unit: u64, value: Value) -> Option<Time> {
+        let entries = self.registers.get(&unit)?.live.iter().filter(|entry| entry.value == value);
+        entries.map(|entry| entry.began).min()
+    }
+
+    /// Records that an outstanding read is known to have taken effect no earlier than `at`.
+    pub fn postpone_read(&mut self, id: OperationId, at: Time) {
+        let Some(&unit) = self.units.get(&id) else { return };
+        for (_, began) in self.register(unit).reads.iter_mut().filter(|(read, _)| *read == id) {
+            *began = at.max(*began);
+        }
+    }
+
     /// Records that a read ended without data.
     pub fn drop_read(&mut self, id: OperationId, at: Time) {
         let Some(register) = self.end(id) else { return };

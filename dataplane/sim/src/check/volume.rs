@@ -52,6 +52,16 @@ pub struct ReadTicket {
     ids: Vec<OperationId>,
 }
 
+/// A snapshot whose contents have not been checked yet.
+#[derive(Debug)]
+#[must_use = "report the snapshot's contents to the checker"]
+pub struct SnapshotTicket {
+    /// The read that the snapshot amounts to, for each block.
+    reads: Vec<(u64, OperationId)>,
+    /// When the snapshot was known to exist.
+    ended: Option<Time>,
+}
+
 /// A flush in flight.
 #[derive(Clone, Copy, Debug)]
 #[must_use = "report the flush's outcome to the checker"]
@@ -302,6 +312,65 @@ impl VolumeChecker {
         ticket.ids.into_iter().for_each(|id| self.checker.drop_read(id, at));
     }
 
+    /// Begins a snapshot, which is an atomic read of `blocks` whose result becomes known later. Until then,
+    /// the checker retains the history of these blocks. Not supported across [`Self::power_failed`].
+    pub fn begin_snapshot(&mut self, blocks: impl IntoIterator<Item = u64>) -> SnapshotTicket {
+        let at = self.tick();
+        let reads = blocks.into_iter().map(|lba| (lba, self.checker.begin_read(lba, at))).collect();
+        SnapshotTicket { reads, ended: None }
+    }
+
+    /// Records that the snapshot exists, so that it cannot contain any write that begins later.
+    pub fn end_snapshot(&mut self, ticket: &mut SnapshotTicket) {
+        ticket.ended = Some(self.tick());
+    }
+
+    /// Checks that `data`, the snapshot's blocks in the order given to [`Self::begin_snapshot`], is the state
+    /// of the volume at one instant during the snapshot. Returns each block with its value.
+    ///
+    /// # Errors
+    /// Returns the first invalid block.
+    ///
+    /// # Panics
+    /// If the snapshot has not ended, or `data` has the wrong length.
+    pub fn check_snapshot(
+        &mut self,
+        ticket: SnapshotTicket,
+        data: &[u8],
+    ) -> Result<Vec<(u64, Value)>, ReadError> {
+        let ended = ticket.ended.expect("the snapshot has ended");
+        assert_eq!(data.len(), ticket.reads.len() * self.block_bytes());
+        let mut contents = Vec::new();
+        for (&(lba, _), block) in ticket.reads.iter().zip(data.chunks(self.block_bytes())) {
+            let value = self.value_of(lba, block).map_err(|cause| ReadError { lba, cause: cause.into() })?;
+            contents.push((lba, value));
+        }
+        // The instant is no earlier than the start of the newest write that the snapshot contains, so all
+        // blocks must reflect the writes that had completed by then.
+        let starts = contents.iter().filter_map(|&(lba, value)| self.checker.write_began(lba, value));
+        let earliest = starts.filter(|&began| began < ended).max().unwrap_or(0);
+        for (&(lba, read), &(_, value)) in ticket.reads.iter().zip(&contents) {
+            self.checker.postpone_read(read, earliest);
+            self.checker
+                .end_read(read, value, ended)
+                .map_err(|cause| ReadError { lba, cause: cause.into() })?;
+        }
+        Ok(contents)
+    }
+
+    /// Creates the checker for a clone of a snapshot of this volume, from the `contents` that
+    /// [`Self::check_snapshot`] returned. A clone has no volatile cache. Its writers must differ from those of
+    /// all related volumes, because these share the ID in their stamps.
+    #[must_use]
+    pub fn for_clone(&self, contents: &[(u64, Value)]) -> Self {
+        let mut clone = Self::new(self.volume, self.block_bytes() as u32, false);
+        for &(lba, value) in contents.iter().filter(|(_, value)| *value != Value::ZERO) {
+            let ticket = clone.begin(true, lba, std::iter::once(value), None, 0..0);
+            clone.end_write(ticket, WriteEnd::Done).expect("only a rejected write can be a violation");
+        }
+        clone
+    }
+
     /// Begins a flush.
     pub fn begin_flush(&mut self) -> FlushTicket {
         FlushTicket { flush: self.oracle.begin_flush(), power_failures: self.power_failures }
@@ -377,6 +446,29 @@ mod tests {
         assert!(matches!(error.cause, Cause::Corruption(Corruption::Misdirected { .. })));
         let ticket = checker.begin_read(0, 1);
         assert!(matches!(checker.end_read(ticket, &[]), Err(ReadError { cause: Cause::Length { .. }, .. })));
+    }
+
+    #[test]
+    fn a_snapshot_is_the_volume_at_one_instant() {
+        // Blocks 0 and 1 are each written before, during and after the snapshot, in this order.
+        let check = |versions: [usize; 2]| {
+            let mut checker = VolumeChecker::new(7, 4096, false);
+            let write_both =
+                |checker: &mut VolumeChecker| [0, 1].map(|lba| write(checker, lba, 1, WriteEnd::Done));
+            let mut written = vec![[vec![0; 4096], vec![0; 4096]], write_both(&mut checker)];
+            let mut ticket = checker.begin_snapshot(0..2);
+            written.push(write_both(&mut checker));
+            checker.end_snapshot(&mut ticket);
+            written.push(write_both(&mut checker));
+            let data = [0, 1].map(|lba| &written[versions[lba]][lba][..]).concat();
+            let contents = checker.check_snapshot(ticket, &data).ok()?;
+            let mut clone = checker.for_clone(&contents);
+            assert!(read(&mut clone, 0, &data).is_ok());
+            assert!(read(&mut clone, 0, &written[3][0]).is_err());
+            Some(versions)
+        };
+        let legal: Vec<_> = (0..16).filter_map(|both| check([both / 4, both % 4])).collect();
+        assert_eq!(legal, [[1, 1], [2, 1], [2, 2]]);
     }
 
     #[test]

@@ -25,6 +25,8 @@ pub struct SimDisk {
     env: SimEnv,
     id: DiskId,
     epoch: u32,
+    /// The disk's number of hot removals when it was opened.
+    removals: u32,
     /// The failure that makes the handle reject writes and flushes.
     latched: Rc<RefCell<Option<String>>>,
     /// If set, receives the writes instead of the medium.
@@ -76,8 +78,8 @@ impl SimDisk {
         let media = disks.media(id);
         media.holder = Some(env.node());
         let latched = Rc::new(RefCell::new(media.broken.clone()));
-        let epoch = media.epoch;
-        Self { env: env.clone(), id, epoch, latched, overlay: None }
+        let (epoch, removals) = (media.epoch, media.removals);
+        Self { env: env.clone(), id, epoch, removals, latched, overlay: None }
     }
 
     fn world(&self) -> &Rc<World> {
@@ -89,8 +91,14 @@ impl SimDisk {
         self.world().disks.borrow_mut().media(self.id).faults.unwrap_or(self.world().profile.disk)
     }
 
+    fn check_present(&self) -> Result<(), DiskError> {
+        let is_present = self.world().disks.borrow_mut().media(self.id).removals == self.removals;
+        if is_present { Ok(()) } else { Err(DiskError::Gone) }
+    }
+
     /// Checks for errors that are known when a write is issued.
     fn reject_write(&self, start: u64, len: u64) -> Result<(), DiskError> {
+        self.check_present()?;
         let mut disks = self.world().disks.borrow_mut();
         let media = disks.media(self.id);
         if media.info().read_only {
@@ -133,11 +141,12 @@ impl SimDisk {
             if disk.has_crashed() {
                 return;
             }
-            let result = effect(&disk);
+            let result = disk.check_present().and_then(|()| effect(&disk));
             world.after(timing.rest_ns, move |_| {
                 if disk.has_crashed() {
                     return;
                 }
+                let result = disk.check_present().and(result);
                 if result.is_ok() {
                     complete(&disk);
                 }
@@ -431,7 +440,7 @@ impl Disk for SimDisk {
     }
 
     fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
-        ready(Ok(DiskProbe {
+        ready(self.check_present().map(|()| DiskProbe {
             size_bytes: self.info().size_bytes,
             file: self.in_file_system(|below| below.space()),
         }))

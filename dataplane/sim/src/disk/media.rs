@@ -55,6 +55,8 @@ pub(crate) struct Media {
     pub faults: Option<DiskFaults>,
     /// Incremented by every crash, which cancels all earlier operations in flight.
     pub epoch: u32,
+    /// Incremented by every hot removal, which fails all operations of earlier handles.
+    pub removals: u32,
     durable: BTreeMap<u64, Rc<[u8]>>,
     pending: BTreeMap<u64, Vec<Version>>,
     overlay: BTreeMap<u64, Overlay>,
@@ -86,6 +88,7 @@ impl Media {
             holder: None,
             faults: None,
             epoch: 0,
+            removals: 0,
             durable: BTreeMap::new(),
             pending: BTreeMap::new(),
             overlay: BTreeMap::new(),
@@ -335,6 +338,17 @@ impl Media {
 
     pub fn crash(&mut self, how: Crash, drop_rate: Rate, marks: &Marks) {
         self.epoch += 1;
+        self.interrupt(how, drop_rate, marks);
+    }
+
+    /// Hot-removes the medium, which cuts its power.
+    pub fn unplug(&mut self, drop_rate: Rate, marks: &Marks) {
+        self.removals += 1;
+        self.interrupt(Crash::Power, drop_rate, marks);
+    }
+
+    /// Decides the fate of the writes in flight and, if the power fails, of the cached ones.
+    fn interrupt(&mut self, how: Crash, drop_rate: Rate, marks: &Marks) {
         let mut writes_in_flight: Vec<(u64, InFlight)> =
             std::mem::take(&mut self.in_flight).into_iter().collect();
         while !writes_in_flight.is_empty() {

@@ -11,6 +11,9 @@
 //! last flush. A write larger than a sector may therefore be torn in any pattern. A process crash loses
 //! nothing that has landed; the parts of its writes in flight that land stay in the cache, even with FUA.
 //!
+//! **Hot removal** is a power failure of the disk alone. All operations of the handles that were open,
+//! including those in flight, fail with `DiskError::Gone`.
+//!
 //! **Dropped futures.** The operation owns the buffer and continues without its future, as in the kernel.
 //!
 //! **Reported errors.** Sectors that are unreadable until rewritten. A failed write, of which any part may
@@ -171,4 +174,11 @@ pub(crate) fn crash(world: &World, node: NodeId, how: Crash) {
             media.crash(how, drop_rate, &world.marks);
         }
     }
+}
+
+/// Hot-removes a disk.
+pub(crate) fn unplug(world: &World, id: DiskId) {
+    let mut disks = world.disks.borrow_mut();
+    let media = disks.media(id);
+    media.unplug(media.faults.unwrap_or(world.profile.disk).drop_at_crash, &world.marks);
 }

@@ -88,16 +88,16 @@ impl<P: Platform> DevicePool<P> {
         let disk = disk.attach(&self.env).map_err(failed)?;
         if force {
             match self.read_superblock_id(disk.clone()).await {
-                Ok(found) => check_not_member(state.devices(), found)?,
+                Ok(found) if found != id => check_not_member(state.devices(), found)?,
                 Err(error @ OpenError::Unresponsive) => return Err(failed(error)),
-                Err(_) => {}
+                _ => {}
             }
         }
         // A standalone node is a cluster of its own.
         let cluster = state.node().expect("a node has its identity before it accepts changes").id;
         let lanes_max = disk.info().size_bytes / (LANE_SLOTS_MIN * u64::from(self.slot_bytes));
         let options = FormatOptions {
-            overwrite: force || self.is_interrupted_add(&disk, cluster, state).await,
+            overwrite: force || self.is_interrupted_add(&disk, id, cluster, state).await,
             // All devices use the same alignment, so that any device can join the pool later.
             align_bytes_min: 4096,
             // A small device must not lower the node's limit on lanes.
@@ -112,15 +112,17 @@ impl<P: Platform> DevicePool<P> {
     }
 
     /// Returns true if this node formatted `disk` but stopped before committing the device, which is then
-    /// empty. A disk that another node formatted may be in use there.
-    async fn is_interrupted_add(&self, disk: &P::Disk, cluster: Uuid, state: &State) -> bool {
+    /// empty. A disk that another node formatted may be in use there. The interrupted command may have
+    /// been the one that is now adding device `id`.
+    async fn is_interrupted_add(&self, disk: &P::Disk, id: Uuid, cluster: Uuid, state: &State) -> bool {
         let options = OpenOptions {
             cluster: Some(cluster),
             response_timeout: Some(REOPEN_TIMEOUT),
             ..OpenOptions::default()
         };
         let store = ChunkStore::open_with(self.env.clone(), disk.clone(), options).await;
-        store.is_ok_and(|store| !state.devices().contains_key(&store.device()) && store.list(None).is_empty())
+        let is_committed = |device| device != id && state.devices().contains_key(&device);
+        store.is_ok_and(|store| !is_committed(store.device()) && store.list(None).is_empty())
     }
 
     /// Reads the device id in the superblock of `disk`, without writing to it. Returns `None` if the disk

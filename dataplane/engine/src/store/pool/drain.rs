@@ -104,6 +104,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         if !self.inner.member(device).is_ok_and(|now| Rc::ptr_eq(&now, &member)) {
             return Err(PoolError::Unknown { device });
         }
+        self.inner.forget_abandoned(device);
         let left = self.inner.on(device).into_iter().map(|location| location.id);
         drained.open = left.filter(|id| !drained.unreadable.contains(id)).collect();
         Ok(drained)
@@ -124,6 +125,17 @@ pub(super) fn is_sealed<E: Env, D: Disk>(location: &ChunkLocation<E, D>) -> bool
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
+    /// Forgets the chunks that their lanes have deleted, but that stay on `device` because it rejects writes.
+    /// An unsealed one can be neither sealed nor moved, so it would keep a drain from ever finishing.
+    fn forget_abandoned(&self, device: Uuid) {
+        for location in self.on(device) {
+            if location.is_abandoned.get() && !location.busy.get() {
+                location.chunk.take();
+                self.locations.borrow_mut().remove(&location.id);
+            }
+        }
+    }
+
     async fn relocate(&self, location: &ChunkLocation<E, D>, from: Uuid) -> MoveResult {
         self.detacher.wait_until(&self.chunk_idle, || !location.busy.replace(true)).await;
         let moved = self.relocate_locked(location, from).await;

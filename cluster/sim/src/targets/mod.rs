@@ -1,17 +1,27 @@
-//! One simulation run. Hosts issue I/O while the nemesis crashes, pauses and partitions their node. The
-//! nemesis then heals the network, audits all blocks and checks for leaks.
+//! The targets scenario: both targets serve one pass-through volume on several reactors, without a control
+//! plane or the engine.
+//!
+//! Hosts issue I/O while the nemesis crashes, pauses and partitions the node. The nemesis then heals the
+//! network, audits all blocks and checks for leaks. A seed has hosts of one or both protocols. Unlike a
+//! log-structured volume, this one may have a volatile cache, so flush and FUA are checked too.
 
+mod node;
+mod plan;
+
+use std::cell::Cell;
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Env;
+use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_sim::conformance::{sleep, within};
 use ashlar_sim::{Control, Crash, Failure, NodeId, Planted, Prng, Profile, Rate, Report, Sim, SimEnv};
 
-use crate::node::{Reactor, Service};
-use crate::plan::{Plan, Run};
-use crate::{iscsi, nvme};
+use crate::host::{Export, Host, ISCSI_PORT, Path, Protocol, Volume};
+use node::{Reactor, SUBSYSTEM, Service, TARGET};
+pub use plan::MARKS;
+use plan::Plan;
 
 /// Time limit for each phase after the network heals. It must exceed the 10 minutes of silence after which a
 /// target drops a vanished host.
@@ -28,7 +38,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = Profile::fault_free().pool;
     let sim = Sim::with_bugs(seed, profile, planted).reproduce_by(
-        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-target-sim",
+        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-cluster-sim targets::hosts",
     );
     let service = Service {
         node: sim.node("node", plan.reactors),
@@ -36,35 +46,28 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         block: plan.block(),
         home: plan.home,
     };
-    let run = Rc::new(Run::new(plan));
+    let paths = Path::all_to(service.node).to_vec();
+    let export = Export { nqn: SUBSYSTEM.into(), iqn: TARGET.into(), nsid: 1, paths };
+    let checker = VolumeChecker::new(0x51, plan.block_bytes, plan.volatile_cache);
+    let extents = std::iter::once(0..plan.blocks).collect();
+    let volume = Rc::new(Volume::new(export, plan.block_bytes, plan.volatile_cache, checker, extents));
+    let hosts_left = Rc::new(Cell::new(plan.hosts()));
     let nemesis = sim.node("nemesis", 1);
     let reactors = service.start(&sim, 0);
-    // Host numbers identify the writers in the checker.
-    for number in 1..=plan.nvme_hosts as u32 {
-        let (host, run) = (sim.node(&format!("nvme host {number}"), 1), Rc::clone(&run));
-        sim.spawn_on(host, 0, move |env| nvme_host(env, &run, number, service.node).work());
-    }
-    for number in 101..=100 + plan.iscsi_hosts as u32 {
-        let (host, run) = (sim.node(&format!("iscsi host {number}"), 1), Rc::clone(&run));
-        sim.spawn_on(host, 0, move |env| iscsi_host(env, &run, number, service.node).work());
+    for number in 1..=plan.hosts() {
+        let protocol = if number <= plan.nvme_hosts { Protocol::Nvme } else { Protocol::Iscsi };
+        let (volume, hosts_left) = (Rc::clone(&volume), Rc::clone(&hosts_left));
+        sim.spawn_on(sim.node(&format!("host {number}"), 1), 0, move |env| async move {
+            Host::new(env, protocol, number as u32, volume).work(plan.commands).await;
+            hosts_left.set(hosts_left.get() - 1);
+        });
     }
     let control = sim.control();
     sim.goal_on(nemesis, 0, |env| {
-        Nemesis { env, control, rng, service, run, reactors, restarts: 0 }.inject_faults()
+        Nemesis { env, control, rng, service, plan, volume, hosts_left, reactors, restarts: 0 }
+            .inject_faults()
     });
     sim.run()
-}
-
-fn paths(node: NodeId, port: u16) -> [SocketAddr; 2] {
-    [0, 1].map(|path| SocketAddr::new(node.ip(path), port))
-}
-
-fn nvme_host(env: SimEnv, run: &Rc<Run>, number: u32, node: NodeId) -> nvme::host::Host {
-    nvme::host::Host::new(env, Rc::clone(run), number, paths(node, nvme::PORT))
-}
-
-fn iscsi_host(env: SimEnv, run: &Rc<Run>, number: u32, node: NodeId) -> iscsi::host::Host {
-    iscsi::host::Host::new(env, Rc::clone(run), number, paths(node, iscsi::PORT))
 }
 
 struct Nemesis {
@@ -72,7 +75,9 @@ struct Nemesis {
     control: Control,
     rng: Prng,
     service: Service,
-    run: Rc<Run>,
+    plan: Plan,
+    volume: Rc<Volume>,
+    hosts_left: Rc<Cell<u64>>,
     /// The targets of the node's current incarnation.
     reactors: Vec<Reactor>,
     /// Number of times the node has restarted.
@@ -81,10 +86,10 @@ struct Nemesis {
 
 impl Nemesis {
     async fn inject_faults(mut self) {
-        while self.run.hosts_left.get() > 0 {
+        while self.hosts_left.get() > 0 {
             self.pause(60_000).await;
             match self.rng.below(16) {
-                0..2 if self.restarts < self.run.plan.crashes => self.crash_and_restart().await,
+                0..2 if self.restarts < self.plan.crashes => self.crash_and_restart().await,
                 2 => {
                     let time = Duration::from_micros(self.rng.tail(500_000));
                     self.control.pause(self.service.node, time);
@@ -110,11 +115,11 @@ impl Nemesis {
         match how {
             Crash::Process => {
                 self.control.marks().hit("node: process crash");
-                self.run.checker.borrow_mut().process_died();
+                self.volume.checker().process_died();
             }
             Crash::Power => {
                 self.control.marks().hit("node: power failure");
-                self.run.checker.borrow_mut().power_failed();
+                self.volume.checker().power_failed();
             }
         }
         self.pause(2_000_000).await;
@@ -126,7 +131,7 @@ impl Nemesis {
     /// Restricts the iSCSI target to one of the node's two addresses, which redirects hosts, or lifts the
     /// restriction.
     fn move_target(&mut self) {
-        let paths = paths(self.service.node, iscsi::PORT);
+        let paths = [0, 1].map(|network| SocketAddr::new(self.service.node.ip(network), ISCSI_PORT));
         let listen = paths.get(self.rng.below(3) as usize).copied().into_iter().collect();
         self.reactors.iter().for_each(|reactor| reactor.advertise_at(&listen));
     }
@@ -134,7 +139,7 @@ impl Nemesis {
     /// Temporarily cuts one network path of a host, in one or both directions.
     async fn partition_host(&mut self) {
         // Host node IDs follow those of the target node and the nemesis.
-        let host = NodeId(2 + self.rng.below(self.run.plan.hosts()) as u16);
+        let host = NodeId(2 + self.rng.below(self.plan.hosts()) as u16);
         let (node, path) = (self.service.node, Some(self.rng.below(2) as u8));
         let both = self.rng.hits(Rate::percent(50));
         self.control.set_path_down(host, node, path, true);
@@ -147,13 +152,9 @@ impl Nemesis {
 
     /// Reads every block over both protocols.
     async fn audit(&self) {
-        let by_nvme = nvme_host(self.env.clone(), &self.run, 0, self.service.node).audit();
-        let by_iscsi = iscsi_host(self.env.clone(), &self.run, 100, self.service.node).audit();
-        for ended in [
-            within(&self.env, LIVENESS_TIMEOUT, by_nvme).await,
-            within(&self.env, LIVENESS_TIMEOUT, by_iscsi).await,
-        ] {
-            if ended.is_none() {
+        for protocol in [Protocol::Nvme, Protocol::Iscsi] {
+            let host = Host::new(self.env.clone(), protocol, 0, Rc::clone(&self.volume));
+            if within(&self.env, LIVENESS_TIMEOUT, host.audit()).await.is_none() {
                 self.env.fail("liveness", "the audit did not finish after the network was healed");
             }
         }
@@ -175,7 +176,7 @@ impl Nemesis {
     fn leaked(&self) -> Option<usize> {
         let (node, all) = (self.service.node, Profile::fault_free().pool.limits.iter().sum::<usize>());
         let free = |reactor| self.control.env(node, reactor).buffers().free_count();
-        let held: usize = (0..self.run.plan.reactors).map(|reactor| all - free(reactor)).sum();
+        let held: usize = (0..self.plan.reactors).map(|reactor| all - free(reactor)).sum();
         let busy: usize = self.reactors.iter().map(Reactor::busy).sum();
         Some(held + busy + self.control.connection_count(node)).filter(|&left| left > 0)
     }

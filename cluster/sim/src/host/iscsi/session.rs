@@ -20,9 +20,9 @@ use ashlar_sim::{SimEnv, SimStream};
 use zerocopy::FromZeros;
 use zerocopy::big_endian::{U16, U32, U64};
 
-use crate::bytes::{self, Digests, Received};
+use crate::host::bytes::{self, Digests, Received};
 
-/// The login parameters that the initiator proposes.
+/// The parameters of a session. The initiator proposes most of them at login.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub digests: Digests,
@@ -33,6 +33,8 @@ pub struct Options {
     pub first_burst: u32,
     /// MaxOutstandingR2T.
     pub r2ts: u32,
+    /// The logical unit that all commands of the session address; below 256.
+    pub lun: u32,
 }
 
 /// A session. Dropping it closes the connection.
@@ -141,7 +143,7 @@ impl Session {
     /// Logs in. Returns `None` on failure, and otherwise the redirect address, if there is one.
     async fn log_in(&self, name: &str, isid: [u8; 6], target: &str) -> Option<Option<SocketAddr>> {
         let inner = &self.inner;
-        let Options { digests, initial_r2t, immediate_data, segment, burst, first_burst, r2ts } =
+        let Options { digests, initial_r2t, immediate_data, segment, burst, first_burst, r2ts, .. } =
             &inner.options;
         let yes = |on: &bool| if *on { "Yes" } else { "No" };
         let digest = |on| if on { "CRC32C" } else { "None" };
@@ -199,7 +201,7 @@ impl Session {
         let reads = if into > 0 { ScsiCommand::READ } else { 0 };
         let writes = if out.is_empty() { 0 } else { ScsiCommand::WRITE };
         (header.opcode, header.flags) = (opcode::SCSI_COMMAND, FINAL | reads | writes | 1);
-        (header.lun, header.itt, header.cdb) = (U64::new(1 << 48), U32::new(tag), cdb);
+        (header.lun, header.itt, header.cdb) = (inner.lun(), U32::new(tag), cdb);
         header.expected_bytes = U32::new(into.max(out.len() as u32));
         header.cmd_sn = U32::new(inner.cmd_sn.get());
         inner.cmd_sn.set(inner.cmd_sn.get().wrapping_add(1));
@@ -216,7 +218,7 @@ impl Session {
         let tag = inner.new_tag();
         let mut header = TaskManagement::new_zeroed();
         (header.opcode, header.function) = (opcode::TASK_MANAGEMENT | opcode::IMMEDIATE, FINAL | function);
-        (header.lun, header.itt) = (U64::new(1 << 48), U32::new(tag));
+        (header.lun, header.itt) = (inner.lun(), U32::new(tag));
         (header.referenced_tag, header.cmd_sn) = (U32::new(NO_TAG), U32::new(inner.cmd_sn.get()));
         inner.commands.borrow_mut().insert(tag, Command::default());
         inner.send(&bytes::pdu(inner.active_digests.get(), &header, &[]));
@@ -233,6 +235,10 @@ impl Drop for Session {
 }
 
 impl Inner {
+    fn lun(&self) -> U64 {
+        U64::new(u64::from(self.options.lun) << 48)
+    }
+
     fn new_tag(&self) -> u32 {
         let tag = self.next_tag.get();
         self.next_tag.set(tag + 1);

@@ -1,10 +1,11 @@
 //! The NVMe/TCP host model. It initialises controllers like a real host, keeps several commands in flight on
 //! several queues, reconnects after a failure, and records every command in the checker.
 
+mod queue;
+
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::net::SocketAddr;
-use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -18,27 +19,24 @@ use ashlar_sim::conformance::{join_all, sleep, within};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromZeros, IntoBytes};
 
-use super::SUBSYSTEM;
-use super::queue::{Options, Queue, Reply};
-use crate::plan::Run;
+use super::{Host, Initiator, Kind, Path, nqn_of};
+use queue::{Options, Queue, Reply};
 
+/// The TCP port of NVMe/TCP targets.
+pub const PORT: u16 = 4420;
 /// How long a host waits for one reply.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ENABLE: u32 = 4 << 20 | 6 << 16 | 1;
 const FUA: u32 = 1 << 30;
 
-/// A simulated NVMe/TCP host.
-pub struct Host {
-    run: Rc<Run>,
-    env: SimEnv,
-    number: u32,
-    paths: [SocketAddr; 2],
-    /// Number of commands still to issue.
-    left: Cell<u64>,
+/// The NVMe/TCP initiator of a host.
+pub(super) struct NvmeInitiator<'a> {
+    host: &'a Host,
+    env: &'a SimEnv,
 }
 
 /// A controller with its queues.
-struct Association {
+pub(super) struct Association {
     admin: Queue,
     io: Vec<Queue>,
     kato: Duration,
@@ -58,41 +56,44 @@ fn command(opcode: u8, nsid: u32) -> Sqe {
     sqe
 }
 
-fn ranged(opcode: u8, lba: u64, blocks: u64, flags: u32) -> Sqe {
-    let mut sqe = command(opcode, 1);
-    sqe.cdw10 = U32::new(lba as u32);
-    sqe.cdw11 = U32::new((lba >> 32) as u32);
-    sqe.cdw12 = U32::new((blocks as u32 - 1) | flags);
-    sqe
+impl Initiator for NvmeInitiator<'_> {
+    type Connection = Association;
+
+    async fn connect(&self, path: Path) -> Option<Association> {
+        self.associate(SocketAddr::new(path.node.ip(path.network), PORT)).await
+    }
+
+    async fn run_workload(&self, association: Association) {
+        self.run_association(association).await;
+    }
+
+    async fn fetch(&self, association: &Association, lba: u64, blocks: u64) -> Option<Vec<u8>> {
+        let sqe = self.ranged(io::READ, lba, blocks, 0);
+        let reply =
+            self.reply(self.queue(association).call(sqe, Vec::new(), self.host.bytes_of(blocks))).await?;
+        if !reply.status().is_success() {
+            self.check_failure("read", reply.status(), association);
+            return None;
+        }
+        Some(reply.data)
+    }
 }
 
-impl Host {
-    /// Creates host `number` of a run, which reaches its target over `paths`.
-    pub fn new(env: SimEnv, run: Rc<Run>, number: u32, paths: [SocketAddr; 2]) -> Self {
-        let left = Cell::new(run.plan.commands);
-        Self { run, env, number, paths, left }
+impl<'a> NvmeInitiator<'a> {
+    pub fn new(host: &'a Host) -> Self {
+        Self { host, env: &host.env }
     }
 
-    /// Issues all of the host's commands, creating new associations as often as necessary.
-    pub async fn work(self) {
-        while self.left.get() > 0 {
-            match self.associate().await {
-                Some(association) => self.run_workload(association).await,
-                None => sleep(&self.env, Duration::from_micros(self.env.random_below(500_000))).await,
-            }
-        }
-        self.run.hosts_left.set(self.run.hosts_left.get() - 1);
+    fn io_command(&self, opcode: u8) -> Sqe {
+        command(opcode, self.host.volume.export.nsid)
     }
 
-    /// Reads every block once, retrying until each read succeeds.
-    pub async fn audit(self) {
-        let (mut lba, blocks) = (0, self.run.plan.blocks);
-        while lba < blocks {
-            let Some(association) = self.associate().await else { continue };
-            while lba < blocks && self.read(&association, lba, 1).await.is_some() {
-                lba += 1;
-            }
-        }
+    fn ranged(&self, opcode: u8, lba: u64, blocks: u64, flags: u32) -> Sqe {
+        let mut sqe = self.io_command(opcode);
+        sqe.cdw10 = U32::new(lba as u32);
+        sqe.cdw11 = U32::new((lba >> 32) as u32);
+        sqe.cdw12 = U32::new((blocks as u32 - 1) | flags);
+        sqe
     }
 
     fn random_below(&self, bound: u64) -> u64 {
@@ -100,7 +101,7 @@ impl Host {
     }
 
     async fn reply(&self, call: impl Future<Output = Option<Reply>>) -> Option<Reply> {
-        let reply = within(&self.env, TIMEOUT, call).await;
+        let reply = within(self.env, TIMEOUT, call).await;
         if reply.is_none() {
             self.env.marks().hit("host: no reply in time");
         }
@@ -125,8 +126,7 @@ impl Host {
 
     /// Creates and enables a controller. Returns `None` if the network fails or the target has just dropped
     /// the controller.
-    async fn associate(&self) -> Option<Association> {
-        let path = self.paths[self.random_below(2) as usize];
+    async fn associate(&self, path: SocketAddr) -> Option<Association> {
         let options = Options {
             header_digest: self.random_below(2) == 0,
             data_digest: self.random_below(2) == 0,
@@ -135,12 +135,12 @@ impl Host {
         };
         let kato = [0, 5_000, 120_000][self.random_below(3) as usize];
         let cattr = if self.random_below(2) == 0 { CATTR_DISABLE_SQ_FLOW_CONTROL } else { 0 };
-        let open = within(&self.env, TIMEOUT, Queue::open(&self.env, path, options));
+        let open = within(self.env, TIMEOUT, Queue::open(self.env, path, options));
         let admin = open.await.flatten()?;
         if kato == 0 {
             self.env.marks().hit("host: keep-alive disabled");
         }
-        let connected = self.connect(&admin, CONTROLLER_ANY, 0, cattr, kato).await?;
+        let connected = self.connect_queue(&admin, CONTROLLER_ANY, 0, cattr, kato).await?;
         let cntlid = connected.cqe.dw0.get() as u16;
         self.set_property(&admin, property::CONFIGURATION, ENABLE).await?;
         self.wait_ready(&admin, 1).await?;
@@ -150,8 +150,8 @@ impl Host {
             identify.cdw10 = U32::new(1);
             let reply = self.call_expecting_success(&admin, identify, Vec::new(), 4096).await?;
             let cache = reply.data.get(525).is_some_and(|vwc| vwc & 1 != 0);
-            if cache != self.run.plan.volatile_cache {
-                self.env.fail("identify", format!("unexpected VWC: {cache}"));
+            if cache != self.host.volume.volatile_cache && !self.host.volume.is_retired() {
+                self.host.fail("identify", format!("unexpected VWC: {cache}"));
             }
         }
         let queues = 1 + self.random_below(3) as u16;
@@ -161,8 +161,8 @@ impl Host {
         self.call_expecting_success(&admin, set_queue_count, Vec::new(), 0).await?;
         let mut io = Vec::new();
         for qid in 1..=queues {
-            let queue = within(&self.env, TIMEOUT, Queue::open(&self.env, path, options)).await.flatten()?;
-            self.connect(&queue, cntlid, qid, cattr, 0).await?;
+            let queue = within(self.env, TIMEOUT, Queue::open(self.env, path, options)).await.flatten()?;
+            self.connect_queue(&queue, cntlid, qid, cattr, 0).await?;
             io.push(queue);
         }
         self.env.marks().hit(if kato == 0 {
@@ -181,12 +181,20 @@ impl Host {
         })
     }
 
-    async fn connect(&self, queue: &Queue, cntlid: u16, qid: u16, cattr: u8, kato: u32) -> Option<Reply> {
+    async fn connect_queue(
+        &self,
+        queue: &Queue,
+        cntlid: u16,
+        qid: u16,
+        cattr: u8,
+        kato: u32,
+    ) -> Option<Reply> {
         let mut data = ConnectData::new_zeroed();
-        data.host_id = [self.number as u8 + 1; 16];
+        data.host_id = (u128::from(self.host.number) + 1).to_le_bytes();
         data.controller_id = U16::new(cntlid);
-        data.subsystem_nqn[..SUBSYSTEM.len()].copy_from_slice(SUBSYSTEM.as_bytes());
-        let name = format!("nqn.2014-08.org.nvmexpress:host-{}", self.number);
+        let subsystem = &self.host.volume.export.nqn;
+        data.subsystem_nqn[..subsystem.len()].copy_from_slice(subsystem.as_bytes());
+        let name = nqn_of(self.host.number);
         data.host_nqn[..name.len()].copy_from_slice(name.as_bytes());
         let mut sqe = command(admin::FABRICS, u32::from(fabrics::CONNECT));
         sqe.cdw10 = U32::new(u32::from(qid) << 16);
@@ -211,12 +219,12 @@ impl Host {
             if reply.cqe.dw0.get() & 1 == wanted {
                 return Some(());
             }
-            sleep(&self.env, Duration::from_millis(1)).await;
+            sleep(self.env, Duration::from_millis(1)).await;
         }
     }
 
     /// Issues commands until the association fails, is reset or has used up its quota.
-    async fn run_workload(&self, association: Association) {
+    async fn run_association(&self, association: Association) {
         let association = &association;
         let quota = Cell::new(1 + self.random_below(60));
         let busy = Cell::new(1 + self.random_below(8));
@@ -227,6 +235,8 @@ impl Host {
         let resets = self.random_below(4) == 0;
         let keep_alive = async {
             let mut reset_confirmed = false;
+            // Grows, so that a stalled association does not spend the run's steps on keep-alives.
+            let mut pause_us_max = 20_000;
             while busy.get() > 0 && !reset_confirmed {
                 if resets && self.random_below(8) == 0 {
                     reset_confirmed = self.reset(association).await;
@@ -234,8 +244,9 @@ impl Host {
                     break;
                 }
                 let pause = if association.kato.is_zero() { TIMEOUT } else { association.kato / 2 };
-                let pause = Duration::from_micros(self.random_below(20_000)).min(pause);
-                sleep(&self.env, pause).await;
+                let pause = Duration::from_micros(self.random_below(pause_us_max)).min(pause);
+                pause_us_max = (pause_us_max + pause_us_max / 8).min(2_000_000);
+                sleep(self.env, pause).await;
                 if !association.kato.is_zero()
                     && self
                         .call_expecting_success(
@@ -274,7 +285,7 @@ impl Host {
             } else {
                 "host: unknown write"
             });
-            self.end_write(ticket, end);
+            self.host.end_write(ticket, end);
         }
     }
 
@@ -294,40 +305,41 @@ impl Host {
 
     async fn issue(&self, association: &Association, quota: &Cell<u64>) {
         let mut last_read: Option<(u64, Vec<u8>)> = None;
-        while quota.get() > 0 && self.left.get() > 0 && !association.stopped.get() {
+        while quota.get() > 0
+            && !association.stopped.get()
+            && let Some(command) = self.host.next_command()
+        {
             quota.set(quota.get() - 1);
-            self.left.set(self.left.get() - 1);
-            let plan = self.run.plan;
-            let blocks = 1 + self.random_below(plan.blocks.min(16));
-            let lba = self.random_below(plan.blocks - blocks + 1);
-            let answered = match self.random_below(16) {
-                0..5 => match self.read(association, lba, blocks).await {
-                    Some(data) => {
-                        last_read = Some((lba, data[..plan.block_bytes as usize].to_vec()));
-                        true
+            let (lba, blocks) = (command.lba, command.blocks);
+            let completed = match command.kind {
+                Kind::Read => {
+                    let data = self.host.check_read(lba, blocks, self.fetch(association, lba, blocks)).await;
+                    last_read = data.map(|data| (lba, data[..self.host.bytes_of(1)].to_vec()));
+                    last_read.is_some()
+                }
+                Kind::Write => self.write(association, lba, blocks).await,
+                Kind::WriteZeroes => self.write_zeroes(association, lba, blocks).await,
+                Kind::Deallocate => self.deallocate(association, lba, blocks).await,
+                Kind::Flush => self.flush(association).await,
+                Kind::Compare => match last_read.take() {
+                    Some((lba, data)) if self.random_below(3) == 0 => {
+                        self.compare(association, lba, data).await
                     }
-                    None => false,
-                },
-                5..10 => self.write(association, lba, blocks).await,
-                10 => self.write_zeroes(association, lba, blocks).await,
-                11 => self.deallocate(association, lba, blocks).await,
-                12 => self.flush(association).await,
-                n => match last_read.take() {
-                    Some((lba, data)) if n == 13 => self.compare(association, lba, data).await,
                     Some((lba, data)) => self.compare_and_write(association, lba, data).await,
                     None => {
-                        sleep(&self.env, Duration::from_micros(self.random_below(3000))).await;
+                        sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
                         true
                     }
                 },
             };
-            if !answered {
+            if !completed {
+                self.host.retry(command);
                 association.stopped.set(true);
             }
         }
     }
 
-    fn queue<'a>(&self, association: &'a Association) -> &'a Queue {
+    fn queue<'q>(&self, association: &'q Association) -> &'q Queue {
         let queue = &association.io[self.random_below(association.io.len() as u64) as usize];
         if queue.is_dead() {
             association.stopped.set(true);
@@ -335,54 +347,23 @@ impl Host {
         queue
     }
 
-    /// Fails the run for a status that this simulation cannot explain.
-    fn unexpected(&self, what: &str, status: Status) {
-        self.env.fail("status", format!("{what}: {status:?}"));
-    }
-
-    fn end_write(&self, ticket: WriteTicket, end: WriteEnd) {
-        if let Err(violation) = self.run.checker.borrow_mut().end_write(ticket, end) {
-            self.env.fail("register", violation.to_string());
-        }
-    }
-
-    async fn read(&self, association: &Association, lba: u64, blocks: u64) -> Option<Vec<u8>> {
-        let ticket = self.run.checker.borrow_mut().begin_read(lba, blocks);
-        let bytes = blocks as usize * self.run.plan.block_bytes as usize;
-        let call = self.queue(association).call(ranged(io::READ, lba, blocks, 0), Vec::new(), bytes);
-        let reply = self.reply(call).await;
-        let checker = &mut *self.run.checker.borrow_mut();
-        match reply {
-            Some(reply) if reply.status().is_success() => {
-                if let Err(wrong) = checker.end_read(ticket, &reply.data) {
-                    self.env.fail("register", wrong.to_string());
-                }
-                Some(reply.data)
-            }
-            other => {
-                checker.drop_read(ticket);
-                if let Some(reply) = other {
-                    self.check_rejection("read", reply.status(), association);
-                }
-                None
-            }
-        }
-    }
-
-    /// Checks the status of a rejected command. Only a controller that is being reset may reject one.
-    fn check_rejection(&self, what: &str, status: Status, association: &Association) {
-        let ended = [
+    /// Checks the status of a failed command. Returns true if a controller reset aborted the command, and
+    /// false for an error of the volume.
+    fn check_failure(&self, what: &str, status: Status, association: &Association) -> bool {
+        let aborted = [
             Status::COMMAND_SEQUENCE_ERROR,
             Status::ABORTED_SQ_DELETION,
             Status::ABORTED_BY_REQUEST,
             Status::NAMESPACE_NOT_READY,
         ];
-        if !association.resetting.get() || !ended.contains(&status) {
-            self.unexpected(what, status);
+        let is_aborted = association.resetting.get() && aborted.contains(&status);
+        if !is_aborted {
+            self.host.check_error(format!("{what}: {status:?}"));
         }
+        is_aborted
     }
 
-    /// Records the outcome of a modifying command. Returns true if there was a reply.
+    /// Records the outcome of a modifying command. Returns true if it succeeded.
     fn finish_write(
         &self,
         what: &str,
@@ -390,23 +371,28 @@ impl Host {
         ticket: WriteTicket,
         reply: Option<&Reply>,
     ) -> bool {
-        match reply.map(Reply::status) {
-            Some(status) if status.is_success() => self.end_write(ticket, WriteEnd::Done),
-            Some(status) => {
-                self.check_rejection(what, status, association);
-                self.end_write(ticket, WriteEnd::Fenced);
-            }
-            None => association.unknown.borrow_mut().push(ticket),
-        }
-        reply.is_some()
+        let Some(status) = reply.map(Reply::status) else {
+            association.unknown.borrow_mut().push(ticket);
+            return false;
+        };
+        let end = if status.is_success() {
+            WriteEnd::Done
+        } else if self.check_failure(what, status, association) {
+            WriteEnd::Fenced
+        } else {
+            // Recovery may still find a failed write on a disk.
+            WriteEnd::Unknown
+        };
+        self.host.end_write(ticket, end);
+        status.is_success()
     }
 
     async fn write(&self, association: &Association, lba: u64, blocks: u64) -> bool {
-        let mut data = vec![0; blocks as usize * self.run.plan.block_bytes as usize];
+        let mut data = vec![0; self.host.bytes_of(blocks)];
         let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
-        let ticket = self.run.checker.borrow_mut().begin_write(self.number, lba, &mut data, durable);
-        let sqe = ranged(io::WRITE, lba, blocks, if fua { FUA } else { 0 });
+        let ticket = self.host.volume.checker().begin_write(self.host.number, lba, &mut data, durable);
+        let sqe = self.ranged(io::WRITE, lba, blocks, if fua { FUA } else { 0 });
         let reply = self.reply(self.queue(association).call(sqe, data, 0)).await;
         self.finish_write("write", association, ticket, reply.as_ref())
     }
@@ -414,16 +400,16 @@ impl Host {
     async fn write_zeroes(&self, association: &Association, lba: u64, blocks: u64) -> bool {
         let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
-        let ticket = self.run.checker.borrow_mut().begin_zeroes(lba, blocks, durable);
+        let ticket = self.host.volume.checker().begin_zeroes(lba, blocks, durable);
         let flags = if fua { FUA } else { 0 } | (self.random_below(2) as u32) << 25;
-        let sqe = ranged(io::WRITE_ZEROES, lba, blocks, flags);
+        let sqe = self.ranged(io::WRITE_ZEROES, lba, blocks, flags);
         let reply = self.reply(self.queue(association).call(sqe, Vec::new(), 0)).await;
         self.finish_write("write zeroes", association, ticket, reply.as_ref())
     }
 
     async fn deallocate(&self, association: &Association, lba: u64, blocks: u64) -> bool {
-        let ticket = self.run.checker.borrow_mut().begin_zeroes(lba, blocks, false);
-        let mut sqe = command(io::DATASET_MANAGEMENT, 1);
+        let ticket = self.host.volume.checker().begin_zeroes(lba, blocks, false);
+        let mut sqe = self.io_command(io::DATASET_MANAGEMENT);
         sqe.cdw11 = U32::new(4);
         let mut range = vec![0; 16];
         range[4..8].copy_from_slice(&(blocks as u32).to_le_bytes());
@@ -433,20 +419,20 @@ impl Host {
     }
 
     async fn flush(&self, association: &Association) -> bool {
-        let ticket = self.run.checker.borrow_mut().begin_flush();
-        let reply = self.reply(self.queue(association).call(command(io::FLUSH, 1), Vec::new(), 0)).await;
+        let ticket = self.host.volume.checker().begin_flush();
+        let reply = self.reply(self.queue(association).call(self.io_command(io::FLUSH), Vec::new(), 0)).await;
         let Some(status) = reply.map(|reply| reply.status()) else { return false };
         if status.is_success() {
-            self.run.checker.borrow_mut().end_flush(ticket);
+            self.host.volume.checker().end_flush(ticket);
         } else {
-            self.check_rejection("flush", status, association);
+            self.check_failure("flush", status, association);
         }
-        true
+        status.is_success()
     }
 
     async fn compare(&self, association: &Association, lba: u64, data: Vec<u8>) -> bool {
-        let ticket = self.run.checker.borrow_mut().begin_read(lba, 1);
-        let sqe = ranged(io::COMPARE, lba, 1, 0);
+        let ticket = self.host.volume.checker().begin_read(lba, 1);
+        let sqe = self.ranged(io::COMPARE, lba, 1, 0);
         let reply = self.reply(self.queue(association).call(sqe, data.clone(), 0)).await;
         self.finish_compare("compare", association, ticket, &data, reply.as_ref())
     }
@@ -459,44 +445,39 @@ impl Host {
         data: &[u8],
         reply: Option<&Reply>,
     ) -> bool {
-        let checker = &mut *self.run.checker.borrow_mut();
-        match reply.map(Reply::status) {
-            Some(status) if status.is_success() => {
-                self.env.marks().hit("host: compared equal");
-                if let Err(wrong) = checker.end_read(ticket, data) {
-                    self.env.fail("register", format!("{what}: {wrong}"));
-                }
+        let status = reply.map(Reply::status);
+        self.host.end_read(ticket, status.is_some_and(|status| status.is_success()).then_some(data));
+        match status {
+            Some(status) if status.is_success() => self.env.marks().hit("host: compared equal"),
+            Some(Status::COMPARE_FAILURE) => self.env.marks().hit("host: miscompare"),
+            Some(status) => {
+                self.check_failure(what, status, association);
+                return false;
             }
-            other => {
-                checker.drop_read(ticket);
-                match other {
-                    Some(Status::COMPARE_FAILURE) => self.env.marks().hit("host: miscompare"),
-                    Some(status) => self.check_rejection(what, status, association),
-                    None => {}
-                }
-            }
+            None => return false,
         }
-        reply.is_some()
+        true
     }
 
     async fn compare_and_write(&self, association: &Association, lba: u64, expected: Vec<u8>) -> bool {
-        let mut data = vec![0; self.run.plan.block_bytes as usize];
+        let mut data = vec![0; self.host.bytes_of(1)];
         let (read, write) = {
-            let checker = &mut *self.run.checker.borrow_mut();
+            let checker = &mut *self.host.volume.checker();
             let durable = association.write_through;
-            (checker.begin_read(lba, 1), checker.begin_write(self.number, lba, &mut data, durable))
+            (checker.begin_read(lba, 1), checker.begin_write(self.host.number, lba, &mut data, durable))
         };
-        let (mut first, mut second) = (ranged(io::COMPARE, lba, 1, 0), ranged(io::WRITE, lba, 1, 0));
+        let (mut first, mut second) =
+            (self.ranged(io::COMPARE, lba, 1, 0), self.ranged(io::WRITE, lba, 1, 0));
         first.flags = 1;
         second.flags = 2;
         let pair = self.queue(association).call_pair([(first, expected.clone()), (second, data)]);
-        let replies = within(&self.env, TIMEOUT, pair).await.unwrap_or([None, None]);
+        let replies = within(self.env, TIMEOUT, pair).await.unwrap_or([None, None]);
         let [compared, written] = &replies;
-        let answered = self.finish_compare("fused compare", association, read, &expected, compared.as_ref());
+        let completed = self.finish_compare("fused compare", association, read, &expected, compared.as_ref());
         if written.as_ref().is_some_and(|reply| reply.status() == Status::ABORTED_FAILED_FUSED) {
-            self.end_write(write, WriteEnd::Rejected);
-            return answered;
+            self.host.end_write(write, WriteEnd::Rejected);
+            return completed;
         }
-        self.finish_write("fused write", association, write, written.as_ref()) && answered
+        self.finish_write("fused write", association, write, written.as_ref()) && completed
     }
 }

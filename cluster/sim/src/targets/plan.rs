@@ -1,9 +1,6 @@
 //! The parameters of a run, derived from its seed.
 
-use std::cell::{Cell, RefCell};
-
 use ashlar_env::units::BlockSize;
-use ashlar_sim::check::volume::VolumeChecker;
 use ashlar_sim::{DiskGeometry, Prng, Rate};
 
 /// Coverage marks: states that a range of seeds must reach between them.
@@ -17,6 +14,7 @@ pub const MARKS: &[&str] = &[
     "host: fenced write",
     "host: unknown write",
     "host: no reply in time",
+    "host: command retried",
     "host: compared equal",
     "host: miscompare",
     "node: process crash",
@@ -78,19 +76,5 @@ impl Plan {
         (geometry.block_bytes, geometry.sector_bytes) = (self.block_bytes, self.block_bytes);
         geometry.volatile_cache = self.volatile_cache;
         geometry
-    }
-}
-
-/// The state shared by all hosts of a run.
-pub struct Run {
-    pub plan: Plan,
-    pub checker: RefCell<VolumeChecker>,
-    pub hosts_left: Cell<u64>,
-}
-
-impl Run {
-    pub fn new(plan: Plan) -> Self {
-        let checker = VolumeChecker::new(0x51, plan.block_bytes, plan.volatile_cache);
-        Self { plan, checker: RefCell::new(checker), hosts_left: Cell::new(plan.hosts()) }
     }
 }

@@ -1,4 +1,4 @@
-//! A node that serves one volume over both protocols, assembled like a real node.
+//! A node that serves one volume over both protocols, with neither a control plane nor the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,8 +14,10 @@ use ashlar_sim::{Control, DiskId, NodeId, SimAccepted, SimDisk, SimEnv, SimMesh}
 use ashlar_volume::remote::{self, VolumeMessage};
 use ashlar_volume::{AnyVolume, Exchange, NoStore, PassThrough, Reservations, Settings, scratch_pool};
 
-use crate::{iscsi, nvme};
+use crate::host::{ISCSI_PORT, NVME_PORT};
 
+pub const SUBSYSTEM: &str = "nqn.2026-11.io.ashlar:simulated";
+pub const TARGET: &str = "iqn.2026-11.io.ashlar:simulated";
 const MANAGER_REACTOR: ReactorId = ReactorId(0);
 
 /// A message between the node's reactors.
@@ -114,8 +116,8 @@ impl Service {
             reactors.push(reactor);
         }
         let free = "the ports of a freshly started node are free";
-        reactors[0].nvme.listen(([0, 0, 0, 0], nvme::PORT).into()).expect(free);
-        reactors[0].iscsi.listen(([0, 0, 0, 0], iscsi::PORT).into()).expect(free);
+        reactors[0].nvme.listen(([0, 0, 0, 0], NVME_PORT).into()).expect(free);
+        reactors[0].iscsi.listen(([0, 0, 0, 0], ISCSI_PORT).into()).expect(free);
         reactors
     }
 
@@ -179,8 +181,8 @@ fn subsystems(volume: VolumeInfo) -> ashlar_nvmeof::view::Targets {
         ana_groups: BTreeMap::from([(1, AnaState::Optimized)]),
     };
     Targets {
-        subsystems: BTreeMap::from([(nvme::SUBSYSTEM.into(), subsystem)]),
-        ports: vec![Port { id: 1, listen: ([0, 0, 0, 0], nvme::PORT).into(), advertise: None }],
+        subsystems: BTreeMap::from([(SUBSYSTEM.into(), subsystem)]),
+        ports: vec![Port { id: 1, listen: ([0, 0, 0, 0], NVME_PORT).into(), advertise: None }],
         referrals: Vec::new(),
     }
 }
@@ -188,7 +190,7 @@ fn subsystems(volume: VolumeInfo) -> ashlar_nvmeof::view::Targets {
 fn targets(volume: VolumeInfo, listen: BTreeSet<SocketAddr>) -> ashlar_iscsi::view::Targets {
     use ashlar_iscsi::view::{Access, AluaState, Portal, Target, Targets, Unit};
     let target = Target {
-        name: iscsi::TARGET.into(),
+        name: TARGET.into(),
         alias: "simulated".into(),
         access: Access::any_host(),
         listen,
@@ -200,7 +202,7 @@ fn targets(volume: VolumeInfo, listen: BTreeSet<SocketAddr>) -> ashlar_iscsi::vi
         port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
     };
     Targets {
-        targets: BTreeMap::from([(iscsi::TARGET.into(), target)]),
-        portals: vec![Portal { tag: 1, listen: ([0, 0, 0, 0], iscsi::PORT).into(), advertise: None }],
+        targets: BTreeMap::from([(TARGET.into(), target)]),
+        portals: vec![Portal { tag: 1, listen: ([0, 0, 0, 0], ISCSI_PORT).into(), advertise: None }],
     }
 }

@@ -1,0 +1,108 @@
+//! What hosts know about a volume, and how they reach it.
+
+use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::ops::Range;
+
+use ashlar_env::Instant;
+use ashlar_sim::NodeId;
+use ashlar_sim::check::volume::VolumeChecker;
+
+use crate::counter::Counter;
+
+/// One network address of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Path {
+    pub node: NodeId,
+    pub network: u8,
+}
+
+impl Path {
+    /// Returns the paths to `node`: one on each of 2 networks.
+    pub fn all_to(node: NodeId) -> [Self; 2] {
+        [0, 1].map(|network| Self { node, network })
+    }
+}
+
+/// The names and addresses under which a volume is exported.
+#[derive(Clone, Debug)]
+pub struct Export {
+    pub nqn: String,
+    pub iqn: String,
+    /// The namespace ID, which is also the LUN; below 256.
+    pub nsid: u32,
+    pub paths: Vec<Path>,
+}
+
+/// The model of a volume that all its hosts share.
+pub struct Volume {
+    pub export: Export,
+    pub block_bytes: u32,
+    /// Whether the target must report a volatile write cache.
+    pub volatile_cache: bool,
+    /// Counts the commands that hosts issue.
+    pub commands: Counter,
+    checker: RefCell<VolumeChecker>,
+    /// The ranges of blocks that hosts access. They are small, so that commands overlap.
+    extents: RefCell<Vec<Range<u64>>>,
+    /// The true time until which commands may fail.
+    impaired_until: Cell<Option<Instant>>,
+    is_retired: Cell<bool>,
+}
+
+impl Volume {
+    pub fn new(
+        export: Export,
+        block_bytes: u32,
+        volatile_cache: bool,
+        checker: VolumeChecker,
+        extents: Vec<Range<u64>>,
+    ) -> Self {
+        Self {
+            export,
+            block_bytes,
+            volatile_cache,
+            commands: Counter::default(),
+            checker: RefCell::new(checker),
+            extents: RefCell::new(extents),
+            impaired_until: Cell::new(None),
+            is_retired: Cell::new(false),
+        }
+    }
+
+    pub fn checker(&self) -> RefMut<'_, VolumeChecker> {
+        self.checker.borrow_mut()
+    }
+
+    pub fn extents(&self) -> Ref<'_, Vec<Range<u64>>> {
+        self.extents.borrow()
+    }
+
+    /// Lets hosts access `blocks`, which must not overlap an existing extent.
+    pub fn add_extent(&self, blocks: Range<u64>) {
+        self.extents.borrow_mut().push(blocks);
+    }
+
+    /// Allows commands to fail until [`Self::end_impairment`]. Data that is returned must still be correct.
+    pub fn impair(&self) {
+        self.impaired_until.set(Some(Instant::FAR_FUTURE));
+    }
+
+    /// Requires commands to succeed on all connections that are opened after the true time `now`.
+    pub fn end_impairment(&self, now: Instant) {
+        self.impaired_until.set(self.impaired_until.get().map(|until| until.min(now)));
+    }
+
+    /// Allows commands to fail from now on, and makes hosts stop at the end of their current connection.
+    pub fn retire(&self) {
+        self.is_retired.set(true);
+    }
+
+    pub fn is_retired(&self) -> bool {
+        self.is_retired.get()
+    }
+
+    /// Returns true if commands may fail on a connection that was opened at the true time `opened`.
+    pub fn may_fail_since(&self, opened: Instant) -> bool {
+        self.is_retired() || self.impaired_until.get().is_some_and(|until| until >= opened)
+    }
+}

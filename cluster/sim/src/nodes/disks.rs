@@ -1,0 +1,303 @@
+//! Disk faults and disk maintenance of one node.
+//!
+//! The two belong together because faults must stay within the replica count: after each fault, the
+//! administrator follows `docs/replacing-a-disk.md` and waits until the node is healthy again.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ashlar_control::service::{Live, Scope};
+use ashlar_env::Rng;
+use ashlar_sim::conformance::{sleep, within};
+use ashlar_sim::{Control, Crash, DiskFaults, DiskId, Rate, SimEnv};
+use ashlar_state::{Action, ApiErrorKind, DeviceState, DiskIdentity, Event, NewDevice, State};
+use uuid::Uuid;
+
+use super::machine::Machine;
+use super::operator::{Object, Operator};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of times that the drain of one device may fail, such as while a rebuild competes with it.
+const DRAIN_FAILURES_MAX: usize = 3;
+
+pub struct DiskAdmin {
+    control: Control,
+    operator: Rc<Operator>,
+    machine: Rc<Machine>,
+    env: SimEnv,
+    /// The behaviour of a disk without a fault.
+    normal: DiskFaults,
+    devices: BTreeMap<Uuid, DiskId>,
+    last_path: u32,
+    /// What the node last reported as unhealthy.
+    problem: String,
+}
+
+impl DiskAdmin {
+    pub fn new(control: Control, operator: Rc<Operator>, normal: DiskFaults) -> Self {
+        let (machine, env) = (Rc::clone(&operator.machine), operator.env.clone());
+        let (devices, problem) = Default::default();
+        Self { control, operator, machine, env, normal, devices, last_path: 0, problem }
+    }
+
+    /// Returns what the administrator was last waiting for.
+    pub fn problem(&self) -> &str {
+        &self.problem
+    }
+
+    pub async fn add_initial_devices(&mut self) {
+        for _ in 0..self.machine.plan.devices {
+            self.add_device().await;
+        }
+    }
+
+    /// Injects the planned number of faults and maintenance tasks, one after the other.
+    pub async fn run(&mut self) {
+        for _ in 0..self.machine.plan.disk_events {
+            let commands = self.operator.commands.wait(2 + self.env.random_below(8));
+            within(&self.env, Duration::from_secs(2), commands).await;
+            self.pause(Duration::from_millis(5)).await;
+            match self.env.random_below(8) {
+                0 if self.machine.plan.redundancy() > 0 => self.destroy().await,
+                0..3 => self.unplug().await,
+                3 => self.slow_down().await,
+                4 | 5 => self.fail_writes().await,
+                6 => self.replace(self.any_device()).await,
+                _ => self.check().await,
+            }
+        }
+    }
+
+    /// Sleeps for a random time below `max`.
+    async fn pause(&self, max: Duration) {
+        sleep(&self.env, Duration::from_micros(self.env.random_below(max.as_micros() as u64))).await;
+    }
+
+    fn any_device(&self) -> Uuid {
+        let index = self.env.random_below(self.devices.len() as u64) as usize;
+        *self.devices.keys().nth(index).expect("the index is in range")
+    }
+
+    fn new_path(&mut self) -> String {
+        self.last_path += 1;
+        format!("/dev/sim{}", self.last_path)
+    }
+
+    async fn add_device(&mut self) {
+        let (id, path) = (self.operator.new_id(), self.new_path());
+        let disk = self.control.disk(&format!("{} {path}", self.machine.name), self.machine.plan.disk);
+        self.machine.bays.plug(&path, disk);
+        let new = NewDevice { id, path, size_bytes: None, force: false, identity: DiskIdentity::default() };
+        self.operator.create(Object::Device(id), Action::AddDevice(new)).await;
+        self.devices.insert(id, disk);
+    }
+
+    /// Hot-removes disks for a while. They may return at other paths. A group without a replica elsewhere
+    /// becomes unavailable, but must lose nothing.
+    async fn unplug(&mut self) {
+        let mut disks = vec![self.devices[&self.any_device()]];
+        if self.machine.plan.redundancy() > 1 {
+            disks.push(self.devices[&self.any_device()]);
+            disks.dedup();
+        }
+        self.machine.set_faulty_disks(disks.len() as u8);
+        let paths: Vec<_> = disks.iter().map(|&disk| self.machine.bays.unplug(&self.control, disk)).collect();
+        self.pause(Duration::from_secs(6)).await;
+        for (disk, mut path) in disks.into_iter().zip(paths) {
+            if self.env.random_below(3) == 0 {
+                self.env.marks().hit("disks: returned at another path");
+                path = self.new_path();
+            }
+            self.machine.bays.plug(&path, disk);
+        }
+        self.repair().await;
+        self.env.marks().hit("disks: recovered from an absence");
+    }
+
+    /// Removes a disk for good, abandons its device and adds a new one.
+    async fn destroy(&mut self) {
+        let device = self.any_device();
+        let disk = self.devices.remove(&device).expect("chosen above");
+        self.machine.set_faulty_disks(1);
+        self.machine.bays.unplug(&self.control, disk);
+        self.pause(Duration::from_secs(3)).await;
+        self.add_device().await;
+        self.problem = format!("device {device} is not reported as missing");
+        while self.fail_if_missing(device).await.is_none() {
+            sleep(&self.env, POLL_INTERVAL).await;
+        }
+        self.operator.delete(Object::Device(device), Action::RemoveDevice { device, force: true }).await;
+        self.repair().await;
+        self.env.marks().hit("disks: recovered from a loss");
+    }
+
+    /// Marks `device` as failed if the node reports it as missing, as `ashlar device remove --force` does.
+    async fn fail_if_missing(&self, device: Uuid) -> Option<()> {
+        let cause = self.status().await?.1.storage.faults.remove(&device)?;
+        let fail = Action::FailDevice { device, cause };
+        self.machine.call(async |control| control.submit(fail).await.map(drop)).await?.ok()
+    }
+
+    /// Makes a disk slower than the engine's timeouts for a while.
+    async fn slow_down(&mut self) {
+        self.inject(DiskFaults { slow: Rate::percent(30), slow_max: Duration::from_secs(8), ..self.normal })
+            .await;
+        self.env.marks().hit("disks: recovered from a slow disk");
+    }
+
+    async fn fail_writes(&mut self) {
+        let rate = Rate::percent(20);
+        self.inject(DiskFaults { write_error: rate, flush_error: rate, ..self.normal }).await;
+    }
+
+    async fn inject(&mut self, faults: DiskFaults) {
+        let disk = self.devices[&self.any_device()];
+        self.machine.set_faulty_disks(1);
+        self.machine.log(format_args!("{} now has {faults:?}", self.machine.bays.path_of(disk)));
+        self.control.set_disk_faults(disk, Some(faults));
+        self.pause(Duration::from_secs(4)).await;
+        self.control.set_disk_faults(disk, None);
+        // Operations that are in flight keep their fate.
+        sleep(&self.env, faults.slow_max).await;
+        self.repair().await;
+    }
+
+    /// Replaces failed devices, and waits until the node is healthy.
+    async fn repair(&mut self) {
+        // The node looks at its devices once per second, so one report may predate the fault.
+        let mut healthy_reports = 0;
+        while healthy_reports < 4 {
+            sleep(&self.env, POLL_INTERVAL).await;
+            healthy_reports += 1;
+            let Some((state, live)) = self.status().await else {
+                healthy_reports = 0;
+                continue;
+            };
+            let failed = self.devices.keys().find(|id| state.devices()[*id].state == DeviceState::Failed);
+            if let Some(&device) = failed {
+                self.replace(device).await;
+                self.env.marks().hit("disks: failed device replaced");
+                healthy_reports = 0;
+            } else if let Some(problem) = problem_of(&live) {
+                if !live.storage.degraded.is_empty() {
+                    self.env.marks().hit("disks: group degraded");
+                }
+                (self.problem, healthy_reports) = (problem, 0);
+            }
+        }
+        self.problem.clear();
+        self.machine.set_faulty_disks(0);
+    }
+
+    /// Returns the state and the report of the node, if it is ready.
+    async fn status(&self) -> Option<(Arc<State>, Live)> {
+        let status = self.machine.call(async |control| {
+            let state = control.state();
+            let live = control.live_without_timeout(&state, Scope::All).await?;
+            Some((state, live))
+        });
+        if self.machine.is_ready() { status.await.flatten() } else { None }
+    }
+
+    /// Adds a new device, drains `device` and removes its disk.
+    async fn replace(&mut self, device: Uuid) {
+        self.add_device().await;
+        self.problem = format!("the drain of {device} does not finish");
+        let mut failures = Vec::new();
+        while let Err(cause) = self.drain(device).await {
+            // A group with 1 replica cannot seal its open segments on a failed device until the node restarts.
+            let has_failed =
+                self.machine.state().is_some_and(|state| state.devices()[&device].failure.is_some());
+            if cause.is_some() && has_failed && self.machine.plan.redundancy() == 0 && self.machine.is_ready()
+            {
+                self.env.marks().hit("disks: restarted to finish a drain");
+                self.machine.crash(Crash::Process);
+                self.machine.start();
+            }
+            failures.extend(cause);
+            if failures.len() > DRAIN_FAILURES_MAX {
+                self.env.fail("command", format!("drain device {device}: {failures:?}"));
+            }
+            sleep(&self.env, POLL_INTERVAL).await;
+        }
+        self.problem.clear();
+        // A drained disk holds nothing that is needed, so no volume may notice its removal.
+        self.machine.bays.unplug(&self.control, self.devices.remove(&device).expect("a known device"));
+        self.operator.delete(Object::Device(device), Action::RemoveDevice { device, force: false }).await;
+        self.env.marks().hit("disks: device drained");
+    }
+
+    /// Drains `device` and waits for the result. The error has no cause if the node was down or went down.
+    async fn drain(&self, device: Uuid) -> Result<(), Option<String>> {
+        self.operator.commands.increment();
+        let env = self.env.clone();
+        let drained = self.machine.call(async move |control| {
+            let state_now = || control.state().devices()[&device].state;
+            if matches!(state_now(), DeviceState::Active | DeviceState::Failed) {
+                let started = control.submit(Action::DrainDevice { device }).await;
+                started.map_err(|error| (error.kind != ApiErrorKind::Unavailable).then_some(error.cause))?;
+            }
+            while state_now() == DeviceState::Draining {
+                sleep(&env, POLL_INTERVAL).await;
+            }
+            let state = control.state();
+            let mut drains =
+                state.operations().values().filter(|it| it.kind.drained_device() == Some(device));
+            drains
+                .next_back()
+                .and_then(|drain| drain.failure.clone())
+                .map_or(Ok(()), |cause| Err(Some(cause)))
+        });
+        drained.await.unwrap_or(Err(None))
+    }
+
+    /// Verifies all groups with the node's integrity check, which is repeated if a restart interrupts it.
+    pub async fn check(&mut self) {
+        self.problem = "the integrity check does not finish".into();
+        loop {
+            self.operator.commands.increment();
+            let env = self.env.clone();
+            let result = self.machine.call(async move |control| {
+                let applied = control.submit(Action::CheckGroups { group: None }).await.ok()?;
+                let operation = applied.events.iter().find_map(|event| match event {
+                    Event::CheckStarted { operation, .. } => Some(*operation),
+                    _ => None,
+                })?;
+                while control.state().operations()[&operation].is_running() {
+                    sleep(&env, POLL_INTERVAL).await;
+                }
+                let is_complete = control.state().operations()[&operation].failure.is_none();
+                control.check_result(operation).await.ok()?.filter(|_| is_complete)
+            });
+            let Some(groups) = result.await.flatten() else {
+                sleep(&self.env, POLL_INTERVAL).await;
+                continue;
+            };
+            if let Some(group) = groups.iter().find(|group| !group.corruptions.is_empty()) {
+                self.env.fail("integrity", format!("{group:?}"));
+            }
+            if groups.iter().any(|group| group.blocks > 0) {
+                self.env.marks().hit("disks: integrity checked");
+            }
+            return self.problem.clear();
+        }
+    }
+}
+
+/// Describes why a node is not healthy, if it is not.
+fn problem_of(live: &Live) -> Option<String> {
+    let storage = &live.storage;
+    let is_healthy = !storage.is_incomplete
+        && live.faults.is_empty()
+        && storage.faults.is_empty()
+        && storage.degraded.is_empty()
+        && storage.unavailable.is_empty();
+    (!is_healthy).then(|| {
+        format!(
+            "volume faults {:?}, device faults {:?}, degraded groups {:?}, unavailable groups {:?}",
+            live.faults, storage.faults, storage.degraded, storage.unavailable
+        )
+    })
+}

@@ -1,0 +1,228 @@
+//! A simulated machine and the node process that runs on it.
+
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_config::Config;
+use ashlar_control::api::Phase;
+use ashlar_control::service::{self, ControlHandle, ControlMetrics, ControlPlane, LocalBoxFuture};
+use ashlar_control::store::{MemoryDisk, Persistence, StoreError};
+use ashlar_env::Spawn;
+use ashlar_node::platform::Platform;
+use ashlar_node::{Node, Settings, TargetLimits};
+use ashlar_sim::conformance::Signal;
+use ashlar_sim::{Control, Crash, NodeId};
+use ashlar_state::{Command, Name, State};
+use futures_channel::oneshot;
+
+use super::Planted;
+use super::plan::{NodePlan, SLOT_BYTES};
+use super::platform::{Bays, SimPlatform};
+use crate::host::Volume;
+
+pub struct Machine {
+    pub id: NodeId,
+    pub name: Name,
+    pub plan: NodePlan,
+    pub bays: Rc<Bays>,
+    control: Control,
+    planted: Planted,
+    control_disk: MemoryDisk,
+    starts: Cell<u64>,
+    /// Present from when the control state is open until the process ends.
+    handle: RefCell<Option<ControlHandle>>,
+    /// Asks the current process to shut down, like SIGTERM.
+    terminate: RefCell<Signal>,
+    /// Set when the current process has shut down or crashed.
+    exited: RefCell<Signal>,
+    /// The volumes on this machine, each with its group and its replica count.
+volumes: RefCell<Vec<(Rc<Volume>, Name, u8)>>,
+    faulty_disks: Cell<u8>,
+    /// Incremented whenever `faulty_disks` changes.
+    fault_generation: Cell<u64>,
+}
+
+impl Machine {
+    /// Creates a machine without disks. It is powered on, but has no process yet.
+    pub fn new(control: &Control, name: &str, plan: NodePlan, planted: Planted) -> Rc<Self> {
+        Rc::new(Self {
+            id: control.node(name, plan.reactors + 1),
+            name: Name::parse(name).expect("a valid name"),
+            plan,
+            bays: Rc::default(),
+            control: control.clone(),
+            planted,
+            control_disk: MemoryDisk::default(),
+            starts: Cell::new(0),
+            handle: RefCell::default(),
+            terminate: RefCell::default(),
+            exited: RefCell::default(),
+            volumes: RefCell::default(),
+            faulty_disks: Cell::new(0),
+            fault_generation: Cell::new(0),
+        })
+    }
+
+    /// Starts the node process, after booting the machine if it has crashed.
+    pub fn start(self: &Rc<Self>) {
+        self.log("start");
+        if !self.control.is_up(self.id) {
+            self.control.restart(self.id);
+        }
+        self.starts.set(self.starts.get() + 1);
+        self.terminate.take();
+        self.exited.take();
+        let machine = Rc::clone(self);
+        self.control.spawn_on(self.id, self.plan.reactors, |env| async move {
+            match machine.serve().await {
+                Ok(()) => machine.exited.borrow().set(),
+                Err(error) => env.fail("startup", format!("{}: {error}", machine.name)),
+            }
+        });
+    }
+
+    /// Runs the node on the control reactor until it is terminated: the counterpart of `ashlar serve`.
+    async fn serve(&self) -> Result<(), String> {
+        let platform = SimPlatform::new(&self.control, self.id, self.plan.reactors, Rc::clone(&self.bays));
+        let (env, settings) = (platform.env().clone(), self.settings());
+        let opened =
+            service::open_in_memory(&env, &self.control_disk, &self.name, &settings.config.iscsi.listen);
+        let (store, state) = opened.await.map_err(|error| error.to_string())?;
+        let plane = if self.planted.control_store_syncs_late {
+            ControlPlane::new(env.clone(), LateSync { store, last: None }, state, ControlMetrics::default())
+        } else {
+            ControlPlane::new(env.clone(), store, state, ControlMetrics::default())
+        };
+        self.handle.replace(Some(plane.handle()));
+        let node = Node::new(platform, settings, plane.handle()).await;
+        env.spawn(plane.run(node.clone(), std::future::pending()));
+        node.start().await.map_err(|error| format!("cannot listen at {}: {}", error.address, error.cause))?;
+        let terminate = self.terminate.borrow().clone();
+        terminate.wait().await;
+        node.stop().await;
+        Ok(())
+    }
+
+    fn settings(&self) -> Settings {
+        let config = Config::default();
+        let mut lanes = self.plan.lanes;
+        lanes.planted = self.planted.engine;
+        Settings {
+            embedded: false,
+            open_to_all: false,
+            drop_newer: false,
+            first_session: self.starts.get() << 32 | 1,
+            targets: TargetLimits::of(&config),
+            lanes,
+            slot_bytes: SLOT_BYTES,
+            reduced_limits: Vec::new(),
+            config,
+        }
+    }
+
+    /// Asks the process to shut down, and waits until it has. The caller must then call [`Self::crash`].
+    pub async fn shut_down(&self) {
+        self.log("shut down");
+        self.terminate.borrow().set();
+        let exited = self.exited.borrow().clone();
+        exited.wait().await;
+    }
+
+    /// Ends the process at once.
+    pub fn crash(&self, how: Crash) {
+        self.log(format_args!("crash: {how:?}"));
+        self.control.crash(self.id, how);
+        self.handle.take();
+        self.exited.borrow().set();
+        // A log-structured volume owes the same after a power failure as after a process crash: even a value
+        // that was only read must survive.
+        self.volumes.borrow().iter().for_each(|(volume, ..)| volume.checker().process_died());
+    }
+
+    /// Logs an event of the scenario with its virtual time.
+    pub fn log(&self, event: impl std::fmt::Display) {
+        tracing::info!(node = %self.name, time_ms = self.control.time().0 / 1_000_000, "{event}");
+    }
+
+    /// Returns the node's control state, unless the node is down.
+    pub fn state(&self) -> Option<Arc<State>> {
+        self.handle.borrow().as_ref().map(ControlHandle::state)
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.handle.borrow().as_ref().is_some_and(|handle| handle.phase() == Phase::Ready)
+    }
+
+    /// Runs `request` inside the node process, as the HTTP server does. Returns `None` if the process is down
+    /// or ends first.
+    pub async fn call<T: 'static>(
+        &self,
+        request: impl AsyncFnOnce(ControlHandle) -> T + 'static,
+    ) -> Option<T> {
+        let handle = self.handle.borrow().clone()?;
+        let (reply, response) = oneshot::channel();
+        self.control.spawn_on(self.id, self.plan.reactors, |_| async move {
+            let _ = reply.send(request(handle).await);
+        });
+        response.await.ok()
+    }
+
+    /// Tells the model of a volume about this machine's future crashes and disk faults.
+    pub fn register(&self, volume: Rc<Volume>, group: Name, replicas: u8) { if self.may_fail(&group, replicas) {
+            volume.impair();
+        }
+        self.volumes.borrow_mut().push((volume, group, replicas)); }
+
+/// Returns true if the disks that are now faulty may make commands on `group` fail.
+fn may_fail(&self, group: &Name, replicas: u8) -> bool {
+ let faulty = self.faulty_disks.get();
+ // A lane's first write may fail for lack of space if fewer devices than replicas remain.
+ let is_unwritten = || self.state().is_none_or(|state| state.groups().get(group).is_none_or(|it| !it.unwritten_lanes.is_empty()));
+ replicas <= faulty || (self.plan.devices < replicas + faulty && is_unwritten())
+}
+
+    /// Records how many disks are faulty, or not yet repaired. Volumes with more replicas must stay available.
+    pub fn set_faulty_disks(&self, count: u8) {
+        self.log(format_args!("{count} faulty disks"));
+        self.faulty_disks.set(count);
+        self.fault_generation.set(self.fault_generation.get() + 1);
+        for (volume, group, replicas) in self.volumes.borrow().iter() { if self.may_fail(group, *replicas) {
+                volume.impair();
+            } else {
+                volume.end_impairment(self.control.time());
+            }
+        }
+    }
+
+    /// Runs `work`, and also returns whether a disk was faulty at any time meanwhile.
+    pub async fn watch_disks<T>(&self, work: impl Future<Output = T>) -> (T, bool) {
+        let generation = self.fault_generation.get();
+        let output = work.await;
+        (output, self.faulty_disks.get() > 0 || self.fault_generation.get() != generation)
+    }
+}
+
+/// Planted bug: a control store that acknowledges a command at once, and syncs it with the next one.
+struct LateSync<S> {
+    store: S,
+    last: Option<(Command, Arc<State>, Arc<State>)>,
+}
+
+impl<S: Persistence> Persistence for LateSync<S> {
+    fn append(
+        &mut self,
+        command: Command,
+        before: Arc<State>,
+        after: Arc<State>,
+    ) -> LocalBoxFuture<'_, Result<(), StoreError>> {
+        match self.last.replace((command, before, after)) {
+            Some((command, before, after)) => self.store.append(command, before, after),
+            None => Box::pin(async { Ok(()) }),
+        }
+    }
+
+    fn check(&mut self, published: Arc<State>) -> LocalBoxFuture<'_, Result<(), StoreError>> {
+        self.store.check(published)
+    }
+}

@@ -1,0 +1,165 @@
+//! The nodes scenario: whole nodes on a simulated platform.
+//!
+//! 1. **Safety.** Tenants change their volume groups while hosts issue I/O. Meanwhile the nemesis injects
+//!    process and network faults, and each node's disk administrator injects and repairs disk faults.
+//! 2. **Liveness.** Once the faults have stopped, all that work must finish, and every volume must serve
+//!    writes and reads.
+//! 3. **Audit.** All nodes lose power and restart. The control state, all volumes and all snapshots are
+//!    checked, and the nodes verify their own data.
+
+mod disks;
+mod machine;
+mod nemesis;
+mod operator;
+mod plan;
+mod platform;
+mod tenant;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_sim::conformance::{join_all, sleep, within};
+use ashlar_sim::{Control, Crash, DiskFaults, Failure, Prng, Profile, Report, Sim, SimEnv};
+use futures_lite::future::{or, zip};
+
+use disks::DiskAdmin;
+use machine::Machine;
+use nemesis::Nemesis;
+use operator::Operator;
+pub use plan::MARKS;
+use plan::Plan;
+use tenant::{Clients, Tenant};
+
+/// Time limit for the work that remains when the nemesis stops, which includes disk faults and their repair.
+const WORK_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time limit for each later phase. There are no faults by then, apart from the profile's slow disk
+/// operations.
+const SERVICE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Deliberate bugs that the scenario must detect.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Planted {
+    /// Bugs in the simulated disks and network.
+    pub world: ashlar_sim::Planted,
+    /// Bugs in the storage engine.
+    pub engine: ashlar_engine::lane::Planted,
+    /// The control store acknowledges a command before it is durable.
+    pub control_store_syncs_late: bool,
+}
+
+/// Runs one seed, with the `planted` bugs enabled.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
+    let mut rng = Prng::split(seed, "plan", 0);
+    let plan = Plan::random(&mut rng);
+    let mut profile = Profile::swarm(seed);
+    // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
+    profile.pool = Profile::fault_free().pool;
+    // The targets scenario covers tiny windows, which take many steps per byte.
+    profile.net.window_bytes = profile.net.window_bytes.max(4096);
+    tracing::info!(seed, ?plan, ?profile);
+    let sim = Sim::with_bugs(seed, profile, planted.world).reproduce_by(
+        "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-cluster-sim nodes::nodes",
+    );
+    let control = sim.control();
+    sim.goal_on(sim.node("operator", 1), 0, |env| async move {
+        Scenario::new(env, control, &plan, profile.disk, planted).run(rng, plan.faults).await;
+    });
+    sim.run()
+}
+
+struct Scenario {
+    env: SimEnv,
+    control: Control,
+    clients: Rc<Clients>,
+    operators: Vec<Rc<Operator>>,
+    /// The disk administrator and the tenants of each node.
+    users: Vec<(DiskAdmin, Vec<Tenant>)>,
+}
+
+impl Scenario {
+    fn new(env: SimEnv, control: Control, plan: &Plan, disk_faults: DiskFaults, planted: Planted) -> Self {
+        let clients =
+            Clients::new(["client1", "client2"].map(|name| control.env(control.node(name, 1), 0)).into());
+        let (mut operators, mut users) = (Vec::new(), Vec::new());
+        for (number, plan) in (1..).zip(&plan.nodes) {
+            let machine = Machine::new(&control, &format!("node{number}"), plan.clone(), planted);
+            machine.start();
+            let operator = Operator::new(env.clone(), machine);
+            let tenants = (1..).zip(&plan.groups).map(|(index, group)| {
+                Tenant::new(Rc::clone(&operator), Rc::clone(&clients), &format!("n{number}g{index}"), *group)
+            });
+            users.push((
+                DiskAdmin::new(control.clone(), Rc::clone(&operator), disk_faults),
+                tenants.collect(),
+            ));
+            operators.push(operator);
+        }
+        Self { env, control, clients, operators, users }
+    }
+
+    async fn run(mut self, rng: Prng, faults: u64) {
+        self.work_under_faults(rng, faults).await;
+        self.in_time("writing and reading after the faults", join_all(self.tenants().map(Tenant::probe)))
+            .await;
+        for operator in &self.operators {
+            operator.machine.crash(Crash::Power);
+            operator.machine.start();
+        }
+        self.in_time("reading after a cold start", join_all(self.tenants().map(Tenant::audit))).await;
+        self.operators.iter().for_each(|operator| operator.verify());
+        let mut users = std::mem::take(&mut self.users);
+        let tenants = users.iter_mut().flat_map(|(_, tenants)| tenants);
+        self.in_time("reading the snapshots", join_all(tenants.map(Tenant::audit_snapshots))).await;
+        self.in_time("the integrity check", join_all(users.iter_mut().map(|(admin, _)| admin.check()))).await;
+    }
+
+    fn tenants(&self) -> impl Iterator<Item = &Tenant> {
+        self.users.iter().flat_map(|(_, tenants)| tenants)
+    }
+
+    async fn work_under_faults(&mut self, rng: Prng, faults: u64) {
+        let nemesis = Nemesis {
+            env: self.env.clone(),
+            control: self.control.clone(),
+            rng,
+            operators: self.operators.clone(),
+            clients: self.clients.envs.iter().map(SimEnv::node).collect(),
+        };
+        let is_done = Cell::new(false);
+        let work = join_all(self.users.iter_mut().map(async |(admin, tenants)| {
+            admin.add_initial_devices().await;
+            zip(admin.run(), join_all(tenants.iter_mut().map(Tenant::run))).await;
+        }));
+        let work = async {
+            work.await;
+            is_done.set(true);
+            std::future::pending().await
+        };
+        let supervise = async {
+            nemesis.run(faults, &is_done).await;
+            let finished = async {
+                while !is_done.get() {
+                    sleep(&self.env, Duration::from_millis(500)).await;
+                }
+            };
+            within(&self.env, WORK_TIMEOUT, finished).await;
+        };
+        or(work, supervise).await;
+        if !is_done.get() {
+            let commands: Vec<_> = self.operators.iter().flat_map(|operator| operator.pending()).collect();
+            let disks: Vec<_> = self.users.iter().map(|(admin, _)| admin.problem()).collect();
+            let message = format!("work remains after the faults; commands: {commands:?}; disks: {disks:?}");
+            self.env.fail("liveness", message);
+        }
+    }
+
+    async fn in_time(&self, what: &str, work: impl Future) {
+        if within(&self.env, SERVICE_TIMEOUT, work).await.is_none() {
+            self.env.fail("liveness", format!("{what} took more than {SERVICE_TIMEOUT:?}"));
+        }
+    }
+}

@@ -1,0 +1,158 @@
+//! The operator's connection to a control plane, and the model that the control state is checked against.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Rng;
+use ashlar_sim::SimEnv;
+use ashlar_sim::conformance::sleep;
+use ashlar_state::{Action, ApiErrorKind, Name, SnapshotName, State, VolumeName};
+use uuid::Uuid;
+
+use super::machine::Machine;
+use crate::counter::Counter;
+
+/// Something that the operator creates in the control state.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Object {
+    Device(Uuid),
+    /// Its value is the size in bytes.
+    Volume(VolumeName),
+    Snapshot(SnapshotName),
+    Target(Name),
+    /// A volume's attachment to a target. Its value is the namespace ID.
+    Namespace(Name, VolumeName),
+    Host(Name),
+    /// A host's permission to use a target.
+    Access(Name, Name),
+}
+
+/// The objects that exist, each with its value, or 0 if it has none.
+type Catalog = BTreeMap<Object, u64>;
+
+fn catalog_of(state: &State) -> Catalog {
+    let mut catalog = Catalog::new();
+    catalog.extend(state.devices().keys().map(|id| (Object::Device(*id), 0)));
+    catalog.extend(state.volumes().values().map(|it| (Object::Volume(it.name.clone()), it.size_bytes)));
+    catalog.extend(state.hosts().keys().map(|name| (Object::Host(name.clone()), 0)));
+    for (name, group) in state.groups().iter() {
+        for snapshot in group.snapshots.values() {
+            catalog.insert(
+                Object::Snapshot(SnapshotName { group: name.clone(), snapshot: snapshot.name.clone() }),
+                0,
+            );
+        }
+    }
+    for (name, target) in state.targets().iter() {
+        catalog.insert(Object::Target(name.clone()), 0);
+        for (nsid, volume) in &target.namespaces {
+            catalog.insert(
+                Object::Namespace(name.clone(), state.volumes()[volume].name.clone()),
+                (*nsid).into(),
+            );
+        }
+        catalog
+            .extend(target.access.hosts.iter().map(|host| (Object::Access(name.clone(), host.clone()), 0)));
+    }
+    catalog
+}
+
+/// Submits commands to a node, on behalf of any number of tasks that change different objects.
+pub struct Operator {
+    pub env: SimEnv,
+    pub machine: Rc<Machine>,
+    /// Counts the commands that are submitted.
+    pub commands: Counter,
+    /// The effects of all completed commands.
+    expected: RefCell<Catalog>,
+    /// The effects of the commands in flight; `None` for a deletion.
+    pending: RefCell<BTreeMap<Object, Option<u64>>>,
+}
+
+impl Operator {
+    pub fn new(env: SimEnv, machine: Rc<Machine>) -> Rc<Self> {
+        let (expected, pending) = Default::default();
+        Rc::new(Self { env, machine, commands: Counter::default(), expected, pending })
+    }
+
+    /// Returns a version 4 UUID. The IDs of a striped volume's parts are unique only for that version.
+    pub fn new_id(&self) -> Uuid {
+        let bits = u128::from(self.env.random_u64()) << 64 | u128::from(self.env.random_u64());
+        uuid::Builder::from_random_bytes(bits.to_le_bytes()).into_uuid()
+    }
+
+    /// Returns the objects that commands in flight are changing.
+    pub fn pending(&self) -> Vec<Object> {
+        self.pending.borrow().keys().cloned().collect()
+    }
+
+    pub async fn create(&self, object: Object, action: Action) {
+        self.change(object, Some(0), action).await;
+    }
+
+    pub async fn delete(&self, object: Object, action: Action) {
+        self.change(object, None, action).await;
+    }
+
+    /// Submits `action`, which gives `object` the `value`, until it has taken effect.
+    ///
+    /// The node may refuse only while it is starting or stopping, or while one of its disks is faulty.
+    pub async fn change(&self, object: Object, value: Option<u64>, action: Action) {
+        self.pending.borrow_mut().insert(object.clone(), value);
+        let mut pause = Duration::from_millis(10);
+        loop {
+            self.commands.increment();
+            self.machine.log(action.describe());
+            let submitted = action.clone();
+            let call = self.machine.call(async move |control| control.submit(submitted).await);
+            let (reply, had_disk_fault) = self.machine.watch_disks(call).await;
+            let error = match reply {
+                Some(Ok(_)) => break,
+                Some(Err(error)) => Some(error),
+                None => None,
+            };
+            if self.machine.state().is_some_and(|state| catalog_of(&state).get(&object).copied() == value) {
+                self.env.marks().hit("operator: unacknowledged command took effect");
+                break;
+            }
+            match error {
+                None => {}
+                Some(error) if error.kind == ApiErrorKind::Unavailable => {
+                    self.env.marks().hit("operator: node unavailable");
+                }
+                Some(_) if had_disk_fault => {
+                    self.env.marks().hit("operator: command failed on a faulty disk")
+                }
+                Some(error) => {
+                    // A lost command is the more useful diagnosis.
+                    self.verify();
+                    self.env.fail("command", error.to_string());
+                }
+            }
+            sleep(&self.env, pause).await;
+            pause = (pause * 2).min(Duration::from_secs(1));
+        }
+        self.env.marks().hit(&format!("operator: {}", action.label()));
+        self.pending.borrow_mut().remove(&object);
+        match value {
+            Some(value) => self.expected.borrow_mut().insert(object, value),
+            None => self.expected.borrow_mut().remove(&object),
+        };
+        self.verify();
+    }
+
+    /// Checks that the control state, if the node is up, holds the effects of all completed commands and
+    /// nothing that was not asked for.
+    pub fn verify(&self) {
+        let Some(state) = self.machine.state() else { return };
+        let (found, expected, pending) = (catalog_of(&state), self.expected.borrow(), self.pending.borrow());
+        for object in found.keys().chain(expected.keys()) {
+            let (found, expected) = (found.get(object).copied(), expected.get(object).copied());
+            if found != expected && pending.get(object) != Some(&found) {
+                self.env.fail("catalog", format!("{object:?}: expected {expected:?}, found {found:?}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The parameters of a run, derived from its seed.
+
+use ashlar_engine::lane::LaneConfig;
+use ashlar_sim::{DiskGeometry, Prng, Rate};
+use ashlar_state::Compression;
+
+/// Coverage marks: states that a range of seeds must reach between them.
+pub const MARKS: &[&str] = &[
+    "disk: cached write lost at a crash",
+    "disk: write in flight torn at a crash",
+    "disks: device drained",
+    "disks: failed device replaced",
+    "disks: group degraded",
+    "disks: integrity checked",
+    "disks: recovered from a loss",
+    "disks: recovered from a slow disk",
+    "disks: recovered from an absence",
+    "disks: returned at another path",
+    "host: associated",
+    "host: command retried",
+    "host: error from an impaired volume",
+    "host: logged in",
+    "host: unknown write",
+    "node: clean restart",
+    "node: crash during startup",
+    "node: paused",
+    "node: power failure",
+    "node: process crash",
+    "operator: allow_host",
+    "operator: delete_snapshot",
+    "operator: delete_volume",
+    "operator: node unavailable",
+    "operator: resize_volume",
+    "operator: unacknowledged command took effect",
+    "tenant: snapshot checked",
+    "tenant: snapshot checked again",
+    "tenant: thick volume",
+    "tenant: thin volume",
+];
+
+/// The slot size of devices, in bytes.
+pub const SLOT_BYTES: u32 = 256 << 10;
+const DISK_SLOTS: u64 = 256;
+
+/// The size and shape of a run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub nodes: Vec<NodePlan>,
+    /// Maximum number of process and network faults.
+    pub faults: u64,
+}
+
+#[derive(Clone, Debug)]
+pub struct NodePlan {
+    /// Number of data reactors.
+    pub reactors: u16,
+    pub devices: u8,
+    pub disk: DiskGeometry,
+    pub lanes: LaneConfig,
+    pub groups: Vec<GroupPlan>,
+    /// Number of disk faults and maintenance tasks.
+    pub disk_events: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct GroupPlan {
+    pub replicas: u8,
+    pub lanes: u8,
+    pub compression: Compression,
+    /// Whether the group's target admits all hosts, instead of listed ones.
+    pub any_host: bool,
+    /// Number of changes that the group's tenant makes.
+    pub steps: u64,
+}
+
+impl Plan {
+    pub fn random(rng: &mut Prng) -> Self {
+        let nodes = if rng.hits(Rate::percent(15)) { 2 } else { 1 };
+        Self { nodes: (0..nodes).map(|_| NodePlan::random(rng)).collect(), faults: rng.below(10) }
+    }
+}
+
+impl NodePlan {
+    fn random(rng: &mut Prng) -> Self {
+        let reactors = rng.between(1, 3) as u16;
+        let replicas_min = rng.between(1, 3);
+        let group = |rng: &mut Prng| GroupPlan {
+            replicas: rng.between(replicas_min, 3.min(replicas_min + 1)) as u8,
+            lanes: rng.between(1, 2.min(reactors.into())) as u8,
+            compression: if rng.hits(Rate::percent(20)) { Compression::Lz4 } else { Compression::None },
+            any_host: rng.hits(Rate::percent(50)),
+            steps: rng.between(3, 9),
+        };
+        let groups: Vec<_> = (0..rng.between(1, 2)).map(|_| group(rng)).collect();
+        let replicas_max = groups.iter().map(|group| group.replicas).max().expect("there is a group");
+        let disk = DiskGeometry {
+            block_bytes: 4096,
+            sector_bytes: 4096,
+            volatile_cache: rng.hits(Rate::percent(60)),
+            ..DiskGeometry::of_bytes(DISK_SLOTS * u64::from(SLOT_BYTES))
+        };
+        let mut lanes = LaneConfig {
+            checkpoint_bytes: rng.between(64, 512) << 10,
+            checkpoint_bytes_max: 1 << 20,
+            batch_bytes: 64 << 10,
+            // Hosts write too little to fill the devices, so compaction must start early.
+            free_share_min: if rng.hits(Rate::percent(50)) { 250 } else { 1 },
+            ..LaneConfig::default()
+        };
+        lanes.log.record_bytes_max = 96 << 10;
+        Self {
+            reactors,
+            devices: replicas_max + rng.below(2) as u8,
+            disk,
+            lanes,
+            groups,
+            disk_events: rng.below(4),
+        }
+    }
+
+    /// Returns the number of devices that can be lost at once without losing data.
+    pub fn redundancy(&self) -> u8 {
+        self.groups.iter().map(|group| group.replicas - 1).min().expect("there is a group")
+    }
+}

@@ -1,0 +1,294 @@
+//! The platform of a simulated node: its reactors, and its disks by path.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+
+use ashlar_control::api::{DeviceBackend, SelectedBackend};
+use ashlar_env::disk::{DiskError, DiskProbe, Durability};
+use ashlar_env::units::ByteRange;
+use ashlar_env::{Buf, BufMut, Disk, DiskInfo, Env, ReactorId};
+use ashlar_node::platform::{
+    DiskAccess, DiskMetadata, MeshMessage, OpenDisk, OpenError, OpenErrorKind, OpenMode, Platform,
+    ReactorLoad, ReactorSetup,
+};
+use ashlar_sim::{Control, DiskId, NodeId, SimDisk, SimEnv, SimMesh};
+use ashlar_state::{ApiErrorKind, DEVICE_BYTES_MIN, DiskIdentity, Reason};
+
+/// The size that the control plane is told for every disk, because it admits no smaller device. The engine
+/// sees the real size, which is small so that formatting is fast and segments are reused.
+const NOMINAL_BYTES: u64 = DEVICE_BYTES_MIN;
+const PAGE_BYTES: usize = 4096;
+
+/// The disks that are connected to a machine. They stay connected across crashes.
+#[derive(Default)]
+pub struct Bays {
+    by_path: RefCell<BTreeMap<String, Attachment>>,
+    last_attachment: Cell<u64>,
+}
+
+/// A disk, from when it is connected until it is removed.
+#[derive(Clone)]
+struct Attachment {
+    disk: DiskId,
+    number: u64,
+    is_gone: Arc<AtomicBool>,
+}
+
+impl Attachment {
+    fn identity(&self) -> DiskIdentity {
+        DiskIdentity {
+            names: vec![format!("serial SIM{}", self.disk.0)],
+            attachment: Some(self.number.to_string()),
+        }
+    }
+}
+
+impl Bays {
+    /// Connects `disk` at the unused `path`.
+    pub fn plug(&self, path: &str, disk: DiskId) {
+        tracing::info!(path, ?disk, "plug");
+        self.last_attachment.set(self.last_attachment.get() + 1);
+        let attachment = Attachment { disk, number: self.last_attachment.get(), is_gone: Arc::default() };
+        assert!(self.by_path.borrow_mut().insert(path.to_owned(), attachment).is_none(), "{path} is in use");
+    }
+
+    /// Hot-removes `disk`, and returns the path that it had.
+    pub fn unplug(&self, control: &Control, disk: DiskId) -> String {
+        let path = self.path_of(disk);
+        let attachment = self.by_path.borrow_mut().remove(&path).expect("found above");
+        attachment.is_gone.store(true, Ordering::Relaxed);
+        tracing::info!(path, ?disk, "unplug");
+        control.unplug_disk(disk);
+        path
+    }
+
+    /// Returns the path of the connected `disk`.
+    pub fn path_of(&self, disk: DiskId) -> String {
+        let bays = self.by_path.borrow();
+        bays.iter().find(|(_, attachment)| attachment.disk == disk).expect("the disk is connected").0.clone()
+    }
+
+    fn at(&self, path: &str) -> io::Result<Attachment> {
+        self.by_path.borrow().get(path).cloned().ok_or_else(|| io::ErrorKind::NotFound.into())
+    }
+}
+
+/// One incarnation of a simulated machine. Its last reactor is the control reactor.
+pub struct SimPlatform {
+    control: Control,
+    env: SimEnv,
+    meshes: Vec<SimMesh<MeshMessage<Self>>>,
+    bays: Rc<Bays>,
+    /// The disks that this process has opened.
+    locks: RefCell<BTreeMap<DiskId, Weak<Attachment>>>,
+}
+
+impl SimPlatform {
+    /// Creates the platform for the current incarnation of `node`, which has `reactors` data reactors.
+    pub fn new(control: &Control, node: NodeId, reactors: u16, bays: Rc<Bays>) -> Self {
+        Self {
+            control: control.clone(),
+            env: control.env(node, reactors),
+            meshes: control.mesh_of(node, reactors),
+            bays,
+            locks: RefCell::default(),
+        }
+    }
+}
+
+impl Platform for SimPlatform {
+    type Mesh = SimMesh<MeshMessage<Self>>;
+
+    fn env(&self) -> &SimEnv {
+        &self.env
+    }
+
+    fn reactors(&self) -> u16 {
+        self.meshes.len() as u16
+    }
+
+    fn spawn_on(&self, reactor: ReactorId, setup: ReactorSetup<Self>) {
+        let mesh = self.meshes[usize::from(reactor.0)].clone();
+        self.control.spawn_on(self.env.node(), reactor.0, |env| async move { setup(env, mesh) });
+    }
+
+    fn load(&self, _: ReactorId) -> ReactorLoad {
+        ReactorLoad::default()
+    }
+
+    fn memory_disk(_: &SimEnv, _: u64) -> LockedDisk {
+        unreachable!("check_memory_volume refuses all memory volumes")
+    }
+
+    fn is_assigned(&self, address: SocketAddr) -> bool {
+        let ip = address.ip();
+        ip.is_unspecified()
+            || ip.is_loopback()
+            || (0..=u8::MAX).any(|network| self.env.node().ip(network) == ip)
+    }
+
+    fn check_disk_count(&self, _: usize) -> Result<(), Reason> {
+        Ok(())
+    }
+
+    fn check_memory_volume(&self, _: u64, _: u64) -> Result<(), Reason> {
+        Err(Reason::new(ApiErrorKind::Limit, "a simulated node has no memory for volumes"))
+    }
+}
+
+impl DiskAccess for SimPlatform {
+    type Env = SimEnv;
+    type Disk = LockedDisk;
+    type OpenDisk = SimOpenDisk;
+
+    async fn open(&self, path: &str, _: OpenMode) -> Result<SimOpenDisk, OpenError> {
+        let error = |kind, cause| OpenError { kind, message: format!("{path} {cause}") };
+        let attachment = self.bays.at(path).map_err(|_| error(OpenErrorKind::NotFound, "does not exist"))?;
+        let mut locks = self.locks.borrow_mut();
+        let holder = locks.get(&attachment.disk).and_then(Weak::upgrade);
+        if holder.is_some_and(|holder| !holder.is_gone.load(Ordering::Relaxed)) {
+            return Err(error(OpenErrorKind::InUse, "is in use"));
+        }
+        let info = DiskInfo { size_bytes: NOMINAL_BYTES, ..self.env.open_disk(attachment.disk).info() };
+        let lock = Arc::new(attachment);
+        locks.insert(lock.disk, Arc::downgrade(&lock));
+        Ok(SimOpenDisk { lock, info })
+    }
+
+    async fn create(&self, path: &str, _: u64) -> Result<SimOpenDisk, OpenError> {
+        let message = format!("cannot create {path}: a simulated node has no file system");
+        Err(OpenError { kind: OpenErrorKind::NotWritable, message })
+    }
+
+    async fn remove_file(&self, path: &str) {
+        self.env.fail("platform", format!("the node removed {path}, which it did not create"));
+    }
+
+    async fn exists(&self, path: &str) -> io::Result<bool> {
+        Ok(self.bays.at(path).is_ok())
+    }
+
+    async fn metadata(&self, path: &str) -> io::Result<DiskMetadata> {
+        Ok(DiskMetadata {
+            target: path.into(),
+            is_block: true,
+            is_kernel_name: true,
+            size_bytes: NOMINAL_BYTES,
+            identity: self.bays.at(path)?.identity(),
+        })
+    }
+
+    async fn read_ends(&self, metadata: &DiskMetadata) -> io::Result<[Vec<u8>; 2]> {
+        let disk = self.env.open_disk(self.bays.at(&metadata.target.to_string_lossy())?.disk);
+        let read = async |start| {
+            let page = self.env.buffers().alloc(PAGE_BYTES).await;
+            disk.read(start, page).await.map(|page| page.to_vec()).map_err(io::Error::other)
+        };
+        Ok([read(0).await?, read(disk.info().size_bytes - PAGE_BYTES as u64).await?])
+    }
+
+    async fn unclaimed_block_devices(&self) -> Vec<String> {
+        self.bays.by_path.borrow().keys().cloned().collect()
+    }
+}
+
+/// An open simulated disk.
+#[derive(Clone)]
+pub struct SimOpenDisk {
+    lock: Arc<Attachment>,
+    info: DiskInfo,
+}
+
+impl OpenDisk for SimOpenDisk {
+    type Env = SimEnv;
+    type Disk = LockedDisk;
+
+    fn info(&self) -> DiskInfo {
+        self.info
+    }
+
+    fn backend(&self) -> SelectedBackend {
+        SelectedBackend { backend: DeviceBackend::Block, fallback_reason: None }
+    }
+
+    async fn identity(&self) -> DiskIdentity {
+        self.lock.identity()
+    }
+
+    fn is_gone(&self) -> bool {
+        self.lock.is_gone.load(Ordering::Relaxed)
+    }
+
+    fn limit_size(&self, _: u64) {}
+
+    fn attach(self, env: &SimEnv) -> io::Result<LockedDisk> {
+        if self.is_gone() {
+            return Err(io::Error::other(DiskError::Gone));
+        }
+        Ok(LockedDisk { disk: env.open_disk(self.lock.disk), _lock: self.lock })
+    }
+
+    fn attach_read_only(self, env: &SimEnv) -> io::Result<LockedDisk> {
+        self.attach(env)
+    }
+}
+
+/// A simulated disk that cannot be opened again until it is dropped.
+#[derive(Clone)]
+pub struct LockedDisk {
+    disk: SimDisk,
+    _lock: Arc<Attachment>,
+}
+
+impl Disk for LockedDisk {
+    fn info(&self) -> DiskInfo {
+        self.disk.info()
+    }
+
+    fn read(&self, start: u64, buf: BufMut) -> impl Future<Output = Result<BufMut, DiskError>> + 'static {
+        self.disk.read(start, buf)
+    }
+
+    fn write(
+        &self,
+        start: u64,
+        data: Buf,
+        durability: Durability,
+    ) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.write(start, data, durability)
+    }
+
+    fn flush(&self) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.flush()
+    }
+
+    fn discard(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.discard(range)
+    }
+
+    fn write_zeroes(
+        &self,
+        range: ByteRange,
+        free: bool,
+        durability: Durability,
+    ) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.write_zeroes(range, free, durability)
+    }
+
+    fn preallocate(&self, range: ByteRange) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.preallocate(range)
+    }
+
+    fn probe(&self) -> impl Future<Output = Result<DiskProbe, DiskError>> + 'static {
+        self.disk.probe()
+    }
+
+    fn resize(&self, size_bytes: u64) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.disk.resize(size_bytes)
+    }
+}

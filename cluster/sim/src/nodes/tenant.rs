@@ -1,0 +1,357 @@
+//! A tenant: one volume group with its target, and the hosts that use it. The tenant changes the group while
+//! its hosts issue I/O.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::stripes::STRIPE_BYTES;
+use ashlar_env::{Rng, Spawn};
+use ashlar_sim::SimEnv;
+use ashlar_sim::check::Value;
+use ashlar_sim::check::volume::{SnapshotTicket, VolumeChecker};
+use ashlar_sim::conformance::{Signal, within};
+use ashlar_state::{
+    Action, Backing, DiskIdentity, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, Nqn, QosLimits,
+    SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+};
+
+use super::operator::{Object, Operator};
+use super::plan::GroupPlan;
+use crate::host::{self, Export, Host, Path, Protocol, Volume};
+
+const HOSTS_MAX: usize = 4;
+const VOLUMES_MAX: usize = 3;
+const SNAPSHOTS_MAX: usize = 2;
+
+/// The machines on which hosts run.
+pub struct Clients {
+    pub envs: Vec<SimEnv>,
+    /// The last host number. No number is used twice, so that the data of a write identifies it everywhere.
+    last_host: Cell<u32>,
+}
+
+impl Clients {
+    pub fn new(envs: Vec<SimEnv>) -> Rc<Self> {
+        Rc::new(Self { envs, last_host: Cell::new(0) })
+    }
+}
+
+struct TenantVolume {
+    model: Rc<Volume>,
+    size_bytes: u64,
+    /// The snapshot that the volume was cloned from.
+    origin: Option<SnapshotName>,
+}
+
+/// One volume as a snapshot holds it.
+struct Image {
+    source: Rc<Volume>,
+    size_bytes: u64,
+    extents: Vec<Range<u64>>,
+    /// Present until the first clone has been read.
+    ticket: Option<SnapshotTicket>,
+    /// What the first clone held.
+    contents: Vec<(u64, Value)>,
+}
+
+pub struct Tenant {
+    operator: Rc<Operator>,
+    clients: Rc<Clients>,
+    plan: GroupPlan,
+    /// The name of both the group and the target.
+    name: Name,
+    /// Numbers the volumes and snapshots. A volume's number is its namespace ID.
+    last_number: u32,
+    volumes: BTreeMap<VolumeName, TenantVolume>,
+    snapshots: BTreeMap<SnapshotName, BTreeMap<VolumeName, Image>>,
+    /// One signal per host that was started, set when the host has finished.
+    hosts: RefCell<Vec<Signal>>,
+}
+
+impl Tenant {
+    pub fn new(operator: Rc<Operator>, clients: Rc<Clients>, name: &str, plan: GroupPlan) -> Self {
+        Self {
+            operator,
+            clients,
+            plan,
+            name: Name::parse(name).expect("a valid name"),
+            last_number: 0,
+            volumes: BTreeMap::new(),
+            snapshots: BTreeMap::new(),
+            hosts: RefCell::default(),
+        }
+    }
+
+    /// Creates the group, makes the planned number of changes under load, and waits for the hosts to finish.
+    pub async fn run(&mut self) {
+        self.create_target().await;
+        self.create_volume().await;
+        for _ in 0..self.plan.steps {
+            self.start_hosts().await;
+            match self.random_below(12) {
+                0..4 if self.snapshots.len() < SNAPSHOTS_MAX => self.create_snapshot().await,
+                0..4 => self.delete_snapshot().await,
+                4..7 if self.volumes.len() < VOLUMES_MAX => self.clone_any().await,
+                7 if self.volumes.len() < VOLUMES_MAX => self.create_volume().await,
+                4..9 => self.delete_volume().await,
+                9 => self.delete_snapshot().await,
+                _ => self.grow_volume().await,
+            }
+        }
+        for host in self.hosts.take() {
+            host.wait().await;
+        }
+    }
+
+    /// Waits until every volume has acknowledged a write, and then reads and checks all its blocks.
+    pub async fn probe(&self) {
+        for volume in self.volumes.values() {
+            self.new_host(&volume.model).await.write_once().await;
+        }
+        self.audit().await;
+    }
+
+    /// Reads and checks all blocks of all volumes.
+    pub async fn audit(&self) {
+        for volume in self.volumes.values() {
+            self.new_host(&volume.model).await.audit().await;
+        }
+    }
+
+    /// Reads and checks all blocks of all snapshots, through new clones.
+    pub async fn audit_snapshots(&mut self) {
+        for (snapshot, volume) in self.images() {
+            self.clone_volume(snapshot, volume).await;
+        }
+    }
+
+    fn env(&self) -> &SimEnv {
+        &self.operator.env
+    }
+
+    fn random_below(&self, bound: u64) -> u64 {
+        self.env().random_below(bound)
+    }
+
+    fn choose<T>(&self, candidates: impl IntoIterator<Item = T>) -> Option<T> {
+        let mut candidates: Vec<T> = candidates.into_iter().collect();
+        let count = candidates.len() as u64;
+        (count > 0).then(|| candidates.swap_remove(self.random_below(count) as usize))
+    }
+
+    fn images(&self) -> Vec<(SnapshotName, VolumeName)> {
+        let all = self.snapshots.iter();
+        all.flat_map(|(snapshot, images)| images.keys().map(|volume| (snapshot.clone(), volume.clone())))
+            .collect()
+    }
+
+    fn new_volume_name(&mut self) -> VolumeName {
+        self.last_number += 1;
+        VolumeName::parse(&format!("{}/v{}", self.name, self.last_number)).expect("a valid name")
+    }
+
+    async fn create_target(&self) {
+        let new = NewTarget {
+            id: self.operator.new_id(),
+            name: self.name.clone(),
+            nqn: Some(Nqn::of_target(&self.name)),
+            iqn: Some(Iqn::of_target(&self.name)),
+            listen: BTreeSet::new(),
+            any_host: self.plan.any_host,
+        };
+        self.operator.create(Object::Target(self.name.clone()), Action::CreateTarget(new)).await;
+    }
+
+    /// Creates a host of either protocol, and gives it access to the target.
+    async fn new_host(&self, volume: &Rc<Volume>) -> Host {
+        self.new_host_on(self.env().clone(), volume).await
+    }
+
+    async fn new_host_on(&self, env: SimEnv, volume: &Rc<Volume>) -> Host {
+        let number = self.clients.last_host.get() + 1;
+        self.clients.last_host.set(number);
+        if !self.plan.any_host {
+            let name = Name::parse(&format!("host{number}")).expect("a valid name");
+            let new = NewHost {
+                id: self.operator.new_id(),
+                name: name.clone(),
+                nqn: Some(Nqn::parse(&host::nqn_of(number)).expect("a valid NQN")),
+                iqn: Some(Iqn::parse(&host::iqn_of(number)).expect("a valid IQN")),
+                chap: None,
+                limits: QosLimits::default(),
+            };
+            self.operator.create(Object::Host(name.clone()), Action::CreateHost(new)).await;
+            let allow = Action::AllowHost { target: self.name.clone(), host: name.clone() };
+            self.operator.create(Object::Access(self.name.clone(), name), allow).await;
+        }
+        let protocol = if self.random_below(2) == 0 { Protocol::Nvme } else { Protocol::Iscsi };
+        Host::new(env, protocol, number, Rc::clone(volume))
+    }
+
+    /// Starts hosts on a random volume, and returns when they are busy.
+    async fn start_hosts(&self) {
+        let volume = &self.choose(self.volumes.values()).expect("the last volume is never deleted").model;
+        self.hosts.borrow_mut().retain(|host| !host.is_set());
+        let free = HOSTS_MAX - self.hosts.borrow().len();
+        let mut hosts = Vec::new();
+        for _ in 0..free.min(1 + self.random_below(2) as usize) {
+            let env = self.choose(&self.clients.envs).expect("there are clients");
+            hosts.push((env, self.new_host_on(env.clone(), volume).await));
+        }
+        for (env, host) in hosts {
+            let (commands, finished) = (10 + self.random_below(30), Signal::default());
+            self.hosts.borrow_mut().push(finished.clone());
+            env.spawn(async move {
+                host.work(commands).await;
+                finished.set();
+            });
+        }
+        within(self.env(), Duration::from_secs(3), volume.commands.wait(1 + self.random_below(10))).await;
+    }
+
+    async fn create_volume(&mut self) {
+        let name = self.new_volume_name();
+        let block_bytes: u32 = if self.random_below(2) == 0 { 512 } else { 4096 };
+        // With several lanes, hosts work on both sides of the first stripe boundary.
+        let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
+        let size_bytes = 2 * middle_bytes;
+        let thick = self.random_below(3) == 0;
+        let new = NewVolume {
+            id: VolumeId(self.operator.new_id()),
+            name: name.clone(),
+            backing: Backing::Log { thick },
+            size_bytes: Some(size_bytes),
+            block_size_bytes: Some(block_bytes),
+            read_only: false,
+            compression: Some(self.plan.compression),
+            replicas: Some(self.plan.replicas),
+            lanes: Some(self.plan.lanes),
+            limits: QosLimits::default(),
+            lazy: true,
+            force: false,
+            identity: DiskIdentity::default(),
+        };
+        self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CreateVolume(new)).await;
+        self.env().marks().hit(if thick { "tenant: thick volume" } else { "tenant: thin volume" });
+        let middle = middle_bytes / u64::from(block_bytes);
+        let extent = middle - 1 - self.random_below(16)..middle + 1 + self.random_below(16);
+        let checker = VolumeChecker::new(self.env().random_u64(), block_bytes, false);
+        let model = self.attach(&name, block_bytes, checker, vec![extent]).await;
+        self.volumes.insert(name, TenantVolume { model, size_bytes, origin: None });
+    }
+
+    /// Attaches the newest volume to the target, and returns its model.
+    async fn attach(
+        &self,
+        name: &VolumeName,
+        block_bytes: u32,
+        checker: VolumeChecker,
+        extents: Vec<Range<u64>>,
+    ) -> Rc<Volume> {
+        let (nsid, machine) = (self.last_number, &self.operator.machine);
+        let attach =
+            Action::AttachVolume { target: self.name.clone(), volume: name.clone(), nsid: Some(nsid) };
+        self.operator
+            .change(Object::Namespace(self.name.clone(), name.clone()), Some(nsid.into()), attach)
+            .await;
+        let export = Export {
+            nqn: Nqn::of_target(&self.name).to_string(),
+            iqn: Iqn::of_target(&self.name).to_string(),
+            nsid,
+            paths: Path::all_to(machine.id).to_vec(),
+        };
+        let model = Rc::new(Volume::new(export, block_bytes, false, checker, extents));
+        machine.register(Rc::clone(&model), self.name.clone(),  self.plan.replicas);
+        model
+    }
+
+    /// Grows a volume. Hosts that are already connected may access the new blocks at once.
+    async fn grow_volume(&mut self) {
+        let name = self.choose(self.volumes.keys()).expect("the last volume is never deleted").clone();
+        let size_bytes = self.volumes[&name].size_bytes + ((1 + self.random_below(4)) << 16);
+        let resize = Action::ResizeVolume { volume: name.clone(), size_bytes, allow_shrink: false };
+        self.operator.change(Object::Volume(name.clone()), Some(size_bytes), resize).await;
+        let volume = self.volumes.get_mut(&name).expect("chosen above");
+        volume.size_bytes = size_bytes;
+        let end = size_bytes / u64::from(volume.model.block_bytes);
+        volume.model.add_extent(end - 4..end);
+    }
+
+    /// Deletes a volume that no snapshot holds, even if hosts are using it.
+    async fn delete_volume(&mut self) {
+        let is_free = |name: &&VolumeName| self.snapshots.values().all(|images| !images.contains_key(*name));
+        let name = self.choose(self.volumes.keys().filter(is_free)).cloned();
+        let Some(name) = name.filter(|_| self.volumes.len() > 1) else { return };
+        self.volumes.remove(&name).expect("chosen above").model.retire();
+        let detach = Action::DetachVolume { target: self.name.clone(), volume: name.clone() };
+        self.operator.delete(Object::Namespace(self.name.clone(), name.clone()), detach).await;
+        self.operator.delete(Object::Volume(name.clone()), Action::DeleteVolume { volume: name }).await;
+    }
+
+    async fn create_snapshot(&mut self) {
+        self.last_number += 1;
+        let snapshot =
+            SnapshotName::parse(&format!("{}@s{}", self.name, self.last_number)).expect("a valid name");
+        let begin = |volume: &TenantVolume| {
+            let (source, extents) = (Rc::clone(&volume.model), volume.model.extents().clone());
+            let ticket = Some(source.checker().begin_snapshot(extents.iter().cloned().flatten()));
+            Image { source, size_bytes: volume.size_bytes, extents, ticket, contents: Vec::new() }
+        };
+        let mut images: BTreeMap<_, _> =
+            self.volumes.iter().map(|(name, it)| (name.clone(), begin(it))).collect();
+        let create = Action::CreateSnapshot { snapshot: snapshot.clone(), id: None };
+        self.operator.create(Object::Snapshot(snapshot.clone()), create).await;
+        for image in images.values_mut() {
+            image.source.checker().end_snapshot(image.ticket.as_mut().expect("set above"));
+        }
+        self.snapshots.insert(snapshot, images);
+    }
+
+    /// Deletes a snapshot that has no clones.
+    async fn delete_snapshot(&mut self) {
+        let is_free =
+            |name: &&SnapshotName| self.volumes.values().all(|it| it.origin.as_ref() != Some(*name));
+        let Some(snapshot) = self.choose(self.snapshots.keys().filter(is_free)).cloned() else { return };
+        self.snapshots.remove(&snapshot);
+        self.operator.delete(Object::Snapshot(snapshot.clone()), Action::DeleteSnapshot { snapshot }).await;
+    }
+
+    async fn clone_any(&mut self) {
+        match self.choose(self.images()) {
+            Some((snapshot, volume)) => self.clone_volume(snapshot, volume).await,
+            None => self.create_snapshot().await,
+        }
+    }
+
+    /// Clones `volume` from `snapshot`, and checks the contents of the clone.
+    async fn clone_volume(&mut self, snapshot: SnapshotName, volume: VolumeName) {
+        let name = self.new_volume_name();
+        let image = &self.snapshots[&snapshot][&volume];
+        let (source, size_bytes) = (Rc::clone(&image.source), image.size_bytes);
+        let short_name = volume.as_str().rsplit('/').next().expect("there is a last part");
+        let from = SnapshotVolumeName::parse(&format!("{snapshot}/{short_name}")).expect("a valid name");
+        let new = NewClone { id: VolumeId(self.operator.new_id()), from, name: name.clone() };
+        self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CloneVolume(new)).await;
+        let checker = source.checker().for_clone(&image.contents);
+        let model = self.attach(&name, source.block_bytes, checker, image.extents.clone()).await;
+        let reader = self.new_host(&model).await;
+        let image =
+            self.snapshots.get_mut(&snapshot).and_then(|it| it.get_mut(&volume)).expect("found above");
+        if let Some(ticket) = image.ticket.take() {
+            let data = reader.dump().await;
+            match source.checker().check_snapshot(ticket, &data) {
+                Ok(contents) => image.contents = contents,
+                Err(error) => self.operator.env.fail("snapshot", format!("{volume} in {snapshot}: {error}")),
+            }
+            *model.checker() = source.checker().for_clone(&image.contents);
+            self.env().marks().hit("tenant: snapshot checked");
+        } else {
+            reader.audit().await;
+            self.env().marks().hit("tenant: snapshot checked again");
+        }
+        self.volumes.insert(name, TenantVolume { model, size_bytes, origin: Some(snapshot) });
+    }
+}

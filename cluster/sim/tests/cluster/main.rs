@@ -1,0 +1,45 @@
+//! Runs seeds of both scenarios, and checks that their checkers detect planted bugs.
+//!
+//! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. With at least a scenario's default number of seeds,
+//! each of its coverage marks must be reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
+
+mod nodes;
+mod targets;
+
+use std::time::Duration;
+
+use ashlar_sim::{Failure, Marks, Report, parse_seed};
+
+fn from_environment(name: &str, default: u64) -> u64 {
+    let Ok(text) = std::env::var(name) else { return default };
+    parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number"))
+}
+
+/// Runs the selected seeds, by default the first `default_count`.
+fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Result<Report, Failure>) {
+    if let Ok(filter) = std::env::var("ASHLAR_LOG") {
+        let _ =
+            tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().try_init();
+    }
+    let first = from_environment("ASHLAR_FIRST_SEED", 0);
+    let count = from_environment("ASHLAR_SEEDS", default_count);
+    let (marks, mut failures, mut steps, mut time) = (Marks::default(), Vec::new(), 0, Duration::ZERO);
+    for seed in first..first + count {
+        match run(seed) {
+            Ok(report) => {
+                marks.merge(&report.marks);
+                steps += report.steps;
+                time += report.time;
+            }
+            Err(failure) => failures.push(failure.to_string()),
+        }
+    }
+    println!("{count} seeds from {first}, {steps} steps, {time:?} simulated");
+    for (mark, count) in marks.all() {
+        println!("{count:>10}  {mark}");
+    }
+    assert!(failures.is_empty(), "{} of {count} seeds failed:\n{}", failures.len(), failures.join("\n\n"));
+    // A small number of seeds cannot reach every mark.
+    let missing = marks.missing(wanted_marks);
+    assert!(count < default_count || missing.is_empty(), "never reached: {missing:?}");
+}
