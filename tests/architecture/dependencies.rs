@@ -76,6 +76,7 @@ const TABLE: &[Row] = &[
             "ashlar-engine",
             "ashlar-env",
             "ashlar-iscsi",
+            "ashlar-member",
             "ashlar-node",
             "ashlar-nvmeof",
             "ashlar-sim",

@@ -44,11 +44,15 @@ struct Disk {
     latency: Duration,
     fault: Option<Fault>,
     syncs: u64,
+    syncs_late: bool,
+    /// With `syncs_late`, the records including the latest write.
+    cache: Option<MemoryStorage>,
 }
 
 impl MemoryDisk {
-    /// Returns an executor that runs as a task of `env`.
+    /// Returns an executor for a new process, which runs as a task of `env`.
     pub fn executor(&self, env: impl Env) -> Box<dyn Executor> {
+        self.0.borrow_mut().cache = None;
         let queue = Rc::new(Queue::default());
         let (disk, jobs, clock) = (self.clone(), Rc::clone(&queue), env.clone());
         env.spawn(async move {
@@ -73,6 +77,11 @@ impl MemoryDisk {
         self.0.borrow_mut().fault = fault;
     }
 
+    /// Plants a bug: each sync succeeds at once, but takes effect only with the process's next write.
+    pub fn plant_late_sync(&self) {
+        self.0.borrow_mut().syncs_late = true;
+    }
+
     /// Returns the number of successful syncs.
     #[must_use]
     pub fn syncs(&self) -> u64 {
@@ -88,6 +97,11 @@ impl MemoryDisk {
 
 impl Storage for Disk {
     fn write(&mut self, changes: &[Change]) -> Result<(), StorageError> {
+        if self.syncs_late {
+            self.records = self.cache.take().unwrap_or_else(|| self.records.clone());
+            let cache = self.cache.insert(self.records.clone());
+            return cache.write(changes).and_then(|()| cache.sync());
+        }
         self.records.write(changes)
     }
 

@@ -3,23 +3,28 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use ashlar_config::Config;
 use ashlar_control::api::Phase;
-use ashlar_control::service::{self, ControlHandle, ControlMetrics, ControlPlane, LocalBoxFuture};
-use ashlar_control::store::{MemoryDisk, Persistence, StoreError};
+use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane, NodeConfig, Startup};
+use ashlar_control::store::Store;
 use ashlar_env::Spawn;
+use ashlar_member::testing::MemoryDisk;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Node, Settings, TargetLimits};
 use ashlar_sim::conformance::Signal;
 use ashlar_sim::{Control, Crash, NodeId};
-use ashlar_state::{Command, Name, State};
+use ashlar_state::{Name, State};
 use futures_channel::oneshot;
 
 use super::Planted;
 use super::plan::{NodePlan, SLOT_BYTES};
 use super::platform::{Bays, SimPlatform};
 use crate::host::Volume;
+
+/// The duration of a write to the control store.
+const CONTROL_SYNC_TIME: Duration = Duration::from_millis(1);
 
 pub struct Machine {
     pub id: NodeId,
@@ -37,7 +42,7 @@ pub struct Machine {
     /// Set when the current process has shut down or crashed.
     exited: RefCell<Signal>,
     /// The volumes on this machine, each with its group and its replica count.
-volumes: RefCell<Vec<(Rc<Volume>, Name, u8)>>,
+    volumes: RefCell<Vec<(Rc<Volume>, Name, u8)>>,
     faulty_disks: Cell<u8>,
     /// Incremented whenever `faulty_disks` changes.
     fault_generation: Cell<u64>,
@@ -46,6 +51,11 @@ volumes: RefCell<Vec<(Rc<Volume>, Name, u8)>>,
 impl Machine {
     /// Creates a machine without disks. It is powered on, but has no process yet.
     pub fn new(control: &Control, name: &str, plan: NodePlan, planted: Planted) -> Rc<Self> {
+        let control_disk = MemoryDisk::default();
+        control_disk.set_latency(CONTROL_SYNC_TIME);
+        if planted.control_store_syncs_late {
+            control_disk.plant_late_sync();
+        }
         Rc::new(Self {
             id: control.node(name, plan.reactors + 1),
             name: Name::parse(name).expect("a valid name"),
@@ -53,7 +63,7 @@ impl Machine {
             bays: Rc::default(),
             control: control.clone(),
             planted,
-            control_disk: MemoryDisk::default(),
+            control_disk,
             starts: Cell::new(0),
             handle: RefCell::default(),
             terminate: RefCell::default(),
@@ -86,17 +96,25 @@ impl Machine {
     async fn serve(&self) -> Result<(), String> {
         let platform = SimPlatform::new(&self.control, self.id, self.plan.reactors, Rc::clone(&self.bays));
         let (env, settings) = (platform.env().clone(), self.settings());
-        let opened =
-            service::open_in_memory(&env, &self.control_disk, &self.name, &settings.config.iscsi.listen);
-        let (store, state) = opened.await.map_err(|error| error.to_string())?;
-        let plane = if self.planted.control_store_syncs_late {
-            ControlPlane::new(env.clone(), LateSync { store, last: None }, state, ControlMetrics::default())
-        } else {
-            ControlPlane::new(env.clone(), store, state, ControlMetrics::default())
+        let store = Store::in_memory(self.control_disk.executor(env.clone()));
+        let config = NodeConfig {
+            portals: settings.config.iscsi.listen.clone(),
+            member: ashlar_member::testing::config(),
+            ..NodeConfig::new(self.name.clone())
         };
+        let plane =
+            ControlPlane::start(env.clone(), store, config, Startup::Normal, ControlMetrics::default());
+        let plane = plane.await.map_err(|error| error.to_string())?;
         self.handle.replace(Some(plane.handle()));
         let node = Node::new(platform, settings, plane.handle()).await;
-        env.spawn(plane.run(node.clone(), std::future::pending()));
+        let (control, reporter) = (plane.handle(), env.clone());
+        let running = plane.run(node.clone(), std::future::pending());
+        env.spawn(async move {
+            if let Err(error) = running.await {
+                reporter.fail("control plane", error.to_string());
+            }
+        });
+        control.wait_until_current().await.map_err(|error| error.to_string())?;
         node.start().await.map_err(|error| format!("cannot listen at {}: {}", error.address, error.cause))?;
         let terminate = self.terminate.borrow().clone();
         terminate.wait().await;
@@ -169,25 +187,31 @@ impl Machine {
     }
 
     /// Tells the model of a volume about this machine's future crashes and disk faults.
-    pub fn register(&self, volume: Rc<Volume>, group: Name, replicas: u8) { if self.may_fail(&group, replicas) {
+    pub fn register(&self, volume: Rc<Volume>, group: Name, replicas: u8) {
+        if self.may_fail(&group, replicas) {
             volume.impair();
         }
-        self.volumes.borrow_mut().push((volume, group, replicas)); }
+        self.volumes.borrow_mut().push((volume, group, replicas));
+    }
 
-/// Returns true if the disks that are now faulty may make commands on `group` fail.
-fn may_fail(&self, group: &Name, replicas: u8) -> bool {
- let faulty = self.faulty_disks.get();
- // A lane's first write may fail for lack of space if fewer devices than replicas remain.
- let is_unwritten = || self.state().is_none_or(|state| state.groups().get(group).is_none_or(|it| !it.unwritten_lanes.is_empty()));
- replicas <= faulty || (self.plan.devices < replicas + faulty && is_unwritten())
-}
+    /// Returns true if the disks that are now faulty may make commands on `group` fail.
+    fn may_fail(&self, group: &Name, replicas: u8) -> bool {
+        let faulty = self.faulty_disks.get();
+        // A lane's first write may fail for lack of space if fewer devices than replicas remain.
+        let is_unwritten = || {
+            self.state()
+                .is_none_or(|state| state.groups().get(group).is_none_or(|it| !it.unwritten_lanes.is_empty()))
+        };
+        replicas <= faulty || (self.plan.devices < replicas + faulty && is_unwritten())
+    }
 
     /// Records how many disks are faulty, or not yet repaired. Volumes with more replicas must stay available.
     pub fn set_faulty_disks(&self, count: u8) {
         self.log(format_args!("{count} faulty disks"));
         self.faulty_disks.set(count);
         self.fault_generation.set(self.fault_generation.get() + 1);
-        for (volume, group, replicas) in self.volumes.borrow().iter() { if self.may_fail(group, *replicas) {
+        for (volume, group, replicas) in self.volumes.borrow().iter() {
+            if self.may_fail(group, *replicas) {
                 volume.impair();
             } else {
                 volume.end_impairment(self.control.time());
@@ -200,29 +224,5 @@ fn may_fail(&self, group: &Name, replicas: u8) -> bool {
         let generation = self.fault_generation.get();
         let output = work.await;
         (output, self.faulty_disks.get() > 0 || self.fault_generation.get() != generation)
-    }
-}
-
-/// Planted bug: a control store that acknowledges a command at once, and syncs it with the next one.
-struct LateSync<S> {
-    store: S,
-    last: Option<(Command, Arc<State>, Arc<State>)>,
-}
-
-impl<S: Persistence> Persistence for LateSync<S> {
-    fn append(
-        &mut self,
-        command: Command,
-        before: Arc<State>,
-        after: Arc<State>,
-    ) -> LocalBoxFuture<'_, Result<(), StoreError>> {
-        match self.last.replace((command, before, after)) {
-            Some((command, before, after)) => self.store.append(command, before, after),
-            None => Box::pin(async { Ok(()) }),
-        }
-    }
-
-    fn check(&mut self, published: Arc<State>) -> LocalBoxFuture<'_, Result<(), StoreError>> {
-        self.store.check(published)
     }
 }
