@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunk, Chunks, Seal, StoreError};
+use ashlar_engine::chunks::{Chunk, Chunks, Reservation, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentKind};
 use ashlar_engine::segment::{REPLICAS_MAX, Segments};
 use ashlar_engine::store::pool::{PoolError, ReplicaStore};
@@ -165,6 +165,19 @@ fn replicas_are_on_different_devices_and_space_is_used_evenly() {
         // Only one device has space. It is used even if it holds the other replica, which is better than
         // failing.
         pool.create(chunk_id(2, 1), Epoch(1)).await.unwrap();
+    });
+}
+
+#[test]
+fn a_reservation_with_more_replicas_than_devices_leaves_space_for_other_lanes() {
+    with(&[geometry(), geometry(), geometry()], |_, pool, _| async move {
+        let thick = id(2, 0).lane;
+        pool.reserve_space(thick, Reservation { segments: 2, replicas: 3 }, false).await.unwrap();
+        pool.close(device(0)).unwrap();
+        for segment in 0..2 * (SLOTS as u32 - 2) {
+            pool.create(chunk_id(segment, 0), Epoch(1)).await.unwrap();
+        }
+        assert_eq!(pool.create(chunk_id(99, 0), Epoch(1)).await.err(), Some(StoreError::Full));
     });
 }
 
@@ -408,6 +421,21 @@ fn segment_gets_a_new_number_if_its_device_fails_during_creation() {
         // The failed device works again and is opened first.
         let pool = bench.pool(&env, None).await;
         assert!(is_intact(&env, &pool, id, 512).await);
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+#[test]
+fn a_deleted_open_chunk_does_not_block_the_drain_of_a_failed_device() {
+    let sim = Sim::new(3, Profile::fault_free());
+    let bench = Bench::new(&sim, &[geometry(), geometry()]);
+    sim.goal_on(bench.node, 0, |env| async move {
+        drop(bench.format(&env).await);
+        // The flush on open and two headers succeed. The append fails.
+        let (pool, _) = bench.pool_on_failing(&env, 4, false).await;
+        assert!(write(&env, &pool, chunk_id(1, 0), 512, None).await.is_err());
+        assert!(pool.delete(chunk_id(1, 0), Epoch(1)).await.is_err());
+        assert_eq!(pool.drain(device(0), |_| ()).await.unwrap().open, []);
     });
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -117,13 +117,19 @@ impl<E: Env, D: Disk> Inner<E, D> {
     }
 
     /// Returns the segments that lanes have reserved but not yet created.
+    ///
+    /// With fewer working devices than replicas, a segment gets one replica on each. Demanding more could
+    /// never be satisfied, and would leave no space for any other lane.
     pub fn demands(&self) -> Demands {
+        let members = self.members.borrow();
+        let devices = members.iter().filter(|member| member.is_open()).count();
+        let devices = u8::try_from(devices).unwrap_or(u8::MAX);
         let locations = self.locations.borrow();
         let mut demands = Demands::new();
         for (lane, reservation) in self.reservations.borrow().iter() {
             let replicas = u32::from(reservation.replicas.max(1));
             let outstanding = (reservation.segments * replicas).saturating_sub(locations.chunk_count(*lane));
-            *demands.entry(reservation.replicas.max(1)).or_default() +=
+            *demands.entry(reservation.replicas.min(devices).max(1)).or_default() +=
                 u64::from(outstanding.div_ceil(replicas));
         }
         demands
