@@ -62,7 +62,8 @@ pub(super) fn is_commit_failure(error: &LaneError) -> bool {
     matches!(error, LaneError::Log(LogError::Commit(_)))
 }
 
-/// Returns true if an action failed because the control state could not be written, so a retry may succeed.
+/// Returns true if an action failed because the control state could not be written or had no quorum, so a
+/// retry may succeed.
 pub(super) fn is_transient(error: &ApiError) -> bool {
-    matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Failed)
+    matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Failed | ApiErrorKind::Unavailable)
 }
