@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ashlar_config::Config;
 use ashlar_control::api::Phase;
-use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane, NodeConfig, Startup};
+use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane, JoinToken, NodeConfig, Startup};
 use ashlar_control::store::Store;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
@@ -26,6 +26,9 @@ use crate::host::Volume;
 /// The duration of a write to the control store.
 const CONTROL_SYNC_TIME: Duration = Duration::from_millis(1);
 
+/// The port for other nodes.
+const PEER_PORT: u16 = 7071;
+
 pub struct Machine {
     pub id: NodeId,
     pub name: Name,
@@ -34,15 +37,17 @@ pub struct Machine {
     control: Control,
     planted: Planted,
     control_disk: MemoryDisk,
+    /// The token with which the node joins its cluster, unless it is the founder.
+    join_token: RefCell<Option<JoinToken>>,
     starts: Cell<u64>,
-    /// Present from when the control state is open until the process ends.
+    /// Present from when the control state is current until the process ends.
     handle: RefCell<Option<ControlHandle>>,
     /// Asks the current process to shut down, like SIGTERM.
     terminate: RefCell<Signal>,
     /// Set when the current process has shut down or crashed.
     exited: RefCell<Signal>,
-    /// The volumes on this machine, each with its group and its replica count.
-    volumes: RefCell<Vec<(Rc<Volume>, Name, u8)>>,
+    /// The volumes on this machine, each with its replica count.
+    volumes: RefCell<Vec<(Rc<Volume>, u8)>>,
     faulty_disks: Cell<u8>,
     /// Incremented whenever `faulty_disks` changes.
     fault_generation: Cell<u64>,
@@ -64,6 +69,7 @@ impl Machine {
             control: control.clone(),
             planted,
             control_disk,
+            join_token: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
             terminate: RefCell::default(),
@@ -72,6 +78,12 @@ impl Machine {
             faulty_disks: Cell::new(0),
             fault_generation: Cell::new(0),
         })
+    }
+
+    /// Starts the node as a new member of the cluster that issued `token`.
+    pub fn join(self: &Rc<Self>, token: JoinToken) {
+        self.join_token.replace(Some(token));
+        self.start();
     }
 
     /// Starts the node process, after booting the machine if it has crashed.
@@ -99,13 +111,15 @@ impl Machine {
         let store = Store::in_memory(self.control_disk.executor(env.clone()));
         let config = NodeConfig {
             portals: settings.config.iscsi.listen.clone(),
-            member: ashlar_member::testing::config(),
+            member: ashlar_member::Config {
+                listen: Some((self.id.ip(0), PEER_PORT).into()),
+                ..ashlar_member::testing::config()
+            },
             ..NodeConfig::new(self.name.clone())
         };
-        let plane =
-            ControlPlane::start(env.clone(), store, config, Startup::Normal, ControlMetrics::default());
+        let startup = self.join_token.borrow().clone().map_or(Startup::Normal, Startup::Join);
+        let plane = ControlPlane::start(env.clone(), store, config, startup, ControlMetrics::default());
         let plane = plane.await.map_err(|error| error.to_string())?;
-        self.handle.replace(Some(plane.handle()));
         let node = Node::new(platform, settings, plane.handle()).await;
         let (control, reporter) = (plane.handle(), env.clone());
         let running = plane.run(node.clone(), std::future::pending());
@@ -115,6 +129,7 @@ impl Machine {
             }
         });
         control.wait_until_current().await.map_err(|error| error.to_string())?;
+        self.handle.replace(Some(control));
         node.start().await.map_err(|error| format!("cannot listen at {}: {}", error.address, error.cause))?;
         let terminate = self.terminate.borrow().clone();
         terminate.wait().await;
@@ -155,7 +170,7 @@ impl Machine {
         self.exited.borrow().set();
         // A log-structured volume owes the same after a power failure as after a process crash: even a value
         // that was only read must survive.
-        self.volumes.borrow().iter().for_each(|(volume, ..)| volume.checker().process_died());
+        self.volumes.borrow().iter().for_each(|(volume, _)| volume.checker().process_died());
     }
 
     /// Logs an event of the scenario with its virtual time.
@@ -187,22 +202,16 @@ impl Machine {
     }
 
     /// Tells the model of a volume about this machine's future crashes and disk faults.
-    pub fn register(&self, volume: Rc<Volume>, group: Name, replicas: u8) {
-        if self.may_fail(&group, replicas) {
+    pub fn register(&self, volume: Rc<Volume>, replicas: u8) {
+        if self.may_fail(replicas) {
             volume.impair();
         }
-        self.volumes.borrow_mut().push((volume, group, replicas));
+        self.volumes.borrow_mut().push((volume, replicas));
     }
 
-    /// Returns true if the disks that are now faulty may make commands on `group` fail.
-    fn may_fail(&self, group: &Name, replicas: u8) -> bool {
-        let faulty = self.faulty_disks.get();
-        // A lane's first write may fail for lack of space if fewer devices than replicas remain.
-        let is_unwritten = || {
-            self.state()
-                .is_none_or(|state| state.groups().get(group).is_none_or(|it| !it.unwritten_lanes.is_empty()))
-        };
-        replicas <= faulty || (self.plan.devices < replicas + faulty && is_unwritten())
+    /// Returns true if the disks that are now faulty may make commands fail on a group with `replicas`.
+    fn may_fail(&self, replicas: u8) -> bool {
+        replicas <= self.faulty_disks.get()
     }
 
     /// Records how many disks are faulty, or not yet repaired. Volumes with more replicas must stay available.
@@ -210,8 +219,8 @@ impl Machine {
         self.log(format_args!("{count} faulty disks"));
         self.faulty_disks.set(count);
         self.fault_generation.set(self.fault_generation.get() + 1);
-        for (volume, group, replicas) in self.volumes.borrow().iter() {
-            if self.may_fail(group, *replicas) {
+        for (volume, replicas) in self.volumes.borrow().iter() {
+            if self.may_fail(*replicas) {
                 volume.impair();
             } else {
                 volume.end_impairment(self.control.time());

@@ -87,7 +87,6 @@ impl Scenario {
         let (mut operators, mut users) = (Vec::new(), Vec::new());
         for (number, plan) in (1..).zip(&plan.nodes) {
             let machine = Machine::new(&control, &format!("node{number}"), plan.clone(), planted);
-            machine.start();
             let operator = Operator::new(env.clone(), machine);
             let tenants = (1..).zip(&plan.groups).map(|(index, group)| {
                 Tenant::new(Rc::clone(&operator), Rc::clone(&clients), &format!("n{number}g{index}"), *group)
@@ -102,6 +101,7 @@ impl Scenario {
     }
 
     async fn run(mut self, rng: Prng, faults: u64) {
+        self.in_time("forming the cluster", self.form_cluster()).await;
         self.work_under_faults(rng, faults).await;
         self.in_time("writing and reading after the faults", join_all(self.tenants().map(Tenant::probe)))
             .await;
@@ -115,6 +115,26 @@ impl Scenario {
         let tenants = users.iter_mut().flat_map(|(_, tenants)| tenants);
         self.in_time("reading the snapshots", join_all(tenants.map(Tenant::audit_snapshots))).await;
         self.in_time("the integrity check", join_all(users.iter_mut().map(|(admin, _)| admin.check()))).await;
+    }
+
+    /// Starts the first node, and lets each of the others join through its predecessor.
+    async fn form_cluster(&self) {
+        self.operators[0].machine.start();
+        for pair in self.operators.windows(2) {
+            let token = loop {
+                let create =
+                    pair[0].machine.call(async |control| control.create_join_token(WORK_TIMEOUT).await);
+                match create.await {
+                    Some(Ok((token, _))) => break token,
+                    _ => sleep(&self.env, Duration::from_millis(100)).await,
+                }
+            };
+            pair[1].machine.join(token);
+            while !pair[1].machine.is_ready() {
+                sleep(&self.env, Duration::from_millis(100)).await;
+            }
+            self.env.marks().hit("node: joined");
+        }
     }
 
     fn tenants(&self) -> impl Iterator<Item = &Tenant> {

@@ -43,6 +43,7 @@ impl Nemesis {
                     sleep(&self.env, time).await;
                 }
                 9 => self.control.reset_connections(machine.id),
+                10 if self.operators.len() > 1 => self.isolate(machine).await,
                 _ => self.partition(machine.id).await,
             }
         }
@@ -103,6 +104,25 @@ impl Nemesis {
         machine.crash(how);
         self.pause(300_000).await;
         machine.start();
+    }
+
+    /// Cuts `machine` off from the other nodes, in one or both directions, for less time than a write waits for
+    /// a quorum.
+    async fn isolate(&mut self, machine: &Machine) {
+        self.control.marks().hit("node: isolated");
+        machine.log("isolate");
+        let both = self.rng.hits(Rate::percent(50));
+        let others: Vec<_> =
+            self.operators.iter().map(|it| it.machine.id).filter(|id| *id != machine.id).collect();
+        for is_down in [true, false] {
+            for &other in &others {
+                self.control.set_path_down(other, machine.id, None, is_down);
+                self.control.set_path_down(machine.id, other, None, is_down && both);
+            }
+            if is_down {
+                sleep(&self.env, Duration::from_millis(self.rng.below(10_000))).await;
+            }
+        }
     }
 
     /// Temporarily cuts one network path between a client and `node`, in one or both directions.

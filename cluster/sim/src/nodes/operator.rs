@@ -1,7 +1,7 @@
 //! The operator's connection to a control plane, and the model that the control state is checked against.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -65,6 +65,8 @@ pub struct Operator {
     pub machine: Rc<Machine>,
     /// Counts the commands that are submitted.
     pub commands: Counter,
+    /// The objects that this operator has ever submitted a command for.
+    changed: RefCell<BTreeSet<Object>>,
     /// The effects of all completed commands.
     expected: RefCell<Catalog>,
     /// The effects of the commands in flight; `None` for a deletion.
@@ -73,8 +75,8 @@ pub struct Operator {
 
 impl Operator {
     pub fn new(env: SimEnv, machine: Rc<Machine>) -> Rc<Self> {
-        let (expected, pending) = Default::default();
-        Rc::new(Self { env, machine, commands: Counter::default(), expected, pending })
+        let (changed, expected, pending) = Default::default();
+        Rc::new(Self { env, machine, commands: Counter::default(), changed, expected, pending })
     }
 
     /// Returns a version 4 UUID. The IDs of a striped volume's parts are unique only for that version.
@@ -98,15 +100,18 @@ impl Operator {
 
     /// Submits `action`, which gives `object` the `value`, until it has taken effect.
     ///
-    /// The node may refuse only while it is starting or stopping, or while one of its disks is faulty.
+    /// The node may refuse only while it is starting, stopping or without a quorum, or while one of its disks is faulty.
     pub async fn change(&self, object: Object, value: Option<u64>, action: Action) {
+        self.changed.borrow_mut().insert(object.clone());
         self.pending.borrow_mut().insert(object.clone(), value);
         let mut pause = Duration::from_millis(10);
         loop {
             self.commands.increment();
             self.machine.log(action.describe());
             let submitted = action.clone();
-            let call = self.machine.call(async move |control| control.submit(submitted).await);
+            let call = self.machine.call(async move |control| {
+                control.submit_on(submitted, Some(control.state().local_node())).await
+            });
             let (reply, had_disk_fault) = self.machine.watch_disks(call).await;
             let error = match reply {
                 Some(Ok(_)) => break,
@@ -148,7 +153,9 @@ impl Operator {
     pub fn verify(&self) {
         let Some(state) = self.machine.state() else { return };
         let (found, expected, pending) = (catalog_of(&state), self.expected.borrow(), self.pending.borrow());
-        for object in found.keys().chain(expected.keys()) {
+        // In a cluster, the objects of the other nodes' operators are checked by those.
+        let (is_alone, changed) = (state.nodes().len() == 1, self.changed.borrow());
+        for object in found.keys().filter(|_| is_alone).chain(changed.iter()) {
             let (found, expected) = (found.get(object).copied(), expected.get(object).copied());
             if found != expected && pending.get(object) != Some(&found) {
                 self.env.fail("catalog", format!("{object:?}: expected {expected:?}, found {found:?}"));

@@ -23,6 +23,8 @@ pub const MARKS: &[&str] = &[
     "host: unknown write",
     "node: clean restart",
     "node: crash during startup",
+    "node: isolated",
+    "node: joined",
     "node: paused",
     "node: power failure",
     "node: process crash",
@@ -45,6 +47,7 @@ const DISK_SLOTS: u64 = 256;
 /// The size and shape of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
+    /// The nodes of the cluster.
     pub nodes: Vec<NodePlan>,
     /// Maximum number of process and network faults.
     pub faults: u64,
@@ -75,7 +78,7 @@ pub struct GroupPlan {
 
 impl Plan {
     pub fn random(rng: &mut Prng) -> Self {
-        let nodes = if rng.hits(Rate::percent(15)) { 2 } else { 1 };
+        let nodes = if rng.hits(Rate::percent(25)) { 3 } else { 1 };
         Self { nodes: (0..nodes).map(|_| NodePlan::random(rng)).collect(), faults: rng.below(10) }
     }
 }

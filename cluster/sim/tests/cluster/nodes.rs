@@ -35,10 +35,11 @@ fn planted_late_sync_of_the_control_store_is_found() {
 }
 
 #[test]
-fn planted_loss_of_acknowledged_writes_is_found() {
+fn planted_disks_that_ignore_flushes_are_found() {
     let mut planted = Planted::default();
-    planted.engine.position_ahead = true;
-    assert_found(planted, &["register"]);
+    (planted.world.fua_stays_cached, planted.world.flush_does_nothing) = (true, true);
+    // The engine usually detects the loss itself, which then shows as an error or an outage.
+    assert_found(planted, &["register", "status", "liveness"]);
 }
 
 #[test]
