@@ -115,8 +115,14 @@ pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -
     while let Err(error) = try_recover(replica, config).await {
         match error {
             ProposeError::Rejected(error) => return Err(error),
-            // Only the store can fail here, and waiting would hide that.
-            error if replica.is_sole_voter() => return Err(error.into()),
+            // Waiting would hide a failure of the only store. A timeout, as after a pause, is not one.
+            ProposeError::NotCommitted(error) | ProposeError::Unknown(error)
+                if replica.is_sole_voter()
+                    && (error.kind != ApiErrorKind::Unavailable
+                        || replica.member().status().storage_error.is_some()) =>
+            {
+                return Err(error);
+            }
             error if !std::mem::replace(&mut has_warned, true) => {
                 tracing::warn!(
                     "waiting for the cluster before opening storage: {}",
