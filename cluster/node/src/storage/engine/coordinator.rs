@@ -10,7 +10,7 @@ use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
 use ashlar_engine::segment::ReplicaSet;
 use ashlar_env::Env;
-use ashlar_state::{Action, GroupId, LaneRecord, LaneSeal, LaneUpdate};
+use ashlar_state::{Action, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate};
 
 use crate::storage::error::is_transient;
 
@@ -68,8 +68,11 @@ impl<E: Env> ControlCoordinator<E> {
                 let Err(error) = control.submit(action.clone()).await else { return Ok(()) };
                 let should_retry = match control.phase() {
                     Phase::Ready => true,
-                    // Waiting would delay all volumes. The device monitor opens the lane after startup.
-                    Phase::Starting => false,
+                    // Waiting for a full disk would delay all volumes; the device monitor opens the lane after
+                    // startup. A quorum usually returns sooner, and hosts then find their volumes.
+                    Phase::Starting => {
+                        error.kind == ApiErrorKind::Unavailable && control.state().nodes().len() > 1
+                    }
                     // The final checkpoint only shortens the next recovery.
                     Phase::Draining => !matches!(update, LaneUpdate::Checkpoint { .. }),
                 };
