@@ -275,7 +275,10 @@ impl DiskAdmin {
                 sleep(&self.env, POLL_INTERVAL).await;
                 continue;
             };
-            if let Some(group) = groups.iter().find(|group| !group.corruptions.is_empty()) {
+            // The check covers the other nodes too, whose disks may be faulty.
+            let Some(state) = self.machine.state() else { continue };
+            let is_local = |id| state.group_by_id(id).is_some_and(|(_, it)| it.owner == state.local_node());
+            if let Some(group) = groups.iter().find(|it| is_local(it.group) && !it.corruptions.is_empty()) {
                 self.env.fail("integrity", format!("{group:?}"));
             }
             if groups.iter().any(|group| group.blocks > 0) {

@@ -127,6 +127,8 @@ impl Operator {
                 Some(error) if error.kind == ApiErrorKind::Unavailable => {
                     self.env.marks().hit("operator: node unavailable");
                 }
+                // An earlier attempt, whose outcome was unknown, is still in progress.
+                Some(error) if error.cause.ends_with("is already being created") => {}
                 Some(_) if had_disk_fault => {
                     self.env.marks().hit("operator: command failed on a faulty disk")
                 }

@@ -29,6 +29,8 @@ const PAGE_BYTES: usize = 4096;
 pub struct Bays {
     by_path: RefCell<BTreeMap<String, Attachment>>,
     last_attachment: Cell<u64>,
+    /// The flags of removed disks, which live as long as the node has a handle to them.
+    removed: RefCell<Vec<Weak<AtomicBool>>>,
 }
 
 /// A disk, from when it is connected until it is removed.
@@ -62,9 +64,16 @@ impl Bays {
         let path = self.path_of(disk);
         let attachment = self.by_path.borrow_mut().remove(&path).expect("found above");
         attachment.is_gone.store(true, Ordering::Relaxed);
+        self.removed.borrow_mut().push(Arc::downgrade(&attachment.is_gone));
         tracing::info!(path, ?disk, "unplug");
         control.unplug_disk(disk);
         path
+    }
+
+    /// Returns the number of removed disks that the node still has open. A simulated disk reports its removal
+    /// only to I/O, so an idle node may find out long after the disk has returned.
+    pub fn stale_handles(&self) -> u8 {
+        self.removed.borrow().iter().filter(|flag| flag.strong_count() > 0).count() as u8
     }
 
     /// Returns the path of the connected `disk`.

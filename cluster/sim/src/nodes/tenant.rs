@@ -264,7 +264,7 @@ impl Tenant {
             paths: Path::all_to(machine.id).to_vec(),
         };
         let model = Rc::new(Volume::new(export, block_bytes, false, checker, extents));
-        machine.register(Rc::clone(&model), self.plan.replicas);
+        machine.register(Rc::clone(&model), self.name.clone(), self.plan.replicas);
         model
     }
 
