@@ -93,7 +93,7 @@ impl<M: Send + 'static> Clone for ReactorHandle<M> {
     }
 }
 
-/// What the reactors of a runtime are for.
+/// The role of a runtime's reactors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Role {
     /// Host and disk I/O: pinned, with buffers in slabs.

@@ -37,7 +37,7 @@ async fn query_part<P: Platform>(
     Ok(page(&ranges, next, offset_bytes, query.extents_max))
 }
 
-/// Converts `ranges` of blocks, each a start and a count, to at most `extents_max` extents from
+/// Converts `ranges` of blocks, as (offset, length) pairs, to at most `extents_max` extents from
 /// `offset_bytes` on. `next_block` is the first block that was not examined.
 fn page(ranges: &[(u64, u64)], next_block: Option<u64>, offset_bytes: u64, extents_max: usize) -> Diff {
     let mut diff = Diff { next_offset_bytes: next_block.map(|block| block * BLOCK_BYTES), ..Diff::default() };

@@ -1,4 +1,4 @@
-//! What hosts know about a volume, and how they reach it.
+//! The hosts' model of a volume, and the paths to it.
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
 use std::ops::Range;

@@ -31,7 +31,7 @@ pub struct DiskAdmin {
     normal: DiskFaults,
     devices: BTreeMap<Uuid, DiskId>,
     last_path: u32,
-    /// What the node last reported as unhealthy.
+    /// The last health problem that the node reported.
     problem: String,
 }
 

@@ -53,7 +53,7 @@ struct Image {
     extents: Vec<Range<u64>>,
     /// Present until the first clone has been read.
     ticket: Option<SnapshotTicket>,
-    /// What the first clone held.
+    /// The contents of the first clone.
     contents: Vec<(u64, Value)>,
 }
 
