@@ -138,6 +138,10 @@ impl Platform for Linux {
         Device::memory(size_bytes)
     }
 
+    fn release(stream: ashlar_runtime::TcpStream) -> Option<ashlar_runtime::Accepted> {
+        stream.release().ok()
+    }
+
     fn is_assigned(&self, address: SocketAddr) -> bool {
         is_assigned(address)
     }

@@ -56,7 +56,7 @@ impl NodeHandle {
                 Ok(plane) => plane,
                 Err(error) => return drop(created.send(Err(error))),
             };
-            let node = Node::new(platform, settings, plane.handle()).await;
+            let node = Node::new(platform, settings, plane.handle(), plane.data_port()).await;
             let _ = created.send(Ok((plane.handle(), node.counters())));
             let (stop, stopped) = async_channel::bounded::<()>(1);
             // Calls outlive a failed control task, so that the node can still flush its volumes.

@@ -8,6 +8,7 @@
 //! and its store only through an [`Executor`]. Only [`ThreadExecutor`] starts a thread.
 
 mod admission;
+mod data_port;
 mod driver;
 mod error;
 mod executor;
@@ -27,6 +28,7 @@ pub use ashlar_consensus::{
 pub use ashlar_peer::{CallError, ConnectionError, JoinToken, PAYLOAD_BYTES_MAX, Refusal};
 pub use bytes::Bytes;
 
+pub use self::data_port::DataPort;
 pub use self::driver::{Changed, Status};
 pub use self::error::{Error, Halt, StartError};
 pub use self::executor::{Executor, Job, ThreadExecutor};

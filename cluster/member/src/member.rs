@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_lite::future::or;
 
 use crate::admission;
+use crate::data_port::DataPort;
 use crate::driver::{Changed, Driver, Status};
 use crate::error::{Error, Halt, StartError};
 use crate::executor::Executor;
@@ -21,15 +22,16 @@ use crate::start::{self, Config, Prepared, Start};
 ///
 /// Requests end within [`request_timeout`](ashlar_consensus::Config::request_timeout), or within twice that
 /// time if they first repeat a failed write. Dropping the future of a proposal does not cancel it.
-pub struct Member<E, M: Machine> {
+pub struct Member<E: Env, M: Machine> {
     driver: Rc<Driver<E, M>>,
     /// `None` without a listener.
     peers: Option<Rc<Peers<E, M>>>,
+    port: Rc<DataPort<E>>,
 }
 
-impl<E, M: Machine> Clone for Member<E, M> {
+impl<E: Env, M: Machine> Clone for Member<E, M> {
     fn clone(&self) -> Self {
-        Self { driver: Rc::clone(&self.driver), peers: self.peers.clone() }
+        Self { driver: Rc::clone(&self.driver), peers: self.peers.clone(), port: Rc::clone(&self.port) }
     }
 }
 
@@ -55,8 +57,8 @@ impl<E: Env, M: Machine> Member<E, M> {
                 }
             };
         let driver = Driver::start(env, executor, node, config.consensus.request_timeout);
-        let peers =
-            listener.map(|listener| Peers::start(&driver, &identity, config.transport, listener, contacts));
+        let port = Rc::new(DataPort::new(identity, config.transport));
+        let peers = listener.map(|listener| Peers::start(&driver, &port, listener, contacts));
         let halted = async { Err(StartError::Halted(driver.halted().await)) };
         let has_state = driver.wait_for(|| (driver.status().applied_index > 0).then_some(Ok(())));
         let timeout = async {
@@ -67,7 +69,7 @@ impl<E: Env, M: Machine> Member<E, M> {
             driver.stop().await;
             return Err(error);
         }
-        Ok(Self { driver, peers })
+        Ok(Self { driver, peers, port })
     }
 
     /// Returns the id of this node.
@@ -86,6 +88,12 @@ impl<E: Env, M: Machine> Member<E, M> {
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         self.peers.as_ref().map(|peers| peers.address())
+    }
+
+    /// Returns the data reactors' share of the peer port, if this node listens.
+    #[must_use]
+    pub fn data_port(&self) -> Option<DataPort<E>> {
+        self.peers.is_some().then(|| DataPort::clone(&self.port))
     }
 
     /// Commits a command, and returns its output once this node has applied it. Concurrent proposals may apply

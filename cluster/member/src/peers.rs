@@ -12,12 +12,13 @@ use std::time::Duration;
 use ashlar_consensus::{MEMBERS_MAX, NodeId, ReceiveError, Transmit};
 use ashlar_env::{Buf, Env, Instant};
 use ashlar_peer::{
-    CallError, Cause, Client, ConnectionError, Encryption, Endpoint, Identity, Message, Outgoing,
-    PAYLOAD_BYTES_MAX, Refusal, ReplySpace, Service, ServiceId,
+    CallError, Cause, Client, ConnectionError, Encryption, Endpoint, Message, Outgoing, PAYLOAD_BYTES_MAX,
+    Refusal, ReplySpace, Service, ServiceId,
 };
 use futures_lite::future::or;
 
 use crate::admission::Gate;
+use crate::data_port::DataPort;
 use crate::driver::Driver;
 use crate::error::Halt;
 use crate::machine::{Machine, peer_id};
@@ -109,28 +110,28 @@ impl<E: Env, M: Machine> Peers<E, M> {
     /// Serves `listener`, which peers reach at `address`, until the member halts.
     pub fn start(
         driver: &Rc<Driver<E, M>>,
-        identity: &Identity,
-        config: ashlar_peer::Config,
+        port: &DataPort<E>,
         (listener, address): (E::Listener, SocketAddr),
         contacts: Contacts,
     ) -> Rc<Self> {
         let env = driver.env();
         let service = |id| Service { id, window_bytes: WINDOW_BYTES, encryption: Encryption::Required };
-        let config = ashlar_peer::Config { services: vec![service(RAFT), service(CALLS)], ..config };
+        let config =
+            ashlar_peer::Config { services: vec![service(RAFT), service(CALLS)], ..port.transport().clone() };
         let this = Rc::new(Self {
             driver: Rc::clone(driver),
-            endpoint: Endpoint::new(env.clone(), identity, Rc::new(Gate(Rc::clone(driver))), config),
+            endpoint: Endpoint::new(env.clone(), port.identity(), Rc::new(Gate(Rc::clone(driver))), config),
             id: driver.with_node(|node| node.id()),
             process: Process { nonce: env.random_u64(), address },
             contacts: contacts.0.into_iter().collect(),
             peers: RefCell::default(),
         });
-        let task = Rc::clone(&this);
+        let (task, hand_over) = (Rc::clone(&this), port.hand_over());
         env.spawn(async move {
             let frames = or(task.receive_frames(), task.send_frames());
             let upkeep = or(task.probe_peers(), task.announce_addresses());
             let halted = async { _ = task.driver.halted().await };
-            or(halted, or(task.endpoint.serve(listener), or(frames, upkeep))).await;
+            or(halted, or(task.endpoint.serve_or_hand_over(listener, hand_over), or(frames, upkeep))).await;
             task.endpoint.close();
             drop(task.peers.take());
         });

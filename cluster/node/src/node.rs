@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::api::Phase;
-use ashlar_control::service::{ControlHandle, DataPlane, Live, LocalBoxFuture, Scope, Storage};
+use ashlar_control::service::{ControlHandle, DataPlane, DataPort, Live, LocalBoxFuture, Scope, Storage};
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant, Spawn};
@@ -18,7 +18,7 @@ use crate::counters::Counters;
 use crate::disks::{self, Disks, Monitor};
 use crate::exports::{Addresses, CannotListen, Exports};
 use crate::platform::Platform;
-use crate::reactor::{Common, Reactor, Reactors};
+use crate::reactor::{Common, PeerSetup, Reactor, Reactors, open_data_port};
 use crate::report;
 use crate::settings::Settings;
 use crate::storage::NodeStorage;
@@ -48,8 +48,13 @@ pub struct Node<P: Platform> {
 
 impl<P: Platform> Node<P> {
     /// Sets up the data reactors of `platform`. The node opens no disk and accepts no connection until
-    /// [`Self::start`].
-    pub async fn new(platform: P, settings: Settings, control: ControlHandle) -> Rc<Self> {
+    /// [`Self::start`], except from other nodes on `port`.
+    pub async fn new(
+        platform: P,
+        settings: Settings,
+        control: ControlHandle,
+        port: Option<DataPort<P::Env>>,
+    ) -> Rc<Self> {
         let (platform, settings) = (Rc::new(platform), Rc::new(settings));
         let (reactors, inboxes) = Reactors::new(platform.reactors());
         let disks = Disks::new(platform.clone());
@@ -66,11 +71,16 @@ impl<P: Platform> Node<P> {
         let monitor =
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
 
-        let common = Common::new(&settings, control.clone(), &reactors);
+        let peers = port.as_ref().map(|port| PeerSetup::new(port, ashlar_peer::Encryption::Required));
+        let common = Common::new(&settings, control.clone(), &reactors, peers);
         for (id, inbox) in reactors.ids().zip(inboxes) {
             let (common, engine) = (common.clone(), storage.engine_setup());
             platform
                 .spawn_on(id, Box::new(move |env, mesh| Reactor::start(&env, &mesh, common, engine, inbox)));
+        }
+        if let Some(port) = port {
+            let opened = open_data_port(port, control.clone(), reactors.clone(), storage.device_reactor());
+            platform.env().spawn(opened);
         }
         let counters = Counters {
             reactors: reactors.run_on_all(Reactor::counters).await.into_iter().rev().collect(),

@@ -12,6 +12,7 @@ use ashlar_env::sync::WaitList;
 use crate::calls::{Call, Calls, Outgoing, ReplySpace};
 use crate::config::Encryption;
 use crate::connection;
+use crate::destination::Destination;
 use crate::endpoint::Shared;
 use crate::error::{CallError, ConnectionError};
 use crate::handshake::dial;
@@ -44,6 +45,7 @@ pub struct Client<E> {
 struct Inner<E> {
     shared: Rc<Shared<E>>,
     peer: NodeId,
+    destination: Option<Destination>,
     /// Lets the server recognise this client's earlier connection.
     id: u64,
     encryption: Encryption,
@@ -60,11 +62,13 @@ impl<E: Env> Client<E> {
     pub(crate) fn start(
         shared: Rc<Shared<E>>,
         peer: NodeId,
+        destination: Option<Destination>,
         addresses: &[SocketAddr],
         encryption: Encryption,
     ) -> Self {
         let inner = Rc::new(Inner {
             peer,
+            destination,
             id: shared.env.random_u64(),
             encryption,
             addresses: RefCell::new(addresses.into()),
@@ -168,8 +172,8 @@ impl<E: Env> Inner<E> {
         let addresses = self.addresses.borrow().clone();
         for address in addresses {
             self.shared.authorize(self.peer)?;
-            match connect(&self.shared, self.peer, address, self.shared.node, self.id, self.encryption).await
-            {
+            let to = (address, self.destination);
+            match connect(&self.shared, self.peer, to, self.shared.node, self.id, self.encryption).await {
                 Ok((link, terms)) => {
                     self.addresses.borrow_mut().sort_by_key(|other| *other != address);
                     return Ok((link, terms, address));
@@ -190,7 +194,7 @@ impl<E: Env> Inner<E> {
 pub(crate) async fn connect<E: Env>(
     shared: &Shared<E>,
     peer: NodeId,
-    address: SocketAddr,
+    to: (SocketAddr, Option<Destination>),
     node: NodeId,
     client: u64,
     encryption: Encryption,
@@ -199,7 +203,7 @@ pub(crate) async fn connect<E: Env>(
     let allows_plaintext = encryption == Encryption::Optional;
     let purpose = Purpose::Connect { node, client, allows_plaintext };
     let hello = Hello { versions: config.versions.clone(), purpose };
-    let (handshake, answer) = dial(env, config, address, || tls.connect(peer, env.wall_ms()), &hello).await?;
+    let (handshake, answer) = dial(env, config, to, || tls.connect(peer, env.wall_ms()), &hello).await?;
     let terms = Terms::from_answer(answer, &config.versions, allows_plaintext)?;
     Ok((handshake.into_link(terms.is_encrypted), terms))
 }

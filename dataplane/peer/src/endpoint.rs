@@ -14,8 +14,9 @@ use crate::admission::{Admission, Permit};
 use crate::client::Client;
 use crate::config::{Config, Encryption, Planted, ServiceId, Windows};
 use crate::connection;
+use crate::destination::{Destination, PREAMBLE_BYTES};
 use crate::error::{ConnectionError, Refusal};
-use crate::handshake::Handshake;
+use crate::handshake::{Handshake, read_socket};
 use crate::hello::{Answer, DETAILS_BYTES_MAX, Hello, Purpose, Terms, join_statement};
 use crate::identity::{Credentials, Identity, NodeId};
 use crate::join::{JoinFuture, JoinGrant, JoinRequest};
@@ -114,7 +115,7 @@ impl Drop for Registration {
     }
 }
 
-/// An authenticated connection, or `None` after a join.
+/// An authenticated connection, or `None` after a join or a hand-over.
 type Greeted<S> = Option<(Link<S>, Registration)>;
 
 impl<E: Env> Endpoint<E> {
@@ -140,7 +141,19 @@ impl<E: Env> Endpoint<E> {
     /// Returns a client that connects to `peer` at any of `addresses`. Each client has its own connection.
     #[must_use]
     pub fn client(&self, peer: NodeId, addresses: &[SocketAddr], encryption: Encryption) -> Client<E> {
-        Client::start(Rc::clone(&self.shared), peer, addresses, encryption)
+        Client::start(Rc::clone(&self.shared), peer, None, addresses, encryption)
+    }
+
+    /// Returns a client like [`Self::client`], for the endpoint of one of the peer's data reactors.
+    #[must_use]
+    pub fn client_of(
+        &self,
+        peer: NodeId,
+        destination: Destination,
+        addresses: &[SocketAddr],
+        encryption: Encryption,
+    ) -> Client<E> {
+        Client::start(Rc::clone(&self.shared), peer, Some(destination), addresses, encryption)
     }
 
     /// Waits for the next request to `service`, from any member. Dropping the future loses no request.
@@ -155,10 +168,20 @@ impl<E: Env> Endpoint<E> {
 
     /// Accepts connections from `listener` until the future is dropped.
     pub async fn serve(&self, listener: E::Listener) {
+        self.serve_or_hand_over(listener, |_, _| {}).await;
+    }
+
+    /// Accepts connections like [`Self::serve`], but passes those that name a [`Destination`] to `hand_over`,
+    /// which must have another endpoint [accept](Self::accept) them. Their clients are not authenticated yet.
+    pub async fn serve_or_hand_over(
+        &self,
+        listener: E::Listener,
+        hand_over: impl Fn(Destination, E::Stream) + Clone + 'static,
+    ) {
         let env = &self.shared.env;
         loop {
             match listener.accept().await.and_then(|(accepted, _)| env.adopt(accepted)) {
-                Ok(stream) => self.accept(stream),
+                Ok(stream) => self.admit(stream, hand_over.clone()),
                 Err(NetError::Reset) => {}
                 Err(_) => env.sleep_until(env.now().plus(ACCEPT_BACKOFF)).await,
             }
@@ -168,13 +191,17 @@ impl<E: Env> Endpoint<E> {
 
     /// Serves one accepted connection in a new task. For callers that distribute connections over reactors.
     pub fn accept(&self, stream: impl Stream) {
+        self.admit(stream, |_, _| {});
+    }
+
+    fn admit<S: Stream>(&self, stream: S, hand_over: impl FnOnce(Destination, S) + 'static) {
         let Shared { env, config, .. } = &*self.shared;
         let source = stream.peer_addr();
         let Some(permit) = self.incoming.admission.admit(config, source.ip(), env.now()) else {
             return self.record_failure(source, ConnectionError::Overloaded);
         };
         let this = self.clone();
-        env.spawn(async move { this.serve_connection(stream, &permit).await });
+        env.spawn(async move { this.serve_connection(stream, &permit, hand_over).await });
     }
 
     /// Stops all communication at once. The connections close within one keepalive interval, and the calls of
@@ -194,7 +221,12 @@ impl<E: Env> Endpoint<E> {
         }
     }
 
-    async fn serve_connection(&self, stream: impl Stream, permit: &Rc<Permit>) {
+    async fn serve_connection<S: Stream>(
+        &self,
+        stream: S,
+        permit: &Rc<Permit>,
+        hand_over: impl FnOnce(Destination, S),
+    ) {
         let Shared { env, config, .. } = &*self.shared;
         let source = stream.peer_addr();
         let evicted = async {
@@ -203,7 +235,8 @@ impl<E: Env> Endpoint<E> {
         };
         // Boxed, so that an established connection does not keep the handshake's memory.
         let greeted =
-            Box::pin(race(evicted, within(env, config.handshake_timeout, self.greet(stream)))).await;
+            Box::pin(race(evicted, within(env, config.handshake_timeout, self.greet(stream, hand_over))))
+                .await;
         if let Err(error) = &greeted {
             self.record_failure(source, error.clone());
             race(permit.evicted(), env.sleep_until(permit.tenure_end)).await;
@@ -224,10 +257,20 @@ impl<E: Env> Endpoint<E> {
     }
 
     /// Runs the handshake, and tells the client of a refusal.
-    async fn greet<S: Stream>(&self, stream: S) -> Result<Greeted<S>, ConnectionError> {
+    async fn greet<S: Stream>(
+        &self,
+        stream: S,
+        hand_over: impl FnOnce(Destination, S),
+    ) -> Result<Greeted<S>, ConnectionError> {
         let source = stream.peer_addr();
-        let mut handshake =
-            Handshake::complete(stream, self.shared.tls.accept(self.shared.env.wall_ms())?).await?;
+        let mut first = [0; PREAMBLE_BYTES];
+        read_socket(&stream, &mut first).await?;
+        if let Some(destination) = Destination::decode(first) {
+            hand_over(destination, stream);
+            return Ok(None);
+        }
+        let tls = self.shared.tls.accept(self.shared.env.wall_ms())?;
+        let mut handshake = Handshake::complete(stream, tls, Some(first)).await?;
         match self.decide(&mut handshake, source).await {
             Ok((answer, registration)) => {
                 handshake.send(&answer.encode()).await?;

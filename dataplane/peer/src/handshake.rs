@@ -1,7 +1,7 @@
 //! The start of a connection: the TLS handshake, then one message in each direction.
 
 use std::future::poll_fn;
-use std::io::{ErrorKind, IoSliceMut, Read, Write};
+use std::io::{ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::net::SocketAddr;
 use std::task::{Context, Waker};
 
@@ -9,6 +9,7 @@ use ashlar_env::{Env, Stream};
 use rustls::pki_types::CertificateDer;
 
 use crate::config::Config;
+use crate::destination::Destination;
 use crate::error::ConnectionError;
 use crate::hello::{Answer, Hello, put_blob};
 use crate::link::{Link, poll_flush_tls};
@@ -32,13 +33,16 @@ pub(crate) struct Handshake<S> {
 pub(crate) async fn dial<E: Env>(
     env: &E,
     config: &Config,
-    address: SocketAddr,
+    (address, destination): (SocketAddr, Option<Destination>),
     start_tls: impl FnOnce() -> Result<rustls::Connection, rustls::Error>,
     hello: &Hello,
 ) -> Result<(Handshake<E::Stream>, Answer), ConnectionError> {
     let stream = within(env, config.connect_timeout, async { Ok(env.connect(address).await?) }).await?;
     within(env, config.handshake_timeout, async {
-        let mut handshake = Handshake::complete(stream, start_tls()?).await?;
+        if let Some(destination) = destination {
+            write_socket(&stream, &destination.encode()).await?;
+        }
+        let mut handshake = Handshake::complete(stream, start_tls()?, None).await?;
         handshake.send(&hello.encode()).await?;
         let answer = Answer::decode(&handshake.receive().await?);
         Ok((handshake, answer.ok_or(ConnectionError::Protocol("malformed answer"))?))
@@ -46,10 +50,35 @@ pub(crate) async fn dial<E: Env>(
     .await
 }
 
+/// Fills `out`, and reads nothing beyond it.
+pub(crate) async fn read_socket(stream: &impl Stream, mut out: &mut [u8]) -> Result<(), ConnectionError> {
+    while !out.is_empty() {
+        match poll_fn(|cx| stream.poll_recv(cx, &mut [IoSliceMut::new(out)])).await? {
+            0 => return Err(ConnectionError::ClosedByPeer),
+            len => out = &mut out[len..],
+        }
+    }
+    Ok(())
+}
+
+async fn write_socket(stream: &impl Stream, mut bytes: &[u8]) -> Result<(), ConnectionError> {
+    while !bytes.is_empty() {
+        bytes = &bytes[poll_fn(|cx| stream.poll_send(cx, &[IoSlice::new(bytes)])).await?..];
+    }
+    Ok(())
+}
+
 impl<S: Stream> Handshake<S> {
-    /// Runs the TLS handshake.
-    pub async fn complete(stream: S, tls: rustls::Connection) -> Result<Self, ConnectionError> {
+    /// Runs the TLS handshake. `header` is that of the first record, if the caller has read it.
+    pub async fn complete(
+        stream: S,
+        tls: rustls::Connection,
+        header: Option<[u8; RECORD_HEADER_BYTES]>,
+    ) -> Result<Self, ConnectionError> {
         let mut this = Self { stream, tls, remaining_bytes: RECEIVED_BYTES_MAX };
+        if let Some(header) = header {
+            this.receive_body(header).await?;
+        }
         while this.tls.is_handshaking() {
             this.flush().await?;
             this.receive_record().await?;
@@ -101,15 +130,19 @@ impl<S: Stream> Handshake<S> {
     }
 
     async fn receive_record(&mut self) -> Result<(), ConnectionError> {
-        let mut record = vec![0; RECORD_HEADER_BYTES];
-        self.read_socket(&mut record).await?;
+        let mut header = [0; RECORD_HEADER_BYTES];
+        read_socket(&self.stream, &mut header).await?;
+        self.receive_body(header).await
+    }
+
+    async fn receive_body(&mut self, header: [u8; RECORD_HEADER_BYTES]) -> Result<(), ConnectionError> {
         // Passing the header first lets rustls reject other protocols at once.
-        self.process(&record)?;
-        let len = usize::from(u16::from_be_bytes([record[3], record[4]]));
+        self.process(&header)?;
+        let len = usize::from(u16::from_be_bytes([header[3], header[4]]));
         self.remaining_bytes =
             self.remaining_bytes.checked_sub(RECORD_HEADER_BYTES + len).ok_or(OVERSIZED)?;
-        record.resize(len, 0);
-        self.read_socket(&mut record).await?;
+        let mut record = vec![0; len];
+        read_socket(&self.stream, &mut record).await?;
         self.process(&record)
     }
 
@@ -122,16 +155,6 @@ impl<S: Stream> Handshake<S> {
                 // Send the alert if that needs no waiting, so that the peer can report the reason.
                 let _ = poll_flush_tls(&mut self.tls, &self.stream, &mut Context::from_waker(Waker::noop()));
                 return Err(error.into());
-            }
-        }
-        Ok(())
-    }
-
-    async fn read_socket(&self, mut out: &mut [u8]) -> Result<(), ConnectionError> {
-        while !out.is_empty() {
-            match poll_fn(|cx| self.stream.poll_recv(cx, &mut [IoSliceMut::new(out)])).await? {
-                0 => return Err(ConnectionError::ClosedByPeer),
-                len => out = &mut out[len..],
             }
         }
         Ok(())

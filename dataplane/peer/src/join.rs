@@ -90,7 +90,7 @@ async fn join_through(
     hello: &Hello,
 ) -> Result<Joined, ConnectionError> {
     let start_tls = || tls::connect_pinned(&config.crypto, token, server, env.wall_ms());
-    let (handshake, answer) = dial(env, config, address, start_tls, hello).await?;
+    let (handshake, answer) = dial(env, config, (address, None), start_tls, hello).await?;
     let (node, certificate, details) = match answer {
         Answer::Joined { node, certificate, details } => (node, certificate, details),
         Answer::Refused(refusal) => return Err(refusal.into()),

@@ -92,7 +92,7 @@ impl<S: Stream> RawConnection<S> {
         encryption: Encryption,
     ) -> Result<Self, ConnectionError> {
         let id = endpoint.shared.env.random_u64();
-        Ok(Self(client::connect(&endpoint.shared, peer, address, claim, id, encryption).await?.0))
+        Ok(Self(client::connect(&endpoint.shared, peer, (address, None), claim, id, encryption).await?.0))
     }
 
     /// Sends `bytes`.
@@ -126,7 +126,7 @@ pub async fn connect_anonymously(
     let purpose = Purpose::Connect { node: claim, client: 0, allows_plaintext: false };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let start_tls = || tls::connect_pinned(&config.crypto, token, server, 0);
-    let (_, answer) = dial(env, config, address, start_tls, &hello).await?;
+    let (_, answer) = dial(env, config, (address, None), start_tls, &hello).await?;
     Terms::from_answer(answer, &config.versions, false).map(drop)
 }
 
@@ -146,7 +146,7 @@ pub async fn join_as(
     let purpose = Purpose::Join { secret: token.secret.clone(), key: claim, signature, details: Vec::new() };
     let hello = Hello { versions: config.versions.clone(), purpose };
     let start_tls = || tls::connect_pinned(&config.crypto, token, server, 0);
-    match dial(env, config, address, start_tls, &hello).await?.1 {
+    match dial(env, config, (address, None), start_tls, &hello).await?.1 {
         Answer::Refused(refusal) => Err(refusal.into()),
         _ => Ok(()),
     }
@@ -317,9 +317,15 @@ pub fn fuzz<E: Env>(endpoint: &Endpoint<E>, data: &[u8]) {
         1 => drop(feed_client(endpoint, &with_valid_crcs(input), piece_bytes)),
         2 => feed_server(endpoint, input, piece_bytes),
         3 => {
+            if let Some(&preamble) = input.first_chunk()
+                && let Some(destination) = crate::Destination::decode(preamble)
+            {
+                assert_eq!(destination.encode(), preamble);
+            }
             let tls = &endpoint.shared.tls;
             let tls = if piece & 16 == 0 { tls.accept(0) } else { tls.connect(NODE, 0) };
-            let handshake = Handshake::complete(Script::new(input, piece_bytes), tls.expect("TLS starts"));
+            let handshake =
+                Handshake::complete(Script::new(input, piece_bytes), tls.expect("TLS starts"), None);
             drop(spin(async { handshake.await?.receive().await }, || {}));
         }
         4 => {

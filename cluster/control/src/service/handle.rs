@@ -432,8 +432,8 @@ impl ControlHandle {
         self.changed.notify(usize::MAX);
     }
 
-    /// Waits until `condition` returns a value.
-    pub(super) async fn wait_for<T>(&self, mut condition: impl FnMut() -> Option<T>) -> T {
+    /// Waits until `condition` returns a value. It is called again whenever the state or the phase changes.
+    pub async fn wait_for<T>(&self, mut condition: impl FnMut() -> Option<T>) -> T {
         loop {
             let listener = self.changed.listen();
             if let Some(value) = condition() {

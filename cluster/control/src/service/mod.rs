@@ -24,7 +24,7 @@ mod submit;
 mod tests;
 mod views;
 
-pub use ashlar_member::JoinToken;
+pub use ashlar_member::{DataPort, JoinToken};
 pub use check::{CheckedGroup, Corruption, check_view};
 pub use data_plane::{
     DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope,

@@ -69,6 +69,11 @@ impl<E: Env> ControlPlane<E> {
         self.replica.handle().clone()
     }
 
+    /// Returns the data reactors' share of the peer port, if the node has one.
+    pub fn data_port(&self) -> Option<super::DataPort<E>> {
+        self.replica.member().data_port()
+    }
+
     /// Closes the store of a task that will not run.
     pub async fn close(self) {
         self.replica.member().stop().await;

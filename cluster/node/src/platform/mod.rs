@@ -40,6 +40,10 @@ pub trait Platform: DiskAccess + Sized + 'static {
     /// Creates a disk of `size_bytes` in memory, on the data reactor of `env`.
     fn memory_disk(env: &Self::Env, size_bytes: u64) -> Self::Disk;
 
+    /// Detaches an accepted connection from its reactor, so that another can adopt it. Returns `None`, and
+    /// closes the connection, if the process lacks the resources.
+    fn release(stream: <Self::Env as Net>::Stream) -> Option<<Self::Env as Net>::Accepted>;
+
     /// Returns false if no network interface has the IP address of `address`.
     fn is_assigned(&self, address: SocketAddr) -> bool;
 

@@ -3,6 +3,7 @@
 mod calls;
 pub(crate) mod disk;
 mod message;
+mod peers;
 mod port_groups;
 mod rejection_log;
 mod reservations;
@@ -10,18 +11,19 @@ mod volume_table;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use ashlar_control::service::ControlHandle;
 use ashlar_env::counts::VolumeCounts;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
-use ashlar_env::{Clock, Instant, Mesh, ReactorId, Spawn};
+use ashlar_env::{Clock, Instant, Mesh, Net, ReactorId, Spawn};
 use ashlar_iscsi::scsi::Shared;
 use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
+use ashlar_state::State;
 use ashlar_volume::Watcher;
 use ashlar_volume::remote;
 use ashlar_volume::striped::FifoMutex;
@@ -29,6 +31,7 @@ use ashlar_volume::striped::FifoMutex;
 pub(crate) use self::calls::{Inbox, Reactors, Stopped};
 pub(crate) use self::disk::{LogDisk, NodeDisk};
 pub use self::message::Message;
+pub(crate) use self::peers::{PeerSetup, Peers, open_data_port};
 use self::port_groups::PortGroupChanges;
 use self::rejection_log::RejectionLog;
 use self::volume_table::ExportedVolume;
@@ -67,10 +70,16 @@ pub(crate) struct Common {
     scsi: Arc<Shared>,
     cross_stripe_lock: FifoMutex,
     rejection_log: RejectionLog,
+    peers: Option<PeerSetup>,
 }
 
 impl Common {
-    pub fn new<P: Platform>(settings: &Settings, control: ControlHandle, reactors: &Reactors<P>) -> Self {
+    pub fn new<P: Platform>(
+        settings: &Settings,
+        control: ControlHandle,
+        reactors: &Reactors<P>,
+        peers: Option<PeerSetup>,
+    ) -> Self {
         let scsi = Arc::<Shared>::default();
         let reactors = reactors.clone();
         // Hosts of both protocols learn of a reservation change, whichever protocol made it.
@@ -89,6 +98,7 @@ impl Common {
             scsi,
             cross_stripe_lock: FifoMutex::default(),
             rejection_log: RejectionLog::default(),
+            peers,
         }
     }
 }
@@ -101,12 +111,23 @@ pub(crate) struct Reactor<P: Platform> {
     scsi: Arc<Shared>,
     volumes: VolumeTable<P>,
     engine: Rc<Engine<P>>,
+    control: ControlHandle,
+    peers: Rc<Peers<P::Env>>,
+    /// Wakes the task that follows the control state. A node without peers leaves it asleep.
+    follow: Rc<Follow>,
+}
+
+#[derive(Default)]
+struct Follow {
+    is_started: std::cell::Cell<bool>,
+    started: ashlar_env::sync::WaitList,
 }
 
 impl<P: Platform> Reactor<P> {
     /// Sets up the current reactor, and spawns the tasks that receive its messages and calls.
     pub fn start(env: &P::Env, mesh: &P::Mesh, common: Common, engine: EngineSetup<P>, inbox: Inbox<P>) {
-        let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log } = common;
+        let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log, peers } = common;
+        let peers = Peers::new(env, control.clone(), peers);
         let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
             limits: limits.nvmeof.clone(),
             cntlid_min: 1,
@@ -140,9 +161,20 @@ impl<P: Platform> Reactor<P> {
         }));
 
         let watcher = Watcher::new(scsi.tokens.watch(), env.clone());
-        let volumes = VolumeTable::new(env, mesh, control, watcher, cross_stripe_lock);
+        let volumes = VolumeTable::new(env, mesh, control.clone(), watcher, cross_stripe_lock);
         let engine = Engine::new(env, mesh, engine);
-        let reactor = Rc::new(Self { env: env.clone(), nvme, iscsi, scsi, volumes, engine });
+        let reactor = Rc::new(Self {
+            env: env.clone(),
+            nvme,
+            iscsi,
+            scsi,
+            volumes,
+            engine,
+            control,
+            peers,
+            follow: Rc::default(),
+        });
+        env.spawn(Rc::clone(&reactor).run_follower());
 
         let receiver = Rc::clone(&reactor);
         env.spawn(reactor.volumes.exchange().run(move |event| match event {
@@ -160,6 +192,37 @@ impl<P: Platform> Reactor<P> {
 
     pub fn engine(&self) -> &Rc<Engine<P>> {
         &self.engine
+    }
+
+    /// Applies the latest control state, and from now on every later one.
+    fn follow_state(&self) {
+        self.apply_state(&self.control.state());
+        self.follow.is_started.set(true);
+        self.follow.started.notify();
+    }
+
+    /// Follows the control state directly, because the control reactor may be busy with a long request.
+    async fn run_follower(self: Rc<Self>) {
+        self.follow.started.wait_until(|| self.follow.is_started.get()).await;
+        let mut applied = Weak::new();
+        loop {
+            let newer = || Some(self.control.state()).filter(|state| Arc::as_ptr(state) != applied.as_ptr());
+            self.control.wait_for(newer).await;
+            let state = self.control.state();
+            self.apply_state(&state);
+            applied = Arc::downgrade(&state);
+        }
+    }
+
+    fn apply_state(&self, state: &State) {
+        self.peers.update(state);
+    }
+
+    /// Serves a connection from another node.
+    fn accept_peer(&self, accepted: <P::Env as Net>::Accepted) {
+        if let (Some(endpoint), Ok(stream)) = (self.peers.endpoint(), self.env.adopt(accepted)) {
+            endpoint.accept(stream);
+        }
     }
 
     pub fn volumes(&self) -> &VolumeTable<P> {

@@ -120,7 +120,7 @@ impl Machine {
         let startup = self.join_token.borrow().clone().map_or(Startup::Normal, Startup::Join);
         let plane = ControlPlane::start(env.clone(), store, config, startup, ControlMetrics::default());
         let plane = plane.await.map_err(|error| error.to_string())?;
-        let node = Node::new(platform, settings, plane.handle()).await;
+        let node = Node::new(platform, settings, plane.handle(), plane.data_port()).await;
         let (control, reporter) = (plane.handle(), env.clone());
         let running = plane.run(node.clone(), std::future::pending());
         env.spawn(async move {

@@ -134,6 +134,10 @@ impl Platform for SimPlatform {
         unreachable!("check_memory_volume refuses all memory volumes")
     }
 
+    fn release(stream: ashlar_sim::SimStream) -> Option<ashlar_sim::SimAccepted> {
+        Some(stream.release())
+    }
+
     fn is_assigned(&self, address: SocketAddr) -> bool {
         let ip = address.ip();
         ip.is_unspecified()

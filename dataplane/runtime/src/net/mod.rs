@@ -77,6 +77,18 @@ pub struct TcpStream {
     closed: Cell<bool>,
 }
 
+impl TcpStream {
+    /// Detaches the connection from this reactor, so that another can adopt it. Unread bytes are retained.
+    ///
+    /// # Errors
+    /// [`NetError::Exhausted`] if the process has no free descriptor. The connection is then closed.
+    pub fn release(self) -> Result<Accepted, NetError> {
+        let Registered { fd, reactor, .. } = &self.socket;
+        let fd = reactor.ignore(fd.as_fd()).and_then(|()| fd.try_clone());
+        Ok(Accepted { fd: fd.map_err(|error| net_error(&error))?, peer: self.peer })
+    }
+}
+
 /// A listening TCP socket of this reactor. One task accepts at a time.
 pub struct TcpListener {
     socket: Registered,

@@ -145,6 +145,11 @@ impl Reactor {
         self.stats.sockets.sub_one();
     }
 
+    /// Removes a socket from the epoll set although it stays open. [`Self::unwatch`] must follow.
+    pub(crate) fn ignore(&self, fd: BorrowedFd<'_>) -> io::Result<()> {
+        self.epoll.delete(fd)
+    }
+
     /// Polls for socket events without blocking. Returns true if there were any.
     pub(crate) fn poll_sockets(&self) -> bool {
         let mut events = self.events.borrow_mut();

@@ -32,6 +32,11 @@ impl Epoll {
         Ok(epoll::add(&self.0, fd, EventData::new_u64(token), events)?)
     }
 
+    /// Stops watching `fd`.
+    pub(crate) fn delete(&self, fd: impl AsFd) -> io::Result<()> {
+        Ok(epoll::delete(&self.0, fd)?)
+    }
+
     /// Fetches pending events without blocking and returns their number.
     pub(crate) fn poll(&self, events: &mut [Event]) -> io::Result<usize> {
         self.wait_rounded(events, Some(0))

@@ -109,6 +109,11 @@ impl Drop for SimListener {
 }
 
 impl SimAccepted {
+    pub(super) fn new(env: &SimEnv, id: ConnId) -> Self {
+        let orphans = Arc::clone(&env.world().net.borrow().orphans);
+        Self { id, node: env.node(), incarnation: env.incarnation(), orphans, adopted: false }
+    }
+
     pub(crate) fn adopt(mut self, env: &SimEnv) -> Result<SimStream, NetError> {
         assert_eq!(self.node, env.node(), "a connection is adopted by the node that accepted it");
         if self.incarnation != env.incarnation() {

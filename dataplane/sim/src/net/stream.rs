@@ -19,11 +19,23 @@ pub struct SimStream {
     side: Side,
     local: SocketAddr,
     peer: SocketAddr,
+    is_released: bool,
 }
 
 impl SimStream {
     pub(super) fn new(env: SimEnv, id: ConnId, side: Side, local: SocketAddr, peer: SocketAddr) -> Self {
-        Self { env, id, side, local, peer }
+        Self { env, id, side, local, peer, is_released: false }
+    }
+
+    /// Detaches an accepted connection from this reactor, so that another can adopt it.
+    ///
+    /// # Panics
+    /// If this is the connecting side.
+    #[must_use]
+    pub fn release(mut self) -> super::SimAccepted {
+        assert_eq!(self.side, super::SERVER, "only an accepted connection is released");
+        self.is_released = true;
+        super::SimAccepted::new(&self.env, self.id)
     }
 
     /// Half-closes the stream: sends FIN and keeps receiving. Hosts may do this; the targets never do.
@@ -169,7 +181,7 @@ impl SimStream {
 
 impl Drop for SimStream {
     fn drop(&mut self) {
-        if self.env.is_alive() {
+        if self.env.is_alive() && !self.is_released {
             conn::close(self.env.world(), self.id, self.side);
         }
     }

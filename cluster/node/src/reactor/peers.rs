@@ -1,0 +1,151 @@
+//! A data reactor's connections to the data reactors of other nodes.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use ashlar_control::service::{ControlHandle, DataPort};
+use ashlar_env::buf::PoolPlan;
+use ashlar_env::{Env, ReactorId};
+use ashlar_peer::{
+    Client, Config, Destination, Encryption, Endpoint, Identity, JoinFuture, JoinRequest, Membership,
+    Refusal, Service,
+};
+use ashlar_state::{NodeId, State};
+
+use super::{Reactor, Reactors};
+use crate::platform::Platform;
+
+/// The delays before a client reconnects. I/O may be waiting for a node that has just returned.
+const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_millis(200);
+
+/// The size of each reactor's pool for received payloads.
+const RECEIVE_POOL_BYTES: usize = 64 << 20;
+
+/// Returns the services that every data reactor offers.
+fn services(encryption: Encryption) -> Vec<Service> {
+    let mut services = Vec::new();
+    services.extend(ashlar_forwarding::services(encryption));
+    services
+}
+
+/// The parameters of a data reactor's endpoint.
+#[derive(Clone)]
+pub(crate) struct PeerSetup {
+    identity: Identity,
+    config: Config,
+    encryption: Encryption,
+}
+
+impl PeerSetup {
+    pub fn new<E: Env>(port: &DataPort<E>, encryption: Encryption) -> Self {
+        let config = Config {
+            services: services(encryption),
+            backoff: BACKOFF,
+            receive_pool: PoolPlan::for_bytes(RECEIVE_POOL_BYTES),
+            ..port.transport().clone()
+        };
+        Self { identity: port.identity().clone(), config, encryption }
+    }
+}
+
+/// The nodes that have left the cluster.
+#[derive(Default)]
+struct Removed(RefCell<BTreeSet<NodeId>>);
+
+impl Membership for Removed {
+    /// A certified node that is unknown has joined after the local state.
+    fn is_member(&self, node: ashlar_peer::NodeId) -> bool {
+        !self.0.borrow().contains(&NodeId(node.0))
+    }
+
+    fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
+        Box::pin(async { Err(Refusal::Rejected("a data reactor admits no nodes".into())) })
+    }
+}
+
+/// A data reactor's endpoint and its clients.
+pub(crate) struct Peers<E> {
+    endpoint: Option<Endpoint<E>>,
+    encryption: Encryption,
+    control: ControlHandle,
+    removed: Rc<Removed>,
+    clients: RefCell<Vec<Connected<E>>>,
+}
+
+/// A client, and the address that it was last given.
+struct Connected<E> {
+    node: NodeId,
+    address: Option<SocketAddr>,
+    client: Weak<Client<E>>,
+}
+
+impl<E: Env> Peers<E> {
+    /// Creates the endpoint, unless the node has no peer port and `setup` is therefore `None`.
+    pub(super) fn new(env: &E, control: ControlHandle, setup: Option<PeerSetup>) -> Rc<Self> {
+        let removed = Rc::<Removed>::default();
+        let encryption = setup.as_ref().map_or(Encryption::Required, |setup| setup.encryption);
+        let endpoint =
+            setup.map(|setup| Endpoint::new(env.clone(), &setup.identity, removed.clone(), setup.config));
+        Rc::new(Self { endpoint, encryption, control, removed, clients: RefCell::default() })
+    }
+
+    /// Returns the endpoint, or `None` if the node has no peer port.
+    pub fn endpoint(&self) -> Option<&Endpoint<E>> {
+        self.endpoint.as_ref()
+    }
+
+    /// Returns a new client with its own connection, or `None` if the node has no peer port. The client follows
+    /// the address that the control state has for `node`.
+    pub fn connect(&self, node: NodeId, to: Destination) -> Option<Rc<Client<E>>> {
+        let (peer, address) = (ashlar_peer::NodeId(node.0), address_of(&self.control.state(), node));
+        let client = Rc::new(self.endpoint()?.client_of(peer, to, address.as_slice(), self.encryption));
+        let mut clients = self.clients.borrow_mut();
+        clients.retain(|connected| connected.client.strong_count() > 0);
+        clients.push(Connected { node, address, client: Rc::downgrade(&client) });
+        Some(client)
+    }
+
+    /// Applies the removals and the addresses of `state`.
+    pub(super) fn update(&self, state: &State) {
+        let removed = state.nodes().values().filter(|node| node.removed);
+        self.removed.0.borrow_mut().extend(removed.map(|node| node.node_id));
+        for connected in self.clients.borrow_mut().iter_mut() {
+            let address = address_of(state, connected.node);
+            if std::mem::replace(&mut connected.address, address) != address
+                && let Some(client) = connected.client.upgrade()
+            {
+                client.set_addresses(address.as_slice());
+            }
+        }
+    }
+}
+
+fn address_of(state: &State, node: NodeId) -> Option<SocketAddr> {
+    state.nodes().get(&node)?.profile.peer_address
+}
+
+/// Waits until the cluster has a second node, and from then on passes the connections of `port` to the data
+/// reactors. Runs on the control reactor.
+pub(crate) async fn open_data_port<P: Platform>(
+    port: DataPort<P::Env>,
+    control: ControlHandle,
+    reactors: Reactors<P>,
+    device_reactor: ReactorId,
+) {
+    control.wait_for(|| (control.state().nodes().len() > 1).then_some(())).await;
+    // No operation may be forwarded here while a reactor still bypasses the order of a volume's updates.
+    reactors.run_on_all(Reactor::follow_state).await;
+    port.open(move |destination, stream| {
+        let id = match destination {
+            Destination::Devices => device_reactor,
+            Destination::Reactor(number) => ReactorId(number % reactors.count()),
+        };
+        // After any failure the connection is closed, and the client reconnects.
+        if let Some(accepted) = P::release(stream) {
+            reactors.notify(id, move |reactor| reactor.accept_peer(accepted));
+        }
+    });
+}
