@@ -1,6 +1,7 @@
 //! Disks that change or fill up under a running node. The affected volume reports the fault, and the node
 //! keeps running.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
@@ -115,12 +116,17 @@ impl Drop for FreezableFs {
     }
 }
 
-/// Returns true if a thread of the node is in uninterruptible sleep.
-fn is_blocked_on_io(node: &Node) -> bool {
+/// Returns the threads of the node that are in uninterruptible sleep, each with its count of context switches.
+/// An entry that two calls return belongs to a thread that has not run in between.
+fn blocked_threads(node: &Node) -> BTreeSet<(PathBuf, String)> {
+    let blocked = |thread: PathBuf| {
+        let status = std::fs::read_to_string(thread.join("status")).ok()?;
+        let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+        let switches = field("voluntary_ctxt_switches:")?.to_owned();
+        field("State:")?.starts_with('D').then_some((thread, switches))
+    };
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.id())).unwrap();
-    let mut stats =
-        threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("stat")).ok());
-    stats.any(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| state.starts_with('D')))
+    threads.filter_map(|thread| blocked(thread.ok()?.path())).collect()
 }
 
 #[test]
@@ -139,9 +145,12 @@ fn unresponsive_image_does_not_block_other_requests() {
     let disk = disk;
     disk.freeze();
     symlink(&image, &link).unwrap();
-    node.wait_until("the image is being opened", || is_blocked_on_io(&node));
-    assert!(node.client.status().is_ok());
-    assert!(is_blocked_on_io(&node));
+    // Other threads also sleep uninterruptibly for a moment, for example while they sync the control state.
+    node.wait_until("a request is answered while the image is being opened", || {
+        let before = blocked_threads(&node);
+        assert!(node.client.status().is_ok());
+        !before.is_disjoint(&blocked_threads(&node))
+    });
     disk.thaw();
     node.wait_until("the volume is online", || node.client.volume("late").unwrap().fault.is_none());
     node.stop();
