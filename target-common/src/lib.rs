@@ -4,12 +4,14 @@
 //!   reactors, and routes messages to their [`inbox`]es.
 //! * [`connection`] is the loop that moves bytes between a socket and a sans-IO protocol state machine.
 //! * [`staging`] and [`batch`] are the receive and send buffers of such a state machine.
+//! * [`confirmation`] has the timing of the round trips that show that a host still uses a session.
 //! * [`stats`] counts I/O.
 //!
 //! **Architecture invariant:** this crate makes no system calls; sockets and time come from `ashlar-env`.
 
 pub mod admission;
 pub mod batch;
+pub mod confirmation;
 pub mod connection;
 pub mod dispatcher;
 pub mod inbox;

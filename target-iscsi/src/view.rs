@@ -94,12 +94,24 @@ pub struct Target {
     pub ports: BTreeMap<u16, u16>,
     /// The target port groups (ALUA), by number, from 1.
     pub port_groups: BTreeMap<u16, AluaState>,
+    /// The other nodes that export the target.
+    pub remote_nodes: Vec<RemoteNode>,
+}
+
+/// The ports of a target on another node. This node only reports them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RemoteNode {
+    /// The portal group tag and the address of each portal.
+    pub portals: Vec<(u16, SocketAddr)>,
+    /// The number and state of the node's target port groups, by the number of this node's group with the same
+    /// logical units. A group is missing if the node does not export its units.
+    pub port_groups: BTreeMap<u16, (u16, AluaState)>,
 }
 
 impl Target {
     /// Returns the relative target port identifier for the portal with tag `portal_tag`; by default the tag
     /// itself. A volume exported by several targets is one logical unit to hosts, and reservations identify a
-    /// path by this number alone, so it is unique across the targets of a node.
+    /// path by this number alone, so it is unique across all targets and nodes.
     #[must_use]
     pub fn port_at(&self, portal_tag: u16) -> u16 {
         self.ports.get(&portal_tag).copied().unwrap_or(portal_tag)

@@ -33,7 +33,7 @@ impl Targets {
 /// One listening address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Port {
-    /// The port ID (PORTID) in Discovery log page entries and Identify, unique within the node.
+    /// The port ID (PORTID) in Discovery log page entries and Identify, unique in the cluster.
     pub id: u16,
     /// The bound address; unspecified (0.0.0.0) for all interfaces.
     pub listen: SocketAddr,
@@ -57,6 +57,17 @@ pub struct Subsystem {
     pub namespaces: BTreeMap<u32, Namespace>,
     /// The ANA groups, by ANAGRPID (from 1).
     pub ana_groups: BTreeMap<u32, AnaState>,
+    /// The ports at which other nodes export the subsystem.
+    pub remote_ports: Vec<RemotePort>,
+}
+
+/// A port of another node. This node only announces it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RemotePort {
+    /// The port ID (PORTID).
+    pub id: u16,
+    /// The address to which hosts connect.
+    pub address: SocketAddr,
 }
 
 impl Subsystem {

@@ -312,6 +312,7 @@ fn targets(volume: &TestVolume) -> Targets {
         units: [(1, unit)].into(),
         ports: [].into(),
         port_groups: [(1, AluaState::Optimized)].into(),
+        remote_nodes: Vec::new(),
     };
     Targets {
         targets: [(TARGET.to_owned(), target)].into(),

@@ -38,6 +38,7 @@ fn targets() -> Targets {
         units: BTreeMap::new(),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
+        remote_nodes: Vec::new(),
     };
     let credentials =
         |user: &str, secret: &[u8]| Credentials { user: user.into(), secret: Secret::new(secret) };

@@ -72,6 +72,7 @@ impl Fixture {
             units: (1..).zip(volumes.iter().map(unit)).collect(),
             ports: [].into(),
             port_groups: [(1, AluaState::Optimized)].into(),
+            remote_nodes: Vec::new(),
         });
         let shared = Arc::new(Shared::default());
         let portals: Arc<[Portal]> = Arc::new([Portal { tag: 1, listen: ADDRESS, advertise: None }]);

@@ -38,6 +38,7 @@ fn targets(access: Access) -> Arc<Targets> {
         units: BTreeMap::new(),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
+        remote_nodes: Vec::new(),
     };
     let portal = Portal { tag: 7, listen: ([0, 0, 0, 0], 3260).into(), advertise: None };
     Arc::new(Targets { targets: BTreeMap::from([(TARGET.into(), target)]), portals: vec![portal] })

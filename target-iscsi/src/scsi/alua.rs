@@ -39,6 +39,8 @@ pub(super) struct PortGroup {
     state: AluaState,
     /// Relative target port identifiers.
     ports: Vec<u16>,
+    /// True if the ports are on another node.
+    is_remote: bool,
 }
 
 impl PortGroup {
@@ -52,16 +54,27 @@ impl PortGroup {
         let state = target.port_groups.get(&number).copied().unwrap_or_default();
         let ports = ports(target, portals).map(|portal| target.port_at(portal.tag));
         // TARGET PORT COUNT is a 1-byte field.
-        Self { target: name.to_owned(), number, state, ports: ports.take(255).collect() }
+        Self { target: name.to_owned(), number, state, ports: ports.take(255).collect(), is_remote: false }
+    }
+
+    /// Returns the port groups through which other nodes export the units of port group `number` of `target`.
+    pub(super) fn remote(name: &str, target: &Target, number: u16) -> impl Iterator<Item = Self> {
+        target.remote_nodes.iter().filter_map(move |node| {
+            let &(number, state) = node.port_groups.get(&number)?;
+            let ports = node.portals.iter().map(|(tag, _)| target.port_at(*tag)).take(255).collect();
+            Some(Self { target: name.to_owned(), number, state, ports, is_remote: true })
+        })
     }
 }
 
 /// Returns all target port groups through which the initiator may reach the unit, sorted by number. Each
-/// target that exports the volume contributes one group.
+/// target that exports the volume contributes one group per node.
 fn groups<V: Volume>(command: &Context<'_, V>, unit: &MappedUnit<V>) -> Vec<PortGroup> {
     let name = command.nexus.name();
     let (target, portals) = (command.units.target(), command.units.portals());
     let mut groups = vec![PortGroup::new(&name.target, target, portals, unit.unit.port_group)];
+    groups
+        .extend(PortGroup::remote(&name.target, target, unit.unit.port_group).filter(PortGroup::is_reached));
     groups.extend(command.nexus.shared().other_port_groups(unit.unit.volume.id, name));
     groups.sort_by_key(|group| group.number);
     groups
@@ -131,10 +144,10 @@ pub(super) fn set<V: Volume>(
     Ok(multi_step::step(unit, async move {
         io.permit(Access::Write).await?;
         for (group, state) in wanted {
-            let PortGroup { target, number, .. } = &groups[group];
+            let PortGroup { target, number, is_remote, .. } = &groups[group];
             let changed = match &callback {
-                Some(callback) => callback(target, *number, state).await,
-                None => GroupChange::Failed,
+                Some(callback) if !is_remote => callback(target, *number, state).await,
+                _ => GroupChange::Failed,
             };
             match changed {
                 GroupChange::Applied => {}

@@ -1,7 +1,7 @@
 //! I_T nexuses and their pending unit attentions (SAM-5, section 5.14).
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -42,6 +42,8 @@ pub struct NexusState {
     /// True if any unit attention is pending. Lets the fast path skip the lock.
     any: AtomicBool,
     waiting: Mutex<BTreeMap<VolumeId, Vec<Asc>>>,
+    /// The units on which the last successful RESERVE or RELEASE was a RESERVE.
+    reserved: Mutex<BTreeSet<VolumeId>>,
 }
 
 impl NexusState {
@@ -57,7 +59,24 @@ impl NexusState {
             issuer,
             any: AtomicBool::new(false),
             waiting: Mutex::default(),
+            reserved: Mutex::default(),
         })
+    }
+
+    /// Records a successful RESERVE or RELEASE.
+    pub(super) fn set_reserved(&self, unit: VolumeId, is_reserved: bool) {
+        let mut reserved = lock(&self.reserved);
+        if is_reserved {
+            reserved.insert(unit);
+        } else {
+            reserved.remove(&unit);
+        }
+    }
+
+    /// Raises POWER ON, RESET on the units that the initiator has reserved with RESERVE and that `is_lost` selects.
+    pub fn report_lost_reservations(&self, is_lost: impl Fn(VolumeId) -> bool) {
+        let lost: Vec<_> = lock(&self.reserved).extract_if(.., |unit| is_lost(*unit)).collect();
+        lost.into_iter().for_each(|unit| self.raise(unit, Asc::POWER_ON));
     }
 
     /// Establishes a unit attention for `unit`. Duplicates are dropped, and POWER ON, RESET supersedes all
@@ -220,6 +239,17 @@ mod tests {
         state.clear(Asc::LUNS_CHANGED);
         assert_eq!(state.take(unit), Some(Asc::POWER_ON));
         assert_eq!(state.take(unit), None);
+    }
+
+    #[test]
+    fn only_the_holder_of_a_lost_reservation_sees_a_reset() {
+        let (state, units) = (state(), [1, 2, 3].map(|id| VolumeId(uuid::Uuid::from_u128(id))));
+        units.iter().for_each(|unit| state.set_reserved(*unit, true));
+        state.set_reserved(units[1], false);
+        for expected in [Some(Asc::POWER_ON), None] {
+            state.report_lost_reservations(|unit| unit != units[2]);
+            assert_eq!(units.map(|unit| state.take(unit)), [expected, None, None]);
+        }
     }
 
     #[test]

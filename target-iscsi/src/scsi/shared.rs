@@ -17,7 +17,7 @@ use super::reservation::NoticeForwarder;
 use super::sense::Asc;
 use super::space::Space;
 use super::token::rod::Tokens;
-use crate::view::{Target, Targets, Unit};
+use crate::view::{AluaState, Target, Targets, Unit};
 
 /// The state of one logical unit.
 #[derive(Debug, Default)]
@@ -157,9 +157,10 @@ impl Shared {
             let target = &targets[name];
             // An initiator must not see, let alone change, the groups of a target that it cannot access.
             target.access.allowed_host(&nexus.initiator)?;
-            Some(PortGroup::new(name, target, portals, *number))
+            let local = PortGroup::new(name, target, portals, *number);
+            Some(std::iter::once(local).chain(PortGroup::remote(name, target, *number)))
         });
-        others.filter(PortGroup::is_reached).collect()
+        others.flatten().filter(PortGroup::is_reached).collect()
     }
 
     /// Returns the volumes in a port group.
@@ -215,6 +216,13 @@ impl Shared {
     }
 }
 
+/// Returns the state of the unit's port group on this node, and on each other node that exports it.
+fn path_states<'a>(target: &'a Target, unit: &'a Unit) -> impl Iterator<Item = AluaState> + 'a {
+    let remote =
+        target.remote_nodes.iter().filter_map(|node| Some(node.port_groups.get(&unit.port_group)?.1));
+    target.port_groups.get(&unit.port_group).copied().into_iter().chain(remote)
+}
+
 /// Returns the unit attentions that a change in a target's configuration requires.
 fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
     let mut raised = Vec::new();
@@ -247,7 +255,7 @@ fn changes(before: &Target, after: &Target) -> Vec<(VolumeId, Asc)> {
             // The WP bit in the mode parameter header.
             raised.push((id, Asc::MODE_CHANGED));
         }
-        if before.port_groups.get(&old.port_group) != after.port_groups.get(&unit.port_group) {
+        if !path_states(before, old).eq(path_states(after, unit)) {
             raised.push((id, Asc::ALUA_CHANGED));
         }
     }

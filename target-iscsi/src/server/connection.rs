@@ -113,6 +113,9 @@ where
         socket.shutdown();
     }
     let registered = !matches!(stage, Stage::Login);
+    if matches!(stage, Stage::Normal(_)) {
+        server.request(id, Request::Closed);
+    }
     let nexus_state = match stage {
         Stage::Normal(commands) => {
             commands.abort_pending(|_| true);
@@ -265,6 +268,8 @@ where
                     });
                 }
                 (Event::Quiesced(job), _) => self.server.request(self.id, Request::Quiesced(job)),
+                (Event::Confirmed(number), _) => self.server.request(self.id, Request::Confirmed(number)),
+                (Event::IgnoresPings, _) => self.server.request(self.id, Request::IgnoresPings),
                 (Event::Closed(close_reason), _) => {
                     let refused_logins = u64::from(close_reason == Closed::LoginFailed);
                     self.server
@@ -449,6 +454,7 @@ where
                 }
                 Reply::AllQuiesced { tag } => self.all_quiesced(tag, now),
                 Reply::ResetDone { tag } => self.complete_management(tag, now),
+                Reply::Confirm(number) => self.session.confirm(number, now),
                 Reply::End => self.session.end_session(now),
                 Reply::Configured => {
                     self.session.set_targets(self.server.inner.exports.targets());

@@ -20,6 +20,8 @@ pub type RoutedRequest = (ConnectionId, Request);
 pub enum Request {
     /// Registers a session. Sent at most once per connection.
     Register(Box<Established>),
+    /// The connection has closed, so the session can no longer be confirmed. Its operations are draining.
+    Closed,
     /// The connection has closed and none of its operations can still take effect.
     Disconnected,
     /// Quiesces all other sessions that reach the same volumes, through any target: their earlier commands
@@ -34,6 +36,10 @@ pub enum Request {
     EndAll,
     /// The [`Reply::Quiesce`] with this job number has completed.
     Quiesced(u64),
+    /// The initiator has proved each [`Reply::Confirm`] up to this number.
+    Confirmed(u64),
+    /// The initiator cannot prove a [`Reply::Confirm`], because it does not respond to pings.
+    IgnoresPings,
 }
 
 /// A message from the registry or the server to a connection.
@@ -58,6 +64,8 @@ pub enum Reply {
         /// The tag of the task management function.
         tag: u32,
     },
+    /// Ping the initiator for the confirmation with this number.
+    Confirm(u64),
     /// The session must end.
     End,
     /// The configuration has changed.

@@ -20,11 +20,13 @@ use ashlar_env::counts::VolumeCounts;
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::net::{Net, NetError};
 use ashlar_env::rejection::RejectionCallback;
+use ashlar_env::sync::WaitList;
 use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::Volume;
 use ashlar_env::{BufPool, Env};
 use ashlar_target_common::admission::ConnectionLimiter;
+use ashlar_target_common::confirmation;
 use ashlar_target_common::dispatcher::{Dispatcher, NewConnection};
 pub use ashlar_target_common::stats;
 
@@ -60,6 +62,8 @@ struct Inner<E: Env, V: Volume, M, X> {
     first_bursts: BufPool,
     registry_reactor: ReactorId,
     registry: Option<RefCell<Registry>>,
+    /// The tasks that wait for a confirmation.
+    confirmations: WaitList,
     exports: Exports<V>,
 }
 
@@ -96,6 +100,7 @@ where
                 limits,
                 registry_reactor,
                 registry,
+                confirmations: WaitList::default(),
                 exports,
             }),
         }
@@ -137,6 +142,25 @@ where
     #[must_use]
     pub fn sessions(&self) -> Vec<SessionReport> {
         self.inner.registry.as_ref().map(|registry| registry.borrow().report()).unwrap_or_default()
+    }
+
+    /// Returns true if the initiator still used `session` at some moment after this call. An initiator that
+    /// ignores pings cannot prove that, and only has to keep its connection for a short time. Returns false on
+    /// any reactor but that of the registry.
+    pub async fn confirm(&self, session: u64) -> bool {
+        let Some(registry) = &self.inner.registry else { return false };
+        let Some(ticket) = registry.borrow_mut().confirm(session) else { return false };
+        self.deliver_replies();
+        let state = || registry.borrow().confirmation(ticket);
+        confirmation::outcome(&self.inner.env, &self.inner.confirmations, state).await
+    }
+
+    /// Ends `session` without completing its commands. Does nothing on any reactor but that of the registry.
+    pub fn end_session(&self, session: u64) {
+        if let Some(registry) = &self.inner.registry {
+            registry.borrow_mut().end_session(session);
+        }
+        self.deliver_replies();
     }
 
     /// Returns the per-volume I/O counts of this reactor's sessions.
@@ -202,5 +226,6 @@ where
         while let Some((to, reply)) = registry.borrow_mut().poll_effect() {
             self.inner.dispatcher.reply(to, reply);
         }
+        self.inner.confirmations.notify();
     }
 }

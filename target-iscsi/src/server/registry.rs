@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use ashlar_env::clock::Instant;
 use ashlar_env::units::VolumeId;
+use ashlar_target_common::confirmation::Confirmation;
 
 use super::message::{ConnectionId, Registration, Reply, Request};
 use crate::limits::Limits;
@@ -43,6 +44,18 @@ struct Entry {
     local: SocketAddr,
     /// True once [`Reply::End`] has been sent.
     ending: bool,
+    session: u64,
+    /// The number of the latest confirmation that the initiator has proved.
+    proven: u64,
+    ignores_pings: bool,
+    is_closed: bool,
+}
+
+/// A requested confirmation; see [`Registry::confirm`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Ticket {
+    connection: ConnectionId,
+    number: u64,
 }
 
 impl Entry {
@@ -84,6 +97,7 @@ pub struct Registry {
     jobs: BTreeMap<u64, Job>,
     next_job: u64,
     next_session: u64,
+    confirmations: u64,
     last_tsih: u16,
     effects: VecDeque<(ConnectionId, Reply)>,
 }
@@ -102,6 +116,7 @@ impl Registry {
             jobs: BTreeMap::new(),
             next_job: 1,
             next_session: first_session.max(1),
+            confirmations: 0,
             last_tsih: 0,
             effects: VecDeque::new(),
         }
@@ -145,6 +160,47 @@ impl Registry {
             Request::Quiesced(job) => {
                 self.mark_quiesced(from, |number| number == job);
             }
+            Request::Confirmed(number) => {
+                self.update(from, |entry| (entry.proven, entry.ignores_pings) = (number, false));
+            }
+            Request::IgnoresPings => self.update(from, |entry| entry.ignores_pings = true),
+            Request::Closed => self.update(from, |entry| entry.is_closed = true),
+        }
+    }
+
+    fn update(&mut self, connection: ConnectionId, change: impl FnOnce(&mut Entry)) {
+        if let Some(entry) = self.sessions.get_mut(&connection) {
+            change(entry);
+        }
+    }
+
+    /// Starts a confirmation of `session`. Returns `None` if there is no such session.
+    pub fn confirm(&mut self, session: u64) -> Option<Ticket> {
+        let (&connection, _) = self.sessions.iter().find(|(_, entry)| entry.session == session)?;
+        self.confirmations += 1;
+        self.effects.push_back((connection, Reply::Confirm(self.confirmations)));
+        Some(Ticket { connection, number: self.confirmations })
+    }
+
+    /// Returns the state of a confirmation. Any other call may change it.
+    #[must_use]
+    pub fn confirmation(&self, ticket: Ticket) -> Confirmation {
+        match self.sessions.get(&ticket.connection) {
+            Some(entry) if entry.proven >= ticket.number => Confirmation::Proven,
+            Some(entry) if entry.ending || entry.is_closed => Confirmation::Ended,
+            Some(entry) if entry.ignores_pings => Confirmation::Unprovable,
+            Some(_) => Confirmation::Pending,
+            None => Confirmation::Ended,
+        }
+    }
+
+    /// Ends `session`, if it still exists.
+    pub fn end_session(&mut self, session: u64) {
+        let found = self.sessions.iter_mut().find(|(_, entry)| entry.session == session);
+        if let Some((&connection, entry)) = found
+            && !std::mem::replace(&mut entry.ending, true)
+        {
+            self.effects.push_back((connection, Reply::End));
         }
     }
 
@@ -237,7 +293,10 @@ impl Registry {
             since: now,
         };
         let &Established { cid, parameters, local, .. } = established;
-        self.sessions.insert(connection, Entry { report, cid, parameters, local, ending: false });
+        let (ending, proven, ignores_pings, is_closed) = Default::default();
+        let entry =
+            Entry { report, cid, parameters, local, ending, session, proven, ignores_pings, is_closed };
+        self.sessions.insert(connection, entry);
         self.effects
             .push_back((connection, Reply::Registered(Ok(Registration { tsih, session, parameters }))));
     }

@@ -63,6 +63,7 @@ impl Session {
     /// Allocates buffers for a command's immediate and unsolicited data, and resumes receiving.
     fn allocate_first_burst(&mut self, id: TaskId, now: Instant) {
         let (others, unsolicited_bytes) = (self.incoming_bytes, self.unsolicited_bytes);
+        let may_pause = others == 0 && !self.awaits_probe_response();
         let Some(incoming) = self.tasks.incoming(id) else { return };
         let (take, first) = (incoming.take as usize, incoming.take.min(incoming.burst_end) as usize);
         let eager = take > first && others + take <= EAGER_BYTES_MAX && self.waiting.is_empty();
@@ -81,11 +82,21 @@ impl Session {
                 self.unsolicited_bytes += first;
                 self.resume_receiving(id, now);
             }
-            None if others == 0 => self.awaiting_buffer = Some(id),
+            None if may_pause => self.awaiting_buffer = Some(id),
             None => {
                 incoming.waited_for_buffer = true;
                 self.resume_receiving(id, now);
             }
+        }
+    }
+
+    /// Resumes receiving if it is paused for a buffer. The command that needed the buffer fails with BUSY.
+    pub(super) fn stop_waiting_for_buffer(&mut self, now: Instant) {
+        if let Some(id) = self.awaiting_buffer.take()
+            && let Some(incoming) = self.tasks.incoming(id)
+        {
+            incoming.waited_for_buffer = true;
+            self.resume_receiving(id, now);
         }
     }
 

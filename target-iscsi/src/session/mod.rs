@@ -28,7 +28,8 @@
 //!
 //! **Deadlock avoidance.** Unsolicited data precedes, in the TCP stream, data that other commands are waiting
 //! for. If no buffer is available for it, receiving pauses only if no other command of this session is
-//! waiting for data. Otherwise the command fails with BUSY and its data is discarded.
+//! waiting for data, and no confirmation for a response. Otherwise the command fails with BUSY and its data is
+//! discarded.
 //!
 //! A write that waits for the buffer for its R2T holds no buffer of that pool: its first burst is in a
 //! separate pool. Conversely, a write that has buffers for its whole transfer never queues for its R2T.
@@ -36,6 +37,7 @@
 
 mod admission;
 mod command;
+mod confirmation;
 mod data_out;
 mod data_out_buffer;
 mod incoming;
@@ -71,6 +73,7 @@ use crate::view::Targets;
 use crate::wire::Bhs;
 use crate::wire::response::RejectReason;
 pub use admission::Admission;
+use confirmation::Probes;
 use login_phase::LoginState;
 pub use order::TaskOrder;
 use receive::Receive;
@@ -127,6 +130,10 @@ pub enum Event {
     Manage(Management),
     /// The [`Session::quiesce`] request with this job number has completed.
     Quiesced(u64),
+    /// The initiator has proved the confirmations up to this number; see [`Session::confirm`].
+    Confirmed(u64),
+    /// The initiator is active but has never responded to a ping, so it cannot prove a confirmation.
+    IgnoresPings,
     /// Nothing more will be received. Send the remaining output, then close the connection.
     Closed(Closed),
 }
@@ -212,6 +219,7 @@ pub struct Session {
     sender: Sender,
     closed: Option<Closed>,
     timeouts: Timeouts,
+    probes: Probes,
     /// PDUs received since the last [`Self::take_pdu_counts`].
     received_pdus: u64,
 }
@@ -260,6 +268,7 @@ impl Session {
             sender: Sender::default(),
             closed: None,
             timeouts: Timeouts::new(now, limits.login_timeout),
+            probes: Probes::default(),
             received_pdus: 0,
         }
     }

@@ -74,7 +74,9 @@ impl Session {
             if !self.current.is_immediate() || pdu.flags & FINAL == 0 {
                 return self.reject(RejectReason::ProtocolError, now);
             }
-            self.timeouts.ping_answered |= pdu.ttt.get() != NO_TAG;
+            if pdu.ttt.get() != NO_TAG {
+                self.ping_response(pdu.ttt.get(), now);
+            }
             return;
         }
         if !self.in_window(pdu.cmd_sn.get()) {

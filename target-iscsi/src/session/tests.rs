@@ -1,6 +1,7 @@
 //! Session tests against a byte-level initiator. Tests of hostile inputs carry their row number in their
 //! name.
 
+mod confirmation;
 mod host;
 mod hostile;
 mod task_management;

@@ -150,8 +150,12 @@ impl Texts {
             if out.len() > TEXT_BYTES_MAX {
                 return Some(Listing { which, last });
             }
+            let remote = (target.remote_nodes.iter().flat_map(|node| &node.portals))
+                .filter(|(_, address)| !address.ip().is_loopback() || self.local.ip().is_loopback())
+                .map(|&(tag, address)| (address, tag));
             let portals: Vec<_> = (self.targets.portals.iter())
                 .filter_map(|portal| Some((portal.address_of(target, self.local)?, portal.tag)))
+                .chain(remote)
                 .collect();
             if portals.is_empty() {
                 continue;

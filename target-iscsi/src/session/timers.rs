@@ -46,7 +46,7 @@ pub(super) struct Timeouts {
     /// The time since which the oldest command has been waiting for memory.
     pub awaiting_buffer_since: Option<Instant>,
     /// The time at which bytes were last received; set only in full feature phase.
-    last_received: Option<Instant>,
+    pub last_received: Option<Instant>,
     pinged: bool,
     /// True if the initiator has ever responded to a ping.
     pub ping_answered: bool,

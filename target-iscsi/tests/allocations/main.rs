@@ -83,6 +83,7 @@ fn targets(volume: &impl Volume) -> Targets {
         units: BTreeMap::from([(1, unit)]),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
+        remote_nodes: Vec::new(),
     };
     let portal = Portal { tag: 1, listen: ADDRESS, advertise: None };
     Targets { targets: BTreeMap::from([(host::TARGET.into(), target)]), portals: vec![portal] }

@@ -218,6 +218,7 @@ fn targets(volumes: &[TestVolume], attached: Option<usize>, listen: SocketAddr) 
         units: volumes.iter().zip(UNITS).chain(attached).map(unit).collect(),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
+        remote_nodes: Vec::new(),
     };
     let credentials =
         |user: &str, secret| Some(Credentials { user: user.into(), secret: Secret::new(secret) });

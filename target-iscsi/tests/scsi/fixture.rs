@@ -184,6 +184,7 @@ pub fn targets(volume: VolumeInfo) -> Targets {
         units: BTreeMap::from([(1, unit)]),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
+        remote_nodes: Vec::new(),
     };
     let portal = |tag: u16| Portal { tag, listen: ([0, 0, 0, 0], 3259 + tag).into(), advertise: None };
     Targets { targets: BTreeMap::from([(TARGET.to_owned(), target)]), portals: vec![portal(1), portal(2)] }

@@ -292,6 +292,27 @@ fn port_groups_of_all_targets_with_the_volume_are_reported_and_changed() {
 }
 
 #[test]
+fn port_groups_of_other_nodes_are_reported_with_their_changes() {
+    let mut fixture = Fixture::small();
+    let rtpg = [0xA3, 0x0A, 0, 0, 0, 0, 0, 0, 0, 255, 0, 0];
+    for state in [AluaState::NonOptimized, AluaState::Optimized] {
+        fixture.configure(|targets| {
+            let node = |tag, port_groups| ashlar_iscsi::view::RemoteNode {
+                portals: vec![(tag, ([10, 0, 0, 2], 3260).into())],
+                port_groups,
+            };
+            // The second node does not export the unit.
+            let nodes = vec![node(3, [(1, (8, state))].into()), node(4, [].into())];
+            targets.targets.get_mut(TARGET).unwrap().remote_nodes = nodes;
+        });
+        assert_eq!(fixture.sense(&[0; 6], &[]), (6, 0x2A, 6));
+        let own = [0, 0x8B, 0, 1, 0, 0, 0, 2, 0, 0, 0, 1, 0, 0, 0, 2];
+        let other = [state as u8, 0x8B, 0, 8, 0, 0, 0, 1, 0, 0, 0, 3];
+        assert_eq!(fixture.data(&rtpg), [&[0, 0, 0, 28][..], &own, &other].concat());
+    }
+}
+
+#[test]
 fn an_inactive_path_still_serves_inquiry_commands() {
     let mut fixture = Fixture::small();
     for (state, want) in [(AluaState::Unavailable, (2, 4, 0x0C)), (AluaState::Transitioning, (2, 4, 0x0A))] {

@@ -159,6 +159,7 @@ impl Service {
             units: BTreeMap::from([(1, unit)]),
             ports: BTreeMap::new(),
             port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
+            remote_nodes: Vec::new(),
         };
         let portal = Portal { tag: 1, listen: ([0, 0, 0, 0], PORT).into(), advertise: None };
         Targets { targets: BTreeMap::from([(TARGET.into(), target)]), portals: vec![portal] }

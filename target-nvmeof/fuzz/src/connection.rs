@@ -425,6 +425,7 @@ fn targets(volume: &TestVolume) -> Targets {
         listen: std::collections::BTreeSet::new(),
         namespaces: [(1, Namespace { volume: volume.info(), ana_group: 1 })].into(),
         ana_groups: [(1, AnaState::Optimized)].into(),
+        remote_ports: Vec::new(),
     };
     Targets {
         subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),

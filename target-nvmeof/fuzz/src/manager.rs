@@ -297,6 +297,7 @@ fn targets(choice: u8) -> Targets {
         listen: BTreeSet::new(),
         namespaces,
         ana_groups: BTreeMap::from([(1, AnaState::Optimized), (2, state)]),
+        remote_ports: Vec::new(),
     };
     let mut subsystems = BTreeMap::new();
     if !bit(5) {

@@ -115,10 +115,12 @@ impl Request<'_> {
     }
 
     /// Returns the identifier under which the host registers for reservations. An anonymous host counts as a
-    /// separate host on each controller; session numbers do not repeat, even across restarts.
-    fn reservation_host(&self, session: u64) -> HostId {
-        const PREFIX: u128 = (u64::from_be_bytes(*b"ASHLanon") as u128) << 64;
-        if self.is_anonymous() { HostId((PREFIX | u128::from(session)).to_be_bytes()) } else { self.host }
+    /// separate host on each controller; session numbers do not repeat, even across restarts, and the CNTLID
+    /// tells the nodes apart.
+    fn reservation_host(&self, cntlid: u16, session: u64) -> HostId {
+        let prefix = u64::from_be_bytes(*b"ASHLan\0\0") | u64::from(cntlid);
+        let anonymous = HostId((u128::from(prefix) << 64 | u128::from(session)).to_be_bytes());
+        if self.is_anonymous() { anonymous } else { self.host }
     }
 }
 
@@ -203,7 +205,7 @@ impl ControllerManager {
             cntlid,
             subsystem: request.subsystem.to_owned(),
             host_nqn: request.host_nqn.to_owned(),
-            host: request.reservation_host(session),
+            host: request.reservation_host(cntlid, session),
             connect_host_id: request.host,
             peer: request.peer,
             discovery,

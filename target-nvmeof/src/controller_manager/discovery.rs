@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use zerocopy::{FromZeros, IntoBytes};
 
 use crate::limits::ADMIN_QUEUE_ENTRIES_MAX;
-use crate::view::{Access, DISCOVERY_NQN, Port, Targets, canonical};
+use crate::view::{Access, DISCOVERY_NQN, Port, RemotePort, Targets, canonical};
 use crate::wire::fabrics::CONTROLLER_ANY;
 use crate::wire::log::{DiscoveryHeader, DiscoveryRecord};
 
@@ -46,8 +46,11 @@ pub(super) struct Record<'a> {
 
 /// Returns true if the Discovery log page of any host may differ between the two configurations.
 pub(super) fn differs(before: &Targets, after: &Targets) -> bool {
-    fn visible(targets: &Targets) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>)> {
-        targets.subsystems.iter().map(|(nqn, subsystem)| (nqn.as_str(), &subsystem.access, &subsystem.listen))
+    fn visible(
+        targets: &Targets,
+    ) -> impl Iterator<Item = (&str, &Access, &BTreeSet<SocketAddr>, &[RemotePort])> {
+        let subsystems = targets.subsystems.iter();
+        subsystems.map(|(nqn, it)| (nqn.as_str(), &it.access, &it.listen, it.remote_ports.as_slice()))
     }
     before.ports != after.ports || before.referrals != after.referrals || !visible(before).eq(visible(after))
 }
@@ -74,6 +77,13 @@ pub(super) fn records<'a>(targets: &'a Targets, host_nqn: &str, local: SocketAdd
                     }
                 }
             }
+            let is_reachable = |port: &&RemotePort| {
+                (!port.address.ip().is_loopback() || canonical(local).ip().is_loopback())
+                    && (!has_other_port || port.address.port() != DISCOVERY_PORT)
+            };
+            let record =
+                |port: &RemotePort| Record { kind: Kind::Nvm, nqn, address: port.address, port_id: port.id };
+            records.extend(subsystem.remote_ports.iter().filter(is_reachable).map(record));
         }
     }
     let referral = |&address| Record { kind: Kind::Referral, nqn: DISCOVERY_NQN, address, port_id: 0 };

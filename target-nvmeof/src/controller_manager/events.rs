@@ -11,6 +11,7 @@ use crate::limits::AERS_MAX;
 use crate::wire::Status;
 use crate::wire::log::lid;
 
+use super::confirmation::{PROBE_RESULT, Probes};
 use super::response::{Outcome, Reply};
 use super::{ConnectionId, ControllerManager, Queue};
 
@@ -86,6 +87,7 @@ pub(super) struct Events {
     requests: VecDeque<u16>,
     slots: [Slot; KINDS.len()],
     pub changed: ChangedNamespaces,
+    pub probes: Probes,
 }
 
 impl Events {
@@ -96,6 +98,7 @@ impl Events {
             requests: VecDeque::with_capacity(usize::from(AERS_MAX)),
             slots: Default::default(),
             changed: ChangedNamespaces::default(),
+            probes: Probes::default(),
         }
     }
 
@@ -130,14 +133,19 @@ impl Events {
         }
     }
 
-    /// Returns the CID and DW0 of the next request to complete, if an event can be reported.
+    /// Returns the CID and DW0 of the next request to complete, if an event can be reported or a probe is due.
     fn next(&mut self) -> Option<(u16, u32)> {
         let ready = |event: &Event| {
             let slot = self.slots[*event as usize];
             slot.pending && !slot.masked && self.is_enabled(*event)
         };
-        let event = KINDS.into_iter().find(ready)?;
+        let event = KINDS.into_iter().find(ready);
+        if event.is_none() && !self.probes.is_due() {
+            return None;
+        }
         let cid = self.requests.pop_front()?;
+        self.probes.record_completion(cid);
+        let Some(event) = event else { return Some((cid, PROBE_RESULT)) };
         self.slots[event as usize] = Slot { pending: false, masked: true };
         Some((cid, event.result()))
     }
@@ -188,11 +196,12 @@ impl ChangedNamespaces {
 impl ControllerManager {
     /// Executes an Asynchronous Event Request (Base, section 5.2).
     pub(super) fn async_event_request(&mut self, cntlid: u16, cid: u16) -> Outcome {
-        let requests = &mut self.controller_mut(cntlid).events.requests;
+        let Events { requests, probes, .. } = &mut self.controller_mut(cntlid).events;
         if requests.len() >= usize::from(AERS_MAX) {
             return Err(Status::AER_LIMIT);
         }
         requests.push_back(cid);
+        probes.record_request(cid, requests.len());
         Ok(Reply::Deferred)
     }
 

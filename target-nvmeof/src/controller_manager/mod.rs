@@ -19,6 +19,7 @@
 mod ana;
 mod command;
 mod config;
+mod confirmation;
 mod connect;
 mod controller;
 mod discovery;
@@ -39,6 +40,7 @@ mod transfer;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -53,6 +55,7 @@ use crate::view::Targets;
 use crate::wire::{Cqe, Status};
 
 use config::SubsystemState;
+pub use confirmation::Ticket;
 pub use connect::{Endpoints, parse_nqns};
 use controller::Controller;
 
@@ -223,6 +226,17 @@ impl ControllerManager {
             allocated_blocks: BTreeMap::new(),
             config,
         }
+    }
+
+    /// Replaces the range from which new controllers get their CNTLID.
+    ///
+    /// # Panics
+    /// If the range is empty or includes reserved values.
+    pub fn set_cntlids(&mut self, cntlids: RangeInclusive<u16>) {
+        let (min, max) = cntlids.into_inner();
+        assert!(0 < min && min <= max && max < 0xFFF0);
+        (self.config.cntlid_min, self.config.cntlid_max) = (min, max);
+        self.cntlid_next = self.cntlid_next.clamp(min, max);
     }
 
     /// Handles the loss of a connection. Losing an admin queue terminates its controller; losing an I/O queue

@@ -148,6 +148,7 @@ mod tests {
             listen: BTreeSet::new(),
             namespaces,
             ana_groups: BTreeMap::new(),
+            remote_ports: Vec::new(),
         };
         Targets { subsystems: [("nqn".to_owned(), subsystem)].into(), ..Targets::default() }
     }

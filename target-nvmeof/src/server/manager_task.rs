@@ -3,6 +3,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::future::{Future, poll_fn};
+use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, Waker};
@@ -11,8 +12,10 @@ use ashlar_env::Env;
 use ashlar_env::clock::Instant;
 use ashlar_env::mesh::Mesh;
 use ashlar_env::reservation::ReservationAction;
+use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::{Issuer, Operation, Outcome, Volume, VolumeError};
+use ashlar_target_common::confirmation;
 
 use super::message::{Message, Reply, Request};
 use super::usage::Overdue;
@@ -26,6 +29,8 @@ pub(super) struct ManagerTask {
     /// The deadline that the timer task is sleeping until.
     armed: Cell<Instant>,
     waker: RefCell<Option<Waker>>,
+    /// The tasks that wait for a confirmation.
+    confirmations: WaitList,
 }
 
 impl ManagerTask {
@@ -36,6 +41,7 @@ impl ManagerTask {
             overdue: Overdue::default(),
             armed: Cell::new(Instant::FAR_FUTURE),
             waker: RefCell::new(None),
+            confirmations: WaitList::default(),
         }
     }
 
@@ -73,6 +79,28 @@ where
         {
             waker.wake();
         }
+        task.confirmations.notify();
+    }
+
+    /// Returns true if the host still used `session` at some moment after this call. A host that submits no
+    /// Asynchronous Event Requests cannot prove that, and only has to keep its controller for a short time.
+    /// Returns false on any reactor but that of the controller manager.
+    pub async fn confirm(&self, session: u64) -> bool {
+        let (env, mut ticket) = (&self.inner.env, None);
+        self.with_manager(|manager, now| ticket = manager.confirm(session, now));
+        let (Some(task), Some(ticket)) = (&self.inner.manager, ticket) else { return false };
+        confirmation::outcome(env, &task.confirmations, || task.manager.borrow().confirmation(ticket)).await
+    }
+
+    /// Terminates the controller of `session`. Does nothing on any reactor but that of the controller manager.
+    pub fn end_session(&self, session: u64) {
+        self.with_manager(|manager, _| manager.end_session(session));
+    }
+
+    /// Sets the range from which new controllers get their CNTLID. The ranges of a cluster's nodes must not
+    /// overlap. Does nothing on any reactor but that of the controller manager.
+    pub fn set_cntlids(&self, cntlids: RangeInclusive<u16>) {
+        self.with_manager(|manager, _| manager.set_cntlids(cntlids));
     }
 
     /// Executes a reservation action for an admin command and passes the result to the controller manager.

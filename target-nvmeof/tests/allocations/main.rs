@@ -87,6 +87,7 @@ fn targets(volume: &impl Volume) -> Targets {
         listen: BTreeSet::new(),
         namespaces: [(1, Namespace { volume: volume.info(), ana_group: 1 })].into(),
         ana_groups: [(1, AnaState::Optimized)].into(),
+        remote_ports: Vec::new(),
     };
     Targets {
         subsystems: [(host::NQN.to_owned(), subsystem)].into(),

@@ -397,6 +397,7 @@ impl Fixture {
             listen: std::collections::BTreeSet::new(),
             namespaces,
             ana_groups: [(1, AnaState::Optimized)].into(),
+            remote_ports: Vec::new(),
         };
         let targets = Arc::new(Targets {
             subsystems: [(SUBSYSTEM.to_owned(), subsystem)].into(),

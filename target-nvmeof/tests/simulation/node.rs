@@ -176,6 +176,7 @@ impl NodePlan {
                 listen: std::collections::BTreeSet::new(),
                 namespaces: plan.iter().map(namespace).collect(),
                 ana_groups: [(1, AnaState::Optimized)].into(),
+                remote_ports: Vec::new(),
             };
             (subsystem_nqn(number), subsystem)
         };

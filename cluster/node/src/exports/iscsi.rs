@@ -64,6 +64,7 @@ fn target(
         units: units.collect(),
         ports: target.port_ids.as_ref().map(|numbers| numbers.ports.clone()).unwrap_or_default(),
         port_groups: port_groups.collect(),
+        remote_nodes: Vec::new(),
     }
 }
 

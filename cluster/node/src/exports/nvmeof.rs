@@ -50,6 +50,7 @@ pub(super) fn targets(
             listen: target.listen.clone(),
             namespaces: namespaces.collect(),
             ana_groups: groups.collect(),
+            remote_ports: Vec::new(),
         };
         (target.nqn.to_string(), subsystem)
     });

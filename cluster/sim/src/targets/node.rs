@@ -179,6 +179,7 @@ fn subsystems(volume: VolumeInfo) -> ashlar_nvmeof::view::Targets {
         listen: BTreeSet::new(),
         namespaces: BTreeMap::from([(1, Namespace { volume, ana_group: 1 })]),
         ana_groups: BTreeMap::from([(1, AnaState::Optimized)]),
+        remote_ports: Vec::new(),
     };
     Targets {
         subsystems: BTreeMap::from([(SUBSYSTEM.into(), subsystem)]),
@@ -200,6 +201,7 @@ fn targets(volume: VolumeInfo, listen: BTreeSet<SocketAddr>) -> ashlar_iscsi::vi
         )]),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::from([(1, AluaState::Optimized)]),
+        remote_nodes: Vec::new(),
     };
     Targets {
         targets: BTreeMap::from([(TARGET.into(), target)]),

@@ -21,6 +21,9 @@ pub enum StoreError {
     /// the store is full
     #[error("no space is left to store the reservation state")]
     NoSpace,
+    /// the volume has been reopened elsewhere or will be, with either the previous state or the new one
+    #[error("the volume has a new owner")]
+    Deposed,
     /// any other failure
     #[error("the reservation state could not be stored: {0}")]
     Failed(String),
@@ -31,6 +34,7 @@ impl From<StoreError> for VolumeError {
         match error {
             StoreError::Unsupported => Self::Unsupported,
             StoreError::NoSpace => Self::NoSpace,
+            StoreError::Deposed => Self::NotServed,
             StoreError::Failed(_) => Self::WriteFault,
         }
     }
@@ -48,6 +52,13 @@ pub trait ReservationStore: 'static {
         volume: VolumeId,
         state: &Reservations,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static;
+
+    /// Returns true if every state must be stored, whether or not hosts have asked for persistence, because
+    /// another node may take over the volume. Such a store must fail only if it still holds the previous state,
+    /// or with [`StoreError::Deposed`].
+    fn stores_every_state(&self) -> bool {
+        false
+    }
 }
 
 /// A store that saves nothing. Reservations last until the process exits, and requests for persistence fail.
@@ -100,6 +111,7 @@ impl<S: ReservationStore> ReservationManager<S> {
     ) -> Result<Outcome, VolumeError> {
         if action == ReservationAction::Report {
             let _lock = self.lock.request(LOCK_RANGE, LockMode::Exclusive, host).granted().await;
+            self.state.check_current()?;
             let report = Some(Box::new(self.state().report()));
             return Ok(Outcome::Reservation { report, notices: Box::default() });
         }
@@ -125,12 +137,20 @@ impl<S: ReservationStore> ReservationManager<S> {
         apply: impl FnOnce(&mut Reservations) -> Result<Effect, VolumeError>,
     ) -> Result<Outcome, VolumeError> {
         let lock = self.lock.request(LOCK_RANGE, LockMode::Exclusive, host).granted().await;
+        self.state.check_current()?;
         let mut next = self.state().clone();
         let Effect { changed, notices, to_abort } = apply(&mut next)?;
         if changed {
             let before = self.state().clone();
-            if (next.persists() || before.persists()) && !next.has_same_record(&before) {
-                self.store.save(self.volume, &next).await?;
+            let is_stored = self.store.stores_every_state() || next.persists() || before.persists();
+            if is_stored
+                && !next.has_same_record(&before)
+                && let Err(error) = self.store.save(self.volume, &next).await
+            {
+                if error == StoreError::Deposed {
+                    self.state.invalidate();
+                }
+                return Err(error.into());
             }
             self.state.set(next);
         }
@@ -141,5 +161,58 @@ impl<S: ReservationStore> ReservationManager<S> {
         let volume = self.volume;
         let notices = notices.into_iter().map(|(host, kind)| Notice { volume, host, kind }).collect();
         Ok(Outcome::Reservation { report: None, notices })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+    use std::pin::pin;
+    use std::rc::Rc;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[derive(Clone, Default)]
+    struct SharedStore {
+        saved: Rc<RefCell<Reservations>>,
+        is_deposed: Rc<Cell<bool>>,
+    }
+
+    impl ReservationStore for SharedStore {
+        fn save(
+            &self,
+            _: VolumeId,
+            state: &Reservations,
+        ) -> impl Future<Output = Result<(), StoreError>> + 'static {
+            self.saved.replace(state.clone());
+            std::future::ready(if self.is_deposed.get() { Err(StoreError::Deposed) } else { Ok(()) })
+        }
+
+        fn stores_every_state(&self) -> bool {
+            true
+        }
+    }
+
+    #[test]
+    fn a_shared_volume_stores_every_change_and_stops_answering_once_deposed() {
+        let (store, host) = (SharedStore::default(), HostId([1; 16]));
+        let volume = VolumeId(Default::default());
+        let manager = ReservationManager::new(volume, Reservations::default().into(), store.clone());
+        let commands = RangeLock::default();
+        let run = |action| {
+            let result =
+                pin!(manager.execute(host, action, &commands)).poll(&mut Context::from_waker(Waker::noop()));
+            result.map(|result| result.map(drop))
+        };
+        assert_eq!(run(ReservationAction::Register { key: 7, persist: None }), Poll::Ready(Ok(())));
+        assert_eq!(store.saved.borrow().key_of(host), Some(7));
+        assert_eq!(manager.check(host, Access::Write), Ok(()));
+
+        store.is_deposed.set(true);
+        for action in [ReservationAction::Clear { key: 7 }, ReservationAction::Report] {
+            assert_eq!(run(action), Poll::Ready(Err(VolumeError::NotServed)));
+        }
+        assert_eq!(manager.check(host, Access::Read), Err(VolumeError::NotServed));
     }
 }

@@ -4,7 +4,7 @@
 //! The per-command check reads only that number and a reactor-local cache.
 
 use std::cell::{Cell, Ref, RefCell};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ashlar_env::VolumeError;
@@ -23,6 +23,8 @@ struct Shared {
     volume: Option<VolumeId>,
     version: AtomicU64,
     state: Mutex<Arc<Reservations>>,
+    /// True once the stored state may differ from `state`.
+    is_invalid: AtomicBool,
 }
 
 impl From<Reservations> for SharedReservations {
@@ -35,7 +37,12 @@ impl From<Reservations> for SharedReservations {
 impl SharedReservations {
     fn new(volume: Option<VolumeId>, state: Reservations) -> Self {
         let state = Mutex::new(Arc::new(state));
-        Self(Arc::new(Shared { volume, version: AtomicU64::new(0), state }))
+        Self(Arc::new(Shared {
+            volume,
+            version: AtomicU64::new(0),
+            state,
+            is_invalid: AtomicBool::new(false),
+        }))
     }
 
     /// Creates the shared state of `volume`, whose parts have ids of their own.
@@ -49,7 +56,9 @@ impl SharedReservations {
         self.0.volume.unwrap_or(part)
     }
 
-    fn current(&self) -> Arc<Reservations> {
+    /// Returns the current state.
+    #[must_use]
+    pub fn current(&self) -> Arc<Reservations> {
         Arc::clone(&self.0.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
@@ -59,7 +68,7 @@ pub(crate) struct CachedReservations {
     shared: SharedReservations,
     version: Cell<u64>,
     state: RefCell<Arc<Reservations>>,
-    /// True if a reservation is held. Every command checks this first.
+    /// True if a reservation is held or the state is invalid. Every command checks this first.
     held: Cell<bool>,
 }
 
@@ -68,7 +77,7 @@ impl CachedReservations {
         // If the state changes between these two reads, the next check reloads it.
         let version = Cell::new(shared.0.version.load(Ordering::Acquire));
         let state = shared.current();
-        let held = Cell::new(state.is_reserved());
+        let held = Cell::new(state.is_reserved() || shared.0.is_invalid.load(Ordering::Acquire));
         Self { shared, version, state: RefCell::new(state), held }
     }
 
@@ -77,18 +86,29 @@ impl CachedReservations {
         if self.shared.0.version.load(Ordering::Acquire) != self.version.get() {
             self.refresh();
         }
-        if !self.held.get() || self.state.borrow().allows(host, access) {
-            Ok(())
-        } else {
-            Err(VolumeError::ReservationConflict)
+        if !self.held.get() {
+            return Ok(());
         }
+        self.check_current()?;
+        if self.state.borrow().allows(host, access) { Ok(()) } else { Err(VolumeError::ReservationConflict) }
+    }
+
+    /// Returns [`VolumeError::NotServed`] once the state has been invalidated.
+    pub fn check_current(&self) -> Result<(), VolumeError> {
+        if self.shared.0.is_invalid.load(Ordering::Acquire) { Err(VolumeError::NotServed) } else { Ok(()) }
+    }
+
+    /// Fails all later checks on all reactors, so that no host sees a state that the next owner may not have.
+    pub fn invalidate(&self) {
+        self.shared.0.is_invalid.store(true, Ordering::Release);
+        self.shared.0.version.fetch_add(1, Ordering::Release);
     }
 
     #[cold]
     fn refresh(&self) {
         self.version.set(self.shared.0.version.load(Ordering::Acquire));
         let state = self.shared.current();
-        self.held.set(state.is_reserved());
+        self.held.set(state.is_reserved() || self.check_current().is_err());
         *self.state.borrow_mut() = state;
     }
 

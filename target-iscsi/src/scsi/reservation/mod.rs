@@ -65,7 +65,10 @@ pub(super) fn persistent_out<V: Volume>(
     let (target, portals) = (command.units.target(), command.units.portals());
     let requester = Requester {
         nexus: Arc::clone(&command.nexus.state().reservation),
-        has_port: &|port| portals.iter().any(|portal| target.port_at(portal.tag) == port),
+        has_port: &|port| {
+            let remote = target.remote_nodes.iter().flat_map(|node| &node.portals).map(|(tag, _)| *tag);
+            portals.iter().map(|portal| portal.tag).chain(remote).any(|tag| target.port_at(tag) == port)
+        },
     };
     let operation = output::operation(action, cdb, &data.gather(), &requester)?;
     let (volume, issuer) = (unit.volume.clone(), command.issuer());
@@ -101,9 +104,14 @@ pub(super) fn reserve_or_release<V: Volume>(
     } else {
         NexusAction::ReleaseUnit
     };
+    let nexus = Arc::clone(command.nexus.state());
     Ok(Step::Long(Box::pin(async move {
+        let id = volume.info().id;
         match volume.execute(issuer, Operation::ReserveNexus(Box::new(action))).await {
-            Ok(_) => Completion::good(Data::None),
+            Ok(_) => {
+                nexus.set_reserved(id, reserves);
+                Completion::good(Data::None)
+            }
             Err(error) => finish::failure(&error).completion(descriptor),
         }
     })))

@@ -57,6 +57,7 @@ fn target(stores: &[TestVolume]) -> Target {
         units: (1..).zip(stores.iter().map(unit)).collect(),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::default(),
+        remote_nodes: Vec::new(),
     }
 }
 

@@ -17,6 +17,7 @@ fn targets(access: Access) -> Arc<Targets> {
         units: BTreeMap::new(),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
+        remote_nodes: Vec::new(),
     };
     Arc::new(Targets { targets: BTreeMap::from([("iqn.t".into(), target)]), portals: Vec::new() })
 }

@@ -43,6 +43,7 @@ pub fn targets(count: usize) -> Arc<Targets> {
         units: BTreeMap::new(),
         ports: BTreeMap::new(),
         port_groups: BTreeMap::new(),
+        remote_nodes: Vec::new(),
     };
     let mut all = BTreeMap::from([(TARGET.to_owned(), target(TARGET.to_owned()))]);
     all.extend((1..count).map(|n| (format!("{TARGET}{n}"), target(format!("{TARGET}{n}")))));
@@ -72,6 +73,8 @@ pub struct Host {
     /// Commands that have their data and start once they are enabled.
     ready: Vec<(TaskId, Data)>,
     pub quiesced: Vec<u64>,
+    pub confirmed: Vec<u64>,
+    pub ignores_pings: bool,
     pub refused: Vec<LoginFailure>,
     pub closed: Option<Closed>,
     stat_sn: Option<u32>,
@@ -111,6 +114,8 @@ impl Host {
             running: Vec::new(),
             ready: Vec::new(),
             quiesced: Vec::new(),
+            confirmed: Vec::new(),
+            ignores_pings: false,
             refused: Vec::new(),
             closed: None,
             stat_sn: None,
@@ -199,6 +204,8 @@ impl Host {
                 // Commands here have already started, so there is nothing to cancel.
                 Event::Aborted(_) => {}
                 Event::Quiesced(job) => self.quiesced.push(job),
+                Event::Confirmed(number) => self.confirmed.push(number),
+                Event::IgnoresPings => self.ignores_pings = true,
                 Event::LoginFailed(refused) => self.refused.push(*refused),
                 Event::Closed(reason) => self.closed = Some(reason),
             }

@@ -26,6 +26,19 @@ fn discovery_lists_targets_and_portals() {
 }
 
 #[test]
+fn discovery_lists_the_portals_of_other_nodes() {
+    let mut targets = Targets::clone(&targets(1));
+    let portals = vec![(3, ([10, 0, 0, 2], 3260).into()), (4, ([127, 0, 0, 1], 3260).into())];
+    let node = crate::view::RemoteNode { portals, port_groups: [].into() };
+    targets.targets.get_mut(TARGET).unwrap().remote_nodes = vec![node];
+    let mut host = Host::discovery(Arc::new(targets));
+    host.text(1, NO_TAG, FINAL, &bytes::text("SendTargets=All"));
+    let addresses =
+        "TargetAddress=10.0.0.1:3260,1 TargetAddress=10.0.0.1:3261,2 TargetAddress=10.0.0.2:3260,3 ";
+    assert_eq!(host.take(opcode::TEXT_RESPONSE).text(), format!("TargetName={TARGET} {addresses}"));
+}
+
+#[test]
 fn long_responses_span_several_pdus() {
     // More than 1 MiB of records.
     const COUNT: usize = 12_000;

@@ -54,6 +54,24 @@ fn a_wildcard_port_reports_the_address_that_the_host_connected_to() {
 }
 
 #[test]
+fn ports_of_other_nodes_are_listed_for_authorized_hosts() {
+    let mut fixture = Fixture::new();
+    let connection = discover(&mut fixture, HOST, "192.0.2.1:4420");
+    let (before, _) = read(&mut fixture, connection);
+    let ports = [(65, "192.0.2.2:4420"), (66, "127.0.0.1:4420"), (67, "192.0.2.2:8009")];
+    let ports = ports.map(|(id, at)| crate::view::RemotePort { id, address: address(at) });
+    fixture.change(|targets| targets.subsystems.get_mut(SUBSYSTEM).unwrap().remote_ports = ports.into());
+    let (after, records) = read(&mut fixture, connection);
+    assert!(after > before);
+    assert_eq!(
+        records[1..],
+        [record(2, 65, "4420", SUBSYSTEM, "192.0.2.2"), record(3, 7, "4420", DISCOVERY_NQN, "192.0.2.1")]
+    );
+    let connection = discover(&mut fixture, "nqn.stranger", "192.0.2.1:4420");
+    assert_eq!(read(&mut fixture, connection).1.len(), 1);
+}
+
+#[test]
 fn unauthorized_hosts_see_no_subsystem() {
     let mut fixture = Fixture::new();
     let connection = discover(&mut fixture, "nqn.stranger", "192.0.2.1:4420");

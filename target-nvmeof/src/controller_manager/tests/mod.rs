@@ -1,5 +1,6 @@
 //! Controller manager tests: a fixture with one subsystem and a few hosts, driven by raw SQEs.
 
+mod confirmation;
 mod connect;
 mod discovery;
 mod empty_nqn;
@@ -63,6 +64,7 @@ pub fn targets() -> Targets {
         listen: BTreeSet::new(),
         namespaces,
         ana_groups: BTreeMap::from([(1, AnaState::Optimized), (2, AnaState::NonOptimized)]),
+        remote_ports: Vec::new(),
     };
     Targets {
         subsystems: BTreeMap::from([(SUBSYSTEM.to_owned(), subsystem)]),
