@@ -7,14 +7,14 @@
 use serde::{Deserialize, Serialize};
 
 use super::machine::apply::Outcome;
-use super::{Event, State};
+use super::{Event, Group, NodeId, State};
 
 /// Monotonic generation counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StateGeneration {
     /// Advances when a log-structured volume, snapshot or device is added, or such a volume is resized or
-    /// restored.
+    /// restored, on every node that stores it. Also advances when the node becomes a replica node of a group.
     #[serde(rename = "all")]
     pub current: u64,
     /// The value of `current` when the last device was added.
@@ -28,25 +28,36 @@ impl State {
         self.generations.get(&self.local_node()).copied().unwrap_or_default()
     }
 
-    /// Advances the local node's generation if `events` require it.
+    /// Advances the generation of the nodes that store the data that `events` add or change.
     pub(super) fn advance_generation(&mut self, events: &[Event]) {
-        let adds_device = events.iter().any(|event| matches!(event, Event::DeviceAdded { .. }));
-        let advances = |event: &Event| {
-            matches!(event, Event::SnapshotCreated { .. } | Event::SnapshotRestored { .. })
-                || matches!(event, Event::VolumeResized { backing, .. } if backing.is_log())
-                || matches!(event, Event::VolumeCreated { volume } if self.volumes[volume].backing.is_log())
-        };
-        if !adds_device && !events.iter().any(advances) {
-            return;
+        let local = self.local_node();
+        if events.iter().any(|event| matches!(event, Event::DeviceAdded { .. })) {
+            self.advance_generation_of(local);
+            self.generations.update(local, |generation| generation.at_last_device = generation.current);
         }
-        let mut generation = self.generation();
+        let Some(group) = events.iter().find_map(|event| self.group_with_new_data(event)) else { return };
+        for node in if group.is_shared() { group.replica_nodes.clone() } else { vec![local] } {
+            self.advance_generation_of(node);
+        }
+    }
+
+    fn group_with_new_data(&self, event: &Event) -> Option<&Group> {
+        match event {
+            Event::SnapshotCreated { group, .. } | Event::SnapshotRestored { group, .. } => {
+                self.groups.get(group)
+            }
+            Event::VolumeCreated { volume } | Event::VolumeResized { volume, .. } => {
+                self.groups.get(&self.volumes.get(volume).filter(|volume| volume.backing.is_log())?.group())
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn advance_generation_of(&mut self, node: NodeId) {
         // Earlier releases had no generation. Basing it on the command count also detects a rollback to one
         // of their states.
-        generation.current = self.applied.max(generation.current.saturating_add(1));
-        if adds_device {
-            generation.at_last_device = generation.current;
-        }
-        self.generations.insert(self.local_node(), generation);
+        let applied = self.applied;
+        self.generations.update(node, |it| it.current = applied.max(it.current.saturating_add(1)));
     }
 
     /// Adopts the `generation` that the devices have recorded, so that the state counts as current.

@@ -69,6 +69,10 @@ pub(crate) struct Index {
     pub group_numbers: Numbers,
     pub groups: MultiMap<NodeId, Name>,
     pub log_groups: MultiMap<NodeId, Name>,
+    /// Shared groups by replica node.
+    pub stored_groups: MultiMap<NodeId, Name>,
+    /// The provisioned size of the replicas on each node, in bytes.
+    pub stored_bytes: Map<NodeId, u128>,
     pub devices: MultiMap<NodeId, Uuid>,
     /// Namespace ids by volume and target.
     pub attachments: Map<VolumeId, BTreeMap<Name, u32>>,
@@ -92,7 +96,7 @@ pub(crate) struct Index {
     pub creating_intents: MultiMap<Uuid, u64>,
     /// The number of tombstones of each volume and device.
     pub reserved_ids: Map<Uuid, usize>,
-    /// The number of volume tombstones of each group and node.
+    /// The number of volume and replica tombstones of each group and node.
     pub reserved_groups: Map<(GroupId, NodeId), usize>,
 }
 
@@ -137,6 +141,10 @@ impl Index {
             Backing::Log { .. } => {
                 (usage.log_volumes, usage.log_bytes) = (1, size_bytes);
                 self.log_volumes.set(node, id, present);
+                for index in 0..usize::from(group.policy.replicas) {
+                    let node = group.replica_nodes.get(index).copied().unwrap_or(node);
+                    self.stored_bytes.update(node, |total| count(total, size_bytes, present));
+                }
                 let had_any = self.log_volume_counts.contains_key(&group.id);
                 self.log_volume_counts.update(group.id, |total| count(total, 1, present));
                 if had_any != self.log_volume_counts.contains_key(&group.id) {
@@ -154,6 +162,9 @@ impl Index {
         self.group_names.set(group.id, name.clone(), present);
         self.group_numbers.set(group.ana_group_id, present);
         self.groups.set(group.owner, name.clone(), present);
+        for node in &group.replica_nodes {
+            self.stored_groups.set(*node, name.clone(), present);
+        }
         self.usage.update(group.owner, |total| count(&mut total.snapshots, group.snapshots.len(), present));
     }
 
@@ -226,6 +237,9 @@ impl Index {
                 self.reserved_ids.update(volume.0, |total| count(total, 1, present));
                 self.reserved_groups.update((group, node), |total| count(total, 1, present));
             }
+            Tombstone::Replicas { group, .. } => {
+                self.reserved_groups.update((group, node), |total| count(total, 1, present));
+            }
             Tombstone::Device { device } => {
                 self.reserved_ids.update(device, |total| count(total, 1, present))
             }
@@ -264,11 +278,19 @@ impl State {
         group
     }
 
-    /// Changes a group. The entries of its volumes depend on its id, owner and lane count, so these must stay.
+    /// Changes a group. The entries of its volumes depend on its id, nodes and policy, so these must stay.
     pub(crate) fn update_group(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
         let mut group = self.remove_group(name);
         change(&mut group);
         self.insert_group(name.clone(), group);
+    }
+
+    /// Changes any field of a group, in time proportional to the number of its volumes.
+    pub(crate) fn reindex_group(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
+        let volumes: Vec<_> = self.volumes_of(name).map(|volume| volume.id).collect();
+        volumes.iter().for_each(|id| self.index.volume(&self.volumes[id], &self.groups[name], false));
+        self.update_group(name, change);
+        volumes.iter().for_each(|id| self.index.volume(&self.volumes[id], &self.groups[name], true));
     }
 
     pub(crate) fn insert_device(&mut self, device: Device) {

@@ -22,6 +22,7 @@ mod map;
 mod model;
 mod names;
 mod qos;
+mod shared;
 mod storage;
 
 #[cfg(any(test, feature = "testing"))]
@@ -70,11 +71,12 @@ pub use names::object::{
 };
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
+pub use shared::domain::FailureDomain;
 pub use storage::device::{
     DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk,
 };
 pub use storage::group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
-pub use storage::lane::{LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate};
+pub use storage::lane::{LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS};
 pub use storage::location::DiskIdentity;
 pub use storage::operation::{OPERATIONS_ENDED_MAX, Operation, OperationKind};
 pub use storage::snapshot::{Origin, SNAPSHOTS_PER_GROUP_MAX, Snapshot, name_in_group};
@@ -123,6 +125,14 @@ pub struct State {
     /// Log recovery metadata that the engine needs regardless of which device is missing.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
+    /// The epochs and segment numbers that were issued to the writers of shared lanes.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    lane_writers: Map<GroupId, BTreeMap<u16, LaneWriter>>,
+    /// The live incarnation of each node that has one.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    incarnations: Map<NodeId, u64>,
+    #[serde(default)]
+    assignment_version: u64,
     /// Recently deleted targets.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     deleted_targets: Map<Name, DeletedTarget>,
@@ -188,6 +198,9 @@ impl Default for State {
             last_operation: 0,
             generations: Map::default(),
             lanes: Map::default(),
+            lane_writers: Map::default(),
+            incarnations: Map::default(),
+            assignment_version: 0,
             deleted_targets: Map::default(),
             portals: Map::default(),
             portal_nodes: Map::default(),
@@ -353,6 +366,11 @@ impl State {
             self.portal_nodes = self.portals.keys().map(|tag| (*tag, NodeId::FIRST)).collect();
             for (id, operation) in self.operations.clone().iter().filter(|(_, it)| it.is_running()) {
                 self.operations.insert(*id, Operation { pending: NodeId::only_first(), ..operation.clone() });
+            }
+        }
+        if self.format_version < 5 {
+            for (slot, node) in (0..).zip(self.nodes.clone().values()) {
+                self.nodes.insert(node.node_id, Node { slot, ..node.clone() });
             }
         }
         self.format_version = FORMAT_VERSION;

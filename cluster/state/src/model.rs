@@ -22,9 +22,10 @@ use super::storage::snapshot::Origin;
 /// | 2 | devices, operations; identity, policy and snapshots of groups; origin of volumes; CHAP of hosts |
 /// | 3 | state generation; deleted targets |
 /// | 4 | cluster, nodes and tokens; the node of each device, group, operation, portal and generation; intents |
+/// | 5 | failure domain, replica nodes and minimum replica count of groups; incarnations; lane writers; node slots |
 ///
 /// Earlier versions are upgraded when read. An earlier release rejects a later version by its number.
-pub const FORMAT_VERSION: u32 = 4;
+pub const FORMAT_VERSION: u32 = 5;
 /// The oldest supported format version.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 

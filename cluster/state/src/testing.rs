@@ -35,6 +35,8 @@ pub fn new_volume(text: &str) -> NewVolume {
         read_only: false,
         compression: None,
         replicas: None,
+        min_replicas: None,
+        failure_domain: None,
         lanes: None,
         limits: QosLimits::default(),
         lazy: false,
@@ -56,6 +58,17 @@ pub fn new_device(path: &str) -> NewDevice {
         size_bytes: Some(1 << 40),
         force: false,
         identity: Default::default(),
+    }
+}
+
+/// Returns an action that changes only the compression of a group.
+pub fn set_compression(group: &str, compression: Option<Compression>) -> Action {
+    Action::SetGroupPolicy {
+        group: name(group),
+        compression,
+        replicas: None,
+        min_replicas: None,
+        failure_domain: None,
     }
 }
 
@@ -168,7 +181,8 @@ pub fn propose(state: &mut State, node: NodeId, change: Change) -> Result<Effect
 
 /// Submits `action` through `node`, which can reach all nodes.
 pub fn submit(state: &mut State, node: NodeId, action: Action) -> Result<Effects, ApiError> {
-    let placement = Placement { node: None, reachable: state.nodes().keys().copied().collect() };
+    let placement =
+        Placement { node: None, reachable: state.nodes().keys().copied().collect(), spread: false };
     propose(state, node, Change::submit(state, action, placement))
 }
 

@@ -243,6 +243,8 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
         read_only: false,
         compression: None,
         replicas: None,
+        min_replicas: None,
+        failure_domain: None,
         lanes: None,
         limits: QosLimits::default(),
         lazy: false,

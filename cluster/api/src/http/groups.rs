@@ -72,7 +72,13 @@ async fn update(
     if request == UpdateGroupRequest::default() {
         return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
     }
-    let action = Action::SetGroupPolicy { group: group.clone(), compression: request.compression };
+    let action = Action::SetGroupPolicy {
+        group: group.clone(),
+        compression: request.compression,
+        replicas: None,
+        min_replicas: None,
+        failure_domain: None,
+    };
     control.submit(action).await?;
     view(&control, &group, &what).await
 }

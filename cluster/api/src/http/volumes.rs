@@ -103,6 +103,8 @@ async fn create(
         read_only: request.read_only,
         compression: request.compression,
         replicas: request.replicas,
+        min_replicas: None,
+        failure_domain: None,
         lanes: request.lanes,
         limits: request.limits,
         force: request.force,

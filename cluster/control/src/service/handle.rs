@@ -1,6 +1,7 @@
 //! The handle through which other tasks and threads reach the control task.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -11,7 +12,10 @@ use super::peer::{Request, Response, unexpected_response};
 use super::submit::SaveKey;
 use super::{CheckedGroup, ControlMetrics, Diff, DiffQuery, JoinToken, Live, Scope, SnapshotSpace};
 use crate::api::Phase;
-use ashlar_state::{Action, ApiError, ApiErrorKind, Event, GroupId, NodeId, Reason, State, VolumeId};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Event, GroupId, LaneUpdate, NodeId, RESERVED_SEGMENTS, Reason, State,
+    VolumeId,
+};
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
 const QUEUE_MAX: usize = 256;
@@ -59,6 +63,8 @@ pub(super) struct Job {
     pub action: Action,
     /// See [`ControlHandle::submit_on`].
     pub node: Option<NodeId>,
+    /// See [`ControlHandle::submit_in_epoch`].
+    pub epoch: Option<u64>,
     pub reply: Reply<Result<Applied, ApiError>>,
     /// See [`ControlHandle::for_startup`].
     pub for_startup: bool,
@@ -182,10 +188,58 @@ impl ControlHandle {
 
     /// Like [`ControlHandle::submit`]. If the action creates a group, `node` is its owner.
     pub async fn submit_on(&self, action: Action, node: Option<NodeId>) -> Result<Applied, ApiError> {
+        self.submit_job(action, node, None).await
+    }
+
+    /// Submits a lane update or a reservation save of a writer that opened its group under `epoch`. A shared
+    /// group accepts them in no other way.
+    ///
+    /// # Errors
+    ///
+    /// [`ApiErrorKind::Conflict`] if that is no longer the group's epoch.
+    pub async fn submit_in_epoch(&self, action: Action, epoch: u64) -> Result<Applied, ApiError> {
+        self.submit_job(action, None, Some(epoch)).await
+    }
+
+    /// Issues an epoch of a shared lane that exceeds `above` and all earlier ones. `epoch` is the group's.
+    pub async fn issue_lane_epoch(
+        &self,
+        lane: GroupId,
+        index: u16,
+        above: u64,
+        epoch: u64,
+    ) -> Result<u64, ApiError> {
+        let action =
+            Action::UpdateLane { group: lane, lane: index, update: LaneUpdate::IssueEpoch { above } };
+        Ok(self.submit_in_epoch(action, epoch).await?.state.lane_writer(lane, index).epoch)
+    }
+
+    /// Reserves segment numbers from `first` or above for the writer with `lane_epoch`. `epoch` is the group's.
+    pub async fn reserve_segments(
+        &self,
+        lane: GroupId,
+        index: u16,
+        lane_epoch: u64,
+        first: u32,
+        epoch: u64,
+    ) -> Result<Range<u32>, ApiError> {
+        let update = LaneUpdate::ReserveSegments { epoch: lane_epoch, first };
+        let applied =
+            self.submit_in_epoch(Action::UpdateLane { group: lane, lane: index, update }, epoch).await?;
+        let end = applied.state.lane_writer(lane, index).segments_end;
+        Ok(end - RESERVED_SEGMENTS..end)
+    }
+
+    async fn submit_job(
+        &self,
+        action: Action,
+        node: Option<NodeId>,
+        epoch: Option<u64>,
+    ) -> Result<Applied, ApiError> {
         let request = action.describe();
         let (reply, answer) = oneshot::channel();
         let queue = if SaveKey::of(&action).is_some() { &self.saves } else { &self.jobs };
-        if queue.send(Job { action, node, reply, for_startup: self.for_startup }).await.is_err() {
+        if queue.send(Job { action, node, epoch, reply, for_startup: self.for_startup }).await.is_err() {
             return Err(stopping().into_error(request));
         }
         answer
@@ -199,6 +253,29 @@ impl ControlHandle {
     /// dropped. They do not wait for other actions, and are accepted in every phase.
     pub async fn save_reservation(&self, volume: VolumeId, blob: Vec<u8>) -> Result<(), ApiError> {
         self.submit(Action::SetReservation { volume, generation: NEXT_GENERATION, blob }).await.map(drop)
+    }
+
+    /// Saves the reservation state of a volume that was opened under the group epoch `epoch`. See
+    /// [`ControlHandle::save_reservation`] and [`ControlHandle::submit_in_epoch`].
+    pub async fn save_reservation_in_epoch(
+        &self,
+        volume: VolumeId,
+        blob: Vec<u8>,
+        epoch: u64,
+    ) -> Result<(), ApiError> {
+        let action = Action::SetReservation { volume, generation: NEXT_GENERATION, blob };
+        self.submit_in_epoch(action, epoch).await.map(drop)
+    }
+
+    /// Waits until `condition` returns a value for the latest state. It sees a change as soon as Raft has
+    /// applied it, regardless of the progress of the data plane.
+    pub async fn wait_for_state<T>(&self, mut condition: impl FnMut(&Arc<State>) -> Option<T>) -> T {
+        self.wait_for(|| condition(&self.state())).await
+    }
+
+    /// Waits for a state whose [`State::assignment_version`] differs from `seen`.
+    pub async fn next_assignment(&self, seen: u64) -> Arc<State> {
+        self.wait_for_state(|state| (state.assignment_version() != seen).then(|| state.clone())).await
     }
 
     /// Returns a handle whose actions are also accepted while the node is starting. The node uses it for the

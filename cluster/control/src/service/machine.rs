@@ -91,7 +91,15 @@ impl StateMachine for ControlMachine {
                     let events = self.state.remove_node(node_id(*node), time_ms);
                     self.record(None, Effects { events, nodes: BTreeSet::new() });
                 }
-                Input::Notice(Notice::Joined(_) | Notice::Began(_) | Notice::Ended(_)) => {}
+                Input::Notice(Notice::Began(incarnation)) => {
+                    let events = self.state.begin_incarnation(node_id(incarnation.node), incarnation.number);
+                    self.record(None, Effects { events, nodes: BTreeSet::new() });
+                }
+                Input::Notice(Notice::Ended(incarnation)) => {
+                    let events = self.state.end_incarnation(node_id(incarnation.node));
+                    self.record(None, Effects { events, nodes: BTreeSet::new() });
+                }
+                Input::Notice(Notice::Joined(_)) => {}
             }
         }
         outputs

@@ -166,8 +166,11 @@ impl<'a, E: Env> Reconciler<'a, E> {
             self.missed_since.get_or_insert(before);
         } else if !events.is_empty() {
             self.data_plane.changed(&self.state, &events).await;
-            if transition.nodes.contains(&id) {
-                storage::apply_events(self.data_plane.storage(), &before, &self.state, &events).await;
+            let (engine, is_concerned) = (self.data_plane.storage(), transition.nodes.contains(&id));
+            let is_reassignment = events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }));
+            storage::follow_generation(engine, &before, &self.state, is_concerned && !is_reassignment).await;
+            if is_concerned {
+                storage::apply_events(engine, &self.state, &events).await;
             }
         }
         for event in transition.events.iter() {

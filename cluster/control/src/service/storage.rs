@@ -49,6 +49,10 @@ pub struct LogVolume {
     pub is_new: bool,
     /// Whether the group is created with the volume and takes no space until it is written.
     pub is_lazy: bool,
+    /// Whether the group is shared. It is then in the control state already, even if it is new.
+    pub is_shared: bool,
+    /// The group's epoch.
+    pub epoch: u64,
     /// The storage policy, if the group is created.
     pub policy: Policy,
     /// Size in bytes, a multiple of `block_size_bytes`.
@@ -247,6 +251,19 @@ pub trait Storage {
     /// Deletes a volume, and its group if it was the last one. Idempotent.
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()>;
 
+    /// Deletes this node's chunks and fences of a shared group with `lanes` lanes. Idempotent.
+    fn delete_replicas(&self, group: GroupId, lanes: u8) -> LocalBoxFuture<'_, ()> {
+        let _ = (group, lanes);
+        Box::pin(async {})
+    }
+
+    /// Waits until this node serves a shared group under `epoch` or a later one. May be called at any time, and
+    /// may be cancelled.
+    fn await_group(&self, group: GroupId, epoch: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        let _ = (group, epoch);
+        Box::pin(async { Ok(()) })
+    }
+
     /// Sets the storage policy for future writes to a group.
     fn set_policy(&self, group: GroupId, policy: Policy) -> LocalBoxFuture<'_, ()>;
 
@@ -343,6 +360,8 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
         is_first: group.snapshots.is_empty() && !after.volumes_of(&volume.group()).any(is_other),
         is_new: after.volumes_of(&volume.group()).nth(1).is_none() && group.snapshots.is_empty(),
         is_lazy: !group.unwritten_lanes.is_empty() && after.volumes_of(&volume.group()).nth(1).is_none(),
+        is_shared: group.is_shared(),
+        epoch: group.epoch,
         policy: group.policy,
         size_bytes: volume.size_bytes,
         block_size_bytes: volume.block_size_bytes,
@@ -369,8 +388,11 @@ pub(super) async fn undo(storage: &dyn Storage, state: &State, expected: &State,
         }
         Action::CreateVolume(NewVolume { id, .. }) | Action::CloneVolume(NewClone { id, .. }) => {
             let volume = &expected.volumes()[id];
-            if volume.backing.is_log() && !state.volumes().contains_key(id) {
-                storage.delete_volume(expected.groups()[&volume.group()].id, *id).await;
+            let group = &expected.groups()[&volume.group()];
+            // The tombstones of a shared group also stand for its first volume.
+            let is_covered = group.is_shared() && expected.volumes_of(&volume.group()).nth(1).is_none();
+            if volume.backing.is_log() && !is_covered && !state.volumes().contains_key(id) {
+                storage.delete_volume(group.id, *id).await;
             }
         }
         Action::CreateSnapshot { snapshot, id: Some(id) } => {
@@ -388,18 +410,32 @@ pub(super) async fn delete(storage: &dyn Storage, tombstone: &Tombstone) {
     match *tombstone {
         Tombstone::Volume { group, volume } => storage.delete_volume(group, volume).await,
         Tombstone::Snapshot { group, snapshot } => storage.delete_snapshot(group, snapshot).await,
+        Tombstone::Replicas { group, lanes } => storage.delete_replicas(group, lanes).await,
         Tombstone::Device { device } => storage.close_device(device).await,
         // The process that prepared the intent has undone it. If that process crashed, startup has.
         Tombstone::UnlistedSnapshots { .. } | Tombstone::Growth { .. } => {}
     }
 }
 
-/// Applies to the engine the `events` that led from `before` to `state`. Volumes and snapshots are
-/// deleted through their tombstones instead.
-pub(super) async fn apply_events(storage: &dyn Storage, before: &State, state: &State, events: &[Event]) {
+/// Records the generation of `state` on the devices if it differs from that of `before`. Without
+/// `was_prepared`, it has advanced because of another node's work on a shared group.
+pub(super) async fn follow_generation(
+    storage: &dyn Storage,
+    before: &State,
+    state: &State,
+    was_prepared: bool,
+) {
     if state.generation() != before.generation() {
+        if !was_prepared {
+            storage.before_generation_change().await;
+        }
         storage.record_generation(state.generation()).await;
     }
+}
+
+/// Applies to the engine the `events` that led to `state`. Volumes and snapshots are deleted through their
+/// tombstones instead.
+pub(super) async fn apply_events(storage: &dyn Storage, state: &State, events: &[Event]) {
     for event in events {
         match event {
             Event::DeviceAdded { device } => storage.use_device(*device).await,
@@ -445,5 +481,6 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
             }
         });
     }
-    apply_events(storage, before, state, &events).await;
+    follow_generation(storage, before, state, state.stored_groups().next().is_none()).await;
+    apply_events(storage, state, &events).await;
 }

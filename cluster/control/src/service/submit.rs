@@ -15,7 +15,9 @@ use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
 use crate::api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
-use ashlar_state::{Action, ApiError, ApiErrorKind, Change, Event, GroupId, NodeId, Reason, VolumeId};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, NodeId, Placement, Reason, VolumeId,
+};
 
 /// Interval at which a submitter verifies that its intent can still complete.
 const INTENT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,14 +63,14 @@ impl<'a, E: Env> Submitter<'a, E> {
     }
 
     /// Performs `job` and answers it. The order of saves is the order of the calls.
-    pub fn start(&self, Job { action, node, reply, for_startup }: Job) -> impl Future<Output = ()> {
+    pub fn start(&self, Job { action, node, epoch, reply, for_startup }: Job) -> impl Future<Output = ()> {
         let ticket =
             SaveKey::of(&action).map(|key| (key, self.save_count.replace(self.save_count.get() + 1)));
         self.saves.borrow_mut().extend(ticket);
         async move {
             let (request, label) = (action.describe(), action.label());
             let result = match ticket {
-                Some(ticket) => self.save(ticket, action, &request).await,
+                Some(ticket) => self.save(ticket, action, epoch, &request).await,
                 None => self.perform(action, node, for_startup, &request).await,
             };
             self.record(&request, label, &result);
@@ -95,10 +97,20 @@ impl<'a, E: Env> Submitter<'a, E> {
 
     /// Commits a reservation save or a lane update. Host I/O waits for these, so they wait neither for the
     /// reconciler nor for a read barrier.
-    async fn save(&self, ticket: (SaveKey, u64), action: Action, request: &str) -> Result<Applied, ApiError> {
+    async fn save(
+        &self,
+        ticket: (SaveKey, u64),
+        action: Action,
+        epoch: Option<u64>,
+        request: &str,
+    ) -> Result<Applied, ApiError> {
         let is_next = || (self.saves.borrow().range((ticket.0, 0)..).next() == Some(&ticket)).then_some(());
         self.replica.handle().wait_for(is_next).await;
-        let change = self.replica.submission(action, None);
+        let state = self.replica.state();
+        // No group has epoch 0. The current epoch would let a deposed writer act for its successor on this node.
+        let is_shared = state.group_of(&action).is_some_and(Group::is_shared);
+        let epoch = epoch.unwrap_or_else(|| if is_shared { 0 } else { state.epoch_of(&action) });
+        let change = Change::Submit { action, epoch, placement: Placement::default() };
         // With other voters, an earlier save that timed out may still be committed until this one is.
         let is_no_op = self.replica.is_sole_voter()
             && self.replica.preview(&change).is_ok_and(|(_, events)| events.is_empty());
@@ -161,7 +173,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         }
         let transition = self.replica.propose(change, request).await?;
         match transition.events[..] {
-            [Event::IntentQueued { intent, node }] => {
+            [Event::IntentQueued { intent, node }, ..] => {
                 let IntentResult { applied, result } = self.await_intent(intent, node, request).await?;
                 // After a failure too, so that a disk which this node opened for the action is closed again.
                 if node == self.replica.id() {

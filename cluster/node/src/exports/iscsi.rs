@@ -191,6 +191,8 @@ mod tests {
             read_only: false,
             compression: None,
             replicas: None,
+            min_replicas: None,
+            failure_domain: None,
             lanes: None,
             limits: state::QosLimits::default(),
             lazy: false,

@@ -228,6 +228,8 @@ impl Tenant {
             read_only: false,
             compression: Some(self.plan.compression),
             replicas: Some(self.plan.replicas),
+            min_replicas: None,
+            failure_domain: None,
             lanes: Some(self.plan.lanes),
             limits: QosLimits::default(),
             lazy: true,

@@ -153,6 +153,8 @@ impl State {
             public_key: Some(public_key),
             profile,
             removed: false,
+            abandoned: false,
+            slot: self.free_slot(),
         })?;
         self.join_tokens.get_mut(token).expect("checked above").used_by = Some((public_key, node_id));
         Ok(vec![Event::NodeJoined { node: node_id }])

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    ApiErrorKind, ApiToken, Cluster, Device, Event, Group, Index, Map, NewNode, Node, NodeId, Operation,
-    Reason, State,
+    ApiErrorKind, ApiToken, Cluster, Device, Event, Group, Index, Map, Name, NewNode, Node, NodeId,
+    Operation, Reason, State,
 };
 
 impl State {
@@ -29,10 +29,14 @@ impl State {
             after.reassign(from, node_id);
         }
         let (peer_address, public_key) = (profile.peer_address, Some(public_key));
-        let new = Node { node_id, id, name, created_ms: time_ms, public_key, profile, removed: false };
-        let mut node = former.map_or(new, |former| Node { node_id, public_key, removed: false, ..former });
+        let (removed, abandoned, slot) = (false, false, after.free_slot());
+        let new =
+            Node { node_id, id, name, created_ms: time_ms, public_key, profile, removed, abandoned, slot };
+        let mut node =
+            former.map_or(new, |former| Node { node_id, public_key, removed, abandoned, ..former });
         node.profile.peer_address = peer_address;
         after.store_node(node)?;
+        after.skip_lane_writers(time_ms);
         (after.cluster, after.join_tokens) = (Some(cluster), Map::default());
         *self = after;
         Ok(())
@@ -43,8 +47,12 @@ impl State {
         let one = |node: NodeId| if node == from { to } else { node };
         let all = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().map(one).collect();
         self.nodes.remove(&from);
-        self.groups =
-            self.groups.map_values(|it| Group { owner: one(it.owner), nodes: all(&it.nodes), ..it });
+        self.incarnations.remove(&from);
+        self.groups = self.groups.map_values(|it| Group {
+            owner: one(it.owner),
+            replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
+            ..it
+        });
         self.devices = self.devices.map_values(|it| Device { node: one(it.node), ..it });
         self.operations = self.operations.map_values(|it| Operation {
             nodes: all(&it.nodes),
@@ -61,6 +69,11 @@ impl State {
     /// Drops all intents and tombstones. Required after a backup is restored: the nodes have since completed
     /// them, and repeating them could destroy newer data.
     pub fn discard_pending_work(&mut self) {
+        self.index = Index::build(self);
+        let is_empty = |name: &&Name| self.volumes_of(name).next().is_none();
+        for name in self.groups.keys().filter(is_empty).cloned().collect::<Vec<_>>() {
+            self.delete_shared_group(&name);
+        }
         (self.intents, self.tombstones) = Default::default();
         self.index = Index::build(self);
     }
@@ -72,6 +85,7 @@ impl State {
         if self.nodes.get(&node).is_none_or(|record| record.removed) {
             return Vec::new();
         }
+        let mut ended = self.end_incarnation(node);
         let remove = |state: &mut State| {
             let cause = format!("node {} was removed from the cluster", state.node_name(node));
             let mut events = state.fail_intents(&Reason::new(ApiErrorKind::Unavailable, &cause));
@@ -84,7 +98,8 @@ impl State {
             state.drop_tombstones();
             // A join token tells its holder to trust the nodes that it names.
             state.join_tokens = Map::default();
-            if state.local_groups().next().is_some() || state.local_devices().next().is_some() {
+            let has_groups = state.local_groups().chain(state.stored_groups()).next().is_some();
+            if has_groups || state.local_devices().next().is_some() {
                 state.nodes.get_mut(&node).expect("found above").removed = true;
             } else {
                 state.nodes.remove(&node);
@@ -93,6 +108,7 @@ impl State {
             events.push(Event::NodeRemoved { node });
             Ok(events)
         };
-        self.transition(node, remove).expect("the node's own operations and token exist")
+        ended.extend(self.transition(node, remove).expect("the node's own operations and token exist"));
+        ended
     }
 }

@@ -158,6 +158,13 @@ pub struct Node {
     /// True if it has left the cluster. Its groups and devices stay listed, but are unavailable.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub removed: bool,
+    /// True if it was removed and its replicas were declared lost, so that other nodes take its place.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub abandoned: bool,
+    /// A number below [`NODES_MAX`] that no other node has and that never changes. Unlike its id, it is reused
+    /// after the node's record is deleted.
+    #[serde(default)]
+    pub slot: u16,
 }
 
 /// An update of a node. Omitted fields are unchanged; see [`Node`] and [`NodeProfile`] for their meaning.
@@ -247,7 +254,8 @@ impl State {
         self.nodes.contains_key(&node) || (node == NodeId::FIRST && self.nodes.is_empty())
     }
 
-    pub(crate) fn is_removed(&self, node: NodeId) -> bool {
+    /// Returns true if `node` has left the cluster, but still has a record.
+    pub fn is_removed(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.removed)
     }
 
@@ -289,6 +297,8 @@ impl State {
             public_key: None,
             profile,
             removed: false,
+            abandoned: false,
+            slot: self.free_slot(),
         })?;
         Ok(vec![Event::NodeNamed { name: name.clone() }])
     }
@@ -312,15 +322,24 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Conflict, "the node already has another key")
                 .hint("a node that has lost its key must join as a new node"));
         }
-        let (devices, groups) =
-            (self.devices_of(id).filter(|it| it.is_open()).count(), self.index.groups.count(&id));
+        let devices = self.devices_of(id).filter(|it| it.is_open()).count();
+        let groups = self.index.groups.count(&id).max(self.stored_group_count(id));
         if !node.profile.roles.contains(&NodeRole::Storage) && devices + groups > 0 {
             let cause = format!("the node needs the storage role (devices: {devices}, groups: {groups})");
             return Err(Reason::new(ApiErrorKind::InUse, cause)
                 .hint("delete its volumes and remove its devices first"));
         }
+        if node.profile.labels != before.profile.labels {
+            self.check_labels(&node)?;
+        }
         self.store_node(node)?;
         Ok(vec![Event::NodeChanged { node: id }])
+    }
+
+    /// Returns the lowest [`Node::slot`] that no node has.
+    pub(super) fn free_slot(&self) -> u16 {
+        let taken: BTreeSet<_> = self.nodes.values().map(|node| node.slot).collect();
+        (0..).find(|slot| !taken.contains(slot)).expect("fewer nodes than numbers")
     }
 
     /// Validates a new or changed node, and stores it.
@@ -345,8 +364,11 @@ impl State {
 
     pub(crate) fn check_nodes(&self) -> Result<(), String> {
         let (mut names, mut ids, mut keys) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let mut slots = BTreeSet::new();
         for (id, node) in &self.nodes {
             let name = &node.name;
+            ensure(slots.insert(node.slot), || format!("node {name} has a duplicate slot"))?;
+            ensure(node.removed || !node.abandoned, || format!("the member {name} is abandoned"))?;
             ensure(*id == node.node_id && id.0 > 0, || format!("node {name} is stored under the id {id}"))?;
             node.profile.check().map_err(|reason| format!("node {name}: {}", reason.cause))?;
             let is_unique = names.insert(name)
@@ -355,15 +377,17 @@ impl State {
             ensure(is_unique, || format!("node {name} has a duplicate name, UUID or key"))?;
         }
         for (name, group) in &self.groups {
-            let is_placed = group.nodes.contains(&group.owner)
-                && group.nodes.iter().all(|node| self.is_storage_node(*node));
-            ensure(is_placed, || format!("group {name} has an invalid owner or node set"))?;
+            self.check_placement(name, group)?;
             ensure(group.epoch > 0, || format!("group {name} has epoch 0"))?;
         }
         let is_placed = |device: &Device| {
             self.is_storage_node(device.node) || (self.is_member(device.node) && !device.is_open())
         };
         ensure(self.devices.values().all(is_placed), || "a device is not on a storage node".into())?;
+        let is_member = |node: &NodeId| self.nodes.get(node).is_some_and(|node| !node.removed);
+        ensure(self.incarnations.keys().all(is_member), || {
+            "a node that is no member has an incarnation".into()
+        })?;
         let operations = self.operations.values().flat_map(|operation| &operation.pending);
         let mut users = operations.chain(self.generations.keys());
         ensure(users.all(|node| self.is_member(*node)), || {

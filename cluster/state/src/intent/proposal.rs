@@ -40,7 +40,8 @@ pub enum Change {
     Submit {
         /// The action.
         action: Action,
-        /// [`State::epoch_of`] the action, as the proposer knows it. Checked only for a report.
+        /// The group epoch under which the proposer acts, by default [`State::epoch_of`] the action. Checked
+        /// only for a report.
         epoch: u64,
         /// Where a new group or device may be placed.
         placement: Placement,
@@ -145,9 +146,11 @@ impl State {
         let action = self.with_defaults(action.clone());
         self.admit(&action)?;
         let mut events = self.dispatch(&action, time_ms)?;
-        let can_clear = !self.is_removed(self.local_node());
+        // The tombstones of a shared group also stand for its last volume.
+        let is_covered = events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }));
+        let is_needed = !is_covered && !self.is_removed(self.local_node());
         let tombstones: Vec<_> =
-            events.iter().filter_map(Tombstone::of_event).filter(|_| can_clear).collect();
+            events.iter().filter_map(Tombstone::of_event).filter(|_| is_needed).collect();
         events.extend(tombstones.into_iter().map(|tombstone| self.add_tombstone(tombstone)));
         Ok(events)
     }

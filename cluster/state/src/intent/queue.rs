@@ -7,14 +7,17 @@ use serde::{Deserialize, Serialize};
 use crate::machine::apply::Outcome;
 use crate::machine::invariants::ensure;
 use crate::{
-    Action, ApiError, ApiErrorKind, Backing, DEVICE_BYTES_MIN, Event, Map, Name, NodeId, Placement, Reason,
-    State, TOMBSTONES_PER_NODE_MAX, Tombstone,
+    Action, ApiError, ApiErrorKind, Backing, DEVICE_BYTES_MIN, Event, Group, Map, Name, NodeId, Placement,
+    Reason, State, TOMBSTONES_PER_NODE_MAX, Tombstone,
 };
 
 /// Maximum number of intents of one node.
 pub const INTENTS_PER_NODE_MAX: usize = 256;
 /// Maximum size of an intent's serialized action, in bytes.
 const ACTION_BYTES_MAX: usize = 32 << 10;
+
+/// The hint of an intent that failed only because its group changed.
+const RETRY: &str = "retry";
 
 /// A validated action that waits for its node. A node performs its intents one at a time, in order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -122,8 +125,28 @@ impl State {
         self.intents.get(&id).ok_or_else(|| Reason::new(ApiErrorKind::NotFound, cause()))
     }
 
-    /// Validates `action` and queues it for the local node.
+    /// Validates `action` and queues it for the local node. Creates its group if that is new and shared.
     pub(super) fn queue_intent(
+        &mut self,
+        origin: NodeId,
+        action: &Action,
+        placement: &Placement,
+        time_ms: u64,
+    ) -> Outcome {
+        if let Action::CreateVolume(new) = action
+            && let Some(plan) = self.plan_group(new, origin, Some(self.local_node()), placement)?
+        {
+            let mut after = self.clone();
+            let created = after.create_shared_group(new.name.group(), new.id, plan);
+            let mut events = after.push_intent(origin, action, placement, time_ms)?;
+            events.push(created);
+            *self = after;
+            return Ok(events);
+        }
+        self.push_intent(origin, action, placement, time_ms)
+    }
+
+    fn push_intent(
         &mut self,
         origin: NodeId,
         action: &Action,
@@ -143,6 +166,10 @@ impl State {
         if self.is_removed(node) || (node != origin && !placement.reachable.contains(&node)) {
             let cause = format!("node {} must perform it, but is unreachable", self.node_name(node));
             return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is back"));
+        }
+        if self.group_of(action).is_some_and(|group| !self.has_live_owner(group)) {
+            return Err(Reason::new(ApiErrorKind::Unavailable, "all replica nodes of its group are down")
+                .hint("retry when `ashlar node list` shows that one is up"));
         }
         self.check_queue(action)?;
         self.last_intent += 1;
@@ -254,10 +281,52 @@ impl State {
         events
     }
 
+    /// Fails the intents of a group whose epoch ends. `started` is the oldest intent of its owner, which the owner
+    /// may have performed. A group without volumes is deleted.
+    pub(crate) fn fail_group_intents(
+        &mut self,
+        group: &Name,
+        started: Option<u64>,
+        cause: &str,
+    ) -> Vec<Event> {
+        let mut events = Vec::new();
+        loop {
+            let Some(&id) = self.index.group_intents.get(group).next() else { return events };
+            if Some(id) != started {
+                events = self.fail_unstarted(id, events, cause);
+                continue;
+            }
+            let local = self.local_node();
+            self.set_local_node(self.intents[&id].node);
+            events.extend(self.abandon_intent(id, Reason::new(ApiErrorKind::Unavailable, cause).hint(RETRY)));
+            self.set_local_node(local);
+        }
+    }
+
+    /// Fails the intents of a group that wait behind its oldest one, whose result is being applied.
+    pub(crate) fn fail_waiting_intents(&mut self, group: &Name, cause: &str) -> Vec<Event> {
+        let waiting: Vec<_> = self.index.group_intents.get(group).skip(1).copied().collect();
+        waiting.into_iter().fold(Vec::new(), |events, id| self.fail_unstarted(id, events, cause))
+    }
+
+    fn fail_unstarted(&mut self, id: u64, events: Vec<Event>, cause: &str) -> Vec<Event> {
+        let error = ApiError::new(ApiErrorKind::Unavailable, self.intents[&id].action.describe(), cause);
+        self.end_intent(id, events, Some(error.hint(RETRY)))
+    }
+
     fn end_intent(&mut self, id: u64, mut events: Vec<Event>, error: Option<ApiError>) -> Vec<Event> {
         let intent = self.intents.remove(&id).expect("the intent exists");
         self.index.intent(&intent, false);
         events.push(Event::IntentEnded { intent: id, origin: intent.origin, node: intent.node, error });
+        // A shared group does not outlive the failure of the intent that it was created for.
+        if let Some(name) = &intent.group
+            && self.groups.get(name).is_some_and(Group::is_shared)
+            && !self.has_log_volume(name)
+            && self.index.group_intents.get(name).next().is_none_or(|next| *next > id)
+        {
+            events.extend(self.delete_shared_group(name));
+            events.extend(self.fail_group_intents(name, None, "the creation of its group has failed"));
+        }
         events
     }
 

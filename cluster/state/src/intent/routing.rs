@@ -7,7 +7,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::storage::group::FIRST_EPOCH;
-use crate::{Action, ApiErrorKind, Backing, DeviceState, Name, NewVolume, NodeId, Reason, State, VolumeId};
+use crate::{
+    Action, ApiErrorKind, Backing, DeviceState, Group, LaneUpdate, Name, NewVolume, NodeId, Reason, State,
+    VolumeId,
+};
 
 /// The proposer's input to the choice of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,6 +20,10 @@ pub struct Placement {
     pub node: Option<NodeId>,
     /// The nodes that the proposer can reach, apart from itself.
     pub reachable: BTreeSet<NodeId>,
+    /// Whether the default failure domain of a new group is the node, once several nodes have devices.
+    /// Otherwise, as in the logs of earlier releases, it is the device.
+    #[serde(skip_serializing_if = "core::ops::Not::not")]
+    pub spread: bool,
 }
 
 impl Action {
@@ -54,10 +61,13 @@ impl Action {
                 | Self::LocateDisk { .. }
                 | Self::LoseDevice { .. }
                 | Self::LoseVolume { .. }
+                | Self::MoveGroup { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
                 | Self::ResizeVolume { .. }
                 | Self::RestoreSnapshot { .. }
+                | Self::SetGroupPolicy { replicas: Some(_), .. }
+                | Self::SetGroupPolicy { failure_domain: Some(_), .. }
         )
     }
 
@@ -88,7 +98,7 @@ impl State {
             | Action::DeleteSnapshot { snapshot }
             | Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
             Action::CheckGroups { group } => group.clone(),
-            Action::SetGroupPolicy { group, .. } => Some(group.clone()),
+            Action::MoveGroup { group, .. } | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::LoseVolume { volume, .. }
             | Action::ReopenVolume { volume }
             | Action::SetReservation { volume, .. } => of_volume(*volume),
@@ -98,6 +108,11 @@ impl State {
             Action::UpdateLane { group, .. } => self.group_of_lane(*group).map(|(name, _)| name.clone()),
             _ => None,
         }
+    }
+
+    /// Returns the existing group that `action` is about.
+    pub fn group_of(&self, action: &Action) -> Option<&Group> {
+        self.groups.get(&self.group_of_action(action)?)
     }
 
     /// Returns the node of the existing device or group that `action` is about.
@@ -122,12 +137,13 @@ impl State {
     /// Returns the epoch of the group that `action` is about. Without such a group, returns the epoch with
     /// which a group starts, because the engine reports on lanes before their creation is committed.
     pub fn epoch_of(&self, action: &Action) -> u64 {
-        let group = self.group_of_action(action).and_then(|name| self.groups.get(&name));
-        group.map_or(FIRST_EPOCH, |group| group.epoch)
+        self.group_of(action).map_or(FIRST_EPOCH, |group| group.epoch)
     }
 
     /// Checks that `node` is responsible for `action` and acts under the current `epoch`.
     pub(super) fn check_authority(&self, node: NodeId, action: &Action, epoch: u64) -> Result<(), Reason> {
+        let is_lane_write =
+            matches!(action, Action::UpdateLane { update, .. } if *update != LaneUpdate::Deleted);
         let cause = match (self.node_of(action), self.epoch_of(action)) {
             (Some(owner), _) if owner != node => {
                 format!("it belongs to node {}, not to node {}", self.node_name(owner), self.node_name(node))
@@ -135,6 +151,7 @@ impl State {
             (_, current) if current != epoch && self.group_of_action(action).is_some() => {
                 format!("it was submitted in epoch {epoch}, but the group has epoch {current}")
             }
+            (_, current) if current != epoch && is_lane_write => "its group was deleted".to_owned(),
             _ => return Ok(()),
         };
         Err(Reason::new(ApiErrorKind::Conflict, cause))
@@ -163,6 +180,11 @@ impl State {
             _ => None,
         };
         wanted.map_or(Ok(()), |node| self.check_member(node))?;
+        if let Action::CreateVolume(new) = action
+            && let Some(plan) = self.plan_group(new, proposer, wanted, placement)?
+        {
+            return Ok(plan.replica_nodes[0]);
+        }
         match (owner, wanted, action) {
             (Some(owner), Some(wanted), _) if owner != wanted => {
                 let (owner, wanted) = (self.node_name(owner), self.node_name(wanted));
@@ -176,11 +198,9 @@ impl State {
         }
     }
 
-    /// Chooses the owner of a new group among the reachable storage nodes: one with enough devices, then the
-    /// proposer, then the lowest provisioned share of its capacity, then the fewest volumes, then the lowest id.
-    ///
-    /// The proposer precedes the load because a target cannot span nodes: volumes that an operator creates
-    /// through one node must be able to share a target.
+    /// Chooses the owner of a new group that is not shared, among the reachable storage nodes: one with enough
+    /// devices, then the proposer, then the lowest provisioned share of its capacity, then the fewest volumes,
+    /// then the lowest id.
     fn place(&self, new: &NewVolume, proposer: NodeId, placement: &Placement) -> Result<NodeId, Reason> {
         let rank = |&node: &NodeId| {
             let Load { volumes, log_bytes } = self.load_of(node);

@@ -39,6 +39,13 @@ pub enum Tombstone {
         /// The volume.
         volume: VolumeId,
     },
+    /// Delete the node's replicas of a shared group, and its fences.
+    Replicas {
+        /// The group, which may have been deleted.
+        group: GroupId,
+        /// Its lane count.
+        lanes: u8,
+    },
     /// Return a volume's backing store to the recorded size, if the volume still exists.
     Growth {
         /// The volume.
@@ -52,6 +59,10 @@ pub enum Tombstone {
 }
 
 impl Tombstone {
+    pub(crate) fn of_replicas(group: &Group) -> Self {
+        Self::Replicas { group: group.id, lanes: group.policy.lanes }
+    }
+
     /// Returns the tombstone of the data that `event` deletes.
     pub(super) fn of_event(event: &Event) -> Option<Self> {
         match event {
@@ -80,11 +91,14 @@ impl Tombstone {
             }
             _ => return None,
         };
-        (!tombstone.names_live_data(state)).then_some(tombstone)
+        (!tombstone.names_live_data(state, state.local_node())).then_some(tombstone)
     }
 
-    fn names_live_data(&self, state: &State) -> bool {
+    fn names_live_data(&self, state: &State, node: NodeId) -> bool {
         match self {
+            Self::Replicas { group, .. } => {
+                state.group_by_id(*group).is_some_and(|(_, group)| group.replica_nodes.contains(&node))
+            }
             Self::Snapshot { group, snapshot } => {
                 state.group_by_id(*group).is_some_and(|(_, group)| group.snapshots.contains_key(snapshot))
             }
@@ -113,7 +127,7 @@ impl State {
         Err(Reason::new(ApiErrorKind::Exists, format!("an object with the UUID {id} is pending deletion")))
     }
 
-    /// Returns a node that has a volume tombstone for a group with an id from `first` to `last`.
+    /// Returns a node that has a volume or replica tombstone for a group with an id from `first` to `last`.
     pub(crate) fn node_with_tombstone(&self, first: u64, last: u64) -> Option<NodeId> {
         let keys = (GroupId(first), NodeId(0))..=(GroupId(last), NodeId(u64::MAX));
         self.index.reserved_groups.range(keys).next().map(|((_, node), _)| *node)
@@ -126,8 +140,39 @@ impl State {
 
     /// Adds a tombstone for the local node.
     pub(super) fn add_tombstone(&mut self, tombstone: Tombstone) -> Event {
-        self.set_tombstone(tombstone, true);
+        self.set_tombstone(self.local_node(), tombstone, true);
         Event::TombstoneAdded { node: self.local_node() }
+    }
+
+    /// Adds a tombstone for `node`, unless it was removed and could never clear it.
+    pub(crate) fn add_tombstone_of(&mut self, node: NodeId, tombstone: Tombstone) -> Option<Event> {
+        (!self.is_removed(node) && self.set_tombstone(node, tombstone, true))
+            .then_some(Event::TombstoneAdded { node })
+    }
+
+    /// Removes and returns the tombstones that `node` has as the owner of `group`, which has `volumes`.
+    pub(crate) fn take_tombstones(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        volumes: impl IntoIterator<Item = VolumeId>,
+    ) -> Vec<Tombstone> {
+        let (first, last) = (VolumeId(Uuid::nil()), VolumeId(Uuid::max()));
+        let ranges = [
+            (Tombstone::Snapshot { group, snapshot: 0 }, Tombstone::Snapshot { group, snapshot: u64::MAX }),
+            (Tombstone::UnlistedSnapshots { group }, Tombstone::UnlistedSnapshots { group }),
+            (Tombstone::Volume { group, volume: first }, Tombstone::Volume { group, volume: last }),
+        ];
+        let growths =
+            volumes.into_iter().map(|volume| (Tombstone::Growth { volume }, Tombstone::Growth { volume }));
+        let mut taken = Vec::new();
+        for (first, last) in ranges.into_iter().chain(growths) {
+            taken.extend(self.tombstones.get_from(&node, first).copied().take_while(|it| *it <= last));
+        }
+        for tombstone in &taken {
+            self.set_tombstone(node, *tombstone, false);
+        }
+        taken
     }
 
     /// Removes tombstones of the local node. Ignores those that it does not have, so that it can retry.
@@ -138,7 +183,7 @@ impl State {
         }
         let mut changed = false;
         for tombstone in tombstones {
-            changed |= self.set_tombstone(*tombstone, false);
+            changed |= self.set_tombstone(self.local_node(), *tombstone, false);
         }
         Ok(Vec::from_iter(changed.then_some(Event::TombstonesCleared { node: self.local_node() })))
     }
@@ -146,13 +191,12 @@ impl State {
     /// Drops all tombstones of the local node, which will never act again.
     pub(crate) fn drop_tombstones(&mut self) {
         for tombstone in self.tombstones_of(self.local_node()).copied().collect::<Vec<_>>() {
-            self.set_tombstone(tombstone, false);
+            self.set_tombstone(self.local_node(), tombstone, false);
         }
     }
 
-    /// Adds or removes a tombstone of the local node. Returns false if there was nothing to change.
-    fn set_tombstone(&mut self, tombstone: Tombstone, present: bool) -> bool {
-        let node = self.local_node();
+    /// Adds or removes a tombstone of `node`. Returns false if there was nothing to change.
+    fn set_tombstone(&mut self, node: NodeId, tombstone: Tombstone, present: bool) -> bool {
         let changes = self.tombstones.contains(&node, &tombstone) != present;
         if changes {
             self.index.tombstone(node, &tombstone, present);
@@ -165,7 +209,7 @@ impl State {
         for &node in self.tombstones.keys() {
             ensure(self.is_member(node), || format!("the unknown node {node} has tombstones"))?;
             for tombstone in self.tombstones_of(node) {
-                ensure(!tombstone.names_live_data(self), || {
+                ensure(!tombstone.names_live_data(self, node), || {
                     format!("node {node} has a tombstone for an existing object: {tombstone:?}")
                 })?;
             }

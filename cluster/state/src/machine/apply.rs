@@ -26,8 +26,9 @@ impl State {
     pub(crate) fn transition(&mut self, node: NodeId, rule: impl FnOnce(&mut Self) -> Outcome) -> Outcome {
         let local = self.local_node();
         self.set_local_node(node);
-        let outcome = rule(self);
-        if let Ok(events) = &outcome {
+        let mut outcome = rule(self);
+        if let Ok(events) = &mut outcome {
+            self.replace_abandoned_replicas(events);
             self.applied += 1;
             self.advance_generation(events);
         }
@@ -97,7 +98,11 @@ impl State {
             Action::SetChap { host, secret, mutual, user } => {
                 self.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
             }
-            Action::SetGroupPolicy { group, compression } => self.set_group_policy(group, *compression),
+            Action::SetGroupPolicy { group, compression, replicas, min_replicas, failure_domain } => {
+                self.set_group_policy(group, *compression, *replicas, *min_replicas, failure_domain.as_ref())
+            }
+            Action::MoveGroup { group, to } => self.move_group(group, *to),
+            Action::ReplaceNode { node } => self.replace_node(*node),
             Action::SetHostLimits { host, change } => self.set_host_limits(host, change),
             Action::SetListen { target, listen } => self.set_listen(target, listen),
             Action::SetReservation { volume, generation, blob } => {

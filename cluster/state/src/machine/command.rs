@@ -15,7 +15,7 @@ use crate::qos::{QosChange, QosLimits};
 use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
-use crate::{Cluster, NewNode, NewToken, NodeChange, NodeId, SecretHash};
+use crate::{Cluster, FailureDomain, NewNode, NewToken, NodeChange, NodeId, SecretHash};
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
 /// deterministic.
@@ -48,10 +48,18 @@ pub struct NewVolume {
     /// Compression of its group; by default the group's, or none. For log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Replica count of the group; by default that of the existing group, otherwise 1. Log-structured volumes
-    /// only.
+    /// Replica count of the group; by default that of the existing group. A new shared group gets one per failure
+    /// domain, up to 3, and any other 1. Log-structured volumes only.
     #[serde(rename = "copies", default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// Minimum replica count of the group; by default that of the existing group, otherwise 2 for a shared
+    /// group with 3 replicas and 1 for any other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_replicas: Option<u8>,
+    /// Failure domain of the group; by default that of the existing group. See
+    /// [`Placement::spread`](crate::Placement::spread) for a new one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<FailureDomain>,
     /// Number of reactors that the group is striped over; by default that of the existing group, otherwise 1.
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -452,6 +460,27 @@ pub enum Action {
         group: Name,
         /// Compression of future writes.
         compression: Option<Compression>,
+        /// The replica count. A higher one makes a group shared if several nodes have devices.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        replicas: Option<u8>,
+        /// The minimum replica count. It returns to its default if only the replica count changes.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        min_replicas: Option<u8>,
+        /// The failure domain.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        failure_domain: Option<FailureDomain>,
+    },
+    /// Make another replica node the owner of a shared group.
+    MoveGroup {
+        /// The group.
+        group: Name,
+        /// The new owner.
+        to: NodeId,
+    },
+    /// Give the replicas of a removed node to other nodes, now or as soon as suitable ones exist.
+    ReplaceNode {
+        /// The removed node.
+        node: NodeId,
     },
     /// Change a host's QoS limits, which apply across all volumes.
     SetHostLimits {
@@ -556,6 +585,8 @@ impl Action {
             }
             Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
+            Action::MoveGroup { group, .. } => format!("move group {group}"),
+            Action::ReplaceNode { node } => format!("replace the replicas of node {node}"),
             Action::SetHostLimits { host, .. } => format!("change the limits of host {host}"),
             Action::SetListen { target, .. } => format!("change the listen addresses of target {target}"),
             Action::SetReservation { volume, .. } => format!("save the reservation state of volume {volume}"),
@@ -614,6 +645,8 @@ impl Action {
             Action::SetAnyHost { .. } => "set_any_host",
             Action::SetChap { .. } => "set_chap",
             Action::SetGroupPolicy { .. } => "set_group_policy",
+            Action::MoveGroup { .. } => "move_group",
+            Action::ReplaceNode { .. } => "replace_node",
             Action::SetHostLimits { .. } => "set_host_limits",
             Action::SetListen { .. } => "set_listen",
             Action::SetReservation { .. } => "set_reservation",

@@ -115,6 +115,17 @@ pub enum Event {
         /// The group.
         group: Name,
     },
+    /// Groups have a new epoch, and possibly another owner or other replica nodes; or a shared group was
+    /// created or deleted.
+    GroupsReassigned {
+        /// The groups.
+        groups: Vec<GroupId>,
+    },
+    /// An incarnation of a node has begun or ended.
+    IncarnationChanged {
+        /// The node.
+        node: NodeId,
+    },
     /// A host's CHAP credentials changed, or it got an NQN or IQN. Existing sessions stay connected.
     HostChanged {
         /// Its name.

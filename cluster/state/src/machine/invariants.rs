@@ -86,7 +86,8 @@ impl State {
         let members: BTreeSet<_> = self.volumes.values().map(|volume| volume.group()).collect();
         let mut numbers = BTreeSet::new();
         for (name, group) in &self.groups {
-            ensure(members.contains(name), || format!("group {name} has no volume"))?;
+            let is_being_created = group.is_shared() && self.has_intents(name);
+            ensure(members.contains(name) || is_being_created, || format!("group {name} has no volume"))?;
             ensure(group.ana_group_id > 0, || format!("group {name} has ANA group id 0"))?;
             ensure(numbers.insert(group.ana_group_id), || {
                 format!("group {name} has a duplicate ANA group id")

@@ -20,6 +20,9 @@ impl State {
             ensure((1..=REPLICAS_MAX).contains(&group.policy.replicas), || {
                 format!("group {name} has {} replicas", group.policy.replicas)
             })?;
+            ensure((1..=group.policy.replicas).contains(&group.policy.min_replicas), || {
+                format!("group {name} has a minimum of {} replicas", group.policy.min_replicas)
+            })?;
             ensure((1..=LANES_MAX).contains(&group.policy.lanes), || {
                 format!("group {name} has {} lanes", group.policy.lanes)
             })?;
@@ -32,6 +35,10 @@ impl State {
             }
             self.check_snapshots(name, group)?;
         }
+        let is_shared = |lane| self.group_of_lane(lane).is_some_and(|(_, group)| group.is_shared());
+        ensure(self.lane_writers.keys().copied().all(is_shared), || {
+            "an epoch was issued for a lane of no shared group".into()
+        })?;
         self.check_origins()
     }
 

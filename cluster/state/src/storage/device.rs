@@ -263,7 +263,7 @@ impl State {
             DeviceState::Active | DeviceState::Failed => {}
         }
         let others = self.active_devices().filter(|other| other.id != id).count();
-        let volumes = self.usage().log_volumes;
+        let volumes = self.stored_volumes();
         if others == 0 && volumes > 0 {
             let cause =
                 format!("there is no other device to move its data to (log-structured volumes: {volumes})");
@@ -335,6 +335,13 @@ impl State {
         Ok(vec![Event::DeviceReopened { device: id }])
     }
 
+    /// Returns the number of volumes that have data on the local node's devices.
+    fn stored_volumes(&self) -> usize {
+        let foreign = self.stored_groups().filter(|(_, group)| group.owner != self.local_node());
+        let counts = foreign.filter_map(|(_, group)| self.index.log_volume_counts.get(&group.id));
+        self.usage().log_volumes + counts.sum::<usize>()
+    }
+
     /// Describes the data that would be lost with a device, for an error message.
     fn describe_data_at_risk(&self) -> String {
         const LISTED_MAX: usize = 5;
@@ -352,7 +359,7 @@ impl State {
 
     pub(crate) fn remove_device(&mut self, id: Uuid, force: bool) -> Outcome {
         let state = self.find_device(id)?.state;
-        let volumes = self.usage().log_volumes;
+        let volumes = self.stored_volumes();
         match state {
             DeviceState::Removed => {
                 self.remove_device_record(id);

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::snapshot::Snapshot;
-use crate::machine::apply::{Outcome, not_found};
+use crate::machine::apply::not_found;
 use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
-use crate::{ApiErrorKind, Backing, Event, Map, NewVolume, NodeId, Reason, State, Volume};
+use crate::{ApiErrorKind, Backing, FailureDomain, Map, NewVolume, NodeId, Reason, State, Volume};
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -74,9 +74,12 @@ pub struct Policy {
     /// How blocks are compressed.
     #[serde(default)]
     pub compression: Compression,
-    /// Number of replicas, 1 to [`REPLICAS_MAX`]. Fixed when the group is created.
+    /// Number of replicas, 1 to [`REPLICAS_MAX`].
     #[serde(rename = "copies", default = "one", skip_serializing_if = "is_one")]
     pub replicas: u8,
+    /// Writes wait while fewer replicas than this accept them. From 1 to `replicas`.
+    #[serde(default = "one", skip_serializing_if = "is_one")]
+    pub min_replicas: u8,
     /// Number of reactors that log-structured volumes are striped over, 1 to [`LANES_MAX`]. Fixed when the
     /// group is created.
     #[serde(default = "one", skip_serializing_if = "is_one")]
@@ -106,11 +109,39 @@ fn is_one(number: &u8) -> bool {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { compression: Compression::default(), replicas: 1, lanes: 1 }
+        Self { compression: Compression::default(), replicas: 1, min_replicas: 1, lanes: 1 }
     }
 }
 
-/// A volume group. It is created with its first volume and deleted with its last.
+/// Returns the default of [`Policy::min_replicas`].
+pub(crate) fn default_min_replicas(domain: &FailureDomain, replicas: u8) -> u8 {
+    if replicas >= 3 && !domain.is_device() { 2 } else { 1 }
+}
+
+/// Checks the ranges of [`Policy::replicas`] and [`Policy::min_replicas`].
+pub(crate) fn check_replica_counts(replicas: u8, min_replicas: u8) -> Result<(), Reason> {
+    let cause = if !(1..=REPLICAS_MAX).contains(&replicas) {
+        format!("the replica count must be 1 to {REPLICAS_MAX}, not {replicas}")
+    } else if !(1..=replicas).contains(&min_replicas) {
+        format!("the minimum replica count must be 1 to {replicas}, not {min_replicas}")
+    } else {
+        return Ok(());
+    };
+    Err(Reason::new(ApiErrorKind::Invalid, cause))
+}
+
+/// A field of an earlier format version whose value is not needed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct Obsolete;
+
+impl<'de> Deserialize<'de> for Obsolete {
+    fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        serde::de::IgnoredAny::deserialize(deserializer).map(|_| Self)
+    }
+}
+
+/// A volume group. It is created with its first volume and deleted with its last. A shared group already
+/// exists while the creation of its first volume is an intent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Group {
@@ -126,9 +157,15 @@ pub struct Group {
     /// Identifies the owner's tenure, from 1. Reports from another epoch are refused.
     #[serde(default = "first_epoch")]
     pub epoch: u64,
-    /// The nodes that may store its data, including the owner.
-    #[serde(default = "NodeId::only_first")]
-    pub nodes: BTreeSet<NodeId>,
+    /// The node set of format version 4, which had only the owner.
+    #[serde(rename = "nodes", default, skip_serializing)]
+    pub(crate) legacy_nodes: Obsolete,
+    /// The unit of failure that no two replicas have in common.
+    #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
+    pub failure_domain: FailureDomain,
+    /// The node that stores each replica index, including the owner. Empty unless the group is shared.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replica_nodes: Vec<NodeId>,
     /// Storage policy.
     #[serde(default)]
     pub policy: Policy,
@@ -142,6 +179,17 @@ pub struct Group {
 }
 
 impl Group {
+    /// Returns true if the group's replicas are assigned to nodes, any of which can become its owner.
+    /// Otherwise they are on the devices of its owner, which never changes.
+    pub fn is_shared(&self) -> bool {
+        !self.failure_domain.is_device()
+    }
+
+    /// Returns the replica index that `node` stores.
+    pub fn replica_index(&self, node: NodeId) -> Option<usize> {
+        self.replica_nodes.iter().position(|other| *other == node)
+    }
+
     /// Returns the engine's ids for the group's lanes. The engine treats each lane as a separate
     /// single-writer group. The first lane has the group's own id.
     pub fn lanes(&self) -> impl Iterator<Item = GroupId> + use<> {
@@ -179,7 +227,7 @@ impl State {
         self.index.groups.get(&self.local_node()).map(|name| (name, &self.groups[name]))
     }
 
-    /// Returns the groups that have data on the local node's devices, ordered by name.
+    /// Returns the local node's groups that have a log-structured volume, ordered by name.
     pub fn log_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         self.index.log_groups.get(&self.local_node()).map(|name| (name, &self.groups[name]))
     }
@@ -200,19 +248,6 @@ impl State {
         };
         let inside = self.index.volume_names.range(first..).take_while(in_group).map(|(_, id)| id);
         self.index.volume_names.get(&ungrouped).into_iter().chain(inside).map(|id| &self.volumes[id])
-    }
-
-    pub(crate) fn set_group_policy(&mut self, name: &Name, compression: Option<Compression>) -> Outcome {
-        let before = self.find_group(name)?.policy;
-        let policy = Policy { compression: compression.unwrap_or(before.compression), ..before };
-        if policy == before {
-            return Ok(Vec::new());
-        }
-        if !self.has_log_volume(name) {
-            return Err(no_log_volume(name));
-        }
-        self.groups.get_mut(name).expect("found above").policy = policy;
-        Ok(vec![Event::GroupPolicyChanged { group: name.clone() }])
     }
 
     /// Checks that a new volume's options are compatible with its group's policy.
@@ -238,28 +273,47 @@ impl State {
         }
     }
 
-    /// Checks that a new volume's group has, or can be created with, the requested replica count.
+    /// Checks that a new volume's group has, or can be created with, the requested replication.
     fn check_replicas(&self, new: &NewVolume) -> Result<(), Reason> {
-        let Some(replicas) = new.replicas else { return Ok(()) };
-        if !new.backing.is_log() {
-            return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be replicated")
-                .hint("omit --replicas"));
-        }
-        if !(1..=REPLICAS_MAX).contains(&replicas) {
-            let cause = format!("the replica count must be 1 to {REPLICAS_MAX}, not {replicas}");
-            return Err(Reason::new(ApiErrorKind::Invalid, cause));
-        }
         let name = new.name.group();
-        let existing = self.groups.get(&name).map(|group| group.policy.replicas);
-        if let Some(existing) = existing.filter(|existing| *existing != replicas) {
-            return Err(Reason::new(
-                ApiErrorKind::Conflict,
-                format!("group {name} has a replica count of {existing}, which cannot be changed"),
-            )
-            .hint("omit --replicas, or choose another group"));
+        let group = self.groups.get(&name);
+        let is_requested = new.replicas.or(new.min_replicas).is_some() || new.failure_domain.is_some();
+        if !new.backing.is_log() && is_requested {
+            return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be replicated")
+                .hint("omit --replicas, --min-replicas and --failure-domain"));
+        }
+        if !new.backing.is_log() && group.is_some_and(Group::is_shared) {
+            let cause =
+                format!("group {name} is replicated across nodes, which needs log-structured volumes");
+            return Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another group"));
+        }
+        let policy = group.map_or_else(Policy::default, |group| group.policy);
+        let replicas = new.replicas.unwrap_or(policy.replicas);
+        check_replica_counts(replicas, new.min_replicas.unwrap_or(1))?;
+        let differs = |what: &str, value: &dyn std::fmt::Display, option: &str| {
+            Err(Reason::new(ApiErrorKind::Conflict, format!("group {name} has {what} {value}")).hint(
+                format!("omit --{option}, or choose another group; `ashlar group set` changes a group"),
+            ))
+        };
+        let domain = group.map_or(&FailureDomain::Device, |group| &group.failure_domain);
+        if new.failure_domain.as_ref().is_some_and(|wanted| wanted != domain) {
+            return differs("the failure domain", domain, "failure-domain");
+        }
+        if group.is_some() && replicas != policy.replicas {
+            return differs("a replica count of", &policy.replicas, "replicas");
+        }
+        if new.min_replicas.is_some_and(|wanted| wanted != policy.min_replicas) {
+            return match group {
+                Some(_) => differs("a minimum replica count of", &policy.min_replicas, "min-replicas"),
+                None => Err(Reason::new(
+                    ApiErrorKind::Invalid,
+                    "with the failure domain device, the minimum replica count is 1",
+                )
+                .hint("omit --min-replicas")),
+            };
         }
         let devices = self.active_devices().count();
-        if existing.is_none() && devices < usize::from(replicas) {
+        if group.is_none() && new.replicas.is_some() && devices < usize::from(replicas) {
             return Err(Reason::new(
                 ApiErrorKind::Conflict,
                 format!(
@@ -304,17 +358,25 @@ impl State {
         if self.groups.contains_key(&name) {
             return;
         }
-        let group = Group {
+        let unwritten_lanes = (0..policy.lanes).filter(|_| lazy).collect();
+        let group = Group { unwritten_lanes, ..self.new_group(first, policy) };
+        self.insert_group(name, group);
+    }
+
+    /// Returns a group on the local node for the new volume `first`.
+    pub(crate) fn new_group(&self, first: VolumeId, policy: Policy) -> Group {
+        Group {
             id: self.free_group_id(first),
             ana_group_id: self.index.group_numbers.lowest_free(),
             owner: self.local_node(),
             epoch: FIRST_EPOCH,
-            nodes: [self.local_node()].into(),
+            legacy_nodes: Obsolete,
+            failure_domain: FailureDomain::Device,
+            replica_nodes: Vec::new(),
             policy,
             snapshots: Map::default(),
-            unwritten_lanes: (0..policy.lanes).filter(|_| lazy).collect(),
-        };
-        self.insert_group(name, group);
+            unwritten_lanes: BTreeSet::new(),
+        }
     }
 
     /// Returns an unused id for a group whose first volume is `first`. Never returns 0, which means no id.
@@ -369,10 +431,4 @@ pub(crate) fn check_stripes(backing: &Backing, size_bytes: u64, lanes: u8) -> Re
     let cause =
         format!("its group is striped over {lanes} lanes, so each volume needs at least {min_bytes} bytes");
     Err(Reason::new(ApiErrorKind::Invalid, cause).hint("choose a larger size or another group"))
-}
-
-/// Builds the error for an operation that requires a group with a log-structured volume.
-fn no_log_volume(group: &Name) -> Reason {
-    Reason::new(ApiErrorKind::Conflict, format!("group {group} has no log-structured volume"))
-        .hint("a storage policy applies only to log-structured volumes; create one with `ashlar volume create NAME --size SIZE`")
 }

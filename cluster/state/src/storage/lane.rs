@@ -5,12 +5,30 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::group::GroupId;
+use super::group::{Group, GroupId};
 use crate::machine::apply::Outcome;
 use crate::{ApiErrorKind, Event, Map, Reason, State};
 
 /// Maximum number of seal records per lane. A checkpoint drops the records that precede it.
 pub const LANE_SEALS_MAX: usize = 4096;
+
+/// The number of segment numbers that one [`LaneUpdate::ReserveSegments`] reserves.
+pub const RESERVED_SEGMENTS: u32 = 1024;
+
+/// The segment numbers that a rebuilt cluster skips, because the lost part of the log may have reserved them.
+const REBUILD_SEGMENT_GAP: u32 = 1 << 24;
+
+/// The values that were issued to the writers of a shared lane. They outlive the lane's [`LaneRecord`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LaneWriter {
+    /// The last epoch that was issued.
+    pub epoch: u64,
+    /// The end of the last range of segment numbers that was reserved.
+    pub segments_end: u32,
+    /// Bit mask of the replicas that the log was last known to lack. Only a hint for the choice of an owner.
+    pub stale_replicas: u8,
+}
 
 /// A seal record: where a log segment ends, which replicas are stale, and where the log continues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +85,19 @@ pub enum LaneUpdate {
         #[serde(rename = "begins")]
         start_segment: u32,
     },
+    /// Issue an epoch to a new writer of a shared lane, and refuse older writers from now on. The result is
+    /// [`LaneWriter::epoch`].
+    IssueEpoch {
+        /// An epoch that the new one must exceed.
+        above: u64,
+    },
+    /// Reserve the [`RESERVED_SEGMENTS`] numbers before the resulting [`LaneWriter::segments_end`].
+    ReserveSegments {
+        /// The writer's epoch.
+        epoch: u64,
+        /// The lowest acceptable number.
+        first: u32,
+    },
     /// The lane is on the devices and about to be written for the first time.
     Written,
     /// The lane was permanently deleted.
@@ -80,14 +111,70 @@ impl State {
         &self.lanes
     }
 
+    /// Returns the values that were issued for a lane; all zero if there are none.
+    pub fn lane_writer(&self, group: GroupId, lane: u16) -> LaneWriter {
+        self.lane_writers.get(&group).and_then(|lanes| lanes.get(&lane)).copied().unwrap_or_default()
+    }
+
+    fn update_writer(&mut self, group: GroupId, lane: u16, change: impl FnOnce(&mut LaneWriter)) {
+        self.lane_writers.update(group, |lanes| change(lanes.entry(lane).or_default()));
+    }
+
+    /// Returns the bit mask of the replicas that are known to be stale in a lane of `group`.
+    pub(crate) fn stale_replicas(&self, group: &Group) -> u8 {
+        let writers =
+            group.lanes().filter_map(|lane| self.lane_writers.get(&lane)).flat_map(BTreeMap::values);
+        writers.fold(0, |mask, writer| mask | writer.stale_replicas)
+    }
+
+    /// Records that the replica `index` is stale in all lanes of `group`.
+    pub(crate) fn mark_stale(&mut self, group: &Group, index: usize) {
+        for lane in group.lanes() {
+            self.update_writer(lane, 0, |writer| writer.stale_replicas |= 1 << index);
+        }
+    }
+
+    /// Skips the epochs and segment numbers that a lost part of the log may have issued. Epochs are issued
+    /// less often than once per millisecond, so `time_ms` also exceeds those of an earlier restore.
+    pub(crate) fn skip_lane_writers(&mut self, time_ms: u64) {
+        let shared = self.groups.values().filter(|group| group.is_shared());
+        for lane in shared.flat_map(Group::lanes).collect::<Vec<_>>() {
+            self.update_writer(lane, 0, |writer| {
+                writer.epoch = writer.epoch.saturating_add(1 << 32).max(time_ms);
+                writer.segments_end = writer.segments_end.saturating_add(REBUILD_SEGMENT_GAP);
+            });
+        }
+    }
+
     pub(crate) fn update_lane(&mut self, group: GroupId, lane: u16, update: &LaneUpdate) -> Outcome {
         let before = self.lanes.get(&group).and_then(|lanes| lanes.get(&lane)).cloned();
         let mut record = before.clone().unwrap_or_default();
+        let shared =
+            self.group_of_lane(group).filter(|(_, it)| it.is_shared()).map(|(_, it)| it.policy.replicas);
+        let writer = self.lane_writer(group, lane);
+        let newest = record.epoch.max(writer.epoch);
         let fenced = |epoch: u64| {
-            let cause = format!("the writer with epoch {epoch} is fenced by epoch {}", record.epoch);
+            let cause = format!("the writer with epoch {epoch} is fenced by epoch {newest}");
             Err(Reason::new(ApiErrorKind::Conflict, cause))
         };
+        let exhausted =
+            |what: &str| Reason::new(ApiErrorKind::Limit, format!("the lane has used up its {what}"));
         match update {
+            LaneUpdate::IssueEpoch { .. } | LaneUpdate::ReserveSegments { .. } if shared.is_none() => {
+                return Err(Reason::new(ApiErrorKind::Conflict, "the lane belongs to no shared group"));
+            }
+            LaneUpdate::IssueEpoch { above } => {
+                let epoch = newest.max(*above).checked_add(1).ok_or_else(|| exhausted("epochs"))?;
+                self.update_writer(group, lane, |writer| writer.epoch = epoch);
+                return Ok(vec![Event::LaneUpdated { group, lane }]);
+            }
+            LaneUpdate::ReserveSegments { epoch, .. } if *epoch < newest => return fenced(*epoch),
+            LaneUpdate::ReserveSegments { first, .. } => {
+                let end = writer.segments_end.max(*first).checked_add(RESERVED_SEGMENTS);
+                let end = end.ok_or_else(|| exhausted("segment numbers"))?;
+                self.update_writer(group, lane, |writer| writer.segments_end = end);
+                return Ok(vec![Event::LaneUpdated { group, lane }]);
+            }
             LaneUpdate::Written => {
                 let found = self.group_of_lane(group).map(|(name, of)| (name.clone(), group.0 - of.id.0));
                 let was_unwritten = found.is_some_and(|(name, number)| {
@@ -104,8 +191,8 @@ impl State {
                 }
                 return Ok(if known { vec![Event::LaneUpdated { group, lane }] } else { Vec::new() });
             }
-            LaneUpdate::Seal { seal, .. } if seal.epoch < record.epoch => return fenced(seal.epoch),
-            LaneUpdate::Checkpoint { epoch, .. } if *epoch < record.epoch => return fenced(*epoch),
+            LaneUpdate::Seal { seal, .. } if seal.epoch < newest => return fenced(seal.epoch),
+            LaneUpdate::Checkpoint { epoch, .. } if *epoch < newest => return fenced(*epoch),
             LaneUpdate::Seal { segment, seal } => {
                 if record.seals.len() >= LANE_SEALS_MAX && !record.seals.contains_key(segment) {
                     let cause = format!(
@@ -125,6 +212,10 @@ impl State {
         }
         if before.as_ref() == Some(&record) {
             return Ok(Vec::new());
+        }
+        if let (LaneUpdate::Seal { seal, .. }, Some(replicas)) = (update, shared) {
+            let stale = !seal.next_replicas & ((1 << replicas) - 1);
+            self.update_writer(group, lane, |writer| writer.stale_replicas = stale);
         }
         self.lanes.update(group, |lanes| drop(lanes.insert(lane, record)));
         Ok(vec![Event::LaneUpdated { group, lane }])

@@ -133,6 +133,7 @@ impl State {
             )
             .hint("put pass-through, memory and null volumes in a separate group"));
         }
+        self.check_created(&name.group)?;
         let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
         let Some(id) = id.filter(|id| *id > last) else {
             return Err(Reason::new(

@@ -1,7 +1,7 @@
 //! Rules for volumes and the groups they form.
 
 use super::device::{is_absolute, truncate_failure};
-use super::group::{Policy, check_stripes};
+use super::group::{Group, Policy, check_stripes};
 use crate::machine::apply::{Outcome, not_found};
 use crate::model::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
@@ -100,7 +100,9 @@ impl State {
         self.check_new(new.id, &new.name)?;
         self.check_storage_role()?;
         check_backing(&new.backing)?;
-        self.check_backing_available(&new.backing)?;
+        if !self.groups.get(&new.name.group()).is_some_and(Group::is_shared) {
+            self.check_backing_available(&new.backing)?;
+        }
         let Some(size_bytes) = new.size_bytes else {
             return Err(
                 Reason::new(ApiErrorKind::Invalid, "no size was given").hint("specify one, e.g. --size 1GiB")
@@ -115,6 +117,7 @@ impl State {
             compression: new.compression.unwrap_or_default(),
             replicas: new.replicas.unwrap_or(Policy::default().replicas),
             lanes: new.lanes.unwrap_or(Policy::default().lanes),
+            ..Policy::default()
         };
         let lazy = new.lazy && new.backing == Backing::Log { thick: false };
         self.join_group(new.name.group(), new.id, policy, lazy);
@@ -217,12 +220,17 @@ impl State {
                 .hint("choose another name"));
             }
         }
+        let mut events = vec![Event::VolumeRenamed { volume: id, from: name.clone() }];
+        if group != group_to && self.groups[&group].is_shared() {
+            // They could otherwise create an unreplicated group of the former name.
+            events.extend(self.fail_waiting_intents(&group, "its group was renamed"));
+        }
         let volume = self.remove_volume(id);
         if group != group_to {
             self.rename_group(&group, &group_to, id);
         }
         self.insert_volume(Volume { name: to.clone(), ..volume });
-        Ok(vec![Event::VolumeRenamed { volume: id, from: name.clone() }])
+        Ok(events)
     }
 
     pub(crate) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
@@ -235,13 +243,19 @@ impl State {
         let volume = self.remove_volume(id);
         let group = name.group();
         let group_id = self.groups[&group].id;
-        if self.volumes_of(&group).next().is_none() {
+        let mut events = vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }];
+        if self.groups[&group].is_shared() {
+            if !self.has_log_volume(&group) {
+                events.extend(self.delete_shared_group(&group));
+                events.extend(self.fail_waiting_intents(&group, "its group was deleted"));
+            }
+        } else if self.volumes_of(&group).next().is_none() {
             self.remove_group(&group);
         } else if !self.has_log_volume(&group) {
             // The engine drops its lanes, and creates them with the next log-structured volume.
             self.groups.get_mut(&group).expect("a volume's group exists").unwritten_lanes.clear();
         }
-        Ok(vec![Event::VolumeDeleted { volume: Box::new(volume), group_id }])
+        Ok(events)
     }
 
     /// Returns the pass-through volume `id`. Fails if it does not exist or has another backing store.

@@ -77,7 +77,7 @@ fn target_is_exported_by_the_one_node_that_owns_its_volumes() {
 fn placement_respects_the_named_node_the_group_and_reachability() {
     let mut state = cluster_with_volumes();
     let mut create = |new: NewVolume, node: Option<NodeId>, reachable: &[NodeId]| {
-        let placement = Placement { node, reachable: reachable.iter().copied().collect() };
+        let placement = Placement { node, reachable: reachable.iter().copied().collect(), spread: false };
         let change = Change::submit(&state, Action::CreateVolume(new), placement);
         propose(&mut state, N3, change)
             .map(|effects| Vec::from_iter(effects.nodes))

@@ -46,6 +46,8 @@ fn new_volumes() -> impl Strategy<Value = Action> {
     (ids(), volume_names(), backings, sizes, blocks, any::<bool>(), compressions, replicas, lanes).prop_map(
         |(id, name, backing, size_bytes, block_size_bytes, read_only, compression, replicas, lanes)| {
             Action::CreateVolume(NewVolume {
+                min_replicas: None,
+                failure_domain: None,
                 id: VolumeId(id),
                 name,
                 backing,
@@ -141,7 +143,7 @@ fn storage_actions() -> impl Strategy<Value = Action> {
             })
         }),
         1 => (groups(), prop::option::of(compressions()))
-            .prop_map(|(group, compression)| Action::SetGroupPolicy { group, compression }),
+            .prop_map(|(group, compression)| set_compression(group.as_str(), compression)),
     ]
 }
 
@@ -291,6 +293,8 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.devices().contains_key(disk) || state.volumes().contains_key(&VolumeId(*disk))
         }
         Event::DeviceRemoved { device } => !state.devices().contains_key(device),
+        Event::GroupsReassigned { groups } => !groups.is_empty(),
+        Event::IncarnationChanged { .. } => true,
         Event::GroupPolicyChanged { group } => state.groups().contains_key(group),
         Event::LaneUpdated { group, lane } => {
             let record = state.lanes().get(group).and_then(|lanes| lanes.get(lane));
@@ -418,7 +422,7 @@ pub(super) fn steer(state: &State, action: &mut Action, pick: usize) -> Option<(
             new.name = volume_name(&format!("{}/{}", name.group, ["x", "y", "z"][pick / 3 % 3]));
             new.from.snapshot = name;
         }
-        Action::SetGroupPolicy { group, compression } => {
+        Action::SetGroupPolicy { group, compression, .. } => {
             *group = nth(pick, state.log_volumes())?.group();
             *compression = Some(Compression::ALL[pick / 4 % 3]);
         }

@@ -104,7 +104,7 @@ impl Bench {
                     Tombstone::UnlistedSnapshots { group } => {
                         engine.snapshots.retain(|it| it.0 != group || listed.snapshots.contains(it));
                     }
-                    Tombstone::Growth { .. } | Tombstone::Device { .. } => {}
+                    Tombstone::Growth { .. } | Tombstone::Device { .. } | Tombstone::Replicas { .. } => {}
                 }
             }
             self.propose(node, Change::ClearTombstones { tombstones });
@@ -138,7 +138,7 @@ impl Bench {
             }
             _ => return None,
         };
-        let placement = Placement { node: None, reachable: NODES.into() };
+        let placement = Placement { node: None, reachable: NODES.into(), spread: false };
         self.propose(node, Change::submit(&self.state, action, placement));
         Some(())
     }
@@ -148,7 +148,8 @@ impl Bench {
         steer(&self.state.seen_from(node), &mut action, pick);
         // Mostly the right node, or nearly all reports would be refused.
         let proposer = self.state.node_of(&action).filter(|_| pick % 5 < 3).unwrap_or(node);
-        let placement = Placement { node: (pick % 7 == 1).then_some(node), reachable: NODES.into() };
+        let placement =
+            Placement { node: (pick % 7 == 1).then_some(node), reachable: NODES.into(), spread: false };
         self.propose(proposer, Change::submit(&self.state, action, placement));
         self.interfere(node, pick);
         for (index, node) in NODES.into_iter().enumerate() {

@@ -428,8 +428,13 @@ fn engine_deletes_only_after_the_commit() {
         let second = Action::AddDevice(new_device("/d2"));
         bench.control.submit(second).await.unwrap();
         bench.node.take();
-        let policy =
-            Action::SetGroupPolicy { group: name("db"), compression: Some(ashlar_state::Compression::Lz4) };
+        let policy = Action::SetGroupPolicy {
+            group: name("db"),
+            compression: Some(ashlar_state::Compression::Lz4),
+            replicas: None,
+            min_replicas: None,
+            failure_domain: None,
+        };
         let drained = Action::FinishOperation { operation: 1, failure: None };
         for (action, calls) in [
             (policy, &["changed", "set_policy"][..]),

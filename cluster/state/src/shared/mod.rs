@@ -1,0 +1,7 @@
+//! Shared groups, whose replicas are on several nodes: their placement, their owner, and changes of their
+//! replication. `docs/design/cluster-state.md` has the safety arguments.
+
+pub(super) mod domain;
+mod ownership;
+pub(super) mod placement;
+mod replication;

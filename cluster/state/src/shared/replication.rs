@@ -1,0 +1,209 @@
+//! Changes of a group's policy and of its replica nodes.
+
+use crate::machine::apply::Outcome;
+use crate::storage::group::{check_replica_counts, default_min_replicas};
+use crate::{
+    Action, ApiErrorKind, Compression, Event, FailureDomain, Group, Name, NodeId, Policy, Reason, State,
+    Tombstone,
+};
+
+impl State {
+    pub(crate) fn set_group_policy(
+        &mut self,
+        name: &Name,
+        compression: Option<Compression>,
+        replicas: Option<u8>,
+        min_replicas: Option<u8>,
+        domain: Option<&FailureDomain>,
+    ) -> Outcome {
+        let is_intent = replicas.is_some() || domain.is_some();
+        let group = self.find_group(name)?;
+        let before = group.policy;
+        let replicas = replicas.unwrap_or(before.replicas);
+        let spreads =
+            !group.is_shared() && replicas > before.replicas && self.storage_nodes().nth(1).is_some();
+        let default_domain = if spreads { &FailureDomain::Node } else { &group.failure_domain };
+        let domain = domain.unwrap_or(default_domain).clone();
+        let min_replicas = min_replicas.unwrap_or(match replicas == before.replicas {
+            true => before.min_replicas,
+            false => default_min_replicas(&domain, replicas),
+        });
+        let compression = compression.unwrap_or(before.compression);
+        let policy = Policy { compression, replicas, min_replicas, ..before };
+        if policy == before && domain == group.failure_domain {
+            return Ok(Vec::new());
+        }
+        if group.is_shared() {
+            self.check_created(name)?;
+        } else if !self.has_log_volume(name) {
+            return Err(no_log_volume(name));
+        }
+        let changed = Event::GroupPolicyChanged { group: name.clone() };
+        if policy == (Policy { compression, ..before }) && domain == group.failure_domain {
+            self.groups.get_mut(name).expect("found above").policy = policy;
+            return Ok(vec![changed]);
+        }
+        check_replica_counts(replicas, min_replicas)?;
+        let replica_nodes = self.replica_nodes_for(name, replicas, &domain)?;
+        let mut after = Group { failure_domain: domain, replica_nodes, policy, ..group.clone() };
+        if !after.replica_nodes.contains(&after.owner) {
+            after.owner = self.successor(&after).ok_or_else(|| {
+                Reason::new(ApiErrorKind::Unavailable, "the nodes of the remaining replicas are down")
+            })?;
+        }
+        let started = self.next_intent(group.owner).filter(|intent| intent.group.as_ref() == Some(name));
+        if !is_intent && started.is_some_and(|intent| matches!(intent.action, Action::RestoreSnapshot { .. }))
+        {
+            return Err(
+                Reason::new(ApiErrorKind::Unavailable, "a snapshot of it is being restored").hint("retry")
+            );
+        }
+
+        let (started, former) = (started.map(|intent| intent.id), group.replica_nodes.clone());
+        let cause = "the replication of its group has changed";
+        let mut events = match is_intent {
+            true => self.fail_waiting_intents(name, cause),
+            false => self.fail_group_intents(name, started, cause),
+        };
+        for node in former.iter().filter(|node| !after.replica_nodes.contains(node)) {
+            events.extend(self.add_tombstone_of(*node, Tombstone::of_replicas(&after)));
+        }
+        for (index, node) in after.replica_nodes.iter().enumerate().skip(former.len().max(1)) {
+            self.add_empty_replica(&after, index, *node);
+        }
+        let group = self.start_epoch(name, |group| *group = after, &mut events);
+        events.extend([self.groups_reassigned(vec![group]), changed]);
+        Ok(events)
+    }
+
+    /// Returns the replica nodes of a group after a change of its replica count or failure domain. A chunk
+    /// is named after its replica index, so the nodes that remain keep their indexes.
+    fn replica_nodes_for(
+        &self,
+        name: &Name,
+        replicas: u8,
+        domain: &FailureDomain,
+    ) -> Result<Vec<NodeId>, Reason> {
+        let group = &self.groups[name];
+        let refuse = |cause: String, hint: &str| Err(Reason::new(ApiErrorKind::Conflict, cause).hint(hint));
+        let copy = "create a new group with that policy, and copy the volumes through a host";
+        if group.is_shared() && domain.is_device() {
+            return refuse("a group that is replicated across nodes cannot return to one node".into(), copy);
+        }
+        if domain.is_device() {
+            let cause = "the replication of a group whose failure domain is device cannot be changed";
+            return refuse(
+                cause.into(),
+                "add nodes to replicate a group with 1 replica across them, or create a new group",
+            );
+        }
+        let mut nodes = group.replica_nodes.clone();
+        if !group.is_shared() {
+            self.check_may_share()?;
+            if group.policy.replicas > 1 {
+                let cause = format!(
+                    "its {} replicas are on one node, and cannot be separated",
+                    group.policy.replicas
+                );
+                return refuse(cause, copy);
+            }
+            if let Some(other) = self.volumes_of(name).find(|volume| !volume.backing.is_log()) {
+                let cause =
+                    format!("volume {} is not log-structured, so it cannot be replicated", other.name);
+                return refuse(cause, "put pass-through, memory and null volumes in a separate group");
+            }
+            nodes.push(group.owner);
+        }
+        nodes.truncate(replicas.into());
+        if replicas < group.policy.replicas
+            && let Some(down) = nodes.iter().find(|node| self.incarnation_of(**node).is_none())
+        {
+            let cause = format!("node {} would keep its replica, but is down", self.node_name(*down));
+            return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the group is healthy"));
+        }
+        if let Err(rule) = Self::check_domains(domain, nodes.iter().map(|node| &self.nodes[node])) {
+            let cause = format!("its replicas would not be in distinct failure domains: {rule}");
+            return refuse(cause, "set labels with `ashlar node set`");
+        }
+        self.add_replica_nodes(&mut nodes, replicas, domain, Some(group), |node| {
+            self.incarnation_of(node).is_some()
+        })?;
+        Ok(nodes)
+    }
+
+    /// Records that `node` is about to store the replica `index` of `group`, of which it has nothing yet.
+    fn add_empty_replica(&mut self, group: &Group, index: usize, node: NodeId) {
+        self.advance_generation_of(node);
+        self.mark_stale(group, index);
+    }
+
+    /// Declares the replicas on a removed node lost for good, so that other nodes take its place.
+    ///
+    /// The removal alone does not suffice: restoring a backup removes all nodes, and one of them returns with
+    /// its data.
+    pub(crate) fn replace_node(&mut self, node: NodeId) -> Outcome {
+        match self.nodes.get(&node) {
+            Some(record) if !record.removed => {
+                Err(Reason::new(ApiErrorKind::Conflict, "it is still a member of the cluster"))
+            }
+            Some(record) if !record.abandoned && self.stored_group_count(node) > 0 => {
+                self.nodes.get_mut(&node).expect("found above").abandoned = true;
+                Ok(vec![Event::NodeChanged { node }])
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Gives the replica indexes of abandoned nodes to other nodes, if `events` may have made that possible.
+    pub(crate) fn replace_abandoned_replicas(&mut self, events: &mut Vec<Event>) {
+        let may_help = |event: &Event| {
+            matches!(
+                event,
+                Event::DeviceAdded { .. }
+                    | Event::DeviceReopened { .. }
+                    | Event::NodeChanged { .. }
+                    | Event::IncarnationChanged { .. }
+            )
+        };
+        if !events.iter().any(may_help) {
+            return;
+        }
+        let abandoned: Vec<_> =
+            self.nodes.values().filter(|node| node.abandoned).map(|it| it.node_id).collect();
+        let mut groups = Vec::new();
+        for lost in abandoned {
+            for name in self.index.stored_groups.get(&lost).cloned().collect::<Vec<_>>() {
+                let Some(group) = self.groups.get(&name) else { continue };
+                let Some(node) = self.replacement(group, lost) else { continue };
+                let started = self.next_intent(group.owner).map(|intent| intent.id);
+                events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
+                let Some(group) = self.groups.get(&name).cloned() else { continue };
+                let index = group.replica_index(lost).expect("the node stores the group");
+                self.add_empty_replica(&group, index, node);
+                groups.push(self.start_epoch(&name, |group| group.replica_nodes[index] = node, events));
+            }
+        }
+        if !groups.is_empty() {
+            events.push(self.groups_reassigned(groups));
+        }
+    }
+
+    /// Returns a live node that can take the place of `lost`. Without a live owner there is none, because
+    /// nothing could be copied to it.
+    fn replacement(&self, group: &Group, lost: NodeId) -> Option<NodeId> {
+        let is_up = |node| self.incarnation_of(node).is_some();
+        if !is_up(group.owner) {
+            return None;
+        }
+        let mut nodes: Vec<_> = group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();
+        self.add_replica_nodes(&mut nodes, group.policy.replicas, &group.failure_domain, Some(group), is_up)
+            .ok()?;
+        nodes.pop().filter(|node| is_up(*node))
+    }
+}
+
+/// Builds the error for an operation that requires a group with a log-structured volume.
+fn no_log_volume(group: &Name) -> Reason {
+    Reason::new(ApiErrorKind::Conflict, format!("group {group} has no log-structured volume"))
+        .hint("a storage policy applies only to log-structured volumes; create one with `ashlar volume create NAME --size SIZE`")
+}
