@@ -64,6 +64,7 @@ impl<P: Platform> Node<P> {
         let exports = Exports::new(
             platform.clone(),
             settings.clone(),
+            control.clone(),
             reactors.clone(),
             storage.clone(),
             volumes.clone(),
@@ -172,11 +173,17 @@ impl<P: Platform> Node<P> {
     async fn record_addresses(&self) {
         let (nvme, iscsi) = self.exports.announced_addresses(&BTreeSet::new());
         let state = self.control.state();
-        let is_recorded =
-            |profile: &NodeProfile| profile.nvme_addresses == nvme && profile.iscsi_addresses == iscsi;
+        let tags = self.exports.portal_tags();
+        let is_recorded = |profile: &NodeProfile| {
+            profile.nvme_addresses == nvme && profile.iscsi_addresses == iscsi && profile.portal_tags == tags
+        };
         let Some(node) = state.node().filter(|node| !is_recorded(&node.profile)) else { return };
-        let change =
-            NodeChange { nvme_addresses: Some(nvme), iscsi_addresses: Some(iscsi), ..NodeChange::default() };
+        let change = NodeChange {
+            nvme_addresses: Some(nvme),
+            iscsi_addresses: Some(iscsi),
+            portal_tags: Some(tags),
+            ..NodeChange::default()
+        };
         // A full disk must not prevent startup.
         if let Err(error) =
             self.control.for_startup().submit(Action::UpdateNode { node: node.node_id, change }).await
@@ -256,7 +263,7 @@ impl<P: Platform> Node<P> {
             self.exports.update_limits(state).await;
         }
         if events.iter().any(|event| affects_targets(state, event)) {
-            self.exports.update_targets(state).await;
+            self.exports.update_targets().await;
         }
         for event in events {
             if let Event::VolumeDeleted { volume, .. } = event {
@@ -282,7 +289,7 @@ impl<P: Platform> Node<P> {
             }
         }
         self.exports.update_limits(state).await;
-        self.exports.update_targets(state).await;
+        self.exports.update_targets().await;
         for id in self.volumes.open_ids().into_iter().chain(self.volumes.faults().into_keys()) {
             if local_volume(state, id).is_none() {
                 self.volumes.close(id).await;
@@ -319,9 +326,12 @@ impl<P: Platform> Node<P> {
         for target in state.local_targets() {
             let entry = live.targets.entry(target.name.clone()).or_default();
             (entry.nvme_addresses, entry.iscsi_addresses) = self.exports.announced_addresses(&target.listen);
-            // The addresses of an empty target may be those of the node that will get its volumes.
-            let is_bound_here = !target.namespaces.is_empty() || state.nodes().len() == 1;
-            if is_bound_here
+            let mut others = state.gateways().filter(|node| node.node_id != state.local_node());
+            let has_address = |node: &ashlar_state::Node| {
+                let lists = [&node.profile.nvme_addresses, &node.profile.iscsi_addresses];
+                lists.into_iter().any(|recorded| !target.addresses_on(&node.profile, recorded).is_empty())
+            };
+            if !others.any(has_address)
                 && entry.nvme_addresses.is_empty()
                 && entry.iscsi_addresses.is_empty()
                 && !live.nvme_listen.is_empty()
@@ -424,7 +434,6 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::GroupPolicyChanged { .. }
         | Event::LaneUpdated { .. }
         | Event::ReservationSaved { .. }
-        | Event::NodeChanged { .. }
         | Event::DiskLocated { .. } => false,
         _ => true,
     }

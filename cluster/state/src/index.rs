@@ -186,7 +186,9 @@ impl Index {
             self.allowing_targets.set(host.clone(), name.clone(), present);
         }
         if let Some(ids) = &target.port_ids {
-            self.port_group_offsets.update(ids.port_group_offset, |total| count(total, 1, present));
+            for offset in ids.node_offsets.values().chain([&ids.port_group_offset]) {
+                self.port_group_offsets.update(*offset, |total| count(total, 1, present));
+            }
             for port in ids.ports.values() {
                 self.ports.update(*port, |total| count(total, 1, present));
             }

@@ -72,12 +72,7 @@ pub(crate) fn run(target: &TargetView, global: &Global) -> Result<(), CliError> 
         iscsi: reachable(&target.iscsi_addresses, node),
         hosts,
     };
-    let mut help = Help::new(&access);
-    if target.namespaces.is_empty() && global.client().nodes().is_ok_and(|list| list.nodes.len() > 1) {
-        help.notes.push(
-            "the target moves to the node of its first volume, so repeat this command afterwards".to_owned(),
-        );
-    }
+    let help = Help::new(&access);
     output::show(global.output, &help, Help::text)
 }
 
@@ -154,7 +149,7 @@ fn notes(access: &TargetAccess<'_>) -> Vec<String> {
     let name = &target.name;
     let mut notes = Vec::new();
     if addresses.is_empty() {
-        notes.push("the target is unreachable: its node listens on none of its addresses".to_owned());
+        notes.push("the target is unreachable: no gateway listens on any of its addresses".to_owned());
     }
     if addresses.iter().any(|address| is_wildcard(address)) {
         notes.push("replace the wildcard address below with an address of the node".to_owned());
@@ -168,6 +163,14 @@ fn notes(access: &TargetAccess<'_>) -> Vec<String> {
     }
     if target.namespaces.is_empty() {
         notes.push(format!("no volume is attached yet: ashlar target attach {name} VOLUME"));
+    }
+    for namespace in &target.namespaces {
+        if let Some(node) = &namespace.node {
+            let volume = &namespace.volume;
+            notes.push(format!(
+                "volume {volume} is reachable only through node {node}, and does not fail over: ashlar node show {node}"
+            ));
+        }
     }
     if !target.any_host && target.hosts.is_empty() {
         notes.push(format!(
@@ -270,6 +273,21 @@ mod tests {
         assert!(notes.contains("ashlar target attach vm VOLUME"), "{notes}");
         assert!(notes.contains("ashlar target allow vm HOST"), "{notes}");
         assert!(help(&[], None).notes[0].contains("is unreachable"));
+    }
+
+    #[test]
+    fn several_paths_need_multipath_and_bound_volumes_are_noted() {
+        let mut target = target(&["10.0.0.11:4420", "10.0.0.12:4420"], &[]);
+        let namespace = serde_json::json!({
+            "nsid": 1, "volume": "raw", "volume_id": target.id, "size_bytes": 512, "node": "b",
+        });
+        target.namespaces.push(serde_json::from_value(namespace).unwrap());
+        let nvme = target.nvme_addresses.clone();
+        let text =
+            Help::new(&TargetAccess { target: &target, nvme, iscsi: Vec::new(), hosts: Vec::new() }).text();
+        assert!(text.contains("volume raw is reachable only through node b"), "{text}");
+        assert!(text.contains("parameters/multipath"), "{text}");
+        assert!(!help(&["10.0.0.11:4420"], None).text().contains("multipath"));
     }
 
     #[test]

@@ -20,8 +20,14 @@ fn linux(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
         addresses.iter().map(|address| format!("nvme {verb} {}{rest}", at(address))).collect()
     };
     let first = |verb: &str| each(verb, "").into_iter().take(1).collect();
-    vec![
-        Step::new("load the driver after each boot", ["modprobe nvme-tcp"]),
+    let mut steps = vec![Step::new("load the driver after each boot", ["modprobe nvme-tcp"])];
+    if addresses.len() > 1 {
+        steps.push(Step::new(
+            "check that native multipath is on (Y); otherwise boot with nvme_core.multipath=Y",
+            ["cat /sys/module/nvme_core/parameters/multipath"],
+        ));
+    }
+    steps.extend([
         Step { description: "discover the targets that this host may access", commands: first("discover") },
         Step {
             description: if addresses.len() > 1 { "connect, one path per address" } else { "connect" },
@@ -35,7 +41,8 @@ fn linux(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {
             "verify the connection, and disconnect",
             ["nvme list".to_owned(), "nvme list-subsys".to_owned(), format!("nvme disconnect -n {nqn}")],
         ),
-    ]
+    ]);
+    steps
 }
 
 fn esxi(nqn: &str, addresses: &[SocketAddr]) -> Vec<Step> {

@@ -280,13 +280,13 @@ pub struct TargetView {
     /// Configured listen addresses; empty means every address the node listens on.
     #[schema(value_type = Vec<String>)]
     pub listen: Vec<SocketAddr>,
-    /// Name of the node that serves its volumes; null if it has none.
+    /// Name of the node that owns all its volumes; null if there is no such node.
     #[serde(default)]
     pub node: Option<String>,
-    /// Effective NVMe/TCP addresses on that node, or on the responding node if it has no volumes.
+    /// Effective NVMe/TCP addresses on all gateways, first those of the responding node.
     #[schema(value_type = Vec<String>)]
     pub nvme_addresses: Vec<SocketAddr>,
-    /// Effective iSCSI addresses on the same node.
+    /// Effective iSCSI addresses on all gateways.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub iscsi_addresses: Vec<SocketAddr>,
@@ -314,6 +314,9 @@ pub struct NamespaceView {
     pub volume_id: Uuid,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// Name of the only node of a cluster through which hosts can reach it; absent if every gateway exports it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// A volume group as hosts see it through a target.

@@ -22,10 +22,8 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
             Response::Live(live) => Ok(*live),
             _ => Err(unexpected_response()),
         }) {
-            Ok(mut live) => {
-                select_addresses(state, node, &mut live);
-                if node == local { total = live } else { add(&mut total, state, node, live) }
-            }
+            Ok(live) if node == local => total = live,
+            Ok(live) => add(&mut total, state, node, live),
             Err(reason) => total.set_unknown(node, reason.cause),
         }
     }
@@ -47,23 +45,6 @@ fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
     }
 }
 
-/// Leaves each target with the addresses of one node: the owner of its volumes, or else the local node. Hosts
-/// must not connect to one target through two nodes.
-fn select_addresses(state: &State, node: NodeId, live: &mut Live) {
-    // A client can resolve only the wildcard addresses of the node that it is connected to.
-    let remote = state.nodes().get(&node).filter(|_| node != state.local_node());
-    for (name, report) in &mut live.targets {
-        let owner = state.targets().get(name).and_then(|target| state.node_of_target(target));
-        for addresses in [&mut report.nvme_addresses, &mut report.iscsi_addresses] {
-            if owner.unwrap_or(state.local_node()) != node {
-                addresses.clear();
-            } else if let Some(remote) = remote {
-                addresses.iter_mut().for_each(|address| *address = remote.profile.resolve(*address));
-            }
-        }
-    }
-}
-
 /// Adds the report of another node to `total`.
 fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
     let name = state.node_name(node);
@@ -79,8 +60,6 @@ fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
         sum.connections = sum.connections.saturating_add(target.connections);
         sum.controllers.extend(target.controllers);
         sum.sessions.extend(target.sessions);
-        sum.nvme_addresses.extend(target.nvme_addresses);
-        sum.iscsi_addresses.extend(target.iscsi_addresses);
     }
     total.remote_io.extend(live.remote_io);
     total.faults.extend(live.faults);

@@ -9,7 +9,7 @@ use crate::api::{
     MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
     VolumeLoadView, VolumeView,
 };
-use ashlar_state::{DeviceState, Host, Node, NodeProfile, State, Target, Volume};
+use ashlar_state::{DeviceState, Host, Node, State, Target, Volume};
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -59,6 +59,10 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
             volume: name,
             volume_id: id.0,
             size_bytes: volume.size_bytes,
+            node: state
+                .bound_node(volume)
+                .filter(|_| state.nodes().len() > 1)
+                .map(|node| state.node_name(node)),
         });
         groups.entry(group.clone()).or_insert_with(|| AnaGroupView {
             ana_group_id: target.ana_group_id(&state.groups()[&group]),
@@ -67,10 +71,7 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
         });
     }
     let node = state.node_of_target(target);
-    let [nvme_addresses, iscsi_addresses] = match node.filter(|node| live.unknown.contains_key(node)) {
-        Some(node) => recorded_addresses(&state.nodes()[&node].profile, target),
-        None => [here.nvme_addresses.clone(), here.iscsi_addresses.clone()],
-    };
+    let [nvme_addresses, iscsi_addresses] = target_addresses(state, target, here);
     TargetView {
         id: target.id,
         name: target.name.to_string(),
@@ -92,12 +93,17 @@ pub fn target_view(state: &State, live: &Live, target: &Target) -> TargetView {
     }
 }
 
-/// Returns the NVMe/TCP and iSCSI addresses of `target` according to the record of its node.
-fn recorded_addresses(node: &NodeProfile, target: &Target) -> [Vec<SocketAddr>; 2] {
-    [&node.nvme_addresses, &node.iscsi_addresses].map(|addresses| {
-        let resolved = addresses.iter().map(|address| node.resolve(*address));
-        resolved.filter(|address| target.listen.is_empty() || target.listen.contains(address)).collect()
-    })
+/// Returns the NVMe/TCP and iSCSI addresses of `target` on all gateways, whether they are up or not. Those of the
+/// local node come from `here`, because it may not have recorded them.
+fn target_addresses(state: &State, target: &Target, here: &LiveTarget) -> [Vec<SocketAddr>; 2] {
+    let (mut nvme, mut iscsi) = (here.nvme_addresses.clone(), here.iscsi_addresses.clone());
+    for node in state.gateways().filter(|node| node.node_id != state.local_node()) {
+        let profile = &node.profile;
+        let of = |recorded| target.addresses_on(profile, recorded).into_iter().map(|(_, address)| address);
+        nvme.extend(of(&profile.nvme_addresses));
+        iscsi.extend(of(&profile.iscsi_addresses));
+    }
+    [nvme, iscsi]
 }
 
 fn controller_view(state: &State, controller: &super::LiveController) -> ControllerView {

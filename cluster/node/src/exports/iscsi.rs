@@ -7,8 +7,10 @@ use std::sync::Arc;
 use ashlar_config::Iscsi;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
-use ashlar_iscsi::view::{Access, AluaState, Credentials, Host, Portal, Secret, Target, Targets, Unit};
-use ashlar_state::{self as state, Action, AnaState, Backing, ChapSecret, GroupId, State};
+use ashlar_iscsi::view::{
+    Access, AluaState, Credentials, Host, Portal, RemoteNode, Secret, Target, Targets, Unit,
+};
+use ashlar_state::{self as state, Action, AnaState, Backing, ChapSecret, GroupId, NodeId, State};
 
 // LUNs have 14 bits (SAM-5, flat space addressing).
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX < 1 << 14);
@@ -41,7 +43,7 @@ fn target(
     target: &state::Target,
     access: Access,
 ) -> Target {
-    let numbers = port_group_numbers(state, target);
+    let numbers = port_group_numbers(state, target, state.local_node());
     let units = target.namespaces.iter().filter_map(|(&number, id)| {
         let volume = *volumes.get(&VolumeId(id.0))?;
         let stored = state.volumes().get(id)?;
@@ -54,7 +56,8 @@ fn target(
         let group = state.volumes().get(id)?.group();
         let known = state.groups().get(&group)?;
         let number = *numbers.get(&known.ana_group_id)?;
-        Some((number, alua_state(super::path_state(target.ana_state(&group), offline.contains(&known.id)))))
+        let path = target.path_state(&group, known, state.local_node());
+        Some((number, alua_state(super::path_state(path, offline.contains(&known.id)))))
     });
     Target {
         name: target.iqn.to_string(),
@@ -64,18 +67,42 @@ fn target(
         units: units.collect(),
         ports: target.port_ids.as_ref().map(|numbers| numbers.ports.clone()).unwrap_or_default(),
         port_groups: port_groups.collect(),
-        remote_nodes: Vec::new(),
+        remote_nodes: super::remote_gateways(state)
+            .map(|node| remote_node(state, target, node, &numbers))
+            .collect(),
     }
 }
 
-/// Returns the target port group (1 to 65535) of each volume group of `target`, by the volume group's number.
-fn port_group_numbers(state: &State, target: &state::Target) -> BTreeMap<u32, u16> {
+/// Returns the ports of `target` on another node. `local` has the numbers of this node's port groups.
+fn remote_node(
+    state: &State,
+    target: &state::Target,
+    node: &state::Node,
+    local: &BTreeMap<u32, u16>,
+) -> RemoteNode {
+    let profile = &node.profile;
+    let addresses = target.addresses_on(profile, &profile.iscsi_addresses).into_iter();
+    let portals = addresses.filter_map(|(index, address)| Some((*profile.portal_tags.get(index)?, address)));
+    let numbers = port_group_numbers(state, target, node.node_id);
+    let volumes = target.namespaces.values().filter_map(|id| state.volumes().get(id));
+    let port_groups = volumes.filter(|volume| state.bound_node(volume).is_none()).filter_map(|volume| {
+        let name = volume.group();
+        let group = state.groups().get(&name)?;
+        let path = alua_state(target.path_state(&name, group, node.node_id));
+        Some((*local.get(&group.ana_group_id)?, (*numbers.get(&group.ana_group_id)?, path)))
+    });
+    RemoteNode { portals: portals.collect(), port_groups: port_groups.collect() }
+}
+
+/// Returns the target port group (1 to 65535) on `node` of each volume group of `target`, by the volume group's
+/// number.
+fn port_group_numbers(state: &State, target: &state::Target, node: NodeId) -> BTreeMap<u32, u16> {
     let groups = target.namespaces.values().filter_map(|id| state.volumes().get(id));
     let mut ids: Vec<u32> =
         groups.filter_map(|volume| Some(state.groups().get(&volume.group())?.ana_group_id)).collect();
     ids.sort_unstable();
     ids.dedup();
-    let offset = target.port_ids.as_ref().map_or(0, |numbers| numbers.port_group_offset);
+    let offset = target.port_ids.as_ref().map_or(0, |numbers| numbers.port_group_offset_on(node));
     let mut numbers = BTreeMap::new();
     let mut taken = BTreeSet::new();
     for id in ids {
@@ -99,7 +126,7 @@ pub(crate) fn port_group_change(state: &State, iqn: &str, number: u16, to: AluaS
         AluaState::Unavailable | AluaState::Transitioning => return None,
     };
     let target = state.targets().values().find(|target| target.iqn.to_string() == iqn)?;
-    let numbers = port_group_numbers(state, target);
+    let numbers = port_group_numbers(state, target, state.local_node());
     let group = target.namespaces.values().find_map(|id| {
         let group = state.volumes().get(id)?.group();
         (numbers.get(&state.groups().get(&group)?.ana_group_id) == Some(&number)).then_some(group)

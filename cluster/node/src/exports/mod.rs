@@ -1,21 +1,26 @@
 //! The configuration of both targets, derived from the control state: addresses, targets and QoS limits.
 
+mod identifiers;
 mod iscsi;
 mod listen;
 mod nvmeof;
 mod qos;
+#[cfg(test)]
+mod tests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use ashlar_control::service::ControlHandle;
 use ashlar_env::Clock;
+use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
 use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::view::{Port, addresses_on};
-use ashlar_state::{AnaState, State};
+use ashlar_state::{AnaState, Node, State};
 use ashlar_volume::qos::Limits;
 
 pub(crate) use self::iscsi::port_group_change;
@@ -33,6 +38,7 @@ use crate::volumes::Volumes;
 pub(crate) struct Exports<P: Platform> {
     platform: Rc<P>,
     settings: Rc<Settings>,
+    control: ControlHandle,
     reactors: Reactors<P>,
     storage: Rc<NodeStorage<P>>,
     volumes: Rc<Volumes<P>>,
@@ -43,12 +49,45 @@ pub(crate) struct Exports<P: Platform> {
     /// The QoS limits that the reactors have.
     limits: RefCell<Arc<Limits>>,
     throttles: ThrottleTable,
+    updates: Updates,
+}
+
+/// Runs the updates of the targets one at a time, so that an older configuration never replaces a newer one.
+#[derive(Default)]
+struct Updates {
+    started: Cell<u64>,
+    completed: Cell<u64>,
+    is_running: Cell<bool>,
+    ended: WaitList,
+}
+
+impl Updates {
+    /// Returns once an update that started after this call has completed. Runs `update` if no other caller does.
+    async fn run(&self, update: impl Future<Output = ()>) {
+        struct Running<'a>(&'a Updates);
+        impl Drop for Running<'_> {
+            fn drop(&mut self) {
+                self.0.is_running.set(false);
+                self.0.ended.notify();
+            }
+        }
+        let earlier = self.started.get();
+        self.ended.wait_until(|| self.completed.get() > earlier || !self.is_running.get()).await;
+        if self.completed.get() <= earlier {
+            self.is_running.set(true);
+            let _running = Running(self);
+            self.started.update(|count| count + 1);
+            update.await;
+            self.completed.set(self.started.get());
+        }
+    }
 }
 
 impl<P: Platform> Exports<P> {
     pub fn new(
         platform: Rc<P>,
         settings: Rc<Settings>,
+        control: ControlHandle,
         reactors: Reactors<P>,
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
@@ -56,6 +95,7 @@ impl<P: Platform> Exports<P> {
         Rc::new(Self {
             platform,
             settings,
+            control,
             reactors,
             storage,
             volumes,
@@ -64,6 +104,7 @@ impl<P: Platform> Exports<P> {
             pending: RefCell::default(),
             limits: RefCell::default(),
             throttles: ThrottleTable::default(),
+            updates: Updates::default(),
         })
     }
 
@@ -102,9 +143,10 @@ impl<P: Platform> Exports<P> {
 
     async fn set_addresses(&self, state: &State, addresses: &Addresses) {
         let config = &self.settings.config;
-        self.ports.replace(nvmeof::ports(&addresses.nvme[..config.nvmeof.listen.len()], &config.nvmeof));
+        let bound = &addresses.nvme[..config.nvmeof.listen.len()];
+        self.ports.replace(nvmeof::ports(local_slot(state), bound, &config.nvmeof));
         self.portals.replace(iscsi::portals(state, &addresses.iscsi, &config.iscsi));
-        self.update_targets(state).await;
+        self.update_targets().await;
     }
 
     async fn listen(&self, protocol: Protocol, address: SocketAddr) -> Result<SocketAddr, String> {
@@ -137,8 +179,12 @@ impl<P: Platform> Exports<P> {
         }
     }
 
-    /// Gives all reactors the targets of `state`.
-    pub async fn update_targets(&self, state: &State) {
+    /// Gives all reactors the targets of the latest control state. Calls may overlap.
+    pub async fn update_targets(&self) {
+        self.updates.run(async { self.distribute_targets(&self.control.state()).await }).await;
+    }
+
+    async fn distribute_targets(&self, state: &State) {
         let mut offline = self.storage.offline_groups();
         offline.extend(self.volumes.offline_groups(state));
         let attached = state.local_targets().flat_map(|target| target.namespaces.values());
@@ -148,7 +194,10 @@ impl<P: Platform> Exports<P> {
         let nvmeof =
             Arc::new(nvmeof::targets(state, &open, &offline, open_to_all, &self.ports.borrow(), referrals));
         let iscsi = Arc::new(iscsi::targets(state, &open, &offline, open_to_all, &self.portals.borrow()));
-        self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi)).await;
+        let controllers_max = self.settings.targets.nvmeof.controllers_max;
+        let cntlids =
+            identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);
+        self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi, cntlids)).await;
     }
 
     /// Gives all reactors the QoS limits of `state`.
@@ -179,10 +228,24 @@ impl<P: Platform> Exports<P> {
         )
     }
 
+    /// Returns the portal group tag of each iSCSI address.
+    pub fn portal_tags(&self) -> Vec<u16> {
+        self.portals.borrow().iter().map(|portal| portal.tag).collect()
+    }
+
     /// Returns a warning for each configured address at which the node does not listen yet.
     pub fn warnings(&self) -> Vec<String> {
         self.pending.borrow().iter().map(PendingAddress::warning).collect()
     }
+}
+
+fn local_slot(state: &State) -> u16 {
+    state.node().map_or(0, |node| node.slot)
+}
+
+/// Returns the gateways other than the local node.
+fn remote_gateways(state: &State) -> impl Iterator<Item = &Node> {
+    state.gateways().filter(|node| node.node_id != state.local_node())
 }
 
 /// Returns the addresses to announce for a target that is restricted to `wanted`, or unrestricted if that is
@@ -210,19 +273,5 @@ fn path_state(configured: AnaState, is_offline: bool) -> AnaState {
     match configured {
         AnaState::Optimized | AnaState::NonOptimized if is_offline => AnaState::Inaccessible,
         _ => configured,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn advertised_addresses_replace_bound_ones() {
-        let at = |text: &str| text.parse::<SocketAddr>().unwrap();
-        let (private, public) = (at("10.0.0.5:4420"), at("192.0.2.7:4420"));
-        let listeners = [(private, Some(at("203.0.113.9:4420"))), (public, None)];
-        assert_eq!(announced(&BTreeSet::new(), listeners.into_iter()), [at("203.0.113.9:4420"), public]);
-        assert_eq!(announced(&BTreeSet::from([public]), listeners.into_iter()), [public]);
     }
 }

@@ -7,8 +7,10 @@ use ashlar_config::Nvmeof;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_nvmeof::controller_manager::{ANA_GROUPS_MAX, NAMESPACES_MAX};
-use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, Subsystem, Targets};
+use ashlar_nvmeof::view::{Access, AnaState, Namespace, Port, RemotePort, Subsystem, Targets};
 use ashlar_state::{self as state, GroupId, State};
+
+use super::identifiers::port_id;
 
 // The controller manager hides namespaces beyond its limits, so the control state must never produce one.
 const _: () = assert!(state::NAMESPACES_PER_TARGET_MAX <= NAMESPACES_MAX);
@@ -34,7 +36,8 @@ pub(super) fn targets(
         let groups = target.namespaces.values().filter_map(|id| {
             let group = state.volumes().get(id)?.group();
             let known = state.groups().get(&group)?;
-            let ana = super::path_state(target.ana_state(&group), offline.contains(&known.id));
+            let ana = target.path_state(&group, known, state.local_node());
+            let ana = super::path_state(ana, offline.contains(&known.id));
             Some((target.ana_group_id(known), ana_state(ana)))
         });
         let access = if open_to_all || target.access.any_host {
@@ -50,18 +53,27 @@ pub(super) fn targets(
             listen: target.listen.clone(),
             namespaces: namespaces.collect(),
             ana_groups: groups.collect(),
-            remote_ports: Vec::new(),
+            remote_ports: remote_ports(state, target),
         };
         (target.nqn.to_string(), subsystem)
     });
     Targets { subsystems: subsystems.collect(), ports: ports.to_vec(), referrals: referrals.to_vec() }
 }
 
-/// Returns the ports of a node that has bound `bound` for I/O. The controller manager serves volumes only at
+fn remote_ports(state: &State, target: &state::Target) -> Vec<RemotePort> {
+    let of_node = |node: &state::Node| {
+        let slot = node.slot;
+        let addresses = target.addresses_on(&node.profile, &node.profile.nvme_addresses).into_iter();
+        addresses.map(move |(index, address)| RemotePort { id: port_id(slot, index), address })
+    };
+    super::remote_gateways(state).flat_map(of_node).collect()
+}
+
+/// Returns the ports of the node in `slot`, which has bound `bound` for I/O. The controller manager serves volumes only at
 /// these ports, and discovery at every address.
-pub(super) fn ports(bound: &[SocketAddr], nvmeof: &Nvmeof) -> Vec<Port> {
+pub(super) fn ports(slot: u16, bound: &[SocketAddr], nvmeof: &Nvmeof) -> Vec<Port> {
     let port = |(index, &listen): (usize, &SocketAddr)| Port {
-        id: index as u16 + 1,
+        id: port_id(slot, index),
         listen,
         advertise: super::advertised(&nvmeof.advertise, index, listen),
     };

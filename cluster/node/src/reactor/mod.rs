@@ -10,6 +10,7 @@ mod reservations;
 mod volume_table;
 
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 
@@ -250,7 +251,9 @@ impl<P: Platform> Reactor<P> {
         &self,
         nvmeof: &Arc<ashlar_nvmeof::view::Targets>,
         iscsi: &Arc<ashlar_iscsi::view::Targets>,
+        controller_ids: RangeInclusive<u16>,
     ) {
+        self.nvme.set_cntlids(controller_ids);
         let namespaces = nvmeof.subsystems.values().flat_map(|subsystem| subsystem.namespaces.values());
         self.volumes.set_attached(namespaces.map(|namespace| namespace.volume.id).collect());
         self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));

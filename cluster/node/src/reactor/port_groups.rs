@@ -8,6 +8,7 @@ use ashlar_control::service::ControlHandle;
 use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::scsi::units::GroupChange;
 use ashlar_iscsi::view::AluaState;
+use ashlar_state::Action;
 
 use crate::exports::port_group_change;
 
@@ -33,14 +34,24 @@ impl<C: Clock> PortGroupChanges<C> {
 
     /// Sets port group `group` of the target with the IQN `target` to `state`.
     pub async fn submit(&self, target: String, group: u16, state: AluaState) -> GroupChange {
+        let current = self.control.state();
+        let Some(action) = port_group_change(&current, &target, group, state) else {
+            return GroupChange::Failed;
+        };
+        // Linux asks to optimize a path whenever it fails over to one that forwards. Hosts cannot move a group, so
+        // that changes nothing, and the failover must not wait for a commit.
+        if let Action::SetAnaState { target, group, state } = &action
+            && current.groups()[group].owner != current.local_node()
+            && current.targets()[target].ana_state(group) == *state
+        {
+            return GroupChange::Applied;
+        }
+        drop(current);
         let now = self.clock.now();
         self.busy_until.borrow_mut().retain(|_, until| now < *until);
         if self.busy_until.borrow().contains_key(&target) {
             return GroupChange::Busy;
         }
-        let Some(action) = port_group_change(&self.control.state(), &target, group, state) else {
-            return GroupChange::Failed;
-        };
         self.busy_until.borrow_mut().insert(target.clone(), now.plus(CHANGE_TIMEOUT));
         let result = self.control.submit(action).await;
         self.busy_until.borrow_mut().insert(target, self.clock.now().plus(CHANGE_INTERVAL_MIN));

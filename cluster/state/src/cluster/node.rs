@@ -90,6 +90,9 @@ pub struct NodeProfile {
     pub nvme_addresses: Vec<SocketAddr>,
     /// The addresses at which it accepts iSCSI hosts; at most 256.
     pub iscsi_addresses: Vec<SocketAddr>,
+    /// The portal group tag of each of `iscsi_addresses`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub portal_tags: Vec<u16>,
 }
 
 impl Default for NodeProfile {
@@ -102,6 +105,7 @@ impl Default for NodeProfile {
             version: String::new(),
             nvme_addresses: Vec::new(),
             iscsi_addresses: Vec::new(),
+            portal_tags: Vec::new(),
         }
     }
 }
@@ -127,7 +131,9 @@ impl NodeProfile {
             format!("the node has {} labels; the maximum is {LABELS_MAX}", self.labels.len())
         } else if self.labels.values().chain([&self.version]).any(is_invalid) {
             format!("a label or version may have at most {TEXT_BYTES_MAX} bytes, and no control characters")
-        } else if self.nvme_addresses.len().max(self.iscsi_addresses.len()) > ADDRESSES_MAX {
+        } else if self.nvme_addresses.len().max(self.iscsi_addresses.len()).max(self.portal_tags.len())
+            > ADDRESSES_MAX
+        {
             format!("a node may have at most {ADDRESSES_MAX} listen addresses per protocol")
         } else {
             return Ok(());
@@ -189,6 +195,9 @@ pub struct NodeChange {
     pub nvme_addresses: Option<Vec<SocketAddr>>,
     /// New list of iSCSI addresses.
     pub iscsi_addresses: Option<Vec<SocketAddr>>,
+    /// New list of portal group tags.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub portal_tags: Option<Vec<u16>>,
 }
 
 impl Node {
@@ -201,6 +210,7 @@ impl Node {
             version,
             nvme_addresses,
             iscsi_addresses,
+            portal_tags,
         } = self.profile;
         for (key, value) in change.labels {
             match value {
@@ -216,6 +226,7 @@ impl Node {
             version: change.version.unwrap_or(version),
             nvme_addresses: change.nvme_addresses.unwrap_or(nvme_addresses),
             iscsi_addresses: change.iscsi_addresses.unwrap_or(iscsi_addresses),
+            portal_tags: change.portal_tags.unwrap_or(portal_tags),
         };
         let (name, public_key) = (change.name.unwrap_or(self.name), change.public_key.or(self.public_key));
         Self { name, public_key, profile, ..self }

@@ -2,6 +2,7 @@
 
 pub(super) mod ana;
 pub(super) mod chap;
+mod gateway;
 pub(super) mod host;
 pub(super) mod port;
 pub(super) mod target;

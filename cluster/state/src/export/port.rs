@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | portal group tag | an address of `[iscsi] listen` | in the cluster |
 //! | relative target port identifier | a target at a portal group | in the cluster, while any are free |
-//! | target port group | a volume group in a target | among the targets with that volume group |
+//! | target port group | a volume group in a target on a node | among all paths to that volume group |
 
 use core::net::SocketAddr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +34,16 @@ pub struct ScsiPortIds {
     /// the same id have the same state.
     #[serde(rename = "groups_behind")]
     pub port_group_offset: u16,
+    /// The offsets on the nodes that have joined the cluster, by node id. `port_group_offset` is the founder's.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_offsets: BTreeMap<u64, u16>,
+}
+
+impl ScsiPortIds {
+    /// Returns the offset of the target port group ids on `node`.
+    pub fn port_group_offset_on(&self, node: NodeId) -> u16 {
+        self.node_offsets.get(&node.0).copied().unwrap_or(self.port_group_offset)
+    }
 }
 
 /// Allocates an identifier from 1 to 65535 and counts it in `used`: the first free one of `candidates`, or
@@ -149,7 +159,12 @@ impl State {
         let numbers = target.port_ids.get_or_insert_with(|| ScsiPortIds {
             ports: BTreeMap::new(),
             port_group_offset: take_id(&mut index.port_group_offsets, candidate_offsets(id)),
+            node_offsets: BTreeMap::new(),
         });
+        for node in self.portal_nodes.values().filter(|node| **node != NodeId::FIRST) {
+            let take = || take_id(&mut index.port_group_offsets, candidate_offsets(id));
+            numbers.node_offsets.entry(node.0).or_insert_with(take);
+        }
         for &tag in self.portals.keys() {
             let take = || take_id(&mut index.ports, candidate_ports(id, tag, block_len));
             numbers.ports.entry(tag).or_insert_with(take);

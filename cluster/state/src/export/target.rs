@@ -12,7 +12,7 @@ use crate::model::{
     TARGETS_MAX, Target,
 };
 use crate::names::object::{DISCOVERY_NQN, Iqn, Nqn, VolumeName};
-use crate::{ApiErrorKind, Event, Name, NewTarget, NodeId, Reason, State};
+use crate::{ApiErrorKind, Event, Name, NewTarget, Reason, State};
 
 /// Maximum number of deleted targets that are remembered.
 pub(crate) const DELETED_TARGETS_MAX: usize = 1024;
@@ -59,18 +59,6 @@ impl State {
         self.targets
             .get(name)
             .ok_or_else(|| not_found("target", name.as_str(), self.targets.keys().map(Name::as_str)))
-    }
-
-    /// Returns the node that owns all volumes of `target`, or `None` if it has no volumes.
-    pub fn node_of_target(&self, target: &Target) -> Option<NodeId> {
-        target.namespaces.values().next().map(|volume| self.owner_of(&self.volumes[volume]))
-    }
-
-    /// Returns the targets that the local node exports: those with its volumes, and those without volumes.
-    pub fn local_targets(&self) -> impl Iterator<Item = &Target> {
-        let is_local =
-            |target: &&Target| self.node_of_target(target).is_none_or(|node| node == self.local_node());
-        self.targets.values().filter(is_local)
     }
 
     /// Returns the target for modification. Panics if it does not exist, so call `find_target` first.
@@ -204,17 +192,6 @@ impl State {
                 )
                 .hint("detach it first to change its namespace ID"))
             };
-        }
-        // Two nodes would present one subsystem with colliding controller ids.
-        let owner = self.owner_of(&self.volumes[&volume]);
-        if let Some(node) = self.node_of_target(target).filter(|node| *node != owner) {
-            let (owner, node) = (self.node_name(owner), self.node_name(node));
-            let cause = format!(
-                "the volume is on node {owner}, but the target's volumes are on node {node}, and a target cannot \
-                 span nodes"
-            );
-            return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                .hint(format!("attach it to another target, or create a volume with --node {node}")));
         }
         let nsid = match nsid {
             Some(wanted) if !(1..=NAMESPACES_PER_TARGET_MAX).contains(&wanted) => {

@@ -59,18 +59,20 @@ fn new_group_stays_on_the_proposer_if_it_has_enough_devices() {
 }
 
 #[test]
-fn target_is_exported_by_the_one_node_that_owns_its_volumes() {
+fn every_gateway_exports_a_target_with_volumes_of_several_nodes() {
     let mut state = cluster_with_volumes();
     let attach = |volume| Action::AttachVolume { target: name("t"), volume: volume_name(volume), nsid: None };
     let exporters = |state: &State| [N1, N2, N3].map(|node| state.seen_from(node).local_targets().count());
+    let owner = |state: &State| state.node_of_target(&state.targets()[&name("t")]);
     perform(&mut state, N3, Action::CreateTarget(new_target("t")));
-    assert_eq!(exporters(&state), [1, 1, 1]);
     perform(&mut state, N3, attach("v2"));
-    assert_eq!(exporters(&state), [0, 1, 0]);
-    assert_eq!(submit(&mut state, N1, attach("v1")).unwrap_err().kind, ApiErrorKind::Conflict);
-    perform(&mut state, N3, Action::DetachVolume { target: name("t"), volume: volume_name("v2") });
-    perform(&mut state, N3, attach("v1"));
-    assert_eq!(exporters(&state), [1, 0, 0]);
+    assert_eq!(owner(&state), Some(N2));
+    perform(&mut state, N1, attach("v1"));
+    assert_eq!((exporters(&state), owner(&state)), ([1, 1, 1], None));
+    let roles = Some([crate::NodeRole::Storage].into());
+    let change = crate::NodeChange { roles, ..Default::default() };
+    perform(&mut state, N1, Action::UpdateNode { node: N3, change });
+    assert_eq!(exporters(&state), [1, 1, 0]);
 }
 
 #[test]
