@@ -1,7 +1,7 @@
 //! Requests and I/O in a running cluster, and while its nodes fail.
 
 use super::*;
-use crate::harness::initiator::{Initiator, TARGET_NOT_FOUND};
+use crate::harness::initiator::Initiator;
 use crate::harness::node::Host;
 
 #[test]
@@ -27,19 +27,20 @@ fn any_node_manages_the_volumes_of_all_nodes() {
 
     run(c, "target create t --any-host");
     run(c, "target attach t db");
-    assert_fails(c, "target attach t v0", 4, "cannot span nodes");
+    run(c, "target attach t v0");
     assert!(run(a, "target show t").contains(&b.nvme));
     let help = run(a, "target connect-help t");
-    assert!(help.contains(&b.iscsi) && !help.contains(&a.iscsi), "{help}");
+    assert!(nodes.iter().all(|node| help.contains(&node.nvme)), "{help}");
+    assert!(help.contains("volume v0 is reachable only through node a"), "{help}");
     assert_eq!(b.connect("t").write(1, 0, &[0xb1; BLOCK_BYTES]), Status::SUCCESS);
     run(a, "snapshot create db@first");
     assert_holds(b, "t", 0xb1);
     assert_eq!(c.client.volume("db").unwrap().io.unwrap().writes, 1);
 
-    a.wait_until("only the owner exports the target", || Host::connect(&a.host("t")).is_err());
+    a.wait_until("every gateway exports the target", || Host::connect(&a.host("t")).is_ok());
     let login =
         |node: &Node| Initiator::login(&node.iscsi, "iqn.2026-11.test:h", Some("iqn.2026-11.io.ashlar:t"));
-    assert_eq!((login(a).err(), login(b).err()), (Some(TARGET_NOT_FOUND), None));
+    assert_eq!((login(a).err(), login(b).err()), (None, None));
     assert!(run(c, "status").contains("3 of 3 nodes up, leader "));
 }
 
