@@ -69,8 +69,8 @@ fn every_gateway_exports_a_target_with_volumes_of_several_nodes() {
     assert_eq!(owner(&state), Some(N2));
     perform(&mut state, N1, attach("v1"));
     assert_eq!((exporters(&state), owner(&state)), ([1, 1, 1], None));
-    let roles = Some([crate::NodeRole::Storage].into());
-    let change = crate::NodeChange { roles, ..Default::default() };
+    let roles = Some([NodeRole::Storage].into());
+    let change = NodeChange { roles, ..Default::default() };
     perform(&mut state, N1, Action::UpdateNode { node: N3, change });
     assert_eq!(exporters(&state), [1, 1, 0]);
 }
