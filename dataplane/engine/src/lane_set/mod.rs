@@ -4,6 +4,7 @@
 //! other reactors access their volumes by message. A volume group that spans several reactors has one lane on
 //! each.
 
+mod shared;
 mod unwritten;
 
 use std::cell::{Cell, RefCell};
@@ -22,10 +23,11 @@ use crate::lane::{
     VolumeDisk, issue_epoch,
 };
 use crate::log::{Coordinator, LocalCoordinator};
-use crate::remote::{AnyPool, AnyStore, ReadHandles, RemotePool};
+use crate::remote::{AnyPool, AnyStore, PeerPools, ReadHandles, RemotePool};
 use crate::segment::REPLICAS_MAX;
 use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
+pub use shared::SharedLane;
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
@@ -70,6 +72,9 @@ struct Inner<E: Env, D: Disk> {
     unwritten: RefCell<BTreeMap<LaneKey, Rc<Unwritten>>>,
     /// Number of lanes on the node's other reactors.
     remote_lane_count: Cell<usize>,
+    /// The lanes that are declared shared, whether or not they are open.
+    shared: RefCell<BTreeMap<LaneKey, SharedLane>>,
+    peer_pools: RefCell<Option<Rc<dyn PeerPools>>>,
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
@@ -91,7 +96,18 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let coordinator: Rc<dyn Coordinator> = Rc::new(LocalCoordinator::default());
         let coordinator = RefCell::new(coordinator);
         let (lanes, unwritten, remote_lane_count) = (RefCell::default(), RefCell::default(), Cell::new(0));
-        let inner = Rc::new(Inner { env, pool, config, coordinator, lanes, unwritten, remote_lane_count });
+        let (shared, peer_pools) = Default::default();
+        let inner = Rc::new(Inner {
+            env,
+            pool,
+            config,
+            coordinator,
+            lanes,
+            unwritten,
+            remote_lane_count,
+            shared,
+            peer_pools,
+        });
         if config.scrub_bytes_per_second > 0 {
             inner.env.spawn(scrub(inner.env.clone(), Rc::downgrade(&inner), config.scrub_bytes_per_second));
         }
@@ -196,6 +212,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     }
 
     async fn open_with(&self, key: LaneKey, replicas: Option<usize>) -> Result<Recovery, LaneError> {
+        if let Some(shared) = self.shared(key) {
+            return Box::pin(self.open_shared(key, shared)).await;
+        }
         let inner = &self.inner;
         let mut attempts = 0;
         let (lane, replicas, recovery) = loop {
@@ -272,7 +291,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         }
         let lane = self.lane_for_volume(key, replicas, compression).await?;
         let created = lane.create_volume(id, size_bytes).await;
-        if created.is_err() && lane.report().volumes.is_empty() {
+        if created.is_err() && !self.is_shared(key) && lane.report().volumes.is_empty() {
             self.delete(key).await?;
         }
         created.map(|_| ())
@@ -297,7 +316,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             self.reclaim_space(Some(key)).await;
             created = lane.create_thick_volume(id, size_bytes).await;
         }
-        if created.is_err() && lane.report().volumes.is_empty() {
+        if created.is_err() && !self.is_shared(key) && lane.report().volumes.is_empty() {
             self.delete(key).await?;
         }
         created.map(|_| ())
@@ -335,6 +354,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         devices_min: usize,
         compression: Compression,
     ) -> Result<PoolLane<E, D>, LaneError> {
+        if let Some(shared) = self.shared(key) {
+            let lane = Box::pin(self.create_shared(key, shared)).await?;
+            if lane.report().compression != compression {
+                lane.set_compression(compression).await?;
+            }
+            return Ok(lane);
+        }
         let inner = &self.inner;
         let (env, mut stores) =
             (inner.env.clone(), inner.pool.register_lane(lane_of(key), Some(replicas)).await);
@@ -365,9 +391,23 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if compression != Compression::None {
             lane.set_compression(compression).await?;
         }
-        inner.lanes.borrow_mut().insert(key, lane.clone());
-        self.share_cache();
+        self.insert(key, &lane);
         Ok(lane)
+    }
+
+    fn insert(&self, key: LaneKey, lane: &PoolLane<E, D>) {
+        self.inner.lanes.borrow_mut().insert(key, lane.clone());
+        self.share_cache();
+    }
+
+    /// Removes a lane from the set, and returns it unless it was never written. The caller closes it.
+    async fn remove(&self, key: LaneKey) -> Option<PoolLane<E, D>> {
+        if self.unwritten_when_idle(key).await.is_some() {
+            self.inner.unwritten.borrow_mut().remove(&key);
+        }
+        let lane = self.inner.lanes.borrow_mut().remove(&key);
+        self.share_cache();
+        lane
     }
 
     /// Sets the number of lanes on the node's other reactors, which share the leaf cache limit and the scrub
@@ -384,21 +424,22 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         lanes.values().for_each(|lane| lane.set_leaves_max(each.max(LEAVES_MIN)));
     }
 
-    /// Deletes a volume, and its lane if it was the last volume. Succeeds if the volume does not exist.
+    /// Deletes a volume, and its lane if it was the last volume and the lane is not shared. Succeeds if the
+    /// volume does not exist.
     ///
     /// # Errors
     /// An error from the log or a store.
     pub async fn delete_volume(&self, key: LaneKey, id: VolumeId) -> Result<(), LaneError> {
         let unwritten = self.unwritten_when_idle(key).await;
         let was_in_memory = unwritten.as_ref().is_some_and(|unwritten| unwritten.remove(id));
-        let others_in_memory = unwritten.is_some_and(|unwritten| unwritten.has_volumes());
+        let keeps_lane = self.is_shared(key) || unwritten.is_some_and(|unwritten| unwritten.has_volumes());
         let is_empty = |lane: PoolLane<E, D>| lane.report().volumes.is_empty();
-        if was_in_memory && !others_in_memory && self.lane(key).is_none_or(is_empty) {
+        if was_in_memory && !keeps_lane && self.lane(key).is_none_or(is_empty) {
             return self.delete(key).await;
         }
         let Some(lane) = self.lane(key) else { return Ok(()) };
         if let Some(number) = lane.number_of(id) {
-            if lane.report().volumes.len() == 1 && !others_in_memory {
+            if lane.report().volumes.len() == 1 && !keeps_lane {
                 return self.delete(key).await;
             }
             lane.delete_volume(number).await?;
@@ -415,14 +456,9 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// Closes a lane without a checkpoint, because storage that it needs is unavailable. Its volumes return
     /// errors until it is reopened.
     pub async fn take_offline(&self, key: LaneKey) {
-        if self.unwritten_when_idle(key).await.is_some() {
-            self.inner.unwritten.borrow_mut().remove(&key);
-        }
-        let lane = self.inner.lanes.borrow_mut().remove(&key);
-        if let Some(lane) = lane {
+        if let Some(lane) = self.remove(key).await {
             lane.abandon().await;
         }
-        self.share_cache();
     }
 
     /// Closes the lanes that reject writes after a device failure, except those in `keep_open`. Returns the

@@ -132,7 +132,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     /// As [`Self::open_replicated`], if the devices have chunks that may hold data and the lane cannot be
     /// opened.
     pub async fn open_unwritten(&self, key: LaneKey, spec: UnwrittenLane) -> Result<(), LaneError> {
-        if self.lane(key).is_none() {
+        if let Some(shared) = self.shared(key) {
+            // Without a committed checkpoint, the stores hold at most the remains of a creation.
+            let is_created = shared.coordinator.checkpoint(lane_of(key)).is_some_and(|it| it.sequence > 0);
+            if is_created && self.lane(key).is_none() {
+                self.open_shared(key, shared).await?;
+            }
+        } else if self.lane(key).is_none() {
             let stores = self.inner.pool.register_lane(lane_of(key), Some(spec.replicas)).await;
             let chunks: Vec<_> = stores.iter().flat_map(|store| store.list(Some(key))).collect();
             if !chunks.is_empty() {
@@ -230,6 +236,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let UnwrittenLane { replicas, compression, volumes } = unwritten.spec.borrow().clone();
         let lane = match self.lane(key) {
             Some(lane) => lane,
+            None if self.is_shared(key) => self.create(key, replicas, 1, compression).await?,
             // Another attempt would use the same chunk IDs, and the leftovers could shadow its chunks.
             None if unwritten.may_have_leftovers.get()
                 && self.coordinator().inventory() == Inventory::Partial =>
@@ -246,11 +253,16 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             lane.set_compression(compression).await?;
         }
         for (volume, size_bytes) in volumes {
-            lane.create_volume(volume, size_bytes).await?;
+            // An earlier owner of a shared lane may have got this far.
+            match lane.number_of(volume) {
+                Some(number) => lane.resize_volume(number, size_bytes).await?,
+                None => drop(lane.create_volume(volume, size_bytes).await?),
+            }
             unwritten.remove(volume);
         }
         // A failed commit may still be durable, so keep the lane.
-        self.coordinator().commit_written(lane_of(key)).await.map_err(|error| {
+        let coordinator = self.shared(key).map_or_else(|| self.coordinator(), |shared| shared.coordinator);
+        coordinator.commit_written(lane_of(key)).await.map_err(|error| {
             let why = format!("the control state cannot record the group's first write: {error}");
             StoreError::Disk(DiskError::Medium(why)).into()
         })

@@ -1,12 +1,13 @@
-//! Pool, store and chunk handles that are either local or on another reactor.
+//! Pool, store and chunk handles that are local, on another reactor, or on another node.
 
-use std::future::Future;
+use std::future::{Future, pending};
+use std::rc::Rc;
 
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{ReadHandles, RemoteChunk, RemotePool, RemoteStore};
+use super::{PeerChunk, PeerStore, ReadHandles, RemoteChunk, RemotePool, RemoteStore};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
@@ -27,6 +28,8 @@ pub enum AnyStore<E, D> {
     Local(ReplicaStore<E, D>),
     /// On another reactor.
     Remote(RemoteStore, ReadHandles<D>),
+    /// On another node.
+    Peer(Rc<dyn PeerStore>),
 }
 
 /// A handle to a chunk in a local or remote pool.
@@ -35,53 +38,66 @@ pub enum AnyChunk<E, D> {
     Local(PoolChunk<E, D>),
     /// On another reactor.
     Remote(RemoteChunk, ReadHandles<D>),
+    /// On another node.
+    Peer(Rc<dyn PeerChunk>),
 }
 
-/// One of two futures with the same output.
-enum Either<A, B> {
+/// One of three futures with the same output.
+enum Either<A, B, C> {
     Local(A),
     Remote(B),
+    Peer(C),
 }
 
-impl<A: Future, B: Future<Output = A::Output>> Either<A, B> {
+impl<A: Future, B: Future<Output = A::Output>, C: Future<Output = A::Output>> Either<A, B, C> {
     async fn resolve(self) -> A::Output {
         match self {
             Self::Local(future) => future.await,
             Self::Remote(future) => future.await,
+            Self::Peer(future) => future.await,
         }
     }
 }
 
 macro_rules! clones {
-    ($($kind:ident)*) => { $(
+    ($($kind:ident $(+ $peer:ident)?),*) => { $(
         impl<E, D> Clone for $kind<E, D> {
             fn clone(&self) -> Self {
                 match self {
                     Self::Local(remote) => Self::Local(remote.clone()),
                     Self::Remote(remote, read_handles) => Self::Remote(remote.clone(), read_handles.clone()),
+                    $(Self::$peer(peer) => Self::$peer(Rc::clone(peer)),)?
                 }
             }
         }
     )* };
 }
 
-clones!(AnyPool AnyStore AnyChunk);
+clones!(AnyPool, AnyStore + Peer, AnyChunk + Peer);
 
-/// Starts an operation on the local or remote variant and returns its future.
+/// Starts an operation on any variant and returns its future. The last expression is for another node.
 macro_rules! begin {
     ($self:expr, $remote:ident => $operation:expr) => {
+        begin!($self, $remote => $operation, $operation)
+    };
+    ($self:expr, $remote:ident => $operation:expr, $on_peer:expr) => {
         match $self {
             Self::Local($remote) => Either::Local($operation),
             Self::Remote($remote, _) => Either::Remote($operation),
+            Self::Peer($remote) => Either::Peer($on_peer),
         }
         .resolve()
     };
 }
 
-/// Starts creating a chunk in the local or remote store and returns its future.
+/// Starts creating a chunk in any variant and returns its future. The last expression is for another node.
 macro_rules! make {
-    ($self:expr, $remote:ident => $operation:expr) => {
+    ($self:expr, $remote:ident => $operation:expr, $on_peer:expr) => {
         match $self {
+            Self::Peer($remote) => {
+                let created = $on_peer;
+                Either::Peer(async move { created.await.map(AnyChunk::Peer) })
+            }
             Self::Local($remote) => {
                 let created = $operation;
                 Either::Local(async move { created.await.map(AnyChunk::Local) })
@@ -101,13 +117,36 @@ impl<E: Env, D: Disk> AnyPool<E, D> {
     /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is
     /// `None`, the replica count is inferred from the lane's chunks.
     pub async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<AnyStore<E, D>> {
+        self.register(lane, replicas, None).await
+    }
+
+    /// Returns the store that this pool would be at each of the `replicas` indexes of a shared lane, whose
+    /// chunks have `chunk_bytes`.
+    pub async fn register_shared(
+        &self,
+        lane: LaneId,
+        replicas: usize,
+        chunk_bytes: u32,
+    ) -> Vec<AnyStore<E, D>> {
+        self.register(lane, Some(replicas), Some(chunk_bytes)).await
+    }
+
+    async fn register(
+        &self,
+        lane: LaneId,
+        replicas: Option<usize>,
+        shared_chunk_bytes: Option<u32>,
+    ) -> Vec<AnyStore<E, D>> {
         match self {
             Self::Local(pool) => {
                 let replicas = replicas.unwrap_or_else(|| pool.replica_count(lane));
-                ReplicaStore::all(pool, replicas).into_iter().map(AnyStore::Local).collect()
+                ReplicaStore::of_lane(pool, lane.key, replicas, shared_chunk_bytes)
+                    .into_iter()
+                    .map(AnyStore::Local)
+                    .collect()
             }
             Self::Remote(pool, read_handles) => {
-                let stores = pool.register_lane(lane, replicas).await.into_iter();
+                let stores = pool.register_lane(lane, replicas, shared_chunk_bytes).await.into_iter();
                 stores.map(|store| AnyStore::Remote(store, read_handles.clone())).collect()
             }
         }
@@ -149,6 +188,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         match self {
             Self::Local(store) => store.info(),
             Self::Remote(store, _) => store.info(),
+            Self::Peer(store) => store.info(),
         }
     }
 
@@ -156,6 +196,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         match self {
             Self::Local(store) => store.can_hold(existing),
             Self::Remote(store, _) => store.can_hold(existing),
+            Self::Peer(store) => store.is_writable(),
         }
     }
 
@@ -165,15 +206,26 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         reservation: Reservation,
         force: bool,
     ) -> impl Future<Output = Result<(), u32>> + 'static {
-        begin!(self, store => store.reserve_space(lane, reservation, force))
+        begin!(self, store => store.reserve_space(lane, reservation, force), store.reserve_space(reservation, force))
     }
 
     fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
-        begin!(self, store => store.request_gc(lane))
+        begin!(self, store => store.request_gc(lane), store.request_gc())
     }
 
     fn next_gc_request(&self, lane: LaneId, gc_response: GcResponse) -> impl Future<Output = ()> + 'static {
-        begin!(self, store => store.next_gc_request(lane, gc_response))
+        // A lane receives requests through the pool of its own node.
+        let never = async move {
+            if gc_response != GcResponse::Closed {
+                pending::<()>().await;
+            }
+        };
+        match self {
+            Self::Local(store) => Either::Local(store.next_gc_request(lane, gc_response)),
+            Self::Remote(store, _) => Either::Remote(store.next_gc_request(lane, gc_response)),
+            Self::Peer(_) => Either::Peer(never),
+        }
+        .resolve()
     }
 
     fn create(
@@ -181,7 +233,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create(id, epoch))
+        make!(self, store => store.create(id, epoch), store.create(id, epoch, false))
     }
 
     fn create_reserved(
@@ -189,12 +241,13 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         id: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_reserved(id, epoch))
+        make!(self, store => store.create_reserved(id, epoch), store.create(id, epoch, true))
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
         match self {
             Self::Local(store) => store.open(id).map(AnyChunk::Local),
+            Self::Peer(store) => store.open(id).map(AnyChunk::Peer),
             Self::Remote(store, read_handles) => {
                 store.open(id).map(|chunk| AnyChunk::Remote(chunk, read_handles.clone()))
             }
@@ -205,6 +258,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         match self {
             Self::Local(store) => store.stat(id),
             Self::Remote(store, _) => store.stat(id),
+            Self::Peer(store) => store.stat(id),
         }
     }
 
@@ -212,6 +266,11 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         match self {
             Self::Local(store) => store.list(key),
             Self::Remote(store, _) => store.list(key),
+            Self::Peer(store) => {
+                let mut all = store.list();
+                all.retain(|stat| key.is_none_or(|key| stat.id.lane.key == key));
+                all
+            }
         }
     }
 
@@ -220,11 +279,11 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, store => store.fence(key, epoch))
+        begin!(self, store => store.fence(key, epoch), store.fence(epoch))
     }
 
     fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
-        begin!(self, store => store.refresh_listing(key))
+        begin!(self, store => store.refresh_listing(key), store.refresh_listing())
     }
 }
 
@@ -245,6 +304,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
             match chunk {
                 Self::Local(chunk) => chunk.local()?.read(offset, buf).await,
                 Self::Remote(chunk, _) => chunk.read(offset, buf).await,
+                Self::Peer(chunk) => chunk.read(offset, buf).await,
             }
         }
     }
@@ -262,7 +322,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
     fn read_now(&self, offset: u32, out: &mut [u8]) -> bool {
         match self {
             Self::Local(chunk) => chunk.read_now(offset, out),
-            Self::Remote(..) => false,
+            Self::Remote(..) | Self::Peer(_) => false,
         }
     }
 
@@ -270,6 +330,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         match self {
             Self::Local(chunk) => chunk.is_failing(),
             Self::Remote(chunk, _) => chunk.is_failing(),
+            Self::Peer(chunk) => chunk.is_failing(),
         }
     }
 
@@ -277,6 +338,7 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
         match self {
             Self::Local(chunk) => Some(chunk.device()),
             Self::Remote(chunk, _) => chunk.device(),
+            Self::Peer(chunk) => Some(chunk.device()),
         }
     }
 

@@ -188,18 +188,25 @@ impl RemotePool {
     }
 
     /// Returns one store per replica for a lane that is about to be created or opened. If `replicas` is
-    /// `None`, the replica count is inferred from the lane's chunks.
-    pub(super) async fn register_lane(&self, lane: LaneId, replicas: Option<usize>) -> Vec<RemoteStore> {
+    /// `None`, the replica count is inferred from the lane's chunks. A shared lane has `shared_chunk_bytes`.
+    pub(super) async fn register_lane(
+        &self,
+        lane: LaneId,
+        replicas: Option<usize>,
+        shared_chunk_bytes: Option<u32>,
+    ) -> Vec<RemoteStore> {
         let cache = Rc::<ChunkCache>::default();
         // This supersedes any earlier instance of the lane, whose cache gets no more updates.
         self.0.lanes.borrow_mut().insert(lane, Rc::clone(&cache));
         let Response::Registered { replicas, chunks } =
-            self.0.request(Request::Register { lane, replicas }).await
+            self.0.request(Request::Register { lane, replicas, shared_chunk_bytes }).await
         else {
             unreachable!("unexpected response")
         };
         cache.replace_all(chunks);
-        let store = |replica_index| RemoteStore::new(&self.0, &cache, lane, replica_index, replicas);
+        let store = |replica_index| {
+            RemoteStore::new(&self.0, &cache, lane, replica_index, replicas, shared_chunk_bytes)
+        };
         (0..replicas as u8).map(store).collect()
     }
 

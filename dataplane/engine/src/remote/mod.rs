@@ -3,7 +3,8 @@
 //! The devices belong to one reactor, but lanes may run on any. The reactor that owns the
 //! [`Pool`](crate::store::pool::Pool) runs a [`PoolServer`]. Each other reactor has a [`RemotePool`], whose
 //! stores lanes use like local ones ([`AnyPool`] is either). Requests are sent by value and buffers by
-//! reference, and each response is delivered to a waiting call slot.
+//! reference, and each response is delivered to a waiting call slot. A shared lane also has stores on other
+//! nodes ([`PeerPools`]).
 //!
 //! * **Ordering.** Links are FIFO, messages that do not fit are queued, and the server starts requests in
 //!   arrival order. The appends, seals and deletes of a chunk therefore take effect in the order of
@@ -21,6 +22,7 @@
 
 mod any;
 mod client;
+mod peer;
 mod read_handles;
 mod sender;
 mod server;
@@ -33,12 +35,13 @@ use ashlar_env::sync::CallId;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
-use crate::chunks::{ChunkStat, GcResponse, Reservation, Seal, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use crate::segment::REPLICAS_MAX;
 
 pub use any::{AnyChunk, AnyPool, AnyStore};
 pub use client::RemotePool;
+pub use peer::{PeerChunk, PeerFuture, PeerPools, PeerStore};
 pub use read_handles::ReadHandles;
 pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
@@ -114,6 +117,8 @@ enum Request {
     Register {
         lane: LaneId,
         replicas: Option<usize>,
+        /// The chunk size in bytes, if the lane is shared.
+        shared_chunk_bytes: Option<u32>,
     },
     /// Requests an immediate update of the lane's chunk list.
     List {
@@ -138,6 +143,7 @@ enum Response {
     Slot(Option<(Uuid, u32)>),
     Changed(Box<ChunkChange>),
     Reserved(Result<(), u32>),
+    Listed(Result<Inventory, StoreError>),
     /// True if other lanes have reclaimed space, or if this lane has received a GC request.
     Gc(bool),
     Registered {

@@ -18,7 +18,7 @@ use super::sender::{Sender, spawn_sender};
 use super::{
     ChunkChange, ChunkState, Message, PoolState, Request, Response, StoreMessage, UPDATE_INTERVAL, Update,
 };
-use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};
 use crate::segment::REPLICAS_MAX;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
@@ -203,7 +203,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             Response::Changed(_) | Response::Registered { .. } => true,
             Response::Done(result) => result.is_err(),
             Response::Read(result) => result.is_err(),
-            Response::Reserved(_) | Response::Slot(_) | Response::Gc(_) => false,
+            Response::Reserved(_) | Response::Listed(_) | Response::Slot(_) | Response::Gc(_) => false,
         };
         if may_have_changed {
             self.publish_changes(false);
@@ -235,12 +235,15 @@ impl<E: Env, D: Disk> Inner<E, D> {
             Request::ReclaimSpace { .. } | Request::ListenForGc { .. } => {
                 unreachable!("GC requests bypass the queue")
             }
-            Request::Register { lane, replicas } => self.register_lane(from, lane, replicas),
+            Request::Register { lane, replicas, shared_chunk_bytes } => {
+                self.register_lane(from, lane, replicas, shared_chunk_bytes)
+            }
             Request::List { lane } => {
                 let lanes = vec![(lane, self.chunk_states(lane))];
                 let update = Box::new(Update { pool_state: self.pool_state(), lanes });
                 self.senders[usize::from(from.0)].send(StoreMessage(Message::Update(update)));
-                Response::Done(Ok(()))
+                let inventory = self.lanes.borrow().get(&lane).map(|lane| lane.replicas[0].inventory());
+                Response::Listed(inventory.unwrap_or(Ok(Inventory::Complete)))
             }
             Request::Refresh => {
                 self.publish_changes(true);
@@ -302,7 +305,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
 
     /// Returns a handle to chunk `id`, from the cache if possible.
     fn chunk(&self, id: ChunkId) -> Option<PoolChunk<E, D>> {
-        if let Some(chunk) = self.chunks.borrow().get(&id) {
+        // A handle does not survive the removal of its device, which may have returned since.
+        if let Some(chunk) = self.chunks.borrow().get(&id).filter(|chunk| chunk.device_offset().is_some()) {
             return Some(chunk.clone());
         }
         let chunk = self.pool.open(id)?;
@@ -321,13 +325,19 @@ impl<E: Env, D: Disk> Inner<E, D> {
         chunks.filter_map(|stat| self.chunk_state(stat.id)).collect()
     }
 
-    fn register_lane(&self, reactor: ReactorId, lane: LaneId, replicas: Option<usize>) -> Response {
+    fn register_lane(
+        &self,
+        reactor: ReactorId,
+        lane: LaneId,
+        replicas: Option<usize>,
+        shared_chunk_bytes: Option<u32>,
+    ) -> Response {
         self.unregister_lane(lane);
         let replicas = replicas.unwrap_or_else(|| self.pool.replica_count(lane));
         let chunks = self.chunk_states(lane);
         let remote_lane = RemoteLane {
             reactor,
-            replicas: ReplicaStore::all(&self.pool, replicas),
+            replicas: ReplicaStore::of_lane(&self.pool, lane.key, replicas, shared_chunk_bytes),
             reported: hash_locations(&chunks),
         };
         self.lanes.borrow_mut().insert(lane, remote_lane);

@@ -22,6 +22,8 @@ pub struct RemoteStore {
     lane: LaneId,
     replica_index: u8,
     replicas: usize,
+    /// The chunk size in bytes, if the lane is shared.
+    shared_chunk_bytes: Option<u32>,
 }
 
 /// A handle to a chunk in a remote pool.
@@ -38,8 +40,16 @@ impl RemoteStore {
         lane: LaneId,
         replica_index: u8,
         replicas: usize,
+        shared_chunk_bytes: Option<u32>,
     ) -> Self {
-        Self { client: Rc::clone(client), cache: Rc::clone(cache), lane, replica_index, replicas }
+        Self {
+            client: Rc::clone(client),
+            cache: Rc::clone(cache),
+            lane,
+            replica_index,
+            replicas,
+            shared_chunk_bytes,
+        }
     }
 
     fn begin_create(
@@ -61,11 +71,16 @@ impl Chunks for RemoteStore {
     type Chunk = RemoteChunk;
 
     fn info(&self) -> StoreInfo {
-        self.client.pool_state().infos[self.replicas - 1]
+        let infos = self.client.pool_state().infos;
+        self.shared_chunk_bytes.map_or(infos[self.replicas - 1], |bytes| infos[0].for_shared(bytes))
     }
 
     fn can_hold(&self, existing: usize) -> bool {
-        self.client.pool_state().writable_devices > existing
+        let writable_devices = self.client.pool_state().writable_devices;
+        match self.shared_chunk_bytes {
+            Some(_) => writable_devices > 0 && !self.info().failed,
+            None => writable_devices > existing,
+        }
     }
 
     fn reserve_space(
@@ -144,7 +159,12 @@ impl Chunks for RemoteStore {
         _key: LaneKey,
     ) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let call = self.client.request(Request::List { lane: self.lane });
-        async move { into_status(call.await).map(|()| Inventory::Complete) }
+        async move {
+            match call.await {
+                Response::Listed(inventory) => inventory,
+                other => unreachable!("unexpected response: {other:?}"),
+            }
+        }
     }
 }
 

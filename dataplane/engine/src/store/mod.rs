@@ -275,8 +275,7 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
     /// Durably removes the fence of a permanently deleted lane. Returns false, and keeps the fence, while
     /// the store has chunks of the lane.
     pub fn forget_fence(&self, key: LaneKey) -> impl Future<Output = Result<bool, StoreError>> + 'static {
-        let table = self.inner.table.borrow();
-        let used = table.lane_chunks(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX));
+        let used = self.has_lane(key);
         let none = self.inner.fences.get(key) == Epoch(0);
         let entry = if used || none { None } else { self.inner.fences.set(key, None) };
         let inner = Rc::clone(&self.inner);
@@ -541,6 +540,26 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
                 None => Ok(()),
             }
         })
+    }
+
+    /// Returns true if the store has a chunk of lane `key`, or is creating one.
+    pub(crate) fn has_lane(&self, key: LaneKey) -> bool {
+        let table = self.inner.table.borrow();
+        table.lane_chunks(Some(key)).next().is_some() || table.is_creating(key, Epoch(u64::MAX))
+    }
+
+    /// Waits for the appends, seals and deletes in flight on the chunks of lane `key` that writers below
+    /// `epoch` have created.
+    pub(crate) async fn wait_for_changes(&self, key: LaneKey, epoch: Epoch) {
+        let is_busy = |entry: &ChunkEntry| {
+            entry.state.get() != State::Copying && (entry.is_appending() || entry.writing_header.get())
+        };
+        let is_older = |entry: &&Rc<ChunkEntry>| entry.label.epoch < epoch && is_busy(entry);
+        let busy: Vec<_> =
+            self.inner.table.borrow().lane_chunks(Some(key)).filter(is_older).map(Rc::clone).collect();
+        for entry in busy {
+            self.inner.detacher.wait_until(&entry.changed, || !is_busy(&entry)).await;
+        }
     }
 
     /// Applies a fence in memory. Returns its entry index, or `None` for epoch 0, which rejects no writer.

@@ -105,6 +105,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
             return Err(PoolError::Unknown { device });
         }
         self.inner.forget_abandoned(device);
+        // Owners on other nodes list their chunks again, and roll the segments that are still open here.
+        self.inner.shared.note_change();
         let left = self.inner.on(device).into_iter().map(|location| location.id);
         drained.open = left.filter(|id| !drained.unreadable.contains(id)).collect();
         Ok(drained)

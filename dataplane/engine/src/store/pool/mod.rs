@@ -21,6 +21,7 @@ mod placement;
 mod rejoin;
 mod replica_store;
 mod reservation;
+mod shared;
 mod timeouts;
 
 use std::cell::{Cell, RefCell};
@@ -51,6 +52,8 @@ use gc_requests::GcRequests;
 use placement::{Candidate, FreeSlots, Pin, Request, choose};
 pub use replica_store::ReplicaStore;
 use reservation::{ChunkLocations, Reservations};
+pub use shared::SHARED_ALIGN_BYTES;
+use shared::SharedLanes;
 use timeouts::DeviceTimeouts;
 
 /// Time to wait for the remaining devices once a fence is durable on one. Much shorter than recovery's
@@ -77,6 +80,7 @@ struct Inner<E, D> {
     gc_requests: Rc<GcRequests>,
     /// Unused chunks that are shadowed by a chunk with the same ID on another store.
     shadowed: RefCell<Vec<(Uuid, ChunkId)>>,
+    shared: SharedLanes,
     detacher: Rc<Detacher>,
     /// Notified when a move or delete of a chunk completes.
     chunk_idle: WaitList,
@@ -226,6 +230,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             reservations: RefCell::default(),
             gc_requests: Rc::default(),
             shadowed: RefCell::default(),
+            shared: SharedLanes::default(),
             detacher: Detacher::start(env),
             chunk_idle: WaitList::default(),
             scratch: env.pool(PoolPlan { limits: [1, 0, 0, 1, 0] }),
@@ -299,6 +304,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
         }
         member.closed.set(false);
+        self.inner.shared.note_change();
         Ok(added)
     }
 
@@ -307,7 +313,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
     async fn share_fences(&self) -> Result<(), StoreError> {
         let stores = self.stores();
         let mut highest: BTreeMap<LaneKey, Epoch> = BTreeMap::new();
-        for FenceEntry { key, epoch } in stores.iter().flat_map(ChunkStore::fences) {
+        for FenceEntry { key, epoch } in
+            stores.iter().flat_map(ChunkStore::fences).chain(self.inner.shared.fences())
+        {
             let fence = highest.entry(key).or_insert(epoch);
             *fence = epoch.max(*fence);
         }
@@ -374,6 +382,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         for location in removed {
             location.chunk.take();
         }
+        inner.shared.note_change();
         Ok(left.iter().map(|location| location.id).collect())
     }
 
@@ -566,7 +575,9 @@ impl<E: Env, D: Disk> Inner<E, D> {
             let device = member.store.device();
             member.is_open() && !siblings.contains(&device) && !except.contains(&device)
         };
-        !siblings.is_empty() && !self.members.borrow().iter().any(|member| writable(&member))
+        // A shared lane continues on other nodes, whereas a local one waits for space.
+        (!siblings.is_empty() || self.shared.contains(id.lane.key))
+            && !self.members.borrow().iter().any(|member| writable(&member))
     }
 
     /// Returns the store that the placement rule picks for a chunk, other than those already `tried`.
@@ -610,6 +621,10 @@ impl<E: Env, D: Disk> Inner<E, D> {
     /// Returns the devices that hold other replicas of the segment. A replica's two possible IDs count as one
     /// replica.
     fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
+        if self.shared.contains(id.lane.key) {
+            // Its other replicas are on other nodes. Any that are here are left over from an earlier layout.
+            return Vec::new();
+        }
         let locations = self.locations.borrow();
         let replica_set = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
         let own = id.replica_index % REPLICAS_MAX as u8;
@@ -628,6 +643,9 @@ impl<E: Env, D: Disk> Inner<E, D> {
             None => Err(StoreError::NotFound),
         };
         if outcome.is_ok() {
+            if self.shared.contains(location.id.lane.key) {
+                self.delete_duplicates(location.id).await;
+            }
             location.chunk.take();
             let mut locations = self.locations.borrow_mut();
             if locations.get(&location.id).is_some_and(|present| Rc::ptr_eq(present, location)) {
@@ -770,6 +788,11 @@ impl<E: Env, D: Disk> Chunks for Pool<E, D> {
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let inner = Rc::clone(&self.inner);
-        self.inner.detacher.run(async move { inner.fence(key, epoch).await })
+        self.inner.detacher.run(async move {
+            match inner.shared.contains(key) {
+                true => inner.fence_shared(key, epoch).await,
+                false => inner.fence(key, epoch).await,
+            }
+        })
     }
 }

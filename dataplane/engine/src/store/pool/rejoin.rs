@@ -17,6 +17,7 @@ use crate::store::ChunkStore;
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Deletes the obsolete chunks of the `open` lanes from `store`, which is about to rejoin the pool.
+    /// Skips shared lanes, whose chunks only their owner can judge.
     ///
     /// No lane in `open` may have unreachable data ([`crate::lane::Lane::has_unreachable_data`]), because
     /// the pool's chunks are taken as the complete list of its segments.
@@ -29,7 +30,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         open: &BTreeSet<LaneKey>,
     ) -> Result<(), StoreError> {
         for stat in store.list(None) {
-            if open.contains(&stat.id.lane.key) && self.is_obsolete(&stat) {
+            let key = stat.id.lane.key;
+            if open.contains(&key) && !self.is_shared(key) && self.is_obsolete(&stat) {
                 store.evict(stat.id).await?;
             }
         }

@@ -6,7 +6,7 @@
 //!
 //! The open segments of a log never have different replicas on one device: see `placement.rs`.
 
-use std::future::Future;
+use std::future::{Future, ready};
 
 use ashlar_env::{Disk, Env};
 
@@ -14,7 +14,7 @@ use super::drain::is_sealed;
 use super::placement::Pin;
 use super::reservation::max_segments;
 use super::{Inner, PlacementHint, Pool, PoolChunk};
-use crate::chunks::{ChunkStat, Chunks, GcResponse, Reservation, StoreError, StoreInfo};
+use crate::chunks::{ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use crate::segment::REPLICAS_MAX;
 
@@ -22,12 +22,15 @@ use crate::segment::REPLICAS_MAX;
 pub struct ReplicaStore<E, D> {
     pool: Pool<E, D>,
     replica_index: u8,
+    /// The number of replicas in this pool.
     replicas: usize,
+    /// The chunk size in bytes, if the lane is shared.
+    shared_chunk_bytes: Option<u32>,
 }
 
 impl<E, D> Clone for ReplicaStore<E, D> {
     fn clone(&self) -> Self {
-        Self { pool: self.pool.clone(), replica_index: self.replica_index, replicas: self.replicas }
+        Self { pool: self.pool.clone(), ..*self }
     }
 }
 
@@ -92,8 +95,27 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     /// Returns the stores for replica indexes `0..replicas` in `pool`.
     #[must_use]
     pub fn all(pool: &Pool<E, D>, replicas: usize) -> Vec<Self> {
-        let store = |replica_index| Self { pool: pool.clone(), replica_index, replicas };
+        let store =
+            |replica_index| Self { pool: pool.clone(), replica_index, replicas, shared_chunk_bytes: None };
         (0..replicas as u8).map(store).collect()
+    }
+
+    /// Returns the stores that `pool` would be at each replica index of lane `key`. The lane is shared if it
+    /// has `shared_chunk_bytes`, and then uses at most one of them.
+    #[must_use]
+    pub fn of_lane(
+        pool: &Pool<E, D>,
+        key: LaneKey,
+        replicas: usize,
+        shared_chunk_bytes: Option<u32>,
+    ) -> Vec<Self> {
+        if shared_chunk_bytes.is_none() {
+            pool.inner.shared.forget(key);
+            return Self::all(pool, replicas);
+        }
+        pool.share(key);
+        let shared = |store| Self { replicas: 1, shared_chunk_bytes, ..store };
+        Self::all(pool, replicas).into_iter().map(shared).collect()
     }
 
     fn begin(
@@ -112,6 +134,11 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
         self.pool.begin_create(id, epoch, from_reserve, hint)
     }
 
+    /// Returns how complete the listing is. For a local lane, the coordinator knows that instead.
+    pub(crate) fn inventory(&self) -> Result<Inventory, StoreError> {
+        self.shared_chunk_bytes.map_or(Ok(Inventory::Complete), |bytes| self.pool.shared_inventory(bytes))
+    }
+
     /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
     /// have.
     fn is_own(&self, id: ChunkId) -> bool {
@@ -123,11 +150,15 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
     type Chunk = PoolChunk<E, D>;
 
     fn info(&self) -> StoreInfo {
-        self.pool.info_for(self.replicas)
+        let info = self.pool.info_for(self.replicas);
+        self.shared_chunk_bytes.map_or(info, |chunk_bytes| info.for_shared(chunk_bytes))
     }
 
     fn can_hold(&self, existing: usize) -> bool {
-        self.pool.writable_devices() > existing
+        match self.shared_chunk_bytes {
+            Some(_) => self.pool.writable_devices() > 0 && !self.info().failed,
+            None => self.pool.writable_devices() > existing,
+        }
     }
 
     fn reserve_space(
@@ -183,5 +214,9 @@ impl<E: Env, D: Disk> Chunks for ReplicaStore<E, D> {
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
         self.pool.fence(key, epoch)
+    }
+
+    fn refresh_listing(&self, _: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        ready(self.inventory())
     }
 }

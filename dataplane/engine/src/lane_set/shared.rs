@@ -1,0 +1,113 @@
+//! Shared lanes: each replica index is stored in the pool of one node.
+//!
+//! The owner never discards such a lane, because that would need all nodes. Each node deletes its own chunks
+//! once the deletion is committed ([`Pool::discard_shared`](crate::store::pool::Pool::discard_shared)).
+
+use std::rc::Rc;
+
+use ashlar_env::{Disk, Env};
+
+use super::{LANE_REPLICAS_MAX, LaneSet, PoolLane, lane_of};
+use crate::ids::LaneKey;
+use crate::lane::{Lane, LaneConfig, LaneError, Recovery};
+use crate::log::Coordinator;
+use crate::remote::{AnyStore, PeerPools};
+
+/// The stores and the coordinator of a shared lane.
+#[derive(Clone)]
+pub struct SharedLane {
+    /// The node of each replica index. The local node need not be among them.
+    pub nodes: Vec<u64>,
+    /// The number of replicas below which writes wait.
+    pub min_replicas: usize,
+    /// The coordinator of this opening of the lane. It must issue epochs.
+    pub coordinator: Rc<dyn Coordinator>,
+}
+
+impl<E: Env, D: Disk> LaneSet<E, D> {
+    /// Provides the access to other nodes, which shared lanes require.
+    pub fn set_peer_pools(&self, pools: Rc<dyn PeerPools>) {
+        self.inner.peer_pools.replace(Some(pools));
+    }
+
+    /// Declares lane `key` shared, for every later call that opens or creates it. Those calls ignore their
+    /// replica count.
+    ///
+    /// # Panics
+    /// If the lane has no node, or more than [`LANE_REPLICAS_MAX`].
+    pub fn share(&self, key: LaneKey, lane: SharedLane) {
+        assert!((1..=LANE_REPLICAS_MAX).contains(&lane.nodes.len()), "{} replicas", lane.nodes.len());
+        self.inner.shared.borrow_mut().insert(key, lane);
+    }
+
+    /// Reverts [`Self::share`] for a lane that is closed.
+    pub fn unshare(&self, key: LaneKey) {
+        self.inner.shared.borrow_mut().remove(&key);
+    }
+
+    /// Returns true if lane `key` is declared shared.
+    #[must_use]
+    pub fn is_shared(&self, key: LaneKey) -> bool {
+        self.inner.shared.borrow().contains_key(&key)
+    }
+
+    /// Checkpoints and closes a lane, if it is open.
+    ///
+    /// # Errors
+    /// The checkpoint's error. The lane is closed nevertheless, and no acknowledged write is lost.
+    pub async fn close_lane(&self, key: LaneKey) -> Result<(), LaneError> {
+        let Some(lane) = self.remove(key).await else { return Ok(()) };
+        lane.close().await
+    }
+
+    pub(super) fn shared(&self, key: LaneKey) -> Option<SharedLane> {
+        self.inner.shared.borrow().get(&key).cloned()
+    }
+
+    pub(super) async fn open_shared(&self, key: LaneKey, shared: SharedLane) -> Result<Recovery, LaneError> {
+        let (env, config) = (self.inner.env.clone(), self.config_of(&shared));
+        let stores = self.shared_stores(key, &shared).await?;
+        let (lane, recovery) = Lane::open_with(env, stores, lane_of(key), shared.coordinator, config).await?;
+        self.insert(key, &lane);
+        Ok(recovery)
+    }
+
+    /// Creates a shared lane, or opens what an interrupted creation has left.
+    pub(super) async fn create_shared(
+        &self,
+        key: LaneKey,
+        shared: SharedLane,
+    ) -> Result<PoolLane<E, D>, LaneError> {
+        let (env, config) = (self.inner.env.clone(), self.config_of(&shared));
+        let stores = self.shared_stores(key, &shared).await?;
+        let lane = Lane::create_with(env, stores, lane_of(key), shared.coordinator, config).await?;
+        self.insert(key, &lane);
+        Ok(lane)
+    }
+
+    fn config_of(&self, _shared: &SharedLane) -> LaneConfig {
+        self.inner.config
+    }
+
+    async fn shared_stores(
+        &self,
+        key: LaneKey,
+        shared: &SharedLane,
+    ) -> Result<Vec<AnyStore<E, D>>, LaneError> {
+        let pools = self.inner.peer_pools.borrow().clone();
+        let pools = pools.ok_or_else(|| LaneError::Unavailable("other nodes are not accessible".into()))?;
+        let local =
+            self.inner.pool.register_shared(lane_of(key), shared.nodes.len(), pools.chunk_bytes()).await;
+        let inner = Rc::downgrade(&self.inner);
+        let roll: Rc<dyn Fn()> = Rc::new(move || {
+            let Some(inner) = inner.upgrade() else { return };
+            let Some(lane) = inner.lanes.borrow().get(&key).cloned() else { return };
+            // After an error, the drain's next pass asks again.
+            inner.env.spawn(async move { drop(lane.roll().await) });
+        });
+        let store = |((replica_index, node), local): ((u8, &u64), _)| {
+            pools.store(*node, lane_of(key), replica_index, Rc::clone(&roll)).map_or(local, AnyStore::Peer)
+        };
+        Ok((0..).zip(&shared.nodes).zip(local).map(store).collect())
+    }
+}
