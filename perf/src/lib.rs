@@ -8,8 +8,8 @@
 //! * [`echo`]: a minimal server that returns NVMe/TCP-shaped responses.
 //! * [`report`]: aggregation of measurements.
 //!
-//! The binaries are `ashlar-load`, `ashlar-echo` and `ashlar-report`. `perf/compare` runs them against Ashlar
-//! and its peers in turn; `scripts/bench` runs all benchmarks.
+//! The binaries are `ashlar-load`, `ashlar-gap`, `ashlar-echo` and `ashlar-report`. `perf/compare` runs them
+//! against Ashlar and its peers in turn; `scripts/bench` runs all benchmarks.
 
 pub mod client;
 pub mod echo;

@@ -1,5 +1,6 @@
 //! Controller initialization as a real host performs it: admin queue, properties, Identify, I/O queues.
 
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
@@ -335,6 +336,19 @@ impl Controller {
         expect("Keep Alive", &reply).map(|_| ())
     }
 
+    /// Keeps one Asynchronous Event Request outstanding, and discards the events. A cluster uses them to confirm
+    /// that the host has not abandoned the controller. Does not block. No other admin command may follow.
+    ///
+    /// # Errors
+    /// If the connection has failed or the controller violated the protocol.
+    pub fn poll_events(&mut self, buffer: &mut [u8]) -> Result<()> {
+        self.admin.poll(buffer, &mut Vec::new())?;
+        if self.admin.free_slots() == usize::from(ADMIN_ENTRIES - 1) {
+            self.admin.resubmit(fabrics::command(admin::ASYNC_EVENT, 0));
+        }
+        self.admin.flush().map(|_| ())
+    }
+
     /// Requests a normal shutdown (CC.SHN = 01b) and closes the admin connection.
     ///
     /// # Errors
@@ -365,6 +379,13 @@ impl Controller {
             let _ = controller.shut_down();
         });
         KeepAliveThread { stop, thread: Some(thread) }
+    }
+}
+
+impl AsFd for Controller {
+    /// Returns the socket of the admin queue.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.admin.as_fd()
     }
 }
 

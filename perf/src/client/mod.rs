@@ -5,7 +5,7 @@
 //! in-order data, and digests only on request.
 //!
 //! Polling a [`Queue`] never spawns a thread or sleeps. The blocking helpers ([`Queue::call`] and all of
-//! [`Controller`]) yield the CPU between polls and time out at a deadline.
+//! [`Controller`]) wait on the socket between polls and time out at a deadline.
 
 mod controller;
 pub(crate) mod error;
@@ -22,7 +22,10 @@ pub use queue::{Completion, Data, Queue, QueueOptions, Reply, Shape};
 pub use rx::RX_BYTES;
 
 use std::net::{TcpStream, ToSocketAddrs};
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 /// Which digests a connection carries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,6 +57,14 @@ impl Digests {
     pub(crate) const fn data_bytes(self) -> usize {
         if self.data { 4 } else { 0 }
     }
+}
+
+/// Sleeps until one of `sockets` is readable or closed, for at most `timeout`.
+pub(crate) fn wait_readable<const N: usize>(sockets: [BorrowedFd<'_>; N], timeout: Duration) {
+    let mut sockets = sockets.map(|socket| PollFd::from_borrowed_fd(socket, PollFlags::IN));
+    let timeout = Timespec { tv_sec: timeout.as_secs() as _, tv_nsec: timeout.subsec_nanos().into() };
+    // An early return is harmless, because callers poll their sockets in a loop.
+    let _ = poll(&mut sockets, Some(&timeout));
 }
 
 /// Connects to `addr` within `timeout`, with Nagle's algorithm disabled.

@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use ashlar_codec::crc32c;
@@ -14,7 +15,7 @@ use super::error::protocol;
 use super::fabrics::{sgl_in_capsule, sgl_transport};
 use super::rx::{CARRY_BYTES_MAX, Rx, Sink};
 use super::tx::Tx;
-use super::{ClientError, Digests, Result};
+use super::{ClientError, Digests, Result, wait_readable};
 
 /// Number of CID bits for the slot index. The remaining bits are a generation counter that exposes duplicate
 /// and stale completions.
@@ -148,8 +149,8 @@ impl Queue {
         let mut buffer = vec![0; 4096];
         while queue.state.shape.is_none() {
             queue.flush()?;
+            queue.wait(deadline, "ICReq")?;
             queue.poll(&mut buffer, &mut Vec::new())?;
-            wait_until(deadline, "ICReq")?;
         }
         Ok(queue)
     }
@@ -235,6 +236,15 @@ impl Queue {
         self.state.submit(sqe, data)
     }
 
+    /// Queues a command without data under the CID of the command that completed last, as Linux does for
+    /// Asynchronous Event Requests.
+    pub(super) fn resubmit(&mut self, sqe: Sqe) -> Option<u16> {
+        let index = self.next_slot()?;
+        let slot = &mut self.state.slots[usize::from(index)];
+        slot.cid = slot.cid.wrapping_sub(1 << SLOT_BITS);
+        self.submit(sqe, Data::None)
+    }
+
     /// Sends queued output. Returns true if all of it was sent.
     ///
     /// # Errors
@@ -299,17 +309,28 @@ impl Queue {
                 };
                 return Ok(Reply { completion, data: self.payload(slot)[..len].to_vec() });
             }
-            wait_until(deadline, "a command")?;
+            self.wait(deadline, "a command")?;
         }
+    }
+
+    /// Waits briefly for input, unless output is queued.
+    fn wait(&self, deadline: Instant, what: &'static str) -> Result<()> {
+        if Instant::now() > deadline {
+            return Err(ClientError::Timeout(what));
+        }
+        if self.state.tx.is_empty() {
+            wait_readable([self.as_fd()], Duration::from_millis(10));
+        } else {
+            std::thread::yield_now();
+        }
+        Ok(())
     }
 }
 
-fn wait_until(deadline: Instant, what: &'static str) -> Result<()> {
-    if Instant::now() > deadline {
-        return Err(ClientError::Timeout(what));
+impl AsFd for Queue {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
     }
-    std::thread::yield_now();
-    Ok(())
 }
 
 impl State {

@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read};
 use std::net::TcpStream;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use super::capacity::{CAPACITY_BYTES, Capacity};
@@ -11,7 +12,7 @@ use super::rx::{CARRY_BYTES_MAX, Rx};
 use super::state::{Completion, Data, State};
 use super::wire::lun_field;
 use super::{InitiatorOptions, Outcome, Residual, SessionOptions};
-use crate::client::{ClientError, Result, dial};
+use crate::client::{ClientError, Result, dial, wait_readable};
 
 /// Maximum number of consecutive unit attentions to clear at the start of a session.
 const ATTENTIONS_MAX: u32 = 32;
@@ -244,8 +245,18 @@ impl Session {
             if Instant::now() > deadline {
                 return Err(ClientError::Timeout(what));
             }
-            std::thread::yield_now();
+            if self.flush()? {
+                wait_readable([self.as_fd()], Duration::from_millis(10));
+            } else {
+                std::thread::yield_now();
+            }
         }
+    }
+}
+
+impl AsFd for Session {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.stream.as_fd()
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod connections;
 mod cpu;
+pub mod multipath;
 mod options;
 mod pattern;
 mod port;

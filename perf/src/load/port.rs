@@ -1,6 +1,7 @@
 //! A protocol-independent connection for the load generator.
 
 use std::fmt;
+use std::os::fd::{AsFd, BorrowedFd};
 
 use ashlar_nvmeof::wire::{Sqe, Status};
 
@@ -141,6 +142,15 @@ impl Port {
         if let Self::Iscsi(port) = self {
             // A failed logout is harmless: the connection closes anyway.
             let _ = port.session.log_out();
+        }
+    }
+}
+
+impl AsFd for Port {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::Nvme(port) => port.queue.as_fd(),
+            Self::Iscsi(port) => port.session.as_fd(),
         }
     }
 }
