@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use ashlar_control::api::NodeRole;
 
 use super::*;
-use crate::harness::node::{TIMEOUT, expect_startup_error};
+use crate::harness::node::expect_startup_error;
 
 #[track_caller]
 fn assert_refused(dir: &NodeDir, token: &str, code: i32, cause: &str) {

@@ -1,17 +1,25 @@
 //! Clusters of several processes: joining, requests through any node, failures and recovery.
 
+mod failover;
+mod faults;
 mod joining;
+mod network;
 mod operation;
 mod recovery;
 
 use std::process::Command;
+use std::time::Duration;
 
 use ashlar_control::api::{Health, MemberState};
-use ashlar_nvmeof::wire::Status;
+use ashlar_nvmeof::wire::{Sqe, Status};
+use ashlar_perf::client::{Data, io};
+use ashlar_perf::load::multipath::{HostPlan, Multipath, Paths, Plan};
 
-use crate::harness::node::{Node, NodeDir, cli_ok};
+use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, nqn};
 
 const BLOCK_BYTES: usize = 512;
+/// The NVMe status code type of path errors.
+const PATH_RELATED: u8 = 3;
 
 /// Returns a directory for a small node that listens for other nodes. All its ports change at each startup.
 fn member(name: &str) -> NodeDir {
@@ -22,10 +30,15 @@ fn member(name: &str) -> NodeDir {
 
 /// Writes the configuration of a member. `node_keys` are further lines of its `[node]` table.
 fn configure(dir: &NodeDir, name: &str, node_keys: &str) {
+    configure_at(dir, name, node_keys, &["127.0.0.1:0"; 4].map(String::from));
+}
+
+/// Writes the configuration of a member with its listen addresses for NVMe/TCP, iSCSI, the API and its peers.
+fn configure_at(dir: &NodeDir, name: &str, node_keys: &str, [nvme, iscsi, api, peers]: &[String; 4]) {
     let text = format!(
         "[node]\nname = {name:?}\ndata = {:?}\n{node_keys}\n[reactors]\ncores = 1\nspin = \"0s\"\n\
-         [memory]\nbuffers = \"16MiB\"\n[nvmeof]\nlisten = [\"127.0.0.1:0\"]\n[iscsi]\nlisten = [\"127.0.0.1:0\"]\n\
-         [api]\nlisten = \"127.0.0.1:0\"\n[cluster]\nlisten = \"127.0.0.1:0\"\n",
+         [memory]\nbuffers = \"16MiB\"\n[nvmeof]\nlisten = [{nvme:?}]\n[iscsi]\nlisten = [{iscsi:?}]\n\
+         [api]\nlisten = {api:?}\n[cluster]\nlisten = {peers:?}\n",
         dir.data()
     );
     std::fs::write(dir.config(), text).unwrap();
@@ -75,7 +88,7 @@ fn three_nodes() -> ([NodeDir; 3], [Node; 3]) {
 /// Waits until `node` sees a healthy cluster of three voters.
 fn wait_until_healthy(node: &Node) {
     node.wait_until("the cluster is healthy", || {
-        let status = node.client.status().unwrap();
+        let Ok(status) = node.client.status() else { return false };
         let voters = status.nodes.iter().filter(|node| node.voter && node.state == MemberState::Up);
         status.health == Health::Ok && voters.count() == 3
     });
@@ -94,10 +107,69 @@ fn add_device(through: &Node, name: &str, dir: &NodeDir) {
 fn write_new_volume(owner: &Node, name: &str, fill: u8) {
     run(owner, &format!("volume create {name} --size 16MiB"));
     owner.target(name, &[name]);
-    assert_eq!(owner.connect(name).write(1, 0, &[fill; BLOCK_BYTES]), Status::SUCCESS);
+    write_block(owner, name, fill);
+}
+
+/// Creates the volume `name` with the default of 3 replicas, and a target of that name for any host.
+fn export_replicated(node: &Node, name: &str) {
+    run(node, &format!("volume create {name} --size 16MiB"));
+    assert_eq!(node.client.group(name).unwrap().replicas, 3);
+    run(node, &format!("target create {name} --any-host"));
+    run(node, &format!("target attach {name} {name}"));
+}
+
+/// Waits until `node` exports `target` with its first namespace. Another node may have committed it.
+fn wait_until_exported(node: &Node, target: &str) {
+    node.wait_until("the target is exported", || {
+        Host::connect(&node.host(target)).is_ok_and(|mut host| host.controller.namespace(1).is_ok())
+    });
+}
+
+/// Runs a command on the first block of `target` through `node`, retrying after path errors. Returns its data.
+fn transfer(node: &Node, target: &str, sqe: Sqe, data: Data, payload: &[u8]) -> Vec<u8> {
+    wait_until_exported(node, target);
+    let (mut host, mut received) = (node.connect(target), Vec::new());
+    node.wait_until("the command succeeds", || {
+        let status;
+        (status, received) = host.call(sqe, data, payload);
+        assert!(status.is_success() || status.sct() == PATH_RELATED, "{status:?}: {}", node.log());
+        status.is_success()
+    });
+    received
+}
+
+fn write_block(node: &Node, target: &str, fill: u8) {
+    let data = Data::ToController(BLOCK_BYTES as u32);
+    transfer(node, target, io::write(1, 0, 1, false), data, &[fill; BLOCK_BYTES]);
 }
 
 #[track_caller]
-fn assert_holds(owner: &Node, target: &str, fill: u8) {
-    assert_eq!(owner.connect(target).read(1, 0, BLOCK_BYTES as u32), [fill; BLOCK_BYTES]);
+fn assert_holds(node: &Node, target: &str, fill: u8) {
+    let data = Data::FromController(BLOCK_BYTES as u32);
+    assert_eq!(transfer(node, target, io::read(1, 0, 1), data, &[]), [fill; BLOCK_BYTES]);
+}
+
+/// Starts a verifying load on `target` through all of `nodes`: a writer for each protocol, and a reader that
+/// keeps using unresponsive paths.
+fn start_load(nodes: &[&Node], target: &str, seed: u64) -> Multipath {
+    nodes.iter().for_each(|node| wait_until_exported(node, target));
+    let nvme =
+        Paths::Nvme { nqn: nqn(target), addresses: nodes.iter().map(|node| node.nvme.clone()).collect() };
+    let iscsi = Paths::Iscsi {
+        iqn: format!("iqn.2026-11.io.ashlar:{target}"),
+        addresses: nodes.iter().map(|node| node.iscsi.clone()).collect(),
+    };
+    // Shorter than a failover, so that writers abandon sessions whose writes are still pending.
+    let timeout = Duration::from_millis(600);
+    let hosts = vec![
+        HostPlan { paths: nvme.clone(), writes: true, timeout },
+        HostPlan { paths: iscsi, writes: true, timeout },
+        HostPlan { paths: nvme, writes: false, timeout: Duration::from_secs(10) },
+    ];
+    Multipath::start(&Plan { hosts, blocks: 600, pause: Duration::from_millis(15), seed })
+}
+
+/// Asserts that a consistency check of the group finds no problem.
+fn assert_replicas_are_valid(node: &Node, group: &str) {
+    run(node, &format!("debug check {group}"));
 }

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::harness::initiator::Initiator;
-use crate::harness::node::Host;
 
 #[test]
 fn any_node_manages_the_volumes_of_all_nodes() {

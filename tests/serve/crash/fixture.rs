@@ -11,8 +11,8 @@ use ashlar_state::Backing;
 
 use super::load::{Load, Shared, verify, verify_snapshot_data};
 use super::model::{BLOCK_BYTES, Model, SnapshotModel};
-use super::random::Random;
 use crate::harness::node::{Node, NodeDir, volume};
+use crate::harness::random::Random;
 
 /// The minimum device size.
 pub const DEVICE_BYTES: u64 = 1 << 30;

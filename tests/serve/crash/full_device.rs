@@ -12,9 +12,9 @@ use ashlar_state::Backing;
 use super::fixture::{DEVICE_BYTES, Fixture, Killer, TARGET, wait_for_devices};
 use super::load::{deallocate, range_of};
 use super::model::BLOCK_BYTES;
-use super::random::Random;
 use crate::harness::initiator::{GOOD, Initiator};
 use crate::harness::node::{Node, NodeDir, volume};
+use crate::harness::random::Random;
 use crate::harness::scratch_fs::{ScratchFs, set_failing};
 
 const MIB: u64 = 1 << 20;

@@ -7,6 +7,7 @@ use super::fixture::{Fixture, Killer, TARGET};
 use super::load::verify_restored;
 use super::model::SnapshotModel;
 use crate::harness::node::Node;
+use crate::harness::random::setting;
 
 /// Maximum number of snapshots retained.
 const SNAPSHOTS_MAX: usize = 4;
@@ -110,11 +111,6 @@ impl Cycles {
         node.stop();
         commands
     }
-}
-
-/// Returns the number in environment variable `name`, which `scripts/soak` sets, or `otherwise`.
-fn setting(name: &str, otherwise: u64) -> u64 {
-    std::env::var(name).map_or(otherwise, |text| text.parse().expect("a number"))
 }
 
 /// Runs the kill cycles on the node of `fixture` and prints a summary, visible with `--nocapture`.

@@ -11,8 +11,8 @@ use ashlar_perf::load::Fault;
 use zerocopy::little_endian::U32;
 
 use super::model::{BLOCK_BYTES, BLOCKS_MAX, Kind, Model, Op, SECTOR_BYTES, SnapshotModel};
-use super::random::Random;
 use crate::harness::node::{Host, Node, TIMEOUT};
+use crate::harness::random::Random;
 
 /// Number of commands in flight, equal to the queue depth of [`Host`].
 const DEPTH: usize = 16;

@@ -11,6 +11,5 @@ mod groups;
 mod kill_cycles;
 mod load;
 mod model;
-mod random;
 mod reconfiguration;
 mod replicas;

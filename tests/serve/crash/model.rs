@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use ashlar_perf::load::{Fault, Known, check_sectors, fill_sectors};
 
-use super::random::Random;
+use crate::harness::random::Random;
 
 pub const SECTOR_BYTES: usize = 512;
 pub const BLOCK_BYTES: usize = 4096;

@@ -2,4 +2,5 @@
 
 pub mod initiator;
 pub mod node;
+pub mod random;
 pub mod scratch_fs;

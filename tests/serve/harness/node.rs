@@ -242,7 +242,7 @@ impl Node {
     }
 
     /// Polls `holds` until it returns true. Panics with `what` on timeout.
-    pub fn wait_until(&self, what: &str, holds: impl Fn() -> bool) {
+    pub fn wait_until(&self, what: &str, mut holds: impl FnMut() -> bool) {
         let deadline = Instant::now() + TIMEOUT;
         while !holds() {
             assert!(Instant::now() < deadline, "timed out waiting until {what}: {}", self.log());

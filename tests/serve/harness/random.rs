@@ -1,6 +1,11 @@
 //! The tests' pseudorandom number generator (SplitMix64). A seed determines the choices, but their timing
 //! depends on the machine.
 
+/// Returns the number in environment variable `name`, which `scripts/soak` sets, or `otherwise`.
+pub fn setting(name: &str, otherwise: u64) -> u64 {
+    std::env::var(name).map_or(otherwise, |text| text.parse().expect("a number"))
+}
+
 pub struct Random(u64);
 
 impl Random {
