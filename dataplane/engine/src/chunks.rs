@@ -201,6 +201,11 @@ pub trait Chunks: Clone + 'static {
     /// Returns the store's geometry and current state.
     fn info(&self) -> StoreInfo;
 
+    /// Returns false if the store is on another node. Reads prefer local stores.
+    fn is_local(&self) -> bool {
+        true
+    }
+
     /// Returns true if a device is available for a new replica of a segment that already has `existing`
     /// replicas on other stores. Ignores free space.
     fn can_hold(&self, existing: usize) -> bool {

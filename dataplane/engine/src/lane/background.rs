@@ -11,7 +11,8 @@ use std::time::Duration;
 use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
-use crate::chunks::{Chunks, Reservation};
+use crate::chunks::{Chunks, Reservation, StoreError};
+use crate::log::LogError;
 
 use super::{Inner, Lane, LaneError};
 
@@ -57,6 +58,8 @@ pub(super) struct Scheduler {
     wants_space: Cell<bool>,
     /// True if the last round failed for lack of space.
     is_out_of_space: Cell<bool>,
+    /// The number of rounds that were abandoned because too few stores were available for too long.
+    replica_timeouts: Cell<u64>,
     /// Wakes the tasks that wait for progress of the background task.
     progressed: WaitList,
 }
@@ -81,6 +84,19 @@ impl Scheduler {
     /// the lane stops.
     pub(super) fn wait_until(&self, condition: impl FnMut() -> bool) -> impl Future<Output = ()> {
         self.progressed.wait_until(condition)
+    }
+
+    /// Waits like [`Self::wait_until`], but only for as long as the background task waits for stores.
+    ///
+    /// # Errors
+    /// [`LogError::TooFewReplicas`] if a round is abandoned first.
+    pub(super) async fn wait_for_replicas_until(
+        &self,
+        mut condition: impl FnMut() -> bool,
+    ) -> Result<(), LaneError> {
+        let before = self.replica_timeouts.get();
+        self.wait_until(|| condition() || self.replica_timeouts.get() != before).await;
+        if self.replica_timeouts.get() == before { Ok(()) } else { Err(LogError::TooFewReplicas.into()) }
     }
 
     /// Wakes the tasks in [`Self::wait_until`].
@@ -109,13 +125,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.env.spawn(Rc::clone(&inner).run());
         inner.env.spawn(Rc::clone(&inner).run_timed_checkpoints());
         inner.env.spawn(Rc::clone(&inner).release_orphaned_locks());
-        inner.env.spawn(Rc::clone(&inner).serve_gc_requests());
+        inner.env.spawn(Rc::clone(&inner).serve_gc_requests(0));
         if inner.segments.is_replicated() {
             inner.env.spawn(Rc::clone(&inner).run_repairs());
             inner.env.spawn(Rc::clone(&inner).watch_reads());
         }
         if inner.segments.is_shared() {
-            inner.env.spawn(Rc::clone(&inner).watch_absent_stores());
+            for replica_index in inner.segments.all().iter() {
+                inner.env.spawn(Rc::clone(&inner).watch_store(replica_index));
+                if replica_index > 0 {
+                    inner.env.spawn(Rc::clone(&inner).serve_gc_requests(replica_index));
+                }
+            }
         }
         Self(inner)
     }
@@ -128,26 +149,43 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.request(Request::Space).await
     }
 
+    /// Does most of the work of [`Self::close`] and of the next recovery while hosts keep writing: saves the
+    /// maps, and seals the open map and relocation segments, which a recovery would have to verify.
+    pub async fn prepare_close(&self) {
+        if !self.0.segments.lacks_stores() {
+            self.0.checkpointer.request_roll();
+            // `close` reports a lasting error.
+            let _ = self.0.request(Request::Checkpoint).await;
+        }
+    }
+
     /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
     ///
     /// # Errors
     /// The checkpoint's error. No acknowledged write is lost.
     pub async fn close(&self) -> Result<(), LaneError> {
-        let saved = self.0.request(Request::Checkpoint).await;
+        let saved = self.0.final_checkpoint().await;
         self.abandon().await;
         saved
     }
 
-    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted.
+    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted or has a new owner.
     pub async fn abandon(&self) {
         let scheduler = &self.0.scheduler;
         scheduler.close();
+        if self.0.segments.waits_for_stores() {
+            // Its operations may be waiting for stores, which nothing takes into use any more.
+            self.0.log().stop();
+        }
         self.0.wake_all_tasks();
         scheduler.wait_until(|| !scheduler.is_running()).await;
         // Let blocked writers see that the lane is closed.
         self.0.write_lock.unlock_exclusive();
-        // Releasing a space reservation is never refused.
-        let _ = self.0.segments.store(0).reserve_space(self.0.id, Reservation::default(), false).await;
+        // The space reservation of a shared lane passes to its next owner.
+        if !self.0.segments.is_shared() {
+            // Releasing a space reservation is never refused.
+            let _ = self.0.segments.store(0).reserve_space(self.0.id, Reservation::default(), false).await;
+        }
     }
 }
 
@@ -155,8 +193,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Submits a request to the background task and waits until a round has served it.
     pub(super) async fn request(&self, want: Request) -> Result<(), LaneError> {
         let ticket = self.submit_request(want);
-        self.scheduler.wait_until(|| self.scheduler.is_served(ticket) || self.check().is_err()).await;
+        let is_done = || self.scheduler.is_served(ticket) || self.check().is_err();
+        self.scheduler.wait_for_replicas_until(is_done).await?;
         self.check()
+    }
+
+    /// Writes the checkpoint of a lane that is closing. Does not wait for stores to return.
+    pub(super) async fn final_checkpoint(&self) -> Result<(), LaneError> {
+        if self.segments.waits_for_stores() && self.segments.lacks_stores() {
+            return Err(LogError::TooFewReplicas.into());
+        }
+        self.request(Request::Checkpoint).await
     }
 
     /// Submits a request to the background task and returns its number.
@@ -206,11 +253,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let scheduler = &self.scheduler;
             let submitted = scheduler.submitted.get();
             let (full, space) = (scheduler.wants_full_checkpoint.take(), scheduler.wants_space.take());
-            let result = self.round(full, space).await;
+            let result = self.round_with_enough_stores(full, space).await;
             let is_out_of_space = result == Err(LaneError::Full);
             match result {
                 // Out of space is not fatal; the waiters detect it themselves.
                 Ok(()) | Err(LaneError::Full | LaneError::Closed) => {}
+                Err(LaneError::Log(LogError::TooFewReplicas)) => {
+                    scheduler.replica_timeouts.set(scheduler.replica_timeouts.get() + 1);
+                }
                 Err(error) => {
                     self.fail(error);
                 }
@@ -239,6 +289,26 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// evicted.
     pub(super) fn is_leaf_cache_overfull(&self) -> bool {
         self.state().leaves.len() > self.leaves_max.get() + self.leaves_max.get() / 4
+    }
+
+    /// Runs a round, and repeats it for a limited time while it fails for lack of stores.
+    async fn round_with_enough_stores(&self, full: bool, space: bool) -> Result<(), LaneError> {
+        let deadline = self.env.now().plus(self.config.log.replica_wait_max);
+        loop {
+            let result = match self.restore_min_replicas().await {
+                Ok(()) => self.round(full, space).await,
+                failed => failed,
+            };
+            if !self.segments.waits_for_stores() || result != Err(StoreError::NoDevice.into()) {
+                return result;
+            }
+            if self.env.now() >= deadline {
+                return Err(LogError::TooFewReplicas.into());
+            }
+            let retry = self.env.sleep_until(self.env.now().plus(self.config.log.create_retry_interval));
+            self.unless_stopped(retry).await;
+            self.check()?;
+        }
     }
 
     async fn round(&self, full: bool, space: bool) -> Result<(), LaneError> {
@@ -296,8 +366,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn is_low_on_space(&self) -> bool {
         let share = self.config.free_share_min;
         share > 0
-            && self.segments.stores().iter().any(|store| {
-                let info = store.info();
+            && self.segments.infos().any(|info| {
                 let free_min = (info.slots / 16).min(FREE_SLOTS_MIN);
                 info.free < free_min || u64::from(info.free) * 256 < u64::from(info.slots) * u64::from(share)
             })

@@ -1,7 +1,12 @@
 //! The sizes and limits of a lane.
 
+use std::time::Duration;
+
 use crate::log::LogConfig;
 use crate::map::Shape;
+
+/// The time for which a store of a shared lane may lag behind the others.
+const LAG_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// The sizes and limits of a lane. Tests make them tiny, so that rare code paths run often.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +50,29 @@ pub struct LaneConfig {
     /// Deliberate bugs that the tests must detect.
     #[doc(hidden)]
     pub planted: Planted,
+}
+
+impl LaneConfig {
+    /// Returns the configuration for a lane whose stores are on several nodes. Nodes fail more often than
+    /// devices and hosts wait for a takeover, so it excludes replicas sooner and replays less.
+    #[must_use]
+    pub fn shared(self) -> Self {
+        let log = LogConfig {
+            latency_multiple: 2,
+            latency_floor: LAG_TIMEOUT,
+            lag_timeout: Some(LAG_TIMEOUT),
+            fence_timeout: LAG_TIMEOUT,
+            response_timeout: Duration::from_secs(5),
+            ..self.log
+        };
+        Self {
+            log,
+            checkpoint_bytes: self.checkpoint_bytes.min(64 << 20),
+            checkpoint_bytes_max: self.checkpoint_bytes_max.min(256 << 20),
+            delta_bytes_max: self.delta_bytes_max.min(8 << 20),
+            ..self
+        }
+    }
 }
 
 impl Default for LaneConfig {

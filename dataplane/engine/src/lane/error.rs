@@ -73,7 +73,11 @@ impl LaneError {
 
 impl From<LogError> for LaneError {
     fn from(error: LogError) -> Self {
-        if error == LogError::Full { Self::Full } else { Self::Log(error) }
+        match error {
+            LogError::Full => Self::Full,
+            LogError::Stopped => Self::Closed,
+            error => Self::Log(error),
+        }
     }
 }
 

@@ -62,7 +62,7 @@ pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
 pub use self::io::volume_disk::VolumeDisk;
 pub(crate) use self::io::volume_disk::{disk_error, disk_info};
 pub use self::recovery::Recovery;
-pub(crate) use self::recovery::issue_epoch;
+pub(crate) use self::recovery::{issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;
 pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::state::VolumeNumber;

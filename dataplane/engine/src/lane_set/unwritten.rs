@@ -22,15 +22,14 @@ use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Disk, Env};
 
 use super::{LaneSet, PoolLane, lane_of};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Reservation, StoreError};
-use crate::format::record::{HEADER_BYTES_MAX, decode_header};
-use crate::ids::{LaneKey, SegmentKind};
+use crate::chunks::{Chunks, Reservation, StoreError};
+use crate::ids::LaneKey;
 use crate::lane::{
     Compression, LaneError, LaneReport, ScrubReport, VolumeDisk, VolumeReport, disk_error, disk_info,
+    may_hold_data,
 };
 use crate::log::Inventory;
 use crate::remote::AnyStore;
-use crate::segment::heap_buffer;
 
 /// Segments that a new lane takes: the log, the log's preallocated segment, map pages and checkpoints.
 const NEW_LANE_SEGMENTS: u32 = 4;
@@ -299,24 +298,6 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let _ = reserve(0).await;
         created.map_err(|error| if error == StoreError::Full.into() { LaneError::Full } else { error })
     }
-}
-
-/// Returns false if `chunks` are provably the remains of an interrupted lane creation, which neither seals a
-/// segment nor logs a record.
-async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
-    if chunks.iter().any(|chunk| chunk.sealed.is_some()) {
-        return true;
-    }
-    for stat in chunks.iter().filter(|chunk| chunk.id.kind == SegmentKind::Log) {
-        let Some(chunk) = store.open(stat.id) else { return true };
-        let buf = heap_buffer(HEADER_BYTES_MAX.min(store.info().chunk_bytes as usize)).await;
-        let Ok(bytes) = chunk.read(0, buf).await else { return true };
-        let header = decode_header(&bytes).map(|record| record.header);
-        if header.is_ok_and(|header| header.lane == stat.id.lane && header.segment == stat.id.segment) {
-            return true;
-        }
-    }
-    false
 }
 
 /// A volume of a lane that was never written, as a disk. The first write materializes the lane, and the

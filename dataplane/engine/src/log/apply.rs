@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use ashlar_env::Env;
-use ashlar_env::join::join_until;
+use ashlar_env::disk::DiskError;
 use ashlar_env::sync::WaitList;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
@@ -20,13 +20,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     /// Handles the completion of an append to one replica.
     pub fn on_completion(&self, done: Completion) {
         let mut state = self.state.borrow_mut();
+        let id = (done.segment, done.sequence);
+        let is_same = |record: &InFlight| (record.segment, record.sequence) == id;
         match done.result {
             Ok(()) => {
-                let took = self.env.now().since(done.started);
-                state.latency[usize::from(done.replica_index)].add(took);
-                let record = state.in_flight.iter_mut().find(|record| record.sequence == done.sequence);
+                let record = state.in_flight.iter_mut().find(|record| is_same(record));
+                let is_awaited = record.is_some();
                 if let Some(record) = record {
                     record.pending = record.pending.without(ReplicaSet::single(done.replica_index));
+                }
+                // The stall that excluded a store must not lengthen its timeout when it returns.
+                if is_awaited || !self.segments.is_shared() {
+                    let took = self.env.now().since(done.started);
+                    state.latency[usize::from(done.replica_index)].add(took);
                 }
             }
             Err(StoreError::Fenced { fence }) => {
@@ -35,7 +41,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             }
             // Ignore errors for records no longer in flight: a dropped replica may fail late, and its store
             // may hold a new replica by now.
-            Err(error) if state.in_flight.iter().any(|record| record.sequence == done.sequence) => {
+            Err(error) if state.in_flight.iter().any(is_same) => {
                 state.mark_broken(ReplicaError { replica_index: done.replica_index, error });
             }
             Err(_) => {}
@@ -107,19 +113,44 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.env.spawn(async move { shared.seal(segment, seal).await });
     }
 
-    async fn seal(&self, segment: SegmentId, seal: Seal) {
-        let (replica_set, epoch) = (self.segments.replica_set(segment), self.epoch);
-        let replicas = self.segments.replicas(segment).into_iter();
-        let seals = replicas.map(|replica| async move { replica.chunk.seal(epoch, seal).await });
-        let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
-        let mut failures = Vec::new();
-        for (replica_index, sealed) in replica_set.iter().zip(join_until(deadline, seals).await) {
-            match sealed.unwrap_or_else(|| Err(timeout_error())) {
-                Ok(()) => {}
-                Err(StoreError::Fenced { fence }) => return self.fail(LogError::Fenced { fence }),
-                Err(error) => failures.push(ReplicaError { replica_index, error }),
+    /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. A shared lane
+    /// retries while no replica is reachable.
+    async fn seal_replicas(&self, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
+        loop {
+            let (replicas, epoch) = (self.segments.replicas(segment), self.epoch);
+            let count = replicas.len();
+            let seals = replicas.into_iter().map(|Replica { replica_index, chunk }| {
+                (replica_index, async move { chunk.seal(epoch, seal).await })
+            });
+            let deadline = pause_tolerant_sleep(self.env.clone(), self.config.response_timeout);
+            let mut failures = Vec::new();
+            for (replica_index, sealed) in self.segments.join_stores(deadline, seals).await {
+                match sealed {
+                    Ok(()) => {}
+                    Err(StoreError::Fenced { fence }) => {
+                        self.fail(LogError::Fenced { fence });
+                        return None;
+                    }
+                    Err(error) => failures.push(ReplicaError { replica_index, error }),
+                }
+            }
+            let may_return = |failed: &ReplicaError| {
+                failed.error == StoreError::Disk(DiskError::Gone) || failed.error == timeout_error()
+            };
+            if !self.segments.is_shared() || failures.len() < count || !failures.iter().any(may_return) {
+                return Some(failures);
+            }
+            self.env.sleep_until(self.env.now().plus(self.config.create_retry_interval)).await;
+            let state = self.state.borrow();
+            if state.failed.is_some() || state.closed {
+                return None;
             }
         }
+    }
+
+    async fn seal(&self, segment: SegmentId, seal: Seal) {
+        let replica_set = self.segments.replica_set(segment);
+        let Some(mut failures) = self.seal_replicas(segment, seal).await else { return };
         if failures.len() == replica_set.len() {
             // No replica could be sealed. Keep them: they hold the only copies and may still be readable.
             return failures.pop().map_or((), |failed| self.fail(failed.into()));

@@ -20,8 +20,6 @@ const COPY_BYTES_MAX: usize = 256 << 10;
 /// Enough buffers for 4 windows of 8 records. Memory is allocated on demand.
 const PLAN: PoolPlan = PoolPlan { limits: [512, 256, 128, 64, 0] };
 
-const EMPTY: &[u8] = &[];
-
 /// The buffers of one record; usually just one.
 pub(super) type RecordBuffers = SmallVec<[Buf; 2]>;
 
@@ -61,19 +59,16 @@ impl Assembler {
     }
 
     /// Returns the buffers of the record with `header` and the payloads of `ops`. Each is a multiple of the
-    /// alignment. Moves the data payloads out of `ops`.
-    pub fn assemble(&mut self, header: &[u8], ops: &mut [Queued]) -> RecordBuffers {
+    /// alignment.
+    pub fn assemble(&mut self, header: &[u8], ops: &[Queued]) -> RecordBuffers {
         self.plan(header.len(), ops);
         self.run_left = self.runs.pop().expect("the header has a run");
         self.copy(header);
         self.pad(self.align);
-        for (at, queued) in ops.iter_mut().enumerate() {
-            let Item::Op(op) = &mut queued.item else { continue };
+        for (at, queued) in ops.iter().enumerate() {
+            let Item::Op(op) = &queued.item else { continue };
             match op {
-                Op::Data { payload, .. } => {
-                    let payload = std::mem::replace(payload, Buf::from_static(EMPTY));
-                    self.push(payload, self.zero_copy_bytes[at]);
-                }
+                Op::Data { payload, .. } => self.push(payload, self.zero_copy_bytes[at]),
                 Op::Control(bytes) => {
                     self.copy(bytes);
                     self.pad(GRANULE_BYTES);
@@ -117,10 +112,10 @@ impl Assembler {
         self.runs.reverse();
     }
 
-    fn push(&mut self, payload: Buf, zero_copy_bytes: usize) {
+    fn push(&mut self, payload: &Buf, zero_copy_bytes: usize) {
         memcpy::count(CopyPath::LogWrite, payload.len() - zero_copy_bytes);
         if zero_copy_bytes == 0 {
-            self.copy(&payload);
+            self.copy(payload);
             return;
         }
         self.flush();

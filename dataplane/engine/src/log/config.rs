@@ -21,9 +21,17 @@ pub struct LogConfig {
     /// The append latency up to which a replica is never considered slow.
     pub latency_floor: Duration,
     /// Timeout for a store to raise a fence, or to create or seal a chunk, once another store has responded.
+    /// Also the timeout of an append to a replica that the log cannot continue without.
     pub response_timeout: Duration,
-    /// Timeout for a store to raise the fence of an issued epoch and list its chunks, once another store has
-    /// responded. A failover waits this long for an unreachable store.
+    /// Time for which a store may lag behind `min_replicas` others in any operation except an append to the
+    /// log. `None` leaves only `response_timeout`.
+    pub lag_timeout: Option<Duration>,
+    /// The number of replicas that new data must have, at most the number of stores.
+    pub min_replicas: u8,
+    /// Maximum time for which operations wait while fewer than `min_replicas` stores are available.
+    pub replica_wait_max: Duration,
+    /// Timeout for a store to raise the fence of an issued epoch and list its chunks, once `min_replicas`
+    /// stores have responded. A failover waits this long for an unresponsive store.
     pub fence_timeout: Duration,
     /// Retry interval for creating a segment that the log needs in order to continue, and for fencing a store
     /// that was unreachable.
@@ -43,6 +51,9 @@ impl Default for LogConfig {
             latency_multiple: 8,
             latency_floor: Duration::from_millis(20),
             response_timeout: Duration::from_secs(1),
+            lag_timeout: None,
+            min_replicas: 1,
+            replica_wait_max: Duration::from_secs(10),
             fence_timeout: Duration::from_millis(500),
             create_retry_interval: Duration::from_millis(100),
             planted: Planted::default(),

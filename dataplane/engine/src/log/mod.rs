@@ -29,6 +29,9 @@
 //! resent, because they are durable on all valid replicas. If the only replica fails, or all do, the log
 //! fails permanently ([`LogError::Failed`]).
 //!
+//! If fewer than [`LogConfig::min_replicas`] remain, or none of a shared lane, the log instead waits until
+//! enough stores are available, and sends the records in flight again (`reconfigure.rs`).
+//!
 //! Replicas are added back in the same way ([`Log::add_replicas`]): a new segment is created on more stores,
 //! and nothing in it is acknowledged until the coordinator has committed that the log continues there.
 //!

@@ -206,6 +206,15 @@ pub enum LogError {
     /// The coordinator did not commit the exclusion of a replica.
     #[error("the log no longer accepts writes: {0}; acknowledged data is still readable")]
     Commit(String),
+    /// Fewer than the minimum number of replicas were available for too long. The operation can be retried.
+    #[error(
+        "fewer replicas are available than the group's min_replicas; no acknowledged write was lost. \
+         Restore the missing nodes or devices, or lower min_replicas"
+    )]
+    TooFewReplicas,
+    /// The log was stopped.
+    #[error("the group is closed")]
+    Stopped,
 }
 
 impl From<ReplicaError> for LogError {

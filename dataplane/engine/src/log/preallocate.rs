@@ -8,7 +8,7 @@ use ashlar_env::Env;
 
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::segment::{ReplicaError, ReplicaSet, Replicas};
+use crate::segment::{ReplicaError, ReplicaSet, Replicas, timeout_error};
 use crate::timeout::pause_tolerant_sleep;
 
 use super::op::Sink;
@@ -21,14 +21,24 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub async fn add_replicas(&self) -> bool {
         let shared = self.shared();
         let current = {
-            let state = shared.state.borrow();
+            let mut state = shared.state.borrow_mut();
+            // The log may be waiting for such a store only because it has too few others.
+            for replica_index in state.healthy().and(shared.segments.absent()).iter() {
+                state.mark_broken(ReplicaError { replica_index, error: timeout_error() });
+                shared.wake();
+            }
             if state.failed.is_some() || state.closed || state.must_reconfigure() {
                 return false;
             }
             state.current.replica_set()
         };
         let replica_set = shared.segments.placeable(current);
-        if !current.without(replica_set).is_empty() || replica_set == current {
+        if !current.without(replica_set).is_empty() {
+            // An idle log does not notice that a store is unreachable. The next call drops it.
+            shared.segments.suspend(current.without(replica_set));
+            return false;
+        }
+        if replica_set == current {
             return false;
         }
         let Ok((segment, replicas)) = shared.create_segment(replica_set, false).await else { return false };

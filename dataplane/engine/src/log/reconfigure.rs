@@ -11,8 +11,16 @@
 //!    sealed in the background, and the log continues in the new one.
 //!
 //! A crash before the last commit is equivalent to any writer crash: it leaves unacknowledged records.
+//!
+//! # Too few replicas
+//!
+//! If fewer than the minimum remain, the records in flight cannot be acknowledged. Their operations return to
+//! the queue, and the log waits until it can create a segment on enough stores. The coordinator then commits
+//! that the old segment ends after its last *acknowledged* record. Every replica has that record, so none is
+//! excluded, and the log can even continue after all of them were unreachable.
 
 use std::future::{Future, poll_fn};
+use std::pin::pin;
 use std::rc::Rc;
 use std::task::Poll;
 
@@ -20,7 +28,9 @@ use ashlar_env::slots::Slots;
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunks, Seal, StoreError};
+use crate::ids::SegmentId;
 use crate::segment::ReplicaSet;
+use crate::timeout::with_deadline;
 
 use super::coordinator::Decision;
 use super::op::{LogError, Position, Sink};
@@ -28,20 +38,142 @@ use super::state::{OpenSegment, Spare};
 use super::writer::{Completion, Shared};
 
 impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
-    /// Continues the log without the broken replicas. Fails the log if no replica is left.
+    /// Continues the log without the broken replicas. Fails the log if no replica is left, unless the lane is
+    /// shared.
     pub async fn reconfigure<F: Future<Output = Completion>, T: Future<Output = ()> + Unpin>(
         self: &Rc<Self>,
         slots: &mut Slots<F>,
         timer: &mut Option<T>,
         sleep: &impl Fn(Instant) -> T,
     ) {
+        self.state.borrow_mut().is_reconfiguring = true;
         poll_fn(|cx| {
             self.reap_completions(slots, cx);
             self.detect_slow_replicas(timer, sleep, cx);
-            if self.healthy_appends_done() { Poll::Ready(()) } else { Poll::Pending }
+            if self.healthy_appends_done() || self.lacks_replicas() { Poll::Ready(()) } else { Poll::Pending }
         })
         .await;
-        let Some((next, broken)) = self.create_on_healthy().await else { return };
+        let broken = {
+            let state = self.state.borrow();
+            state.current.replica_set().and(state.broken)
+        };
+        self.segments.suspend(broken);
+        match self.create_on_healthy().await {
+            Some((next, broken)) => self.continue_without(next, broken).await,
+            None if self.state.borrow().failed.is_some() => {}
+            None => {
+                let mut resumed = pin!(self.resume_on_enough_stores());
+                poll_fn(|cx| {
+                    // A completion may reveal a newer writer, and holds buffers until it is reaped.
+                    self.reap_completions(slots, cx);
+                    resumed.as_mut().poll(cx)
+                })
+                .await;
+            }
+        }
+        self.state.borrow_mut().is_reconfiguring = false;
+        self.segments.notify_change();
+    }
+
+    /// Returns true if the log must wait for stores, because too few of its replicas are healthy.
+    fn lacks_replicas(&self) -> bool {
+        let state = self.state.borrow();
+        let healthy = state.healthy().len();
+        healthy < state.min_replicas && (healthy > 0 || self.segments.is_shared())
+    }
+
+    /// Ends the log after its last acknowledged record, and continues it once enough stores are available.
+    async fn resume_on_enough_stores(self: &Rc<Self>) {
+        let abandoned = self.requeue_in_flight();
+        let Some(next) = self.wait_for_segment().await else { return };
+        let ended = self.state.borrow().applied;
+        let decision = Decision {
+            lane: self.segments.lane(),
+            epoch: self.epoch,
+            segment: ended.segment,
+            length: ended.offset,
+            without: ReplicaSet::EMPTY,
+            next: next.segment,
+            next_replica_set: next.replica_set(),
+        };
+        if let Err(error) = self.commit_decision(decision).await {
+            return self.fail(error);
+        }
+        if self.state.borrow().failed.is_some() {
+            return;
+        }
+        self.state.borrow_mut().broken = ReplicaSet::EMPTY;
+        self.switch_to(next, ReplicaSet::EMPTY);
+        // Before the commit, a recovery could have followed a *next* record to these.
+        for segment in abandoned {
+            let replicas = self.segments.replicas(segment);
+            self.discard_spare(Spare::Ready(OpenSegment { segment, replicas, end: 0 }));
+        }
+    }
+
+    /// Returns the operations in flight to the queue, and rewinds the log to its last applied record. Returns
+    /// the segments that the log had entered since.
+    fn requeue_in_flight(self: &Rc<Self>) -> Vec<SegmentId> {
+        let mut state = self.state.borrow_mut();
+        let mut entered = Vec::new();
+        while let Some(record) = state.in_flight.pop_back() {
+            entered.extend(record.next);
+            record.ops.into_iter().rev().for_each(|queued| state.queue.push_front(queued));
+        }
+        let Position { segment, offset, sequence, previous, .. } = state.applied;
+        state.current = OpenSegment { segment, replicas: self.segments.replicas(segment), end: offset };
+        (state.sequence, state.previous) = (sequence, previous);
+        let (spare, wider) = (std::mem::replace(&mut state.spare, Spare::Missing), state.wider.take());
+        drop(state);
+        self.discard_spare(spare);
+        self.discard_spare(wider.map_or(Spare::Missing, Spare::Ready));
+        entered
+    }
+
+    /// Waits until a segment can be created on enough stores, and fails the operations that wait too long.
+    /// Returns `None` if the log has failed.
+    async fn wait_for_segment(&self) -> Option<OpenSegment<C::Chunk>> {
+        let mut waiting_since = self.env.now();
+        loop {
+            let (healthy, is_closed) = {
+                let state = self.state.borrow();
+                (state.healthy(), state.closed)
+            };
+            if is_closed {
+                self.fail(LogError::Stopped);
+            }
+            let mut stores = self.segments.placeable(healthy);
+            let was_lacking = stores.len() < self.segments.min_replicas();
+            while stores.len() >= self.segments.min_replicas() && self.state.borrow().failed.is_none() {
+                match self.create_segment(stores, true).await {
+                    Ok((segment, replicas)) => return Some(OpenSegment { segment, replicas, end: 0 }),
+                    Err(failed) => match failed.error {
+                        StoreError::Fenced { .. } | StoreError::NoSegmentNumber => self.fail(failed.into()),
+                        _ => stores = stores.without(ReplicaSet::single(failed.replica_index)),
+                    },
+                }
+            }
+            let now = self.env.now();
+            let mut rejected = Vec::new();
+            {
+                let mut state = self.state.borrow_mut();
+                if state.failed.is_some() {
+                    return None;
+                }
+                if state.queue.is_empty() || now.since(waiting_since) >= self.config.replica_wait_max {
+                    rejected.extend(state.queue.drain(..));
+                    waiting_since = now;
+                }
+            }
+            self.complete_all(&mut rejected, &Err(LogError::TooFewReplicas));
+            let retry = self.env.sleep_until(now.plus(self.config.create_retry_interval));
+            with_deadline(retry, self.segments.wait_until(|| was_lacking && !self.segments.lacks_stores()))
+                .await;
+        }
+    }
+
+    /// Commits the exclusion of `broken`, and continues in `next`.
+    async fn continue_without(self: &Rc<Self>, next: OpenSegment<C::Chunk>, broken: ReplicaSet) {
         if !self.config.planted.drop_uncommitted
             && let Err(error) = self.commit(&next, broken).await
         {
@@ -60,9 +192,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     /// Returns a new segment on the remaining replicas, and the set of broken ones. Returns `None` if the log
-    /// has failed.
+    /// has failed or has too few replicas.
     async fn create_on_healthy(self: &Rc<Self>) -> Option<(OpenSegment<C::Chunk>, ReplicaSet)> {
         loop {
+            if self.lacks_replicas() {
+                return None;
+            }
             let (present, healthy, broken, mut spare, wider) = {
                 let mut state = self.state.borrow_mut();
                 if state.failed.is_some() {
@@ -84,7 +219,11 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 self.discard_spare(if is_next { std::mem::replace(&mut spare, wider) } else { wider });
             }
             // The preallocated segment may be on another device, which may have failed unnoticed by the log.
-            if matches!(&spare, Spare::Ready(next) if !next.failing().without(broken).is_empty()) {
+            let is_unusable = |next: &OpenSegment<C::Chunk>| {
+                !next.failing().without(broken).is_empty()
+                    || next.replica_set().without(broken).len() < self.segments.min_replicas()
+            };
+            if matches!(&spare, Spare::Ready(next) if is_unusable(next)) {
                 self.discard_spare(std::mem::replace(&mut spare, Spare::Missing));
             }
             if let Spare::Ready(mut next) = spare {
@@ -162,6 +301,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         {
             let mut state = self.state.borrow_mut();
             state.current = next;
+            for replica_index in broken.iter().filter(|_| self.segments.is_shared()) {
+                state.latency[usize::from(replica_index)] = Default::default();
+            }
             // The dropped replicas are not part of the new segment.
             state.broken = state.broken.without(broken);
             state.applied = Position { segment, offset: 0, replica_set, ..state.applied };

@@ -182,7 +182,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     fn send_record<F: Future<Output = Completion>>(
         &self,
-        mut ops: Vec<Queued>,
+        ops: Vec<Queued>,
         slots: &mut Slots<F>,
         attempt: &impl Fn(ReplicaAppend<C::Chunk>) -> F,
     ) -> SmallVec<[SlotId; 4]> {
@@ -199,7 +199,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             Item::Roll => None,
         });
         let crc = encode_header(&header, logged.flat_map(extents), &mut state.header);
-        let buffers = state.assembler.assemble(&state.header, &mut ops);
+        let buffers = state.assembler.assemble(&state.header, &ops);
         let ids = start(state, buffers, slots, attempt);
         let (sequence, offset) = (state.sequence, state.current.end);
         let payload_at = offset + size.header.next_multiple_of(self.align as usize) as u32;
@@ -217,6 +217,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             replica_set,
             pending: replica_set,
             started: self.env.now(),
+            restarts: 0,
         };
         state.in_flight.push_back(record);
         state.current.end = end;
@@ -242,7 +243,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         let crc = encode_header(&header, [Extent::Next(next.segment)].into_iter(), &mut state.header);
         let mut ops = state.batch();
         ops.extend(roll_request);
-        let buffers = state.assembler.assemble(&state.header, &mut ops);
+        let buffers = state.assembler.assemble(&state.header, &ops);
         let ids = start(state, buffers, slots, attempt);
         let (sequence, replica_set, end) = (state.sequence, state.healthy(), state.current.end + self.align);
         state.in_flight.push_back(InFlight {
@@ -256,6 +257,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             replica_set,
             pending: replica_set,
             started: self.env.now(),
+            restarts: 0,
         });
         state.current = next;
         state.sequence += 1;
@@ -289,8 +291,8 @@ fn start<K: Clone, F: Future<Output = Completion>>(
     healthy
         .map(|replica| {
             let (replica, buffers) = (replica.clone(), buffers.clone());
-            let (sequence, offset) = (state.sequence, state.current.end);
-            let sent = attempt(ReplicaAppend { sequence, replica, offset, buffers });
+            let (segment, sequence, offset) = (state.current.segment, state.sequence, state.current.end);
+            let sent = attempt(ReplicaAppend { segment, sequence, replica, offset, buffers });
             slots.insert(sent).ok().expect("there are slots for every replica")
         })
         .collect()

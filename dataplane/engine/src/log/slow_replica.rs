@@ -4,6 +4,9 @@
 //! latency and a floor. A slow replica is treated as failed, provided that another one is not slow: timeouts
 //! affect performance, never durability. A single timer is armed for the earliest deadline, so there is no
 //! per-record cost. If that timer fires far too late, the node itself was paused (see [`crate::timeout`]).
+//!
+//! Replicas without which too few would remain are dropped only after the much longer response timeout, because
+//! the log must then wait for other stores.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -58,7 +61,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     fn earliest_deadline(&self) -> Option<Instant> {
         let state = self.state.borrow();
         let healthy = state.healthy();
-        if healthy.len() < 2 {
+        if healthy.len() < 2 && !self.segments.is_shared() {
             return None;
         }
         let pending = state.in_flight.iter().flat_map(|record| {
@@ -83,10 +86,19 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
             }
         }
-        if timed_out == healthy {
-            // Restart all timeouts, so that the first replica to respond survives.
-            state.in_flight.iter_mut().for_each(|record| record.started = now);
-            return;
+        let remaining = healthy.without(timed_out).len();
+        if !timed_out.is_empty() && remaining < state.min_replicas {
+            let timeouts = timed_out.iter().map(|index| self.timeout(&state.latency[usize::from(index)]));
+            let restarts = state.in_flight.iter().map(|record| record.restarts).max().unwrap_or(0);
+            let waited = timeouts.min().unwrap_or_default().saturating_mul(restarts + 1);
+            let can_wait_for_stores = remaining > 0 || self.segments.is_shared();
+            if waited < self.config.response_timeout || !can_wait_for_stores {
+                // Restart all timeouts, so that the first replicas to respond survive.
+                for record in &mut state.in_flight {
+                    (record.started, record.restarts) = (now, record.restarts + 1);
+                }
+                return;
+            }
         }
         for replica_index in timed_out.iter() {
             let timeout = self.timeout(&state.latency[usize::from(replica_index)]);
@@ -96,6 +108,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
     }
 
     fn timeout(&self, latency: &super::latency::Latency) -> Duration {
-        latency.timeout(self.config.latency_multiple, self.config.latency_floor)
+        let (floor, limit) = (self.config.latency_floor, self.config.response_timeout);
+        let timeout = latency.timeout(self.config.latency_multiple, floor);
+        if self.segments.is_shared() { timeout.min(limit.max(floor)) } else { timeout }
     }
 }

@@ -41,8 +41,10 @@ pub(super) struct InFlight {
     /// (`pending`).
     pub replica_set: ReplicaSet,
     pub pending: ReplicaSet,
-    /// The time at which the record was sent.
+    /// The start of the record's timeout.
     pub started: Instant,
+    /// The number of times that its timeout has expired while no replica could be dropped.
+    pub restarts: u32,
 }
 
 /// The current or a preallocated segment.
@@ -82,6 +84,10 @@ pub(super) struct State<K> {
     pub spare: Spare<K>,
     /// A segment on more stores than the current one, which the log is to switch to.
     pub wider: Option<OpenSegment<K>>,
+    /// The number of replicas on which a record must be durable before it is applied.
+    pub min_replicas: usize,
+    /// True while the log is changing its replica set.
+    pub is_reconfiguring: bool,
     pub preallocations: u64,
     /// True if the last attempt to create a segment found no space for data.
     pub full: bool,
@@ -125,7 +131,8 @@ impl<K> State<K> {
     /// returning one.
     pub fn must_reconfigure(&self) -> bool {
         let has_broken = !self.current.replica_set().and(self.broken).is_empty();
-        self.failed.is_none() && (has_broken || self.wider.is_some())
+        let is_narrow = self.current.replicas.len() < self.min_replicas;
+        self.failed.is_none() && (has_broken || is_narrow || self.wider.is_some() || self.is_reconfiguring)
     }
 
     /// Marks replica `failed.replica_index` as broken.

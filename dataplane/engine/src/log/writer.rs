@@ -10,7 +10,7 @@ use ashlar_env::sync::{Call, CallId, CallTable, WaitList};
 use ashlar_env::{Env, Instant};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
-use crate::ids::{Epoch, SegmentKind};
+use crate::ids::{Epoch, SegmentId, SegmentKind};
 use crate::segment::{REPLICAS_MAX, Replica, Segments};
 
 use super::assemble::{Assembler, RecordBuffers};
@@ -54,6 +54,7 @@ pub(super) struct Shared<E: Env, C: Chunks, S: Sink> {
 
 /// An append to one replica.
 pub(super) struct ReplicaAppend<K> {
+    pub segment: SegmentId,
     pub sequence: u64,
     pub replica: Replica<K>,
     pub offset: u32,
@@ -62,6 +63,8 @@ pub(super) struct ReplicaAppend<K> {
 
 /// A completed append to one replica.
 pub(super) struct Completion {
+    /// Identifies the record together with `sequence`, which is reused if the record is sent again.
+    pub segment: SegmentId,
     pub sequence: u64,
     pub replica_index: u8,
     pub started: Instant,
@@ -154,6 +157,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
             current: open,
             spare: Spare::Missing,
             wider: None,
+            min_replicas: segments.min_replicas(),
+            is_reconfiguring: false,
             preallocations: 0,
             full: false,
             exhausted: false,
@@ -195,8 +200,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     /// and all earlier ones are durable on every replica and the sink has been notified. Dropping it does not
     /// cancel the operation.
     ///
-    /// [`LogError::Invalid`] and [`LogError::Full`] affect only this operation. After any other error the log
-    /// rejects all appends.
+    /// [`LogError::Invalid`] and [`LogError::Full`] affect only this operation, as does
+    /// [`LogError::TooFewReplicas`]. After any other error the log rejects all appends.
     pub fn append(&self, op: Op) -> Append {
         let shared = &self.handle.0;
         let rejected = (!shared.fits(&op)).then_some(LogError::Invalid);
@@ -242,6 +247,26 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
                 }
             }
         })
+    }
+
+    /// Sets the number of replicas that a record needs from now on, clamped to the number of stores.
+    pub fn set_min_replicas(&self, count: u8) {
+        let shared = &self.handle.0;
+        shared.segments.set_min_replicas(count);
+        shared.state.borrow_mut().min_replicas = shared.segments.min_replicas();
+        shared.wake();
+    }
+
+    /// Fails all pending and future operations. Returns true if the replicas of the current segment are final:
+    /// the log had not failed, and was not about to exclude one.
+    pub fn stop(&self) -> bool {
+        let shared = &self.handle.0;
+        let is_settled = {
+            let state = shared.state.borrow();
+            state.failed.is_none() && !state.must_reconfigure()
+        };
+        shared.fail(LogError::Stopped);
+        is_settled
     }
 
     /// Returns the latched error if the log has failed.
@@ -381,10 +406,10 @@ async fn drive<E: Env, C: Chunks, S: Sink>(shared: Rc<Shared<E, C, S>>) {
     let attempt = move |attempt: ReplicaAppend<C::Chunk>| {
         let started = env.now();
         async move {
-            let ReplicaAppend { sequence, replica: Replica { replica_index, chunk }, offset, buffers } =
-                attempt;
+            let ReplicaAppend { segment, sequence, replica, offset, buffers } = attempt;
+            let Replica { replica_index, chunk } = replica;
             let append = chunk.append(epoch, offset, &buffers);
-            Completion { sequence, replica_index, started, result: append.await }
+            Completion { segment, sequence, replica_index, started, result: append.await }
         }
     };
     let (clock, mut timer) = (shared.env.clone(), None);

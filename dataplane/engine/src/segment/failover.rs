@@ -173,9 +173,23 @@ impl<C: Chunks> Segments<C> {
     pub(crate) async fn next_unresponsive(&self) -> Vec<C::Chunk> {
         let (watchdog, unprobed) = (&self.inner.watchdog, &self.inner.unprobed);
         watchdog.started.wait_until(|| watchdog.has_pending_reads() || !unprobed.borrow().is_empty()).await;
-        self.timer().await;
-        watchdog.tick();
+        self.tick_later().await;
         unprobed.take()
+    }
+
+    /// Runs the watchdog, without probing unresponsive devices. Never completes.
+    pub(crate) async fn run_watchdog(&self) {
+        let watchdog = &self.inner.watchdog;
+        loop {
+            watchdog.started.wait_until(|| watchdog.has_pending_reads()).await;
+            self.tick_later().await;
+        }
+    }
+
+    /// Waits for one interval and ticks. With a lag timeout, a read times out within that time.
+    async fn tick_later(&self) {
+        self.lag_timer(TIMEOUT_TICKS as u32).unwrap_or_else(|| self.timer()).await;
+        self.inner.watchdog.tick();
     }
 
     /// Marks the device of `chunk` as responsive again.

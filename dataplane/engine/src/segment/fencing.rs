@@ -4,30 +4,54 @@
 //! That owner can change a store until it is fenced there, so the chunks of a store are visible only once it
 //! has been fenced and then listed. It can also create segments on the stores that are never reached, so
 //! segment numbers come from the coordinator. See `docs/design/replication.md`.
+//!
+//! A store that fails or lags later is *suspended*: the lane treats it like one that was never reached.
 
 use std::cell::Cell;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 
-use ashlar_env::join::join_until;
-use ashlar_env::sync::WaitList;
+use ashlar_env::disk::DiskError;
+use ashlar_env::join::join;
 
-use super::{ReplicaSet, Segments};
-use crate::chunks::{Chunks, Inventory, StoreError};
+use super::{ReplicaSet, Segments, heap_buffer, timeout_error};
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{Epoch, SegmentId};
 
 /// Reserves a range of segment numbers that starts at the given one or above.
 pub(crate) type ReserveNumbers =
     Box<dyn Fn(SegmentId) -> Pin<Box<dyn Future<Output = Result<Range<u32>, StoreError>>>>>;
 
+/// Maximum number of chunks per store that [`FenceMode::Probe`] reads.
+const PROBED_CHUNKS_MAX: usize = 16;
+
+/// What a store must do to become visible, in addition to being fenced and listed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FenceMode {
+    /// Nothing.
+    List,
+    /// Respond to a read of each open chunk. A pool completes a fence even if one of its devices hangs, and
+    /// recovery would then wait for that device.
+    Probe,
+}
+
+/// The result of [`Segments::fence`].
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Listings {
+    /// How complete the listings are together.
+    pub inventory: Inventory,
+    /// The stores that have responded and miss no device.
+    pub with_all_devices: ReplicaSet,
+    /// True if a store has not responded in time, rather than with an error.
+    pub has_timed_out: bool,
+}
+
 /// The state of a shared lane's stores.
 pub(super) struct Fencing {
     epoch: Epoch,
     /// The stores that have been fenced and then listed.
     fenced: Cell<ReplicaSet>,
-    /// Notified when a store must be fenced.
-    changed: WaitList,
     reserve: ReserveNumbers,
     /// The end of the reserved segment numbers.
     numbers_end: Cell<u32>,
@@ -39,8 +63,8 @@ impl<C: Chunks> Segments<C> {
     /// Makes the lane a shared one, written with the issued `epoch`. No store is visible until
     /// [`Self::fence`] has reached it. `lists_first` plants a bug.
     pub(crate) fn share(&self, epoch: Epoch, reserve: ReserveNumbers, lists_first: bool) {
-        let (fenced, changed, numbers_end) = Default::default();
-        let fencing = Fencing { epoch, fenced, changed, reserve, numbers_end, lists_first };
+        let (fenced, numbers_end) = Default::default();
+        let fencing = Fencing { epoch, fenced, reserve, numbers_end, lists_first };
         assert!(self.inner.fencing.set(fencing).is_ok(), "a lane has one epoch");
     }
 
@@ -56,24 +80,39 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the stores that are not used until [`Self::fence`] has reached them.
     pub(crate) fn absent(&self) -> ReplicaSet {
-        self.all().without(self.visible())
+        self.all().without(self.visible()).with(self.inner.suspended.get())
     }
 
-    /// Waits until there is an [absent](Self::absent) store.
-    pub(crate) async fn wait_for_absent(&self) {
-        self.fencing().changed.wait_until(|| !self.absent().is_empty()).await;
+    /// Makes `stores` absent if the lane is shared. Their replicas are read only as a last resort.
+    pub(crate) fn suspend(&self, stores: ReplicaSet) {
+        if self.is_shared() {
+            self.inner.suspended.set(self.inner.suspended.get().with(stores.and(self.all())));
+            self.notify_change();
+        }
     }
 
-    /// Fences and then lists `stores`, and makes those visible that respond before `deadline`. Returns how
-    /// complete their listings are.
+    /// Waits until `condition` holds. It is evaluated whenever the stores in use change.
+    pub(crate) async fn wait_until(&self, condition: impl FnMut() -> bool) {
+        self.inner.changed.wait_until(condition).await;
+    }
+
+    /// Wakes the tasks in [`Self::wait_until`].
+    pub(crate) fn notify_change(&self) {
+        self.inner.changed.notify();
+    }
+
+    /// Fences and then lists `stores`, and takes those into use that respond before `deadline`. `lag` starts
+    /// once [`Self::min_replicas`] stores have responded, and ends the wait earlier.
     ///
     /// # Errors
     /// [`StoreError::Fenced`] if a newer writer has taken over.
     pub(crate) async fn fence(
         &self,
         stores: ReplicaSet,
+        mode: FenceMode,
+        lag: impl Future<Output = ()>,
         deadline: impl Future<Output = ()>,
-    ) -> Result<Inventory, StoreError> {
+    ) -> Result<Listings, StoreError> {
         let (fencing, key) = (self.fencing(), self.lane().key);
         let fence = |replica_index| async move {
             let store = self.store(replica_index);
@@ -82,21 +121,45 @@ impl<C: Chunks> Segments<C> {
                 return store.fence(key, fencing.epoch).await.map(|()| inventory);
             }
             store.fence(key, fencing.epoch).await?;
-            store.refresh_listing(key).await
+            let inventory = store.refresh_listing(key).await?;
+            if mode == FenceMode::Probe {
+                self.probe(store).await?;
+            }
+            Ok(inventory)
         };
-        let mut inventory = Inventory::Complete;
-        for (replica_index, listed) in stores.iter().zip(join_until(deadline, stores.iter().map(fence)).await)
-        {
+        let fences = stores.iter().map(|replica_index| (replica_index, fence(replica_index)));
+        let mut listings = Listings::default();
+        for (replica_index, listed) in self.join_with_lag(lag, deadline, fences).await {
+            let store = ReplicaSet::single(replica_index);
             match listed {
-                Some(Ok(listed)) => {
-                    fencing.fenced.set(fencing.fenced.get().with(ReplicaSet::single(replica_index)));
-                    inventory = inventory.max(listed);
+                Ok(listed) => {
+                    fencing.fenced.set(fencing.fenced.get().with(store));
+                    self.inner.suspended.set(self.inner.suspended.get().without(store));
+                    listings.inventory = listings.inventory.max(listed);
+                    if listed != Inventory::Partial {
+                        listings.with_all_devices = listings.with_all_devices.with(store);
+                    }
                 }
-                Some(Err(fenced @ StoreError::Fenced { .. })) => return Err(fenced),
-                Some(Err(_)) | None => inventory = Inventory::Partial,
+                Err(fenced @ StoreError::Fenced { .. }) => return Err(fenced),
+                Err(error) => {
+                    listings.inventory = Inventory::Partial;
+                    listings.has_timed_out |= error == timeout_error();
+                }
             }
         }
-        Ok(inventory)
+        self.notify_change();
+        Ok(listings)
+    }
+
+    /// Reads the start of the lane's newest open chunks on `store`. Fails only if the store is unreachable.
+    async fn probe(&self, store: &C) -> Result<(), StoreError> {
+        let open = store.list(Some(self.lane().key)).into_iter().rev().filter(|stat| stat.sealed.is_none());
+        let chunks = open.filter_map(|stat| store.open(stat.id)).filter(|chunk| !chunk.is_failing());
+        let reads = chunks.take(PROBED_CHUNKS_MAX).map(|chunk| async move {
+            chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await.err()
+        });
+        let unreachable = StoreError::Disk(DiskError::Gone);
+        if join(reads).await.contains(&Some(unreachable.clone())) { Err(unreachable) } else { Ok(()) }
     }
 
     /// Ensures that no other writer of a shared lane can use the next segment number.

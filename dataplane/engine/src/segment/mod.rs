@@ -9,12 +9,14 @@
 //! ([`Segments::alternate_id`]) and replaces the original once it is sealed, so redundancy never decreases.
 //! Log recovery rebuilds replicas this way, as does the lane's repair of missing or corrupt replicas.
 
+mod availability;
 mod failover;
 mod fencing;
 mod replica_set;
 mod writer;
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::BTreeSet;
 use std::future::{Future, ready};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -24,6 +26,7 @@ use ashlar_env::BufPool;
 use ashlar_env::buf::{BufMut, PoolPlan};
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::{join, join_until};
+use ashlar_env::sync::WaitList;
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
@@ -31,14 +34,18 @@ use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
 use crate::timeout::with_deadline;
 
+use availability::LagTimeout;
 use failover::ReadWatchdog;
 use fencing::Fencing;
-pub(crate) use fencing::ReserveNumbers;
+pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers};
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use writer::SegmentWriter;
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
 const CREATE_ATTEMPTS_MAX: u32 = 64;
+
+/// Maximum number of deletions that [`Segments::delete_chunks`] has in flight.
+const CONCURRENT_DELETES: usize = 12;
 
 /// A store error and the replica index of that store.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +77,15 @@ pub struct Segments<C: Chunks> {
 struct Inner<C: Chunks> {
     lane: LaneId,
     stores: Vec<C>,
+    /// The stores on other nodes.
+    remote: ReplicaSet,
+    /// The stores of a shared lane that have failed or lagged, and have not been fenced and listed since.
+    suspended: Cell<ReplicaSet>,
+    /// Notified when the stores in use, or the minimum number of them, change.
+    changed: WaitList,
+    min_replicas: Cell<usize>,
+    below_minimum: RefCell<BTreeSet<SegmentId>>,
+    lag_timeout: RefCell<Option<LagTimeout>>,
     /// Unset unless the lane is shared.
     fencing: OnceCell<Fencing>,
     next: Cell<u32>,
@@ -85,7 +101,7 @@ struct Inner<C: Chunks> {
 impl<C: Chunks> Inner<C> {
     fn nth(&self, segment: SegmentId, nth: usize) -> Option<Replica<C::Chunk>> {
         let registry = self.registry.borrow();
-        registry.get(&segment).and_then(|entry| entry.nth(nth, &self.watchdog)).cloned()
+        registry.get(&segment).and_then(|entry| entry.nth(nth, self)).cloned()
     }
 }
 
@@ -95,8 +111,10 @@ pub(crate) async fn heap_buffer(len: usize) -> BufMut {
     BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(len).await
 }
 
+type Timer = Pin<Box<dyn Future<Output = ()>>>;
+
 /// Creates timers for the store timeout, which applies once another store has responded.
-type TimerFactory = Rc<dyn Fn() -> Pin<Box<dyn Future<Output = ()>>>>;
+type TimerFactory = Rc<dyn Fn() -> Timer>;
 
 /// Lists a segment as being created until it is dropped.
 struct Creation<'a>(&'a RefCell<Vec<SegmentId>>, SegmentId);
@@ -113,16 +131,24 @@ struct SegmentHandles<K> {
 }
 
 impl<K: Chunk> SegmentHandles<K> {
-    /// Returns the `nth` replica in read order. Replicas on healthy, responsive devices come first.
-    fn nth(&self, nth: usize, watchdog: &ReadWatchdog) -> Option<&Replica<K>> {
+    /// Returns the `nth` replica in read order. Replicas on healthy, responsive devices come first,
+    /// and among them the local ones.
+    fn nth<C: Chunks<Chunk = K>>(&self, nth: usize, lane: &Inner<C>) -> Option<&Replica<K>> {
         let nth = nth % self.replicas.len().max(1);
         if self.replicas.len() < 2 {
             return self.replicas.first();
         }
         let is_healthy = |replica: &&Replica<K>| {
-            !replica.chunk.is_failing() && !watchdog.is_unresponsive(replica.chunk.device())
+            !replica.chunk.is_failing()
+                && !lane.watchdog.is_unresponsive(replica.chunk.device())
+                && !lane.suspended.get().contains(replica.replica_index)
         };
-        let healthy = self.replicas.iter().filter(is_healthy);
+        let on = |is_remote: bool| {
+            self.replicas
+                .iter()
+                .filter(move |replica| lane.remote.contains(replica.replica_index) == is_remote)
+        };
+        let healthy = on(false).chain(on(true)).filter(is_healthy);
         let others = self.replicas.iter().filter(|replica| !is_healthy(replica));
         healthy.chain(others).nth(nth)
     }
@@ -146,9 +172,16 @@ impl<C: Chunks> Segments<C> {
         let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
         let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
         let (next, registry) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
+        let remote = (0..).zip(&stores).filter(|(_, store)| !store.is_local()).map(|(at, _)| at).collect();
         let inner = Inner {
             lane,
             stores,
+            remote,
+            suspended: Cell::default(),
+            changed: WaitList::default(),
+            min_replicas: Cell::new(1),
+            below_minimum: RefCell::default(),
+            lag_timeout: RefCell::default(),
             fencing: OnceCell::new(),
             next,
             creating: RefCell::default(),
@@ -167,10 +200,10 @@ impl<C: Chunks> Segments<C> {
         *self.inner.timer_factory.borrow_mut() = Some(timer_factory);
     }
 
-    /// Returns a timer for the store timeout. It never expires for an unreplicated lane.
-    pub(crate) fn timer(&self) -> Pin<Box<dyn Future<Output = ()>>> {
+    /// Returns a timer for the store timeout. It never expires for an unreplicated lane that is not shared.
+    pub(crate) fn timer(&self) -> Timer {
         match &*self.inner.timer_factory.borrow() {
-            Some(make_timer) if self.is_replicated() => make_timer(),
+            Some(make_timer) if self.is_replicated() || self.is_shared() => make_timer(),
             _ => Box::pin(std::future::pending()),
         }
     }
@@ -308,11 +341,11 @@ impl<C: Chunks> Segments<C> {
         self.create_until(std::future::pending(), true, kind, epoch, replica_set).await
     }
 
-    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least one. Skips a
-    /// failed device, but fails if a device is full.
+    /// Creates a segment on as many stores in `replica_set` as have a device, and on at least
+    /// [`Self::min_replicas`]. Skips a failed device, but fails if a device is full.
     ///
     /// # Errors
-    /// As [`Self::create`].
+    /// As [`Self::create`]. A lane that waits for stores gets [`StoreError::NoDevice`] if there are too few.
     pub async fn create_some(
         &self,
         reserved: bool,
@@ -321,11 +354,16 @@ impl<C: Chunks> Segments<C> {
         replica_set: ReplicaSet,
     ) -> Result<(SegmentId, Replicas<C::Chunk>), ReplicaError> {
         let placeable = self.placeable(ReplicaSet::EMPTY).and(replica_set);
-        let mut left = if placeable.is_empty() { replica_set } else { placeable };
+        let waits = self.waits_for_stores();
+        let mut left = if placeable.is_empty() && !waits { replica_set } else { placeable };
         loop {
+            if waits && left.len() < self.min_replicas() {
+                let replica_index = self.all().without(left).iter().next().unwrap_or(0);
+                return Err(ReplicaError { replica_index, error: StoreError::NoDevice });
+            }
             match self.create_until(self.timer(), reserved, kind, epoch, left).await {
-                Err(failed) if failed.error.is_device_error() && left.len() > 1 => {
-                    left = left.without(ReplicaSet::single(failed.replica_index));
+                Err(failed) if failed.error.is_device_error() && (waits || left.len() > 1) => {
+                    left = left.without(ReplicaSet::single(failed.replica_index)).without(self.absent());
                 }
                 created => return created,
             }
@@ -379,16 +417,15 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<Replicas<C::Chunk>, ReplicaError> {
         let create = |replica_index: u8| {
             let (store, id) = (self.store(replica_index), self.chunk_id(segment, kind, replica_index));
-            async move {
+            let created = async move {
                 if reserved { store.create_reserved(id, epoch).await } else { store.create(id, epoch).await }
-            }
+            };
+            (replica_index, created)
         };
         let mut replicas = Replicas::new();
         let mut failed = None;
-        for (replica_index, created) in
-            replica_set.iter().zip(join_until(deadline, replica_set.iter().map(create)).await)
-        {
-            match created.unwrap_or_else(|| Err(timeout_error())) {
+        for (replica_index, created) in self.join_stores(deadline, replica_set.iter().map(create)).await {
+            match created {
                 Ok(chunk) => replicas.push(Replica { replica_index, chunk }),
                 Err(error @ StoreError::Fenced { .. }) => {
                     failed = Some(ReplicaError { replica_index, error })
@@ -404,7 +441,11 @@ impl<C: Chunks> Segments<C> {
                 .delete(self.chunk_id(segment, kind, replica.replica_index), epoch)
         };
         // If a delete fails, the next recovery finds the unreferenced chunk.
-        drop(join(replicas.iter().map(delete)).await);
+        let deletes = join(replicas.iter().map(delete));
+        match self.lag_timer(1) {
+            Some(timer) => drop(with_deadline(timer, deletes).await),
+            None => drop(deletes.await),
+        }
         Err(failed)
     }
 
@@ -468,6 +509,13 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn replicas(&self, segment: SegmentId) -> Replicas<C::Chunk> {
         self.inner.registry.borrow().get(&segment).map(|entry| entry.replicas.clone()).unwrap_or_default()
+    }
+
+    /// Returns the replicas of the segment like [`Self::replicas`], but those on this node first.
+    pub(crate) fn nearest_replicas(&self, segment: SegmentId) -> Replicas<C::Chunk> {
+        let mut replicas = self.replicas(segment);
+        replicas.sort_by_key(|replica| self.inner.remote.contains(replica.replica_index));
+        replicas
     }
 
     /// Unregisters the segment's replicas on the stores in `without`.
@@ -541,7 +589,7 @@ impl<C: Chunks> Segments<C> {
     #[must_use]
     pub fn read_now(&self, segment: SegmentId, offset: u32, out: &mut [u8]) -> bool {
         let registry = self.inner.registry.borrow();
-        let first = registry.get(&segment).and_then(|entry| entry.nth(0, &self.inner.watchdog));
+        let first = registry.get(&segment).and_then(|entry| entry.nth(0, &self.inner));
         first.is_some_and(|replica| replica.chunk.read_now(offset, out))
     }
 
@@ -608,6 +656,28 @@ impl<C: Chunks> Segments<C> {
         self.delete_all([segment], epoch).await
     }
 
+    /// Deletes unreferenced `chunks` of a shared lane, several at a time. Skips the stores that are absent,
+    /// fail or lag; their chunks are found again when they return.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
+    pub(crate) async fn delete_chunks(
+        &self,
+        chunks: &[(u8, ChunkStat)],
+        epoch: Epoch,
+    ) -> Result<(), StoreError> {
+        for batch in chunks.chunks(CONCURRENT_DELETES) {
+            let batch = batch.iter().filter(|(replica_index, _)| !self.absent().contains(*replica_index));
+            let deletes = batch.map(|(index, stat)| (*index, self.store(*index).delete(stat.id, epoch)));
+            for (_, deleted) in self.join_stores(self.timer(), deletes).await {
+                if let Err(fenced @ StoreError::Fenced { .. }) = deleted {
+                    return Err(fenced);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Deletes several segments in sequence. Waits out the timeout of an unresponsive store only once.
     ///
     /// # Errors
@@ -619,8 +689,10 @@ impl<C: Chunks> Segments<C> {
     ) -> Result<(), ReplicaError> {
         let mut has_timed_out = false;
         for segment in segments {
-            let deadline: Pin<Box<dyn Future<Output = ()>>> =
-                if has_timed_out { Box::pin(ready(())) } else { self.timer() };
+            let deadline: Timer = match has_timed_out {
+                true => Box::pin(ready(())),
+                false => self.lag_timer(1).unwrap_or_else(|| self.timer()),
+            };
             has_timed_out |= !self.delete_until(deadline, segment, epoch).await?;
         }
         Ok(())
@@ -642,6 +714,8 @@ impl<C: Chunks> Segments<C> {
         };
         let chunk_ids: Vec<(u8, ChunkId)> = replica_set
             .into_iter()
+            // The chunks on an absent store are deleted when it returns.
+            .filter(|replica_index| !self.absent().contains(*replica_index))
             .flat_map(|replica_index| {
                 let (first, alternate) = (
                     self.chunk_id(segment, entry.kind, replica_index),
@@ -661,7 +735,7 @@ impl<C: Chunks> Segments<C> {
             match deletes.unwrap_or_else(|| Err(timeout_error())) {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 // The leftover chunk is found when the device returns.
-                Err(error) if self.is_replicated() && error.is_device_error() => {}
+                Err(error) if (self.is_replicated() || self.is_shared()) && error.is_device_error() => {}
                 Err(error) => result = result.and(Err(ReplicaError { replica_index: *replica_index, error })),
             }
         }

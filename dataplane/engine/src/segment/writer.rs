@@ -5,13 +5,12 @@ use std::future::Future;
 use std::rc::Rc;
 
 use ashlar_env::Buf;
-use ashlar_env::join::join_until;
 use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 
-use super::{Replica, ReplicaError, ReplicaSet, Replicas, Segments, timeout_error};
+use super::{Replica, ReplicaError, ReplicaSet, Replicas, Segments};
 
 /// Writes one segment from creation to seal.
 ///
@@ -20,11 +19,15 @@ use super::{Replica, ReplicaError, ReplicaSet, Replicas, Segments, timeout_error
 /// carries a checksum, which detects missing data, and because a dropped replica is never sealed and so is
 /// invalid once the segment is.
 ///
+/// If fewer than [`Segments::min_replicas`] remain, the writer continues too, but no checkpoint is written
+/// until the segment has been rebuilt.
+///
 /// If all replicas fail, the caller must abandon the segment, delete it and write its contents elsewhere.
 /// Nothing refers to the segment until a checkpoint does.
 pub struct SegmentWriter<C: Chunks> {
     segments: Segments<C>,
     segment: SegmentId,
+    kind: SegmentKind,
     epoch: Epoch,
     replicas: Replicas<C::Chunk>,
     /// The replicas that have been dropped.
@@ -38,15 +41,15 @@ pub struct SegmentWriter<C: Chunks> {
 /// remains.
 fn merge_results<C: Chunks>(
     segments: &Segments<C>,
-    segment: SegmentId,
+    (segment, kind): (SegmentId, SegmentKind),
     dropped: &Cell<ReplicaSet>,
     all: ReplicaSet,
-    results: impl Iterator<Item = (u8, Option<Result<(), StoreError>>)>,
+    results: Vec<(u8, Result<(), StoreError>)>,
 ) -> Result<(), ReplicaError> {
     let mut first = None;
     let mut failed = ReplicaSet::EMPTY;
     for (replica_index, result) in results {
-        match result.unwrap_or_else(|| Err(timeout_error())) {
+        match result {
             Ok(()) => {}
             // A chunk that is being written disappears only when its device leaves the pool.
             Err(error) if error.is_device_error() || error == StoreError::NotFound => {
@@ -63,6 +66,10 @@ fn merge_results<C: Chunks>(
         return Err(first.unwrap_or(ReplicaError { replica_index: 0, error: lost }));
     }
     segments.drop_replicas(segment, failed);
+    // A checkpoint segment is not rebuilt: its writer checks the replica count after each record.
+    if kind != SegmentKind::Checkpoint && all.without(dropped.get()).len() < segments.min_replicas() {
+        segments.mark_below_minimum(segment);
+    }
     Ok(())
 }
 
@@ -83,6 +90,7 @@ impl<C: Chunks> SegmentWriter<C> {
         Ok(Self {
             segments,
             segment,
+            kind,
             epoch,
             replicas,
             dropped: Rc::default(),
@@ -122,6 +130,15 @@ impl<C: Chunks> SegmentWriter<C> {
         self.all().without(self.dropped.get())
     }
 
+    /// Drops the replicas on absent stores if enough others remain, so as not to wait for those stores again.
+    fn drop_absent(&self) {
+        let absent = self.replica_set().and(self.segments.absent());
+        if self.replica_set().without(absent).len() >= self.segments.min_replicas() {
+            self.dropped.set(self.dropped.get().with(absent));
+            self.segments.drop_replicas(self.segment, absent);
+        }
+    }
+
     fn all(&self) -> ReplicaSet {
         self.replicas.iter().map(|replica| replica.replica_index).collect()
     }
@@ -139,25 +156,25 @@ impl<C: Chunks> SegmentWriter<C> {
         let aligned = data.iter().all(|piece| piece.len().is_multiple_of(self.align_bytes as usize));
         let fits = aligned && bytes <= self.remaining_bytes() as usize;
         let offset = self.end;
-        let (mut appends, mut replica_set) = (Vec::new(), Vec::new());
+        let mut appends = Vec::new();
         if fits {
             self.end += bytes as u32;
+            self.drop_absent();
             let dropped = self.dropped.get();
             let is_active = |replica: &&Replica<C::Chunk>| !dropped.contains(replica.replica_index);
             for Replica { replica_index, chunk } in self.replicas.iter().filter(is_active).cloned() {
                 let (epoch, data) = (self.epoch, SmallVec::<[Buf; 4]>::from(data));
-                replica_set.push(replica_index);
-                appends.push(async move { chunk.append(epoch, offset, &data).await });
+                appends.push((replica_index, async move { chunk.append(epoch, offset, &data).await }));
             }
         }
-        let (segments, segment, dropped) = (self.segments.clone(), self.segment, Rc::clone(&self.dropped));
-        let all = self.all();
+        let (segments, dropped) = (self.segments.clone(), Rc::clone(&self.dropped));
+        let (segment, all) = ((self.segment, self.kind), self.all());
         async move {
             if !fits {
                 return Err(ReplicaError { replica_index: 0, error: StoreError::OutOfRange });
             }
-            let results = join_until(segments.timer(), appends).await;
-            merge_results(&segments, segment, &dropped, all, replica_set.into_iter().zip(results))?;
+            let results = segments.join_stores(segments.timer(), appends).await;
+            merge_results(&segments, segment, &dropped, all, results)?;
             Ok(offset)
         }
     }
@@ -168,17 +185,12 @@ impl<C: Chunks> SegmentWriter<C> {
     /// The first store error.
     pub async fn seal(self) -> Result<(SegmentId, u32), ReplicaError> {
         let seal = Seal { length: self.end, next: None };
-        let replica_set: Vec<u8> = self.replica_set().iter().collect();
-        let sealed = self.replicas.iter().filter(|replica| replica_set.contains(&replica.replica_index));
-        let sealed: Vec<_> = sealed.map(|replica| replica.chunk.seal(self.epoch, seal)).collect();
-        let results = join_until(self.segments.timer(), sealed).await;
-        merge_results(
-            &self.segments,
-            self.segment,
-            &self.dropped,
-            self.all(),
-            replica_set.into_iter().zip(results),
-        )?;
+        self.drop_absent();
+        let replica_set = self.replica_set();
+        let sealed = self.replicas.iter().filter(|replica| replica_set.contains(replica.replica_index));
+        let sealed = sealed.map(|replica| (replica.replica_index, replica.chunk.seal(self.epoch, seal)));
+        let results = self.segments.join_stores(self.segments.timer(), sealed).await;
+        merge_results(&self.segments, (self.segment, self.kind), &self.dropped, self.all(), results)?;
         Ok((self.segment, self.end))
     }
 }

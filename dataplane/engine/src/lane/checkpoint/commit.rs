@@ -9,6 +9,7 @@ use super::CheckpointSegments;
 use crate::chunks::{Chunks, StoreError};
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::recovery::committed_checkpoint;
 use crate::lane::{Inner, LaneError};
 use crate::log::CheckpointMin;
 use crate::segment::SegmentWriter;
@@ -22,6 +23,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // Live counts are unreliable now. Refusing the checkpoint ensures that no segment is deleted.
         if let Some(what) = self.state().table.corruption() {
             return Err(LaneError::Corrupt(what.to_owned()));
+        }
+        if !self.segments.below_minimum().is_empty() {
+            // A recovery could choose this checkpoint, and delete the older copies of that data.
+            return Err(StoreError::NoDevice.into());
         }
         let mut segments =
             self.checkpointer.records.borrow_mut().take().expect("only one checkpoint is written at a time");
@@ -83,7 +88,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if has_duplicate {
             pieces.extend_from_within(..);
         }
-        let offset = writer.append(&pieces).await?;
+        let appended = writer.append(&pieces).await;
+        if self.segments.waits_for_stores() && writer.replica_set().len() < self.segments.min_replicas() {
+            // The record must not be committed. The next one starts a new segment.
+            segments.old.push(writer.segment());
+            segments.writer = None;
+            return Err(StoreError::NoDevice.into());
+        }
+        let offset = appended?;
         Ok(((record.segment, offset), len))
     }
 
@@ -103,7 +115,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         assert!(previous < Some(sequence), "checkpoint {sequence} is committed after {previous:?}");
         checkpointer.is_committed.set(false);
         let checkpoint = CheckpointMin { lane: self.id, epoch: self.epoch, sequence, segment: replay_start };
-        let is_tracked = self.segments.is_replicated() || self.segments.is_shared();
+        // A lane that had more replicas stays tracked: its record would mislead a recovery with more again.
+        let is_tracked = self.segments.is_replicated()
+            || self.segments.is_shared()
+            || committed_checkpoint(&**coordinator, self.id).is_some();
         if is_tracked && coordinator.commit_checkpoint(checkpoint).await.is_err() {
             return match coordinator.newest_epoch(self.id) {
                 Some(newer) if newer > self.epoch => Err(StoreError::Fenced { fence: newer.0 }.into()),
@@ -124,7 +139,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             // Recovery could still choose an older checkpoint, so retain the segments that it needs.
             return Ok(());
         }
-        self.state().reclaimer.checkpoint_committed();
+        self.state().checkpoint_committed();
         self.compactor.checkpoint_committed();
         let mut unneeded = self.checkpointer.take_obsolete_segments();
         let dead = self.take_dead_segments();

@@ -205,7 +205,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Stops writing to the open checkpoint, map and relocation segments, and seals the latter two kinds.
-    async fn close_open_segments(&self) -> Result<(), LaneError> {
+    pub(crate) async fn close_open_segments(&self) -> Result<(), LaneError> {
         self.checkpointer.close_record_segment();
         let pages = self.checkpointer.pages.borrow_mut().take();
         if let Some(mut pages) = pages {

@@ -16,8 +16,8 @@ use std::cell::Cell;
 use ashlar_env::Env;
 
 use crate::chunks::Chunks;
-use crate::lane::Inner;
 use crate::lane::background::Request;
+use crate::lane::{Inner, LaneError};
 
 /// Dirty map bytes may reach the lane's live bytes divided by this value.
 const LIVE_DIVISOR: u64 = 200;
@@ -48,7 +48,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Recomputes the limit on dirty map bytes. Returns true if it is exceeded, so that a full checkpoint
     /// should be written while it still fits.
     pub(crate) fn needs_headroom(&self) -> bool {
-        let free_bytes = self.free_bytes() / self.segments.stores().len() as u64;
+        // The stores of a lane that is not shared are views of one pool.
+        let sharing_stores = if self.segments.is_shared() { 1 } else { self.segments.stores().len() };
+        let free_bytes = self.free_bytes() / sharing_stores as u64;
         let limit_bytes = (self.state().live_bytes() / LIVE_DIVISOR).max(free_bytes / FREE_DIVISOR);
         self.checkpointer.headroom.dirty_map_bytes_max.set(limit_bytes.max(DIRTY_MAP_BYTES_MIN));
         self.may_need_headroom()
@@ -60,12 +62,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Waits while the dirty map bytes exceed their limit by more than 25 %.
-    pub(crate) async fn wait_for_headroom(&self) {
+    ///
+    /// # Errors
+    /// As [`crate::lane::background::Scheduler::wait_for_replicas_until`].
+    pub(crate) async fn wait_for_headroom(&self) -> Result<(), LaneError> {
         while self.lacks_headroom() {
             let request = self.submit_request(Request::Log);
             let is_done = || self.scheduler.is_served(request) || self.check().is_err();
-            self.scheduler.wait_until(|| !self.lacks_headroom() || is_done()).await;
+            self.scheduler.wait_for_replicas_until(|| !self.lacks_headroom() || is_done()).await?;
         }
+        Ok(())
     }
 
     fn lacks_headroom(&self) -> bool {

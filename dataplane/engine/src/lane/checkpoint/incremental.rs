@@ -82,8 +82,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let record_copies = 1 + usize::from(!self.segments.is_replicated());
         let usable_bytes = self.segments.segment_bytes() as usize / 4 * 3 / record_copies;
         let retained = self.checkpointer.records.borrow().as_ref().map_or(0, |segments| segments.old.len());
-        let retained_max = RETAINED_SEGMENTS_MAX
-            .max((self.segments.store(0).info().slots / SLOTS_PER_RETAINED_SEGMENT) as usize);
+        let retained_max =
+            RETAINED_SEGMENTS_MAX.max((self.segments.slots() / SLOTS_PER_RETAINED_SEGMENT) as usize);
         (retained_max + 1).saturating_sub(retained)
             * (usable_bytes / (self.checkpointer.base_bytes.get() + delta_bytes).max(1))
     }

@@ -20,15 +20,9 @@ const IDLE_PERIOD: Duration = Duration::from_secs(1);
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Makes a checkpoint if the log has empty sealed segments, which releases them. Each recovery starts a
     /// new segment, and an idle lane makes no checkpoints, so it would otherwise grow by a slot with every
-    /// crash.
+    /// crash. Hosts wait for a shared lane, so its recovery requests that checkpoint in the background.
     pub(crate) async fn release_empty_log_segments(&self) {
-        let is_due = {
-            let state = self.0.state();
-            let mut log = state.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);
-            // A pending deletion ends with a checkpoint, and may take too long to wait for.
-            log.any(|(_, segment)| segment.sealed == Some(0)) && !state.has_pending_deletions()
-        };
-        if is_due && self.0.config.free_share_min > 0 {
+        if !self.0.segments.is_shared() && self.0.should_release_empty_log_segments() {
             // The lane records a failure itself.
             let _ = self.0.request(Request::Checkpoint).await;
         }
@@ -36,6 +30,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns true if a checkpoint should be requested to release empty sealed log segments.
+    pub(crate) fn should_release_empty_log_segments(&self) -> bool {
+        let state = self.state();
+        let mut log = state.table.all().filter(|(_, segment)| segment.kind == SegmentKind::Log);
+        // A pending deletion ends with a checkpoint, and may take too long to wait for.
+        log.any(|(_, segment)| segment.sealed == Some(0))
+            && !state.has_pending_deletions()
+            && self.config.free_share_min > 0
+    }
+
     /// Requests timed checkpoints until the lane is closed or has failed. Arms no timer while nothing is
     /// written.
     pub(crate) async fn run_timed_checkpoints(self: Rc<Self>) {

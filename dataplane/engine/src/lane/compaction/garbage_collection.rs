@@ -115,7 +115,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the number of free slots on the fullest store.
     fn free_slots(&self) -> u32 {
-        self.segments.stores().iter().map(|store| store.info().free).min().unwrap_or(0)
+        self.segments.infos().map(|info| info.free).min().unwrap_or(0)
     }
 
     /// Returns the free bytes on the fullest store, excluding the slot that the log preallocates.
@@ -126,7 +126,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
     /// scores all segments, because a recent good candidate is still a good one.
     async fn choose_victims(&self, urgent: bool) -> Vec<SegmentId> {
-        let is_large = self.segments.store(0).info().slots as usize > SCORED_PER_YIELD;
+        let is_large = self.segments.slots() as usize > SCORED_PER_YIELD;
         let known = self.compactor.candidates.take();
         if !urgent && known.len() >= 2 * self.config.victims_max {
             let victims = self.best_of(known, urgent, is_large).await;
@@ -205,7 +205,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the index of the stream for `item`. The older the data, the longer it is likely to stay live.
     fn stream_for(&self, item: &Item) -> usize {
-        let slots = self.segments.store(0).info().slots;
+        let slots = self.segments.slots();
         let streams = (slots / self.config.slots_per_stream.max(1)) as usize;
         let age = self.segments.next_number() - item.address.segment.0;
         let by_age = usize::from(age > slots / 2) + usize::from(age > slots * 2);

@@ -10,9 +10,9 @@ use crate::lane::background::Request;
 use crate::log::Position;
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Reclaims space at the request of other lanes, until this lane is closed or has failed.
-    pub(crate) async fn serve_gc_requests(self: Rc<Self>) {
-        let store = self.segments.store(0);
+    /// Reclaims space at the request of the other lanes on a store, until this lane is closed or has failed.
+    pub(crate) async fn serve_gc_requests(self: Rc<Self>, replica_index: u8) {
+        let store = self.segments.store(replica_index);
         let mut response = GcResponse::NoProgress;
         // The log position at which GC last made no progress. There is no new garbage until the log advances.
         let mut no_progress_position: Option<Position> = None;

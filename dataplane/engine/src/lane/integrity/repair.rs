@@ -14,6 +14,7 @@ use std::rc::Rc;
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
+use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
@@ -24,7 +25,7 @@ use crate::format::relocation_index;
 use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
-use crate::segment::{Replica, ReplicaSet, timeout_error};
+use crate::segment::{REPLICAS_MAX, Replica, ReplicaSet, timeout_error};
 
 /// Size of each read and write during a rebuild, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
@@ -34,6 +35,12 @@ const PIECE_BYTES: usize = 256 << 10;
 pub struct ReplicationStatus {
     /// The configured number of replicas.
     pub wanted: usize,
+    /// The number of replicas that new data must have.
+    pub min_replicas: usize,
+    /// The number of replicas that new data can have now. Writes wait while it is below `min_replicas`.
+    pub writable: usize,
+    /// The stores of a shared lane that are not in use, because they have failed or did not respond.
+    pub absent: ReplicaSet,
     /// The number of under-replicated segments.
     pub degraded_segments: u64,
     /// The size of the under-replicated segments, in bytes.
@@ -64,6 +71,23 @@ impl Repair {
     }
 }
 
+/// The bytes that were read from a replica beyond those requested. A shared lane reads ahead, because each
+/// read takes a round trip and most records are small.
+#[derive(Default)]
+struct ReadAhead {
+    /// Segment offset of `bytes`.
+    start: usize,
+    bytes: Vec<u8>,
+}
+
+impl ReadAhead {
+    /// Returns up to `len` bytes at segment offset `from`; none if they were not read.
+    fn get(&self, from: usize, len: usize) -> &[u8] {
+        let rest = from.checked_sub(self.start).and_then(|at| self.bytes.get(at..)).unwrap_or_default();
+        &rest[..len.min(rest.len())]
+    }
+}
+
 /// A replica to rebuild.
 #[derive(Clone, Copy, Debug)]
 struct MissingReplica {
@@ -80,7 +104,15 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = &*self.0;
         let wanted = inner.segments.stores().len();
         let (repaired, unrepaired) = (inner.repair.repaired.get(), inner.repair.unrepaired.get());
-        let mut status = ReplicationStatus { wanted, repaired, unrepaired, ..ReplicationStatus::default() };
+        let mut status = ReplicationStatus {
+            wanted,
+            min_replicas: inner.segments.min_replicas(),
+            writable: inner.segments.placeable(ReplicaSet::EMPTY).len(),
+            absent: inner.segments.absent(),
+            repaired,
+            unrepaired,
+            ..ReplicationStatus::default()
+        };
         if !inner.segments.is_replicated() {
             return status;
         }
@@ -98,6 +130,48 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         status.rebuildable_segments =
             rebuildable.len() as u64 + u64::from(inner.has_under_replicated_stream());
         status
+    }
+
+    /// Sets the number of replicas that new data must have, clamped to the number of stores.
+    pub fn set_min_replicas(&self, count: u8) {
+        self.0.log().set_min_replicas(count);
+    }
+
+    /// Returns true if each of the first `count` stores has a healthy replica of every segment, so that the
+    /// lane would lose no redundancy but that of the other stores if it were reopened without them.
+    #[must_use]
+    pub fn is_complete_on(&self, count: usize) -> bool {
+        let (inner, segments) = (&*self.0, &self.0.segments);
+        let kept = ReplicaSet::first(count.min(segments.stores().len()));
+        // A segment that is lost already does not depend on the other stores.
+        let is_complete =
+            |id| segments.replica_set(id).is_empty() || inner.healthy_replicas(id).and(kept) == kept;
+        segments.absent().and(kept).is_empty() && segments.ids().into_iter().all(is_complete)
+    }
+
+    /// Closes the lane like [`Self::close`]. On success, it may next be opened with only its first `count`
+    /// stores.
+    ///
+    /// # Errors
+    /// As [`Self::close`], and [`LaneError::Unavailable`] if those stores may lack data. The lane is closed
+    /// nevertheless, and must be opened with all stores again.
+    pub async fn close_complete_on(&self, count: usize) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        self.refresh_replicas().await;
+        let saved = inner.final_checkpoint().await;
+        let is_log_settled = inner.log().stop();
+        self.abandon().await;
+        saved?;
+        // Replay trusts only the replicas that a segment was closed with, even if others were rebuilt since.
+        let replays_one_segment = inner.checkpointer.replay_start() == inner.log().segment();
+        if is_log_settled
+            && inner.checkpointer.is_committed()
+            && replays_one_segment
+            && self.is_complete_on(count)
+        {
+            return Ok(());
+        }
+        Err(LaneError::Unavailable(format!("the first {count} replicas of the group are not complete")))
     }
 
     /// Returns true if devices left the pool with every healthy replica of a segment that is in use. That
@@ -144,7 +218,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !inner.segments.is_replicated() {
             return Ok(0);
         }
-        inner.fence_returned_stores().await;
+        inner.fence_returned_stores(inner.segments.all()).await;
+        self.refresh_replicas().await;
         inner.roll_degraded_streams().await?;
         inner.reconcile_chunks(inner.segments.all()).await;
         let to_rebuild = inner.to_rebuild();
@@ -184,6 +259,36 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
+    /// Prepares for a checkpoint: rebuilds the segments that were written with too few replicas.
+    ///
+    /// # Errors
+    /// [`StoreError::NoDevice`] while too few stores are available. Any other error if such a segment is
+    /// unreadable; the lane must then be recovered from its last checkpoint.
+    pub(crate) async fn restore_min_replicas(&self) -> Result<(), LaneError> {
+        if self.segments.waits_for_stores() && self.segments.lacks_stores() {
+            return Err(StoreError::NoDevice.into());
+        }
+        if self.segments.below_minimum().is_empty() {
+            return Ok(());
+        }
+        self.invalidate_base();
+        self.close_open_segments().await?;
+        for segment in self.segments.below_minimum() {
+            let unreadable = || StoreError::Disk(DiskError::Gone).into();
+            let (kind, len) = self.sealed_at(segment).ok_or_else(unreadable)?;
+            for replica_index in self.missing_replicas(segment).iter() {
+                let unrepaired = self.repair.unrepaired.get();
+                match self.rebuild_replica(MissingReplica { segment, kind, len, replica_index }).await {
+                    Ok(false) if self.repair.unrepaired.get() > unrepaired => return Err(unreadable()),
+                    Ok(_) => {}
+                    Err(LaneError::Store(error)) if error.is_device_error() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        if self.segments.below_minimum().is_empty() { Ok(()) } else { Err(StoreError::NoDevice.into()) }
+    }
+
     /// Verifies and repairs suspect replicas, until the lane is closed or has failed.
     pub(crate) async fn run_repairs(self: Rc<Self>) {
         loop {
@@ -204,7 +309,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// again.
     async fn verify_and_repair(&self, segment: SegmentId, replica_index: u8) {
         let Some((kind, len)) = self.sealed_at(segment) else { return };
-        if !self.segments.replica_set(segment).contains(replica_index)
+        // The rebuild handles a store that is unreachable or has lost the device.
+        let is_unreachable =
+            self.segments.is_shared() && !self.healthy_replicas(segment).contains(replica_index);
+        if is_unreachable
+            || !self.segments.replica_set(segment).contains(replica_index)
             || self.verified_end(segment, kind, replica_index, len).await == len
             // The device is unresponsive: its contents are unknown, and it would not accept a new chunk.
             || self.segments.is_unresponsive(segment, replica_index)
@@ -259,7 +368,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let replicas = self.segments.replicas(segment);
         replicas
             .iter()
-            .filter(|replica| !replica.chunk.is_failing())
+            .filter(|replica| {
+                !replica.chunk.is_failing() && !self.segments.absent().contains(replica.replica_index)
+            })
             .map(|replica| replica.replica_index)
             .collect()
     }
@@ -378,7 +489,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Err(StoreError::Full) => return Err(LaneError::Full),
             Err(StoreError::NoDevice) => return Ok(false),
             Err(fenced @ StoreError::Fenced { .. }) => return Err(self.fail(fenced.into())),
-            Err(error) => return Err(error.into()),
+            Err(error) => {
+                if error.is_device_error() {
+                    self.segments.suspend(ReplicaSet::single(replica_index));
+                }
+                return Err(error.into());
+            }
         };
         if self.sealed_at(segment).is_none() || !self.segments.contains(segment) {
             let _ = self.segments.with_timeout(store.delete(name, self.epoch)).await;
@@ -455,10 +571,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         suspects: bool,
     ) -> Option<Vec<u8>> {
         let mut bytes = Vec::with_capacity(len as usize);
+        let mut ahead: [ReadAhead; REPLICAS_MAX] = Default::default();
         while bytes.len() < len as usize {
             let mut found = None;
             for (nth, replica_index) in self.segments.read_order(segment).into_iter().enumerate() {
-                let unit = self.read_unit(segment, kind, replica_index, bytes.len() as u32, len);
+                let ahead = &mut ahead[usize::from(replica_index)];
+                let unit = self.read_unit(segment, kind, replica_index, bytes.len() as u32, len, ahead);
                 found = match suspects {
                     true => unit.await,
                     false => {
@@ -486,9 +604,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         replica_index: u8,
         limit: u32,
     ) -> u32 {
-        let mut at = 0;
+        let (mut at, mut ahead) = (0, ReadAhead::default());
         while at < limit {
-            let Some(unit) = self.read_unit(segment, kind, replica_index, at, limit).await else { break };
+            let Some(unit) = self.read_unit(segment, kind, replica_index, at, limit, &mut ahead).await else {
+                break;
+            };
             at += unit.len() as u32;
         }
         at
@@ -503,6 +623,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         replica_index: u8,
         at: u32,
         limit: u32,
+        ahead: &mut ReadAhead,
     ) -> Option<Vec<u8>> {
         let align = self.segments.align_bytes() as usize;
         let mut bytes = Vec::new();
@@ -511,7 +632,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if need > (limit - at) as usize {
                 return None;
             }
-            self.read_at_least(segment, replica_index, at, need, limit, &mut bytes).await?;
+            self.read_at_least((segment, replica_index), at, need, limit, &mut bytes, ahead).await?;
             let total = match kind {
                 SegmentKind::Log => match decode_header(&bytes) {
                     Ok(record) => record.total_bytes(),
@@ -556,22 +677,33 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Extends `bytes`, which starts at byte `at` of the replica, to at least `need` bytes.
     async fn read_at_least(
         &self,
-        segment: SegmentId,
-        replica_index: u8,
+        (segment, replica_index): (SegmentId, u8),
         at: u32,
         need: usize,
         limit: u32,
         bytes: &mut Vec<u8>,
+        ahead: &mut ReadAhead,
     ) -> Option<()> {
         let align = self.segments.align_bytes() as usize;
         while bytes.len() < need {
             let from = at as usize + bytes.len();
             let left = (limit as usize - from).next_multiple_of(align);
             let len = (need - bytes.len()).next_multiple_of(align).min(PIECE_BYTES).min(left);
-            let buf = self.pools.device().alloc(len).await;
-            let read =
-                self.segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await;
-            bytes.extend_from_slice(&read.ok()?);
+            let read = async |len| {
+                let buf = self.pools.device().alloc(len).await;
+                self.segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await
+            };
+            if self.segments.is_shared()
+                && ahead.get(from, len).is_empty()
+                && let Ok(piece) = read(PIECE_BYTES.min(left)).await
+            {
+                *ahead = ReadAhead { start: from, bytes: piece.to_vec() };
+            }
+            match ahead.get(from, len) {
+                // An unreadable sector may have failed the larger read.
+                [] => bytes.extend_from_slice(&read(len).await.ok()?),
+                known => bytes.extend_from_slice(known),
+            }
             yield_now().await;
         }
         Some(())

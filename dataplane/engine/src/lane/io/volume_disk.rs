@@ -78,6 +78,7 @@ pub(crate) fn disk_error(error: LaneError) -> DiskError {
         // A path error: the host retries, and reaches the new owner.
         error if error.is_fenced() => DiskError::Gone,
         LaneError::Store(StoreError::Disk(error)) => error,
+        LaneError::Log(LogError::TooFewReplicas) => DiskError::Gone,
         LaneError::Log(LogError::Invalid) => DiskError::Unsupported,
         // The device may return, with all acknowledged writes intact.
         LaneError::Log(LogError::Failed(ReplicaError {

@@ -157,9 +157,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                         if Box::pin(self.try_reclaim_space()).await { 0 } else { stalled_rounds + 1 };
                     self.check()?;
                 }
-                Err(LogError::Full) if Box::pin(self.segments.store(0).request_gc(self.id)).await => {
-                    stalled_rounds = 0
-                }
+                Err(LogError::Full) if Box::pin(self.segments.request_gc()).await => stalled_rounds = 0,
                 Err(LogError::Full) => return Err(LaneError::Full),
                 Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Commit(_))) => {
                     return Err(self.fail(error.into()));
@@ -181,9 +179,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             || self.shared.logged_bytes.get() < self.config.checkpoint_bytes_max || self.check().is_err();
         if !is_admitted() {
             self.shared.work.notify();
-            self.scheduler.wait_until(is_admitted).await;
+            self.scheduler.wait_for_replicas_until(is_admitted).await?;
         }
-        self.wait_for_headroom().await;
+        self.wait_for_headroom().await?;
         self.check()
     }
 }

@@ -5,9 +5,11 @@
 //! are gone. Wherever no checkpoint can be read, recovery therefore searches for its duplicate. A
 //! record larger than half a segment has no duplicate.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ashlar_env::buf::{BufPool, MAX_BYTES, PoolPlan};
+use ashlar_env::join::join;
 use ashlar_env::{DiskError, Env};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
@@ -21,6 +23,12 @@ use crate::segment::{Replica, ReplicaSet, Segments};
 /// Minimum distance, in bytes, to search for a duplicate when the record's length is unknown. Recovery does
 /// this once per lane, after the last checkpoint.
 const SEARCHED_BYTES: usize = 1 << 20;
+
+/// Minimum size of a read from a shared lane's checkpoint segment, in bytes.
+const READ_AHEAD_BYTES_MIN: usize = 64 << 10;
+
+/// Maximum number of a shared lane's checkpoint chunks that are read concurrently.
+const CONCURRENT_LISTS: usize = 9;
 
 /// The error of a read that says nothing about the data.
 const UNREACHABLE: StoreError = StoreError::Disk(DiskError::Gone);
@@ -59,6 +67,8 @@ pub(super) struct Found {
     /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
     /// crash.
     pub lagging: ReplicaSet,
+    /// The number of stores that have the record.
+    replicas: usize,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
@@ -120,7 +130,8 @@ fn is_abandoned(record: &Checkpoint, committed: Option<CheckpointMin>) -> bool {
     committed.is_some_and(|committed| record.sequence > committed.sequence && record.epoch < committed.epoch)
 }
 
-/// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane.
+/// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane. A later checkpoint
+/// counts only if it has the minimum number of replicas, because recovery deletes what its choice does not need.
 ///
 /// # Errors
 /// [`LaneError::Corrupt`] if there is none, or the error of a store that might hold the newest one.
@@ -128,20 +139,43 @@ pub(super) async fn newest<C: Chunks>(
     segments: &Segments<C>,
     committed: Option<CheckpointMin>,
 ) -> Result<Found, LaneError> {
+    let found = newest_up_to(segments, committed, u64::MAX).await?;
+    match committed.filter(|committed| found.record.sequence > committed.sequence) {
+        Some(older) if found.replicas < segments.min_replicas() => {
+            newest_up_to(segments, committed, older.sequence).await
+        }
+        _ => Ok(found),
+    }
+}
+
+async fn newest_up_to<C: Chunks>(
+    segments: &Segments<C>,
+    committed: Option<CheckpointMin>,
+    sequence_max: u64,
+) -> Result<Found, LaneError> {
+    // A lane that has just been given more replicas has all of its checkpoints on the first store.
+    let is_only_copy = !segments.is_replicated() || (segments.is_shared() && committed.is_none());
+    let mut chunks = segments.list();
+    chunks.retain(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+    let mut lasts = Vec::new();
+    for batch in chunks.chunks(if segments.is_shared() { CONCURRENT_LISTS } else { 1 }) {
+        let reads = batch.iter().map(|(replica_index, stat)| async move {
+            let chunk = segments.store(*replica_index).open(stat.id)?;
+            let list = CheckpointList::new(segments, stat.id.segment, &chunk, is_only_copy);
+            Some(list.last(committed, sequence_max).await)
+        });
+        lasts.extend(join(reads).await);
+    }
     let mut found = Last::default();
     let (mut ids, mut ends) = (BTreeSet::new(), Vec::new());
     let mut missing = LaneError::Corrupt("the group has no valid checkpoint on this node".into());
-    for (replica_index, stat) in segments.list() {
-        if stat.id.kind != SegmentKind::Checkpoint {
-            continue;
-        }
+    for ((replica_index, stat), last) in chunks.into_iter().zip(lasts) {
         ids.insert(stat.id.segment);
-        let Some(chunk) = segments.store(replica_index).open(stat.id) else { continue };
-        let list = CheckpointList { segments, segment: stat.id.segment, chunk: &chunk };
-        let last = match list.last(committed).await {
+        let Some(last) = last else { continue };
+        let last = match last {
             Ok(last) => last,
             // Rely on the other replicas.
-            Err(FindError::Store(error)) if segments.is_replicated() => {
+            Err(FindError::Store(error)) if !is_only_copy => {
                 if error == UNREACHABLE {
                     missing = error.into();
                 }
@@ -175,6 +209,7 @@ pub(super) async fn newest<C: Chunks>(
     };
     let lagging = ends.iter().filter(is_lagging).map(|(_, replica_index, _)| *replica_index).collect();
     Ok(Found {
+        replicas: ends.iter().filter(|(.., last)| *last == Some(record.sequence)).count(),
         is_torn: started_sequence > record.sequence,
         record,
         segments: ids.into_iter().collect(),
@@ -203,7 +238,7 @@ async fn record_at<C: Chunks>(
     let (segment, at) = address;
     let mut missing = part_lost(address);
     for Replica { chunk, .. } in segments.replicas(segment) {
-        let list = CheckpointList { segments, segment, chunk: &chunk };
+        let list = CheckpointList::new(segments, segment, &chunk, segments.replica_set(segment).len() == 1);
         match list.record_or_duplicate(at as usize, 0).await {
             Ok(Probe::Valid(record, _)) => return Ok(*record),
             Err(FindError::Store(error)) if error == UNREACHABLE => missing = error.into(),
@@ -231,17 +266,49 @@ struct CheckpointList<'a, C: Chunks> {
     segments: &'a Segments<C>,
     segment: SegmentId,
     chunk: &'a C::Chunk,
+    /// True if no other replica can make up for an unreadable record.
+    is_only_copy: bool,
+    /// The offset and contents of the last read from a shared lane's chunk.
+    ahead: RefCell<(usize, Vec<u8>)>,
 }
 
-impl<C: Chunks> CheckpointList<'_, C> {
-    async fn last(&self, committed: Option<CheckpointMin>) -> Result<Last, FindError> {
+impl<'a, C: Chunks> CheckpointList<'a, C> {
+    fn new(segments: &'a Segments<C>, segment: SegmentId, chunk: &'a C::Chunk, is_only_copy: bool) -> Self {
+        Self { segments, segment, chunk, is_only_copy, ahead: RefCell::default() }
+    }
+
+    /// Reads `len` bytes at byte `at`. A shared lane reads ahead, because a segment may hold thousands of
+    /// checkpoints and each read takes a round trip.
+    async fn read(&self, at: usize, len: usize) -> Result<Vec<u8>, StoreError> {
+        if !self.segments.is_shared() {
+            return read(self.chunk, at, len).await;
+        }
+        let (start, known) = self.ahead.take();
+        let (start, known) = if start <= at && at + len <= start + known.len() {
+            (start, known)
+        } else {
+            let left = self.segments.segment_bytes() as usize - at;
+            let more = (known.len() * 2).clamp(READ_AHEAD_BYTES_MIN, MAX_BYTES).min(left).max(len);
+            match read(self.chunk, at, more).await {
+                // The error may be beyond the requested range.
+                Err(error) if error != UNREACHABLE => return read(self.chunk, at, len).await,
+                read => (at, read?),
+            }
+        };
+        let bytes = known[at - start..][..len].to_vec();
+        self.ahead.replace((start, known));
+        Ok(bytes)
+    }
+
+    async fn last(&self, committed: Option<CheckpointMin>, sequence_max: u64) -> Result<Last, FindError> {
         let mut last = Last::default();
         let (mut at, mut len) = (0, 0);
         loop {
             match self.record_or_duplicate(at, len).await? {
                 Probe::Valid(record, end) => {
                     last.started_sequence = last.started_sequence.max(record.sequence);
-                    if !record.is_part && !is_abandoned(&record, committed) {
+                    if !record.is_part && !is_abandoned(&record, committed) && record.sequence <= sequence_max
+                    {
                         last.record = Some(*record);
                     }
                     (at, len) = (end, end - at);
@@ -259,7 +326,8 @@ impl<C: Chunks> CheckpointList<'_, C> {
     /// checkpoint in bytes, which extends the search distance.
     async fn record_or_duplicate(&self, at: usize, len: usize) -> Result<Probe, FindError> {
         let mut first = self.checkpoint_at(at).await;
-        if !self.segments.is_replicated() && matches!(first, Ok(None) | Err(FindError::Store(_))) {
+        if self.is_only_copy && matches!(first, Ok(None) | Err(FindError::Store(_))) {
+            self.ahead.take();
             // Retry once: a transient bad read would otherwise make recovery choose an older checkpoint.
             first = self.checkpoint_at(at).await;
         }
@@ -270,7 +338,7 @@ impl<C: Chunks> CheckpointList<'_, C> {
         if matches!(first, Err(FindError::Newer)) {
             return Err(FindError::Newer);
         }
-        if self.segments.is_replicated() {
+        if !self.is_only_copy {
             return first.map(|_| Probe::Empty);
         }
         if let Some(duplicate) = self.duplicate_after(at).await {
@@ -333,12 +401,12 @@ impl<C: Chunks> CheckpointList<'_, C> {
         if at + align > limit {
             return Ok(None);
         }
-        let Some(len) = Checkpoint::length(&read(self.chunk, at, align).await?) else { return Ok(None) };
+        let Some(len) = Checkpoint::length(&self.read(at, align).await?) else { return Ok(None) };
         let len = len.next_multiple_of(align);
         if at + len > limit {
             return Ok(None);
         }
-        let bytes = read(self.chunk, at, len).await?;
+        let bytes = self.read(at, len).await?;
         if !self.is_own(&bytes) {
             return Ok(None);
         }

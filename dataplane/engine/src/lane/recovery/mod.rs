@@ -17,6 +17,7 @@
 //! segment with live data has a valid replica, so no checkpoint is ever derived from a partial view.
 
 mod find_checkpoint;
+mod open_segments;
 mod replay;
 mod takeover;
 
@@ -28,12 +29,13 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 
 pub(crate) use self::takeover::issue_epoch;
-use self::takeover::{newest_epoch, take_over};
-use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError};
+use self::takeover::{Takeover, newest_epoch, take_over};
+use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::format::batch::{self, HEADER_BYTES, ITEM_BYTES, Item};
 use crate::format::checkpoint::{Checkpoint, SegmentRecord};
 use crate::format::control::Control;
 use crate::format::delta::{DeltaEvent, decode};
+use crate::format::record::{HEADER_BYTES_MAX, decode_header};
 use crate::format::relocation_index;
 use crate::format::translation::Runs;
 use crate::ids::{ChunkId, Epoch, Generation, LaneId, SegmentId, SegmentKind};
@@ -49,8 +51,8 @@ use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{CheckpointMin, Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
-use crate::segment::{ReplicaSet, Segments};
-use crate::timeout::pause_tolerant_sleep;
+use crate::segment::{ReplicaSet, Segments, heap_buffer};
+use crate::timeout::{pause_tolerant_sleep, with_deadline};
 
 /// Relocation targets whose indexes are read concurrently.
 const INDEXES_READ_CONCURRENTLY: usize = 16;
@@ -61,6 +63,9 @@ const SEGMENTS_PER_EPOCH: u32 = 4096;
 
 /// Bounds the segment numbers that one recovery skips after a long series of failed ones.
 const SKIPPED_EPOCHS_MAX: u64 = 1024;
+
+/// Maximum number of takeovers with which one call tries to open a shared lane.
+const TAKEOVERS_MAX: u32 = 3;
 
 /// Statistics of a lane's recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -79,12 +84,12 @@ fn unreachable_segments(count: usize) -> LaneError {
     ))
 }
 
-fn commit_failed() -> LaneError {
+pub(super) fn commit_failed() -> LaneError {
     LaneError::Unavailable("the control state cannot be written".into())
 }
 
 /// Returns the last committed checkpoint of `lane`. A coordinator that holds only decisions reports number 0.
-fn committed_checkpoint(coordinator: &dyn Coordinator, lane: LaneId) -> Option<CheckpointMin> {
+pub(super) fn committed_checkpoint(coordinator: &dyn Coordinator, lane: LaneId) -> Option<CheckpointMin> {
     coordinator.checkpoint(lane).filter(|committed| committed.sequence > 0)
 }
 
@@ -129,19 +134,27 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
         let segments = segments_of(&env, stores, id, &config);
-        let (epoch, sequence) = match take_over(&env, &segments, &coordinator, &config).await? {
-            Some(takeover) => {
-                let is_stored =
-                    segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
-                if is_stored || committed_checkpoint(&*coordinator, id).is_some() {
-                    return Err(LaneError::InUse("the group already has data; nothing was changed".into()));
-                }
-                // A deposed creator may have left a checkpoint on an unreachable store.
-                (takeover.epoch, takeover.epoch.0 << 32)
-            }
+        let takeover = take_over(&env, &segments, &coordinator, &config).await?;
+        let is_stored = || segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
+        if takeover.is_some() && (is_stored() || committed_checkpoint(&*coordinator, id).is_some()) {
+            return Err(LaneError::InUse("the group already has data; nothing was changed".into()));
+        }
+        Self::create_on(env, segments, takeover, coordinator, config).await
+    }
+
+    async fn create_on(
+        env: E,
+        segments: Segments<C>,
+        takeover: Option<Takeover>,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<Self, LaneError> {
+        let (epoch, sequence) = match takeover {
+            // An earlier creator may have left a checkpoint.
+            Some(takeover) => (takeover.epoch, takeover.epoch.0 << 32),
             None => {
                 for store in segments.stores() {
-                    store.fence(id.key, Epoch(1)).await?;
+                    store.fence(segments.lane().key, Epoch(1)).await?;
                 }
                 (Epoch(1), 0)
             }
@@ -186,16 +199,91 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        let segments = segments_of(&env, stores, id, &config);
-        let takeover = take_over(&env, &segments, &coordinator, &config).await?;
-        let listed = takeover.map_or(Inventory::Complete, |takeover| takeover.inventory);
+        Self::open_retrying(env, stores, id, coordinator, config, false).await
+    }
+
+    /// Opens a shared lane that the control state records as never written. Creates it unless an earlier owner
+    /// has done so. A failed attempt needs no cleanup.
+    ///
+    /// # Errors
+    /// As for [`Self::open_with`] and [`Self::create_with`].
+    pub async fn open_or_create(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<Self, LaneError> {
+        Self::open_retrying(env, stores, id, coordinator, config, true).await.map(|(lane, _)| lane)
+    }
+
+    /// Opens the lane. Repeats a takeover that may succeed with a different set of stores.
+    async fn open_retrying(
+        env: E,
+        stores: Vec<C>,
+        id: LaneId,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+        may_create: bool,
+    ) -> Result<(Self, Recovery), LaneError> {
+        let (mut fencing, mut attempts) = (config, 0);
+        loop {
+            attempts += 1;
+            let segments = segments_of(&env, stores.clone(), id, &config);
+            let takeover = take_over(&env, &segments, &coordinator, &fencing).await?;
+            let (env, coordinator) = (env.clone(), Rc::clone(&coordinator));
+            // No write is logged before the first checkpoint is committed, but the control state may have been
+            // restored from a backup.
+            if may_create && committed_checkpoint(&*coordinator, id).is_none() && !holds_data(&segments).await
+            {
+                let leftovers = segments.list();
+                segments.delete_chunks(&leftovers, takeover.map_or(Epoch(1), |taken| taken.epoch)).await?;
+                let lane = Self::create_on(env, segments, takeover, coordinator, config).await?;
+                return Ok((lane, Recovery::default()));
+            }
+            let opened = Self::open_on(env, segments, takeover, coordinator, config).await;
+            let Some(takeover) = takeover.filter(|_| attempts < TAKEOVERS_MAX) else { return opened };
+            let is_patient = fencing.log.fence_timeout >= config.log.response_timeout;
+            match opened {
+                // The lane needs a store that may only be slow.
+                Err(LaneError::Unavailable(_)) if takeover.listings.has_timed_out && !is_patient => {
+                    fencing.log.fence_timeout = config.log.response_timeout;
+                }
+                Err(LaneError::Store(error)) if error.is_device_error() => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    async fn open_on(
+        env: E,
+        segments: Segments<C>,
+        takeover: Option<Takeover>,
+        coordinator: Rc<dyn Coordinator>,
+        config: LaneConfig,
+    ) -> Result<(Self, Recovery), LaneError> {
+        let listed = takeover.map_or(Inventory::Complete, |takeover| takeover.listings.inventory);
         let inventory = coordinator.inventory().max(listed);
+        let has_first_store = takeover.is_none_or(|takeover| takeover.listings.with_all_devices.contains(0));
+        if committed_checkpoint(&*coordinator, segments.lane()).is_none() && !has_first_store {
+            // The lane had 1 replica so far. Only that store can show which checkpoint is the newest.
+            return Err(LaneError::Unavailable(
+                "the node with the group's only replica is not available".into(),
+            ));
+        }
         if inventory == Inventory::Partial && !segments.is_replicated() {
             // The coordinator does not track such a lane, so a stale checkpoint could pass for the newest.
             return Err(LaneError::Unavailable("the group has 1 replica and a device is missing".into()));
         }
         let issued = takeover.map(|takeover| takeover.epoch);
-        match Self::recover(env, segments, issued, coordinator, config, inventory).await {
+        let recovery = Self::recover(env, segments.clone(), issued, coordinator, config, inventory);
+        let recovered = match segments.is_shared() {
+            true => {
+                with_deadline(segments.run_watchdog(), recovery).await.expect("the watchdog never completes")
+            }
+            false => recovery.await,
+        };
+        match recovered {
             // An intact replica may be on a missing device, so this must not be reported as corruption.
             Err(LaneError::Corrupt(what)) if inventory == Inventory::Partial => Err(LaneError::Unavailable(
                 format!("the group cannot be recovered from the devices that are present ({what})"),
@@ -231,7 +319,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let before = newest_epoch(&segments).max(record.epoch).max(committed);
         replay::check_numbers(record, issued.unwrap_or(before).max(before))?;
         replay::check_maps(record, shape)?;
-        let epoch = issued.unwrap_or(Epoch(before.0 + 1));
+        // A lane that was shared may have been fenced by an owner that wrote nothing.
+        let fenced = coordinator.newest_epoch(segments.lane()).unwrap_or(before);
+        let epoch = issued.unwrap_or(Epoch(before.max(fenced).0.saturating_add(1)));
         if epoch <= record.epoch || epoch < committed {
             return Err(StoreError::Fenced { fence: before.0 }.into());
         }
@@ -288,6 +378,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let shared = Rc::clone(&inner.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
         assert!(inner.log.set(log).is_ok(), "the log is set once");
+        if inner.segments.is_shared() && inner.should_release_empty_log_segments() {
+            inner.submit_request(Request::Checkpoint);
+        }
         Ok((Self::start(inner), recovery))
     }
 
@@ -303,9 +396,44 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 /// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
 fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &LaneConfig) -> Segments<C> {
     let segments = Segments::new(id, stores);
+    segments.set_min_replicas(config.log.min_replicas);
+    if let Some(time) = config.log.lag_timeout {
+        segments.set_lag_timeout(env.clone(), time);
+    }
     let (env, time) = (env.clone(), config.log.response_timeout);
     segments.set_timeout(move || pause_tolerant_sleep(env.clone(), time));
     segments
+}
+
+/// Returns true if the chunks on a visible store [may hold data](may_hold_data).
+async fn holds_data<C: Chunks>(segments: &Segments<C>) -> bool {
+    for store in segments.visible().iter().map(|replica_index| segments.store(replica_index)) {
+        if may_hold_data(store, &store.list(Some(segments.lane().key))).await {
+            return true;
+        }
+    }
+    false
+}
+
+/// Returns false if `chunks` are provably the remains of an interrupted lane creation, which logs no record
+/// and seals at most an empty log segment.
+pub(crate) async fn may_hold_data<C: Chunks>(store: &C, chunks: &[ChunkStat]) -> bool {
+    let is_empty_log = |chunk: &ChunkStat| {
+        chunk.id.kind == SegmentKind::Log && chunk.sealed.is_some_and(|seal| seal.length == 0)
+    };
+    if chunks.iter().any(|chunk| chunk.sealed.is_some() && !is_empty_log(chunk)) {
+        return true;
+    }
+    for stat in chunks.iter().filter(|chunk| chunk.id.kind == SegmentKind::Log && chunk.sealed.is_none()) {
+        let Some(chunk) = store.open(stat.id) else { return true };
+        let buf = heap_buffer(HEADER_BYTES_MAX.min(store.info().chunk_bytes as usize)).await;
+        let Ok(bytes) = chunk.read(0, buf).await else { return true };
+        let header = decode_header(&bytes).map(|record| record.header);
+        if header.is_ok_and(|header| header.lane == stat.id.lane && header.segment == stat.id.segment) {
+            return true;
+        }
+    }
+    false
 }
 
 /// Builds the in-memory state from a checkpoint.
@@ -422,22 +550,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             0 => Ok(()),
             count => Err(unreachable_segments(count)),
         }
-    }
-
-    /// Seals the batch segments that were open at the checkpoint.
-    async fn seal_open_segments(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
-        let durable =
-            |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
-        let open = |segment: &&SegmentRecord| {
-            let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Relocated);
-            batches && segment.sealed.is_none() && segment.targets.is_none()
-        };
-        for segment in record.segments.iter().filter(open) {
-            let durable = durable(segment.id);
-            let length_min = durable.unwrap_or(record.pages_bytes);
-            self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
-        }
-        Ok(())
     }
 
     /// Returns the replicas to use for a segment: for a sealed one, those sealed at the recorded length, or
@@ -594,95 +706,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         stat?.sealed.map(|seal| seal.length)
     }
 
-    /// Seals a batch segment whose writer is gone. At least `length_min` bytes are durable, and at most
-    /// `durable` bytes count. If the segment is corrupt before `length_min`, the data after the corruption
-    /// stays readable by address and compaction skips the segment.
-    async fn seal_batches(
-        &self,
-        segment: SegmentId,
-        kind: SegmentKind,
-        durable: Option<u32>,
-        length_min: u32,
-        inventory: Inventory,
-    ) -> Result<(), LaneError> {
-        let replica_set = self.segments.replica_set(segment);
-        if replica_set == ReplicaSet::EMPTY {
-            // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
-            let table = &mut self.state().table;
-            if table.is_empty(segment) && table.sources(segment).is_empty() {
-                table.get_mut(segment).expect("the segment is in the checkpoint's table").sealed = Some(0);
-            }
-            return Ok(());
-        }
-        // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed
-        // the others at the checkpoint's length, which is shorter.
-        let sealed =
-            replica_set.iter().filter_map(|replica_index| self.sealed_on(segment, kind, replica_index)).max();
-        let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
-        let length = match self.segments.is_replicated() {
-            true => self.keep_longest(segment, kind, length_min, limit).await,
-            false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
-        };
-        if length < length_min {
-            if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
-                return Err(unreachable_segments(1));
-            }
-            self.compactor.exclude(segment);
-            if self.segments.is_replicated() {
-                // A missing device may have an intact replica.
-                self.checkpointer.keep_unsealed(segment, length_min);
-                return Ok(());
-            }
-        }
-        let length = sealed.unwrap_or(length.max(length_min));
-        let (replica_set, mut failed, mut last) =
-            (self.segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
-        for replica_index in replica_set.iter() {
-            let store = self.segments.store(replica_index);
-            // Fence first, so that an older writer cannot append after the seal.
-            if !self.segments.is_shared() {
-                store.fence(self.id.key, self.epoch).await?;
-            }
-            let Some(chunk) = store.open(self.segments.find(segment, kind, replica_index)) else { continue };
-            match chunk.seal(self.epoch, Seal { length, next: None }).await {
-                // This device rejects writes. Drop its replica, provided that another one remains.
-                Err(error) if self.segments.is_replicated() && error.is_device_error() => {
-                    failed = failed.with(ReplicaSet::single(replica_index));
-                    last = Err(error);
-                }
-                sealed => sealed?,
-            }
-        }
-        if failed == replica_set {
-            last?;
-        }
-        self.segments.drop_replicas(segment, failed);
-        if let Some(segment) = self.state().table.get_mut(segment) {
-            segment.sealed = Some(length);
-        }
-        Ok(())
-    }
-
-    /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least
-    /// `length_min` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
-    async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, length_min: u32, limit: u32) -> u32 {
-        let mut ends = Vec::new();
-        for replica_index in self.segments.replica_set(segment).iter() {
-            let end = match self.sealed_on(segment, kind, replica_index) {
-                Some(sealed) => sealed,
-                None => self.verified_end(segment, kind, replica_index, limit).await,
-            };
-            ends.push((replica_index, end));
-        }
-        let longest = ends.iter().map(|(_, end)| *end).max().unwrap_or(0);
-        if longest >= length_min {
-            let shorter =
-                ends.iter().filter(|(_, end)| *end < longest).map(|(replica_index, _)| *replica_index);
-            self.segments.drop_replicas(segment, shorter.collect());
-        }
-        longest
-    }
-
     /// Loads the checkpoint's maps and applies the deltas of its incremental checkpoints.
     async fn apply_deltas(&self, deltas: Vec<Vec<u8>>) -> Result<(), LaneError> {
         self.load_all().await?;
@@ -753,6 +776,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     async fn delete_all(&self, chunks: &[(u8, ChunkStat)]) -> Result<(), LaneError> {
+        if self.segments.is_shared() {
+            return Ok(self.segments.delete_chunks(chunks, self.epoch).await?);
+        }
         for (replica_index, stat) in chunks {
             match self.segments.store(*replica_index).delete(stat.id, self.epoch).await {
                 // The chunk is found again once the device works.

@@ -1,6 +1,7 @@
 //! Taking over a lane whose previous owner may still be running, and the later return of the stores that
 //! were unreachable. `docs/design/replication.md` has the safety argument.
 
+use std::future::pending;
 use std::rc::Rc;
 
 use ashlar_env::Env;
@@ -10,15 +11,21 @@ use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{Epoch, LaneId, SegmentKind};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::Coordinator;
-use crate::segment::{Replica, ReplicaSet, ReserveNumbers, Segments};
-use crate::timeout::pause_tolerant_sleep;
+use crate::segment::{FenceMode, Listings, Replica, ReplicaSet, ReserveNumbers, Segments};
+use crate::timeout::{pause_tolerant_sleep, with_deadline};
+
+/// Maximum interval between attempts to use a store again, in retry intervals. Each attempt with a store that
+/// still lags delays writes once.
+const BACKOFF_MAX: u32 = 32;
+
+/// The time, in retry intervals, for which a store must have worked to reset that interval.
+const STABLE_INTERVALS: u32 = 100;
 
 /// The result of a takeover.
 #[derive(Clone, Copy)]
 pub(super) struct Takeover {
     pub epoch: Epoch,
-    /// How complete the stores' listings are.
-    pub inventory: Inventory,
+    pub listings: Listings,
 }
 
 /// Obtains an epoch, fences the stores, and then lists their chunks. Returns `None`, and changes nothing, if
@@ -35,17 +42,25 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         return Ok(None);
     };
     segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence);
-    let deadline = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
-    let inventory = segments.fence(segments.all(), deadline).await?;
-    if segments.visible().is_empty() {
-        return Err(LaneError::Unavailable("no store of the group is reachable".into()));
+    let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
+    let listings = segments.fence(segments.all(), FenceMode::Probe, lag, fence_deadline(env, config)).await?;
+    let (reachable, needed) = (segments.visible().len(), segments.min_replicas());
+    if reachable < needed {
+        // Recovery would exclude the other replicas from the log.
+        let why = format!("{reachable} of the group's replicas are reachable, and it needs {needed}");
+        return Err(LaneError::Unavailable(why));
     }
     let newest = newest_epoch(segments);
     if newest >= epoch {
         return Err(StoreError::Fenced { fence: newest.0 }.into());
     }
     segments.list().iter().for_each(|(_, stat)| segments.skip_to(stat.id.segment.0));
-    Ok(Some(Takeover { epoch, inventory }))
+    Ok(Some(Takeover { epoch, listings }))
+}
+
+/// Returns the deadline for fencing and listing a store that the caller cannot do without.
+fn fence_deadline<E: Env>(env: &E, config: &LaneConfig) -> impl Future<Output = ()> + use<E> {
+    pause_tolerant_sleep(env.clone(), config.log.response_timeout.max(config.log.fence_timeout))
 }
 
 /// Calls [`Coordinator::issue_epoch`].
@@ -84,6 +99,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.epoch
     }
 
+    /// Lists the chunks on the stores of a shared lane again, so that [`Self::replication_status`] reflects the
+    /// devices that other nodes have lost or regained.
+    pub async fn refresh_replicas(&self) {
+        let segments = &self.0.segments;
+        if !segments.is_shared() {
+            return;
+        }
+        let present = segments.all().without(segments.absent());
+        let listings = present.iter().map(|at| (at, segments.store(at).refresh_listing(self.0.id.key)));
+        segments.join_stores(segments.timer(), listings).await;
+        self.0.adopt_listings(present);
+    }
+
     /// Deletes all chunks of a lane that is not open, under the caller's `epoch`. The fences remain.
     ///
     /// # Errors
@@ -98,14 +126,14 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ) -> Result<(), LaneError> {
         let segments = segments_of(&env, stores.clone(), id, &config);
         segments.share(epoch, Box::new(|_| unreachable!("no segment is created")), false);
-        let deadline = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
-        let inventory = match segments.fence(segments.all(), deadline).await {
+        let deadline = fence_deadline(&env, &config);
+        let listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {
             Err(StoreError::Fenced { fence }) if config.log.planted.delete_with_fence_epoch => {
                 return Box::pin(Self::discard(env, stores, id, Epoch(fence), config)).await;
             }
             fenced => fenced?,
         };
-        if inventory == Inventory::Partial {
+        if listings.inventory == Inventory::Partial {
             // The unreachable stores may be the only ones that a newer writer has fenced.
             return Err(LaneError::Unavailable("a store of the group is unreachable".into()));
         }
@@ -120,56 +148,96 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Takes the absent stores into use when they return, until the lane is closed or has failed.
-    pub(crate) async fn watch_absent_stores(self: Rc<Self>) {
-        while self.unless_stopped(self.segments.wait_for_absent()).await {
-            let retry = self.env.sleep_until(self.env.now().plus(self.config.log.create_retry_interval));
-            self.fence_returned_stores().await;
-            self.unless_stopped(retry).await;
+    /// Takes a store into use again whenever it is absent or the log lacks it, until the lane is closed or has
+    /// failed.
+    pub(crate) async fn watch_store(self: Rc<Self>, replica_index: u8) {
+        let (segments, store) = (&self.segments, ReplicaSet::single(replica_index));
+        let interval = self.config.log.create_retry_interval;
+        let sleep = |intervals: u32| self.env.sleep_until(self.env.now().plus(interval * intervals));
+        let is_unused = || self.log().replica_set().without(segments.absent()).and(store).is_empty();
+        let (mut backoff, mut last_attempt) = (1, self.env.now());
+        while self.unless_stopped(segments.wait_until(is_unused)).await {
+            if self.env.now().since(last_attempt) > interval * STABLE_INTERVALS {
+                backoff = 1;
+            }
+            // Writes wait for this store if the lane has too few others.
+            let due = with_deadline(segments.wait_until(|| segments.lacks_stores()), sleep(backoff - 1));
+            if !self.unless_stopped(async { _ = due.await }).await {
+                return;
+            }
+            let has_returned = !self.fence_returned_stores(store).await.is_empty();
+            if !segments.absent().contains(replica_index) {
+                self.log().add_replicas().await;
+            }
+            if has_returned {
+                self.reconcile_chunks(store).await;
+            }
+            if !self.unless_stopped(sleep(1)).await {
+                return;
+            }
+            (backoff, last_attempt) = ((backoff * 2).min(BACKOFF_MAX), self.env.now());
         }
     }
 
-    /// Fences and lists the absent stores that appear to be reachable, and reconciles their chunks.
-    pub(crate) async fn fence_returned_stores(&self) {
+    /// Fences and lists those of `stores` that are absent but appear to be reachable. Returns the ones that
+    /// are in use again.
+    pub(crate) async fn fence_returned_stores(&self, stores: ReplicaSet) -> ReplicaSet {
         let is_up = |replica_index: &u8| self.segments.store(*replica_index).can_hold(0);
-        let returned: ReplicaSet = self.segments.absent().iter().filter(is_up).collect();
-        if returned.is_empty() {
-            return;
+        let candidates: ReplicaSet = self.segments.absent().and(stores).iter().filter(is_up).collect();
+        if candidates.is_empty() {
+            return ReplicaSet::EMPTY;
         }
-        let deadline = pause_tolerant_sleep(self.env.clone(), self.config.log.fence_timeout);
-        match self.segments.fence(returned, deadline).await {
-            Ok(_) => self.reconcile_chunks(returned).await,
-            Err(fenced) => drop(self.fail(fenced.into())),
+        let deadline = fence_deadline(&self.env, &self.config);
+        if let Err(fenced) = self.segments.fence(candidates, FenceMode::List, pending(), deadline).await {
+            self.fail(fenced.into());
         }
+        let returned = candidates.without(self.segments.absent());
+        if !returned.is_empty() {
+            self.adopt_listings(returned);
+            self.renew_reservation().await;
+        }
+        returned
     }
 
     /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and
-    /// deletes the chunks of segments that the lane does not have. Does nothing unless the lane is shared: a
-    /// local pool reconciles a device before it rejoins.
+    /// drops those of sealed segments that the stores no longer have.
+    fn adopt_listings(&self, stores: ReplicaSet) {
+        let segments = &self.segments;
+        let stores = stores.without(segments.absent());
+        for segment in segments.ids() {
+            let Some((kind, length)) = self.sealed_at(segment) else { continue };
+            // Replay trusts only the replicas that a segment was closed with.
+            let is_replayed = kind == SegmentKind::Log && segment >= self.checkpointer.replay_start();
+            for replica_index in stores.iter() {
+                let (store, id) =
+                    (segments.store(replica_index), segments.find(segment, kind, replica_index));
+                let (stat, used) = (store.stat(id), segments.replica_set(segment));
+                if used.contains(replica_index) {
+                    // The last handle is retained, because the chunk's device may return.
+                    if stat.is_none() && used.len() > 1 {
+                        segments.drop_replicas(segment, ReplicaSet::single(replica_index));
+                    }
+                } else if !is_replayed
+                    && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == length)
+                    && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
+                {
+                    segments.replace(segment, Replica { replica_index, chunk });
+                }
+            }
+        }
+    }
+
+    /// Adopts the valid replicas on `stores`, and deletes the chunks of segments that the lane does not have.
+    /// Does nothing unless the lane is shared: a local pool reconciles a device before it rejoins.
     pub(crate) async fn reconcile_chunks(&self, stores: ReplicaSet) {
         if !self.segments.is_shared() {
             return;
         }
+        self.adopt_listings(stores);
         let mut chunks = self.segments.list();
-        chunks.retain(|(replica_index, _)| stores.contains(*replica_index));
-        for (replica_index, stat) in &chunks {
-            let (id, store) = (stat.id, self.segments.store(*replica_index));
-            // Replay trusts only the replicas that a segment was closed with.
-            let is_replayed = id.kind == SegmentKind::Log && id.segment >= self.checkpointer.replay_start();
-            let is_valid =
-                stat.sealed.is_some_and(|seal| self.sealed_at(id.segment) == Some((id.kind, seal.length)));
-            if is_valid
-                && !is_replayed
-                && !self.segments.replica_set(id.segment).contains(*replica_index)
-                && self.segments.find(id.segment, id.kind, *replica_index) == id
-                && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
-            {
-                self.segments.replace(id.segment, Replica { replica_index: *replica_index, chunk });
-            }
-        }
-        chunks.retain(|(_, stat)| self.segments.is_unknown(stat.id.segment));
+        chunks.retain(|(index, stat)| stores.contains(*index) && self.segments.is_unknown(stat.id.segment));
         for (replica_index, stat) in chunks {
-            if self.segments.absent().contains(replica_index) {
+            if self.check().is_err() || self.segments.absent().contains(replica_index) {
                 continue;
             }
             let deleted = self.segments.store(replica_index).delete(stat.id, self.epoch);

@@ -7,6 +7,7 @@ use crate::chunks::Chunks;
 use crate::format::control::Control;
 use crate::ids::SnapshotNumber;
 use crate::lane::background::Request;
+use crate::lane::recovery::commit_failed;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Lane, LaneError};
 use crate::map::Tree;
@@ -97,22 +98,25 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         found.map(|_| ()).ok_or(LaneError::NoSnapshot)
     }
 
-    /// Waits until a full checkpoint has persisted the maps of snapshot `number`, which cloning and restoring
-    /// require. This can take a while for a large group.
+    /// Waits until a full checkpoint with the maps of snapshot `number` is committed. Cloning and restoring
+    /// require that, because recovery may ignore any other checkpoint and could then not replay them. This
+    /// can take a while for a large group.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::Full`] if there is no space for the checkpoint, or any other
-    /// error from the checkpoint.
+    /// [`LaneError::NoSnapshot`], [`LaneError::Full`] if there is no space for the checkpoint,
+    /// [`LaneError::Unavailable`] if it cannot be committed, or any other error from the checkpoint.
     pub async fn persist_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let inner = &*self.0;
         self.check_snapshot(number)?;
-        let is_pending =
-            || inner.state().snapshots.get(&number).is_some_and(|snapshot| !snapshot.is_checkpointed);
+        let is_pending = || inner.state().awaits_commit(number);
         while is_pending() {
             inner.request(Request::Checkpoint).await?;
             let is_full = is_pending() && inner.scheduler.is_out_of_space();
-            if is_full && !inner.segments.store(0).request_gc(inner.id).await {
+            if is_full && !inner.segments.request_gc().await {
                 return Err(LaneError::Full);
+            }
+            if !is_full && is_pending() {
+                return Err(commit_failed());
             }
         }
         self.check_snapshot(number)

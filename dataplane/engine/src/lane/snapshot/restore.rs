@@ -36,7 +36,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             if !self.0.scheduler.is_out_of_space() {
                 break;
             }
-            if !self.0.segments.store(0).request_gc(self.0.id).await {
+            if !self.0.segments.request_gc().await {
                 return Err(LaneError::Full);
             }
         }

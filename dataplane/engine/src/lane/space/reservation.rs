@@ -21,7 +21,7 @@ use std::cell::Cell;
 use ashlar_env::Env;
 use ashlar_env::sync::WaitList;
 
-use crate::chunks::{Chunks, Reservation};
+use crate::chunks::{Chunks, Reservation, StoreError};
 use crate::ids::{BLOCK_BYTES, BLOCK_GRANULES, Birth, GRANULE_BYTES, Generation};
 use crate::lane::background::Request;
 use crate::lane::state::{LaneState, VolumeNumber, blocks_of};
@@ -266,16 +266,47 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), u32> {
         // A decrease takes effect immediately, an increase only once the stores have granted it.
         self.reservation.segments.set(segments.min(self.reservation.segments()));
-        let copies = self.segments.stores().len() as u8;
-        let granted = self
-            .segments
-            .store(0)
-            .reserve_space(self.id, Reservation { segments, replicas: copies }, force)
-            .await;
+        let granted = if self.segments.is_shared() {
+            let granted = self.reserve_on_all(segments, force).await;
+            if granted.is_err() {
+                // Other stores may have granted it.
+                let _ = self.reserve_on_all(self.reservation.segments(), true).await;
+            }
+            granted
+        } else {
+            let replicas = self.segments.stores().len() as u8;
+            self.segments.store(0).reserve_space(self.id, Reservation { segments, replicas }, force).await
+        };
         if granted.is_ok() {
             self.reservation.segments.set(segments);
         }
         granted
+    }
+
+    /// Reserves `segments` on each store of a shared lane. A store that does not respond becomes absent, and
+    /// gets the reservation when it returns.
+    async fn reserve_on_all(&self, segments: u32, force: bool) -> Result<(), u32> {
+        let present = self.segments.all().without(self.segments.absent());
+        let requests = present.iter().map(|replica_index| {
+            let store = self.segments.store(replica_index);
+            let request = store.reserve_space(self.id, Reservation { segments, replicas: 1 }, force);
+            (replica_index, async move {
+                let granted = request.await;
+                if granted.is_ok() || store.can_hold(0) { Ok(granted) } else { Err(StoreError::NoDevice) }
+            })
+        });
+        let responses = self.segments.join_stores(self.segments.timer(), requests).await;
+        let responses: Vec<_> = responses.into_iter().filter_map(|(_, response)| response.ok()).collect();
+        if responses.is_empty() && !force && segments > self.reservation.segments() {
+            return Err(self.reservation.segments());
+        }
+        responses.into_iter().filter_map(Result::err).min().map_or(Ok(()), Err)
+    }
+
+    /// Repeats the reservation of a shared lane, for a store that has missed a change or has restarted.
+    pub(crate) async fn renew_reservation(&self) {
+        let _lock = self.reservation.lock().await;
+        let _ = self.reserve_on_all(self.reservation.segments(), true).await;
     }
 
     /// Returns how many more bytes fit in a reservation of `segments`, beyond the worst-case usage and the

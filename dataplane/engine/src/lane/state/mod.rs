@@ -131,6 +131,8 @@ pub struct LaneState {
     barrier: Option<Barrier>,
     /// The last generation that a durable full checkpoint includes.
     checkpointed: Generation,
+    /// The last generation that a committed checkpoint includes.
+    committed: Generation,
     /// The number of the next volume.
     pub next_volume: VolumeNumber,
     /// The compression method for new blocks.
@@ -282,6 +284,7 @@ impl LaneState {
             generation: Generation::FIRST,
             barrier: None,
             checkpointed: Generation::LOADED,
+            committed: Generation::LOADED,
             next_volume: 1,
             compression: Compression::None,
             restoring: false,
@@ -690,6 +693,18 @@ impl LaneState {
                 }
             }
         }
+    }
+
+    /// Records that the last checkpoint is committed, so that recovery never uses an older one.
+    pub fn checkpoint_committed(&mut self) {
+        self.committed = self.checkpointed;
+        self.reclaimer.checkpoint_committed();
+    }
+
+    /// Returns true if snapshot `number` exists, but no committed checkpoint has its maps.
+    #[must_use]
+    pub fn awaits_commit(&self, number: SnapshotNumber) -> bool {
+        self.snapshots.get(&number).is_some_and(|snapshot| snapshot.generation > self.committed)
     }
 
     /// Removes the barrier of a failed checkpoint, so that the next one includes its changes.

@@ -2,6 +2,7 @@
 
 use ashlar_env::BufPool;
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
+use ashlar_env::join::join;
 
 use crate::chunks::Chunks;
 use crate::ids::{ChunkId, SegmentKind};
@@ -11,6 +12,13 @@ use super::super::op::Position;
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
+
+/// The distance, in bytes, that is searched after the end if several replicas of a shared lane agree on it. It
+/// covers the largest record and the header of the next one.
+const AGREED_SEARCH_BYTES: u32 = 2 * MAX_BYTES as u32;
+
+/// Maximum number of concurrent searches in a shared lane.
+const CONCURRENT_PROBES: usize = 8;
 
 /// A location to search for records.
 struct Probe {
@@ -30,8 +38,9 @@ impl<C: Chunks> Recovery<'_, C> {
         if self.may_hide_record(last, end).await {
             return Err(corrupt);
         }
-        for probe in self.probes_after_end(walked, last) {
-            if self.proves_loss(&probe, end.sequence).await {
+        let concurrency = if self.segments.is_shared() { CONCURRENT_PROBES } else { 1 };
+        for probes in self.probes_after_end(walked, last).chunks(concurrency) {
+            if join(probes.iter().map(|probe| self.proves_loss(probe, end.sequence))).await.contains(&true) {
                 return Err(corrupt);
             }
         }
@@ -98,7 +107,10 @@ impl<C: Chunks> Recovery<'_, C> {
         let Some(chunk) = store.open(probe.id) else { return false };
         let align = self.segments.align_bytes() as usize;
         let sealed = store.stat(probe.id).and_then(|stat| stat.sealed);
-        let limit = sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
+        let mut limit = sealed.map_or(store.info().chunk_bytes, |seal| seal.length);
+        if self.segments.is_shared() && self.segments.replica_set(probe.id.segment).len() > 1 {
+            limit = limit.min(probe.offset.saturating_add(AGREED_SEARCH_BYTES));
+        }
         let step = if probe.to_end { MAX_BYTES } else { HEADER_BYTES_MAX } as u32;
         let pool = BufPool::on_heap(PoolPlan { limits: [1, 1, 1, 1, 1] });
         let (mut at, mut bytes, mut missing) = (probe.offset, Vec::new(), 0);

@@ -179,9 +179,17 @@ pub async fn recover<E: Env, C: Chunks>(
     let position = Position { segment, offset: 0, replica_set, ..end };
     let mut walked = link(walked, &position);
     walked.iter_mut().for_each(|visited| visited.lost = recovery.lost(visited));
+    // The committed end must not depend on a store that has become unreachable since the walk.
+    let mut plans = Vec::new();
+    for visited in walked.iter().filter(|_| segments.is_shared()) {
+        plans.push(recovery.plan(visited).await?);
+    }
     recovery.commit(&walked).await?;
-    for visited in &mut walked {
-        let plan = recovery.plan(visited).await?;
+    for (at, visited) in walked.iter_mut().enumerate() {
+        let plan = match plans.get(at) {
+            Some(plan) => *plan,
+            None => recovery.plan(visited).await?,
+        };
         recovery.repair(visited, &plan).await?;
         each(Event::Sealed(visited.segment, visited.end));
     }
@@ -236,6 +244,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let last = walked.last().expect("the walk has at least one segment");
         let may_be_named =
             self.segments.is_shared() && self.segments.replica_set(last.segment) != last.members;
+        let mut unused = Vec::new();
         for (replica_index, stat) in self.segments.list() {
             let is_passed = walked.iter().any(|visited| visited.segment == stat.id.segment);
             let is_unused = if is_passed {
@@ -251,6 +260,13 @@ impl<C: Chunks> Recovery<'_, C> {
             if stat.epoch > self.epoch {
                 return Err(RecoverError::Fenced { fence: stat.epoch.0 });
             }
+            unused.push((replica_index, stat));
+        }
+        if self.segments.is_shared() {
+            let deleted = self.segments.delete_chunks(&unused, self.epoch).await;
+            return deleted.map_err(|error| ReplicaError { replica_index: 0, error }.into());
+        }
+        for (replica_index, stat) in unused {
             match self.delete(replica_index, stat.id).await {
                 // The leftover is harmless, and the next recovery finds it again.
                 Err(RecoverError::Store(failed))
@@ -264,6 +280,10 @@ impl<C: Chunks> Recovery<'_, C> {
     /// Returns the replicas of `visited` to exclude: those on unreachable stores, those on devices that
     /// cannot seal, and missing ones for which no device is available. Never returns all replicas.
     fn lost(&self, visited: &WalkedSegment) -> ReplicaSet {
+        if self.segments.is_shared() {
+            // A missing replica, as on a store that has replaced another, is rebuilt once the lane is open.
+            return visited.members.without(self.segments.replica_set(visited.segment));
+        }
         let unreachable = visited.members.without(self.reachable);
         if !self.segments.is_replicated() {
             return unreachable;

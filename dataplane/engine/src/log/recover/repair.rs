@@ -1,13 +1,14 @@
 //! Repairs the replicas of a segment up to its agreed end, and seals them.
 
-use ashlar_env::buf::PoolPlan;
+use ashlar_env::buf::{MAX_BYTES, PoolPlan};
+use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
-use crate::ids::{ChunkId, SegmentKind};
+use crate::ids::{ChunkId, SegmentId, SegmentKind};
 use crate::segment::{Replica, ReplicaError, ReplicaSet, Replicas};
 
-use super::scan::Scan;
+use super::scan::{Chain, Scan};
 use super::table::{Action, Content, EpochState, ReplicaState, SealState, action};
 use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
@@ -29,8 +30,11 @@ impl<C: Chunks> Recovery<'_, C> {
     pub async fn plan(&self, visited: &WalkedSegment) -> Result<Plan, RecoverError> {
         let seal = visited.seal();
         let mut plan = Plan::default();
-        for replica_index in visited.members.without(visited.lost).iter() {
-            match action(&self.replica_state(visited, replica_index, &seal).await) {
+        let replica_set = visited.members.without(visited.lost);
+        let states =
+            replica_set.iter().map(|replica_index| self.replica_state(visited, replica_index, &seal));
+        for (replica_index, state) in replica_set.iter().zip(join(states).await) {
+            match action(&state?) {
                 Action::Ignore | Action::Keep => {}
                 Action::Seal => plan.seal = plan.seal.with(ReplicaSet::single(replica_index)),
                 Action::Rebuild => plan.rebuild = plan.rebuild.with(ReplicaSet::single(replica_index)),
@@ -47,13 +51,27 @@ impl<C: Chunks> Recovery<'_, C> {
     pub async fn repair(&self, visited: &mut WalkedSegment, plan: &Plan) -> Result<(), RecoverError> {
         let seal = visited.seal();
         let contents = if plan.rebuild.is_empty() { Vec::new() } else { self.read_segment(visited).await? };
-        for replica_index in plan.seal.iter() {
-            self.seal_replica(visited, replica_index, seal).await?;
+        if self.segments.is_shared() {
+            self.seal_or_exclude(visited, plan).await?;
+        } else {
+            for replica_index in plan.seal.iter() {
+                self.seal_replica(visited.segment, replica_index, seal)
+                    .await
+                    .map_err(|error| ReplicaError { replica_index, error })?;
+            }
         }
         let mut healthy = visited.members.without(visited.lost).without(plan.rebuild);
         for replica_index in plan.rebuild.iter() {
-            match self.rebuild(visited, replica_index, &contents).await {
-                Err(RecoverError::Full) if !healthy.is_empty() => {
+            let rebuilt = self.rebuild(visited, replica_index, &contents).await;
+            // The open lane rebuilds the replica when its store works again.
+            let is_postponed = match &rebuilt {
+                Err(RecoverError::Store(failed)) => {
+                    self.segments.is_shared() && failed.error.is_device_error()
+                }
+                other => *other == Err(RecoverError::Full),
+            };
+            match rebuilt {
+                Err(_) if is_postponed && !healthy.is_empty() => {
                     visited.lost = visited.lost.with(ReplicaSet::single(replica_index));
                     self.commit_segment(visited).await?;
                 }
@@ -67,8 +85,36 @@ impl<C: Chunks> Recovery<'_, C> {
         Ok(())
     }
 
+    /// Seals the complete replicas of a shared lane's segment concurrently. Excludes those that fail or lag,
+    /// provided that a complete one remains.
+    async fn seal_or_exclude(&self, visited: &mut WalkedSegment, plan: &Plan) -> Result<(), RecoverError> {
+        let (segment, seal) = (visited.segment, visited.seal());
+        let complete = visited.members.without(visited.lost).without(plan.rebuild);
+        let absent = self.segments.absent();
+        let mut failed =
+            if complete.without(absent).is_empty() { ReplicaSet::EMPTY } else { plan.seal.and(absent) };
+        let seals = plan.seal.without(failed).iter().map(|at| (at, self.seal_replica(segment, at, seal)));
+        for (replica_index, sealed) in self.segments.join_stores(self.segments.timer(), seals).await {
+            let Err(error) = sealed else { continue };
+            failed = failed.with(ReplicaSet::single(replica_index));
+            if !error.is_device_error() || failed == complete {
+                return Err(ReplicaError { replica_index, error }.into());
+            }
+        }
+        if failed.is_empty() {
+            return Ok(());
+        }
+        visited.lost = visited.lost.with(failed);
+        self.commit_segment(visited).await
+    }
+
     /// Returns the state of replica `replica_index` of `visited`, for the decision table.
-    async fn replica_state(&self, visited: &WalkedSegment, replica_index: u8, seal: &Seal) -> ReplicaState {
+    async fn replica_state(
+        &self,
+        visited: &WalkedSegment,
+        replica_index: u8,
+        seal: &Seal,
+    ) -> Result<ReplicaState, RecoverError> {
         let mut state = ReplicaState {
             excluded: !visited.members.contains(replica_index),
             missing: true,
@@ -77,8 +123,8 @@ impl<C: Chunks> Recovery<'_, C> {
             content: Content::Equal,
         };
         let id = self.segments.find(visited.segment, SegmentKind::Log, replica_index);
-        let Some(stat) = self.stat(visited.segment, replica_index) else { return state };
-        let Some(chunk) = self.segments.store(replica_index).open(id) else { return state };
+        let Some(stat) = self.stat(visited.segment, replica_index) else { return Ok(state) };
+        let Some(chunk) = self.segments.store(replica_index).open(id) else { return Ok(state) };
         state.missing = false;
         if stat.epoch > self.epoch {
             state.epoch = EpochState::Newer;
@@ -89,41 +135,48 @@ impl<C: Chunks> Recovery<'_, C> {
             // The replica was complete when it was sealed. Scrub detects later corruption.
             Some(sealed) if sealed == *seal => state.seal = SealState::Agreeing,
             Some(_) => state.seal = SealState::Differing,
-            None => state.content = self.content(visited, chunk).await,
+            None => state.content = self.content(visited, chunk).await?,
         }
-        state
+        Ok(state)
     }
 
     /// Checks whether a replica's records reach the agreed end. Scans from the start of the segment, because
-    /// the replica is about to be sealed as valid.
-    async fn content(&self, visited: &WalkedSegment, chunk: C::Chunk) -> Content {
-        if visited.members.and(self.reachable).len() == 1 {
+    /// the replica is about to be sealed as valid. Hosts wait for the takeover of a shared lane, so it skips
+    /// the acknowledged records, which every valid replica has received; scrub checks those.
+    async fn content(&self, visited: &WalkedSegment, chunk: C::Chunk) -> Result<Content, RecoverError> {
+        let (mut chain, sources) = match self.segments.is_shared() {
+            true => (
+                Chain { limit: visited.end, ..visited.unacknowledged },
+                self.segments.replica_set(visited.segment),
+            ),
+            false => (visited.chain_from_start(), visited.members.and(self.reachable)),
+        };
+        if sources.len() == 1 {
             // The agreed end was derived from this replica alone.
-            return Content::Equal;
+            return Ok(Content::Equal);
         }
-        let mut chain = visited.chain_from_start();
-        let replica = Replica { replica_index: 0, chunk };
-        Scan::new(Replicas::from_iter([replica]), false).run(&mut chain, |_, _| {}).await;
-        if chain.offset == visited.end { Content::Equal } else { Content::Shorter }
+        let mut scan = Scan::new(Replicas::from_iter([Replica { replica_index: 0, chunk }]), false);
+        scan.run(&mut chain, |_, _| {}).await;
+        if self.segments.is_shared() && scan.is_interrupted() {
+            return Err(RecoverError::Interrupted { segment: visited.segment });
+        }
+        Ok(if chain.offset == visited.end { Content::Equal } else { Content::Shorter })
     }
 
     async fn seal_replica(
         &self,
-        visited: &WalkedSegment,
+        segment: SegmentId,
         replica_index: u8,
         seal: Seal,
-    ) -> Result<(), RecoverError> {
-        let id = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
-        let sealed = match self.segments.store(replica_index).open(id) {
-            Some(chunk) => chunk.seal(self.epoch, seal).await,
-            None => Err(StoreError::NotFound),
-        };
-        Ok(sealed.map_err(|error| ReplicaError { replica_index, error })?)
+    ) -> Result<(), StoreError> {
+        let id = self.segments.chunk_id(segment, SegmentKind::Log, replica_index);
+        let chunk = self.segments.store(replica_index).open(id).ok_or(StoreError::NotFound)?;
+        chunk.seal(self.epoch, seal).await
     }
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.
     async fn read_segment(&self, visited: &WalkedSegment) -> Result<Vec<u8>, RecoverError> {
-        let mut scan = Scan::new(self.segments.replicas(visited.segment), !self.segments.is_replicated());
+        let mut scan = self.scan(visited.segment);
         let mut chain = visited.chain_from_start();
         let mut contents = Vec::with_capacity(visited.end as usize);
         scan.run(&mut chain, |record, bytes| contents.extend_from_slice(&bytes[..record.total_bytes()]))
@@ -149,13 +202,14 @@ impl<C: Chunks> Recovery<'_, C> {
         let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
         self.delete(replica_index, id).await?;
         // Use the reserve: a full lane can free space only after it has been opened.
-        let target = store.create_reserved(id, self.epoch).await.map_err(fail)?;
-        let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 0] });
+        let target = self.bounded(store.create_reserved(id, self.epoch)).await.map_err(fail)?;
+        let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 1] });
+        let part_bytes = if self.segments.is_shared() { MAX_BYTES } else { COPY_BYTES_MAX };
         let mut offset = 0;
-        for part in bytes.chunks(COPY_BYTES_MAX) {
+        for part in bytes.chunks(part_bytes) {
             let mut buf = pool.alloc(part.len()).await;
             buf.copy_from_slice(part);
-            match target.append(self.epoch, offset, &[buf.freeze()]).await {
+            match self.bounded(target.append(self.epoch, offset, &[buf.freeze()])).await {
                 // The file system below the device is full: the same as when no slot is free.
                 Err(StoreError::Disk(DiskError::NoSpace)) => {
                     self.delete(replica_index, id).await?;
@@ -165,13 +219,21 @@ impl<C: Chunks> Recovery<'_, C> {
             }
             offset += part.len() as u32;
         }
-        target.seal(self.epoch, visited.seal()).await.map_err(fail)?;
+        self.bounded(target.seal(self.epoch, visited.seal())).await.map_err(fail)?;
         self.delete(replica_index, old).await
+    }
+
+    /// Awaits a store operation, with the store timeout if the lane is shared.
+    async fn bounded<T>(
+        &self,
+        operation: impl Future<Output = Result<T, StoreError>>,
+    ) -> Result<T, StoreError> {
+        if self.segments.is_shared() { self.segments.with_timeout(operation).await } else { operation.await }
     }
 
     /// Deletes a chunk if it exists.
     pub async fn delete(&self, replica_index: u8, id: ChunkId) -> Result<(), RecoverError> {
-        match self.segments.store(replica_index).delete(id, self.epoch).await {
+        match self.bounded(self.segments.store(replica_index).delete(id, self.epoch)).await {
             Ok(()) | Err(StoreError::NotFound) => Ok(()),
             Err(error) => Err(ReplicaError { replica_index, error }.into()),
         }

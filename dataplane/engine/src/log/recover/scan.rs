@@ -1,6 +1,7 @@
 //! Reading records from the replicas of a segment.
 
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
+use ashlar_env::join::join;
 use ashlar_env::{BufPool, DiskError};
 
 use crate::chunks::{Chunk, StoreError};
@@ -59,8 +60,11 @@ impl Chain {
     }
 }
 
-/// Read buffers. Only one read is in flight at a time.
-const PLAN: PoolPlan = PoolPlan { limits: [1, 1, 1, 1, 1] };
+/// Maximum number of reads that a pipelined scan has in flight.
+const READS_MAX: usize = 4;
+
+/// Read buffers.
+const PLAN: PoolPlan = PoolPlan { limits: [READS_MAX; 5] };
 
 /// A buffered reader of one replica.
 struct Reader<K> {
@@ -70,6 +74,10 @@ struct Reader<K> {
     bytes: Vec<u8>,
     /// True if the last search for a record ended because the device was unreachable.
     is_unreachable: bool,
+    /// The number of concurrent reads that extend `bytes` next, and its limit. It grows with each round, so
+    /// that a short scan reads little.
+    reads: usize,
+    reads_max: usize,
 }
 
 impl<K: Chunk> Reader<K> {
@@ -91,6 +99,10 @@ impl<K: Chunk> Reader<K> {
             if length == 0 {
                 return false;
             }
+            if self.reads > 1 && self.read_ahead(pool, at, limit).await {
+                continue;
+            }
+            self.reads = (self.reads * 2).min(self.reads_max);
             // An unreadable sector invalidates only its own record, which another replica may have.
             let read =
                 read_skipping_bad_sectors(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
@@ -100,6 +112,21 @@ impl<K: Chunk> Reader<K> {
             }
         }
         true
+    }
+
+    /// Extends the buffer, which ends at byte `at`, with concurrent reads up to the first that fails. Returns
+    /// true if it has grown.
+    async fn read_ahead(&mut self, pool: &BufPool, at: u32, limit: u32) -> bool {
+        let chunk = &self.chunk;
+        let reads = (at..limit).step_by(MAX_BYTES).take(self.reads).map(|at| async move {
+            chunk.read(at, pool.alloc(MAX_BYTES.min((limit - at) as usize)).await).await
+        });
+        let before = self.bytes.len();
+        for read in join(reads).await.into_iter().map_while(Result::ok) {
+            self.bytes.extend_from_slice(&read);
+        }
+        self.reads = (self.reads * 2).min(self.reads_max);
+        self.bytes.len() > before
     }
 
     fn at(&self, offset: u32) -> &[u8] {
@@ -137,9 +164,24 @@ pub(super) struct Scan<K> {
 
 impl<K: Chunk> Scan<K> {
     pub fn new(replicas: Replicas<K>, is_unreplicated: bool) -> Self {
-        let reader = |chunk| Reader { chunk, start: 0, bytes: Vec::new(), is_unreachable: false };
+        let reader = |chunk| Reader {
+            chunk,
+            start: 0,
+            bytes: Vec::new(),
+            is_unreachable: false,
+            reads: 1,
+            reads_max: 1,
+        };
         let readers = replicas.into_iter().map(|replica| reader(replica.chunk)).collect();
         Self { readers, at: 0, is_unreplicated, pool: BufPool::on_heap(PLAN) }
+    }
+
+    /// Keeps several reads in flight if `is_pipelined`, to hide the latency of a network.
+    pub fn pipelined(mut self, is_pipelined: bool) -> Self {
+        self.readers
+            .iter_mut()
+            .for_each(|reader| reader.reads_max = if is_pipelined { READS_MAX } else { 1 });
+        self
     }
 
     /// Returns the bytes starting at the next record of `chain`, or `None` if no replica has that record.

@@ -1,6 +1,8 @@
 //! Following the log from a position to its end.
 
-use crate::chunks::{ChunkStat, Chunks, Seal};
+use std::collections::VecDeque;
+
+use crate::chunks::{Chunk, ChunkStat, Chunks, Seal};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 use crate::segment::ReplicaSet;
 
@@ -20,6 +22,8 @@ pub(super) struct WalkedSegment {
     pub lost: ReplicaSet,
     /// The chain state at the position where the walk entered the segment.
     pub entered: Chain,
+    /// The chain state before the first record that is not known to have been acknowledged.
+    pub unacknowledged: Chain,
     /// The agreed end, in bytes.
     pub end: u32,
     /// True if `end` comes from a decision or a seal.
@@ -83,6 +87,7 @@ impl<C: Chunks> Recovery<'_, C> {
         if self.segments.open(segment, SegmentKind::Log, available) == 0 {
             return Err(RecoverError::Missing { segment });
         }
+        let available = self.without_failing(segment, available);
         let seal = match decision {
             Some(decision) => Some(Seal { length: decision.length, next: Some(decision.next) }),
             None => self.seal(segment, available)?,
@@ -90,13 +95,17 @@ impl<C: Chunks> Recovery<'_, C> {
         let mut chain = self.chain(at, seal);
         let entered = chain;
         let mut next = None;
-        let mut scan = Scan::new(self.segments.replicas(segment), !self.segments.is_replicated());
+        let mut scan = self.scan(segment);
+        let (mut recent, mut before) = (VecDeque::new(), chain);
         let mut checksums = Vec::new();
         let mut offset = at.offset;
         scan.run(&mut chain, |record, bytes| {
             replay(record, bytes, offset, &mut checksums, |op| each(Event::Applied(op)));
             offset += record.total_bytes() as u32;
             next = record.next();
+            recent.push_back(before);
+            before.advance(record);
+            while recent.pop_front_if(|chain| chain.sequence < record.acknowledged_below()).is_some() {}
         })
         .await;
         if scan.is_interrupted() {
@@ -115,6 +124,7 @@ impl<C: Chunks> Recovery<'_, C> {
             members,
             lost: ReplicaSet::EMPTY,
             entered,
+            unacknowledged: recent.front().copied().unwrap_or(entered),
             end: chain.offset,
             is_sealed: seal.is_some(),
             epoch: chain.epoch,
@@ -122,6 +132,25 @@ impl<C: Chunks> Recovery<'_, C> {
         };
         let (sequence, previous) = (chain.sequence, chain.previous.unwrap_or(at.previous));
         Ok((walked, Position { offset: chain.offset, sequence, previous, ..at }))
+    }
+
+    /// Returns a scan of the registered replicas of `segment`.
+    pub fn scan(&self, segment: SegmentId) -> Scan<C::Chunk> {
+        let scan = Scan::new(self.segments.nearest_replicas(segment), !self.segments.is_replicated());
+        scan.pipelined(self.segments.is_shared())
+    }
+
+    /// In a shared lane, unregisters the replicas of `segment` that cannot be sealed, if there are others, and
+    /// returns the rest of `available`. They will be excluded, so the end must not depend on their records.
+    fn without_failing(&self, segment: SegmentId, available: ReplicaSet) -> ReplicaSet {
+        let replicas = self.segments.replicas(segment);
+        let failing = replicas.iter().filter(|replica| replica.chunk.is_failing());
+        let failing: ReplicaSet = failing.map(|replica| replica.replica_index).collect();
+        if !self.segments.is_shared() || failing.len() == replicas.len() {
+            return available;
+        }
+        self.segments.drop_replicas(segment, failing);
+        available.without(failing)
     }
 
     fn chain(&self, at: Position, seal: Option<Seal>) -> Chain {

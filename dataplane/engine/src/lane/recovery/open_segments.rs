@@ -1,0 +1,145 @@
+//! Seals the map and relocation segments that were being written at the recovered checkpoint.
+
+use ashlar_env::Env;
+use ashlar_env::join::join;
+
+use super::unreachable_segments;
+use crate::chunks::{Chunk, Chunks, Inventory, Seal, StoreError};
+use crate::format::checkpoint::{Checkpoint, SegmentRecord};
+use crate::ids::{SegmentId, SegmentKind};
+use crate::lane::{Inner, LaneError};
+use crate::segment::ReplicaSet;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Seals the batch segments that were open at the checkpoint.
+    pub(super) async fn seal_open_segments(
+        &self,
+        record: &Checkpoint,
+        inventory: Inventory,
+    ) -> Result<(), LaneError> {
+        let durable =
+            |id: SegmentId| record.open.iter().find(|(open, _)| *open == id).map(|(_, bytes)| *bytes);
+        let open = |segment: &&SegmentRecord| {
+            let batches = matches!(segment.kind, SegmentKind::Map | SegmentKind::Relocated);
+            batches && segment.sealed.is_none() && segment.targets.is_none()
+        };
+        for segment in record.segments.iter().filter(open) {
+            let durable = durable(segment.id);
+            let length_min = durable.unwrap_or(record.pages_bytes);
+            self.seal_batches(segment.id, segment.kind, durable, length_min, inventory).await?;
+        }
+        Ok(())
+    }
+
+    /// Seals a batch segment whose writer is gone. At least `length_min` bytes are durable, and at most
+    /// `durable` bytes count. If the segment is corrupt before `length_min`, the data after the corruption
+    /// stays readable by address and compaction skips the segment.
+    async fn seal_batches(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        durable: Option<u32>,
+        length_min: u32,
+        inventory: Inventory,
+    ) -> Result<(), LaneError> {
+        let replica_set = self.segments.replica_set(segment);
+        if replica_set == ReplicaSet::EMPTY {
+            // Checkpoints drop only sealed segments, and this one would count as under-replicated for good.
+            let table = &mut self.state().table;
+            if table.is_empty(segment) && table.sources(segment).is_empty() {
+                table.get_mut(segment).expect("the segment is in the checkpoint's table").sealed = Some(0);
+            }
+            return Ok(());
+        }
+        // Its writer may have sealed it after the checkpoint. A recovery without that replica has sealed
+        // the others at the checkpoint's length, which is shorter.
+        let sealed =
+            replica_set.iter().filter_map(|replica_index| self.sealed_on(segment, kind, replica_index)).max();
+        let limit = sealed.or(durable).unwrap_or_else(|| self.segments.segment_bytes());
+        let length = match self.segments.is_replicated() {
+            true => self.keep_longest(segment, kind, length_min, limit).await,
+            false => self.each_batch(segment, limit, |_| {}).await.unwrap_or(0),
+        };
+        if length < length_min {
+            if inventory == Inventory::Partial && !self.state().table.is_empty(segment) {
+                return Err(unreachable_segments(1));
+            }
+            self.compactor.exclude(segment);
+            if self.segments.is_replicated() {
+                // A missing device may have an intact replica.
+                self.checkpointer.keep_unsealed(segment, length_min);
+                return Ok(());
+            }
+        }
+        let length = sealed.unwrap_or(length.max(length_min));
+        let (replica_set, mut failed, mut last) =
+            (self.segments.replica_set(segment), ReplicaSet::EMPTY, Ok(()));
+        for (replica_index, sealed) in self.seal_replicas(segment, kind, Seal { length, next: None }).await? {
+            match sealed {
+                // This device rejects writes. Drop its replica, provided that another one remains.
+                Err(error) if self.segments.is_replicated() && error.is_device_error() => {
+                    failed = failed.with(ReplicaSet::single(replica_index));
+                    last = Err(error);
+                }
+                sealed => sealed?,
+            }
+        }
+        if failed == replica_set {
+            last?;
+        }
+        self.segments.drop_replicas(segment, failed);
+        if let Some(segment) = self.state().table.get_mut(segment) {
+            segment.sealed = Some(length);
+        }
+        Ok(())
+    }
+
+    /// Seals the replicas of a batch segment, and returns the result for each.
+    async fn seal_replicas(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        seal: Seal,
+    ) -> Result<Vec<(u8, Result<(), StoreError>)>, StoreError> {
+        let segments = &self.segments;
+        let chunks = segments.replica_set(segment).iter().filter_map(|replica_index| {
+            Some((
+                replica_index,
+                segments.store(replica_index).open(segments.find(segment, kind, replica_index))?,
+            ))
+        });
+        if segments.is_shared() {
+            let seals = chunks.map(|(replica_index, chunk)| {
+                (replica_index, async move { chunk.seal(self.epoch, seal).await })
+            });
+            return Ok(segments.join_stores(segments.timer(), seals).await);
+        }
+        let mut results = Vec::new();
+        for (replica_index, chunk) in chunks {
+            // Fence first, so that an older writer cannot append after the seal.
+            segments.store(replica_index).fence(self.id.key, self.epoch).await?;
+            results.push((replica_index, chunk.seal(self.epoch, seal).await));
+        }
+        Ok(results)
+    }
+
+    /// Drops the lagging replicas of a batch segment that was open, provided that the longest has at least
+    /// `length_min` bytes. Scans up to `limit` bytes, and returns the length of the longest replica in bytes.
+    async fn keep_longest(&self, segment: SegmentId, kind: SegmentKind, length_min: u32, limit: u32) -> u32 {
+        let ends = join(self.segments.replica_set(segment).iter().map(|replica_index| async move {
+            let end = match self.sealed_on(segment, kind, replica_index) {
+                Some(sealed) => sealed,
+                None => self.verified_end(segment, kind, replica_index, limit).await,
+            };
+            (replica_index, end)
+        }))
+        .await;
+        let longest = ends.iter().map(|(_, end)| *end).max().unwrap_or(0);
+        if longest >= length_min {
+            let shorter =
+                ends.iter().filter(|(_, end)| *end < longest).map(|(replica_index, _)| *replica_index);
+            self.segments.drop_replicas(segment, shorter.collect());
+        }
+        longest
+    }
+}

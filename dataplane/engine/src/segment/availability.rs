@@ -1,0 +1,155 @@
+//! The minimum replica count of a lane, and operations on several stores that leave a lagging one behind.
+
+use std::cell::RefCell;
+use std::future::{Future, pending, poll_fn};
+use std::rc::Rc;
+use std::task::Poll;
+use std::time::Duration;
+
+use ashlar_env::Clock;
+use ashlar_env::join::join;
+
+use super::{ReplicaSet, Segments, Timer, timeout_error};
+use crate::chunks::{Chunks, StoreError, StoreInfo};
+use crate::ids::SegmentId;
+use crate::timeout::{pause_tolerant_sleep, with_deadline};
+
+/// The time for which a store may lag behind the others.
+pub(super) struct LagTimeout {
+    time: Duration,
+    sleep: Rc<dyn Fn(Duration) -> Timer>,
+}
+
+impl<C: Chunks> Segments<C> {
+    /// Returns the number of replicas that new data must have.
+    #[must_use]
+    pub fn min_replicas(&self) -> usize {
+        self.inner.min_replicas.get()
+    }
+
+    /// Sets [`Self::min_replicas`], clamped to the number of stores.
+    pub(crate) fn set_min_replicas(&self, count: u8) {
+        self.inner.min_replicas.set(usize::from(count).clamp(1, self.stores().len()));
+        self.notify_change();
+    }
+
+    /// Returns true if the lane waits for stores to return when it has too few, instead of failing.
+    pub(crate) fn waits_for_stores(&self) -> bool {
+        self.is_shared() || self.min_replicas() > 1
+    }
+
+    /// Returns true if fewer than [`Self::min_replicas`] stores can hold a new segment.
+    pub(crate) fn lacks_stores(&self) -> bool {
+        self.placeable(ReplicaSet::EMPTY).len() < self.min_replicas()
+    }
+
+    /// Records that the writer of `segment` has continued with fewer than [`Self::min_replicas`] replicas.
+    pub(super) fn mark_below_minimum(&self, segment: SegmentId) {
+        self.inner.below_minimum.borrow_mut().insert(segment);
+    }
+
+    /// Returns the map and relocation segments that were written with fewer than [`Self::min_replicas`]
+    /// replicas and have not been rebuilt since. No checkpoint may be written while there is one.
+    pub(crate) fn below_minimum(&self) -> Vec<SegmentId> {
+        let mut marked = self.inner.below_minimum.borrow_mut();
+        marked.retain(|id| self.contains(*id) && self.replica_set(*id).len() < self.min_replicas());
+        marked.iter().copied().collect()
+    }
+
+    /// Returns the state of the stores whose free space limits the lane. The space of an absent or failed
+    /// store of a shared lane does not matter, unless there is no other.
+    pub(crate) fn infos(&self) -> impl Iterator<Item = StoreInfo> {
+        let working = if self.is_shared() { self.placeable(ReplicaSet::EMPTY) } else { ReplicaSet::EMPTY };
+        let counted = if working.is_empty() { self.all() } else { working };
+        counted.iter().map(|replica_index| self.store(replica_index).info())
+    }
+
+    /// Returns the number of slots of the smallest store.
+    pub(crate) fn slots(&self) -> u32 {
+        self.infos().map(|info| info.slots).min().unwrap_or(0)
+    }
+
+    /// Asks the other lanes on the fullest store to reclaim space: see [`Chunks::request_gc`].
+    pub(crate) async fn request_gc(&self) -> bool {
+        let working =
+            if self.is_shared() { self.placeable(ReplicaSet::EMPTY) } else { ReplicaSet::single(0) };
+        let Some(fullest) = working.iter().min_by_key(|index| self.store(*index).info().free) else {
+            return false;
+        };
+        // If the lane stops using the store, the others may have space.
+        let is_absent = self.wait_until(|| self.absent().contains(fullest));
+        with_deadline(is_absent, self.store(fullest).request_gc(self.lane())).await.unwrap_or(true)
+    }
+
+    /// Sets the time for which a store may lag behind once enough others have completed an operation.
+    pub(crate) fn set_lag_timeout(&self, clock: impl Clock + Clone + 'static, time: Duration) {
+        let sleep = Rc::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time)) as Timer);
+        *self.inner.lag_timeout.borrow_mut() = Some(LagTimeout { time, sleep });
+    }
+
+    /// Returns a timer for the lag timeout divided by `divisor`, if the lane has a lag timeout.
+    pub(super) fn lag_timer(&self, divisor: u32) -> Option<Timer> {
+        self.inner.lag_timeout.borrow().as_ref().map(|lag| (lag.sleep)(lag.time / divisor))
+    }
+
+    /// Runs one operation on each of several stores, and returns the results with their replica indexes. An
+    /// operation times out if it is incomplete at `deadline`, or lags behind [`Self::min_replicas`] successful
+    /// ones by the lag timeout. A store of a shared lane that fails or times out becomes absent.
+    pub(crate) async fn join_stores<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        deadline: impl Future<Output = ()>,
+        operations: impl IntoIterator<Item = (u8, F)>,
+    ) -> Vec<(u8, Result<T, StoreError>)> {
+        let lag = async {
+            match self.lag_timer(1) {
+                Some(timer) => timer.await,
+                None => pending().await,
+            }
+        };
+        let results = self.join_with_lag(lag, deadline, operations).await;
+        for (replica_index, result) in &results {
+            if result.as_ref().is_err_and(StoreError::is_device_error) {
+                self.suspend(ReplicaSet::single(*replica_index));
+            }
+        }
+        results
+    }
+
+    /// Runs `operations` until `deadline`, or until `lag` completes, which is first polled when
+    /// [`Self::min_replicas`] of them have succeeded. A lane that is not shared waits for at least one result,
+    /// because nobody else could serve its hosts.
+    pub(super) async fn join_with_lag<T, F: Future<Output = Result<T, StoreError>>>(
+        &self,
+        lag: impl Future<Output = ()>,
+        deadline: impl Future<Output = ()>,
+        operations: impl IntoIterator<Item = (u8, F)>,
+    ) -> Vec<(u8, Result<T, StoreError>)> {
+        let (indexes, operations): (Vec<u8>, Vec<F>) = operations.into_iter().unzip();
+        let results: RefCell<Vec<Option<Result<T, StoreError>>>> =
+            RefCell::new(indexes.iter().map(|_| None).collect());
+        let all = join(operations.into_iter().enumerate().map(|(at, operation)| {
+            let results = &results;
+            async move {
+                let result = operation.await;
+                results.borrow_mut()[at] = Some(result);
+            }
+        }));
+        let expiry = async {
+            let lagging = async {
+                let successes = || results.borrow().iter().flatten().filter(|result| result.is_ok()).count();
+                holds(|| successes() >= self.min_replicas()).await;
+                lag.await;
+            };
+            with_deadline(deadline, lagging).await;
+            holds(|| self.is_shared() || results.borrow().iter().any(Option::is_some)).await;
+        };
+        with_deadline(expiry, all).await;
+        let results = results.take().into_iter().map(|result| result.unwrap_or_else(|| Err(timeout_error())));
+        indexes.into_iter().zip(results).collect()
+    }
+}
+
+/// Completes once `condition` holds. Registers no waker: only futures of the same task may change it.
+fn holds(condition: impl Fn() -> bool) -> impl Future<Output = ()> {
+    poll_fn(move |_| if condition() { Poll::Ready(()) } else { Poll::Pending })
+}
