@@ -75,9 +75,11 @@ impl<P: Platform> Node<P> {
         let peers = port.as_ref().map(|port| PeerSetup::new(port, ashlar_peer::Encryption::Required));
         let common = Common::new(&settings, control.clone(), &reactors, peers);
         for (id, inbox) in reactors.ids().zip(inboxes) {
-            let (common, engine) = (common.clone(), storage.engine_setup());
-            platform
-                .spawn_on(id, Box::new(move |env, mesh| Reactor::start(&env, &mesh, common, engine, inbox)));
+            let (all, common, engine) = (reactors.clone(), common.clone(), storage.engine_setup());
+            platform.spawn_on(
+                id,
+                Box::new(move |env, mesh| Reactor::start(&env, &mesh, all, common, engine, inbox)),
+            );
         }
         if let Some(port) = port {
             let opened = open_data_port(port, control.clone(), reactors.clone(), storage.device_reactor());

@@ -1,4 +1,4 @@
-//! The gateway's side: a volume that sends every operation to the owner.
+//! The gateway's side: a volume that sends every operation to the owner, whichever node that is.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -7,47 +7,47 @@ use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use ashlar_env::reservation::NexusAction;
 use ashlar_env::sync::PooledDetacher;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Client, Outgoing, ReplySpace, ServiceId};
 use ashlar_volume::check::check;
+use ashlar_volume::{OperationFuture, Start};
 use futures_lite::future::or;
 
 use crate::order::updated_range;
+use crate::route::{Link, Route, Way};
 use crate::wire::{ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, Target, decode, encode};
 use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, before};
 
 /// How long an operation keeps trying after its first failure. Several times the duration of a takeover.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The delay before another attempt, unless the route changes first.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// The delay before the second attempt under an epoch. It grows by 25 % with each further one, so that a
+/// planned move is noticed quickly.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// How long a call waits for an owner that keeps its connection alive.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The way to a volume's owner.
-#[derive(Clone)]
-pub struct Route<E> {
-    /// A client for the endpoint of the [`Owner`](crate::Owner). Volumes may share it.
-    pub client: Rc<Client<E>>,
-    /// The epoch under which the owner serves the volume, or is about to.
-    pub epoch: u64,
-}
-
-/// A volume that another node owns. Clones refer to the same handle.
+/// A volume whose owner may change. Clones refer to the same handle. `L` leads to an owner on this node.
 ///
 /// An update completes only when it can no longer take effect, so a target that waits for the commands that it
 /// aborts also waits for the owner. If no owner confirms that in time, the session is disconnected first.
 /// [`Volume::set_write_policy`] has no effect, because the owner orders a late write before its retry.
 #[derive(Clone)]
-pub struct Forwarded<E>(Rc<Shared<E>>);
+pub struct Forwarded<E, L>(Rc<Shared<E, L>>);
 
-struct Shared<E> {
+struct Shared<E, L> {
     env: E,
     boot: BootId,
     hosts: Rc<dyn Hosts>,
     info: Cell<VolumeInfo>,
-    route: RefCell<Route<E>>,
+    route: RefCell<Route<E, L>>,
+    /// The number of changes of `route` and `reactor`.
+    changes: Cell<u64>,
+    /// The reactor of the other node that serves the volume, or 0 until that node has named one.
+    reactor: Cell<u16>,
     in_flight: RefCell<BTreeMap<u64, InFlight>>,
     next_id: Cell<u64>,
     futures: PooledDetacher,
@@ -61,10 +61,13 @@ struct InFlight {
 }
 
 /// An operation's entry in [`Shared::in_flight`].
-struct Execution<E> {
-    shared: Rc<Shared<E>>,
+struct Execution<E, L> {
+    shared: Rc<Shared<E, L>>,
     id: u64,
     issuer: Issuer,
+    /// [`Shared::changes`] at the start of the latest attempt.
+    changes: u64,
+    retry_delay: Duration,
     /// Set by the first failure.
     retry_deadline: Option<Instant>,
 }
@@ -77,19 +80,30 @@ enum Failure {
     Unknown,
 }
 
-impl<E: Env> Forwarded<E> {
-    /// Creates this reactor's handle to a volume.
-    pub fn new(env: E, boot: BootId, hosts: Rc<dyn Hosts>, info: VolumeInfo, route: Route<E>) -> Self {
-        let (in_flight, next_id, futures) = Default::default();
-        let (info, route) = (Cell::new(info), RefCell::new(route));
-        Self(Rc::new(Shared { env, boot, hosts, info, route, in_flight, next_id, futures }))
+type Attempt = Result<Result<Outcome, VolumeError>, Failure>;
+
+impl<E: Env, L: Volume> Forwarded<E, L> {
+    /// Creates this reactor's handle to a volume. Operations wait for the first route.
+    pub fn new(env: E, boot: BootId, hosts: Rc<dyn Hosts>, info: VolumeInfo) -> Self {
+        let (changes, reactor, in_flight, next_id, futures) = Default::default();
+        let (info, route) = (Cell::new(info), RefCell::new(Route { epoch: 0, way: Way::Closed }));
+        Self(Rc::new(Shared { env, boot, hosts, info, route, changes, reactor, in_flight, next_id, futures }))
     }
 
-    /// Redirects all operations, including those in flight. Has no effect unless the epoch is higher: within an
-    /// epoch, safety depends on the order of one client's requests.
-    pub fn set_route(&self, route: Route<E>) {
-        if route.epoch > self.0.route.borrow().epoch {
-            self.0.route.replace(route);
+    /// Redirects all operations. With a higher epoch that includes those in flight.
+    ///
+    /// Has no effect if the epoch is lower, or if it is the same and the owner is another node: within an epoch,
+    /// safety depends on the order of one client's requests.
+    pub fn set_route(&self, route: Route<E, L>) {
+        let is_newer = {
+            let current = self.0.route.borrow();
+            route.epoch > current.epoch
+                || route.epoch == current.epoch && !matches!(current.way, Way::Peer(_))
+        };
+        if is_newer {
+            drop(self.0.route.replace(route));
+            self.0.reactor.set(0);
+            self.0.changes.update(|changes| changes + 1);
             let wakers: Vec<_> =
                 self.0.in_flight.borrow_mut().values_mut().filter_map(|entry| entry.waker.take()).collect();
             wakers.into_iter().for_each(Waker::wake);
@@ -100,9 +114,31 @@ impl<E: Env> Forwarded<E> {
     pub fn set_info(&self, info: VolumeInfo) {
         self.0.info.set(info);
     }
+
+    /// Aborts the operations in flight instead of retrying them, because the volume was detached.
+    pub fn abort_all(&self) {
+        self.0.in_flight.borrow_mut().values_mut().for_each(|entry| entry.is_aborted = true);
+    }
 }
 
-impl<E: Env> Volume for Forwarded<E> {
+impl<E: Env, L: Volume> Start for Forwarded<E, L> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, L> {
+        let id = self.0.next_id.replace(self.0.next_id.get() + 1);
+        self.0.in_flight.borrow_mut().insert(id, InFlight { issuer, is_aborted: false, waker: None });
+        let execution = Execution {
+            shared: Rc::clone(&self.0),
+            id,
+            issuer,
+            changes: 0,
+            retry_delay: RETRY_DELAY_MIN,
+            retry_deadline: None,
+        };
+        let detach_on_drop = !matches!(operation, Operation::Read { .. });
+        self.0.futures.start(&self.0.env, execution.run(operation), detach_on_drop)
+    }
+}
+
+impl<E: Env, L: Volume> Volume for Forwarded<E, L> {
     fn info(&self) -> VolumeInfo {
         self.0.info.get()
     }
@@ -112,11 +148,7 @@ impl<E: Env> Volume for Forwarded<E> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let id = self.0.next_id.replace(self.0.next_id.get() + 1);
-        self.0.in_flight.borrow_mut().insert(id, InFlight { issuer, is_aborted: false, waker: None });
-        let execution = Execution { shared: Rc::clone(&self.0), id, issuer, retry_deadline: None };
-        let detach_on_drop = !matches!(operation, Operation::Read { .. });
-        self.0.futures.start(&self.0.env, execution.run(operation), detach_on_drop)
+        self.start(issuer, operation)
     }
 
     fn abort_queued(&self, issuer: Issuer) {
@@ -125,25 +157,21 @@ impl<E: Env> Volume for Forwarded<E> {
             entry.is_aborted = true;
             is_affected = true;
         }
-        if is_affected {
-            let route = self.0.route.borrow();
-            let args =
-                encode(&Request::AbortQueued { target: self.0.target(&route), boot: self.0.boot, issuer })
-                    .args;
+        let route = self.0.route.borrow();
+        if is_affected
+            && let Way::Peer(link) = &route.way
+            && let Some(client) = link.client(self.0.reactor.get())
+        {
+            let target = Target { volume: self.0.info.get().id, epoch: route.epoch };
+            let args = encode(&Request::AbortQueued { target, boot: self.0.boot, issuer }).args;
             let deadline = self.0.env.now().plus(RETRY_TIMEOUT);
             // If the message is lost, the operations complete normally, and the abort waits for them.
-            let _ = route.client.send(Outgoing { service: CONTROL, args: &args, payload: &[], deadline });
+            let _ = client.send(Outgoing { service: CONTROL, args: &args, payload: &[], deadline });
         }
     }
 }
 
-impl<E> Shared<E> {
-    fn target(&self, route: &Route<E>) -> Target {
-        Target { volume: self.info.get().id, epoch: route.epoch }
-    }
-}
-
-impl<E> Drop for Execution<E> {
+impl<E, L> Drop for Execution<E, L> {
     fn drop(&mut self) {
         self.shared.in_flight.borrow_mut().remove(&self.id);
     }
@@ -152,15 +180,18 @@ impl<E> Drop for Execution<E> {
 /// Returns true if a second execution of an update has the same effect and result as the first.
 fn is_idempotent(operation: &Operation) -> bool {
     use Operation as O;
-    matches!(
-        operation,
-        O::Write { .. } | O::WriteZeroes { .. } | O::Unmap { .. } | O::Copy { .. } | O::CopyFrom { .. }
-    )
+    match operation {
+        O::Write { .. } | O::WriteZeroes { .. } | O::Unmap { .. } | O::CopyFrom { .. } => true,
+        // A copy onto its own source changes what a second one reads.
+        O::Copy { sources, .. } => updated_range(operation)
+            .is_none_or(|target| !sources.iter().any(|source| source.overlaps(target))),
+        O::ReserveNexus(action) => matches!(**action, NexusAction::ReserveUnit | NexusAction::ReleaseUnit),
+        _ => false,
+    }
 }
 
-impl<E: Env> Execution<E> {
+impl<E: Env, L: Volume> Execution<E, L> {
     async fn run(mut self, operation: Operation) -> Result<Outcome, VolumeError> {
-        check(&self.shared.info.get(), &operation)?;
         match &operation {
             Operation::CompareAndWritePart { .. } => return Err(VolumeError::Unsupported),
             Operation::Unmap { ranges } if ranges.len() > ITEMS_MAX => return Err(VolumeError::Invalid),
@@ -168,63 +199,97 @@ impl<E: Env> Execution<E> {
         }
         let is_update = updated_range(&operation).is_some();
         let mut may_have_run = false;
-        while !self.is_aborted() {
-            let route = self.route();
-            match self.attempt(&route, &operation).await {
-                Ok(Err(VolumeError::Aborted)) if may_have_run => return Err(VolumeError::NotServed),
-                Ok(result) => return result,
+        let result = loop {
+            if self.is_aborted() {
+                break Err(VolumeError::Aborted);
+            }
+            if let Err(error) = check(&self.shared.info.get(), &operation) {
+                break Err(error);
+            }
+            match self.attempt(&operation).await {
+                // The owner applies a resize shortly after the gateways learn of it.
+                Ok(Err(VolumeError::OutOfRange)) if !matches!(operation, Operation::CopyFrom { .. }) => {}
+                Ok(result) => break result,
                 Err(Failure::Unknown) if is_update => {
                     may_have_run = true;
-                    if !(self.settle().await && is_idempotent(&operation) && self.has_time()) {
-                        return Err(VolumeError::NotServed);
+                    if !(Box::pin(self.settle()).await && is_idempotent(&operation)) {
+                        break Err(VolumeError::NotServed);
                     }
                 }
-                Err(_) if self.back_off(&route).await => {}
-                Err(_) => return Err(VolumeError::NotServed),
+                Err(_) => {}
             }
-        }
-        Err(if may_have_run { VolumeError::NotServed } else { VolumeError::Aborted })
+            if !self.back_off().await {
+                break Err(VolumeError::NotServed);
+            }
+        };
+        // Any other error would tell the host that the update had no effect.
+        result.map_err(|error| if may_have_run { VolumeError::NotServed } else { error })
     }
 
     /// Waits until an update with an unknown outcome can no longer take effect. The same owner receives the
     /// barrier after the update, if it receives that at all, and a later owner has fenced it. Disconnects the
     /// session and returns false if no owner answers in time.
     async fn settle(&mut self) -> bool {
-        loop {
-            let route = self.route();
-            if let Ok(Ok(_)) = self.attempt(&route, &Operation::Barrier).await {
-                return true;
-            }
-            if !self.back_off(&route).await {
+        while !matches!(self.attempt(&Operation::Barrier).await, Ok(Ok(_))) {
+            if !self.back_off().await {
                 self.shared.hosts.disconnect(self.issuer.session);
+                // The command must not complete before the session has ended.
+                self.confirm().await;
                 return false;
             }
+        }
+        true
+    }
+
+    /// Tries the operation once, on the current route.
+    async fn attempt(&mut self, operation: &Operation) -> Attempt {
+        self.changes = self.shared.changes.get();
+        let Route { epoch, way } = self.shared.route.borrow().clone();
+        match way {
+            Way::Peer(link) => self.attempt_on_peer(epoch, &link, operation).await,
+            Way::Local(local) => self.attempt_locally(epoch, &local, operation).await,
+            Way::Closed => Err(Failure::NotExecuted),
+        }
+    }
+
+    async fn attempt_locally(&self, epoch: u64, local: &L, operation: &Operation) -> Attempt {
+        let executed = async { Some(local.execute(self.issuer, operation.clone()).await) };
+        match or(executed, self.superseded(epoch)).await {
+            None | Some(Err(VolumeError::NotServed)) => Err(Failure::Unknown),
+            // The volume was withdrawn, or the session was not confirmed.
+            Some(Err(VolumeError::Aborted)) => {
+                let is_rerouted = self.changes != self.shared.changes.get();
+                if !is_rerouted && operation.is_write() && self.confirm().await == Some(false) {
+                    return Ok(Err(VolumeError::NotServed));
+                }
+                Err(Failure::NotExecuted)
+            }
+            Some(result) => Ok(result),
         }
     }
 
     /// Sends the operation once, and has its session confirmed if the owner asks for that.
-    async fn attempt(
-        &self,
-        route: &Route<E>,
-        operation: &Operation,
-    ) -> Result<Result<Outcome, VolumeError>, Failure> {
-        let Shared { env, boot, hosts, .. } = &*self.shared;
-        let target = self.shared.target(route);
+    async fn attempt_on_peer(&self, epoch: u64, link: &Link<E>, operation: &Operation) -> Attempt {
+        let shared = &*self.shared;
+        let client = link.client(shared.reactor.get()).ok_or(Failure::NotExecuted)?;
+        let target = Target { volume: shared.info.get().id, epoch };
         let request =
-            Request::Execute { target, boot: *boot, issuer: self.issuer, operation: operation.clone() };
-        let mut reply = self.call(route, OPERATIONS, &request, operation).await?;
+            Request::Execute { target, boot: shared.boot, issuer: self.issuer, operation: operation.clone() };
+        let mut reply = self.call(epoch, &client, OPERATIONS, &request, operation).await?;
         if let Reply::Confirm { ticket } = reply {
-            let answer =
-                before(env, env.now().plus(CONFIRM_TIMEOUT), hosts.confirm(self.issuer.session)).await;
+            let answer = or(self.confirm(), self.superseded(epoch)).await;
             let is_confirmed = answer == Some(true) && !self.is_aborted();
-            let decided =
-                self.call(route, CONTROL, &Request::Decide { ticket, is_confirmed }, operation).await;
-            if !is_confirmed {
+            let decide = Request::Decide { ticket, is_confirmed };
+            let decided = self.call(epoch, &client, CONTROL, &decide, operation).await;
+            if answer == Some(false) {
                 return Ok(Err(if self.is_aborted() {
                     VolumeError::Aborted
                 } else {
                     VolumeError::NotServed
                 }));
+            }
+            if !is_confirmed {
+                return Err(Failure::NotExecuted);
             }
             reply = decided?;
         }
@@ -232,14 +297,27 @@ impl<E: Env> Execution<E> {
             Reply::Done { outcome } if self.is_answer(operation, &outcome) => Ok(Ok(outcome)),
             Reply::Failed { error } if error != VolumeError::NotServed => Ok(Err(error)),
             Reply::Rejected => Err(Failure::NotExecuted),
+            Reply::Moved { reactor } => {
+                if shared.route.borrow().epoch == epoch && shared.reactor.replace(reactor) != reactor {
+                    shared.changes.update(|changes| changes + 1);
+                }
+                Err(Failure::NotExecuted)
+            }
             _ => Err(Failure::Unknown),
         }
     }
 
-    /// Makes one call for `operation`, which ends early if the route changes.
+    /// Returns whether the host still uses the session, or `None` if it does not answer in time.
+    async fn confirm(&self) -> Option<bool> {
+        let Shared { env, hosts, .. } = &*self.shared;
+        before(env, env.now().plus(CONFIRM_TIMEOUT), hosts.confirm(self.issuer.session)).await
+    }
+
+    /// Makes one call for `operation`, which ends early if the epoch changes.
     async fn call(
         &self,
-        route: &Route<E>,
+        epoch: u64,
+        client: &Client<E>,
         service: ServiceId,
         request: &Request,
         operation: &Operation,
@@ -255,22 +333,17 @@ impl<E: Env> Execution<E> {
             }
             _ => ReplySpace::UpTo(0),
         };
-        let (encoded, deadline) = (encode(request), env.now().plus(CALL_TIMEOUT));
-        let call = route
-            .client
-            .call(Outgoing { service, args: &encoded.args, payload: &encoded.payload, deadline }, space);
-        let replied = async {
-            match call.await {
-                Ok(message) => decode(message).ok_or(Failure::Unknown),
-                Err(CallError::NotSent(_)) => Err(Failure::NotExecuted),
-                Err(CallError::OutcomeUnknown(_)) => Err(Failure::Unknown),
-            }
+        let mut call = {
+            let (encoded, deadline) = (encode(request), env.now().plus(CALL_TIMEOUT));
+            client.call(Outgoing { service, args: &encoded.args, payload: &encoded.payload, deadline }, space)
         };
-        let rerouted = async {
-            self.rerouted(route).await;
-            Err(Failure::Unknown)
-        };
-        or(replied, rerouted).await
+        let replied = or(async { Some((&mut call).await) }, self.superseded(epoch)).await;
+        match replied {
+            Some(Ok(message)) => decode(message).ok_or(Failure::Unknown),
+            Some(Err(CallError::NotSent(_))) => Err(Failure::NotExecuted),
+            None if call.is_queued() => Err(Failure::NotExecuted),
+            Some(Err(CallError::OutcomeUnknown(_))) | None => Err(Failure::Unknown),
+        }
     }
 
     /// Returns true if `outcome` has the shape that the targets expect for `operation`.
@@ -287,25 +360,30 @@ impl<E: Env> Execution<E> {
         }
     }
 
-    /// Waits for the next attempt after a failure on `route`. Returns false if the time is up.
-    async fn back_off(&mut self, route: &Route<E>) -> bool {
-        if !self.has_time() {
+    /// Waits for the next attempt after a failure. Returns false if the time is up.
+    async fn back_off(&mut self) -> bool {
+        let (env, now) = (&self.shared.env, self.shared.env.now());
+        if now >= *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT)) {
             return false;
         }
-        let env = &self.shared.env;
-        before(env, env.now().plus(RETRY_INTERVAL), self.rerouted(route)).await;
+        let changed = self.wait_until(|| self.shared.changes.get() != self.changes);
+        self.retry_delay = match before(env, now.plus(self.retry_delay), changed).await {
+            Some(()) => RETRY_DELAY_MIN,
+            None => (self.retry_delay * 5 / 4).min(RETRY_DELAY_MAX),
+        };
         true
     }
 
-    fn has_time(&mut self) -> bool {
-        let now = self.shared.env.now();
-        now < *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT))
+    /// Waits until the route has another epoch than `epoch`, and returns `None`.
+    async fn superseded<T>(&self, epoch: u64) -> Option<T> {
+        self.wait_until(|| self.shared.route.borrow().epoch != epoch).await;
+        None
     }
 
-    /// Waits until `route` has been replaced.
-    async fn rerouted(&self, route: &Route<E>) {
+    /// Waits for a condition on the route.
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
         poll_fn(|cx| {
-            if self.shared.route.borrow().epoch != route.epoch {
+            if condition() {
                 return Poll::Ready(());
             }
             let mut in_flight = self.shared.in_flight.borrow_mut();
@@ -314,10 +392,6 @@ impl<E: Env> Execution<E> {
             Poll::Pending
         })
         .await;
-    }
-
-    fn route(&self) -> Route<E> {
-        self.shared.route.borrow().clone()
     }
 
     fn is_aborted(&self) -> bool {

@@ -1,6 +1,7 @@
 //! Forwards volume operations from a gateway to the volume's owner.
 //!
-//! * [`Forwarded`] is the gateway's volume. It sends every operation along its [`Route`].
+//! * [`Forwarded`] is the gateway's volume. It sends every operation along its [`Route`], which may lead to
+//!   the same node.
 //! * [`Owner`] executes forwarded operations, and orders them with those of its own hosts ([`Local`]).
 //! * [`watch_notices`] receives the reservation notices that other nodes' hosts have caused.
 //! * The targets implement [`Hosts`].
@@ -13,6 +14,7 @@ mod gateway;
 mod notices;
 mod order;
 mod owner;
+mod route;
 mod wire;
 
 use std::future::Future;
@@ -23,9 +25,10 @@ use ashlar_env::reservation::Notice;
 use ashlar_env::{Clock, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
-pub use gateway::{Forwarded, Route};
-pub use notices::watch_notices;
+pub use gateway::Forwarded;
+pub use notices::{LoggedNotice, watch_notices};
 pub use owner::{Local, Owner};
+pub use route::{Link, Route, Way};
 #[doc(hidden)]
 pub use wire::fuzz;
 
@@ -34,8 +37,9 @@ const OPERATIONS: ServiceId = ServiceId::new(8).unwrap();
 /// The service for messages that operations wait for, and that therefore must not share their window.
 const CONTROL: ServiceId = ServiceId::new(9).unwrap();
 
-/// How long a write holds its place in the owner's order while its session is being confirmed.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a write holds its place in the owner's order while its session is being confirmed. A dead
+/// gateway delays overlapping writes for this long, so it is shorter than a failover.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the services that the endpoint of an [`Owner`] must offer.
 #[must_use]
@@ -63,8 +67,9 @@ pub trait Hosts: 'static {
     /// be dropped.
     fn confirm(&self, session: u64) -> Pin<Box<dyn Future<Output = bool>>>;
 
-    /// Ends `session` at once, without completing its commands, aborts or resets. Called when one of its
-    /// writes may still take effect, so that the host's retry arrives in another session.
+    /// Ends `session`, without completing its commands, aborts or resets. Called when one of its
+    /// writes may still take effect, so that the host's retry arrives in another session. A
+    /// [`Self::confirm`] that follows must not complete before the session has ended.
     fn disconnect(&self, session: u64);
 
     /// Delivers a notice that a host of another node has caused.

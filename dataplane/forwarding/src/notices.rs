@@ -19,6 +19,13 @@ const RETAINED_MAX: usize = 1 << 16;
 const RETENTION: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// A notice on its way to the log that gateways watch.
+#[derive(Clone, Copy, Debug)]
+pub struct LoggedNotice {
+    pub(crate) origin: Origin,
+    pub(crate) notice: Notice,
+}
+
 pub(crate) struct NoticeLog {
     id: u64,
     entries: RefCell<VecDeque<(Instant, Origin, Notice)>>,

@@ -1,19 +1,21 @@
 //! The owner's side: executes forwarded and local operations in one order.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
+use ashlar_env::reservation::NexusAction;
 use ashlar_env::sync::{PooledDetacher, WaitList};
 use ashlar_env::units::VolumeId;
-use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Volume, VolumeError};
 use ashlar_peer::{Endpoint, NodeId, Request as Call};
+use ashlar_volume::{OperationFuture, Start};
 use futures_lite::future::{or, zip};
 
-use crate::notices::NoticeLog;
+use crate::notices::{LoggedNotice, NoticeLog};
 use crate::order::{Order, Place};
 use crate::wire::{Reply, Request, Target, decode, encode};
 use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
@@ -32,20 +34,29 @@ struct Shared<E, V> {
     env: E,
     hosts: Rc<dyn Hosts>,
     volumes: RefCell<BTreeMap<VolumeId, Rc<Served<V>>>>,
+    /// The epoch and the reactor of each volume that another reactor of the node serves.
+    elsewhere: RefCell<BTreeMap<VolumeId, (u64, u16)>>,
     /// The operations that await [`Request::Decide`], by gateway and ticket.
     undecided: RefCell<BTreeMap<(NodeId, u64), Rc<Decision>>>,
     /// Starts at a random value, so that a restarted owner does not accept a ticket of its predecessor.
     next_ticket: Cell<u64>,
     in_flight_bytes: Cell<usize>,
     notices: NoticeLog,
+    /// Replaces `notices`, if another reactor has the node's log.
+    notice_sink: OnceCell<Box<dyn Fn(LoggedNotice)>>,
     local_futures: PooledDetacher,
 }
 
 struct Served<V> {
     epoch: u64,
-    volume: RefCell<V>,
+    /// The handle for forwarded operations.
+    volume: V,
+    /// The handle for the operations of this node's hosts.
+    local: V,
     order: Order,
     is_withdrawn: Cell<bool>,
+    /// The gateway and the session that last reserved the logical unit (SPC-2).
+    unit_holder: Cell<Option<(NodeId, Issuer)>>,
 }
 
 #[derive(Default)]
@@ -61,7 +72,9 @@ impl<E: Env, V: Volume> Owner<E, V> {
         Self(Rc::new(Shared {
             hosts,
             volumes: RefCell::default(),
+            elsewhere: RefCell::default(),
             undecided: RefCell::default(),
+            notice_sink: OnceCell::new(),
             next_ticket: Cell::new(env.random_u64()),
             in_flight_bytes: Cell::new(0),
             notices: NoticeLog::new(env.random_u64()),
@@ -72,28 +85,63 @@ impl<E: Env, V: Volume> Owner<E, V> {
 
     /// Serves `volume` under `epoch`, and returns the handle that this node's own hosts must use.
     ///
-    /// No operation of an earlier epoch may be able to take effect any more, and `volume` must check the node's
-    /// lease ([`Leased`](ashlar_volume::Leased)). Serving the current epoch again only replaces the handle, as
-    /// after a resize. A withdrawn volume needs a new epoch.
+    /// No operation of an earlier call may be able to take effect any more, and `volume` must check the node's
+    /// lease ([`Leased`](ashlar_volume::Leased)).
     pub fn serve(&self, volume: V, epoch: u64) -> Local<E, V> {
+        self.serve_split(volume.clone(), volume, epoch)
+    }
+
+    /// Serves a volume like [`Self::serve`], through `local` for this node's hosts and through `volume` for all
+    /// others.
+    pub fn serve_split(&self, volume: V, local: V, epoch: u64) -> Local<E, V> {
         let id = volume.info().id;
-        let served = if let Some(served) = self.0.find(Target { volume: id, epoch }) {
-            served.volume.replace(volume);
-            served
-        } else {
-            self.withdraw(id);
-            let (order, is_withdrawn) = Default::default();
-            Rc::new(Served { epoch, volume: RefCell::new(volume), order, is_withdrawn })
-        };
+        self.withdraw(id);
+        let (order, is_withdrawn, unit_holder) = Default::default();
+        let served = Rc::new(Served { epoch, volume, local, order, is_withdrawn, unit_holder });
         self.0.volumes.borrow_mut().insert(id, Rc::clone(&served));
         Local { shared: Rc::clone(&self.0), served }
     }
 
-    /// Stops serving a volume. Operations that have started continue, and no others start.
+    /// Directs the gateways of a volume to `reactor`, whose owner serves it under `epoch`.
+    pub fn redirect(&self, id: VolumeId, epoch: u64, reactor: u16) {
+        self.withdraw(id);
+        self.0.elsewhere.borrow_mut().insert(id, (epoch, reactor));
+    }
+
+    /// Stops serving or redirecting a volume. Operations that have started continue, and no others start.
     pub fn withdraw(&self, id: VolumeId) {
+        self.0.elsewhere.borrow_mut().remove(&id);
         if let Some(served) = self.0.volumes.borrow_mut().remove(&id) {
             served.is_withdrawn.set(true);
         }
+    }
+
+    /// Releases the SPC-2 reservations that sessions of `gateway` hold. Those sessions must have ended with
+    /// the gateway's process.
+    pub fn release_units(&self, gateway: NodeId) {
+        for served in self.0.volumes.borrow().values() {
+            let Some((_, issuer)) = served.unit_holder.get().filter(|(node, _)| *node == gateway) else {
+                continue;
+            };
+            served.unit_holder.set(None);
+            let volume = served.local.clone();
+            self.0.env.spawn(async move {
+                // It fails only if the volume is no longer served, which also ends the reservation.
+                let _ =
+                    volume.execute(issuer, Operation::ReserveNexus(NexusAction::ReleaseUnit.into())).await;
+            });
+        }
+    }
+
+    /// Passes notices to `sink` instead of logging them, so that gateways need to watch only one reactor of the
+    /// node. The sink must call [`Self::log_notice`] there. Later calls have no effect.
+    pub fn divert_notices(&self, sink: impl Fn(LoggedNotice) + 'static) {
+        self.0.notice_sink.get_or_init(|| Box::new(sink));
+    }
+
+    /// Adds a notice of another reactor to the log.
+    pub fn log_notice(&self, logged: LoggedNotice) {
+        self.0.notices.append(self.0.env.now(), logged.origin, logged.notice);
     }
 
     /// Answers the requests that reach `endpoint`, which must offer [`services`](crate::services). Never
@@ -139,6 +187,11 @@ impl<E: Env, V: Volume> Shared<E, V> {
         match decode(message) {
             None => respond(call, &Reply::Failed { error: VolumeError::Unsupported }),
             Some(Request::Execute { target, boot, issuer, operation }) => {
+                if let Some(&(epoch, reactor)) = self.elsewhere.borrow().get(&target.volume)
+                    && epoch == target.epoch
+                {
+                    return respond(call, &Reply::Moved { reactor });
+                }
                 let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
                 let fits = self.in_flight_bytes.get() + cost <= IN_FLIGHT_BYTES_MAX;
                 let Some(served) = self.find(target).filter(|_| fits) else {
@@ -164,7 +217,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
             }
             Some(Request::AbortQueued { target, boot, issuer }) => {
                 if let Some(served) = self.find(target) {
-                    served.volume().abort_queued(localize(node, boot, issuer));
+                    served.volume.abort_queued(localize(node, boot, issuer));
                 }
             }
             Some(Request::Watch { boot, cursor }) => {
@@ -237,10 +290,19 @@ impl<E: Env, V: Volume> Shared<E, V> {
         if served.is_withdrawn.get() {
             return None;
         }
-        let result = served.volume().execute(issuer, operation).await;
+        let reserves_unit =
+            matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ReserveUnit);
+        let volume = if origin.is_some() { &served.volume } else { &served.local };
+        let result = volume.execute(issuer, operation).await;
+        if reserves_unit && result.is_ok() {
+            served.unit_holder.set(origin.map(|(node, _)| (node, issuer)));
+        }
         if let Ok(Outcome::Reservation { notices, .. }) = &result {
             for &notice in notices {
-                self.notices.append(self.env.now(), origin, notice);
+                match self.notice_sink.get() {
+                    Some(sink) => sink(LoggedNotice { origin, notice }),
+                    None => self.notices.append(self.env.now(), origin, notice),
+                }
                 if origin.is_some() {
                     self.hosts.notify(notice);
                 }
@@ -250,22 +312,37 @@ impl<E: Env, V: Volume> Shared<E, V> {
     }
 }
 
-impl<V: Volume> Served<V> {
-    fn volume(&self) -> V {
-        self.volume.borrow().clone()
-    }
-}
-
 /// A served volume as the owner's own hosts access it. Their updates are ordered with the forwarded ones.
+///
+/// An operation fails with [`VolumeError::Aborted`] if the volume has been withdrawn or the session is not
+/// confirmed. It was not executed then.
 #[derive(Clone)]
 pub struct Local<E, V> {
     shared: Rc<Shared<E, V>>,
     served: Rc<Served<V>>,
 }
 
+impl<E: Env, V: Volume> Start for Local<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        let Self { shared, served } = self.clone();
+        let run = async move {
+            let mut place = served.order.enter(issuer.initiator, (None, issuer.session), &operation);
+            if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
+                let deadline = shared.env.now().plus(CONFIRM_TIMEOUT);
+                if before(&shared.env, deadline, shared.hosts.confirm(issuer.session)).await != Some(true) {
+                    return Err(VolumeError::Aborted);
+                }
+                place.confirm();
+            }
+            shared.execute(None, &served, place, issuer, operation).await.unwrap_or(Err(VolumeError::Aborted))
+        };
+        self.shared.local_futures.start(&self.shared.env, run, true)
+    }
+}
+
 impl<E: Env, V: Volume> Volume for Local<E, V> {
     fn info(&self) -> VolumeInfo {
-        self.served.volume.borrow().info()
+        self.served.local.info()
     }
 
     fn execute(
@@ -273,37 +350,6 @@ impl<E: Env, V: Volume> Volume for Local<E, V> {
         issuer: Issuer,
         operation: Operation,
     ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
-        let Self { shared, served } = self.clone();
-        let run = async move {
-            let mut place = served.order.enter(issuer.initiator, (None, issuer.session), &operation);
-            if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
-                let deadline = shared.env.now().plus(CONFIRM_TIMEOUT);
-                if before(&shared.env, deadline, shared.hosts.confirm(issuer.session)).await != Some(true) {
-                    return Err(VolumeError::NotServed);
-                }
-                place.confirm();
-            }
-            shared
-                .execute(None, &served, place, issuer, operation)
-                .await
-                .unwrap_or(Err(VolumeError::NotServed))
-        };
-        self.shared.local_futures.start(&self.shared.env, run, true)
-    }
-
-    fn try_execute(&self, issuer: Issuer, operation: &Operation) -> Option<Outcome> {
-        if self.served.is_withdrawn.get() {
-            None
-        } else {
-            self.served.volume.borrow().try_execute(issuer, operation)
-        }
-    }
-
-    fn abort_queued(&self, issuer: Issuer) {
-        self.served.volume().abort_queued(issuer);
-    }
-
-    fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {
-        self.served.volume().set_write_policy(issuer, policy);
+        self.start(issuer, operation)
     }
 }

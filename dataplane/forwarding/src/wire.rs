@@ -83,6 +83,10 @@ pub(crate) enum Reply {
         cursor: Cursor,
         notices: Box<[Notice]>,
     },
+    /// The operation was not executed, because another reactor of the node serves the volume.
+    Moved {
+        reactor: u16,
+    },
 }
 
 /// The arguments and the payload of a frame.
@@ -365,7 +369,7 @@ wire_enums! {
         3 AbortQueued { target, boot, issuer },
         4 Watch { boot, cursor },
     }
-    Reply { 1 Done { outcome }, 2 Failed { error }, 3 Rejected, 4 Confirm { ticket }, 5 Notices { cursor, notices }, }
+    Reply { 1 Done { outcome }, 2 Failed { error }, 3 Rejected, 4 Confirm { ticket }, 5 Notices { cursor, notices }, 6 Moved { reactor }, }
     Operation {
         1 Read { range },
         2 Write { range, data, durability },
@@ -488,6 +492,7 @@ mod tests {
             ("preempt", input(&execute(Operation::Reserve(preempt)))),
             ("watch", input(&Request::Watch { boot: BootId(1), cursor: Cursor { log: 2, next: 3 } })),
             ("report", input(&report(1))),
+            ("moved", input(&Reply::Moved { reactor: 3 })),
             ("extents", input(&Reply::Done { outcome: extents })),
             ("miscompare", input(&Reply::Failed { error: VolumeError::Miscompare { at_bytes: 5 } })),
         ];

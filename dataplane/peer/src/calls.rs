@@ -57,6 +57,16 @@ pub struct Call {
 }
 
 impl Call {
+    /// Returns true if the request is still queued. Dropping the call then guarantees that it is never sent.
+    #[must_use]
+    pub fn is_queued(&self) -> bool {
+        let mut state = self.calls.state.borrow_mut();
+        self.tag.is_some_and(|tag| {
+            let slot = state.slot(tag);
+            slot.caller == Some(self.result.id()) && slot.phase == Phase::Queued
+        })
+    }
+
     /// Discards the result without cancelling the request. Its deadline still applies.
     pub fn detach(mut self) {
         self.tag = None;

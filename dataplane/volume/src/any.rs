@@ -68,14 +68,17 @@ where
 }
 
 /// The future of a volume operation.
-pub(crate) trait OperationFuture:
-    Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static
-{
-}
+pub trait OperationFuture: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static {}
 
 impl<F: Future<Output = Result<Outcome, VolumeError>> + Unpin + 'static> OperationFuture for F {}
 
-impl<E, D, X, M, S> AnyVolume<E, D, X, M, S>
+/// A volume whose futures can be stored inline by the volumes that wrap it.
+pub trait Start: Volume {
+    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<Self>;
+}
+
+impl<E, D, X, M, S> Start for AnyVolume<E, D, X, M, S>
 where
     E: Env,
     D: Disk,
@@ -83,12 +86,7 @@ where
     M: MeshMessage,
     S: ReservationStore,
 {
-    /// Starts an operation like [`Volume::execute`], with a future type that does not capture `&self`.
-    pub(crate) fn start(
-        &self,
-        issuer: Issuer,
-        operation: Operation,
-    ) -> impl OperationFuture + use<E, D, X, M, S> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, D, X, M, S> {
         match self {
             Self::PassThrough(volume) => Either::PassThrough(volume.start(issuer, operation)),
             Self::Null(volume) => Either::Null(volume.start(&operation)),

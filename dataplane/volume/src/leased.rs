@@ -68,6 +68,12 @@ impl Drop for LeasePublisher {
 pub struct Lease(Arc<AtomicU64>);
 
 impl Lease {
+    /// Returns a lease that never expires, for a volume that no other node can take over.
+    #[must_use]
+    pub fn unlimited() -> Self {
+        Self(Arc::new(AtomicU64::new(UNLIMITED.0)))
+    }
+
     fn expires(&self) -> Instant {
         Instant(self.0.load(Ordering::Acquire))
     }

@@ -8,6 +8,8 @@
 //! * [`AnyVolume`] is an enum over the volume types.
 //! * [`Watched`] reports writes to commands that depend on a volume's blocks staying unchanged.
 //! * [`Leased`] releases results only while the node's lease is valid.
+//! * [`Gated`] can be closed to new operations and drained.
+//! * [`OneOf`] and [`Switch`] choose between volumes.
 //!
 //! [`reservation`] is the persistent reservation state machine.
 //!
@@ -15,6 +17,7 @@
 
 pub mod any;
 pub mod check;
+mod gated;
 mod leased;
 pub mod null;
 pub mod pass_through;
@@ -23,16 +26,21 @@ pub mod remote;
 mod replaceable;
 pub mod reservation;
 pub mod striped;
+mod switch;
 mod watched;
 
-pub use any::AnyVolume;
+pub use any::{AnyVolume, OperationFuture, Start};
+pub use gated::Gated;
 pub use leased::{Lease, LeasePublisher, Leased};
 pub use null::Null;
-pub use pass_through::{OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool};
+pub use pass_through::{
+    OpenError, PassThrough, ReflinkGroup, ResizeError, Settings, scratch_pool, volume_info,
+};
 pub use remote::{Exchange, Remote, VolumeMessage};
 pub use replaceable::Replaceable;
 pub use reservation::Reservations;
 pub use reservation::persist::{NoStore, ReservationStore, StoreError};
 pub use reservation::shared::SharedReservations;
 pub use striped::Striped;
+pub use switch::{OneOf, Switch};
 pub use watched::{Watched, Watcher};

@@ -2,11 +2,14 @@
 
 mod calls;
 pub(crate) mod disk;
+mod hosts;
 mod message;
 mod peers;
 mod port_groups;
 mod rejection_log;
 mod reservations;
+mod routing;
+mod serving;
 mod volume_table;
 
 use std::net::SocketAddr;
@@ -20,12 +23,12 @@ use ashlar_env::time_slice::TimeSlicer;
 use ashlar_env::units::VolumeId;
 use ashlar_env::volume::VolumeInfo;
 use ashlar_env::{Clock, Instant, Mesh, Net, ReactorId, Spawn};
+use ashlar_forwarding::BootId;
 use ashlar_iscsi::scsi::Shared;
 use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_state::State;
-use ashlar_volume::Watcher;
 use ashlar_volume::remote;
 use ashlar_volume::striped::FifoMutex;
 
@@ -35,7 +38,8 @@ pub use self::message::Message;
 pub(crate) use self::peers::{PeerSetup, Peers, open_data_port};
 use self::port_groups::PortGroupChanges;
 use self::rejection_log::RejectionLog;
-use self::volume_table::ExportedVolume;
+pub(crate) use self::routing::routed_info;
+use self::volume_table::{ExportedVolume, TableSetup};
 pub(crate) use self::volume_table::{Part, VolumeSpec, VolumeTable};
 use crate::counters::TargetCounters;
 use crate::exports::Protocol;
@@ -82,16 +86,9 @@ impl Common {
         peers: Option<PeerSetup>,
     ) -> Self {
         let scsi = Arc::<Shared>::default();
-        let reactors = reactors.clone();
+        let manager = reactors.clone();
         // Hosts of both protocols learn of a reservation change, whichever protocol made it.
-        scsi.set_notice_forwarder(move |notices| {
-            let notices = notices.to_vec();
-            if !reactors.notify(MANAGER_REACTOR, move |reactor| reactor.nvme.notify(&notices)) {
-                tracing::warn!(
-                    "cannot notify NVMe hosts of a reservation change: reactor 0 does not respond"
-                );
-            }
-        });
+        scsi.set_notice_forwarder(move |notices| hosts::notify_nvme(&manager, notices.to_vec()));
         Self {
             limits: settings.targets.clone(),
             first_session: settings.first_session,
@@ -126,7 +123,14 @@ struct Follow {
 
 impl<P: Platform> Reactor<P> {
     /// Sets up the current reactor, and spawns the tasks that receive its messages and calls.
-    pub fn start(env: &P::Env, mesh: &P::Mesh, common: Common, engine: EngineSetup<P>, inbox: Inbox<P>) {
+    pub fn start(
+        env: &P::Env,
+        mesh: &P::Mesh,
+        reactors: Reactors<P>,
+        common: Common,
+        engine: EngineSetup<P>,
+        inbox: Inbox<P>,
+    ) {
         let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log, peers } = common;
         let peers = Peers::new(env, control.clone(), peers);
         let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
@@ -161,8 +165,19 @@ impl<P: Platform> Reactor<P> {
             Box::pin(async move { changes.submit(target, group, state).await })
         }));
 
-        let watcher = Watcher::new(scsi.tokens.watch(), env.clone());
-        let volumes = VolumeTable::new(env, mesh, control.clone(), watcher, cross_stripe_lock);
+        let setup = TableSetup {
+            boot: BootId(first_session),
+            control: control.clone(),
+            hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi))),
+            peers: Rc::clone(&peers),
+            scsi: Arc::clone(&scsi),
+            cross_stripe_lock,
+        };
+        let volumes = VolumeTable::new(env, mesh, setup);
+        // Other nodes watch the notices of one reactor only.
+        volumes.routing().owner().divert_notices(move |notice| {
+            reactors.notify(MANAGER_REACTOR, move |it| it.volumes.routing().owner().log_notice(notice));
+        });
         let engine = Engine::new(env, mesh, engine);
         let reactor = Rc::new(Self {
             env: env.clone(),
@@ -195,9 +210,16 @@ impl<P: Platform> Reactor<P> {
         &self.engine
     }
 
-    /// Applies the latest control state, and from now on every later one.
+    /// Prepares the reactor for connections from other nodes.
+    fn set_has_peers(&self) {
+        let state = self.control.state();
+        self.volumes.set_has_peers(&state);
+        self.apply_state(&state);
+        self.follow_state();
+    }
+
+    /// Applies every control state from now on.
     fn follow_state(&self) {
-        self.apply_state(&self.control.state());
         self.follow.is_started.set(true);
         self.follow.started.notify();
     }
@@ -217,6 +239,7 @@ impl<P: Platform> Reactor<P> {
 
     fn apply_state(&self, state: &State) {
         self.peers.update(state);
+        self.volumes.update(state).into_iter().for_each(|volume| self.forget_counters(volume));
     }
 
     /// Serves a connection from another node.
@@ -241,7 +264,12 @@ impl<P: Platform> Reactor<P> {
 
     /// Closes a volume. Operations in flight complete normally.
     pub fn close(&self, volume: VolumeId) {
-        self.volumes.remove(volume);
+        if self.volumes.remove(volume) {
+            self.forget_counters(volume);
+        }
+    }
+
+    fn forget_counters(&self, volume: VolumeId) {
         self.nvme.forget_volume(volume);
         self.iscsi.forget_volume(volume);
     }
@@ -254,10 +282,15 @@ impl<P: Platform> Reactor<P> {
         controller_ids: RangeInclusive<u16>,
     ) {
         self.nvme.set_cntlids(controller_ids);
+        // The configuration may be derived from a state that this reactor has not applied yet.
+        self.apply_state(&self.control.state());
         let namespaces = nvmeof.subsystems.values().flat_map(|subsystem| subsystem.namespaces.values());
         self.volumes.set_attached(namespaces.map(|namespace| namespace.volume.id).collect());
         self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));
         self.iscsi.set_targets(iscsi, |id| self.volumes.exported(id));
+        if self.volumes.routing().has_paths() {
+            self.follow_state();
+        }
     }
 
     /// Accepts connections at `address`. Returns the bound address, which has a port even if `address` has

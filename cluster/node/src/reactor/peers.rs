@@ -15,6 +15,7 @@ use ashlar_peer::{
 };
 use ashlar_state::{NodeId, State};
 
+use super::routing::has_peers;
 use super::{Reactor, Reactors};
 use crate::platform::Platform;
 
@@ -135,9 +136,9 @@ pub(crate) async fn open_data_port<P: Platform>(
     reactors: Reactors<P>,
     device_reactor: ReactorId,
 ) {
-    control.wait_for(|| (control.state().nodes().len() > 1).then_some(())).await;
+    control.wait_for(|| has_peers(&control.state()).then_some(())).await;
     // No operation may be forwarded here while a reactor still bypasses the order of a volume's updates.
-    reactors.run_on_all(Reactor::follow_state).await;
+    reactors.run_on_all(Reactor::set_has_peers).await;
     port.open(move |destination, stream| {
         let id = match destination {
             Destination::Devices => device_reactor,

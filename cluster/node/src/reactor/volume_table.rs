@@ -1,8 +1,8 @@
 //! The volumes that hosts can reach through one reactor.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::ControlHandle;
@@ -11,16 +11,21 @@ use ashlar_env::stripes::Stripes;
 use ashlar_env::units::{BlockSize, VolumeId};
 use ashlar_env::volume::{Issuer, Operation, VolumeInfo};
 use ashlar_env::{BufPool, Mesh, ReactorId, Volume};
+use ashlar_forwarding::{BootId, Hosts};
+use ashlar_iscsi::scsi::Shared;
+use ashlar_state::State;
 use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::{self, Exchange};
 use ashlar_volume::striped::{self, Components, FifoMutex, Striped};
 use ashlar_volume::{
-    AnyVolume, Null, PassThrough, ReflinkGroup, Replaceable, Settings, SharedReservations, Watched, Watcher,
-    scratch_pool,
+    AnyVolume, Lease, Null, OneOf, PassThrough, ReflinkGroup, Replaceable, Settings, SharedReservations,
+    Switch, Watched, Watcher, scratch_pool,
 };
 
+use super::Peers;
 use super::disk::NodeDisk;
 use super::reservations::{ControlReservationStore, restore};
+use super::routing::{Context, Published, Routed, Routing};
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
 
 /// The number of operations that the volumes of a reactor have in flight while several compete: about the
@@ -30,7 +35,7 @@ const SHARED_DEPTH: u32 = 32;
 const NOT_OPEN: &str = "the volume is not open on this reactor";
 
 /// A volume without QoS limits.
-type BareVolume<P> = AnyVolume<
+pub(super) type BareVolume<P> = AnyVolume<
     <P as DiskAccess>::Env,
     NodeDisk<P>,
     <P as Platform>::Mesh,
@@ -39,9 +44,10 @@ type BareVolume<P> = AnyVolume<
 >;
 
 /// A volume as the targets use it.
-pub(super) type ExportedVolume<P> = Watched<Limited<<P as DiskAccess>::Env, BareVolume<P>>>;
+pub(super) type ExportedVolume<P> =
+    Watched<Limited<<P as DiskAccess>::Env, Switch<OneOf<BareVolume<P>, Routed<P>>>>>;
 
-type VolumeExchange<P> = Exchange<<P as Platform>::Mesh, MeshMessage<P>, BareVolume<P>>;
+pub(super) type VolumeExchange<P> = Exchange<<P as Platform>::Mesh, MeshMessage<P>, Published<P>>;
 
 /// The home reactor and the geometry of a volume, or of one lane's part of a striped volume.
 pub(crate) type Part = (ReactorId, VolumeInfo);
@@ -74,15 +80,31 @@ impl VolumeSpec {
     }
 }
 
-/// A reactor's handles to all open volumes of the node. A volume whose home is another reactor has a handle
-/// that forwards operations there.
+/// The parts of a reactor that its volume table uses.
+pub(super) struct TableSetup<P: Platform> {
+    pub boot: BootId,
+    pub control: ControlHandle,
+    pub hosts: Rc<dyn Hosts>,
+    pub peers: Rc<Peers<P::Env>>,
+    pub scsi: Arc<Shared>,
+    /// The same on all reactors of the node.
+    pub cross_stripe_lock: FifoMutex,
+}
+
+/// A reactor's handles to all open volumes of the node, and to all that its targets export. A volume whose home
+/// is another reactor or another node has a handle that forwards operations there.
 pub(crate) struct VolumeTable<P: Platform> {
     env: P::Env,
     reactor: ReactorId,
     exchange: VolumeExchange<P>,
-    volumes: RefCell<BTreeMap<VolumeId, ExportedVolume<P>>>,
-    /// The volumes that a target exports.
-    attached: RefCell<BTreeSet<VolumeId>>,
+    control: ControlHandle,
+    /// The open volumes, each with its home reactor, or that of its first part.
+    volumes: RefCell<BTreeMap<VolumeId, (ReactorId, BareVolume<P>)>>,
+    /// The handles that targets hold.
+    exported: RefCell<BTreeMap<VolumeId, ExportedVolume<P>>>,
+    /// The detached volumes that had a routed handle. The targets have their counters until they are deleted.
+    detached: RefCell<BTreeSet<VolumeId>>,
+    routing: Routing<P>,
     /// The disks of the pass-through volumes whose home is this reactor.
     images: RefCell<BTreeMap<VolumeId, Replaceable<P::Disk>>>,
     reservation_store: ControlReservationStore,
@@ -97,23 +119,36 @@ pub(crate) struct VolumeTable<P: Platform> {
 }
 
 impl<P: Platform> VolumeTable<P> {
-    /// Creates an empty table. All reactors of the node must use the same `cross_stripe_lock`.
-    pub(super) fn new(
-        env: &P::Env,
-        mesh: &P::Mesh,
-        control: ControlHandle,
-        watcher: Watcher,
-        cross_stripe_lock: FifoMutex,
-    ) -> Self {
+    /// Creates an empty table.
+    pub(super) fn new(env: &P::Env, mesh: &P::Mesh, setup: TableSetup<P>) -> Self {
+        let TableSetup { boot, control, hosts, peers, scsi, cross_stripe_lock } = setup;
+        let exchange = Exchange::new(mesh.clone(), remote::Limits::default());
+        let (throttle, watcher) =
+            (Throttle::new(env.clone()), Watcher::new(scsi.tokens.watch(), env.clone()));
+        let routing = Routing::start(Context {
+            env: env.clone(),
+            reactor: mesh.local_id(),
+            boot,
+            control: control.clone(),
+            hosts,
+            peers,
+            scsi,
+            exchange: exchange.clone(),
+            throttle: throttle.clone(),
+            watcher: watcher.clone(),
+        });
         Self {
             env: env.clone(),
             reactor: mesh.local_id(),
-            exchange: Exchange::new(mesh.clone(), remote::Limits::default()),
+            exchange,
+            control: control.clone(),
             volumes: RefCell::default(),
-            attached: RefCell::default(),
+            exported: RefCell::default(),
+            detached: RefCell::default(),
+            routing,
             images: RefCell::default(),
             reservation_store: ControlReservationStore(control),
-            throttle: Throttle::new(env.clone()),
+            throttle,
             watcher,
             fair_share: FairShare::new(SHARED_DEPTH),
             reflink_group: ReflinkGroup::default(),
@@ -172,23 +207,24 @@ impl<P: Platform> VolumeTable<P> {
     /// Makes a volume reachable from this reactor and from the others.
     fn publish(&self, volume: BareVolume<P>) -> VolumeInfo {
         let info = volume.info();
-        self.exchange.publish(volume.clone());
-        self.insert(info.id, volume);
+        self.exchange.publish(OneOf::First(volume.clone()));
+        self.insert(info.id, self.reactor, volume);
         info
     }
 
     /// Adds a volume or replaces it. Operations that wait for a QoS limit go to the replacement.
-    fn insert(&self, id: VolumeId, volume: BareVolume<P>) {
-        match self.volumes.borrow_mut().entry(id) {
-            Entry::Occupied(mut entry) => entry.get_mut().volume_mut().replace(volume),
-            Entry::Vacant(entry) => {
-                entry.insert(Watched::new(Limited::new(volume, self.throttle.clone()), self.watcher.clone()));
-            }
+    fn insert(&self, id: VolumeId, home: ReactorId, volume: BareVolume<P>) {
+        if let Some(switch) = self.direct(id) {
+            switch.set(OneOf::First(volume.clone()));
         }
+        if let Some(gate) = self.routing.gate(id) {
+            gate.volume().volume().set(volume.clone());
+        }
+        self.volumes.borrow_mut().insert(id, (home, volume));
     }
 
     fn bare(&self, id: VolumeId) -> Option<BareVolume<P>> {
-        self.volumes.borrow().get(&id).map(|volume| volume.volume().volume().clone())
+        self.volumes.borrow().get(&id).map(|(_, volume)| volume.clone())
     }
 
     /// Adds or updates the handle to a volume that consists of `parts`, unless this reactor is the home of
@@ -212,31 +248,95 @@ impl<P: Platform> VolumeTable<P> {
                 AnyVolume::Striped(Striped::new(self.env.clone(), components))
             }
         };
-        self.insert(info.id, volume);
+        self.insert(info.id, parts[0].0, volume);
     }
 
-    /// Removes a volume. Operations in flight complete normally.
-    pub(super) fn remove(&self, id: VolumeId) {
+    pub(super) fn routing(&self) -> &Routing<P> {
+        &self.routing
+    }
+
+    /// Serves an open volume under `epoch` if this reactor is its home.
+    pub(super) fn serve_at_home(&self, id: VolumeId, epoch: u64, lease: Lease) {
+        self.route_if_needed(&self.control.state(), id);
+        if let Some((_, volume)) = self.volumes.borrow().get(&id).filter(|(home, _)| *home == self.reactor) {
+            self.routing.serve_at_home(id, volume.clone(), epoch, lease);
+        }
+    }
+
+    /// Directs the operations on an open volume to its home, if that is another reactor.
+    pub(super) fn serve_from_home(&self, id: VolumeId, epoch: u64) {
+        if let Some((home, volume)) = self.volumes.borrow().get(&id).filter(|(home, _)| *home != self.reactor)
+        {
+            self.routing.serve_from(*home, volume.info(), epoch);
+        }
+    }
+
+    /// Routes all log-structured volumes from now on, including those that targets already export.
+    pub(super) fn set_has_peers(&self, state: &State) {
+        self.routing.set_has_peers();
+        self.exported.borrow().keys().for_each(|id| self.route_if_needed(state, *id));
+    }
+
+    /// Replaces the direct handle that targets have to a volume, if the volume needs a routed one.
+    fn route_if_needed(&self, state: &State, id: VolumeId) {
+        if let Some(switch) = self.direct(id)
+            && let Some(volume) = state.volumes().get(&ashlar_state::VolumeId(id.0))
+            && let Some(routed) = self.routing.add_path(state, volume)
+        {
+            switch.set(OneOf::Second(routed));
+        }
+    }
+
+    /// Returns the handle that targets have to a volume, unless it is routed.
+    fn direct(&self, id: VolumeId) -> Option<Switch<OneOf<BareVolume<P>, Routed<P>>>> {
+        let switch = self.exported.borrow().get(&id)?.volume().volume().clone();
+        let is_direct = matches!(*switch.get(), OneOf::First(_));
+        is_direct.then_some(switch)
+    }
+
+    /// Applies a new control state to the routes. Returns the formerly routed volumes that it has deleted.
+    pub(super) fn update(&self, state: &State) -> Vec<VolumeId> {
+        self.routing.update(state);
+        let is_deleted = |id: &VolumeId| !state.volumes().contains_key(&ashlar_state::VolumeId(id.0));
+        self.detached.borrow_mut().extract_if(.., is_deleted).collect()
+    }
+
+    /// Closes a volume. Operations in flight complete normally. Returns false if hosts still have a path to it.
+    pub(super) fn remove(&self, id: VolumeId) -> bool {
+        self.routing.close(id);
         let _ = self.exchange.withdraw(id);
         self.volumes.borrow_mut().remove(&id);
         self.images.borrow_mut().remove(&id);
+        !self.exported.borrow().contains_key(&id) || self.direct(id).is_some()
     }
 
     /// Returns the handle through which a target uses a volume.
     pub(super) fn exported(&self, id: VolumeId) -> Option<ExportedVolume<P>> {
-        self.volumes.borrow().get(&id).cloned()
+        let state = self.control.state();
+        self.route_if_needed(&state, id);
+        if let Some(handle) = self.exported.borrow().get(&id) {
+            return (self.direct(id).is_none() || self.bare(id).is_some()).then(|| handle.clone());
+        }
+        let volume = match self.routing.add_path(&state, state.volumes().get(&ashlar_state::VolumeId(id.0))?)
+        {
+            Some(routed) => OneOf::Second(routed),
+            None => OneOf::First(self.bare(id)?),
+        };
+        let handle =
+            Watched::new(Limited::new(Switch::new(volume), self.throttle.clone()), self.watcher.clone());
+        self.exported.borrow_mut().insert(id, handle.clone());
+        Some(handle)
     }
 
     /// Sets the volumes that targets export. Throttled operations on a volume that was detached fail, so that
     /// they cannot overwrite the data of its next user or of a restored snapshot.
     pub(super) fn set_attached(&self, attached: BTreeSet<VolumeId>) {
-        let mut volumes = self.volumes.borrow_mut();
-        for id in self.attached.borrow().difference(&attached) {
-            if let Some(volume) = volumes.get_mut(id) {
-                volume.volume_mut().withdraw();
+        for (id, mut handle) in self.exported.borrow_mut().extract_if(.., |id, _| !attached.contains(id)) {
+            handle.volume_mut().withdraw();
+            if self.routing.remove_path(id) {
+                self.detached.borrow_mut().insert(id);
             }
         }
-        self.attached.replace(attached);
     }
 
     /// Applies new QoS limits, also to operations that are already waiting.
@@ -290,8 +390,7 @@ impl<P: Platform> VolumeTable<P> {
     /// Makes all completed writes to this reactor's volumes durable, for a clean shutdown.
     pub async fn flush(&self) {
         let issuer = Issuer::new(HostId::default(), 0);
-        let all: Vec<_> =
-            self.volumes.borrow().values().map(|volume| volume.volume().volume().clone()).collect();
+        let all: Vec<_> = self.volumes.borrow().values().map(|(_, volume)| volume.clone()).collect();
         for volume in all.into_iter().filter(|volume| matches!(volume, AnyVolume::PassThrough(_))) {
             // A volume reports a failed flush to the hosts whose writes it affects.
             let _ = volume.execute(issuer, Operation::Flush).await;

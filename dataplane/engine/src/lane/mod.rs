@@ -59,8 +59,8 @@ pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, R
 pub use self::integrity::repair::ReplicationStatus;
 pub use self::integrity::scrub::{ScrubCorruption, ScrubProgress, ScrubReport};
 pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
-pub use self::io::volume_disk::VolumeDisk;
-pub(crate) use self::io::volume_disk::{disk_error, disk_info};
+pub(crate) use self::io::volume_disk::disk_error;
+pub use self::io::volume_disk::{VolumeDisk, disk_info};
 pub use self::recovery::Recovery;
 pub(crate) use self::recovery::{issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;

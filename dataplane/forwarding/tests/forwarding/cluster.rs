@@ -12,7 +12,7 @@ use ashlar_env::reservation::{HostId, Notice};
 use ashlar_env::units::{BlockRange, BlockSize, Lba, VolumeId};
 use ashlar_env::volume::{InitiatorKey, Issuer, Operation, VolumeInfo};
 use ashlar_env::{Buf, Net, Rng, Spawn, Volume};
-use ashlar_forwarding::{BootId, Forwarded, Hosts, Owner, Route, services};
+use ashlar_forwarding::{BootId, Forwarded, Hosts, Link, Local, Owner, Route, Way, services};
 use ashlar_peer::{
     Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
     Membership, NodeId, PrivateKey, Refusal,
@@ -110,13 +110,17 @@ pub struct Node<V> {
     pub sessions: Rc<Sessions>,
     pub owner: Owner<SimEnv, V>,
     /// Initially routed to node 0 under epoch 1.
-    pub forwarded: Forwarded<SimEnv>,
+    pub forwarded: Forwarded<SimEnv, Local<SimEnv, V>>,
     pub clients: [Rc<Client<SimEnv>>; NODES],
 }
 
-impl<V> Node<V> {
+impl<V: Volume> Node<V> {
     pub fn route(&self, owner: usize, epoch: u64) {
-        self.forwarded.set_route(Route { client: Rc::clone(&self.clients[owner]), epoch });
+        // The next node stands in for each further reactor of the owner.
+        let clients = self.clients.clone();
+        let link =
+            Link::new(move |reactor| Some(Rc::clone(&clients[(owner + usize::from(reactor)) % NODES])));
+        self.forwarded.set_route(Route { epoch, way: Way::Peer(link) });
     }
 }
 
@@ -143,12 +147,13 @@ pub fn start<V: Volume>(control: &Control) -> [Node<V>; NODES] {
             skips_round_trip,
         });
         let owner = Owner::new(env.clone(), sessions.clone());
-        let route = Route { client: Rc::clone(&clients[0]), epoch: 1 };
-        let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), info(), route);
+        let forwarded = Forwarded::new(env.clone(), BOOT, sessions.clone(), info());
         let (listener, server) = (env.listen(([0, 0, 0, 0], PORT).into()).unwrap(), owner.clone());
         env.spawn(async move {
             futures_lite::future::zip(endpoint.serve(listener), server.run(&endpoint)).await;
         });
-        Node { env, sessions, owner, forwarded, clients }
+        let node = Node { env, sessions, owner, forwarded, clients };
+        node.route(0, 1);
+        node
     })
 }

@@ -12,7 +12,7 @@ use ashlar_env::disk::Durability;
 use ashlar_env::sync::WaitList;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Clock, Instant, Rng, Spawn, Volume, VolumeError};
-use ashlar_forwarding::Local;
+use ashlar_forwarding::{Route, Way};
 use ashlar_sim::check::Value;
 use ashlar_sim::check::register::Checker;
 use ashlar_sim::conformance::sleep;
@@ -93,7 +93,6 @@ struct World {
     env: SimEnv,
     bug: Option<Bug>,
     nodes: [Node<Served>; NODES],
-    locals: [RefCell<Option<Local<SimEnv, Served>>>; NODES],
     storage: Rc<Storage>,
     owner: Cell<usize>,
     /// In true time.
@@ -140,11 +139,15 @@ impl World {
             if epoch != self.storage.epoch.get() {
                 (epoch, publisher) = (self.storage.epoch.get(), LeasePublisher::default());
                 node.owner.withdraw(VOLUME);
-                node.route(self.owner.get(), epoch);
                 let (storage, blocks) = (Rc::clone(&self.storage), self.storage.blocks.borrow().clone());
                 let model = Model { env: node.env.clone(), storage, epoch, blocks };
                 let volume = Leased::new(node.env.clone(), model, publisher.lease());
-                self.locals[index].replace(is_owner.then(|| node.owner.serve(volume, epoch)));
+                if is_owner {
+                    node.forwarded
+                        .set_route(Route { epoch, way: Way::Local(node.owner.serve(volume, epoch)) });
+                } else {
+                    node.route(self.owner.get(), epoch);
+                }
             }
             if is_owner {
                 let is_unchecked = self.bug == Some(Bug::ReadWithoutLeaseCheck);
@@ -176,11 +179,7 @@ impl World {
             let (node, issuer) = (&world.nodes[index], issuer(host, session));
             sleep(&node.env, ms(node.env.random_below(if node.env.random_below(20) == 0 { 100 } else { 2 })))
                 .await;
-            let local = world.locals[index].borrow().clone();
-            let result = match local {
-                Some(local) => local.execute(issuer, operation).await,
-                None => node.forwarded.execute(issuer, operation).await,
-            };
+            let result = node.forwarded.execute(issuer, operation).await;
             if !node.sessions.disconnected.borrow().contains(&session) {
                 world.storage.finished.borrow_mut().insert(attempt);
                 sender.0.replace(Some(result));
@@ -274,7 +273,7 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), Failure> {
         .reproduce_by("ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test -p ashlar-forwarding histories");
     let control = sim.control();
     sim.goal_on(sim.node("hosts", 1), 0, move |env| async move {
-        let (locals, storage, owner, cut_until, sessions, checker, counter, is_stopping) = Default::default();
+        let (storage, owner, cut_until, sessions, checker, counter, is_stopping) = Default::default();
         let world = Rc::new(World {
             nodes: start(&control),
             lease_expires: Cell::new(control.time().plus(ms(LEASE_MS))),
@@ -282,7 +281,6 @@ fn run(seed: u64, bug: Option<Bug>) -> Result<(), Failure> {
             env: env.clone(),
             control,
             bug,
-            locals,
             storage,
             owner,
             cut_until,

@@ -10,7 +10,7 @@ use ashlar_env::sync::WaitList;
 use ashlar_env::units::{BlockRange, BlockSize, Lba};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Buf, Clock, Spawn, Volume, VolumeError};
-use ashlar_forwarding::watch_notices;
+use ashlar_forwarding::{Route, Way, watch_notices};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
@@ -111,6 +111,61 @@ fn a_host_with_one_path_survives_the_death_of_the_owner() {
         assert_eq!(swapped.err(), Some(VolumeError::NotServed));
         assert_eq!((read(volume, 0).await, read(volume, 1).await), (2, 0));
         assert!(gateway.sessions.disconnected.borrow().is_empty());
+    });
+}
+
+#[test]
+fn a_handle_follows_planned_moves_in_both_directions() {
+    run(async |_, env, [other, node, _]| {
+        let volume = real(&env);
+        other.owner.serve(volume.clone(), 1);
+        let swaps = async {
+            for value in 0..400 {
+                let start = env.now();
+                node.forwarded.execute(issuer(1, 1), swap(0, value, value + 1)).await.unwrap();
+                assert!(env.now().since(start) < ms(100));
+                sleep(&env, ms(1)).await;
+            }
+        };
+        let moves = async {
+            sleep(&env, ms(50)).await;
+            other.owner.withdraw(VOLUME);
+            sleep(&env, ms(20)).await;
+            node.forwarded
+                .set_route(Route { epoch: 2, way: Way::Local(node.owner.serve(volume.clone(), 2)) });
+            sleep(&env, ms(50)).await;
+            node.forwarded.set_route(Route { epoch: 2, way: Way::Closed });
+            node.owner.withdraw(VOLUME);
+            sleep(&env, ms(20)).await;
+            node.route(0, 3);
+            sleep(&env, ms(20)).await;
+            other.owner.serve(volume.clone(), 3);
+        };
+        zip(swaps, moves).await;
+    });
+}
+
+#[test]
+fn a_gateway_is_directed_to_the_reactor_that_serves_the_volume() {
+    run(async |_, _, [first, home, gateway]| {
+        first.owner.redirect(VOLUME, 1, 1);
+        home.owner.serve(real(&home.env), 1);
+        gateway.forwarded.execute(issuer(1, 1), swap(0, 0, 1)).await.unwrap();
+        assert_eq!(read(&gateway.forwarded, 0).await, 1);
+    });
+}
+
+#[test]
+fn the_unit_reservation_of_a_dead_gateway_is_released() {
+    run(async |_, env, [owner, first, second]| {
+        owner.owner.serve(real(&owner.env), 1);
+        let reserve = Operation::ReserveNexus(NexusAction::ReserveUnit.into());
+        first.forwarded.execute(issuer(1, 1), reserve).await.unwrap();
+        for (dead, error) in [(3, Some(VolumeError::ReservationConflict)), (2, None)] {
+            owner.owner.release_units(ashlar_peer::NodeId(dead));
+            sleep(&env, ms(10)).await;
+            assert_eq!(second.forwarded.execute(issuer(2, 2), write(0, data(1, 0))).await.err(), error);
+        }
     });
 }
 

@@ -8,7 +8,7 @@ use ashlar_env::{Buf, Clock, Env, Listener, Net, Spawn};
 use ashlar_peer::CallError::{NotSent, OutcomeUnknown};
 use ashlar_peer::Encryption::{Optional, Required};
 use ashlar_peer::{
-    Cause, Config, ConnectionError, Outgoing, PAYLOAD_BYTES_MAX, Refusal, ReplySpace, ServiceId,
+    Cause, Config, ConnectionError, Destination, Outgoing, PAYLOAD_BYTES_MAX, Refusal, ReplySpace, ServiceId,
 };
 
 use crate::cluster::*;
@@ -215,5 +215,35 @@ fn a_closed_endpoint_serves_nothing() {
         assert!(call.await.is_err() && !was_delivered.get());
         let refused = NotSent(Cause::Connection(Refusal::Unavailable.into()));
         assert_eq!(node.call(&client, BULK, &[]).await.unwrap_err(), refused);
+    });
+}
+
+#[test]
+fn a_connection_that_names_a_reactor_is_handed_to_its_endpoint() {
+    run(async |cluster, _| {
+        let machine = cluster.control.node("machine", 2);
+        let [control, data] = [0, 1].map(|reactor| {
+            let env = cluster.control.env(machine, reactor);
+            let (identity, directory) = (cluster.identity(1), cluster.directory.clone());
+            let endpoint = ashlar_peer::Endpoint::new(env.clone(), &identity, directory, config());
+            Node { id: identity.credentials().node, env, endpoint }.echoing(BULK)
+        });
+        let (server, receiver) = (control.endpoint.clone(), data.clone());
+        let listener = control.env.listen(control.address_on(0)).unwrap();
+        let hand_over = move |destination, stream: ashlar_sim::SimStream| {
+            if destination == Destination::Reactor(513) {
+                receiver.endpoint.accept(receiver.env.adopt(stream.release()).unwrap());
+            }
+        };
+        control.env.spawn(async move { server.serve_or_hand_over(listener, hand_over).await });
+
+        let node = cluster.node(2);
+        let client = |to| node.endpoint.client_of(control.id, to, &[control.address_on(0)], Required);
+        let connections = || [&control, &data].map(|server| server.endpoint.stats().connections);
+        assert!(matches!(node.call(&client(Destination::Devices), BULK, &[]).await, Err(NotSent(_))));
+        let (handed, plain) = (client(Destination::Reactor(513)), node.client(&control, Required));
+        node.call(&handed, BULK, &[]).await.unwrap();
+        node.call(&plain, BULK, &[]).await.unwrap();
+        assert_eq!(connections(), [1, 1]);
     });
 }

@@ -146,16 +146,21 @@ pub(crate) struct Inner<E, D, S> {
     resizing: RangeLock<HostId>,
 }
 
-fn volume_info(settings: &Settings, disk: &impl Disk) -> VolumeInfo {
-    let disk = disk.info();
-    let block = settings.block_size;
+/// Returns the properties of a pass-through volume with blocks of size `block` on `disk`.
+#[must_use]
+pub fn volume_info(
+    id: VolumeId,
+    block: BlockSize,
+    read_only: bool,
+    disk: ashlar_env::DiskInfo,
+) -> VolumeInfo {
     let in_blocks = |bytes: u32| bytes >> block.shift();
     let frees = disk.discard_granularity_bytes > 0;
     VolumeInfo {
-        id: settings.id,
+        id,
         block_size: block,
         blocks: disk.size_bytes >> block.shift(),
-        read_only: settings.read_only || disk.read_only,
+        read_only: read_only || disk.read_only,
         volatile_cache: disk.volatile_cache,
         thin: frees,
         unmap_granularity_blocks: if frees { in_blocks(disk.discard_granularity_bytes).max(1) } else { 0 },
@@ -172,7 +177,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     /// # Errors
     /// See [`OpenError`].
     pub fn new(env: E, disk: D, settings: Settings, store: S) -> Result<Self, OpenError> {
-        let info = volume_info(&settings, &disk);
+        let info = volume_info(settings.id, settings.block_size, settings.read_only, disk.info());
         let disk_block = disk.info().block_bytes;
         if !disk_block.is_power_of_two() || disk_block > 4096 {
             return Err(OpenError::DiskBlock { block_bytes: disk_block });

@@ -6,14 +6,11 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use ashlar_env::mesh::Mesh;
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo, WritePolicy};
-use ashlar_env::{Disk, Env, Volume, VolumeError};
+use ashlar_env::{Env, Volume, VolumeError};
 
 use super::throttle::{Throttle, Wait};
-use crate::any::AnyVolume;
-use crate::remote::MeshMessage;
-use crate::reservation::persist::ReservationStore;
+use crate::any::Start;
 
 /// A rate-limited volume, as the hosts of this reactor access it. Operations over a limit wait here before
 /// they start.
@@ -44,11 +41,6 @@ impl<E, V> Limited<E, V> {
         &self.volume
     }
 
-    /// Directs new operations to `volume`: the same volume after a resize, or with a new access path.
-    pub fn replace(&mut self, volume: V) {
-        self.volume = volume;
-    }
-
     /// Revokes host access. Existing clones of this handle start no more writes, including throttled ones and
     /// later steps of a long command. This handle itself remains usable.
     pub fn withdraw(&mut self) {
@@ -58,14 +50,7 @@ impl<E, V> Limited<E, V> {
     }
 }
 
-impl<E, D, X, M, S> Volume for Limited<E, AnyVolume<E, D, X, M, S>>
-where
-    E: Env,
-    D: Disk,
-    X: Mesh<M>,
-    M: MeshMessage,
-    S: ReservationStore,
-{
+impl<E: Env, V: Start> Volume for Limited<E, V> {
     fn info(&self) -> VolumeInfo {
         self.volume.info()
     }
@@ -98,6 +83,7 @@ where
 
     fn abort_queued(&self, issuer: Issuer) {
         self.throttle.abort_queued(self.volume.info().id, issuer);
+        self.volume.abort_queued(issuer);
     }
 
     fn set_write_policy(&self, issuer: Issuer, policy: WritePolicy) {

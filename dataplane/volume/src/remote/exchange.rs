@@ -90,7 +90,11 @@ impl<X: Mesh<M>, M: MeshMessage, V: Volume> Exchange<X, M, V> {
 
     /// Serves `volume` to the other reactors.
     pub fn publish(&self, volume: V) {
-        let id = volume.info().id;
+        self.publish_as(volume.info().id, volume);
+    }
+
+    /// Serves `volume` to the other reactors under `id`.
+    pub fn publish_as(&self, id: VolumeId, volume: V) {
         self.shared.volumes.borrow_mut().insert(id, volume);
     }
 

@@ -4,13 +4,13 @@
 //! time (access upon reference), and a host write to any of them revokes the token. A token has 512 bytes, of
 //! which 384 are random.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ashlar_env::Instant;
-use ashlar_env::units::{BlockRange, VolumeId};
-use ashlar_env::volume::VolumeInfo;
+use ashlar_env::units::{BlockRange, Lba, VolumeId};
+use ashlar_env::volume::{Operation, VolumeInfo};
 use ashlar_env::watch::{WatchedRanges, WriteWatch};
 
 use super::list::TIMEOUT_S_MAX;
@@ -78,6 +78,8 @@ pub struct Tokens {
 struct Table {
     by_id: BTreeMap<u64, Entry>,
     last_id: u64,
+    /// The volumes whose writes this node does not see.
+    foreign: BTreeSet<VolumeId>,
 }
 
 /// The data that a valid token represents.
@@ -128,6 +130,9 @@ impl Tokens {
     ) -> Result<Box<Token>, Failure> {
         let now = copy_env.now();
         let mut table = lock(&self.table);
+        if table.foreign.contains(&info.id) {
+            return Err(Sense::illegal(Asc::NO_TOKEN_RESOURCES).into());
+        }
         table.evict(session, now)?;
         table.last_id += 1;
         let id = table.last_id;
@@ -182,6 +187,18 @@ impl Tokens {
     /// Revokes all tokens of a volume that is no longer served.
     pub fn revoke(&self, volume: VolumeId) {
         lock(&self.table).by_id.retain(|_, entry| entry.rod.volume != volume);
+    }
+
+    /// Sets whether `volume` may be written without this node's knowledge, because another node owns it. Its
+    /// tokens are then revoked, also for copies in progress, and no new ones are created.
+    pub fn set_foreign(&self, volume: VolumeId, is_foreign: bool, now: Instant) {
+        let mut table = lock(&self.table);
+        if !is_foreign {
+            table.foreign.remove(&volume);
+        } else if table.foreign.insert(volume) {
+            let ranges = BlockRange::new(Lba(0), u64::MAX).into_iter().collect();
+            self.watch.record(volume, &Operation::Unmap { ranges }, || now);
+        }
     }
 
     /// Returns the number of tokens. For metrics and tests.

@@ -56,7 +56,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 /// Returns the properties of a volume of `size_bytes` with blocks of `block_bytes`.
-pub(crate) const fn disk_info(size_bytes: u64, block_bytes: u32) -> DiskInfo {
+#[must_use]
+pub const fn disk_info(size_bytes: u64, block_bytes: u32) -> DiskInfo {
     DiskInfo {
         size_bytes,
         block_bytes,

@@ -1,0 +1,53 @@
+//! The control reactor's calls that start and stop the service of log-structured volumes.
+
+use std::sync::Arc;
+
+use ashlar_env::join::join;
+use ashlar_env::units::VolumeId;
+use ashlar_volume::Lease;
+
+use super::{Reactor, Reactors};
+use crate::platform::Platform;
+
+impl<P: Platform> Reactors<P> {
+    /// Makes open volumes reachable through all gateways. Recovery must have fenced the epochs before `epoch`,
+    /// which is that of their group. Has no effect on a volume that is already served under it.
+    pub async fn serve(&self, volumes: &[VolumeId], epoch: u64, lease: Lease) {
+        // The homes come first, so that no operation reaches a reactor that does not know its volume.
+        self.for_each_volume(volumes, move |it, id| it.volumes().serve_at_home(id, epoch, lease.clone()))
+            .await;
+        self.for_each_volume(volumes, move |it, id| it.volumes().serve_from_home(id, epoch)).await;
+    }
+
+    /// Starts no more operations on `volumes`. Those of hosts wait until this node or another serves them.
+    pub async fn withdraw(&self, volumes: &[VolumeId]) {
+        self.for_each_volume(volumes, |it, id| it.volumes().routing().withdraw(id)).await;
+    }
+
+    /// Waits for the operations that had started before [`Self::withdraw`]. It has no time limit.
+    pub async fn drain_volumes(&self, volumes: &[VolumeId]) {
+        let volumes = Arc::<[VolumeId]>::from(volumes);
+        let drain = |reactor| {
+            let volumes = Arc::clone(&volumes);
+            self.call(reactor, move |it| async move {
+                let gates: Vec<_> =
+                    volumes.iter().filter_map(|id| it.volumes().routing().gate(*id)).collect();
+                for gate in gates {
+                    gate.drained().await;
+                }
+            })
+        };
+        join(self.ids().map(drain)).await;
+    }
+
+    /// Runs `task` for each volume, on all reactors concurrently.
+    async fn for_each_volume(
+        &self,
+        volumes: &[VolumeId],
+        task: impl Fn(&Reactor<P>, VolumeId) + Clone + Send + 'static,
+    ) {
+        let volumes = Arc::<[VolumeId]>::from(volumes);
+        let task = move |reactor: &Reactor<P>| volumes.iter().for_each(|id| task(reactor, *id));
+        join(self.ids().map(|id| self.run(id, task.clone()))).await;
+    }
+}

@@ -1,0 +1,88 @@
+//! A volume that can be closed to new operations and drained.
+
+use std::cell::Cell;
+use std::future::Future;
+use std::rc::Rc;
+
+use ashlar_env::sync::{PooledDetacher, WaitList};
+use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
+use ashlar_env::{Env, Volume, VolumeError};
+
+use crate::any::{OperationFuture, Start};
+
+/// A volume that fails the operations that it does not admit with [`VolumeError::NotServed`]. Clones share it.
+#[derive(Clone)]
+pub struct Gated<E, V>(Rc<Shared<E, V>>);
+
+struct Shared<E, V> {
+    env: E,
+    volume: V,
+    is_closed: Cell<bool>,
+    admits_writes: Cell<bool>,
+    running: Cell<usize>,
+    drained: WaitList,
+    futures: PooledDetacher,
+}
+
+impl<E, V> Gated<E, V> {
+    /// Wraps `volume` in an open gate.
+    pub fn new(env: E, volume: V) -> Self {
+        let (is_closed, running, drained, futures) = Default::default();
+        let admits_writes = Cell::new(true);
+        Self(Rc::new(Shared { env, volume, is_closed, admits_writes, running, drained, futures }))
+    }
+
+    /// Returns the wrapped volume.
+    #[must_use]
+    pub fn volume(&self) -> &V {
+        &self.0.volume
+    }
+
+    /// Sets whether operations that change blocks may start.
+    pub fn admit_writes(&self, admits: bool) {
+        self.0.admits_writes.set(admits);
+    }
+
+    /// Starts no more operations, permanently.
+    pub fn close(&self) {
+        self.0.is_closed.set(true);
+    }
+
+    /// Waits until no operation is running.
+    pub async fn drained(&self) {
+        self.0.drained.wait_until(|| self.0.running.get() == 0).await;
+    }
+}
+
+impl<E: Env, V: Volume> Start for Gated<E, V> {
+    fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
+        let gate = Rc::clone(&self.0);
+        let run = async move {
+            if gate.is_closed.get() || !gate.admits_writes.get() && operation.is_write() {
+                return Err(VolumeError::NotServed);
+            }
+            gate.running.update(|count| count + 1);
+            let result = gate.volume.execute(issuer, operation).await;
+            gate.running.update(|count| count - 1);
+            if gate.running.get() == 0 {
+                gate.drained.notify();
+            }
+            result
+        };
+        self.0.futures.start(&self.0.env, run, true)
+    }
+}
+
+impl<E: Env, V: Volume> Volume for Gated<E, V> {
+    fn info(&self) -> VolumeInfo {
+        self.0.volume.info()
+    }
+
+    fn execute(
+        &self,
+        issuer: Issuer,
+        operation: Operation,
+    ) -> impl Future<Output = Result<Outcome, VolumeError>> + 'static {
+        self.start(issuer, operation)
+    }
+}
