@@ -9,7 +9,9 @@
 #[path = "../../../../target-iscsi/tests/common/bytes.rs"]
 mod bytes;
 mod iscsi;
+mod link;
 mod nvme;
+mod updates;
 mod volume;
 
 use std::cell::{Cell, RefCell};
@@ -20,12 +22,16 @@ use std::time::Duration;
 
 use ashlar_env::{Instant, Rng};
 use ashlar_sim::SimEnv;
-use ashlar_sim::check::volume::{ReadTicket, WriteEnd, WriteTicket};
+use ashlar_sim::check::stamp::{SECTOR_BYTES, Stamp};
+use ashlar_sim::check::volume::WriteEnd;
+use ashlar_sim::check::{self, Value};
 use ashlar_sim::conformance::sleep;
 
 pub use iscsi::PORT as ISCSI_PORT;
 pub use nvme::PORT as NVME_PORT;
-pub use volume::{Export, Path, Volume};
+pub use link::{Answer, Link, Request};
+use updates::{Tick, Update};
+pub use volume::{Export, Path, Tolerance, Volume};
 
 /// The largest command, in blocks.
 const COMMAND_BLOCKS_MAX: u64 = 16;
@@ -48,6 +54,36 @@ pub fn iqn_of(number: u32) -> String {
     format!("iqn.2026-11.org.example:host-{number}")
 }
 
+/// How a host uses its paths.
+#[derive(Clone, Debug, Default)]
+pub struct Multipath {
+    /// The only path that the host uses. By default it uses all.
+    pub only: Option<Path>,
+    /// How long the host waits for a reply before it abandons the session. By default 30 s or more.
+    pub timeout: Option<Duration>,
+    /// Whether the host retries on another path without a delay.
+    pub retries_at_once: bool,
+    /// Whether the host looks for a path that ANA or ALUA reports as optimized.
+    pub follows_path_states: bool,
+    /// The longest pause after a command. Pauses spread the commands over the duration of a failover.
+    pub pause_max: Duration,
+    /// Distinguishes the concurrent sessions of one host, each of which is a [`Host`] with the same number.
+    pub channel: u8,
+}
+
+/// A read or compare in flight.
+struct ReadTicket {
+    ticket: check::volume::ReadTicket,
+    lba: u64,
+    began: Tick,
+}
+
+/// An update in flight.
+struct WriteTicket {
+    ticket: check::volume::WriteTicket,
+    began: Tick,
+}
+
 /// A simulated host.
 pub struct Host {
     env: SimEnv,
@@ -55,12 +91,15 @@ pub struct Host {
     /// Determines the host's names, and identifies its writes in the checker.
     number: u32,
     volume: Rc<Volume>,
+    multipath: Multipath,
     /// Number of new commands still to issue.
     left: Cell<u64>,
     retries: RefCell<VecDeque<Command>>,
     /// The path of the latest connection, and the true time at which the host began to open it.
     current: Cell<Option<(Path, Instant)>>,
     has_path_failed: Cell<bool>,
+    /// Number of consecutive attempts to connect that have failed.
+    failed_connects: Cell<u32>,
     acknowledged_writes: Cell<u64>,
 }
 
@@ -95,6 +134,12 @@ trait Initiator {
 
     /// Reads blocks without involving the checker. Returns `None` if the read does not succeed.
     async fn fetch(&self, connection: &Self::Connection, lba: u64, blocks: u64) -> Option<Vec<u8>>;
+
+    /// Sends one command without involving the checker.
+    async fn send(&self, connection: &Self::Connection, request: &Request) -> Answer;
+
+    /// Returns true if the path is active/optimized, and `None` if the target does not say.
+    async fn is_optimized(&self, connection: &Self::Connection) -> Option<bool>;
 }
 
 impl Host {
@@ -105,12 +150,29 @@ impl Host {
             protocol,
             number,
             volume,
+            multipath: Multipath::default(),
             left: Cell::new(0),
             retries: RefCell::default(),
             current: Cell::new(None),
             has_path_failed: Cell::new(false),
+            failed_connects: Cell::new(0),
             acknowledged_writes: Cell::new(0),
         }
+    }
+
+    /// Sets how the host uses its paths.
+    pub fn with(self, multipath: Multipath) -> Self {
+        Self { multipath, ..self }
+    }
+
+    /// Returns the same host, for one more concurrent session.
+    pub fn second_session(&self) -> Self {
+        let multipath = Multipath { channel: self.multipath.channel + 1, ..self.multipath.clone() };
+        Self::new(self.env.clone(), self.protocol, self.number, Rc::clone(&self.volume)).with(multipath)
+    }
+
+    pub fn number(&self) -> u32 {
+        self.number
     }
 
     /// Issues `commands` random commands, reconnecting as often as necessary.
@@ -183,19 +245,46 @@ impl Host {
 
     /// Makes one attempt to connect. After a failure, waits briefly and avoids the path that failed.
     async fn connect<I: Initiator>(&self, initiator: &I) -> Option<I::Connection> {
-        let mut paths = self.volume.export.paths.clone();
+        let mut paths = self.multipath.only.map_or_else(|| self.volume.export.paths.clone(), |only| vec![only]);
         let failed = self.current.get().filter(|_| self.has_path_failed.get()).map(|(path, _)| path);
         if failed.is_some() {
-            sleep(&self.env, Duration::from_micros(self.random_below(500_000))).await;
+            if !self.multipath.retries_at_once || self.failed_connects.get() > 1 {
+                sleep(&self.env, Duration::from_micros(self.random_below(500_000))).await;
+            }
             if paths.len() > 1 {
                 paths.retain(|path| Some(*path) != failed);
             }
         }
-        let path = paths[self.random_below(paths.len() as u64) as usize];
-        self.current.set(Some((path, self.env.true_time())));
-        let connection = initiator.connect(path).await;
-        self.has_path_failed.set(connection.is_none());
-        connection
+        loop {
+            let path = paths[self.random_below(paths.len() as u64) as usize];
+            self.current.set(Some((path, self.env.true_time())));
+            let connection = initiator.connect(path).await;
+            self.has_path_failed.set(connection.is_none());
+            self.failed_connects.update(|count| if connection.is_none() { count + 1 } else { 0 });
+            let connection = connection?;
+            paths.retain(|other| other.node != path.node);
+            if !self.multipath.follows_path_states || paths.is_empty() {
+                return Some(connection);
+            }
+            if initiator.is_optimized(&connection).await == Some(true) {
+                self.env.marks().hit("host: found the optimized path");
+                return Some(connection);
+            }
+        }
+    }
+
+    /// Pauses after a command, if the host does that.
+    async fn think(&self) {
+        let pause_us_max = self.multipath.pause_max.as_micros() as u64;
+        if pause_us_max > 0 {
+            sleep(&self.env, Duration::from_micros(self.random_below(pause_us_max))).await;
+        }
+    }
+
+    /// Returns true if the host may now issue an update of `blocks` blocks at `lba`.
+    fn may_update(&self, lba: u64, blocks: u64, is_compare: bool) -> bool {
+        !self.volume.tolerance.get().resent_writes
+            || !self.volume.updates.borrow().conflicts(&(lba..lba + blocks), is_compare)
     }
 
     fn random_below(&self, bound: u64) -> u64 {
@@ -208,6 +297,15 @@ impl Host {
 
     /// Returns the next command to retry, or else a new one, unless the host has issued all.
     fn next_command(&self) -> Option<Command> {
+        let command = self.choose_command()?;
+        let is_update = matches!(command.kind, Kind::Write | Kind::WriteZeroes | Kind::Deallocate);
+        if is_update && !self.may_update(command.lba, command.blocks, false) {
+            return Some(Command { kind: Kind::Read, ..command });
+        }
+        Some(command)
+    }
+
+    fn choose_command(&self) -> Option<Command> {
         if let Some(command) = self.retries.borrow_mut().pop_front() {
             self.env.marks().hit("host: command retried");
             return Some(command);
@@ -249,6 +347,15 @@ impl Host {
         }
     }
 
+    /// Handles a status that tells the host to try another path.
+    fn check_path_error(&self, error: String) {
+        if self.volume.tolerance.get().path_errors {
+            self.env.marks().hit("host: path error");
+        } else {
+            self.check_error(error);
+        }
+    }
+
     fn fail(&self, check: &str, message: impl std::fmt::Display) {
         let Export { nqn, nsid, .. } = &self.volume.export;
         self.env.fail(check, format!("host {}, {nqn}, namespace {nsid}: {message}", self.number));
@@ -261,22 +368,69 @@ impl Host {
         blocks: u64,
         fetch: impl Future<Output = Option<Vec<u8>>>,
     ) -> Option<Vec<u8>> {
-        let ticket = self.volume.checker().begin_read(lba, blocks);
+        let ticket = self.begin_read(lba, blocks);
         let data = fetch.await;
         self.end_read(ticket, data.as_deref());
         data
     }
 
+    fn begin_read(&self, lba: u64, blocks: u64) -> ReadTicket {
+        let began = self.volume.updates.borrow_mut().tick();
+        ReadTicket { ticket: self.volume.checker().begin_read(lba, blocks), lba, began }
+    }
+
     /// Records the end of a read or compare, with the data that the blocks are now known to have held.
-    fn end_read(&self, ticket: ReadTicket, data: Option<&[u8]>) {
-        let Some(data) = data else { return self.volume.checker().drop_read(ticket) };
-        if let Err(error) = self.volume.checker().end_read(ticket, data) {
-            self.fail("register", error);
+    fn end_read(&self, ReadTicket { ticket, lba, began }: ReadTicket, data: Option<&[u8]>) {
+        let Some(data) = data.filter(|_| !self.volume.tolerance.get().stale_reads) else {
+            return self.volume.checker().drop_read(ticket);
+        };
+        let values = match self.volume.checker().end_read(ticket, data) {
+            Ok(values) => values,
+            Err(error) => return self.fail("register", error),
+        };
+        let updates = self.volume.updates.borrow();
+        if let Some((lba, value)) = (lba..).zip(values).find(|it| updates.is_superseded(it.0, it.1, began)) {
+            self.fail("late write", format!("lba={lba}: read {value:?}, which its host had replaced"));
         }
     }
 
-    fn end_write(&self, ticket: WriteTicket, end: WriteEnd) {
+    /// Begins a write at `lba`, and fills `data` with its payload.
+    fn begin_write(&self, lba: u64, data: &mut [u8], is_durable: bool) -> WriteTicket {
+        self.begin_stamped(lba, data, is_durable, false)
+    }
+
+    /// Begins both halves of a compare-and-write of one block, and fills `data` with its payload.
+    fn begin_compare_and_write(&self, lba: u64, data: &mut [u8], is_durable: bool) -> (ReadTicket, WriteTicket) {
+        (self.begin_read(lba, 1), self.begin_stamped(lba, data, is_durable, true))
+    }
+
+    fn begin_stamped(&self, lba: u64, data: &mut [u8], is_durable: bool, is_compare: bool) -> WriteTicket {
+        let ticket = self.volume.checker().begin_write(self.number, lba, data, is_durable);
+        let value = Stamp::parse(&data[..SECTOR_BYTES]).expect("the checker has stamped it").0.value();
+        let blocks = lba..lba + (data.len() / self.bytes_of(1)) as u64;
+        let began = self.volume.updates.borrow_mut().begin(Update { host: self.number, blocks, value, is_compare });
+        WriteTicket { ticket, began }
+    }
+
+    fn begin_zeroes(&self, lba: u64, blocks: u64, is_durable: bool) -> WriteTicket {
+        let ticket = self.volume.checker().begin_zeroes(lba, blocks, is_durable);
+        let update = Update { host: self.number, blocks: lba..lba + blocks, value: Value::ZERO, is_compare: false };
+        WriteTicket { ticket, began: self.volume.updates.borrow_mut().begin(update) }
+    }
+
+    /// Records the end of an update. Without a reply, the host must close the session before its next await.
+    fn end_write(&self, WriteTicket { ticket, began }: WriteTicket, end: WriteEnd) {
         self.acknowledged_writes.set(self.acknowledged_writes.get() + u64::from(end == WriteEnd::Done));
+        let mut updates = self.volume.updates.borrow_mut();
+        match end {
+            WriteEnd::Done => {
+                if updates.complete(began) {
+                    self.env.marks().hit("host: abandoned write replaced");
+                }
+            }
+            WriteEnd::Unknown if self.volume.export.is_forwarded() => updates.abandon(began),
+            _ => drop(updates.end(began)),
+        }
         if let Err(violation) = self.volume.checker().end_write(ticket, end) {
             self.fail("register", violation);
         }

@@ -7,6 +7,7 @@ use ashlar_env::Instant;
 use ashlar_sim::NodeId;
 use ashlar_sim::check::volume::VolumeChecker;
 
+use super::updates::Updates;
 use crate::counter::Counter;
 
 /// One network address of a node.
@@ -33,6 +34,25 @@ pub struct Export {
     pub paths: Vec<Path>,
 }
 
+impl Export {
+    /// Returns true if several nodes export the volume, so that some of them forward its commands.
+    pub fn is_forwarded(&self) -> bool {
+        self.paths.iter().any(|path| path.node != self.paths[0].node)
+    }
+}
+
+/// The ways in which a cluster under faults may differ from a single node. By default there are none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tolerance {
+    /// Commands may end with a path error.
+    pub path_errors: bool,
+    /// A gateway may resend a write, which then takes effect twice. Only an overlapping update that is in
+    /// flight at the same time could reveal that, so hosts issue none.
+    pub resent_writes: bool,
+    /// Reads may be stale, and are not checked.
+    pub stale_reads: bool,
+}
+
 /// The model of a volume that all its hosts share.
 pub struct Volume {
     pub export: Export,
@@ -41,6 +61,8 @@ pub struct Volume {
     pub volatile_cache: bool,
     /// Counts the commands that hosts issue.
     pub commands: Counter,
+    pub tolerance: Cell<Tolerance>,
+    pub(super) updates: RefCell<Updates>,
     checker: RefCell<VolumeChecker>,
     /// The ranges of blocks that hosts access. They are small, so that commands overlap.
     extents: RefCell<Vec<Range<u64>>>,
@@ -62,6 +84,8 @@ impl Volume {
             block_bytes,
             volatile_cache,
             commands: Counter::default(),
+            tolerance: Cell::default(),
+            updates: RefCell::default(),
             checker: RefCell::new(checker),
             extents: RefCell::new(extents),
             impaired_until: Cell::new(None),

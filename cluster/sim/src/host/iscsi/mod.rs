@@ -1,6 +1,7 @@
 //! The iSCSI host model. It logs in like a real initiator, keeps several commands in flight, reconnects under
 //! the same name after a failure, and records every command in the checker.
 
+mod request;
 mod session;
 
 use std::cell::{Cell, RefCell};
@@ -9,17 +10,17 @@ use std::time::Duration;
 
 use ashlar_env::Rng;
 use ashlar_iscsi::wire::request::function;
-use ashlar_sim::check::volume::{WriteEnd, WriteTicket};
+use ashlar_sim::check::volume::WriteEnd;
 use ashlar_sim::conformance::{join_all, sleep, within};
 use ashlar_sim::{NodeId, SimEnv};
 
 use super::bytes::Digests;
-use super::{Host, Initiator, Kind, Path, iqn_of};
+use super::{Answer, Host, Initiator, Kind, Path, Request, WriteTicket, iqn_of};
 use session::{Options, Reply, Session};
 
 /// The TCP port of iSCSI targets.
 pub const PORT: u16 = 3260;
-/// How long a host waits for one reply.
+/// How long a host waits for one reply, by default.
 const TIMEOUT: Duration = Duration::from_secs(40);
 const FUA: u8 = 0x08;
 const TASK_ABORTED: u8 = 0x40;
@@ -53,6 +54,10 @@ impl Initiator for IscsiInitiator<'_> {
 
     async fn run_workload(&self, session: Session) {
         self.run_session(&session).await;
+        // A gateway cannot fence what it forwarded before it restarted, or before it lost the owner.
+        if self.host.volume.export.is_forwarded() {
+            self.unknown.take().into_iter().for_each(|ticket| self.host.end_write(ticket, WriteEnd::Unknown));
+        }
     }
 
     async fn fetch(&self, session: &Session, lba: u64, blocks: u64) -> Option<Vec<u8>> {
@@ -64,11 +69,23 @@ impl Initiator for IscsiInitiator<'_> {
         }
         Some(reply.data)
     }
+
+    async fn send(&self, session: &Session, request: &Request) -> Answer {
+        self.send_request(session, request).await
+    }
+
+    async fn is_optimized(&self, session: &Session) -> Option<bool> {
+        self.is_alua_optimized(session).await
+    }
 }
 
 impl<'a> IscsiInitiator<'a> {
     pub fn new(host: &'a Host) -> Self {
         Self { host, env: &host.env, node: Cell::new(None), unknown: RefCell::default() }
+    }
+
+    fn timeout(&self) -> Duration {
+        self.host.multipath.timeout.unwrap_or(TIMEOUT)
     }
 
     fn random_below(&self, bound: u64) -> u64 {
@@ -98,11 +115,11 @@ impl<'a> IscsiInitiator<'a> {
             self.env,
             address,
             &name,
-            [0, 2, 3, 0, 0, 1],
+            [0, 2, 3, 0, self.host.multipath.channel, 1],
             &self.host.volume.export.iqn,
             options,
         );
-        let session = within(self.env, TIMEOUT, open).await.flatten()?;
+        let session = within(self.env, self.timeout(), open).await.flatten()?;
         self.env.marks().hit("host: logged in");
         if self.node.replace(Some(path.node)) != Some(path.node) {
             self.unknown.take().into_iter().for_each(|ticket| self.host.end_write(ticket, WriteEnd::Unknown));
@@ -118,7 +135,7 @@ impl<'a> IscsiInitiator<'a> {
                 return Some(session);
             }
             if reply.key() != Some(6) {
-                self.host.check_error(format!("TEST UNIT READY: {reply:?}"));
+                self.check_error("TEST UNIT READY", &reply);
                 return None;
             }
         }
@@ -127,7 +144,7 @@ impl<'a> IscsiInitiator<'a> {
     }
 
     async fn call(&self, session: &Session, cdb: [u8; 16], out: Vec<u8>, into: u32) -> Option<Reply> {
-        let reply = within(self.env, TIMEOUT, session.call(cdb, out, into)).await;
+        let reply = within(self.env, self.timeout(), session.call(cdb, out, into)).await;
         if reply.is_none() {
             self.env.marks().hit("host: no reply in time");
         }
@@ -145,7 +162,7 @@ impl<'a> IscsiInitiator<'a> {
             return;
         }
         // After the reset, every unanswered command has either been aborted or has already taken effect.
-        let reset = within(self.env, TIMEOUT, session.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
+        let reset = within(self.env, self.timeout(), session.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
         if let Some(response) = reset {
             if response != 0 {
                 return self.host.check_error(format!("LOGICAL UNIT RESET: {response}"));
@@ -168,7 +185,7 @@ impl<'a> IscsiInitiator<'a> {
             let (lba, blocks) = (command.lba, command.blocks);
             let completed = match command.kind {
                 Kind::Read => {
-                    let ticket = self.host.volume.checker().begin_read(lba, blocks);
+                    let ticket = self.host.begin_read(lba, blocks);
                     let cdb = cdb16(0x88, 0, lba, blocks as u32);
                     let reply = self.call(session, cdb, Vec::new(), self.host.bytes_of(blocks) as u32).await;
                     let data = reply.as_ref().filter(|reply| reply.is_good()).map(|reply| &reply.data[..]);
@@ -180,7 +197,7 @@ impl<'a> IscsiInitiator<'a> {
                 Kind::WriteZeroes => self.write_same(session, lba, blocks).await,
                 Kind::Deallocate => self.unmap(session, lba, blocks).await,
                 Kind::Flush => self.flush(session).await,
-                Kind::Compare => match last_read.take() {
+                Kind::Compare => match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
                     Some((lba, data)) => self.compare_and_write(session, lba, data).await,
                     None => {
                         sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
@@ -191,6 +208,8 @@ impl<'a> IscsiInitiator<'a> {
             if !completed {
                 self.host.retry(command);
                 stopped.set(true);
+            } else {
+                self.host.think().await;
             }
             if self.random_below(200) == 0 {
                 // Abandon the session with commands in flight.
@@ -209,11 +228,19 @@ impl<'a> IscsiInitiator<'a> {
             BUSY => self.env.marks().hit("host: busy"),
             2 if reply.key() == Some(6) => self.env.marks().hit("host: unit attention"),
             _ => {
-                self.host.check_error(format!("{what}: {reply:?}"));
+                self.check_error(what, reply);
                 return false;
             }
         }
         true
+    }
+
+    fn check_error(&self, what: &str, reply: &Reply) {
+        if reply.is_path_error() {
+            self.host.check_path_error(format!("{what}: {reply:?}"));
+        } else {
+            self.host.check_error(format!("{what}: {reply:?}"));
+        }
     }
 
     /// Records the outcome of a modifying command. Returns true if the session remains usable.
@@ -236,7 +263,7 @@ impl<'a> IscsiInitiator<'a> {
     async fn write(&self, session: &Session, lba: u64, blocks: u64) -> bool {
         let mut data = vec![0; self.host.bytes_of(blocks)];
         let fua = self.random_below(3) == 0;
-        let ticket = self.host.volume.checker().begin_write(self.host.number, lba, &mut data, fua);
+        let ticket = self.host.begin_write(lba, &mut data, fua);
         let cdb = cdb16(0x8A, if fua { FUA } else { 0 }, lba, blocks as u32);
         let reply = self.call(session, cdb, data, 0).await;
         self.finish_write("WRITE", ticket, reply.as_ref())
@@ -244,7 +271,7 @@ impl<'a> IscsiInitiator<'a> {
 
     /// Writes zeros with WRITE SAME, sometimes with the UNMAP bit.
     async fn write_same(&self, session: &Session, lba: u64, blocks: u64) -> bool {
-        let ticket = self.host.volume.checker().begin_zeroes(lba, blocks, false);
+        let ticket = self.host.begin_zeroes(lba, blocks, false);
         let cdb = cdb16(0x93, if self.random_below(2) == 0 { 0x08 } else { 0 }, lba, blocks as u32);
         let zeros = vec![0; self.host.bytes_of(1)];
         let reply = self.call(session, cdb, zeros, 0).await;
@@ -252,7 +279,7 @@ impl<'a> IscsiInitiator<'a> {
     }
 
     async fn unmap(&self, session: &Session, lba: u64, blocks: u64) -> bool {
-        let ticket = self.host.volume.checker().begin_zeroes(lba, blocks, false);
+        let ticket = self.host.begin_zeroes(lba, blocks, false);
         let mut list = vec![0; 24];
         (list[1], list[3]) = (22, 16);
         list[8..16].copy_from_slice(&lba.to_be_bytes());
@@ -275,10 +302,7 @@ impl<'a> IscsiInitiator<'a> {
 
     async fn compare_and_write(&self, session: &Session, lba: u64, expected: Vec<u8>) -> bool {
         let mut data = vec![0; self.host.bytes_of(1)];
-        let (read, write) = {
-            let checker = &mut *self.host.volume.checker();
-            (checker.begin_read(lba, 1), checker.begin_write(self.host.number, lba, &mut data, false))
-        };
+        let (read, write) = self.host.begin_compare_and_write(lba, &mut data, false);
         let mut cdb = cdb16(0x89, 0, lba, 0);
         cdb[13] = 1;
         let reply = self.call(session, cdb, [&expected[..], &data].concat(), 0).await;

@@ -87,6 +87,11 @@ impl Reply {
         self.status == 0
     }
 
+    /// Returns true for NOT READY, LOGICAL UNIT NOT ACCESSIBLE, in any of the ALUA states.
+    pub fn is_path_error(&self) -> bool {
+        self.key() == Some(2) && matches!(self.sense.get(14..16), Some([0x04, 0x0A..=0x0C]))
+    }
+
     /// Returns the sense key if the status is CHECK CONDITION.
     pub fn key(&self) -> Option<u8> {
         (self.status == 2).then(|| self.sense.get(4).map_or(0, |key| key & 15))
@@ -406,7 +411,7 @@ impl Inner {
                 let ping: NopIn = received.header();
                 let mut header = NopOut::new_zeroed();
                 (header.opcode, header.flags) = (opcode::NOP_OUT | opcode::IMMEDIATE, FINAL);
-                (header.itt, header.ttt) = (U32::new(NO_TAG), ping.ttt);
+                (header.itt, header.ttt, header.lun) = (U32::new(NO_TAG), ping.ttt, ping.lun);
                 self.send(&bytes::pdu(self.active_digests.get(), &header, &[]));
                 Ok(())
             }
@@ -469,8 +474,9 @@ impl Inner {
             return Ok(());
         }
         self.finish(tag, |command| {
-            if command.data.len() != command.into as usize {
-                return Err("status without a residual before all data arrived".into());
+            let residual = if pdu.flags & UNDERFLOW == 0 { 0 } else { pdu.residual.get() };
+            if command.data.len() + residual as usize != command.into as usize {
+                return Err("status with a data length that does not match the residual".into());
             }
             Ok(Reply { status: pdu.status, data: std::mem::take(&mut command.data), sense: Vec::new() })
         })

@@ -2,6 +2,7 @@
 //! several queues, reconnects after a failure, and records every command in the checker.
 
 mod queue;
+mod request;
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -14,25 +15,28 @@ use ashlar_nvmeof::wire::fabrics::{CATTR_DISABLE_SQ_FLOW_CONTROL, CONTROLLER_ANY
 use ashlar_nvmeof::wire::sqe::{admin, fabrics, io};
 use ashlar_nvmeof::wire::{Sqe, Status};
 use ashlar_sim::SimEnv;
-use ashlar_sim::check::volume::{ReadTicket, WriteEnd, WriteTicket};
+use ashlar_sim::check::volume::WriteEnd;
 use ashlar_sim::conformance::{join_all, sleep, within};
 use zerocopy::little_endian::{U16, U32};
 use zerocopy::{FromZeros, IntoBytes};
 
-use super::{Host, Initiator, Kind, Path, nqn_of};
+use super::{Answer, Host, Initiator, Kind, Path, ReadTicket, Request, WriteTicket, nqn_of};
 use queue::{Options, Queue, Reply};
 
 /// The TCP port of NVMe/TCP targets.
 pub const PORT: u16 = 4420;
-/// How long a host waits for one reply.
+/// How long a host waits for one reply, by default.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ENABLE: u32 = 4 << 20 | 6 << 16 | 1;
 const FUA: u32 = 1 << 30;
+/// The status code type of path errors.
+const PATH_RELATED: u8 = 3;
 
 /// The NVMe/TCP initiator of a host.
 pub(super) struct NvmeInitiator<'a> {
     host: &'a Host,
     env: &'a SimEnv,
+    may_use_keep_alive: bool,
 }
 
 /// A controller with its queues.
@@ -77,11 +81,23 @@ impl Initiator for NvmeInitiator<'_> {
         }
         Some(reply.data)
     }
+
+    async fn send(&self, association: &Association, request: &Request) -> Answer {
+        self.send_request(association, request).await
+    }
+
+    async fn is_optimized(&self, association: &Association) -> Option<bool> {
+        self.is_ana_optimized(association).await
+    }
 }
 
 impl<'a> NvmeInitiator<'a> {
     pub fn new(host: &'a Host) -> Self {
-        Self { host, env: &host.env }
+        Self { host, env: &host.env, may_use_keep_alive: true }
+    }
+
+    pub fn without_keep_alive(host: &'a Host) -> Self {
+        Self { may_use_keep_alive: false, ..Self::new(host) }
     }
 
     fn io_command(&self, opcode: u8) -> Sqe {
@@ -96,12 +112,16 @@ impl<'a> NvmeInitiator<'a> {
         sqe
     }
 
+    fn timeout(&self) -> Duration {
+        self.host.multipath.timeout.unwrap_or(TIMEOUT)
+    }
+
     fn random_below(&self, bound: u64) -> u64 {
         self.env.random_below(bound)
     }
 
     async fn reply(&self, call: impl Future<Output = Option<Reply>>) -> Option<Reply> {
-        let reply = within(self.env, TIMEOUT, call).await;
+        let reply = within(self.env, self.timeout(), call).await;
         if reply.is_none() {
             self.env.marks().hit("host: no reply in time");
         }
@@ -133,9 +153,9 @@ impl<'a> NvmeInitiator<'a> {
             hpda: self.random_below(4) as u8,
             max_r2t: self.random_below(4) as u32,
         };
-        let kato = [0, 5_000, 120_000][self.random_below(3) as usize];
+        let kato = [0, 5_000, 120_000][self.random_below(3) as usize] * u32::from(self.may_use_keep_alive);
         let cattr = if self.random_below(2) == 0 { CATTR_DISABLE_SQ_FLOW_CONTROL } else { 0 };
-        let open = within(self.env, TIMEOUT, Queue::open(self.env, path, options));
+        let open = within(self.env, self.timeout(), Queue::open(self.env, path, options));
         let admin = open.await.flatten()?;
         if kato == 0 {
             self.env.marks().hit("host: keep-alive disabled");
@@ -144,6 +164,7 @@ impl<'a> NvmeInitiator<'a> {
         let cntlid = connected.cqe.dw0.get() as u16;
         self.set_property(&admin, property::CONFIGURATION, ENABLE).await?;
         self.wait_ready(&admin, 1).await?;
+        admin.request_events();
         let write_through = self.random_below(4) == 0;
         if !write_through {
             let mut identify = command(admin::IDENTIFY, 0);
@@ -161,7 +182,7 @@ impl<'a> NvmeInitiator<'a> {
         self.call_expecting_success(&admin, set_queue_count, Vec::new(), 0).await?;
         let mut io = Vec::new();
         for qid in 1..=queues {
-            let queue = within(self.env, TIMEOUT, Queue::open(self.env, path, options)).await.flatten()?;
+            let queue = within(self.env, self.timeout(), Queue::open(self.env, path, options)).await.flatten()?;
             self.connect_queue(&queue, cntlid, qid, cattr, 0).await?;
             io.push(queue);
         }
@@ -321,7 +342,7 @@ impl<'a> NvmeInitiator<'a> {
                 Kind::WriteZeroes => self.write_zeroes(association, lba, blocks).await,
                 Kind::Deallocate => self.deallocate(association, lba, blocks).await,
                 Kind::Flush => self.flush(association).await,
-                Kind::Compare => match last_read.take() {
+                Kind::Compare => match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
                     Some((lba, data)) if self.random_below(3) == 0 => {
                         self.compare(association, lba, data).await
                     }
@@ -335,6 +356,8 @@ impl<'a> NvmeInitiator<'a> {
             if !completed {
                 self.host.retry(command);
                 association.stopped.set(true);
+            } else {
+                self.host.think().await;
             }
         }
     }
@@ -357,7 +380,9 @@ impl<'a> NvmeInitiator<'a> {
             Status::NAMESPACE_NOT_READY,
         ];
         let is_aborted = association.resetting.get() && aborted.contains(&status);
-        if !is_aborted {
+        if status.sct() == PATH_RELATED {
+            self.host.check_path_error(format!("{what}: {status:?}"));
+        } else if !is_aborted {
             self.host.check_error(format!("{what}: {status:?}"));
         }
         is_aborted
@@ -391,7 +416,7 @@ impl<'a> NvmeInitiator<'a> {
         let mut data = vec![0; self.host.bytes_of(blocks)];
         let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
-        let ticket = self.host.volume.checker().begin_write(self.host.number, lba, &mut data, durable);
+        let ticket = self.host.begin_write(lba, &mut data, durable);
         let sqe = self.ranged(io::WRITE, lba, blocks, if fua { FUA } else { 0 });
         let reply = self.reply(self.queue(association).call(sqe, data, 0)).await;
         self.finish_write("write", association, ticket, reply.as_ref())
@@ -400,7 +425,7 @@ impl<'a> NvmeInitiator<'a> {
     async fn write_zeroes(&self, association: &Association, lba: u64, blocks: u64) -> bool {
         let fua = self.random_below(3) == 0;
         let durable = fua || association.write_through;
-        let ticket = self.host.volume.checker().begin_zeroes(lba, blocks, durable);
+        let ticket = self.host.begin_zeroes(lba, blocks, durable);
         let flags = if fua { FUA } else { 0 } | (self.random_below(2) as u32) << 25;
         let sqe = self.ranged(io::WRITE_ZEROES, lba, blocks, flags);
         let reply = self.reply(self.queue(association).call(sqe, Vec::new(), 0)).await;
@@ -408,7 +433,7 @@ impl<'a> NvmeInitiator<'a> {
     }
 
     async fn deallocate(&self, association: &Association, lba: u64, blocks: u64) -> bool {
-        let ticket = self.host.volume.checker().begin_zeroes(lba, blocks, false);
+        let ticket = self.host.begin_zeroes(lba, blocks, false);
         let mut sqe = self.io_command(io::DATASET_MANAGEMENT);
         sqe.cdw11 = U32::new(4);
         let mut range = vec![0; 16];
@@ -431,7 +456,7 @@ impl<'a> NvmeInitiator<'a> {
     }
 
     async fn compare(&self, association: &Association, lba: u64, data: Vec<u8>) -> bool {
-        let ticket = self.host.volume.checker().begin_read(lba, 1);
+        let ticket = self.host.begin_read(lba, 1);
         let sqe = self.ranged(io::COMPARE, lba, 1, 0);
         let reply = self.reply(self.queue(association).call(sqe, data.clone(), 0)).await;
         self.finish_compare("compare", association, ticket, &data, reply.as_ref())
@@ -461,17 +486,13 @@ impl<'a> NvmeInitiator<'a> {
 
     async fn compare_and_write(&self, association: &Association, lba: u64, expected: Vec<u8>) -> bool {
         let mut data = vec![0; self.host.bytes_of(1)];
-        let (read, write) = {
-            let checker = &mut *self.host.volume.checker();
-            let durable = association.write_through;
-            (checker.begin_read(lba, 1), checker.begin_write(self.host.number, lba, &mut data, durable))
-        };
+        let (read, write) = self.host.begin_compare_and_write(lba, &mut data, association.write_through);
         let (mut first, mut second) =
             (self.ranged(io::COMPARE, lba, 1, 0), self.ranged(io::WRITE, lba, 1, 0));
         first.flags = 1;
         second.flags = 2;
         let pair = self.queue(association).call_pair([(first, expected.clone()), (second, data)]);
-        let replies = within(self.env, TIMEOUT, pair).await.unwrap_or([None, None]);
+        let replies = within(self.env, self.timeout(), pair).await.unwrap_or([None, None]);
         let [compared, written] = &replies;
         let completed = self.finish_compare("fused compare", association, read, &expected, compared.as_ref());
         if written.as_ref().is_some_and(|reply| reply.status() == Status::ABORTED_FAILED_FUSED) {

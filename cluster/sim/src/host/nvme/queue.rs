@@ -12,7 +12,7 @@ use std::task::{Context, Poll, Waker};
 use ashlar_codec::crc32c;
 use ashlar_env::{Net, Rng, Spawn, Stream};
 use ashlar_nvmeof::wire::pdu::{CapsuleResp, DataPdu, Header, IcReq, IcResp, R2t, flags, kind};
-use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT};
+use ashlar_nvmeof::wire::sqe::{SGL_IN_CAPSULE, SGL_TRANSPORT, admin};
 use ashlar_nvmeof::wire::{Cqe, Sqe, Status};
 use ashlar_sim::conformance::{receive, send_all};
 use ashlar_sim::{SimEnv, SimStream};
@@ -45,6 +45,8 @@ struct Inner {
     rx: RefCell<Vec<u8>>,
     commands: RefCell<BTreeMap<u16, Command>>,
     next_cid: Cell<u16>,
+    /// The command ID of the Asynchronous Event Request.
+    event_cid: Cell<Option<u16>>,
     /// The connection has closed.
     dead: Cell<bool>,
     closing: Cell<bool>,
@@ -73,6 +75,13 @@ impl Reply {
     }
 }
 
+fn event_request(cid: u16) -> Sqe {
+    let mut sqe = Sqe::zeroed();
+    (sqe.opcode, sqe.flags, sqe.cid) = (admin::ASYNC_EVENT, 0x40, U16::new(cid));
+    sqe.sgl.identifier = SGL_TRANSPORT;
+    sqe
+}
+
 impl Queue {
     /// Connects and exchanges ICReq and ICResp. Returns `None` if the connection fails.
     pub async fn open(env: &SimEnv, address: SocketAddr, options: Options) -> Option<Self> {
@@ -99,6 +108,7 @@ impl Queue {
             rx: RefCell::default(),
             commands: RefCell::default(),
             next_cid: Cell::new(env.random_u64() as u16),
+            event_cid: Cell::new(None),
             dead: Cell::new(false),
             closing: Cell::new(false),
             pump: RefCell::default(),
@@ -123,6 +133,11 @@ impl Queue {
     pub async fn call_pair(&self, calls: [(Sqe, Vec<u8>); 2]) -> [Option<Reply>; 2] {
         let [first, second] = calls.map(|(sqe, out)| self.submit(sqe, out, 0));
         [self.reply(first).await, self.reply(second).await]
+    }
+
+    /// Keeps one Asynchronous Event Request outstanding from now on.
+    pub fn request_events(&self) {
+        self.inner.event_cid.set(Some(self.submit(event_request(0), Vec::new(), 0)));
     }
 
     fn submit(&self, mut sqe: Sqe, out: Vec<u8>, into: usize) -> u16 {
@@ -302,6 +317,10 @@ impl Inner {
             return Err(format!("duplicate completion: {cqe:?}"));
         }
         let success = Status::from_field(cqe.status.get()).is_success();
+        if success && self.event_cid.get() == Some(cid) {
+            self.send_pdu(kind::CAPSULE_CMD, 0, event_request(cid).as_bytes(), &[]);
+            return Ok(());
+        }
         if success && !command.into.is_empty() && !command.last_seen {
             return Err(format!("success before the last C2HData PDU: {cqe:?}"));
         }

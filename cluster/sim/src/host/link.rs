@@ -1,0 +1,124 @@
+//! Single commands on a chosen path, for scenarios that script their hosts.
+
+use ashlar_sim::check::volume::WriteEnd;
+
+use super::iscsi::IscsiInitiator;
+use super::nvme::NvmeInitiator;
+use super::{Host, Initiator, Path, Protocol};
+
+/// A command. A host's reservation key is its number, and all reservations are of type Write Exclusive.
+#[derive(Clone, Debug)]
+pub enum Request {
+    /// Reads one block.
+    Read(u64),
+    /// Writes one block.
+    Write(u64, Vec<u8>),
+    Register,
+    Reserve,
+    Release,
+    /// Preempts a key, and aborts the commands of its host.
+    Preempt(u64),
+    /// Lists the registered keys.
+    ReadKeys,
+    /// Lists the key of the holder, if there is one.
+    ReadHolder,
+}
+
+/// The outcome of a [`Request`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    Done,
+    Data(Vec<u8>),
+    Keys(Vec<u64>),
+    Conflict,
+    /// The target did not execute the command, because of a unit attention or a lack of resources.
+    Retry,
+    /// Another host has aborted the command.
+    Aborted,
+    PathError,
+    Error(String),
+    /// The connection has closed, or the host's timeout has expired.
+    Lost,
+}
+
+/// A session or controller of a host. Dropping it closes its connections.
+pub struct Link<'a> {
+    host: &'a Host,
+    connection: Connection<'a>,
+}
+
+enum Connection<'a> {
+    Nvme(NvmeInitiator<'a>, <NvmeInitiator<'a> as Initiator>::Connection),
+    Iscsi(IscsiInitiator<'a>, <IscsiInitiator<'a> as Initiator>::Connection),
+}
+
+impl Host {
+    /// Makes one attempt to connect over `path`.
+    pub async fn link(&self, path: Path) -> Option<Link<'_>> {
+        self.current.set(Some((path, self.env.true_time())));
+        let connection = match self.protocol {
+            Protocol::Nvme => {
+                let initiator = NvmeInitiator::without_keep_alive(self);
+                let association = initiator.connect(path).await?;
+                Connection::Nvme(initiator, association)
+            }
+            Protocol::Iscsi => {
+                let initiator = IscsiInitiator::new(self);
+                let session = initiator.connect(path).await?;
+                Connection::Iscsi(initiator, session)
+            }
+        };
+        Some(Link { host: self, connection })
+    }
+}
+
+impl Link<'_> {
+    /// Sends `request` without involving the checker, again for as long as the target asks for that.
+    pub async fn send(&self, request: &Request) -> Answer {
+        loop {
+            let answer = match &self.connection {
+                Connection::Nvme(initiator, association) => initiator.send(association, request).await,
+                Connection::Iscsi(initiator, session) => initiator.send(session, request).await,
+            };
+            if answer != Answer::Retry {
+                return answer;
+            }
+        }
+    }
+
+    /// Returns true if the target reports this path as active/optimized, and `None` if it does not answer.
+    pub async fn is_optimized(&self) -> Option<bool> {
+        match &self.connection {
+            Connection::Nvme(initiator, association) => initiator.is_optimized(association).await,
+            Connection::Iscsi(initiator, session) => initiator.is_optimized(session).await,
+        }
+    }
+
+    /// Reads and checks block `lba`.
+    pub async fn read(&self, lba: u64) -> Result<(), Answer> {
+        let ticket = self.host.begin_read(lba, 1);
+        match self.send(&Request::Read(lba)).await {
+            Answer::Data(data) => {
+                self.host.end_read(ticket, Some(&data));
+                Ok(())
+            }
+            answer => {
+                self.host.end_read(ticket, None);
+                Err(answer)
+            }
+        }
+    }
+
+    /// Writes block `lba`. After an error, the caller must drop the link before the host sends another write.
+    pub async fn write(&self, lba: u64) -> Result<(), Answer> {
+        let mut data = vec![0; self.host.bytes_of(1)];
+        let ticket = self.host.begin_write(lba, &mut data, true);
+        let answer = self.send(&Request::Write(lba, data)).await;
+        let end = match answer {
+            Answer::Done => WriteEnd::Done,
+            _ => WriteEnd::Unknown,
+        };
+        self.host.end_write(ticket, end);
+        if answer == Answer::Done { Ok(()) } else { Err(answer) }
+    }
+}
