@@ -304,6 +304,7 @@ fn poll(world: &Rc<World>, id: TaskId) {
     task.wake.queued.store(false, Ordering::Relaxed);
     let mut future = task.future.take().expect("no task polls itself");
     let waker = Waker::from(task.wake.clone());
+    world.running_on.set((task.node, task.reactor));
     let (node, reactor) = (u64::from(task.node.0), u64::from(task.reactor));
     drop(tasks);
     world.log(Kind::Poll, id, node, reactor);
@@ -536,6 +537,14 @@ impl Control {
     #[must_use]
     pub fn time(&self) -> Instant {
         Instant(self.world.now.get())
+    }
+
+    /// Returns the name of the node and the reactor of the running task, for log messages.
+    #[must_use]
+    pub fn running_on(&self) -> (String, u16) {
+        let (node, reactor) = self.world.running_on.get();
+        let nodes = self.world.nodes.borrow();
+        (nodes.all.get(usize::from(node.0)).map(|node| node.name.clone()).unwrap_or_default(), reactor)
     }
 
     /// Returns the number of tasks on `node`, for detecting leaks once it is idle.

@@ -91,6 +91,8 @@ pub(crate) struct World {
     pub planted: Planted,
     pub now: Cell<u64>,
     pub steps: Cell<u64>,
+    /// The node and reactor of the task that was polled last.
+    pub running_on: Cell<(NodeId, u16)>,
     pub tasks: RefCell<Tasks>,
     pub inbox: Arc<Inbox>,
     pub scheduler: RefCell<Prng>,
@@ -120,6 +122,7 @@ impl World {
             planted,
             now: Cell::new(0),
             steps: Cell::new(0),
+            running_on: Cell::new((NodeId(0), 0)),
             tasks: RefCell::new(tasks),
             inbox: Arc::default(),
             scheduler: RefCell::new(Prng::split(seed, "scheduler", 0)),
