@@ -36,6 +36,7 @@ pub enum Answer {
     /// Another host has aborted the command.
     Aborted,
     PathError,
+    UnknownVolume,
     Error(String),
     /// The connection has closed, or the host's timeout has expired.
     Lost,
@@ -91,6 +92,16 @@ impl Link<'_> {
         match &self.connection {
             Connection::Nvme(initiator, association) => initiator.is_optimized(association).await,
             Connection::Iscsi(initiator, session) => initiator.is_optimized(session).await,
+        }
+    }
+
+    /// Fails the run, unless the volume's model tolerates the error `answer`.
+    pub fn check_failure(&self, answer: &Answer) {
+        let error = format!("{answer:?}");
+        match answer {
+            Answer::PathError => self.host.check_path_error(error),
+            Answer::UnknownVolume => self.host.check_unknown_volume(error),
+            _ => self.host.check_error(error),
         }
     }
 

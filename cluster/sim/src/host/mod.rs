@@ -28,8 +28,8 @@ use ashlar_sim::check::{self, Value};
 use ashlar_sim::conformance::sleep;
 
 pub use iscsi::PORT as ISCSI_PORT;
-pub use nvme::PORT as NVME_PORT;
 pub use link::{Answer, Link, Request};
+pub use nvme::PORT as NVME_PORT;
 use updates::{Tick, Update};
 pub use volume::{Export, Path, Tolerance, Volume};
 
@@ -245,7 +245,8 @@ impl Host {
 
     /// Makes one attempt to connect. After a failure, waits briefly and avoids the path that failed.
     async fn connect<I: Initiator>(&self, initiator: &I) -> Option<I::Connection> {
-        let mut paths = self.multipath.only.map_or_else(|| self.volume.export.paths.clone(), |only| vec![only]);
+        let mut paths =
+            self.multipath.only.map_or_else(|| self.volume.export.paths.clone(), |only| vec![only]);
         let failed = self.current.get().filter(|_| self.has_path_failed.get()).map(|(path, _)| path);
         if failed.is_some() {
             if !self.multipath.retries_at_once || self.failed_connects.get() > 1 {
@@ -356,9 +357,25 @@ impl Host {
         }
     }
 
+    /// Handles the status for a namespace or logical unit that does not exist.
+    fn check_unknown_volume(&self, error: String) {
+        let (path, opened) = self.current.get().expect("a status arrives on a connection");
+        if !self.volume.may_be_unknown(path.node, opened) {
+            self.check_error(error);
+        }
+    }
+
+    /// Handles the status for a block beyond the end of the volume.
+    fn check_out_of_range(&self, error: String) {
+        if !self.volume.may_seem_smaller() {
+            self.check_error(error);
+        }
+    }
+
     fn fail(&self, check: &str, message: impl std::fmt::Display) {
         let Export { nqn, nsid, .. } = &self.volume.export;
-        self.env.fail(check, format!("host {}, {nqn}, namespace {nsid}: {message}", self.number));
+        let path = self.current.get().map(|(path, _)| path.node.ip(path.network));
+        self.env.fail(check, format!("host {} at {path:?}, {nqn}, namespace {nsid}: {message}", self.number));
     }
 
     /// Runs `fetch`, which reads or compares `blocks` blocks at `lba`, and checks the data that it returns.
@@ -384,6 +401,8 @@ impl Host {
         let Some(data) = data.filter(|_| !self.volume.tolerance.get().stale_reads) else {
             return self.volume.checker().drop_read(ticket);
         };
+        let (path, _) = self.current.get().expect("data arrives on a connection");
+        self.volume.record_service(path.node, self.env.true_time());
         let values = match self.volume.checker().end_read(ticket, data) {
             Ok(values) => values,
             Err(error) => return self.fail("register", error),
@@ -400,7 +419,12 @@ impl Host {
     }
 
     /// Begins both halves of a compare-and-write of one block, and fills `data` with its payload.
-    fn begin_compare_and_write(&self, lba: u64, data: &mut [u8], is_durable: bool) -> (ReadTicket, WriteTicket) {
+    fn begin_compare_and_write(
+        &self,
+        lba: u64,
+        data: &mut [u8],
+        is_durable: bool,
+    ) -> (ReadTicket, WriteTicket) {
         (self.begin_read(lba, 1), self.begin_stamped(lba, data, is_durable, true))
     }
 
@@ -408,13 +432,15 @@ impl Host {
         let ticket = self.volume.checker().begin_write(self.number, lba, data, is_durable);
         let value = Stamp::parse(&data[..SECTOR_BYTES]).expect("the checker has stamped it").0.value();
         let blocks = lba..lba + (data.len() / self.bytes_of(1)) as u64;
-        let began = self.volume.updates.borrow_mut().begin(Update { host: self.number, blocks, value, is_compare });
+        let began =
+            self.volume.updates.borrow_mut().begin(Update { host: self.number, blocks, value, is_compare });
         WriteTicket { ticket, began }
     }
 
     fn begin_zeroes(&self, lba: u64, blocks: u64, is_durable: bool) -> WriteTicket {
         let ticket = self.volume.checker().begin_zeroes(lba, blocks, is_durable);
-        let update = Update { host: self.number, blocks: lba..lba + blocks, value: Value::ZERO, is_compare: false };
+        let update =
+            Update { host: self.number, blocks: lba..lba + blocks, value: Value::ZERO, is_compare: false };
         WriteTicket { ticket, began: self.volume.updates.borrow_mut().begin(update) }
     }
 

@@ -96,7 +96,10 @@ mod tests {
         let early_read = updates.tick();
         assert_eq!([concurrent, other_host, retry].map(|it| updates.complete(it)), [false, false, true]);
         let read = updates.tick();
-        assert_eq!([0, 1, 2, 3].map(|lba| updates.is_superseded(lba, Value(1), read)), [false, false, true, false]);
+        assert_eq!(
+            [0, 1, 2, 3].map(|lba| updates.is_superseded(lba, Value(1), read)),
+            [false, false, true, false]
+        );
         assert!(!updates.is_superseded(2, Value(1), early_read));
     }
 }

@@ -1,7 +1,9 @@
 //! The hosts' model of a volume, and the paths to it.
 
 use std::cell::{Cell, Ref, RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use ashlar_env::Instant;
 use ashlar_sim::NodeId;
@@ -9,6 +11,9 @@ use ashlar_sim::check::volume::VolumeChecker;
 
 use super::updates::Updates;
 use crate::counter::Counter;
+
+/// The longest time between the moments at which the reactors and targets of one node export a new volume.
+const EXPORT_SKEW: Duration = Duration::from_millis(100);
 
 /// One network address of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,6 +74,9 @@ pub struct Volume {
     /// The true time until which commands may fail.
     impaired_until: Cell<Option<Instant>>,
     is_retired: Cell<bool>,
+    /// The true time at which each node first completed a command.
+    first_served: RefCell<BTreeMap<NodeId, Instant>>,
+    has_grown: Cell<bool>,
 }
 
 impl Volume {
@@ -90,6 +98,8 @@ impl Volume {
             extents: RefCell::new(extents),
             impaired_until: Cell::new(None),
             is_retired: Cell::new(false),
+            first_served: RefCell::default(),
+            has_grown: Cell::new(false),
         }
     }
 
@@ -104,6 +114,24 @@ impl Volume {
     /// Lets hosts access `blocks`, which must not overlap an existing extent.
     pub fn add_extent(&self, blocks: Range<u64>) {
         self.extents.borrow_mut().push(blocks);
+        self.has_grown.set(true);
+    }
+
+    /// Records that `node` has completed a command at the true time `now`.
+    pub fn record_service(&self, node: NodeId, now: Instant) {
+        self.first_served.borrow_mut().entry(node).or_insert(now);
+    }
+
+    /// Returns true if `node` may not have known the volume at the true time `opened`. A gateway's control
+    /// state can lag, but a gateway that has served the volume must never deny its existence.
+    pub fn may_be_unknown(&self, node: NodeId, opened: Instant) -> bool {
+        self.export.is_forwarded()
+            && self.first_served.borrow().get(&node).is_none_or(|first| opened < first.plus(EXPORT_SKEW))
+    }
+
+    /// Returns true if a gateway whose control state lags may report an earlier size.
+    pub fn may_seem_smaller(&self) -> bool {
+        self.export.is_forwarded() && self.has_grown.get()
     }
 
     /// Allows commands to fail until [`Self::end_impairment`]. Data that is returned must still be correct.

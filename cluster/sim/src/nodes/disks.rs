@@ -37,7 +37,7 @@ pub struct DiskAdmin {
 
 impl DiskAdmin {
     pub fn new(control: Control, operator: Rc<Operator>, normal: DiskFaults) -> Self {
-        let (machine, env) = (Rc::clone(&operator.machine), operator.env.clone());
+        let (machine, env) = (Rc::clone(operator.machine()), operator.env.clone());
         let (devices, problem) = Default::default();
         Self { control, operator, machine, env, normal, devices, last_path: 0, problem }
     }
@@ -59,15 +59,25 @@ impl DiskAdmin {
             let commands = self.operator.commands.wait(2 + self.env.random_below(8));
             within(&self.env, Duration::from_secs(2), commands).await;
             self.pause(Duration::from_millis(5)).await;
-            match self.env.random_below(8) {
-                0 if self.machine.plan.redundancy() > 0 => self.destroy().await,
-                0..3 => self.unplug().await,
-                3 => self.slow_down().await,
-                4 | 5 => self.fail_writes().await,
-                6 => self.replace(self.any_device()).await,
-                _ => self.check().await,
-            }
+            self.run_event().await;
         }
+    }
+
+    /// Injects one fault and repairs it, or performs one maintenance task.
+    pub async fn run_event(&mut self) {
+        match self.env.random_below(8) {
+            0 if self.machine.plan.redundancy > 0 => self.destroy().await,
+            0..3 => self.unplug().await,
+            3 => self.slow_down().await,
+            4 | 5 => self.fail_writes().await,
+            6 => self.replace(self.any_device()).await,
+            _ => self.check().await,
+        }
+    }
+
+    /// Sets the behaviour of all disks.
+    pub fn set_faults(&self, faults: DiskFaults) {
+        self.devices.values().for_each(|disk| self.control.set_disk_faults(*disk, Some(faults)));
     }
 
     /// Sleeps for a random time below `max`.
@@ -98,7 +108,7 @@ impl DiskAdmin {
     /// becomes unavailable, but must lose nothing.
     async fn unplug(&mut self) {
         let mut disks = vec![self.devices[&self.any_device()]];
-        if self.machine.plan.redundancy() > 1 {
+        if self.machine.plan.redundancy > 1 {
             disks.push(self.devices[&self.any_device()]);
             disks.dedup();
         }
@@ -210,8 +220,7 @@ impl DiskAdmin {
             // A group with 1 replica cannot seal its open segments on a failed device until the node restarts.
             let has_failed =
                 self.machine.state().is_some_and(|state| state.devices()[&device].failure.is_some());
-            if cause.is_some() && has_failed && self.machine.plan.redundancy() == 0 && self.machine.is_ready()
-            {
+            if cause.is_some() && has_failed && self.machine.plan.redundancy == 0 && self.machine.is_ready() {
                 self.env.marks().hit("disks: restarted to finish a drain");
                 self.machine.crash(Crash::Process);
                 self.machine.start();
@@ -277,7 +286,9 @@ impl DiskAdmin {
             };
             // The check covers the other nodes too, whose disks may be faulty.
             let Some(state) = self.machine.state() else { continue };
-            let is_local = |id| state.group_by_id(id).is_some_and(|(_, it)| it.owner == state.local_node());
+            let is_local = |id| {
+                state.group_by_id(id).is_some_and(|(_, it)| it.owner == state.local_node() || it.is_shared())
+            };
             if let Some(group) = groups.iter().find(|it| is_local(it.group) && !it.corruptions.is_empty()) {
                 self.env.fail("integrity", format!("{group:?}"));
             }

@@ -13,8 +13,8 @@ use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
 use ashlar_node::platform::Platform;
 use ashlar_node::{Node, Settings, TargetLimits};
-use ashlar_sim::conformance::Signal;
-use ashlar_sim::{Control, Crash, NodeId};
+use ashlar_sim::conformance::{Signal, sleep};
+use ashlar_sim::{Control, Crash, NodeId, SimEnv};
 use ashlar_state::{Name, State};
 use futures_channel::oneshot;
 
@@ -28,6 +28,26 @@ const CONTROL_SYNC_TIME: Duration = Duration::from_millis(1);
 
 /// The port for other nodes.
 const PEER_PORT: u16 = 7071;
+
+/// Starts the first node, and lets each of the others join through its predecessor.
+pub async fn form_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(100);
+    const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
+    machines[0].start();
+    for pair in machines.windows(2) {
+        let token = loop {
+            match pair[0].call(async |control| control.create_join_token(TOKEN_LIFETIME).await).await {
+                Some(Ok((token, _))) => break token,
+                _ => sleep(env, POLL_INTERVAL).await,
+            }
+        };
+        pair[1].join(token);
+        while !pair[1].is_ready() {
+            sleep(env, POLL_INTERVAL).await;
+        }
+        env.marks().hit("node: joined");
+    }
+}
 
 pub struct Machine {
     pub id: NodeId,
@@ -81,7 +101,7 @@ impl Machine {
     }
 
     /// Starts the node as a new member of the cluster that issued `token`.
-    pub fn join(self: &Rc<Self>, token: JoinToken) {
+    fn join(self: &Rc<Self>, token: JoinToken) {
         self.join_token.replace(Some(token));
         self.start();
     }
@@ -111,6 +131,7 @@ impl Machine {
         let store = Store::in_memory(self.control_disk.executor(env.clone()));
         let config = NodeConfig {
             portals: settings.config.iscsi.listen.clone(),
+            roles: Some(self.plan.roles.iter().copied().collect()),
             member: ashlar_member::Config {
                 listen: Some((self.id.ip(0), PEER_PORT).into()),
                 ..ashlar_member::testing::config()
@@ -169,13 +190,16 @@ impl Machine {
         self.handle.take();
         self.exited.borrow().set();
         // A log-structured volume owes the same after a power failure as after a process crash: even a value
-        // that was only read must survive.
-        self.volumes.borrow().iter().for_each(|(volume, ..)| volume.checker().process_died());
+        // that was only read must survive. Commands on a forwarded volume may be in flight on other nodes.
+        for (volume, ..) in self.volumes.borrow().iter().filter(|(volume, ..)| !volume.export.is_forwarded())
+        {
+            volume.checker().process_died();
+        }
     }
 
-    /// Logs an event of the scenario with its virtual time.
+    /// Logs an event of the scenario.
     pub fn log(&self, event: impl std::fmt::Display) {
-        tracing::info!(node = %self.name, time_ms = self.control.time().0 / 1_000_000, "{event}");
+        tracing::info!("{}: {event}", self.name);
     }
 
     /// Returns the node's control state, unless the node is down.
@@ -234,10 +258,8 @@ impl Machine {
         }
     }
 
-    /// Runs `work`, and also returns whether a disk was faulty at any time meanwhile.
-    pub async fn watch_disks<T>(&self, work: impl Future<Output = T>) -> (T, bool) {
-        let generation = self.fault_generation.get();
-        let output = work.await;
-        (output, self.faulty_disks.get() > 0 || self.fault_generation.get() != generation)
+    /// Returns `None` while a disk is faulty, and otherwise a number that every disk fault increases.
+    pub fn fault_generation(&self) -> Option<u64> {
+        (self.faulty_disks.get() == 0).then(|| self.fault_generation.get())
     }
 }

@@ -7,13 +7,13 @@
 //! 3. **Audit.** All nodes lose power and restart. The control state, all volumes and all snapshots are
 //!    checked, and the nodes verify their own data.
 
-mod disks;
-mod machine;
+pub(crate) mod disks;
+pub(crate) mod machine;
 mod nemesis;
-mod operator;
-mod plan;
+pub(crate) mod operator;
+pub(crate) mod plan;
 mod platform;
-mod tenant;
+pub(crate) mod tenant;
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -23,10 +23,11 @@ use ashlar_sim::conformance::{join_all, sleep, within};
 use ashlar_sim::{Control, Crash, DiskFaults, Failure, Prng, Profile, Report, Sim, SimEnv};
 use futures_lite::future::{or, zip};
 
+use crate::host::Tolerance;
 use disks::DiskAdmin;
-use machine::Machine;
+use machine::{Machine, form_cluster};
 use nemesis::Nemesis;
-use operator::Operator;
+use operator::{Operator, Site};
 pub use plan::MARKS;
 use plan::Plan;
 use tenant::{Clients, Tenant};
@@ -65,6 +66,7 @@ pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
         "ASHLAR_FIRST_SEED={seed} ASHLAR_SEEDS=1 cargo test --profile sim -p ashlar-cluster-sim nodes::nodes",
     );
     let control = sim.control();
+    let _log = crate::log::attach(&control);
     sim.goal_on(sim.node("operator", 1), 0, |env| async move {
         Scenario::new(env, control, &plan, profile.disk, planted).run(rng, plan.faults).await;
     });
@@ -84,12 +86,20 @@ impl Scenario {
     fn new(env: SimEnv, control: Control, plan: &Plan, disk_faults: DiskFaults, planted: Planted) -> Self {
         let clients =
             Clients::new(["client1", "client2"].map(|name| control.env(control.node(name, 1), 0)).into());
+        // In a cluster, a write fails with a path error if its session cannot be confirmed in time.
+        let tolerance = Tolerance { path_errors: plan.nodes.len() > 1, ..Tolerance::default() };
         let (mut operators, mut users) = (Vec::new(), Vec::new());
         for (number, plan) in (1..).zip(&plan.nodes) {
             let machine = Machine::new(&control, &format!("node{number}"), plan.clone(), planted);
-            let operator = Operator::new(env.clone(), machine);
+            let operator = Operator::new(env.clone(), Site::Node(machine));
             let tenants = (1..).zip(&plan.groups).map(|(index, group)| {
-                Tenant::new(Rc::clone(&operator), Rc::clone(&clients), &format!("n{number}g{index}"), *group)
+                Tenant::new(
+                    Rc::clone(&operator),
+                    Rc::clone(&clients),
+                    &format!("n{number}g{index}"),
+                    *group,
+                    tolerance,
+                )
             });
             users.push((
                 DiskAdmin::new(control.clone(), Rc::clone(&operator), disk_faults),
@@ -101,13 +111,14 @@ impl Scenario {
     }
 
     async fn run(mut self, rng: Prng, faults: u64) {
-        self.in_time("forming the cluster", self.form_cluster()).await;
+        let machines: Vec<_> = self.operators.iter().map(|operator| Rc::clone(operator.machine())).collect();
+        self.in_time("forming the cluster", form_cluster(&self.env, &machines)).await;
         self.work_under_faults(rng, faults).await;
         self.in_time("writing and reading after the faults", join_all(self.tenants().map(Tenant::probe)))
             .await;
         for operator in &self.operators {
-            operator.machine.crash(Crash::Power);
-            operator.machine.start();
+            operator.machine().crash(Crash::Power);
+            operator.machine().start();
         }
         self.in_time("reading after a cold start", join_all(self.tenants().map(Tenant::audit))).await;
         self.operators.iter().for_each(|operator| operator.verify());
@@ -115,26 +126,6 @@ impl Scenario {
         let tenants = users.iter_mut().flat_map(|(_, tenants)| tenants);
         self.in_time("reading the snapshots", join_all(tenants.map(Tenant::audit_snapshots))).await;
         self.in_time("the integrity check", join_all(users.iter_mut().map(|(admin, _)| admin.check()))).await;
-    }
-
-    /// Starts the first node, and lets each of the others join through its predecessor.
-    async fn form_cluster(&self) {
-        self.operators[0].machine.start();
-        for pair in self.operators.windows(2) {
-            let token = loop {
-                let create =
-                    pair[0].machine.call(async |control| control.create_join_token(WORK_TIMEOUT).await);
-                match create.await {
-                    Some(Ok((token, _))) => break token,
-                    _ => sleep(&self.env, Duration::from_millis(100)).await,
-                }
-            };
-            pair[1].machine.join(token);
-            while !pair[1].machine.is_ready() {
-                sleep(&self.env, Duration::from_millis(100)).await;
-            }
-            self.env.marks().hit("node: joined");
-        }
     }
 
     fn tenants(&self) -> impl Iterator<Item = &Tenant> {

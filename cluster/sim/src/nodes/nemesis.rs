@@ -31,7 +31,7 @@ impl Nemesis {
             if is_done.get() {
                 break;
             }
-            let machine = &operator.machine;
+            let machine = operator.machine();
             match self.rng.below(12) {
                 0..5 => self.crash(machine).await,
                 5 | 6 => self.restart_cleanly(machine).await,
@@ -60,7 +60,7 @@ impl Nemesis {
     /// Otherwise returns soon, so that faults also hit recovery.
     async fn wait_for_activity(&mut self, operator: &Operator) {
         if self.rng.hits(Rate::percent(75)) {
-            let machine = &operator.machine;
+            let machine = operator.machine();
             let in_service = async {
                 while !machine.is_ready() || machine.state().is_none_or(|state| state.volumes().is_empty()) {
                     sleep(&self.env, Duration::from_millis(100)).await;
@@ -113,7 +113,7 @@ impl Nemesis {
         machine.log("isolate");
         let both = self.rng.hits(Rate::percent(50));
         let others: Vec<_> =
-            self.operators.iter().map(|it| it.machine.id).filter(|id| *id != machine.id).collect();
+            self.operators.iter().map(|it| it.machine().id).filter(|id| *id != machine.id).collect();
         for is_down in [true, false] {
             for &other in &others {
                 self.control.set_path_down(other, machine.id, None, is_down);

@@ -59,10 +59,19 @@ fn catalog_of(state: &State) -> Catalog {
     catalog
 }
 
-/// Submits commands to a node, on behalf of any number of tasks that change different objects.
+/// Where an operator's commands go, and where the groups that it creates are stored.
+pub enum Site {
+    /// One node, with groups on its own devices.
+    Node(Rc<Machine>),
+    /// Any node, with groups that are shared between nodes. Commands must be submitted one at a time, because
+    /// a node's state is known to be current only up to the command that it has answered.
+    Cluster(Vec<Rc<Machine>>),
+}
+
+/// Submits commands, on behalf of any number of tasks that change different objects.
 pub struct Operator {
     pub env: SimEnv,
-    pub machine: Rc<Machine>,
+    site: Site,
     /// Counts the commands that are submitted.
     pub commands: Counter,
     /// The objects that this operator has ever submitted a command for.
@@ -74,9 +83,34 @@ pub struct Operator {
 }
 
 impl Operator {
-    pub fn new(env: SimEnv, machine: Rc<Machine>) -> Rc<Self> {
+    pub fn new(env: SimEnv, site: Site) -> Rc<Self> {
         let (changed, expected, pending) = Default::default();
-        Rc::new(Self { env, machine, commands: Counter::default(), changed, expected, pending })
+        Rc::new(Self { env, site, commands: Counter::default(), changed, expected, pending })
+    }
+
+    /// Returns the machines of the site.
+    pub fn machines(&self) -> &[Rc<Machine>] {
+        match &self.site {
+            Site::Node(machine) => std::slice::from_ref(machine),
+            Site::Cluster(machines) => machines,
+        }
+    }
+
+    /// Returns any machine of the site.
+    pub fn machine(&self) -> &Rc<Machine> {
+        match &self.site {
+            Site::Node(machine) => machine,
+            Site::Cluster(machines) => &machines[self.env.random_below(machines.len() as u64) as usize],
+        }
+    }
+
+    /// Returns true if the operator's groups are shared between nodes.
+    pub fn is_shared(&self) -> bool {
+        matches!(self.site, Site::Cluster(_))
+    }
+
+    fn fault_generation(&self) -> Option<u64> {
+        self.machines().iter().map(|machine| machine.fault_generation()).sum()
     }
 
     /// Returns a version 4 UUID. The IDs of a striped volume's parts are unique only for that version.
@@ -105,22 +139,29 @@ impl Operator {
         self.changed.borrow_mut().insert(object.clone());
         self.pending.borrow_mut().insert(object.clone(), value);
         let mut pause = Duration::from_millis(10);
-        loop {
+        let machine = loop {
+            let (machine, submitted, is_shared) = (self.machine(), action.clone(), self.is_shared());
             self.commands.increment();
-            self.machine.log(action.describe());
-            let submitted = action.clone();
-            let call = self.machine.call(async move |control| {
-                control.submit_on(submitted, Some(control.state().local_node())).await
+            machine.log(action.describe());
+            let generation = self.fault_generation();
+            let reply = machine.call(async move |control| {
+                control.submit_on(submitted, (!is_shared).then(|| control.state().local_node())).await
             });
-            let (reply, had_disk_fault) = self.machine.watch_disks(call).await;
-            let error = match reply {
-                Some(Ok(_)) => break,
+            let mut error = match reply.await {
+                Some(Ok(_)) => break machine,
                 Some(Err(error)) => Some(error),
                 None => None,
             };
-            if self.machine.state().is_some_and(|state| catalog_of(&state).get(&object).copied() == value) {
+            error.iter().for_each(|error| machine.log(format_args!("failed: {}", error.cause)));
+            let had_disk_fault = generation.is_none() || generation != self.fault_generation();
+            // An earlier attempt may have gone through another node.
+            if is_shared
+                && machine.call(async |control| control.read_barrier().await.is_ok()).await != Some(true)
+            {
+                error = None;
+            } else if machine.state().is_some_and(|state| catalog_of(&state).get(&object).copied() == value) {
                 self.env.marks().hit("operator: unacknowledged command took effect");
-                break;
+                break machine;
             }
             match error {
                 None => {}
@@ -134,26 +175,30 @@ impl Operator {
                 }
                 Some(error) => {
                     // A lost command is the more useful diagnosis.
-                    self.verify();
-                    self.env.fail("command", error.to_string());
+                    self.verify_on(machine);
+                    self.env.fail("command", format!("{:?}: {error}", error.kind));
                 }
             }
             sleep(&self.env, pause).await;
             pause = (pause * 2).min(Duration::from_secs(1));
-        }
+        };
         self.env.marks().hit(&format!("operator: {}", action.label()));
         self.pending.borrow_mut().remove(&object);
         match value {
             Some(value) => self.expected.borrow_mut().insert(object, value),
             None => self.expected.borrow_mut().remove(&object),
         };
-        self.verify();
+        self.verify_on(machine);
     }
 
     /// Checks that the control state, if the node is up, holds the effects of all completed commands and
     /// nothing that was not asked for.
     pub fn verify(&self) {
-        let Some(state) = self.machine.state() else { return };
+        self.machines().iter().for_each(|machine| self.verify_on(machine));
+    }
+
+    fn verify_on(&self, machine: &Machine) {
+        let Some(state) = machine.state() else { return };
         let (found, expected, pending) = (catalog_of(&state), self.expected.borrow(), self.pending.borrow());
         // In a cluster, the objects of the other nodes' operators are checked by those.
         let (is_alone, changed) = (state.nodes().len() == 1, self.changed.borrow());

@@ -2,7 +2,7 @@
 
 use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{DiskGeometry, Prng, Rate};
-use ashlar_state::Compression;
+use ashlar_state::{Compression, NodeRole};
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
@@ -57,17 +57,21 @@ pub struct Plan {
 pub struct NodePlan {
     /// Number of data reactors.
     pub reactors: u16,
+    pub roles: &'static [NodeRole],
     pub devices: u8,
     pub disk: DiskGeometry,
     pub lanes: LaneConfig,
     pub groups: Vec<GroupPlan>,
     /// Number of disk faults and maintenance tasks.
     pub disk_events: u64,
+    /// Number of devices that can be lost at once without losing data.
+    pub redundancy: u8,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct GroupPlan {
     pub replicas: u8,
+    pub min_replicas: u8,
     pub lanes: u8,
     pub compression: Compression,
     /// Whether the group's target admits all hosts, instead of listed ones.
@@ -89,6 +93,7 @@ impl NodePlan {
         let replicas_min = rng.between(1, 3);
         let group = |rng: &mut Prng| GroupPlan {
             replicas: rng.between(replicas_min, 3.min(replicas_min + 1)) as u8,
+            min_replicas: 1,
             lanes: rng.between(1, 2.min(reactors.into())) as u8,
             compression: if rng.hits(Rate::percent(20)) { Compression::Lz4 } else { Compression::None },
             any_host: rng.hits(Rate::percent(50)),
@@ -96,6 +101,13 @@ impl NodePlan {
         };
         let groups: Vec<_> = (0..rng.between(1, 2)).map(|_| group(rng)).collect();
         let replicas_max = groups.iter().map(|group| group.replicas).max().expect("there is a group");
+        let redundancy = groups.iter().map(|group| group.replicas - 1).min().expect("there is a group");
+        let (devices, disk_events) = (replicas_max + rng.below(2) as u8, rng.below(4));
+        Self { devices, groups, disk_events, redundancy, ..Self::without_groups(rng, reactors) }
+    }
+
+    /// Returns the plan of a node with all roles and one device.
+    pub fn without_groups(rng: &mut Prng, reactors: u16) -> Self {
         let disk = DiskGeometry {
             block_bytes: 4096,
             sector_bytes: 4096,
@@ -113,16 +125,13 @@ impl NodePlan {
         lanes.log.record_bytes_max = 96 << 10;
         Self {
             reactors,
-            devices: replicas_max + rng.below(2) as u8,
+            roles: &NodeRole::ALL,
+            devices: 1,
             disk,
             lanes,
-            groups,
-            disk_events: rng.below(4),
+            groups: Vec::new(),
+            disk_events: 0,
+            redundancy: 0,
         }
-    }
-
-    /// Returns the number of devices that can be lost at once without losing data.
-    pub fn redundancy(&self) -> u8 {
-        self.groups.iter().map(|group| group.replicas - 1).min().expect("there is a group")
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use ashlar_control::api::{DeviceBackend, SelectedBackend};
@@ -31,6 +31,7 @@ pub struct Bays {
     last_attachment: Cell<u64>,
     /// The flags of removed disks, which live as long as the node has a handle to them.
     removed: RefCell<Vec<Weak<AtomicBool>>>,
+    written_bytes: Arc<AtomicU64>,
 }
 
 /// A disk, from when it is connected until it is removed.
@@ -39,6 +40,8 @@ struct Attachment {
     disk: DiskId,
     number: u64,
     is_gone: Arc<AtomicBool>,
+    /// Shared by all disks of the machine.
+    written_bytes: Arc<AtomicU64>,
 }
 
 impl Attachment {
@@ -55,7 +58,12 @@ impl Bays {
     pub fn plug(&self, path: &str, disk: DiskId) {
         tracing::info!(path, ?disk, "plug");
         self.last_attachment.set(self.last_attachment.get() + 1);
-        let attachment = Attachment { disk, number: self.last_attachment.get(), is_gone: Arc::default() };
+        let attachment = Attachment {
+            disk,
+            number: self.last_attachment.get(),
+            is_gone: Arc::default(),
+            written_bytes: Arc::clone(&self.written_bytes),
+        };
         assert!(self.by_path.borrow_mut().insert(path.to_owned(), attachment).is_none(), "{path} is in use");
     }
 
@@ -74,6 +82,11 @@ impl Bays {
     /// only to I/O, so an idle node may find out long after the disk has returned.
     pub fn stale_handles(&self) -> u8 {
         self.removed.borrow().iter().filter(|flag| flag.strong_count() > 0).count() as u8
+    }
+
+    /// Returns the number of bytes that have been written to all disks.
+    pub fn written_bytes(&self) -> u64 {
+        self.written_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the path of the connected `disk`.
@@ -243,7 +256,7 @@ impl OpenDisk for SimOpenDisk {
         if self.is_gone() {
             return Err(io::Error::other(DiskError::Gone));
         }
-        Ok(LockedDisk { disk: env.open_disk(self.lock.disk), _lock: self.lock })
+        Ok(LockedDisk { disk: env.open_disk(self.lock.disk), lock: self.lock })
     }
 
     fn attach_read_only(self, env: &SimEnv) -> io::Result<LockedDisk> {
@@ -255,7 +268,7 @@ impl OpenDisk for SimOpenDisk {
 #[derive(Clone)]
 pub struct LockedDisk {
     disk: SimDisk,
-    _lock: Arc<Attachment>,
+    lock: Arc<Attachment>,
 }
 
 impl Disk for LockedDisk {
@@ -273,6 +286,7 @@ impl Disk for LockedDisk {
         data: Buf,
         durability: Durability,
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
+        self.lock.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
         self.disk.write(start, data, durability)
     }
 

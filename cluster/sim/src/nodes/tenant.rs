@@ -12,19 +12,21 @@ use ashlar_env::{Rng, Spawn};
 use ashlar_sim::SimEnv;
 use ashlar_sim::check::Value;
 use ashlar_sim::check::volume::{SnapshotTicket, VolumeChecker};
-use ashlar_sim::conformance::{Signal, within};
+use ashlar_sim::conformance::{Signal, sleep, within};
 use ashlar_state::{
-    Action, Backing, DiskIdentity, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, Nqn, QosLimits,
-    SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    Action, Backing, DiskIdentity, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume,
+    NodeRole, Nqn, QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
 };
 
 use super::operator::{Object, Operator};
 use super::plan::GroupPlan;
-use crate::host::{self, Export, Host, Path, Protocol, Volume};
+use crate::host::{self, Export, Host, Multipath, Path, Protocol, Tolerance, Volume};
 
 const HOSTS_MAX: usize = 4;
 const VOLUMES_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 2;
+/// The timeout of a host of a shared group that must make progress. It is longer than a failover.
+pub const HOST_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The machines on which hosts run.
 pub struct Clients {
@@ -61,6 +63,7 @@ pub struct Tenant {
     operator: Rc<Operator>,
     clients: Rc<Clients>,
     plan: GroupPlan,
+    tolerance: Tolerance,
     /// The name of both the group and the target.
     name: Name,
     /// Numbers the volumes and snapshots. A volume's number is its namespace ID.
@@ -72,11 +75,18 @@ pub struct Tenant {
 }
 
 impl Tenant {
-    pub fn new(operator: Rc<Operator>, clients: Rc<Clients>, name: &str, plan: GroupPlan) -> Self {
+    pub fn new(
+        operator: Rc<Operator>,
+        clients: Rc<Clients>,
+        name: &str,
+        plan: GroupPlan,
+        tolerance: Tolerance,
+    ) -> Self {
         Self {
             operator,
             clients,
             plan,
+            tolerance,
             name: Name::parse(name).expect("a valid name"),
             last_number: 0,
             volumes: BTreeMap::new(),
@@ -85,17 +95,37 @@ impl Tenant {
         }
     }
 
+    /// Returns the name of the group.
+    pub fn name(&self) -> &Name {
+        &self.name
+    }
+
+    pub fn operator(&self) -> &Rc<Operator> {
+        &self.operator
+    }
+
+    /// Creates the target, and the group with its first volume.
+    pub async fn set_up(&mut self) -> Rc<Volume> {
+        self.create_target().await;
+        self.create_volume().await
+    }
+
+    /// Makes hosts check all reads from now on.
+    pub fn expect_current_reads(&mut self) {
+        self.tolerance.stale_reads = false;
+        self.volumes.values().for_each(|volume| volume.model.tolerance.set(self.tolerance));
+    }
+
     /// Creates the group, makes the planned number of changes under load, and waits for the hosts to finish.
     pub async fn run(&mut self) {
-        self.create_target().await;
-        self.create_volume().await;
+        self.set_up().await;
         for _ in 0..self.plan.steps {
             self.start_hosts().await;
             match self.random_below(12) {
                 0..4 if self.snapshots.len() < SNAPSHOTS_MAX => self.create_snapshot().await,
                 0..4 => self.delete_snapshot().await,
                 4..7 if self.volumes.len() < VOLUMES_MAX => self.clone_any().await,
-                7 if self.volumes.len() < VOLUMES_MAX => self.create_volume().await,
+                7 if self.volumes.len() < VOLUMES_MAX => drop(self.create_volume().await),
                 4..9 => self.delete_volume().await,
                 9 => self.delete_snapshot().await,
                 _ => self.grow_volume().await,
@@ -167,10 +197,15 @@ impl Tenant {
 
     /// Creates a host of either protocol, and gives it access to the target.
     async fn new_host(&self, volume: &Rc<Volume>) -> Host {
-        self.new_host_on(self.env().clone(), volume).await
+        self.new_host_on(self.env().clone(), self.any_protocol(), volume).await
     }
 
-    async fn new_host_on(&self, env: SimEnv, volume: &Rc<Volume>) -> Host {
+    pub fn any_protocol(&self) -> Protocol {
+        if self.random_below(2) == 0 { Protocol::Nvme } else { Protocol::Iscsi }
+    }
+
+    /// Creates a host on the machine of `env`, and gives it access to the target.
+    pub async fn new_host_on(&self, env: SimEnv, protocol: Protocol, volume: &Rc<Volume>) -> Host {
         let number = self.clients.last_host.get() + 1;
         self.clients.last_host.set(number);
         if !self.plan.any_host {
@@ -187,19 +222,41 @@ impl Tenant {
             let allow = Action::AllowHost { target: self.name.clone(), host: name.clone() };
             self.operator.create(Object::Access(self.name.clone(), name), allow).await;
         }
-        let protocol = if self.random_below(2) == 0 { Protocol::Nvme } else { Protocol::Iscsi };
+        let timeout = self.operator.is_shared().then_some(HOST_TIMEOUT);
         Host::new(env, protocol, number, Rc::clone(volume))
+            .with(Multipath { timeout, ..Multipath::default() })
+    }
+
+    /// Returns a random way to use the paths of a shared volume.
+    fn any_multipath(&self, volume: &Volume) -> Multipath {
+        let timeout = Duration::from_millis([150, 600, 4_000, 30_000][self.random_below(4) as usize]);
+        Multipath {
+            only: self.choose(volume.export.paths.iter().copied()).filter(|_| self.random_below(4) == 0),
+            timeout: Some(timeout),
+            retries_at_once: self.random_below(3) > 0,
+            follows_path_states: self.random_below(3) == 0,
+            pause_max: Duration::from_millis([0, 100, 500, 1_000][self.random_below(4) as usize]),
+            channel: 0,
+        }
     }
 
     /// Starts hosts on a random volume, and returns when they are busy.
     async fn start_hosts(&self) {
         let volume = &self.choose(self.volumes.values()).expect("the last volume is never deleted").model;
         self.hosts.borrow_mut().retain(|host| !host.is_set());
-        let free = HOSTS_MAX - self.hosts.borrow().len();
+        let free = HOSTS_MAX.saturating_sub(self.hosts.borrow().len());
         let mut hosts = Vec::new();
         for _ in 0..free.min(1 + self.random_below(2) as usize) {
             let env = self.choose(&self.clients.envs).expect("there are clients");
-            hosts.push((env, self.new_host_on(env.clone(), volume).await));
+            let mut host = self.new_host_on(env.clone(), self.any_protocol(), volume).await;
+            if self.operator.is_shared() {
+                host = host.with(self.any_multipath(volume));
+                if self.random_below(4) == 0 {
+                    self.env().marks().hit("tenant: host with two sessions");
+                    hosts.push((env, host.second_session()));
+                }
+            }
+            hosts.push((env, host));
         }
         for (env, host) in hosts {
             let (commands, finished) = (10 + self.random_below(30), Signal::default());
@@ -210,15 +267,22 @@ impl Tenant {
             });
         }
         within(self.env(), Duration::from_secs(3), volume.commands.wait(1 + self.random_below(10))).await;
+        // A failover takes seconds, and the tenant's work should span several.
+        if self.operator.is_shared() && self.random_below(2) == 0 {
+            sleep(self.env(), Duration::from_millis(self.random_below(3_000))).await;
+        }
     }
 
-    async fn create_volume(&mut self) {
+    async fn create_volume(&mut self) -> Rc<Volume> {
         let name = self.new_volume_name();
         let block_bytes: u32 = if self.random_below(2) == 0 { 512 } else { 4096 };
         // With several lanes, hosts work on both sides of the first stripe boundary.
         let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
         let size_bytes = 2 * middle_bytes;
         let thick = self.random_below(3) == 0;
+        // The replica count of an existing group may have changed.
+        let is_first = self.volumes.is_empty();
+        let domain = if self.operator.is_shared() { FailureDomain::Node } else { FailureDomain::Device };
         let new = NewVolume {
             id: VolumeId(self.operator.new_id()),
             name: name.clone(),
@@ -227,9 +291,9 @@ impl Tenant {
             block_size_bytes: Some(block_bytes),
             read_only: false,
             compression: Some(self.plan.compression),
-            replicas: Some(self.plan.replicas),
-            min_replicas: None,
-            failure_domain: None,
+            replicas: is_first.then_some(self.plan.replicas),
+            min_replicas: is_first.then_some(self.plan.min_replicas),
+            failure_domain: is_first.then_some(domain),
             lanes: Some(self.plan.lanes),
             limits: QosLimits::default(),
             lazy: true,
@@ -242,7 +306,8 @@ impl Tenant {
         let extent = middle - 1 - self.random_below(16)..middle + 1 + self.random_below(16);
         let checker = VolumeChecker::new(self.env().random_u64(), block_bytes, false);
         let model = self.attach(&name, block_bytes, checker, vec![extent]).await;
-        self.volumes.insert(name, TenantVolume { model, size_bytes, origin: None });
+        self.volumes.insert(name, TenantVolume { model: Rc::clone(&model), size_bytes, origin: None });
+        model
     }
 
     /// Attaches the newest volume to the target, and returns its model.
@@ -253,20 +318,24 @@ impl Tenant {
         checker: VolumeChecker,
         extents: Vec<Range<u64>>,
     ) -> Rc<Volume> {
-        let (nsid, machine) = (self.last_number, &self.operator.machine);
+        let (nsid, machines) = (self.last_number, self.operator.machines());
         let attach =
             Action::AttachVolume { target: self.name.clone(), volume: name.clone(), nsid: Some(nsid) };
         self.operator
             .change(Object::Namespace(self.name.clone(), name.clone()), Some(nsid.into()), attach)
             .await;
+        let gateways = machines.iter().filter(|machine| machine.plan.roles.contains(&NodeRole::Gateway));
         let export = Export {
             nqn: Nqn::of_target(&self.name).to_string(),
             iqn: Iqn::of_target(&self.name).to_string(),
             nsid,
-            paths: Path::all_to(machine.id).to_vec(),
+            paths: gateways.flat_map(|machine| Path::all_to(machine.id)).collect(),
         };
         let model = Rc::new(Volume::new(export, block_bytes, false, checker, extents));
-        machine.register(Rc::clone(&model), self.name.clone(), self.plan.replicas);
+        model.tolerance.set(self.tolerance);
+        // The other replicas of a shared group may be on nodes that are down.
+        let replicas = if self.operator.is_shared() { 1 } else { self.plan.replicas };
+        machines.iter().for_each(|machine| machine.register(Rc::clone(&model), self.name.clone(), replicas));
         model
     }
 

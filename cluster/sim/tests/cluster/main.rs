@@ -1,25 +1,37 @@
-//! Runs seeds of both scenarios, and checks that their checkers detect planted bugs.
+//! Runs seeds of all scenarios, and checks that their checkers detect planted bugs.
 //!
 //! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. With at least a scenario's default number of seeds,
 //! each of its coverage marks must be reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
 
+mod cluster;
 mod nodes;
 mod targets;
 
 use std::time::Duration;
 
 use ashlar_sim::{Failure, Marks, Report, parse_seed};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::FormatTime;
 
 fn from_environment(name: &str, default: u64) -> u64 {
     let Ok(text) = std::env::var(name) else { return default };
     parse_seed(&text).unwrap_or_else(|| panic!("{name}={text} is not a number"))
 }
 
+/// Prefixes each log line with the virtual time, the node and the reactor.
+struct VirtualTime;
+
+impl FormatTime for VirtualTime {
+    fn format_time(&self, writer: &mut Writer<'_>) -> std::fmt::Result {
+        writer.write_str(&ashlar_cluster_sim::log::prefix())
+    }
+}
+
 /// Runs the selected seeds, by default the first `default_count`.
 fn run_seeds(default_count: u64, wanted_marks: &[&str], run: impl Fn(u64) -> Result<Report, Failure>) {
     if let Ok(filter) = std::env::var("ASHLAR_LOG") {
-        let _ =
-            tracing_subscriber::fmt().with_env_filter(filter).without_time().with_test_writer().try_init();
+        let subscriber = tracing_subscriber::fmt().with_env_filter(filter).with_timer(VirtualTime);
+        let _ = subscriber.with_ansi(false).with_test_writer().try_init();
     }
     let first = from_environment("ASHLAR_FIRST_SEED", 0);
     let count = from_environment("ASHLAR_SEEDS", default_count);

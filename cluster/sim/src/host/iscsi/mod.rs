@@ -162,10 +162,11 @@ impl<'a> IscsiInitiator<'a> {
             return;
         }
         // After the reset, every unanswered command has either been aborted or has already taken effect.
-        let reset = within(self.env, self.timeout(), session.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
+        let reset =
+            within(self.env, self.timeout(), session.manage(function::LOGICAL_UNIT_RESET)).await.flatten();
         if let Some(response) = reset {
             if response != 0 {
-                return self.host.check_error(format!("LOGICAL UNIT RESET: {response}"));
+                return self.host.check_unknown_volume(format!("LOGICAL UNIT RESET: {response}"));
             }
             self.env.marks().hit("host: unit reset");
             for ticket in self.unknown.take() {
@@ -197,13 +198,15 @@ impl<'a> IscsiInitiator<'a> {
                 Kind::WriteZeroes => self.write_same(session, lba, blocks).await,
                 Kind::Deallocate => self.unmap(session, lba, blocks).await,
                 Kind::Flush => self.flush(session).await,
-                Kind::Compare => match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
-                    Some((lba, data)) => self.compare_and_write(session, lba, data).await,
-                    None => {
-                        sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
-                        true
+                Kind::Compare => {
+                    match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
+                        Some((lba, data)) => self.compare_and_write(session, lba, data).await,
+                        None => {
+                            sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
+                            true
+                        }
                     }
-                },
+                }
             };
             if !completed {
                 self.host.retry(command);
@@ -236,10 +239,12 @@ impl<'a> IscsiInitiator<'a> {
     }
 
     fn check_error(&self, what: &str, reply: &Reply) {
-        if reply.is_path_error() {
-            self.host.check_path_error(format!("{what}: {reply:?}"));
-        } else {
-            self.host.check_error(format!("{what}: {reply:?}"));
+        let error = format!("{what}: {reply:?}");
+        match (reply.key(), reply.sense.get(14)) {
+            _ if reply.is_path_error() => self.host.check_path_error(error),
+            (Some(5), Some(0x25)) => self.host.check_unknown_volume(error),
+            (Some(5), Some(0x21)) => self.host.check_out_of_range(error),
+            _ => self.host.check_error(error),
         }
     }
 

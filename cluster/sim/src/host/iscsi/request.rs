@@ -44,6 +44,7 @@ impl IscsiInitiator<'_> {
             (BUSY, _) => Answer::Retry,
             _ if reply.key() == Some(6) => Answer::Retry,
             _ if reply.is_path_error() => Answer::PathError,
+            _ if reply.key() == Some(5) && reply.sense.get(14) == Some(&0x25) => Answer::UnknownVolume,
             _ => Answer::Error(format!("{reply:?}")),
         }
     }

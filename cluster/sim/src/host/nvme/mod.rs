@@ -182,7 +182,8 @@ impl<'a> NvmeInitiator<'a> {
         self.call_expecting_success(&admin, set_queue_count, Vec::new(), 0).await?;
         let mut io = Vec::new();
         for qid in 1..=queues {
-            let queue = within(self.env, self.timeout(), Queue::open(self.env, path, options)).await.flatten()?;
+            let queue =
+                within(self.env, self.timeout(), Queue::open(self.env, path, options)).await.flatten()?;
             self.connect_queue(&queue, cntlid, qid, cattr, 0).await?;
             io.push(queue);
         }
@@ -342,16 +343,18 @@ impl<'a> NvmeInitiator<'a> {
                 Kind::WriteZeroes => self.write_zeroes(association, lba, blocks).await,
                 Kind::Deallocate => self.deallocate(association, lba, blocks).await,
                 Kind::Flush => self.flush(association).await,
-                Kind::Compare => match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
-                    Some((lba, data)) if self.random_below(3) == 0 => {
-                        self.compare(association, lba, data).await
+                Kind::Compare => {
+                    match last_read.take().filter(|(lba, _)| self.host.may_update(*lba, 1, true)) {
+                        Some((lba, data)) if self.random_below(3) == 0 => {
+                            self.compare(association, lba, data).await
+                        }
+                        Some((lba, data)) => self.compare_and_write(association, lba, data).await,
+                        None => {
+                            sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
+                            true
+                        }
                     }
-                    Some((lba, data)) => self.compare_and_write(association, lba, data).await,
-                    None => {
-                        sleep(self.env, Duration::from_micros(self.random_below(3000))).await;
-                        true
-                    }
-                },
+                }
             };
             if !completed {
                 self.host.retry(command);
@@ -380,10 +383,13 @@ impl<'a> NvmeInitiator<'a> {
             Status::NAMESPACE_NOT_READY,
         ];
         let is_aborted = association.resetting.get() && aborted.contains(&status);
-        if status.sct() == PATH_RELATED {
-            self.host.check_path_error(format!("{what}: {status:?}"));
-        } else if !is_aborted {
-            self.host.check_error(format!("{what}: {status:?}"));
+        let error = format!("{what}: {status:?}");
+        match status {
+            _ if is_aborted => {}
+            _ if status.sct() == PATH_RELATED => self.host.check_path_error(error),
+            Status::INVALID_NAMESPACE => self.host.check_unknown_volume(error),
+            Status::LBA_OUT_OF_RANGE => self.host.check_out_of_range(error),
+            _ => self.host.check_error(error),
         }
         is_aborted
     }

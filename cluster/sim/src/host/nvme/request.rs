@@ -54,6 +54,7 @@ impl NvmeInitiator<'_> {
             }
             (Status::SUCCESS, _) => Answer::Done,
             (Status::RESERVATION_CONFLICT, _) => Answer::Conflict,
+            (Status::INVALID_NAMESPACE, _) => Answer::UnknownVolume,
             (Status::ABORTED_PREEMPT, _) => Answer::Aborted,
             (status, _) if status.sct() == PATH_RELATED => Answer::PathError,
             (status, _) => Answer::Error(format!("{status:?}")),

@@ -1,0 +1,73 @@
+//! The cluster's administrator: planned moves, changes of replica counts, and disk faults with their repair.
+//!
+//! These run one after the other, so that disk faults stay within the replica count. Process and network
+//! faults continue meanwhile.
+
+use std::time::Duration;
+
+use ashlar_env::Rng;
+use ashlar_state::{Action, Group, Name, NodeRole, REPLICAS_MAX};
+
+use super::plan::Plan;
+use super::testbed::Testbed;
+use crate::nodes::disks::DiskAdmin;
+
+/// Performs the planned number of events. A move or a change of policy may fail, unless the plan has no faults.
+pub async fn run(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin]) {
+    for _ in 0..plan.admin_events {
+        bed.sleep_below(Duration::from_secs(3)).await;
+        let Some(state) = bed.state() else { continue };
+        let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+        let Some((name, group)) = bed.choose(groups) else { continue };
+        let (action, mark) = match bed.env.random_below(6) {
+            0..3 if plan.has_disk_events => {
+                while bed.problem().await.is_some() {
+                    bed.sleep(Duration::from_millis(500)).await;
+                }
+                bed.choose(disks.iter_mut()).expect("there is a storage node").run_event().await;
+                bed.env.marks().hit("admin: disk event");
+                continue;
+            }
+            1 | 3 | 4 => {
+                let Some(to) = bed.choose(group.replica_nodes.iter().filter(|node| **node != group.owner))
+                else {
+                    continue;
+                };
+                (Action::MoveGroup { group: name.clone(), to: *to }, "admin: group moved")
+            }
+            _ => {
+                let Some(change) = change_replicas(bed, name, group) else { continue };
+                change
+            }
+        };
+        if plan.faults.is_empty() {
+            bed.await_health().await;
+        }
+        match bed.submit(action).await {
+            Some(Ok(())) => bed.env.marks().hit(mark),
+            result if plan.faults.is_empty() => bed.env.fail("command", format!("{result:?}")),
+            _ => bed.env.marks().hit("admin: command failed"),
+        }
+    }
+}
+
+fn change_replicas(bed: &Testbed, name: &Name, group: &Group) -> Option<(Action, &'static str)> {
+    let most = REPLICAS_MAX.min(bed.with_role(NodeRole::Storage).len() as u8);
+    // The owner must remain a replica node.
+    let least = group.policy.min_replicas.max(group.replica_index(group.owner)? as u8 + 1);
+    let replicas = bed.choose((least..=most).filter(|count| *count != group.policy.replicas))?;
+    let mark =
+        if replicas > group.policy.replicas { "admin: replicas raised" } else { "admin: replicas lowered" };
+    Some((set_replicas(name, replicas, group.policy.min_replicas), mark))
+}
+
+/// Returns the command that changes the replica counts of `group`.
+pub fn set_replicas(group: &Name, replicas: u8, min_replicas: u8) -> Action {
+    Action::SetGroupPolicy {
+        group: group.clone(),
+        compression: None,
+        replicas: Some(replicas),
+        min_replicas: Some(min_replicas),
+        failure_domain: None,
+    }
+}

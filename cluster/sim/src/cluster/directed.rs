@@ -1,0 +1,351 @@
+//! Scripted runs in an otherwise faultless cluster. The seed varies the schedule, the reactors and lanes, the
+//! protocols, and the moment of the fault.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_sim::conformance::within;
+use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
+use ashlar_state::{Action, Compression, Group};
+
+use super::probe::{Probes, connect};
+use super::testbed::{Cut, Testbed, simulate};
+use crate::host::{Answer, Host, Link, Path, Protocol, Request, Tolerance, Volume};
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::{GroupPlan, NodePlan};
+use crate::nodes::tenant::Tenant;
+
+/// How long a node stays paused or cut off: longer than a failover.
+const OUTAGE: Duration = Duration::from_secs(4);
+
+/// A way in which a node stops serving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// The process dies, and the kernel closes its sockets.
+    Crash,
+    /// The machine loses power, and nothing answers.
+    Power,
+    /// The process is suspended.
+    Pause,
+    /// The node reaches no other node.
+    Partition,
+}
+
+/// The node that a fault hits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Victim {
+    /// The group's owner, which is not the Raft leader.
+    Owner,
+    /// The group's owner, which is also the Raft leader.
+    LeadingOwner,
+    /// A replica node that is neither the owner nor the Raft leader.
+    Replica,
+    /// A replica node that is the Raft leader.
+    LeadingReplica,
+}
+
+/// A run's report, and the duration of the slowest host command in it.
+pub type Measured = Result<(Report, Duration), Failure>;
+
+/// A healthy cluster with one group of 3 replicas, of which writes need 2.
+pub(super) struct Script {
+    pub bed: Testbed,
+    pub tenant: Tenant,
+    pub volume: Rc<Volume>,
+}
+
+/// Runs `script` on `nodes` nodes. It returns the time that it has measured.
+pub(super) fn run(
+    test: &str,
+    seed: u64,
+    nodes: usize,
+    planted: Planted,
+    script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
+) -> Measured {
+    let rng = &mut Prng::split(seed, "plan", 0);
+    let reactors = rng.between(1, 2);
+    let nodes = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
+    let lanes = rng.between(1, reactors) as u8;
+    let plan = GroupPlan {
+        replicas: 3,
+        min_replicas: 2,
+        lanes,
+        compression: Compression::None,
+        any_host: true,
+        steps: 0,
+    };
+    let measured = Rc::new(Cell::new(Duration::ZERO));
+    let result = Rc::clone(&measured);
+    let report = simulate(test, seed, &Profile::fault_free(), nodes, planted, async move |bed| {
+        bed.form().await;
+        // A change of voters delays the end of a lease by up to one lease period.
+        bed.sleep(Duration::from_millis(1_300)).await;
+        let mut tenant = bed.tenant("g", plan, Tolerance::default());
+        let volume = bed.in_time("creating the group", tenant.set_up()).await;
+        bed.await_health().await;
+        result.set(script(&mut Script { bed, tenant, volume }).await);
+    })?;
+    Ok((report, measured.get()))
+}
+
+impl Script {
+    pub fn group(&self) -> Group {
+        self.bed.group(self.tenant.name()).expect("the group exists")
+    }
+
+    pub fn owner(&self) -> Rc<Machine> {
+        self.bed.owner_of(self.tenant.name()).expect("the group exists")
+    }
+
+    /// Returns the replica nodes other than the owner.
+    pub fn replicas(&self) -> Vec<Rc<Machine>> {
+        let group = self.group();
+        let others = group.replica_nodes.iter().filter(|node| **node != group.owner);
+        others.filter_map(|node| self.bed.machine_of(*node)).collect()
+    }
+
+    pub fn all_but(&self, excluded: &[Rc<Machine>]) -> Vec<Rc<Machine>> {
+        self.bed
+            .machines
+            .iter()
+            .filter(|it| excluded.iter().all(|other| other.id != it.id))
+            .cloned()
+            .collect()
+    }
+
+    pub async fn probes(&self, gateways: &[Rc<Machine>]) -> Probes<'_> {
+        Probes::new(&self.bed, &self.tenant, &self.volume, gateways).await
+    }
+
+    pub async fn host(&self) -> Host {
+        self.host_of(self.tenant.any_protocol()).await
+    }
+
+    async fn host_of(&self, protocol: Protocol) -> Host {
+        self.tenant.new_host_on(self.bed.env.clone(), protocol, &self.volume).await
+    }
+
+    pub async fn link<'h>(&self, host: &'h Host, gateway: &Machine) -> Link<'h> {
+        self.bed.in_time("connecting", connect(&self.bed, host, Path { node: gateway.id, network: 0 })).await
+    }
+
+    pub async fn ensure(&self, check: &str, condition: bool, message: impl Into<String>) {
+        if !condition {
+            self.bed.fail::<()>(check, message).await;
+        }
+    }
+
+    pub async fn submit(&self, action: Action) {
+        let result = self.bed.submit(action).await;
+        self.ensure("command", matches!(result, Some(Ok(()))), format!("{result:?}")).await;
+    }
+
+    pub async fn move_to(&self, machine: &Machine) {
+        let to = machine.state().expect("the node is up").local_node();
+        if self.group().owner != to {
+            self.submit(Action::MoveGroup { group: self.tenant.name().clone(), to }).await;
+        }
+    }
+
+    /// Moves the group as necessary, and returns the node that `victim` describes.
+    async fn arrange(&self, victim: Victim) -> Rc<Machine> {
+        let leader = self.bed.leader().await.expect("a healthy cluster has a leader");
+        let mut followers: Vec<_> = self.replicas().into_iter().chain([self.owner()]).collect();
+        followers.retain(|machine| machine.id != leader.id);
+        let (owner, victim) = match victim {
+            Victim::Owner => (&followers[0], &followers[0]),
+            Victim::LeadingOwner => (&leader, &leader),
+            Victim::Replica => (&followers[0], &followers[1]),
+            Victim::LeadingReplica => (&followers[0], &leader),
+        };
+        self.move_to(owner).await;
+        self.bed.await_health().await;
+        Rc::clone(victim)
+    }
+
+    /// Makes `machine` unavailable for [`OUTAGE`], and brings it back.
+    pub async fn lose(&self, machine: &Rc<Machine>, loss: Loss) {
+        let victims = std::slice::from_ref(machine);
+        self.bed.sleep_below(Duration::from_millis(200)).await;
+        match loss {
+            Loss::Crash => machine.crash(Crash::Process),
+            Loss::Power => machine.crash(Crash::Power),
+            Loss::Pause => self.bed.pause(machine, OUTAGE),
+            Loss::Partition => self.bed.set_cut(victims, Some(Cut::Both)),
+        }
+        self.bed.sleep(OUTAGE).await;
+        match loss {
+            Loss::Crash | Loss::Power => machine.start(),
+            Loss::Pause => {}
+            Loss::Partition => self.bed.set_cut(victims, None),
+        }
+    }
+
+    /// Writes `blocks` random blocks through `gateway`, and returns their size in bytes.
+    pub async fn fill(&self, gateway: &Machine, blocks: u64) -> u64 {
+        let host = self.host().await;
+        let link = self.link(&host, gateway).await;
+        let extent = self.volume.extents()[0].clone();
+        for _ in 0..blocks {
+            let result = link.write(self.bed.choose(extent.clone()).expect("the extent is not empty")).await;
+            self.ensure("status", result.is_ok(), format!("{result:?}")).await;
+        }
+        blocks * u64::from(self.volume.block_bytes)
+    }
+
+    pub async fn audit(&self) {
+        self.bed.in_time("reading all blocks", self.tenant.audit()).await;
+    }
+
+    /// Checks that, in both protocols, the owner's path becomes the only optimized one.
+    async fn check_path_states(&self) {
+        for protocol in [Protocol::Nvme, Protocol::Iscsi] {
+            let host = self.host_of(protocol).await;
+            for machine in &self.bed.machines {
+                let (link, expected) = (self.link(&host, machine).await, machine.id == self.owner().id);
+                let found = link.is_optimized().await;
+                let message = format!("{protocol:?} on {}: optimized is {found:?}", machine.name);
+                self.ensure("path state", found == Some(expected), message).await;
+            }
+        }
+    }
+}
+
+/// Loses one of 3 nodes and brings it back, while a host with one path uses each of the others. None of these
+/// hosts may see an error.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn node_loss(test: &str, seed: u64, victim: Victim, loss: Loss) -> Measured {
+    run(test, seed, 3, Planted::default(), async move |script| {
+        let victim = script.arrange(victim).await;
+        let probes = script.probes(&script.all_but(std::slice::from_ref(&victim))).await;
+        let outage = async {
+            script.lose(&victim, loss).await;
+            script.bed.await_health().await;
+        };
+        let gap = probes.during(outage).await;
+        script.audit().await;
+        gap
+    })
+}
+
+/// Resets all connections of a replica node that is not the Raft leader, three times.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn replica_reset(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let victim = script.arrange(Victim::Replica).await;
+        let probes = script.probes(&script.all_but(std::slice::from_ref(&victim))).await;
+        let resets = async {
+            for _ in 0..3 {
+                script.bed.sleep_below(Duration::from_millis(500)).await;
+                victim.log("reset connections");
+                script.bed.control.reset_connections(victim.id);
+                probes.progress().await;
+            }
+            script.bed.await_health().await;
+        };
+        probes.during(resets).await
+    })
+}
+
+/// Moves the group to each other replica node, while hosts use all nodes. Then checks the path states.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn planned_move(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let probes = script.probes(&script.bed.machines).await;
+        let moves = async {
+            for machine in script.replicas() {
+                script.move_to(&machine).await;
+                script.ensure("command", script.owner().id == machine.id, "the group has not moved").await;
+                probes.progress().await;
+            }
+        };
+        let gap = probes.during(moves).await;
+        script.check_path_states().await;
+        gap
+    })
+}
+
+/// Checks that a replica node that was down receives what it missed, and not the data that it already has.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn catch_up(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let victim = script.arrange(Victim::Replica).await;
+        script.fill(&script.owner(), 400).await;
+        script.bed.await_health().await;
+        let stored = victim.bays.written_bytes();
+        victim.crash(Crash::Power);
+        script.fill(&script.owner(), 20).await;
+        victim.start();
+        script.bed.await_health().await;
+        let received = victim.bays.written_bytes() - stored;
+        let message = format!("the node wrote {received} bytes on its return, and {stored} bytes before");
+        tracing::info!("{message}");
+        script.ensure("catch-up", received > 0 && received < stored / 3, message).await;
+        Duration::ZERO
+    })
+}
+
+/// Takes two of three replica nodes away from a cluster of 5. Checks that a write waits, that reads continue,
+/// and that the write completes once one node is back.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn too_few_replicas(test: &str, seed: u64) -> Measured {
+    run(test, seed, 5, Planted::default(), async |script| {
+        let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
+        let (writer, reader) = (script.host().await, script.host().await);
+        let writer = writer.with(crate::host::Multipath::default());
+        let (writer, reader) = (script.link(&writer, &owner).await, script.link(&reader, &owner).await);
+        script.ensure("status", writer.write(1).await.is_ok(), "the first write failed").await;
+        replicas.iter().for_each(|machine| machine.crash(Crash::Power));
+        let mut write = std::pin::pin!(writer.write(0));
+        let early = within(&bed.env, Duration::from_secs(3), &mut write).await;
+        script
+            .ensure("min_replicas", early.is_none(), format!("a write with one replica ended: {early:?}"))
+            .await;
+        let read = reader.read(1).await;
+        script.ensure("status", read.is_ok(), format!("a read with one replica: {read:?}")).await;
+        replicas[0].start();
+        let (began, result) = (bed.now(), write.await);
+        script.ensure("status", result.is_ok(), format!("the waiting write: {result:?}")).await;
+        Duration::from_nanos(bed.now().0 - began.0)
+    })
+}
+
+/// Lets one host preempt another, and loses the owner twice. The preempted host must stay fenced.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn fencing(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (fenced, holder) = (script.host().await, script.host().await);
+        let gateway = Rc::clone(&script.replicas()[0]);
+        let expect = async |host: &Host, request: Request, expected: Answer| {
+            let answer = script.link(host, &gateway).await.send(&request).await;
+            script.ensure("reservation", answer == expected, format!("{request:?}: {answer:?}")).await;
+        };
+        expect(&fenced, Request::Register, Answer::Done).await;
+        expect(&fenced, Request::Reserve, Answer::Done).await;
+        expect(&holder, Request::Register, Answer::Done).await;
+        expect(&holder, Request::Preempt(fenced.number().into()), Answer::Done).await;
+        for loss in [Loss::Power, Loss::Pause] {
+            script.lose(&script.owner(), loss).await;
+            script.bed.await_health().await;
+            let zeros = Request::Write(0, vec![0; script.volume.block_bytes as usize]);
+            expect(&fenced, zeros.clone(), Answer::Conflict).await;
+            expect(&fenced, Request::ReadHolder, Answer::Keys(vec![holder.number().into()])).await;
+            expect(&holder, zeros, Answer::Done).await;
+        }
+        Duration::ZERO
+    })
+}

@@ -1,0 +1,189 @@
+//! The cluster scenario: groups that are replicated across 3 or 5 nodes, and hosts on all gateways.
+//!
+//! 1. **Safety.** Tenants change their groups through any node while hosts issue I/O and compete for a
+//!    reservation. The administrator moves groups, changes replica counts and repairs disk faults. The nemesis
+//!    injects process, clock and network faults.
+//! 2. **Liveness.** Once the faults have stopped, all that work must finish, every volume must serve writes and
+//!    reads, and the cluster must report that it is healthy.
+//! 3. **Audit.** The snapshots and the control state are checked, and the nodes verify their own data. Then all
+//!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
+//!
+//! [`directed`] has scripted runs that measure how long a fault interrupts I/O.
+
+mod admin;
+pub mod directed;
+mod history;
+mod nemesis;
+mod plan;
+mod probe;
+mod reservations;
+mod testbed;
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Rng;
+use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::{Crash, DiskFaults, Failure, Rate, Report};
+use ashlar_state::NodeRole;
+use futures_lite::future::{or, zip};
+
+use crate::host::Tolerance;
+use crate::nodes::Planted;
+use crate::nodes::disks::DiskAdmin;
+use crate::nodes::tenant::Tenant;
+use nemesis::Nemesis;
+pub use plan::MARKS;
+use plan::Plan;
+use reservations::Contest;
+use testbed::{Testbed, simulate};
+
+/// Time limit for the work that remains when the nemesis stops, which includes disk faults and their repair.
+const WORK_TIMEOUT: Duration = Duration::from_secs(200);
+
+/// Runs one seed, with the `planted` bugs enabled.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run(seed: u64, planted: Planted) -> Result<Report, Failure> {
+    run_plan("random_faults", seed, Plan::random(seed), planted)
+}
+
+/// Runs one seed without faults. Hosts then accept no error, and their writes overlap.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn run_without_faults(seed: u64) -> Result<Report, Failure> {
+    run_plan("without_faults", seed, Plan::random(seed).without_faults(), Planted::default())
+}
+
+/// Runs one seed in which clocks also stop. Reads may then be stale, and are checked only after the faults.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn run_with_frozen_clocks(seed: u64) -> Result<Report, Failure> {
+    let plan = Plan { freezes_clocks: true, reserved_group: None, ..Plan::random(seed) };
+    run_plan("frozen_clocks", seed, plan, Planted::default())
+}
+
+fn run_plan(test: &str, seed: u64, plan: Plan, planted: Planted) -> Result<Report, Failure> {
+    tracing::info!(seed, ?plan);
+    let profile = plan.profile;
+    simulate(test, seed, &profile, plan.nodes.clone(), planted, async move |bed| {
+        Scenario::new(&bed, &plan).await.run().await;
+    })
+}
+
+struct Scenario<'a> {
+    bed: &'a Testbed,
+    plan: &'a Plan,
+    disks: Vec<DiskAdmin>,
+    tenants: Vec<Tenant>,
+    contest: Option<Contest<'a>>,
+}
+
+impl<'a> Scenario<'a> {
+    async fn new(bed: &'a Testbed, plan: &'a Plan) -> Self {
+        let disks = bed.form().await;
+        let marks = bed.env.marks();
+        ashlar_sim::sometimes!(marks, plan.nodes.len() == 5, "cluster: 5 nodes");
+        let has_separate_roles = plan.nodes.iter().any(|node| node.roles != NodeRole::ALL);
+        ashlar_sim::sometimes!(marks, has_separate_roles, "cluster: separate roles");
+        let has_faults = !plan.faults.is_empty();
+        let tolerance = Tolerance {
+            path_errors: has_faults,
+            resent_writes: has_faults,
+            stale_reads: plan.freezes_clocks,
+        };
+        let tenants =
+            (1..).zip(&plan.groups).map(|(index, it)| bed.tenant(&format!("g{index}"), *it, tolerance));
+        let contest = match plan.reserved_group {
+            Some(group) => Some(bed.in_time("creating a group", Contest::new(bed, group, tolerance)).await),
+            None => None,
+        };
+        Self { bed, plan, disks, tenants: tenants.collect(), contest }
+    }
+
+    async fn run(mut self) {
+        let bed = self.bed;
+        self.work_under_faults().await;
+        // A slow disk would leave a replica behind again and again.
+        let faults = DiskFaults { slow: Rate::NEVER, ..self.plan.profile.disk };
+        self.disks.iter().for_each(|admin| admin.set_faults(faults));
+        bed.await_health().await;
+        self.tenants.iter_mut().for_each(Tenant::expect_current_reads);
+        bed.in_time("writing and reading after the faults", join_all(self.tenants.iter().map(Tenant::probe)))
+            .await;
+        bed.in_time("reading the snapshots", join_all(self.tenants.iter_mut().map(Tenant::audit_snapshots)))
+            .await;
+        bed.in_time("the integrity check", self.disks[0].check()).await;
+        bed.await_health().await;
+        self.cold_start_with_losses().await;
+        bed.in_time("reading after a cold start", join_all(self.tenants.iter().map(Tenant::audit))).await;
+        if let Some(contest) = &self.contest {
+            bed.in_time("reading the reservation", contest.audit()).await;
+        }
+        self.tenants.iter().for_each(|tenant| tenant.operator().verify());
+    }
+
+    async fn work_under_faults(&mut self) {
+        let (bed, plan) = (self.bed, self.plan);
+        let operators = self.tenants.iter().map(|tenant| Rc::clone(tenant.operator())).collect();
+        let nemesis = Nemesis::new(bed, operators, plan.freezes_clocks);
+        let (is_idle, is_calm, is_done) = (Cell::new(false), Cell::new(false), Cell::new(false));
+        let work = async {
+            let tenants = async {
+                join_all(self.tenants.iter_mut().map(Tenant::run)).await;
+                is_idle.set(true);
+            };
+            let contest = join_all(self.contest.iter().map(|contest| contest.run(&is_calm)));
+            zip(zip(tenants, contest), admin::run(bed, plan, &mut self.disks)).await;
+            is_done.set(true);
+            std::future::pending().await
+        };
+        let supervise = async {
+            join_all(plan.faults.iter().map(|faults| nemesis.run(*faults, &is_idle))).await;
+            // The profile's network faults continue for a while.
+            within(&bed.env, Duration::from_secs(3), bed.wait_until(|| is_idle.get())).await;
+            tracing::info!("the faults stop");
+            bed.control.heal_network();
+            is_calm.set(true);
+            within(&bed.env, WORK_TIMEOUT, bed.wait_until(|| is_done.get())).await;
+        };
+        or(work, supervise).await;
+        if !is_done.get() {
+            let commands: Vec<_> =
+                self.tenants.iter().flat_map(|tenant| tenant.operator().pending()).collect();
+            let disks: Vec<_> = self.disks.iter().map(DiskAdmin::problem).collect();
+            let status = bed.problem().await;
+            let message =
+                format!("work remains; commands: {commands:?}; disks: {disks:?}; status: {status:?}");
+            bed.fail::<()>("liveness", message).await;
+        }
+    }
+
+    /// Cuts the power of all nodes, and starts in any order all but as many as the cluster can lose.
+    async fn cold_start_with_losses(&self) {
+        let bed = self.bed;
+        let state = bed.state().expect("the cluster is healthy");
+        let spare_replicas =
+            state.groups().values().map(|group| group.policy.replicas - group.policy.min_replicas);
+        let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;
+        let losses =
+            usize::from(spare_replicas.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);
+        let mut survivors = bed.machines.clone();
+        for _ in 0..losses {
+            let lost = survivors.swap_remove(bed.env.random_below(survivors.len() as u64) as usize);
+            if state.groups().values().any(|group| state.node_name(group.owner) == lost.name.as_str()) {
+                bed.env.marks().hit("audit: owner lost");
+            }
+        }
+        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        join_all(survivors.iter().map(async |machine| {
+            bed.sleep_below(Duration::from_millis(500)).await;
+            machine.start();
+        }))
+        .await;
+    }
+}

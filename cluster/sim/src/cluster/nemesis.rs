@@ -1,0 +1,197 @@
+//! Process, clock and network faults in a cluster.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Rng;
+use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::{Crash, NodeId};
+
+use super::testbed::{Cut, Testbed};
+use crate::nodes::machine::Machine;
+use crate::nodes::operator::Operator;
+
+/// The time after which a node that does not respond has lost its lease.
+const LEASE_END: Duration = Duration::from_millis(1500);
+/// Time limit for a shutdown, which may have to wait for a slow disk or for a quorum.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+
+pub struct Nemesis<'a> {
+    bed: &'a Testbed,
+    /// The operators whose commands the faults should interrupt.
+    operators: Vec<Rc<Operator>>,
+    freezes_clocks: bool,
+    /// The machines that a fault currently affects.
+    taken: RefCell<BTreeSet<NodeId>>,
+}
+
+impl<'a> Nemesis<'a> {
+    pub fn new(bed: &'a Testbed, operators: Vec<Rc<Operator>>, freezes_clocks: bool) -> Self {
+        Self { bed, operators, freezes_clocks, taken: RefCell::default() }
+    }
+
+    /// Injects up to `faults` faults, one after the other, until `is_done` is set. Several calls may run
+    /// concurrently. When all have returned, all nodes are running.
+    pub async fn run(&self, faults: u64, is_done: &Cell<bool>) {
+        for _ in 0..faults {
+            self.wait_for_activity().await;
+            if is_done.get() {
+                break;
+            }
+            let kind = self.random_below(16);
+            let mut victims = vec![];
+            victims.extend(self.take_victim().await);
+            let count = match kind {
+                0 => self.bed.machines.len(),
+                1 | 2 => self.bed.machines.len() / 2,
+                _ => 1,
+            };
+            for _ in 1..count {
+                victims.extend(self.take_victim().await);
+            }
+            let Some(victim) = victims.first() else { continue };
+            let owned = self.groups_of(victim);
+            match kind {
+                0 => self.cold_start(&victims).await,
+                1..5 => self.partition(&victims).await,
+                _ if self.freezes_clocks && kind < 12 => self.freeze(&victims).await,
+                5..9 => self.crash(victim).await,
+                9..12 => self.pause(victim).await,
+                12 => self.restart_cleanly(victim).await,
+                13 => self.cut_link(victim).await,
+                _ => {
+                    self.hit("nemesis: connections reset");
+                    victim.log("reset connections");
+                    self.bed.control.reset_connections(victim.id);
+                }
+            }
+            if self.groups_of(victim) < owned {
+                self.hit("nemesis: failover");
+            }
+            self.taken.borrow_mut().retain(|id| victims.iter().all(|victim| victim.id != *id));
+        }
+    }
+
+    fn hit(&self, mark: &str) {
+        self.bed.env.marks().hit(mark);
+    }
+
+    fn random_below(&self, bound: u64) -> u64 {
+        self.bed.env.random_below(bound)
+    }
+
+    /// Returns the length of a fault: much shorter than a lease, about as long, or much longer.
+    fn duration(&self) -> Duration {
+        let (low, high) =
+            [(0, 400), (800, 1_800), (1_500, 3_500), (1_500, 6_000)][self.random_below(4) as usize];
+        Duration::from_millis(low + self.random_below(high - low))
+    }
+
+    fn groups_of(&self, machine: &Machine) -> usize {
+        let Some(state) = self.bed.state() else { return 0 };
+        state.groups().values().filter(|group| state.node_name(group.owner) == machine.name.as_str()).count()
+    }
+
+    /// Waits until an operator has just submitted a command, which it does while hosts are busy, or for a
+    /// random time, so that faults also hit the recovery from the last one.
+    async fn wait_for_activity(&self) {
+        if self.random_below(3) == 0 {
+            return self.bed.sleep_below(Duration::from_millis(2_500)).await;
+        }
+        let operator = self.bed.choose(&self.operators).expect("there is a tenant");
+        let commands = operator.commands.wait(1 + self.random_below(4));
+        within(&self.bed.env, Duration::from_secs(3), commands).await;
+        self.bed.sleep_below(Duration::from_millis([2, 20, 200][self.random_below(3) as usize])).await;
+    }
+
+    /// Chooses a machine that no other fault affects, preferably an owner or the Raft leader.
+    async fn take_victim(&self) -> Option<Rc<Machine>> {
+        let leader = self.bed.leader().await;
+        let mut taken = self.taken.borrow_mut();
+        let free = || self.bed.machines.iter().filter(|machine| !taken.contains(&machine.id));
+        let is_leader = |machine: &Machine| leader.as_ref().is_some_and(|leader| leader.id == machine.id);
+        let preferred = match self.random_below(5) {
+            0 | 1 => self.bed.choose(free().filter(|machine| self.groups_of(machine) > 0)),
+            2 => free().find(|machine| is_leader(machine)),
+            _ => None,
+        };
+        let victim = Rc::clone(preferred.or_else(|| self.bed.choose(free()))?);
+        if is_leader(&victim) {
+            self.hit("nemesis: leader hit");
+        }
+        taken.insert(victim.id);
+        Some(victim)
+    }
+
+    async fn crash(&self, machine: &Rc<Machine>) {
+        let how = if self.random_below(2) == 0 { Crash::Power } else { Crash::Process };
+        self.hit(if how == Crash::Power { "nemesis: power failure" } else { "nemesis: crash" });
+        self.reboot(machine, how).await;
+    }
+
+    async fn reboot(&self, machine: &Rc<Machine>, how: Crash) {
+        machine.crash(how);
+        self.bed.sleep(self.duration()).await;
+        machine.start();
+    }
+
+    /// Cuts the power of `machines` at the same instant, and starts them in any order.
+    async fn cold_start(&self, machines: &[Rc<Machine>]) {
+        self.hit("nemesis: cold start");
+        join_all(machines.iter().map(|machine| self.reboot(machine, Crash::Power))).await;
+    }
+
+    async fn restart_cleanly(&self, machine: &Rc<Machine>) {
+        if within(&self.bed.env, SHUTDOWN_TIMEOUT, machine.shut_down()).await.is_none() {
+            self.bed.env.fail("liveness", format!("{} did not shut down", machine.name));
+        }
+        self.hit("nemesis: clean restart");
+        self.reboot(machine, Crash::Process).await;
+    }
+
+    async fn pause(&self, machine: &Machine) {
+        let time = self.duration();
+        if time > LEASE_END {
+            self.hit("nemesis: pause past the lease");
+        }
+        self.bed.pause(machine, time);
+        self.bed.sleep(time).await;
+    }
+
+    /// Stops the clock of a machine that is suspended, or that runs on while it is cut off.
+    async fn freeze(&self, victims: &[Rc<Machine>]) {
+        let (machine, time) = (&victims[0], LEASE_END + self.duration());
+        self.hit("nemesis: clock frozen");
+        machine.log(format_args!("freeze the clock for {time:?}"));
+        self.bed.control.freeze_clock(machine.id, time);
+        if self.random_below(2) == 0 {
+            self.bed.pause(machine, time);
+        } else {
+            self.bed.set_cut(victims, Some(Cut::Both));
+        }
+        self.bed.sleep(time).await;
+        self.bed.set_cut(victims, None);
+    }
+
+    async fn partition(&self, inside: &[Rc<Machine>]) {
+        let cut = [Cut::Both, Cut::Both, Cut::Inbound, Cut::Outbound][self.random_below(4) as usize];
+        self.hit(if cut == Cut::Both { "nemesis: partition" } else { "nemesis: one-way partition" });
+        self.bed.set_cut(inside, Some(cut));
+        self.bed.sleep(self.duration()).await;
+        self.bed.set_cut(inside, None);
+    }
+
+    /// Cuts the link between `machine` and one other node or client, in one or both directions.
+    async fn cut_link(&self, machine: &Machine) {
+        let nodes = self.bed.machines.iter().map(|other| other.id).filter(|other| *other != machine.id);
+        let other = self.bed.choose(nodes.chain(self.bed.clients.envs.iter().map(ashlar_sim::SimEnv::node)));
+        let (other, both) = (other.expect("there are other nodes"), self.random_below(2) == 0);
+        machine.log(format_args!("cut the link from {}; both directions: {both}", other.ip(0)));
+        self.bed.control.set_path_down(other, machine.id, None, true);
+        self.bed.control.set_path_down(machine.id, other, None, both);
+        self.bed.sleep(self.duration()).await;
+        self.bed.control.set_partition(other, machine.id, false);
+    }
+}

@@ -1,0 +1,143 @@
+//! The parameters of a run, derived from its seed.
+
+use ashlar_sim::{Prng, Profile, Rate};
+use ashlar_state::Compression;
+use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
+
+use crate::nodes::plan::{GroupPlan, NodePlan};
+
+/// Coverage marks: states that a range of seeds must reach between them.
+pub const MARKS: &[&str] = &[
+    "admin: group moved",
+    "admin: replicas lowered",
+    "admin: replicas raised",
+    "admin: disk event",
+    "audit: owner lost",
+    "cluster: 5 nodes",
+    "cluster: separate roles",
+    "host: abandoned write replaced",
+    "host: found the optimized path",
+    "host: no reply in time",
+    "host: path error",
+    "nemesis: clean restart",
+    "nemesis: cold start",
+    "nemesis: connections reset",
+    "nemesis: crash",
+    "nemesis: failover",
+    "nemesis: leader hit",
+    "nemesis: one-way partition",
+    "nemesis: partition",
+    "nemesis: pause past the lease",
+    "nemesis: power failure",
+    "operator: clone_volume",
+    "operator: delete_snapshot",
+    "operator: delete_volume",
+    "operator: resize_volume",
+    "reservations: fenced after a failover",
+    "reservations: preempted",
+    "reservations: unknown outcome",
+    "tenant: host with two sessions",
+    "tenant: snapshot checked",
+    "tenant: thick volume",
+];
+
+/// The rate error that leases tolerate in each clock, in parts per million.
+const DRIFT_PPM_MAX: u32 = 50_000;
+
+const ALL: &[NodeRole] = &NodeRole::ALL;
+/// The roles of each node, in the clusters that have not all roles everywhere. Each has at least 2 gateways.
+const SEPARATE_ROLES: [&[&[NodeRole]]; 4] = [
+    &[ALL, ALL, &[Gateway, Control]],
+    &[&[Storage, Control], ALL, ALL],
+    &[&[Storage, Control], &[Storage, Control], &[Storage, Control], &[Gateway], &[Gateway]],
+    &[ALL, &[Storage, Control], ALL, &[Gateway, Control], ALL],
+];
+
+/// The size and shape of a run.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub nodes: Vec<NodePlan>,
+    /// The groups of the tenants.
+    pub groups: Vec<GroupPlan>,
+    /// The group on which hosts compete for a reservation.
+    pub reserved_group: Option<GroupPlan>,
+    /// Maximum number of process and network faults, for each of the sequences that run concurrently.
+    pub faults: Vec<u64>,
+    /// Maximum number of moves, changes of a replica count and disk events.
+    pub admin_events: u64,
+    pub has_disk_events: bool,
+    /// Whether clocks stop, which the leases do not tolerate.
+    pub freezes_clocks: bool,
+    pub profile: Profile,
+}
+
+impl Plan {
+    pub fn random(seed: u64) -> Self {
+        let rng = &mut Prng::split(seed, "plan", 0);
+        let roles = match rng.below(20) {
+            0..12 => &[ALL; 3][..],
+            12..15 => &[ALL; 5],
+            _ => SEPARATE_ROLES[rng.index(SEPARATE_ROLES.len())],
+        };
+        let storage_nodes = roles.iter().filter(|roles| roles.contains(&Storage)).count() as u8;
+        let reactors_min = rng.between(1, 2);
+        let group = |rng: &mut Prng| {
+            let (replicas, min_replicas) =
+                [(3, 2), (3, 2), (3, 2), (3, 2), (3, 2), (3, 1), (2, 1), (2, 2)][rng.index(8)];
+            GroupPlan {
+                replicas: storage_nodes.min(replicas),
+                min_replicas: if storage_nodes < replicas { 1 } else { min_replicas },
+                lanes: rng.between(1, reactors_min) as u8,
+                compression: if rng.hits(Rate::percent(10)) { Compression::Lz4 } else { Compression::None },
+                any_host: rng.hits(Rate::percent(70)),
+                steps: rng.between(4, 9),
+            }
+        };
+        let groups: Vec<_> = (0..1 + u8::from(rng.hits(Rate::percent(25)))).map(|_| group(rng)).collect();
+        let reserved_group = rng.hits(Rate::percent(40)).then(|| GroupPlan { any_host: true, ..group(rng) });
+        // With a minimum of 1, a write may be on one device only.
+        let redundancy = groups.iter().chain(&reserved_group).all(|group| group.min_replicas > 1).into();
+        let node = |roles: &&'static [NodeRole]| {
+            let reactors = rng.between(reactors_min, 2) as u16;
+            NodePlan {
+                roles,
+                devices: rng.between(1, 2) as u8,
+                redundancy,
+                ..NodePlan::without_groups(rng, reactors)
+            }
+        };
+        Self {
+            nodes: roles.iter().map(node).collect(),
+            groups,
+            reserved_group,
+            faults: (0..1 + u8::from(rng.hits(Rate::percent(30)))).map(|_| rng.between(1, 5)).collect(),
+            admin_events: rng.below(4),
+            has_disk_events: rng.hits(Rate::percent(30)),
+            freezes_clocks: false,
+            profile: profile(seed, rng),
+        }
+    }
+
+    /// Returns the plan without any fault.
+    pub fn without_faults(self) -> Self {
+        Self { faults: Vec::new(), has_disk_events: false, profile: Profile::fault_free(), ..self }
+    }
+}
+
+fn profile(seed: u64, rng: &mut Prng) -> Profile {
+    let (mut profile, calm) = (Profile::swarm(seed), Profile::fault_free());
+    // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
+    profile.pool = calm.pool;
+    profile.schedule.clock_drift_ppm_max = [0, 200, DRIFT_PPM_MAX][rng.index(3)];
+    let net = &mut profile.net;
+    // Tiny windows and segments take many steps per byte. The targets scenario covers them.
+    net.window_bytes = net.window_bytes.max(32 << 10);
+    net.backlog = net.backlog.max(4);
+    (net.partial, net.split) = (Rate(net.partial.0 / 4), Rate(net.split.0 / 4));
+    // At the swarm's rates, no node would keep its lease for long enough to serve.
+    let divisor = [10, 40, u32::MAX][rng.index(3)];
+    for rate in [&mut net.loss, &mut net.reset, &mut net.stall, &mut profile.disk.slow] {
+        rate.0 /= divisor;
+    }
+    profile
+}
