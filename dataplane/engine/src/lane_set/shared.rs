@@ -80,13 +80,15 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     ) -> Result<PoolLane<E, D>, LaneError> {
         let (env, config) = (self.inner.env.clone(), self.config_of(&shared));
         let stores = self.shared_stores(key, &shared).await?;
-        let lane = Lane::create_with(env, stores, lane_of(key), shared.coordinator, config).await?;
+        let lane = Lane::open_or_create(env, stores, lane_of(key), shared.coordinator, config).await?;
         self.insert(key, &lane);
         Ok(lane)
     }
 
-    fn config_of(&self, _shared: &SharedLane) -> LaneConfig {
-        self.inner.config
+    fn config_of(&self, shared: &SharedLane) -> LaneConfig {
+        let mut config = self.inner.config.shared();
+        config.log.min_replicas = shared.min_replicas.min(LANE_REPLICAS_MAX) as u8;
+        config
     }
 
     async fn shared_stores(

@@ -192,6 +192,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         }
     }
 
+    fn is_local(&self) -> bool {
+        !matches!(self, Self::Peer(_))
+    }
+
     fn can_hold(&self, existing: usize) -> bool {
         match self {
             Self::Local(store) => store.can_hold(existing),
