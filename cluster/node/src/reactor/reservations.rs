@@ -1,43 +1,161 @@
 //! Persistence of SCSI and NVMe reservations in the control state.
 
+use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::future::Future;
+use std::rc::{Rc, Weak};
+use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_state::{ApiErrorKind, Reservation, VolumeId};
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_env::units;
+use ashlar_state::{ApiError, ApiErrorKind, Reservation, VolumeId};
 use ashlar_volume::reservation::record::ReservationRecord;
-use ashlar_volume::{ReservationStore, Reservations, StoreError};
+use ashlar_volume::{ReservationStore, Reservations, SharedReservations, StoreError};
 
-/// Saves the reservations of volumes in the control state.
-#[derive(Clone)]
-pub(crate) struct ControlReservationStore(pub ControlHandle);
+use super::{Reactors, VolumeSpec};
+use crate::platform::Platform;
 
-/// Returns the reservations with which a volume is opened.
+/// The delay before a save with an unknown outcome is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns the reservations with which a volume is opened. Those of a shared group survive even if hosts have
+/// not asked for persistence, because hosts must not notice a failover.
 ///
 /// # Errors
 /// The cause, if the saved state cannot be decoded.
-pub(super) fn restore(saved: Option<&Reservation>) -> Result<Reservations, String> {
+pub(super) fn restore(saved: Option<&Reservation>, is_shared: bool) -> Result<Reservations, String> {
     let Some(saved) = saved else { return Ok(Reservations::default()) };
     let record: ReservationRecord = serde_json::from_slice(&saved.blob).map_err(|error| error.to_string())?;
     let state = Reservations::try_from(record).map_err(|error| error.to_string())?;
-    Ok(state.after_power_loss())
+    Ok(if is_shared { state } else { state.after_power_loss() })
 }
 
-impl ReservationStore for ControlReservationStore {
+fn encode(state: &Reservations) -> Vec<u8> {
+    serde_json::to_vec(&ReservationRecord::from(state.clone())).expect("a record has no maps")
+}
+
+fn store_error(error: ApiError) -> StoreError {
+    if error.kind == ApiErrorKind::NoSpace { StoreError::NoSpace } else { StoreError::Failed(error.cause) }
+}
+
+/// The reservations of the volumes whose home is one reactor.
+pub(super) struct ReservationStores<E> {
+    env: E,
+    control: ControlHandle,
+    open: RefCell<BTreeMap<units::VolumeId, Rc<SharedReservations>>>,
+}
+
+impl<E: Env> ReservationStores<E> {
+    pub fn new(env: E, control: ControlHandle) -> Self {
+        Self { env, control, open: RefCell::default() }
+    }
+
+    /// Returns the store for a volume, or a part of one, that is being opened.
+    pub fn open(&self, spec: &VolumeSpec) -> ControlReservationStore<E> {
+        let state = Rc::new(spec.reservations.clone());
+        let opening = Rc::downgrade(&state);
+        self.open.borrow_mut().insert(spec.id, state);
+        ControlReservationStore {
+            env: self.env.clone(),
+            control: self.control.clone(),
+            epoch: spec.shared_epoch,
+            opening,
+        }
+    }
+
+    /// Ends the retries of a volume's saves, which could otherwise overwrite those of its next opening.
+    pub fn close(&self, id: units::VolumeId) {
+        self.open.borrow_mut().remove(&id);
+    }
+
+    fn of(&self, volumes: &[units::VolumeId]) -> Vec<(units::VolumeId, SharedReservations)> {
+        let open = self.open.borrow();
+        let states = open.iter().map(|(part, state)| (state.volume(*part), SharedReservations::clone(state)));
+        states.filter(|(volume, _)| volumes.contains(volume)).collect()
+    }
+}
+
+/// Saves the reservations of one open volume in the control state.
+#[derive(Clone)]
+pub(crate) struct ControlReservationStore<E> {
+    env: E,
+    control: ControlHandle,
+    /// The epoch under which a shared group was opened.
+    epoch: Option<u64>,
+    /// Dead once the volume has been closed.
+    opening: Weak<SharedReservations>,
+}
+
+impl<E: Env> ControlReservationStore<E> {
+    /// Repeats a save until its outcome is known or the volume is no longer served under `epoch`. Otherwise the
+    /// next owner could enforce other reservations than this one.
+    async fn save_in_epoch(self, volume: VolumeId, blob: Vec<u8>, epoch: u64) -> Result<(), StoreError> {
+        let mut may_commit = false;
+        while self.is_current(volume, epoch) {
+            match self.control.save_reservation_in_epoch(volume, blob.clone(), epoch).await {
+                Ok(()) => return Ok(()),
+                Err(error) if !may_commit && matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Limit) => {
+                    return Err(store_error(error));
+                }
+                Err(error) if !std::mem::replace(&mut may_commit, true) => {
+                    tracing::warn!(%volume, "cannot save reservations, will retry: {}", error.cause);
+                }
+                Err(_) => {}
+            }
+            self.env.sleep_until(self.env.now().plus(RETRY_INTERVAL)).await;
+        }
+        Err(StoreError::Deposed)
+    }
+
+    fn is_current(&self, volume: VolumeId, epoch: u64) -> bool {
+        let state = self.control.state();
+        let group = state.volumes().get(&volume).and_then(|volume| state.groups().get(&volume.group()));
+        self.opening.strong_count() > 0 && group.is_some_and(|group| group.epoch == epoch)
+    }
+}
+
+impl<E: Env> ReservationStore for ControlReservationStore<E> {
     fn save(
         &self,
-        volume: ashlar_env::units::VolumeId,
+        volume: units::VolumeId,
         state: &Reservations,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let blob = serde_json::to_vec(&ReservationRecord::from(state.clone()));
-        let control = self.0.clone();
+        let (store, volume, blob) = (self.clone(), VolumeId(volume.0), encode(state));
         // Boxed, because every command in flight has space for the largest future that it may await.
         Box::pin(async move {
-            let blob = blob.map_err(|error| StoreError::Failed(error.to_string()))?;
-            match control.save_reservation(VolumeId(volume.0), blob).await {
-                Ok(()) => Ok(()),
-                Err(error) if error.kind == ApiErrorKind::NoSpace => Err(StoreError::NoSpace),
-                Err(error) => Err(StoreError::Failed(error.cause)),
+            match store.epoch {
+                Some(epoch) => store.save_in_epoch(volume, blob, epoch).await,
+                None => store.control.save_reservation(volume, blob).await.map_err(store_error),
             }
         })
+    }
+
+    fn stores_every_state(&self) -> bool {
+        self.epoch.is_some()
+    }
+}
+
+/// The reservations of the volumes of a group that is about to become shared. Until now, they were saved only if
+/// hosts had asked for persistence.
+pub(crate) struct UnsavedReservations(BTreeMap<units::VolumeId, SharedReservations>);
+
+impl UnsavedReservations {
+    /// Follows the reservations of open `volumes`.
+    pub async fn of<P: Platform>(reactors: &Reactors<P>, volumes: Vec<units::VolumeId>) -> Self {
+        let states = reactors.run_on_all(move |reactor| reactor.volumes().reservations().of(&volumes)).await;
+        Self(states.into_iter().flatten().collect())
+    }
+
+    /// Saves the reservations. The volumes must have been closed, so that this is their final state.
+    pub async fn save(self, control: &ControlHandle) -> Result<(), ApiError> {
+        let state = control.state();
+        let states = self.0.iter().map(|(id, shared)| (VolumeId(id.0), shared.current()));
+        let changed = states.filter(|(id, current)| {
+            let saved = state.volumes().get(id).and_then(|volume| volume.reservation.as_ref());
+            restore(saved, true).as_ref() != Ok(current)
+        });
+        join(changed.map(|(id, current)| control.save_reservation(id, encode(&current)))).await.into_iter().collect()
     }
 }

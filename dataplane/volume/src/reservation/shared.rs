@@ -52,7 +52,8 @@ impl SharedReservations {
     }
 
     /// Returns the host-visible id of the volume that `part` belongs to.
-    pub(crate) fn volume(&self, part: VolumeId) -> VolumeId {
+    #[must_use]
+    pub fn volume(&self, part: VolumeId) -> VolumeId {
         self.0.volume.unwrap_or(part)
     }
 
