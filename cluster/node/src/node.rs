@@ -314,6 +314,9 @@ impl<P: Platform> Node<P> {
             warnings: [self.exports.warnings(), self.monitor.warnings()].concat(),
             ..Live::default()
         };
+        for id in self.exports.inaccessible_volumes(state) {
+            live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
+        }
         let open = match scope {
             Scope::All => {
                 live.warnings.extend(self.storage.warnings(state).await);

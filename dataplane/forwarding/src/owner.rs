@@ -1,7 +1,7 @@
 //! The owner's side: executes forwarded and local operations in one order.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::rc::Rc;
 use std::task::{Context, Waker};
@@ -36,6 +36,8 @@ struct Shared<E, V> {
     volumes: RefCell<BTreeMap<VolumeId, Rc<Served<V>>>>,
     /// The epoch and the reactor of each volume that another reactor of the node serves.
     elsewhere: RefCell<BTreeMap<VolumeId, (u64, u16)>>,
+    /// See [`Owner::suspend_gateways`].
+    suspended: RefCell<BTreeSet<NodeId>>,
     /// The operations that await [`Request::Decide`], by gateway and ticket.
     undecided: RefCell<BTreeMap<(NodeId, u64), Rc<Decision>>>,
     /// Starts at a random value, so that a restarted owner does not accept a ticket of its predecessor.
@@ -73,6 +75,7 @@ impl<E: Env, V: Volume> Owner<E, V> {
             hosts,
             volumes: RefCell::default(),
             elsewhere: RefCell::default(),
+            suspended: RefCell::default(),
             undecided: RefCell::default(),
             notice_sink: OnceCell::new(),
             next_ticket: Cell::new(env.random_u64()),
@@ -114,6 +117,12 @@ impl<E: Env, V: Volume> Owner<E, V> {
         if let Some(served) = self.0.volumes.borrow_mut().remove(&id) {
             served.is_withdrawn.set(true);
         }
+    }
+
+    /// Rejects the operations of `gateways`, and of no others. A node that does not follow the control state may
+    /// still admit a host whose access has been revoked. It may still settle its earlier updates.
+    pub fn suspend_gateways(&self, gateways: BTreeSet<NodeId>) {
+        self.0.suspended.replace(gateways);
     }
 
     /// Releases the SPC-2 reservations that sessions of `gateway` hold. Those sessions must have ended with
@@ -194,7 +203,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 }
                 let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
                 let fits = self.in_flight_bytes.get() + cost <= IN_FLIGHT_BYTES_MAX;
-                let Some(served) = self.find(target).filter(|_| fits) else {
+                let is_admitted = matches!(operation, Operation::Barrier) || !self.suspended.borrow().contains(&node);
+                let Some(served) = self.find(target).filter(|_| fits && is_admitted) else {
                     return respond(call, &Reply::Rejected);
                 };
                 self.in_flight_bytes.update(|bytes| bytes + cost);

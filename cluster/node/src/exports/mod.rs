@@ -20,7 +20,7 @@ use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
 use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::view::{Port, addresses_on};
-use ashlar_state::{AnaState, Node, State};
+use ashlar_state::{AnaState, GroupId, Node, State};
 use ashlar_volume::qos::Limits;
 
 pub(crate) use self::iscsi::port_group_change;
@@ -48,6 +48,8 @@ pub(crate) struct Exports<P: Platform> {
     pending: RefCell<Vec<PendingAddress>>,
     /// The QoS limits that the reactors have.
     limits: RefCell<Arc<Limits>>,
+    /// The groups that some reactor may still report to hosts as offline.
+    offline: RefCell<BTreeSet<GroupId>>,
     throttles: ThrottleTable,
     updates: Updates,
 }
@@ -103,6 +105,7 @@ impl<P: Platform> Exports<P> {
             portals: RefCell::default(),
             pending: RefCell::default(),
             limits: RefCell::default(),
+            offline: RefCell::default(),
             throttles: ThrottleTable::default(),
             updates: Updates::default(),
         })
@@ -184,9 +187,15 @@ impl<P: Platform> Exports<P> {
         self.updates.run(async { self.distribute_targets(&self.control.state()).await }).await;
     }
 
-    async fn distribute_targets(&self, state: &State) {
+    fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
         let mut offline = self.storage.offline_groups();
         offline.extend(self.volumes.offline_groups(state));
+        offline
+    }
+
+    async fn distribute_targets(&self, state: &State) {
+        let offline = self.offline_groups(state);
+        self.offline.borrow_mut().extend(&offline);
         let attached = state.local_targets().flat_map(|target| target.namespaces.values());
         let open: BTreeMap<_, _> =
             attached.filter_map(|id| Some((VolumeId(id.0), self.volumes.info(*id)?))).collect();
@@ -198,6 +207,16 @@ impl<P: Platform> Exports<P> {
         let cntlids =
             identifiers::controller_ids(local_slot(state), state.nodes().len() <= 1, controllers_max);
         self.reactors.run_on_all(move |reactor| reactor.set_targets(&nvmeof, &iscsi, cntlids)).await;
+        self.offline.replace(offline);
+    }
+
+    /// Returns the attached volumes whose disks have returned, but which hosts cannot access until the next
+    /// update of the targets.
+    pub fn inaccessible_volumes(&self, state: &State) -> Vec<ashlar_state::VolumeId> {
+        let (reported, current) = (self.offline.borrow(), self.offline_groups(state));
+        let groups = reported.difference(&current).filter_map(|id| state.group_by_id(*id));
+        let volumes = groups.flat_map(|(name, _)| state.volumes_of(name)).map(|volume| volume.id);
+        volumes.filter(|id| !state.attachments(*id).is_empty()).collect()
     }
 
     /// Gives all reactors the QoS limits of `state`.

@@ -95,6 +95,8 @@ struct Path<P: Platform> {
     handle: Routed<P>,
     /// The epoch of its route, and whether that leads to this node's open volume.
     route: Cell<Option<(u64, bool)>>,
+    /// The epoch of its group at the last update.
+    epoch: Cell<Option<u64>>,
 }
 
 pub(super) struct Routing<P: Platform> {
@@ -143,7 +145,7 @@ impl<P: Platform> Routing<P> {
             if self.has_had_peers.get() { log_info(state, volume) } else { routed_info(state, volume) }?;
         let Context { env, boot, hosts, .. } = &self.context;
         let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), info);
-        let path = Path { handle: handle.clone(), route: Cell::new(None) };
+        let path = Path { handle: handle.clone(), route: Cell::new(None), epoch: Cell::new(epoch_of(state, info.id)) };
         self.route(state, info.id, &path);
         self.paths.borrow_mut().insert(info.id, path);
         Some(handle)
@@ -216,6 +218,7 @@ impl<P: Platform> Routing<P> {
 
     /// Applies the owners, sizes, attachments and incarnations of `state`.
     pub fn update(&self, state: &State) {
+        self.report_lost_reservations(state);
         for (id, path) in self.paths.borrow().iter() {
             self.route(state, *id, path);
         }
@@ -232,6 +235,26 @@ impl<P: Platform> Routing<P> {
         });
         let live = state.nodes().keys().filter_map(|node| Some((*node, state.incarnation_of(*node)?)));
         self.incarnations.borrow_mut().extend(live);
+        let lapsed = state.nodes().keys().filter(|node| state.incarnation_of(**node).is_none());
+        self.owner.suspend_gateways(lapsed.map(|node| ashlar_peer::NodeId(node.0)).collect());
+    }
+
+    /// Notifies the holders of SPC-2 reservations that a new epoch has lost, or that owners release because this
+    /// node's incarnation has ended.
+    fn report_lost_reservations(&self, state: &State) {
+        let local = state.local_node();
+        let has_lapsed = self.incarnations.borrow().get(&local).is_some_and(|it| state.incarnation_of(local) != Some(*it));
+        let paths = self.paths.borrow();
+        let is_lost = |(id, path): &(&VolumeId, &Path<P>)| {
+            let epoch = epoch_of(state, **id);
+            path.epoch.replace(epoch) != epoch || has_lapsed
+        };
+        let lost: BTreeSet<VolumeId> = paths.iter().filter(is_lost).map(|(id, _)| *id).collect();
+        if !lost.is_empty() {
+            for nexus in self.context.scsi.nexuses() {
+                nexus.report_lost_reservations(|unit| lost.contains(&unit));
+            }
+        }
     }
 
     /// Routes the handle of a volume, if it has one, after a change of how this node serves it.
@@ -289,6 +312,10 @@ impl<P: Platform> Routing<P> {
             or(removed, watch_notices(&clock, &client, boot, &*hosts)).await;
         });
     }
+}
+
+fn epoch_of(state: &State, id: VolumeId) -> Option<u64> {
+    Some(state.groups().get(&state.volumes().get(&state::VolumeId(id.0))?.group())?.epoch)
 }
 
 fn is_attached(state: &State, id: VolumeId) -> bool {

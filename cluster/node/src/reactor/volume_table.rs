@@ -24,7 +24,7 @@ use ashlar_volume::{
 
 use super::Peers;
 use super::disk::NodeDisk;
-use super::reservations::{ControlReservationStore, restore};
+use super::reservations::{ControlReservationStore, ReservationStores, restore};
 use super::routing::{Context, Published, Routed, Routing};
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
 
@@ -40,7 +40,7 @@ pub(super) type BareVolume<P> = AnyVolume<
     NodeDisk<P>,
     <P as Platform>::Mesh,
     MeshMessage<P>,
-    ControlReservationStore,
+    ControlReservationStore<<P as DiskAccess>::Env>,
 >;
 
 /// A volume as the targets use it.
@@ -61,6 +61,8 @@ pub(crate) struct VolumeSpec {
     pub read_only: bool,
     /// Shared by all parts of a striped volume.
     pub reservations: SharedReservations,
+    /// The epoch of its group, if that is shared.
+    pub shared_epoch: Option<u64>,
 }
 
 impl VolumeSpec {
@@ -68,14 +70,15 @@ impl VolumeSpec {
     ///
     /// # Errors
     /// The cause, if its saved reservations cannot be decoded.
-    pub fn of(volume: &ashlar_state::Volume) -> Result<Self, String> {
+    pub fn of(volume: &ashlar_state::Volume, group: &ashlar_state::Group) -> Result<Self, String> {
         let id = VolumeId(volume.id.0);
         Ok(Self {
             id,
             block_size: BlockSize::new(volume.block_size_bytes).unwrap_or(BlockSize::B4096),
             size_bytes: volume.size_bytes,
             read_only: volume.read_only,
-            reservations: SharedReservations::of_parts(id, restore(volume.reservation.as_ref())?),
+            reservations: SharedReservations::of_parts(id, restore(volume.reservation.as_ref(), group.is_shared())?),
+            shared_epoch: group.is_shared().then_some(group.epoch),
         })
     }
 }
@@ -107,12 +110,12 @@ pub(crate) struct VolumeTable<P: Platform> {
     routing: Routing<P>,
     /// The disks of the pass-through volumes whose home is this reactor.
     images: RefCell<BTreeMap<VolumeId, Replaceable<P::Disk>>>,
-    reservation_store: ControlReservationStore,
+    reservations: ReservationStores<P::Env>,
     throttle: Throttle<P::Env>,
     /// Reports writes, which invalidate the iSCSI target's copy tokens.
     watcher: Watcher,
     fair_share: FairShare,
-    reflink_group: ReflinkGroup<P::Env, NodeDisk<P>, ControlReservationStore>,
+    reflink_group: ReflinkGroup<P::Env, NodeDisk<P>, ControlReservationStore<P::Env>>,
     scratch: BufPool,
     cross_stripe_lock: FifoMutex,
     assembly_pool: BufPool,
@@ -147,7 +150,7 @@ impl<P: Platform> VolumeTable<P> {
             detached: RefCell::default(),
             routing,
             images: RefCell::default(),
-            reservation_store: ControlReservationStore(control),
+            reservations: ReservationStores::new(env.clone(), control),
             throttle,
             watcher,
             fair_share: FairShare::new(SHARED_DEPTH),
@@ -163,6 +166,10 @@ impl<P: Platform> VolumeTable<P> {
         self.exchange.clone()
     }
 
+    pub(super) fn reservations(&self) -> &ReservationStores<P::Env> {
+        &self.reservations
+    }
+
     /// Opens a volume on `disk`, with this reactor as its home.
     pub fn open(&self, spec: &VolumeSpec, disk: NodeDisk<P>) -> Result<VolumeInfo, String> {
         let settings = Settings {
@@ -172,7 +179,7 @@ impl<P: Platform> VolumeTable<P> {
             reservations: spec.reservations.clone(),
             scratch: self.scratch.clone(),
         };
-        let volume = PassThrough::new(self.env.clone(), disk, settings, self.reservation_store.clone());
+        let volume = PassThrough::new(self.env.clone(), disk, settings, self.reservations.open(spec));
         let volume = volume.map_err(|error| error.to_string())?;
         volume.share(&self.fair_share);
         volume.join_reflink_group(&self.reflink_group);
@@ -307,6 +314,7 @@ impl<P: Platform> VolumeTable<P> {
         let _ = self.exchange.withdraw(id);
         self.volumes.borrow_mut().remove(&id);
         self.images.borrow_mut().remove(&id);
+        self.reservations.close(id);
         !self.exported.borrow().contains_key(&id) || self.direct(id).is_some()
     }
 

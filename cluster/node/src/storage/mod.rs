@@ -187,7 +187,7 @@ impl<P: Platform> NodeStorage<P> {
     /// # Errors
     /// The cause, for the operator.
     pub async fn open_volume(&self, volume: &Volume, group: &Group) -> Result<Vec<Part>, String> {
-        self.volumes.open(group.id, VolumeSpec::of(volume)?, !self.rollback.is_rolled_back()).await
+        self.volumes.open(group.id, VolumeSpec::of(volume, group)?, !self.rollback.is_rolled_back()).await
     }
 
     /// Grows a log-structured volume to `size_bytes`, if it is smaller.
