@@ -203,7 +203,8 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 }
                 let cost = (payload_bytes + call.reply_bytes_max()).max(OPERATION_BYTES_MIN);
                 let fits = self.in_flight_bytes.get() + cost <= IN_FLIGHT_BYTES_MAX;
-                let is_admitted = matches!(operation, Operation::Barrier) || !self.suspended.borrow().contains(&node);
+                let is_admitted =
+                    matches!(operation, Operation::Barrier) || !self.suspended.borrow().contains(&node);
                 let Some(served) = self.find(target).filter(|_| fits && is_admitted) else {
                     return respond(call, &Reply::Rejected);
                 };

@@ -29,7 +29,7 @@ pub use self::listen::{Addresses, CannotListen, Protocol};
 use crate::counters::ThrottleTable;
 use crate::disks::POLL_INTERVAL;
 use crate::platform::Platform;
-use crate::reactor::{MANAGER_REACTOR, Reactors};
+use crate::reactor::{MANAGER_REACTOR, Reactors, routed_info};
 use crate::settings::Settings;
 use crate::storage::NodeStorage;
 use crate::volumes::Volumes;
@@ -197,8 +197,8 @@ impl<P: Platform> Exports<P> {
         let offline = self.offline_groups(state);
         self.offline.borrow_mut().extend(&offline);
         let attached = state.local_targets().flat_map(|target| target.namespaces.values());
-        let open: BTreeMap<_, _> =
-            attached.filter_map(|id| Some((VolumeId(id.0), self.volumes.info(*id)?))).collect();
+        let info = |id| routed_info(state, state.volumes().get(id)?).or_else(|| self.volumes.info(*id));
+        let open: BTreeMap<_, _> = attached.filter_map(|id| Some((VolumeId(id.0), info(id)?))).collect();
         let (open_to_all, referrals) = (self.settings.open_to_all, &self.settings.config.nvmeof.referrals);
         let nvmeof =
             Arc::new(nvmeof::targets(state, &open, &offline, open_to_all, &self.ports.borrow(), referrals));

@@ -96,7 +96,9 @@ impl<E: Env> ControlReservationStore<E> {
         while self.is_current(volume, epoch) {
             match self.control.save_reservation_in_epoch(volume, blob.clone(), epoch).await {
                 Ok(()) => return Ok(()),
-                Err(error) if !may_commit && matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Limit) => {
+                Err(error)
+                    if !may_commit && matches!(error.kind, ApiErrorKind::NoSpace | ApiErrorKind::Limit) =>
+                {
                     return Err(store_error(error));
                 }
                 Err(error) if !std::mem::replace(&mut may_commit, true) => {
@@ -156,6 +158,9 @@ impl UnsavedReservations {
             let saved = state.volumes().get(id).and_then(|volume| volume.reservation.as_ref());
             restore(saved, true).as_ref() != Ok(current)
         });
-        join(changed.map(|(id, current)| control.save_reservation(id, encode(&current)))).await.into_iter().collect()
+        join(changed.map(|(id, current)| control.save_reservation(id, encode(&current))))
+            .await
+            .into_iter()
+            .collect()
     }
 }

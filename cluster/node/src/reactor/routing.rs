@@ -145,7 +145,11 @@ impl<P: Platform> Routing<P> {
             if self.has_had_peers.get() { log_info(state, volume) } else { routed_info(state, volume) }?;
         let Context { env, boot, hosts, .. } = &self.context;
         let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), info);
-        let path = Path { handle: handle.clone(), route: Cell::new(None), epoch: Cell::new(epoch_of(state, info.id)) };
+        let path = Path {
+            handle: handle.clone(),
+            route: Cell::new(None),
+            epoch: Cell::new(epoch_of(state, info.id)),
+        };
         self.route(state, info.id, &path);
         self.paths.borrow_mut().insert(info.id, path);
         Some(handle)
@@ -243,7 +247,8 @@ impl<P: Platform> Routing<P> {
     /// node's incarnation has ended.
     fn report_lost_reservations(&self, state: &State) {
         let local = state.local_node();
-        let has_lapsed = self.incarnations.borrow().get(&local).is_some_and(|it| state.incarnation_of(local) != Some(*it));
+        let has_lapsed =
+            self.incarnations.borrow().get(&local).is_some_and(|it| state.incarnation_of(local) != Some(*it));
         let paths = self.paths.borrow();
         let is_lost = |(id, path): &(&VolumeId, &Path<P>)| {
             let epoch = epoch_of(state, **id);

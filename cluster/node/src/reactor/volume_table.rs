@@ -77,7 +77,10 @@ impl VolumeSpec {
             block_size: BlockSize::new(volume.block_size_bytes).unwrap_or(BlockSize::B4096),
             size_bytes: volume.size_bytes,
             read_only: volume.read_only,
-            reservations: SharedReservations::of_parts(id, restore(volume.reservation.as_ref(), group.is_shared())?),
+            reservations: SharedReservations::of_parts(
+                id,
+                restore(volume.reservation.as_ref(), group.is_shared())?,
+            ),
             shared_epoch: group.is_shared().then_some(group.epoch),
         })
     }

@@ -186,7 +186,8 @@ impl<P: Platform> Volumes<P> {
                 (home, self.reactors.run(home, move |it| it.volumes().open_memory(&spec)).await??)
             }
             Backing::Image { path } => {
-                let (disk, spec) = (self.images.open(state, volume, path).await?, VolumeSpec::of(volume, group)?);
+                let (disk, spec) =
+                    (self.images.open(state, volume, path).await?, VolumeSpec::of(volume, group)?);
                 // One reactor drives an NVMe controller, and its other namespaces may be pool devices.
                 let is_vfio = disk.backend().backend == DeviceBackend::Vfio;
                 let home = if is_vfio { self.storage.device_reactor() } else { self.next_home() };

@@ -305,3 +305,19 @@ fn an_abort_and_a_barrier_wait_for_the_owner() {
         zip(writing, zip(barrier, abort)).await;
     });
 }
+
+#[test]
+fn the_write_of_a_suspended_gateway_waits_until_it_is_admitted_again() {
+    run(async |_, env, [owner, gateway, _]| {
+        let local = owner.owner.serve(real(&owner.env), 1);
+        owner.owner.suspend_gateways((0..=NODES as u64).map(ashlar_peer::NodeId).collect());
+        let admit = async {
+            sleep(&env, ms(500)).await;
+            assert_eq!(read(&local, 0).await, 0);
+            owner.owner.suspend_gateways([].into());
+        };
+        let (written, ()) = zip(gateway.forwarded.execute(issuer(1, 1), write(0, data(7, 0))), admit).await;
+        assert!(written.is_ok());
+        assert_eq!(read(&local, 0).await, 7);
+    });
+}
