@@ -46,7 +46,7 @@ pub(crate) const TABLES: [Table; 12] = [
         ],
     },
     Table { path: "api", keys: &["listen", "names"] },
-    Table { path: "cluster", keys: &["listen", "advertise"] },
+    Table { path: "cluster", keys: &["listen", "advertise", "encrypt_data"] },
     Table { path: "log", keys: &["format", "level"] },
 ];
 

@@ -140,7 +140,7 @@ fn read_cluster(section: &Section<'_, '_>) -> Cluster {
         let (ip, own_port) = value::connectable_address(value, CLUSTER_PORT, "other nodes")?;
         Ok(Some(SocketAddr::new(ip, own_port.unwrap_or(port))))
     });
-    Cluster { listen, advertise }
+    Cluster { listen, advertise, encrypt_data: section.read("encrypt_data", true, value::boolean) }
 }
 
 fn read_nvmeof(section: &Section<'_, '_>, limits: Limits, default: Nvmeof) -> Nvmeof {

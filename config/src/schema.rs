@@ -225,13 +225,22 @@ pub struct Api {
 }
 
 /// `[cluster]`
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cluster {
     /// `listen`: the address for connections from other nodes. With `None`, the node opens no such port.
     pub listen: Option<SocketAddr>,
     /// `advertise`: the address that other nodes connect to. `None` means `listen`, which is then not a
     /// wildcard address.
     pub advertise: Option<SocketAddr>,
+    /// `encrypt_data`: whether volume data is encrypted between nodes. It is sent in the clear only between two
+    /// nodes that both disable this.
+    pub encrypt_data: bool,
+}
+
+impl Default for Cluster {
+    fn default() -> Self {
+        Self { listen: None, advertise: None, encrypt_data: true }
+    }
 }
 
 /// `[log]`

@@ -53,6 +53,11 @@ fn integer(value: &Value<'_>) -> Option<Option<i64>> {
     Some(i64::from_str_radix(integer.as_str(), integer.radix()).ok())
 }
 
+/// Parses `true` or `false`.
+pub(crate) fn boolean(value: &Value<'_>) -> Result<bool, ValueError> {
+    value.get_ref().as_bool().ok_or_else(|| wrong_type("true or false", value))
+}
+
 /// Returns a parser for an integer within `range`.
 pub(crate) fn number<T>(range: RangeInclusive<T>) -> impl FnOnce(&Value<'_>) -> Result<T, ValueError>
 where

@@ -54,6 +54,7 @@ const TABLE: &[Row] = &[
     // TLS draws its own random numbers, but they change no message size and no decision.
     row("ashlar-peer", &["ashlar-env", "ashlar-codec"], &["ashlar-peer", "ashlar-sim"], true),
     row("ashlar-forwarding", &["ashlar-env", "ashlar-peer", "ashlar-volume"], &["ashlar-sim"], true),
+    row("ashlar-replication", &["ashlar-engine", "ashlar-env", "ashlar-peer"], &["ashlar-sim"], true),
     row("ashlar-target-common", &["ashlar-env", "ashlar-codec"], &[], true),
     row(
         "ashlar-nvmeof",
@@ -109,6 +110,7 @@ const TABLE: &[Row] = &[
             "ashlar-iscsi",
             "ashlar-nvmeof",
             "ashlar-peer",
+            "ashlar-replication",
             "ashlar-state",
             "ashlar-volume",
         ],

@@ -18,6 +18,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/env/src/",
     "dataplane/forwarding/src/",
     "dataplane/peer/src/",
+    "dataplane/replication/src/",
     "dataplane/sim/src/",
     "dataplane/volume/src/",
     "target-common/src/",

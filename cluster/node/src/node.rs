@@ -72,7 +72,7 @@ impl<P: Platform> Node<P> {
         let monitor =
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
 
-        let peers = port.as_ref().map(|port| PeerSetup::new(port, ashlar_peer::Encryption::Required));
+        let peers = port.as_ref().map(|port| PeerSetup::new(port, settings.config.cluster.encrypt_data));
         let common = Common::new(&settings, control.clone(), &reactors, peers);
         for (id, inbox) in reactors.ids().zip(inboxes) {
             let (all, common, engine) = (reactors.clone(), common.clone(), storage.engine_setup());

@@ -179,7 +179,7 @@ impl<P: Platform> Reactor<P> {
         volumes.routing().owner().divert_notices(move |notice| {
             reactors.notify(MANAGER_REACTOR, move |it| it.volumes.routing().owner().log_notice(notice));
         });
-        let engine = Engine::new(env, mesh, engine);
+        let engine = Engine::new(env, mesh, &peers, engine);
         let reactor = Rc::new(Self {
             env: env.clone(),
             nvme,
@@ -239,6 +239,7 @@ impl<P: Platform> Reactor<P> {
     }
 
     fn apply_state(&self, state: &State) {
+        self.engine.update_liveness();
         self.peers.update(state);
         self.volumes.update(state).into_iter().for_each(|volume| self.forget_counters(volume));
     }

@@ -27,7 +27,7 @@ const RECEIVE_POOL_BYTES: usize = 64 << 20;
 
 /// Returns the services that every data reactor offers.
 fn services(encryption: Encryption) -> Vec<Service> {
-    let mut services = Vec::new();
+    let mut services = vec![ashlar_replication::service(encryption)];
     services.extend(ashlar_forwarding::services(encryption));
     services
 }
@@ -41,7 +41,8 @@ pub(crate) struct PeerSetup {
 }
 
 impl PeerSetup {
-    pub fn new<E: Env>(port: &DataPort<E>, encryption: Encryption) -> Self {
+    pub fn new<E: Env>(port: &DataPort<E>, encrypt_data: bool) -> Self {
+        let encryption = if encrypt_data { Encryption::Required } else { Encryption::Optional };
         let config = Config {
             services: services(encryption),
             backoff: BACKOFF,

@@ -126,6 +126,11 @@ impl<P: Platform> RollbackDetector<P> {
     }
 }
 
+/// Returns true if the fence of `key` records a generation, and not the epoch of a lane.
+pub(super) fn is_generation_key(key: LaneKey) -> bool {
+    [CURRENT_KEY, LAST_DEVICE_KEY].contains(&key)
+}
+
 /// Returns the newest generation that a device of `pool` records.
 fn read_generation<E: Env, D: Disk>(pool: &Pool<E, D>) -> StateGeneration {
     let stores = pool.stores();
@@ -163,5 +168,7 @@ pub(super) fn has_newer_history<E: Env, D: Disk>(
     // An open lane without chunks in the pool is one that the control state records as never written.
     on_store
         .intersection(open_lanes)
+        // The rejoin deletes no chunk of a shared lane, and the store may be the only one that has any.
+        .filter(|key| !pool.is_shared(**key))
         .any(|key| is_ahead(CURRENT_KEY) || is_ahead(*key) || !in_pool.contains(key))
 }

@@ -22,21 +22,20 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the pool lists every chunk. The control reactor sets it before it opens lanes, and the
 /// coordinators on all reactors read it.
-#[derive(Clone)]
-pub(in crate::storage) struct SharedInventory(Arc<Mutex<Inventory>>);
-
-impl Default for SharedInventory {
-    fn default() -> Self {
-        Self(Arc::new(Mutex::new(Inventory::Partial)))
-    }
-}
+#[derive(Clone, Default)]
+pub(in crate::storage) struct SharedInventory(Arc<Mutex<Option<Inventory>>>);
 
 impl SharedInventory {
     pub fn set(&self, inventory: Inventory) {
-        *self.0.lock().expect("no panic while held") = inventory;
+        *self.0.lock().expect("no panic while held") = Some(inventory);
     }
 
     fn get(&self) -> Inventory {
+        self.known().unwrap_or(Inventory::Partial)
+    }
+
+    /// Returns `None` until the node has opened its devices.
+    pub(super) fn known(&self) -> Option<Inventory> {
         *self.0.lock().expect("no panic while held")
     }
 }

@@ -3,6 +3,7 @@
 mod backing;
 mod coordinator;
 mod exclusive_space;
+mod peers;
 mod pool;
 mod served;
 mod shared_space;
@@ -15,18 +16,22 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Progress};
+use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
 use ashlar_engine::ids::SnapshotNumber;
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_env::{Mesh, ReactorId};
+use ashlar_replication::Clients;
 use uuid::Uuid;
 
 use crate::platform::{DiskAccess, OpenDisk, Platform};
+use crate::reactor::Peers;
 use crate::settings::Settings;
 use coordinator::ControlCoordinator;
 pub(super) use coordinator::SharedInventory;
 use exclusive_space::ExclusiveSpace;
+use peers::ControlCluster;
 pub(super) use pool::{DevicePool, FENCES_MIN};
 use served::ServedDisks;
 use shared_space::SharedSpace;
@@ -89,6 +94,7 @@ pub(crate) struct Engine<P: Platform> {
     env: P::Env,
     lanes: Lanes<P>,
     pool: PoolAccess<P>,
+    clients: Rc<Clients<P::Env>>,
     is_scrub_enabled: bool,
     served: ServedDisks<P>,
     progress: ProgressTable,
@@ -106,12 +112,15 @@ enum PoolAccess<P: Platform> {
 
 impl<P: Platform> Engine<P> {
     /// Creates the engine of the calling reactor.
-    pub fn new(env: &P::Env, mesh: &P::Mesh, setup: EngineSetup<P>) -> Rc<Self> {
+    pub fn new(env: &P::Env, mesh: &P::Mesh, peers: &Rc<Peers<P::Env>>, setup: EngineSetup<P>) -> Rc<Self> {
         let EngineSetup {
             device_reactor, config, slot_bytes, warn_below_percent, control, inventory, ..
         } = setup;
         let (lanes, pool) = if mesh.local_id() == device_reactor {
             let lanes = LaneSet::new(env.clone(), Uuid::nil(), config);
+            let source = inventory.clone();
+            lanes.pool().set_inventory_source(move || source.known());
+            peers::start_server(env, peers, lanes.pool().clone(), control.clone());
             let server = PoolServer::start(env, mesh, lanes.pool().clone());
             let pool = DevicePool::new(env.clone(), lanes.clone(), slot_bytes, warn_below_percent);
             (lanes, PoolAccess::Local(pool, server))
@@ -119,11 +128,15 @@ impl<P: Platform> Engine<P> {
             let pool = RemotePool::new(env, mesh, device_reactor);
             (LaneSet::remote(env.clone(), pool.clone(), config), PoolAccess::Remote(pool))
         };
+        let cluster = ControlCluster::new(control.clone(), Rc::clone(peers));
+        let clients = Rc::new(Clients::new(env.clone(), slot_bytes - SLOT_HEADERS_BYTES, cluster));
+        lanes.set_peer_pools(clients.clone());
         lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory)));
         let progress = ProgressTable::default();
         Rc::new(Self {
             env: env.clone(),
             pool,
+            clients,
             is_scrub_enabled: config.scrub_bytes_per_second > 0,
             served: ServedDisks::new(lanes.clone()),
             verifier: Verifier::new(env.clone(), lanes.clone(), progress.clone()),
@@ -140,6 +153,11 @@ impl<P: Platform> Engine<P> {
             PoolAccess::Local(_, server) => server.handle_message(from, message),
             PoolAccess::Remote(pool) => pool.handle_message(message),
         }
+    }
+
+    /// Fails the requests to nodes whose incarnation has ended. Must follow every change of the control state.
+    pub fn update_liveness(&self) {
+        self.clients.update_liveness();
     }
 
     pub(super) fn env(&self) -> &P::Env {

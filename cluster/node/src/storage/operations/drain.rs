@@ -1,13 +1,14 @@
 //! Draining a device: moves its chunks to the other devices while volumes are in use.
 
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_config::Bytes;
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::pool::{Pool, PoolError};
-use ashlar_env::{Disk, Env, Spawn};
+use ashlar_env::{Clock, Disk, Env, Spawn};
 use ashlar_state::{ApiErrorKind, Reason};
 use uuid::Uuid;
 
@@ -19,6 +20,9 @@ use crate::storage::engine::Engine;
 
 /// Maximum number of rounds that seal the open segments and move them. Each round leaves fewer.
 const ROUNDS_MAX: u32 = 16;
+
+/// The time per round in which the owners on other nodes notice the drain and seal their open segments.
+const REMOTE_ROLL_TIME: Duration = Duration::from_secs(2);
 
 /// Chunks that a lane has open per replica: for the log, map pages, compaction and checkpoints.
 const OPEN_CHUNKS: u64 = 8;
@@ -73,8 +77,11 @@ impl<P: Platform> Drainer<P> {
     /// them are writable.
     pub async fn admit(&self, device: Uuid, replicas: usize) -> Result<(), Reason> {
         let usage = self.dispatcher.on_all(async |engine| {
-            let stored = engine.lanes().reports().into_values().filter(|lane| lane.physical_bytes > 0);
-            let usage = stored.map(|lane| LaneUsage { live_bytes: lane.live_bytes, replicas: lane.replicas });
+            let stored = engine.lanes().reports().into_iter().filter(|(_, lane)| lane.physical_bytes > 0);
+            let usage = stored.map(|(key, lane)| LaneUsage {
+                live_bytes: lane.live_bytes,
+                replicas: if engine.lanes().is_shared(key) { 1 } else { lane.replicas },
+            });
             usage.collect::<Vec<_>>()
         });
         let usage = usage.await?.concat();
@@ -134,6 +141,9 @@ impl<P: Platform> Drainer<P> {
                 Pass::OpenSegments => {
                     let rolled = self.dispatcher.on_all(async |engine| roll_segments(engine).await).await?;
                     rolled.into_iter().collect::<Result<(), _>>().map_err(DrainError::Failed)?;
+                    if self.control.state().stored_groups().next().is_some() {
+                        self.env.sleep_until(self.env.now().plus(REMOTE_ROLL_TIME)).await;
+                    }
                 }
             }
         }

@@ -1,0 +1,63 @@
+//! The engine's part in the chunk service: the clients of each reactor, and the server of the device reactor.
+
+use std::rc::Rc;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::store::pool::Pool;
+use ashlar_env::{Disk, Env};
+use ashlar_peer::{Client, Destination};
+use ashlar_replication::Cluster;
+use ashlar_state::{GroupId, NodeId, State};
+
+use crate::reactor::Peers;
+use crate::storage::rollback::is_generation_key;
+
+/// The cluster as the control state describes it.
+pub(super) struct ControlCluster<E> {
+    control: ControlHandle,
+    peers: Rc<Peers<E>>,
+}
+
+impl<E> ControlCluster<E> {
+    pub fn new(control: ControlHandle, peers: Rc<Peers<E>>) -> Self {
+        Self { control, peers }
+    }
+}
+
+impl<E: Env> Cluster<E> for ControlCluster<E> {
+    fn is_local(&self, node: u64) -> bool {
+        self.control.state().local_node() == NodeId(node)
+    }
+
+    fn is_down(&self, node: u64) -> bool {
+        let state = self.control.state();
+        state.incarnation_of(NodeId(node)).is_none() || state.is_removed(NodeId(node))
+    }
+
+    fn connect(&self, node: u64) -> Option<Rc<Client<E>>> {
+        self.peers.connect(NodeId(node), Destination::Devices)
+    }
+}
+
+/// Serves `pool` to the other nodes, if this node has a peer port.
+pub(super) fn start_server<E: Env, D: Disk>(
+    env: &E,
+    peers: &Peers<E>,
+    pool: Pool<E, D>,
+    control: ControlHandle,
+) {
+    let Some(endpoint) = peers.endpoint().cloned() else { return };
+    let own_env = env.clone();
+    env.spawn(async move {
+        ashlar_replication::serve(&own_env, &endpoint, pool, |key| epoch_min(&control.state(), key)).await;
+    });
+}
+
+/// Returns the last epoch that was issued for lane `key`, or `None` if only this node may change the lane. An
+/// unknown lane is admitted, because the state may lag behind its creation.
+fn epoch_min(state: &State, key: LaneKey) -> Option<Epoch> {
+    let group = state.group_of_lane(GroupId(key.0));
+    let is_private = group.is_some_and(|(_, group)| !group.is_shared() && group.owner == state.local_node());
+    (!is_private && !is_generation_key(key)).then(|| Epoch(state.lane_writer(GroupId(key.0), 0).epoch))
+}
