@@ -160,6 +160,11 @@ impl<E: Env, M: Machine> Driver<E, M> {
         node.lease()
     }
 
+    pub async fn lease_changed(&self, known: Option<Lease>) {
+        let current = || self.check_running().ok().and_then(|()| self.with_node(Node::lease));
+        self.activity.wait_until(|| current() != known).await;
+    }
+
     pub async fn changed(&self) -> Changed {
         self.wait_for(|| {
             let (applied_index, last) = (self.with_node(Node::status).applied_index, self.unreported.get());

@@ -179,6 +179,11 @@ impl<E: Env, M: Machine> Member<E, M> {
         self.driver.lease()
     }
 
+    /// Waits until the latest lease differs from `known`: it was granted, renewed or revoked.
+    pub async fn lease_changed(&self, known: Option<Lease>) {
+        self.driver.lease_changed(known).await;
+    }
+
     /// Returns the progress of this node.
     #[must_use]
     pub fn status(&self) -> Status {

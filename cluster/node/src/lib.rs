@@ -10,6 +10,7 @@
 //! | `disks` | control reactor | finding, identifying and opening disks |
 //! | `storage` | both | the pool of devices, and the lanes of log-structured volumes |
 //! | `volumes` | control reactor | opening, resizing and closing volumes of all kinds |
+//! | `shared` | control reactor | the groups that can fail over: the lease, takeovers and moves |
 //! | `exports` | control reactor | listen addresses, and the configuration of targets and QoS limits |
 //! | `reactor` | data reactors | the targets, the volume handles, and the queue of control messages |
 //!
@@ -25,6 +26,7 @@ pub mod platform;
 mod reactor;
 mod report;
 mod settings;
+mod shared;
 mod storage;
 mod volumes;
 

@@ -21,6 +21,7 @@ use crate::platform::Platform;
 use crate::reactor::{Common, PeerSetup, Reactor, Reactors, open_data_port};
 use crate::report;
 use crate::settings::Settings;
+use crate::shared::{SharedGroups, is_attached};
 use crate::storage::NodeStorage;
 use crate::volumes::Volumes;
 
@@ -41,6 +42,7 @@ pub struct Node<P: Platform> {
     storage: Rc<NodeStorage<P>>,
     volumes: Rc<Volumes<P>>,
     exports: Rc<Exports<P>>,
+    shared: Rc<SharedGroups<P>>,
     monitor: Rc<Monitor<P>>,
     counters: Counters,
     started: Instant,
@@ -64,6 +66,13 @@ impl<P: Platform> Node<P> {
         let exports = Exports::new(
             platform.clone(),
             settings.clone(),
+            control.clone(),
+            reactors.clone(),
+            storage.clone(),
+            volumes.clone(),
+        );
+        let shared = SharedGroups::new(
+            platform.env().clone(),
             control.clone(),
             reactors.clone(),
             storage.clone(),
@@ -100,6 +109,7 @@ impl<P: Platform> Node<P> {
             storage,
             volumes,
             exports,
+            shared,
             monitor,
             counters,
             started,
@@ -113,7 +123,8 @@ impl<P: Platform> Node<P> {
     }
 
     /// Opens the node's disks, recovers its groups, starts serving hosts, and sets the phase to ready. A device
-    /// or volume that cannot be opened becomes a fault, and the others are served.
+    /// or volume that cannot be opened becomes a fault, and the others are served. Shared groups open in the
+    /// background, because they depend on other nodes.
     ///
     /// The control task must be running, because recovery may have to persist metadata. The caller must have
     /// awaited [`ControlHandle::wait_until_current`], because recovery deletes data that the control state does
@@ -130,7 +141,9 @@ impl<P: Platform> Node<P> {
             }
         }
         self.storage.start(&state, self.settings.drop_newer).await;
-        for volume in state.local_volumes() {
+        self.shared.start();
+        self.storage.recover(&state).await;
+        for volume in state.local_volumes().filter(|volume| is_resident(&state, volume)) {
             match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
                 Some(cause) => {
                     tracing::error!(volume = %volume.name, "cannot open volume: {cause}");
@@ -149,14 +162,17 @@ impl<P: Platform> Node<P> {
 
         let (env, monitor, control) = (self.platform.env(), self.monitor.clone(), self.control.clone());
         env.spawn(async move { monitor.run().await });
+        env.spawn(follow_owners(self.shared.clone(), self.exports.clone()));
         env.spawn(self.volumes.clone().watch_images(control.clone()));
         env.spawn(self.exports.clone().watch_addresses(move || control.phase() == Phase::Ready));
         Ok(addresses)
     }
 
-    /// Closes all host connections once their commands have completed, waiting at most 8 s, and then makes all
-    /// volumes durable and closes the engine. The control task must still be running.
+    /// Moves the shared groups to other nodes, for at most 10 s. Then closes all host connections once their
+    /// commands have completed, waiting at most 8 s, makes all volumes durable and closes the engine. The
+    /// control task must still be running.
     pub async fn stop(&self) {
+        self.shared.evacuate().await;
         self.control.set_phase(Phase::Draining);
         let env = self.platform.env();
         let deadline = env.now().plus(DRAIN_TIMEOUT);
@@ -168,6 +184,7 @@ impl<P: Platform> Node<P> {
         }
         let flush = |id| self.reactors.call(id, |reactor| async move { reactor.volumes().flush().await });
         join(self.reactors.ids().map(flush)).await;
+        self.shared.stop().await;
         self.storage.stop().await;
     }
 
@@ -222,6 +239,9 @@ impl<P: Platform> Node<P> {
             Action::ReopenVolume { volume } => {
                 self.volumes.reopen_image(state, &state.volumes()[volume]).await?
             }
+            Action::MoveGroup { .. } | Action::SetGroupPolicy { .. } => {
+                self.shared.release(state, action).await?
+            }
             Action::FinishOperation { operation, failure: failure @ None } => {
                 *failure = self.storage.drain_failure(state, *operation).await;
             }
@@ -240,8 +260,8 @@ impl<P: Platform> Node<P> {
                     }
                 }
                 Event::DeviceReopened { .. } => {
-                    for volume in state.log_volumes().filter(|volume| self.volumes.info(volume.id).is_none())
-                    {
+                    let resident = state.log_volumes().filter(|volume| is_resident(state, volume));
+                    for volume in resident.filter(|volume| self.volumes.info(volume.id).is_none()) {
                         self.open_volume(state, volume).await;
                     }
                 }
@@ -261,6 +281,7 @@ impl<P: Platform> Node<P> {
                 _ => {}
             }
         }
+        self.shared.apply(state, events).await;
         if events.iter().any(|event| affects_limits(state, event)) {
             self.exports.update_limits(state).await;
         }
@@ -276,7 +297,8 @@ impl<P: Platform> Node<P> {
 
     /// Implements [`DataPlane::resync`].
     async fn reconcile_all(&self, state: &State) {
-        for volume in state.local_volumes() {
+        self.shared.resync().await;
+        for volume in state.local_volumes().filter(|volume| is_resident(state, volume)) {
             let Some(info) = self.volumes.info(volume.id) else {
                 // A volume with a fault is reopened when its disks return.
                 if !self.volumes.has_fault(volume.id) {
@@ -293,7 +315,7 @@ impl<P: Platform> Node<P> {
         self.exports.update_limits(state).await;
         self.exports.update_targets().await;
         for id in self.volumes.open_ids().into_iter().chain(self.volumes.faults().into_keys()) {
-            if local_volume(state, id).is_none() {
+            if local_volume(state, id).is_none() && !self.shared.has_volume(id) {
                 self.volumes.close(id).await;
             }
         }
@@ -316,6 +338,14 @@ impl<P: Platform> Node<P> {
         };
         for id in self.exports.inaccessible_volumes(state) {
             live.faults.entry(id).or_insert_with(|| "its paths are not accessible yet".to_owned());
+        }
+        for group in live.storage.unavailable.keys() {
+            let Some((name, _)) = state.group_by_id(*group).filter(|(_, it)| it.is_shared()) else {
+                continue;
+            };
+            for volume in state.volumes_of(name).filter(|volume| self.volumes.info(volume.id).is_none()) {
+                live.faults.entry(volume.id).or_insert_with(|| format!("group {name} is not open"));
+            }
         }
         let open = match scope {
             Scope::All => {
@@ -377,6 +407,7 @@ impl<P: Platform> DataPlane for Node<P> {
         tracing::warn!(action = action.describe(), "change was prepared but not committed; rolling back");
         Box::pin(async move {
             self.volumes.discard_prepared();
+            self.shared.resume(state, action).await;
             if let Action::ResizeVolume { volume, .. } = action
                 && let Some(volume) = state.volume(volume)
             {
@@ -402,9 +433,22 @@ impl<P: Platform> DataPlane for Node<P> {
     }
 }
 
-/// Returns a volume if this node serves it.
+/// Updates the path states whenever an attached volume gets another owner, without waiting for an intent.
+async fn follow_owners<P: Platform>(shared: Rc<SharedGroups<P>>, exports: Rc<Exports<P>>) {
+    loop {
+        shared.paths_changed().await;
+        exports.update_targets().await;
+    }
+}
+
+/// Returns true if `volume` never leaves this node. [`SharedGroups`] opens and closes all others.
+fn is_resident(state: &State, volume: &Volume) -> bool {
+    state.is_local(volume) && !state.groups()[&volume.group()].is_shared()
+}
+
+/// Returns a volume if it never leaves this node.
 fn local_volume(state: &State, id: VolumeId) -> Option<&Volume> {
-    state.volumes().get(&id).filter(|volume| state.is_local(volume))
+    state.volumes().get(&id).filter(|volume| is_resident(state, volume))
 }
 
 /// Returns false if `event` cannot change the QoS limits, or the names under which their metrics appear.
@@ -430,6 +474,7 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         Event::VolumeResized { volume, .. } | Event::VolumeRenamed { volume, .. } => {
             !state.attachments(*volume).is_empty()
         }
+        Event::GroupsReassigned { groups } => groups.iter().any(|group| is_attached(state, *group)),
         Event::VolumeCreated { .. }
         | Event::VolumeDeleted { .. }
         | Event::VolumeLimitsChanged { .. }

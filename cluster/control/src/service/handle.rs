@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_channel::oneshot;
 use uuid::Uuid;
 
+use super::ownership::OwnershipFeed;
 use super::peer::{Request, Response, unexpected_response};
 use super::submit::SaveKey;
 use super::{CheckedGroup, ControlMetrics, Diff, DiffQuery, JoinToken, Live, Scope, SnapshotSpace};
@@ -122,6 +123,7 @@ pub struct ControlHandle {
     published: Arc<Mutex<Published>>,
     /// Signals every change that a task of the control plane may wait for.
     changed: Arc<event_listener::Event>,
+    ownership: Arc<OwnershipFeed>,
     metrics: ControlMetrics,
     for_startup: bool,
 }
@@ -145,6 +147,7 @@ impl ControlHandle {
             queries: to_queries,
             published: Arc::new(Mutex::new(published)),
             changed: Arc::default(),
+            ownership: Arc::default(),
             metrics,
             for_startup: false,
         };
@@ -299,6 +302,11 @@ impl ControlHandle {
     pub fn set_phase(&self, phase: Phase) {
         self.published().phase = phase;
         self.notify();
+    }
+
+    /// Returns the node's lease and the reassignments of groups, neither of which waits for an action.
+    pub fn ownership(&self) -> &OwnershipFeed {
+        &self.ownership
     }
 
     /// Returns the control plane's counters.

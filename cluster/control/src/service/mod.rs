@@ -12,6 +12,7 @@ mod handle;
 mod health;
 pub(crate) mod machine;
 mod metrics;
+mod ownership;
 mod peer;
 mod plane;
 mod reconciler;
@@ -31,6 +32,7 @@ pub use data_plane::{
 };
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
 pub use metrics::ControlMetrics;
+pub use ownership::{NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;
 pub use plane::ControlPlane;
 pub use startup::{NodeConfig, Startup};

@@ -12,6 +12,7 @@ use futures_lite::future::zip;
 use super::gather::gather;
 use super::handle::{Query, Queues};
 use super::machine::{member_id, node_id};
+use super::ownership::publish_lease;
 use super::peer::Peers;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
@@ -143,7 +144,8 @@ impl<E: Env> ControlPlane<E> {
                 .impact("the data on the devices is unchanged"))
         };
         let changes = async { match replica.publish_changes().await {} };
-        halted.or(changes).or(submissions).or(reconciler).or(services).await
+        let lease = async { match publish_lease(replica).await {} };
+        halted.or(changes).or(lease).or(submissions).or(reconciler).or(services).await
     }
 
     async fn answer(&self, peers: &Peers<'_, E>, data_plane: &dyn DataPlane, query: Query) {

@@ -170,15 +170,15 @@ impl<E: Env> Replica<E> {
                 }
             }
         }
+        self.handle.publish(state.clone(), self.member.members().iter().len() == 1);
+        self.handle.ownership().record(transitions.as_deref());
         let mut backlog = self.backlog.borrow_mut();
         match transitions {
             Some(new) if backlog.transitions.len() + new.len() <= BACKLOG_MAX => {
                 backlog.transitions.extend(new)
             }
-            _ => *backlog = Backlog { skipped_to: Some(state.clone()), transitions: Vec::new() },
+            _ => *backlog = Backlog { skipped_to: Some(state), transitions: Vec::new() },
         }
-        let is_alone = self.member.members().iter().len() == 1;
-        self.handle.publish(state, is_alone);
     }
 
     /// Waits until the local state contains every change that was committed before the call.

@@ -14,6 +14,7 @@ use uuid::Uuid;
 use super::dispatch::Dispatcher;
 use super::groups::Groups;
 use super::ownership::{self, lane_keys};
+use super::shared::SharedLanes;
 use crate::disks::{Disks, Wait};
 use crate::platform::{Platform, is_pci_path};
 use crate::reactor::Stopped;
@@ -60,6 +61,7 @@ pub(super) struct Devices<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     disks: Rc<Disks<P>>,
     groups: Rc<Groups<P>>,
+    shared: Rc<SharedLanes<P>>,
     control: ControlHandle,
     missing: MissingDevices,
 }
@@ -69,10 +71,11 @@ impl<P: Platform> Devices<P> {
         dispatcher: Rc<Dispatcher<P>>,
         disks: Rc<Disks<P>>,
         groups: Rc<Groups<P>>,
+        shared: Rc<SharedLanes<P>>,
         control: ControlHandle,
         missing: MissingDevices,
     ) -> Self {
-        Self { dispatcher, disks, groups, control, missing }
+        Self { dispatcher, disks, groups, shared, control, missing }
     }
 
     /// Opens the devices of `state` at startup, except those already marked missing. A device that cannot be
@@ -106,6 +109,7 @@ impl<P: Platform> Devices<P> {
     /// a full file system, may be gone; if not, the next write fails the device again.
     pub async fn enable_failed_if_needed(&self, state: &State) {
         let replicas = ownership::groups(state).map(|(_, group)| group.policy.replicas).max().unwrap_or(0);
+        let replicas = replicas.max(state.stored_groups().next().is_some().into());
         let failed = ownership::devices(state).filter(|device| device.state == DeviceState::Failed);
         let failed: Vec<_> = failed.map(|device| device.id).collect();
         let enabled = self.dispatcher.on_pool(async move |pool| pool.enable_failed(&failed, replicas.into()));
@@ -144,11 +148,13 @@ impl<P: Platform> Devices<P> {
         let _ = self.detach(id).await;
         self.missing.remove(id);
         self.disks.unregister(id);
+        self.groups.update_inventory().await;
     }
 
     /// Continues without a hot-removed device. Replicated groups stay online if their other replicas suffice.
     pub async fn lose(&self, state: &State, id: Uuid) -> Result<(), Reason> {
         self.groups.invalidate_inventory();
+        self.shared.wait_for_recoveries().await;
         for group in self.groups_on(state, id).await? {
             if group.policy.replicas == 1 {
                 self.groups.take_offline(group.id).await;

@@ -1,4 +1,5 @@
-//! The availability of groups: recovering their lanes, taking them offline, and reopening them.
+//! The availability of the groups that never leave this node: recovering their lanes, taking them offline, and
+//! reopening them. The `shared` module does that for the others.
 //!
 //! The control state decides what exists. Recovery deletes the lanes, volumes and snapshots that it does not
 //! list, which are left by actions that were prepared but not committed. It deletes nothing if the control
@@ -78,10 +79,14 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    /// Returns the lanes that are open on any reactor.
+    /// Returns the lanes that are open on any reactor, except shared ones.
     pub async fn open_lanes(&self) -> Result<BTreeSet<LaneKey>, Stopped> {
-        let open = self.dispatcher.on_all(async |engine| engine.lanes().open_lanes()).await?;
-        Ok(open.into_iter().flatten().collect())
+        let open = self.dispatcher.on_all(async |engine| {
+            let mut open = engine.lanes().open_lanes();
+            open.retain(|key| !engine.lanes().is_shared(*key));
+            open
+        });
+        Ok(open.await?.into_iter().flatten().collect())
     }
 
     /// Records that the pool no longer lists every chunk. Must precede the removal of a device that has data.
@@ -89,12 +94,31 @@ impl<P: Platform> Groups<P> {
         self.inventory.set(Inventory::Partial);
     }
 
-    /// Closes a group without a checkpoint, and marks it offline.
+    /// Updates the inventory after a missing device was abandoned, which the owners of shared groups wait for.
+    pub async fn update_inventory(&self) {
+        if !self.rollback.is_rolled_back() {
+            self.inventory.set(self.take_inventory(&self.control.state()).await);
+        }
+    }
+
+    /// Closes a group without a checkpoint, and marks it offline. A shared group reopens by itself instead.
     pub async fn take_offline(&self, group: GroupId) {
         let closed =
             self.dispatcher.on_group(group, async |engine, lane| engine.lanes().take_offline(lane.key).await);
         let _ = closed.await;
-        self.offline.borrow_mut().insert(group);
+        if !self.is_shared(group) {
+            self.offline.borrow_mut().insert(group);
+        }
+    }
+
+    /// Returns true if the control state is older than the data on the devices.
+    pub fn is_rolled_back(&self) -> bool {
+        self.rollback.is_rolled_back()
+    }
+
+    /// Returns true if `group` exists and is shared.
+    pub fn is_shared(&self, group: GroupId) -> bool {
+        self.control.state().group_by_id(group).is_some_and(|(_, group)| group.is_shared())
     }
 
     /// Takes the groups offline that have data only on devices outside the pool. Hosts of an offline group
@@ -120,8 +144,11 @@ impl<P: Platform> Groups<P> {
             .flat_map(|(_, group)| lane_keys(group))
             .filter(|key| is_device_missing || on_failed.contains(key))
             .collect();
-        let closed =
-            self.dispatcher.on_all(async move |engine| engine.lanes().take_failed_offline(&keep_open).await);
+        let closed = self.dispatcher.on_all(async move |engine| {
+            let (lanes, mut keep_open) = (engine.lanes(), keep_open);
+            keep_open.extend(lanes.open_lanes().into_iter().filter(|key| lanes.is_shared(*key)));
+            lanes.take_failed_offline(&keep_open).await
+        });
         for key in closed.await?.concat() {
             self.offline.borrow_mut().insert(self.dispatcher.placement().lane(key).group);
         }
@@ -139,14 +166,9 @@ impl<P: Platform> Groups<P> {
         for (_, group) in ownership::log_groups(state) {
             self.dispatcher.set_lane_count(group.id, group.policy.lanes);
         }
-        // While devices are missing, the engine opens only the lanes that it can prove complete.
-        let inventory = self.take_inventory(state).await;
-        self.inventory.set(inventory);
-        let has_all_devices = inventory != Inventory::Partial;
         self.open_errors.borrow_mut().clear();
-        if !self.rollback.detect().await {
-            return;
-        }
+        let Some(inventory) = self.publish_inventory(state).await else { return };
+        let has_all_devices = inventory != Inventory::Partial;
         let Ok(stored) = self.dispatcher.on_pool(async |pool| pool.stored_lanes()).await else { return };
         let Ok(already_open) = self.open_lanes().await else { return };
         self.recover_stored(state, &stored - &already_open, has_all_devices).await;
@@ -162,6 +184,16 @@ impl<P: Platform> Groups<P> {
             self.set_policy(group.id, group.policy).await;
         }
         self.dispatcher.publish_lane_counts().await;
+    }
+
+    /// Publishes whether the pool lists every chunk, which also lets other nodes use it. While devices are
+    /// missing, the engine opens only the lanes that it can prove complete. Returns `None` if `state` is so old
+    /// that it does not list all devices.
+    pub async fn publish_inventory(&self, state: &State) -> Option<Inventory> {
+        let inventory = self.take_inventory(state).await;
+        let inventory = self.rollback.detect().await.then_some(inventory);
+        self.inventory.set(inventory.unwrap_or(Inventory::Partial));
+        inventory
     }
 
     /// Returns whether the pool lists every chunk on the devices of `state`.
@@ -198,13 +230,11 @@ impl<P: Platform> Groups<P> {
             }
         }
         if has_all_devices && !is_rolled_back {
-            // A lane is garbage only if no group at all has it, whichever node owns the group.
-            for key in state.log_groups().flat_map(|(_, group)| lane_keys(group)) {
+            for key in state.log_groups().chain(state.stored_groups()).flat_map(|(_, group)| lane_keys(group))
+            {
                 stored.remove(&key);
             }
-            for key in stored {
-                self.discard_lane(key).await;
-            }
+            self.discard_unknown(stored).await;
         }
         if !out_of_space.is_empty() {
             let _ = self.dispatcher.reclaim_space().await;
@@ -234,6 +264,20 @@ impl<P: Platform> Groups<P> {
             Err(stopped) => tracing::error!(group = ?key, "cannot open group: {stopped}"),
         }
         Ok(())
+    }
+
+    /// Deletes the `stored` lanes, except those of shared groups, which only a tombstone deletes.
+    async fn discard_unknown(&self, stored: BTreeSet<LaneKey>) {
+        // A shared group is committed before its first chunk is created, but this node's state may lag.
+        if stored.is_empty() || self.control.read_barrier().await.is_err() {
+            return;
+        }
+        let state = self.control.state();
+        for key in stored {
+            if state.group_of_lane(GroupId(key.0)).is_none_or(|(_, group)| !group.is_shared()) {
+                self.discard_lane(key).await;
+            }
+        }
     }
 
     async fn discard_lane(&self, key: LaneKey) {
@@ -307,7 +351,8 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    async fn try_finish_restore(&self, group: GroupId) -> Result<(), String> {
+    /// Completes an interrupted restore of a striped group whose lanes were just opened.
+    pub async fn try_finish_restore(&self, group: GroupId) -> Result<(), String> {
         let lanes = self.dispatcher.on_group(group, async |engine, lane| {
             (engine.lanes().is_open(lane.key), engine.lanes().lane(lane.key).is_some())
         });
@@ -371,7 +416,7 @@ impl<P: Platform> Groups<P> {
     /// Updates the lane placement after a volume, and possibly its group, was created or deleted.
     pub async fn update_placement(&self, group: GroupId) {
         // An offline group must reopen on the reactors that serve its volumes.
-        if self.dispatcher.reactors().count() == 1 || self.is_offline(group) {
+        if self.dispatcher.reactors().count() == 1 || self.is_offline(group) || self.is_shared(group) {
             return;
         }
         let lanes = self

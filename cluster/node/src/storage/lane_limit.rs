@@ -26,6 +26,11 @@ impl<P: Platform> LaneLimit<P> {
         Self { dispatcher, missing_devices, upper_bound: Cell::new(None) }
     }
 
+    /// Accounts for `lanes` that another node may have created on this node's devices.
+    pub fn add_replicas(&self, lanes: usize) {
+        self.upper_bound.update(|bound| bound.map(|bound| bound + lanes));
+    }
+
     /// Rejects a volume whose group would need more lanes than the devices have fences for. Must be called
     /// for every new volume.
     pub async fn admit(&self, state: &State, new: &NewVolume) -> Result<(), Reason> {
@@ -54,7 +59,8 @@ impl<P: Platform> LaneLimit<P> {
 }
 
 fn lane_count(state: &State) -> usize {
-    ownership::log_groups(state).map(|(_, group)| usize::from(group.policy.lanes)).sum()
+    let groups = ownership::log_groups(state).chain(state.stored_groups());
+    groups.filter(|(name, _)| state.has_log_volume(name)).map(|(_, it)| usize::from(it.policy.lanes)).sum()
 }
 
 /// Returns the number of lanes that creating `new` adds, or `None` if it adds none.

@@ -11,6 +11,7 @@
 //! | `placement`, `dispatch` | the reactor of each lane, and calls to it |
 //! | `devices` | adding, opening, losing and reopening devices |
 //! | `groups` | recovery, and groups that are offline |
+//! | `shared` | the lanes of shared groups, on their owner and on their replica nodes |
 //! | `rollback` | detection of a control state that was restored from a backup |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
@@ -34,6 +35,7 @@ mod ownership;
 mod placement;
 mod report;
 mod rollback;
+mod shared;
 mod snapshots;
 mod volumes;
 mod warnings;
@@ -69,6 +71,7 @@ use lane_limit::LaneLimit;
 use monitor::DeviceMonitor;
 use operations::{Checker, Drainer, Rebuilder};
 use rollback::RollbackDetector;
+pub(crate) use shared::{CloseMode, SharedLanes};
 use snapshots::Snapshots;
 use volumes::LogVolumes;
 
@@ -83,6 +86,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     devices: Devices<P>,
     rollback: Rc<RollbackDetector<P>>,
     groups: Rc<Groups<P>>,
+    shared: Rc<SharedLanes<P>>,
     volumes: LogVolumes<P>,
     lane_limit: LaneLimit<P>,
     snapshots: Snapshots<P>,
@@ -108,11 +112,24 @@ impl<P: Platform> NodeStorage<P> {
         let engine_setup =
             EngineSetup::new(dispatcher.device_reactor(), settings, control.clone(), inventory.clone());
         let rollback = Rc::new(RollbackDetector::new(dispatcher.clone(), control.clone()));
-        let groups =
-            Groups::new(dispatcher.clone(), rollback.clone(), control.clone(), missing.clone(), inventory);
+        let groups = Groups::new(
+            dispatcher.clone(),
+            rollback.clone(),
+            control.clone(),
+            missing.clone(),
+            inventory.clone(),
+        );
         let groups = Rc::new(groups);
-        let devices =
-            Devices::new(dispatcher.clone(), disks.clone(), groups.clone(), control.clone(), missing.clone());
+        let shared =
+            Rc::new(SharedLanes::new(dispatcher.clone(), groups.clone(), control.clone(), inventory));
+        let devices = Devices::new(
+            dispatcher.clone(),
+            disks.clone(),
+            groups.clone(),
+            shared.clone(),
+            control.clone(),
+            missing.clone(),
+        );
         let warn_below_percent = settings.config.space.warn_below_percent;
         let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
         Rc::new(Self {
@@ -133,6 +150,7 @@ impl<P: Platform> NodeStorage<P> {
             devices,
             rollback,
             groups,
+            shared,
         })
     }
 
@@ -146,10 +164,15 @@ impl<P: Platform> NodeStorage<P> {
         self.dispatcher.device_reactor()
     }
 
-    /// Starts the monitors, opens the devices of `state`, recovers its groups and resumes its operations.
+    /// Returns the lanes of shared groups.
+    pub fn shared(&self) -> &SharedLanes<P> {
+        &self.shared
+    }
+
+    /// Starts the monitors and opens the devices of `state`. Shared groups can then use the pool.
     ///
-    /// A device or group that cannot be opened is reported as a fault, and the others are used. If `state` is
-    /// older than the data on the devices, the newer data is deleted only with `drop_newer`.
+    /// A device that cannot be opened is reported as a fault, and the others are used. If `state` is older than
+    /// the data on the devices, the newer data is deleted only with `drop_newer`.
     pub async fn start(&self, state: &State, drop_newer: bool) {
         let (env, dispatcher) = (&self.env, &self.dispatcher);
         let monitor = DeviceMonitor::new(
@@ -166,6 +189,12 @@ impl<P: Platform> NodeStorage<P> {
             self.rollback.accept_rollback().await;
         }
         self.devices.enable_failed_if_needed(state).await;
+        self.groups.publish_inventory(state).await;
+    }
+
+    /// Recovers the groups of `state` that never leave this node, and resumes its operations. A group that
+    /// cannot be opened is reported as a fault.
+    pub async fn recover(&self, state: &State) {
         self.groups.recover(state).await;
         for operation in state.local_operations() {
             match operation.kind {
@@ -174,6 +203,21 @@ impl<P: Platform> NodeStorage<P> {
                 OperationKind::CheckGroups { .. } => self.checker.fail_interrupted(operation.id),
             }
         }
+    }
+
+    /// Reopens the groups that never leave this node and are closed.
+    pub async fn reopen_groups(&self, state: &State) {
+        self.groups.recover(state).await;
+    }
+
+    /// Lets a delayed rebuild start, because a node or a device has returned.
+    pub fn retry_rebuild(&self) {
+        self.rebuilder.reset_delay();
+    }
+
+    /// Counts the lanes of a shared `group` that this node may store since its latest reassignment.
+    pub fn count_replicas(&self, group: &Group) {
+        self.lane_limit.add_replicas(group.policy.lanes.into());
     }
 
     /// Checkpoints and closes all lanes.
@@ -187,7 +231,8 @@ impl<P: Platform> NodeStorage<P> {
     /// # Errors
     /// The cause, for the operator.
     pub async fn open_volume(&self, volume: &Volume, group: &Group) -> Result<Vec<Part>, String> {
-        self.volumes.open(group.id, VolumeSpec::of(volume, group)?, !self.rollback.is_rolled_back()).await
+        let may_resize = !self.rollback.is_rolled_back() && !self.shared.is_being_restored(group);
+        self.volumes.open(group.id, VolumeSpec::of(volume, group)?, may_resize).await
     }
 
     /// Grows a log-structured volume to `size_bytes`, if it is smaller.
@@ -265,6 +310,7 @@ impl<P: Platform> NodeStorage<P> {
         };
         let mut live = report::collect(&self.dispatcher, only.as_ref()).await;
         live.unavailable.extend(self.groups.outages(only.as_ref()));
+        live.unavailable.extend(self.shared.outages(only.as_ref()));
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
         live.low_space_percent = self.free_space.low_percent();
@@ -350,7 +396,25 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        Box::pin(self.volumes.create(new))
+        if !(new.is_shared && new.is_first) {
+            return Box::pin(self.volumes.create(new));
+        }
+        // The lanes are closed again, so that the group is opened like any other once the volume is committed.
+        Box::pin(async move {
+            self.shared.declare(new.group, new.epoch).await?;
+            let created = self.volumes.create(new).await;
+            let _ = self.shared.close(new.group, CloseMode::Abandon).await;
+            self.shared.forget(new.group).await;
+            created
+        })
+    }
+
+    fn await_group(&self, group: GroupId, epoch: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.shared.wait_until_served(&self.env, group, epoch))
+    }
+
+    fn delete_replicas(&self, group: GroupId, lanes: u8) -> LocalBoxFuture<'_, ()> {
+        Box::pin(self.shared.delete_replicas(group, lanes))
     }
 
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {

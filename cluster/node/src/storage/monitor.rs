@@ -151,7 +151,8 @@ impl<P: Platform> DeviceMonitor<P> {
             }
         }
         self.reopen_groups(&seen).await?;
-        let is_replicated = ownership::groups(&seen.state).any(|(_, group)| group.policy.replicas > 1);
+        let is_replicated = ownership::groups(&seen.state).any(|(_, group)| group.policy.replicas > 1)
+            || ownership::shared_groups(&seen.state).next().is_some();
         if is_replicated
             && self.rebuilder.is_due(seen.pool.writable_devices).await?
             && let Err(error) = self.control.submit(Action::RebuildReplicas).await

@@ -10,14 +10,19 @@ pub(super) fn devices(state: &State) -> impl Iterator<Item = &Device> {
     state.local_devices()
 }
 
-/// Returns the node's groups.
+/// Returns the groups that never leave this node.
 pub(super) fn groups(state: &State) -> impl Iterator<Item = (&Name, &Group)> {
-    state.local_groups()
+    state.local_groups().filter(|(_, group)| !group.is_shared())
 }
 
-/// Returns the node's groups that contain a log-structured volume.
+/// Returns those of [`groups`] that contain a log-structured volume.
 pub(super) fn log_groups(state: &State) -> impl Iterator<Item = (&Name, &Group)> {
-    state.log_groups()
+    state.log_groups().filter(|(_, group)| !group.is_shared())
+}
+
+/// Returns the shared groups that this node owns, except those whose first volume is still being created.
+pub(super) fn shared_groups(state: &State) -> impl Iterator<Item = (&Name, &Group)> {
+    state.owned_shared_groups().filter(|(name, _)| state.has_log_volume(name))
 }
 
 /// Returns the keys of a group's lanes, in order.

@@ -89,6 +89,9 @@ impl<P: Platform> Snapshots<P> {
         };
         tracing::error!(group = ?LaneKey(group.0), "{error}");
         self.groups.take_offline(group).await;
+        if self.groups.is_shared(group) {
+            return Err(restore_reason(error));
+        }
         self.groups.reopen(&self.control.state()).await?;
         if self.groups.is_offline(group) {
             return Err(restore_reason(error));

@@ -159,6 +159,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
+    /// Waits until the lane is closed or has failed.
+    pub async fn stopped(&self) {
+        self.0.unless_stopped(std::future::pending()).await;
+    }
+
     /// Writes a final checkpoint, so that the next recovery replays nothing, and stops the lane's tasks.
     ///
     /// # Errors

@@ -1,6 +1,7 @@
 //! The coordinator of the engine's logs. It persists their decisions in the control state, where recovery
 //! finds them regardless of which devices are missing.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,12 +11,16 @@ use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
 use ashlar_engine::segment::ReplicaSet;
 use ashlar_env::Env;
-use ashlar_state::{Action, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate};
+use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
+use futures_lite::future::or;
 
 use crate::storage::error::is_transient;
 
 /// Interval between attempts to write the control state, whose disk may be full for a while.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval between attempts for a shared lane. An attempt already waits for a leader.
+const SHARED_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time after which a commit fails. Host writes to the lane wait until then.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,25 +45,74 @@ impl SharedInventory {
     }
 }
 
-type Commit = LocalBoxFuture<'static, Result<(), CommitError>>;
+type Commit<T = ()> = LocalBoxFuture<'static, Result<T, CommitError>>;
 
 /// A coordinator whose decisions take effect once they are durable in the control state.
-pub(super) struct ControlCoordinator<E> {
+pub(in crate::storage) struct ControlCoordinator<E> {
     env: E,
     control: ControlHandle,
     inventory: SharedInventory,
+    /// The epoch under which a shared group was opened. The control state refuses commits under any other.
+    group_epoch: Option<u64>,
 }
 
 impl<E: Env> ControlCoordinator<E> {
+    /// Creates the coordinator of the lanes that never leave this node. It issues no epochs.
     pub fn new(env: E, control: ControlHandle, inventory: SharedInventory) -> Self {
-        Self { env, control, inventory }
+        Self { env, control, inventory, group_epoch: None }
+    }
+
+    /// Creates the coordinator for one opening of a shared group under `group_epoch`.
+    pub fn shared(env: E, control: ControlHandle, inventory: SharedInventory, group_epoch: u64) -> Self {
+        Self { env, control, inventory, group_epoch: Some(group_epoch) }
     }
 
     fn read_record<T>(&self, lane: LaneId, read: impl FnOnce(&LaneRecord) -> T) -> Option<T> {
         self.control.state().lanes().get(&GroupId(lane.key.0))?.get(&lane.index).map(read)
     }
 
+    /// Repeats `attempt` for a shared lane while it fails for a transient reason, such as an election, and the
+    /// group still has `group_epoch`.
+    fn retry<T: 'static>(
+        &self,
+        lane: LaneId,
+        group_epoch: u64,
+        attempt: impl AsyncFn(&ControlHandle) -> Result<T, ApiError> + 'static,
+    ) -> Commit<T> {
+        let (env, control) = (self.env.clone(), self.control.clone());
+        let deadline = env.now().plus(COMMIT_TIMEOUT);
+        let is_superseded = move |state: &State| {
+            state.group_of_lane(GroupId(lane.key.0)).is_none_or(|(_, group)| group.epoch != group_epoch)
+        };
+        Box::pin(async move {
+            // The lane must close promptly, so that the group can be opened under its next epoch.
+            let superseded = async {
+                control.wait_for_state(|state| is_superseded(state).then_some(())).await;
+                Err(CommitError("the group was reassigned or deleted".to_owned()))
+            };
+            let attempts = async {
+                loop {
+                    let error = match attempt(&control).await {
+                        Ok(output) => return Ok(output),
+                        Err(error) => error,
+                    };
+                    if !is_transient(&error) || control.phase() == Phase::Draining || env.now() >= deadline {
+                        return Err(CommitError(error.cause));
+                    }
+                    env.sleep_until(env.now().plus(SHARED_RETRY_INTERVAL)).await;
+                }
+            };
+            or(superseded, attempts).await
+        })
+    }
+
     fn commit(&self, lane: LaneId, update: LaneUpdate) -> Commit {
+        if let Some(epoch) = self.group_epoch {
+            return self.retry(lane, epoch, async move |control| {
+                let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
+                control.submit_in_epoch(action, epoch).await.map(drop)
+            });
+        }
         let (env, control) = (self.env.clone(), self.control.clone());
         let deadline = env.now().plus(COMMIT_TIMEOUT);
         let action = Action::UpdateLane { group: GroupId(lane.key.0), lane: lane.index, update };
@@ -86,6 +140,30 @@ impl<E: Env> ControlCoordinator<E> {
 }
 
 impl<E: Env> Coordinator for ControlCoordinator<E> {
+    // A proposal completes once this node has applied it, so the reads below then see all earlier commits.
+    fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
+        let Some(group_epoch) = self.group_epoch else { return Box::pin(async { Ok(None) }) };
+        self.retry(lane, group_epoch, async move |control| {
+            let issued =
+                control.issue_lane_epoch(GroupId(lane.key.0), lane.index, above.0, group_epoch).await?;
+            Ok(Some(Epoch(issued)))
+        })
+    }
+
+    fn reserve_segments(&self, lane: LaneId, epoch: Epoch, first: SegmentId) -> Commit<Range<u32>> {
+        let Some(group_epoch) = self.group_epoch else {
+            return Box::pin(async { Err(CommitError("the lane is not shared".to_owned())) });
+        };
+        self.retry(lane, group_epoch, async move |control| {
+            control.reserve_segments(GroupId(lane.key.0), lane.index, epoch.0, first.0, group_epoch).await
+        })
+    }
+
+    fn newest_epoch(&self, lane: LaneId) -> Option<Epoch> {
+        let issued = self.control.state().lane_writer(GroupId(lane.key.0), lane.index).epoch;
+        self.read_record(lane, |record| record.epoch).max((issued > 0).then_some(issued)).map(Epoch)
+    }
+
     fn commit_seal(&self, decision: Decision) -> Commit {
         let seal = LaneSeal {
             epoch: decision.epoch.0,
@@ -135,7 +213,8 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
     }
 
     fn forget(&self, lane: LaneId) {
-        if self.read_record(lane, |_| ()).is_none() {
+        // The records of a shared lane are deleted with its group.
+        if self.group_epoch.is_some() || self.read_record(lane, |_| ()).is_none() {
             return;
         }
         let commit = self.commit(lane, LaneUpdate::Deleted);

@@ -110,8 +110,8 @@ impl<P: Platform> Checker<P> {
 
     fn targets(&self, only: Option<GroupId>) -> Targets {
         let state = self.control.state();
-        let groups =
-            ownership::log_groups(&state).filter(|(_, group)| only.is_none_or(|only| only == group.id));
+        let groups = ownership::log_groups(&state).chain(ownership::shared_groups(&state));
+        let groups = groups.filter(|(_, group)| only.is_none_or(|only| only == group.id));
         groups.map(|(name, group)| (name.clone(), lane_keys(group).collect())).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Rebuilding the replicas that lanes lost with a failed or missing device.
+//! Rebuilding the replicas that lanes lost with a failed or missing device, or with a node that was down.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -15,6 +15,10 @@ use crate::storage::dispatch::Dispatcher;
 /// Delay after a rebuild that failed or made no progress.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
+/// The first such delay on the owner of a shared group, where a reset connection suffices to fail a rebuild.
+/// It doubles up to [`RETRY_DELAY`].
+const SHARED_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// Runs one rebuild at a time, and decides when the next is due.
 pub(in crate::storage) struct Rebuilder<P: Platform> {
     env: P::Env,
@@ -23,6 +27,8 @@ pub(in crate::storage) struct Rebuilder<P: Platform> {
     is_running: Cell<bool>,
     /// The earliest start of the next rebuild, unless the number of writable devices changes.
     not_before: Cell<Instant>,
+    /// The delay after the next unsuccessful rebuild, if the node owns a shared group.
+    shared_delay: Cell<Duration>,
     /// The number of writable devices when the last rebuild started.
     writable_devices: Cell<usize>,
 }
@@ -36,13 +42,15 @@ impl<P: Platform> Rebuilder<P> {
             control,
             is_running: Cell::new(false),
             not_before,
+            shared_delay: Cell::new(SHARED_RETRY_DELAY),
             writable_devices: Cell::new(0),
         }
     }
 
-    /// Cancels the delay after an unsuccessful rebuild, because more space is available.
+    /// Cancels the delay after an unsuccessful rebuild, because more space or another node is available.
     pub fn reset_delay(&self) {
         self.not_before.set(self.env.now());
+        self.shared_delay.set(SHARED_RETRY_DELAY);
     }
 
     /// Returns true if a rebuild should start now, given the current number of `writable_devices`.
@@ -55,7 +63,11 @@ impl<P: Platform> Rebuilder<P> {
         let has_work = self.dispatcher.on_all(async |engine| {
             engine.lanes().replication().values().any(|status| status.rebuildable_segments > 0)
         });
-        Ok(has_work.await?.contains(&true))
+        let has_work = has_work.await?.contains(&true);
+        if !has_work {
+            self.shared_delay.set(SHARED_RETRY_DELAY);
+        }
+        Ok(has_work)
     }
 
     /// Starts a rebuild in the background, unless one is running.
@@ -86,7 +98,11 @@ impl<P: Platform> Rebuilder<P> {
         let rebuilt: Result<u64, String> = results.await?.into_iter().sum();
         self.dispatcher.on_all(async move |engine| engine.progress().remove(operation)).await?;
         if !matches!(rebuilt, Ok(1..)) {
-            self.not_before.set(self.env.now().plus(RETRY_DELAY));
+            let delay = match self.control.state().owned_shared_groups().next() {
+                Some(_) => self.shared_delay.replace((self.shared_delay.get() * 2).min(RETRY_DELAY)),
+                None => RETRY_DELAY,
+            };
+            self.not_before.set(self.env.now().plus(delay));
         }
         finish(&self.env, &self.control, operation, rebuilt.err()).await;
         Ok(())

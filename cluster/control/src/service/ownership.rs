@@ -1,0 +1,121 @@
+//! The node's lease and the reassignments of groups, published as soon as Raft has them.
+//!
+//! The data plane gets all other changes from the reconciler, which may be waiting for a hung disk.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+
+use super::machine::Transition;
+use super::replica::Replica;
+use ashlar_env::{Env, Instant};
+use ashlar_state::{Event, GroupId};
+
+/// Maximum number of groups that are listed individually.
+const GROUPS_MAX: usize = 4096;
+
+/// Interval at which a cluster of one renews its lease while it has shared groups.
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(150);
+
+/// The right of this process to serve shared groups.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodeLease {
+    /// The number of the incarnation.
+    pub incarnation: u64,
+    /// The time until which no other node can take over, on the node's clock. It may have passed.
+    pub expires: Instant,
+}
+
+/// The groups whose assignment may have changed.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OwnershipChanges {
+    /// True if any group may be affected, because a node has left or returned, or changes were skipped.
+    pub all: bool,
+    /// The groups that were created, deleted or given a new epoch.
+    pub groups: BTreeSet<GroupId>,
+}
+
+/// The lease, and the changes that its one consumer has not taken yet.
+#[derive(Debug, Default)]
+pub struct OwnershipFeed {
+    latest: Mutex<Latest>,
+    changed: event_listener::Event,
+}
+
+#[derive(Debug, Default)]
+struct Latest {
+    lease: Option<NodeLease>,
+    changes: OwnershipChanges,
+}
+
+impl OwnershipFeed {
+    /// Waits until the lease differs from `known`, and returns it. `None` means that this process has no
+    /// incarnation.
+    pub async fn next_lease(&self, known: Option<NodeLease>) -> Option<NodeLease> {
+        self.wait_for(|latest| (latest.lease != known).then_some(latest.lease)).await
+    }
+
+    /// Waits for changes, and takes them. The published state reflects them. Dropping the future loses none.
+    pub async fn next_changes(&self) -> OwnershipChanges {
+        self.wait_for(|latest| {
+            (latest.changes != OwnershipChanges::default()).then(|| std::mem::take(&mut latest.changes))
+        })
+        .await
+    }
+
+    /// Records the changes in `transitions`, which are `None` if they are not known.
+    pub(super) fn record(&self, transitions: Option<&[Transition]>) {
+        let mut latest = self.latest();
+        let changes = &mut latest.changes;
+        changes.all |= transitions.is_none();
+        for event in transitions.into_iter().flatten().flat_map(|transition| transition.events.iter()) {
+            match event {
+                Event::GroupsReassigned { groups } => changes.groups.extend(groups),
+                Event::IncarnationChanged { .. } => changes.all = true,
+                _ => {}
+            }
+        }
+        if changes.groups.len() > GROUPS_MAX {
+            *changes = OwnershipChanges { all: true, groups: BTreeSet::new() };
+        }
+        if *changes != OwnershipChanges::default() {
+            self.changed.notify(usize::MAX);
+        }
+    }
+
+    async fn wait_for<T>(&self, condition: impl Fn(&mut Latest) -> Option<T>) -> T {
+        loop {
+            let listener = self.changed.listen();
+            if let Some(value) = condition(&mut self.latest()) {
+                return value;
+            }
+            listener.await;
+        }
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Latest> {
+        self.latest.lock().expect("no panic while held")
+    }
+}
+
+/// Publishes each grant, renewal and revocation of the member's lease.
+pub(super) async fn publish_lease<E: Env>(replica: &Replica<E>) -> Infallible {
+    let (member, handle) = (replica.member(), replica.handle());
+    loop {
+        let lease = member.lease();
+        let feed = handle.ownership();
+        feed.latest().lease =
+            lease.map(|it| NodeLease { incarnation: it.incarnation.number, expires: it.expires });
+        feed.changed.notify(usize::MAX);
+        // A cluster of one has no timer, and renews its lease only when that is read.
+        let renewal = async {
+            let needs_renewal = || handle.is_alone() && handle.state().owned_shared_groups().next().is_some();
+            handle.wait_for(|| needs_renewal().then_some(())).await;
+            replica.sleep(RENEWAL_INTERVAL).await;
+        };
+        member.lease_changed(lease).or(renewal).await;
+    }
+}

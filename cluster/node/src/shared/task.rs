@@ -1,0 +1,370 @@
+//! The task that makes this node serve one shared group exactly while the control state says so.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_env::sync::WaitList;
+use ashlar_env::{Clock, Instant, Spawn, units};
+use ashlar_state::{GroupId, Reason, VolumeId};
+use ashlar_volume::Lease;
+
+use super::within;
+use crate::platform::Platform;
+use crate::reactor::Reactors;
+use crate::storage::{CloseMode, NodeStorage};
+use crate::volumes::Volumes;
+
+/// Maximum number of groups that are being recovered at a time.
+const RECOVERIES_MAX: usize = 64;
+
+/// The delay after a failed attempt. It doubles with each further one, because each commits an epoch.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+
+/// A group that fails within this time after opening is reopened with a delay.
+const STABLE_TIME: Duration = Duration::from_secs(1);
+
+/// How long a close waits for the operations in flight. It exceeds the timeout of a reservation save.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// The parts of the node that all tasks use.
+pub(super) struct Host<P: Platform> {
+    pub env: P::Env,
+    pub control: ControlHandle,
+    pub reactors: Reactors<P>,
+    pub storage: Rc<NodeStorage<P>>,
+    pub volumes: Rc<Volumes<P>>,
+    /// The number and the lease of this process's incarnation.
+    lease: RefCell<Option<(u64, Lease)>>,
+    is_stopping: Cell<bool>,
+    recoveries: Cell<usize>,
+    recovery_ended: WaitList,
+}
+
+/// One period in which this process may serve a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Tenure {
+    epoch: u64,
+    incarnation: u64,
+}
+
+impl<P: Platform> Host<P> {
+    pub fn new(
+        env: P::Env,
+        control: ControlHandle,
+        reactors: Reactors<P>,
+        storage: Rc<NodeStorage<P>>,
+        volumes: Rc<Volumes<P>>,
+    ) -> Self {
+        let (lease, is_stopping, recoveries, recovery_ended) = Default::default();
+        Self { env, control, reactors, storage, volumes, lease, is_stopping, recoveries, recovery_ended }
+    }
+
+    pub fn set_lease(&self, lease: Option<(u64, Lease)>) {
+        self.lease.replace(lease);
+    }
+
+    pub fn has_valid_lease(&self) -> bool {
+        self.lease.borrow().as_ref().is_some_and(|(_, lease)| lease.is_valid(&self.env))
+    }
+
+    /// Makes every task close its group and end, once it is woken.
+    pub fn stop(&self) {
+        self.is_stopping.set(true);
+    }
+
+    /// Returns true if the group is shared, has lanes, and belongs to this node.
+    pub fn owns(&self, id: GroupId) -> bool {
+        let state = self.control.state();
+        !self.is_stopping.get()
+            && state.group_by_id(id).is_some_and(|(name, group)| {
+                group.is_shared() && group.owner == state.local_node() && state.has_log_volume(name)
+            })
+    }
+
+    /// Returns this process's right to serve a group. An earlier process of this node may still have it.
+    fn tenure(&self, id: GroupId) -> Option<(Tenure, Lease)> {
+        let (state, (incarnation, lease)) = (self.control.state(), self.lease.borrow().clone()?);
+        let (name, group) = state.group_by_id(id)?;
+        let is_assigned =
+            group.owner == state.local_node() && state.incarnation_of(group.owner) == Some(incarnation);
+        (is_assigned && state.has_log_volume(name))
+            .then_some((Tenure { epoch: group.epoch, incarnation }, lease))
+    }
+
+    /// Stops the host I/O of `volumes`, and closes them with the lanes of their group. Hosts wait meanwhile.
+    pub async fn close(
+        &self,
+        id: GroupId,
+        volumes: &BTreeSet<VolumeId>,
+        mode: CloseMode,
+    ) -> Result<(), Reason> {
+        let ids: Vec<_> = volumes.iter().map(|id| units::VolumeId(id.0)).collect();
+        self.reactors.withdraw(&ids).await;
+        let drain = || within(&self.env, DRAIN_TIMEOUT, self.reactors.drain_volumes(&ids));
+        if mode != CloseMode::Abandon {
+            drain().await;
+        }
+        let closed = self.storage.shared().close(id, mode).await;
+        if mode == CloseMode::Abandon {
+            // If the group is reopened under the same epoch, it must load the reservations that these save.
+            drain().await;
+        }
+        for volume in volumes {
+            self.volumes.close(*volume).await;
+        }
+        closed
+    }
+
+    async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
+        self.recovery_ended.wait_until(|| self.recoveries.get() < RECOVERIES_MAX).await;
+        self.recoveries.update(|count| count + 1);
+        let opened = self.storage.shared().open(id, epoch).await;
+        self.recoveries.update(|count| count - 1);
+        self.recovery_ended.notify();
+        opened
+    }
+}
+
+/// A group whose lanes are open.
+struct Opening {
+    tenure: Tenure,
+    lease: Lease,
+    opened_at: Instant,
+    /// The volumes that were opened, or have a fault.
+    volumes: BTreeSet<VolumeId>,
+    /// Why the lanes must be reopened.
+    failure: Rc<RefCell<Option<String>>>,
+    is_clean: bool,
+}
+
+/// An order to close a group and leave it closed under one epoch.
+#[derive(Clone, Copy)]
+struct Hold {
+    epoch: u64,
+    mode: CloseMode,
+}
+
+/// The state that the task of a group shares with its callers.
+pub(super) struct Task {
+    id: GroupId,
+    /// The number of calls of [`Self::wake`], and how many of them preceded the last complete pass.
+    requested: Cell<u64>,
+    served: Cell<u64>,
+    hold: Cell<Option<Hold>>,
+    /// The result of closing the group for the hold.
+    released: RefCell<Option<Result<(), Reason>>>,
+    have_replicas_changed: Cell<bool>,
+    changed: WaitList,
+}
+
+impl Task {
+    pub fn new(id: GroupId) -> Self {
+        let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
+        Self { id, requested, served, hold, released, have_replicas_changed, changed }
+    }
+
+    /// Requests another pass.
+    pub fn wake(&self) {
+        self.requested.update(|count| count + 1);
+        self.changed.notify();
+    }
+
+    /// Waits for the end of a pass that began after the last [`Self::wake`].
+    pub fn pass(&self) -> impl Future<Output = ()> {
+        let request = self.requested.get();
+        self.changed.wait_until(move || self.served.get() >= request)
+    }
+
+    /// Reports that a replica node may have lost or regained chunks.
+    pub fn notify_replicas_changed(&self) {
+        self.have_replicas_changed.set(true);
+        self.wake();
+    }
+
+    /// Has the next pass close the group. It stays closed until its epoch changes or [`Self::resume`].
+    pub fn hold(&self, epoch: u64, mode: CloseMode) {
+        self.hold.set(Some(Hold { epoch, mode }));
+        self.released.take();
+    }
+
+    /// Returns the result of closing the group for the hold, or `None` if it was not open.
+    pub fn take_released(&self) -> Option<Result<(), Reason>> {
+        self.released.take()
+    }
+
+    pub fn resume(&self) {
+        self.hold.set(None);
+    }
+
+    /// Runs until the group is closed and no longer belongs to this node.
+    pub async fn run<P: Platform>(self: &Rc<Self>, host: &Host<P>) {
+        let (mut opening, mut delay) = (None, RETRY_DELAY_MIN);
+        loop {
+            let request = self.requested.get();
+            let is_settled = self.reconcile(host, &mut opening).await;
+            let is_over = || opening.is_none() && !host.owns(self.id);
+            if is_over() {
+                host.storage.shared().forget(self.id).await;
+            }
+            if is_over() {
+                self.served.set(u64::MAX);
+                return self.changed.notify();
+            }
+            self.served.set(request);
+            self.changed.notify();
+            let woken = self.changed.wait_until(|| self.requested.get() != request);
+            if is_settled {
+                woken.await;
+            } else if within(&host.env, delay, woken).await.is_none() {
+                delay = (delay * 2).min(RETRY_DELAY_MAX);
+                continue;
+            }
+            // The backoff continues if the group fails again soon after it has opened.
+            let is_flapping = opening.as_ref().is_some_and(|it: &Opening| it.is_flapping(host.env.now()));
+            if !is_flapping {
+                delay = RETRY_DELAY_MIN;
+            }
+        }
+    }
+
+    /// Makes one pass. Returns false if another is needed even without a change.
+    async fn reconcile<P: Platform>(self: &Rc<Self>, host: &Host<P>, opening: &mut Option<Opening>) -> bool {
+        let (id, lanes) = (self.id, host.storage.shared());
+        if let Some(mode) = opening.as_ref().and_then(|open| self.close_mode(host, open))
+            && let Some(open) = opening.take()
+        {
+            let (epoch, failure) = (open.tenure.epoch, open.failure.borrow().clone());
+            let is_flapping =
+                open.is_flapping(host.env.now()) && self.wanted(host).is_some_and(|it| it.0 == open.tenure);
+            tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
+            lanes.set_status(id, failure.map(Err));
+            let closed = host.close(id, &open.volumes, mode).await;
+            if mode != CloseMode::Abandon {
+                self.released.replace(Some(closed));
+            }
+            if is_flapping {
+                return false;
+            }
+        }
+        if opening.is_none() {
+            let Some((tenure, lease)) = self.wanted(host) else { return true };
+            self.have_replicas_changed.set(false);
+            if let Err(cause) = host.recover(id, tenure.epoch).await {
+                tracing::warn!(group = %describe(host, id), "cannot open group, will retry: {cause}");
+                lanes.set_status(id, Some(Err(cause)));
+                return false;
+            }
+            tracing::info!(group = %describe(host, id), epoch = tenure.epoch, "opened group");
+            let (failure, opened_at) = (self.watch_lanes(host), host.env.now());
+            *opening = Some(Opening {
+                tenure,
+                lease,
+                opened_at,
+                volumes: BTreeSet::new(),
+                failure,
+                is_clean: false,
+            });
+        }
+        // Whatever has changed during the recovery has also requested another pass.
+        let Some(open) = opening.as_mut().filter(|open| self.close_mode(host, open).is_none()) else {
+            return false;
+        };
+        let has_all_volumes = open.update_volumes(host, id).await;
+        open.is_clean = open.is_clean || lanes.clean_up(id).await;
+        lanes.set_status(id, Some(Ok(open.tenure.epoch)));
+        if self.have_replicas_changed.take() {
+            let storage = Rc::clone(&host.storage);
+            host.env.spawn(async move { storage.shared().refresh_replicas(id).await });
+        }
+        has_all_volumes && open.is_clean
+    }
+
+    /// Returns the tenure under which the group should be open now.
+    fn wanted<P: Platform>(&self, host: &Host<P>) -> Option<(Tenure, Lease)> {
+        let is_held = |tenure: &Tenure| self.hold.get().is_some_and(|hold| hold.epoch == tenure.epoch);
+        host.tenure(self.id).filter(|(tenure, _)| !host.is_stopping.get() && !is_held(tenure))
+    }
+
+    /// Returns how `open` must be closed, unless it can stay open.
+    fn close_mode<P: Platform>(&self, host: &Host<P>, open: &Opening) -> Option<CloseMode> {
+        if host.tenure(self.id).is_none_or(|(tenure, _)| tenure != open.tenure)
+            || open.failure.borrow().is_some()
+        {
+            Some(CloseMode::Abandon)
+        } else if host.is_stopping.get() {
+            Some(if host.has_valid_lease() { CloseMode::Checkpoint } else { CloseMode::Abandon })
+        } else {
+            self.hold.get().filter(|hold| hold.epoch == open.tenure.epoch).map(|hold| hold.mode)
+        }
+    }
+
+    /// Returns a cell that receives the first failure of the lanes that are open now.
+    fn watch_lanes<P: Platform>(self: &Rc<Self>, host: &Host<P>) -> Rc<RefCell<Option<String>>> {
+        let first = Rc::<RefCell<Option<String>>>::default();
+        for failure in host.storage.shared().failures(self.id) {
+            let (task, first) = (Rc::clone(self), Rc::downgrade(&first));
+            host.env.spawn(async move {
+                if let Some((cause, first)) = failure.await.zip(first.upgrade())
+                    && first.borrow().is_none()
+                {
+                    first.replace(Some(cause));
+                    task.wake();
+                }
+            });
+        }
+        first
+    }
+}
+
+impl Opening {
+    fn is_flapping(&self, now: Instant) -> bool {
+        self.failure.borrow().is_some() && now.since(self.opened_at) < STABLE_TIME
+    }
+
+    /// Opens, resizes and closes the group's volumes as the control state lists them. Returns false if one could
+    /// not be.
+    async fn update_volumes<P: Platform>(&mut self, host: &Host<P>, id: GroupId) -> bool {
+        // This state follows the issue of the lanes' epochs, so it has every reservation of earlier owners.
+        let state = host.control.state();
+        let Some((name, _)) = state.group_by_id(id).filter(|(_, it)| it.epoch == self.tenure.epoch) else {
+            return false;
+        };
+        let listed: BTreeSet<_> = state.volumes_of(name).map(|volume| volume.id).collect();
+        for deleted in self.volumes.difference(&listed) {
+            host.volumes.close(*deleted).await;
+        }
+        self.volumes = listed;
+        let (mut opened, mut is_complete) = (Vec::new(), true);
+        for volume in state.volumes_of(name) {
+            let result = match host.volumes.info(volume.id) {
+                None => host
+                    .volumes
+                    .open(&state, volume)
+                    .await
+                    .map(|()| opened.push(units::VolumeId(volume.id.0))),
+                Some(info) if info.blocks << info.block_size.shift() == volume.size_bytes => Ok(()),
+                Some(_) => host.volumes.resize(volume.id, volume.size_bytes).await,
+            };
+            if let Err(cause) = result {
+                tracing::error!(volume = %volume.name, "cannot open or resize volume, will retry: {cause}");
+                is_complete = false;
+            }
+        }
+        if !opened.is_empty() {
+            host.reactors.serve(&opened, self.tenure.epoch, self.lease.clone()).await;
+        }
+        is_complete
+    }
+}
+
+/// Returns the name of a group for the log, or its id if it was deleted.
+fn describe<P: Platform>(host: &Host<P>, id: GroupId) -> String {
+    host.control
+        .state()
+        .group_by_id(id)
+        .map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
+}
