@@ -25,7 +25,7 @@ impl Targets {
     }
 
     /// Returns the address to which to redirect an initiator that connected to `local`, where `target` is not
-    /// served. Prefers a portal of the same address family.
+    /// served. Prefers a portal of the same address family, and then one of this node.
     #[must_use]
     pub fn redirect_address(&self, target: &Target, local: SocketAddr) -> Option<SocketAddr> {
         let local = canonical(local);
@@ -38,6 +38,9 @@ impl Targets {
             let own = target.listen.iter().copied().filter(is_own);
             portal.address_of(target, local).into_iter().chain(own)
         });
+        let remote = target.remote_nodes.iter().flat_map(|node| &node.portals).map(|(_, address)| *address);
+        let found =
+            found.chain(remote.filter(|address| !address.ip().is_loopback() || local.ip().is_loopback()));
         // A redirect to the address that the initiator already used would loop.
         let found = found.filter(|found| *found != local && Some(*found) != here);
         found.min_by_key(|found| found.is_ipv4() != local.is_ipv4())

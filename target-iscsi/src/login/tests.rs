@@ -567,3 +567,18 @@ fn a_login_at_the_wrong_portal_is_redirected() {
     let no_hosts = Access::Hosts(BTreeMap::new());
     assert_eq!(failure_status(&at(no_hosts, "10.1.0.1:3260", two())), LoginStatus::TargetNotFound);
 }
+
+#[test]
+fn a_login_is_redirected_to_another_node_if_only_that_serves_the_target() {
+    let other = SocketAddr::from(([10, 0, 0, 2], 3260));
+    let mut targets = Arc::unwrap_or_clone(targets(Access::any_host()));
+    let target = targets.targets.get_mut(TARGET).unwrap();
+    target.listen = BTreeSet::from([other]);
+    target.remote_nodes = vec![crate::view::RemoteNode { portals: vec![(8, other)], port_groups: [].into() }];
+    targets.portals[0].listen = ([10, 0, 0, 1], 3260).into();
+    let keys = format!("{} AuthMethod=None", identity_keys());
+    assert_eq!(
+        send(&mut login(&Arc::new(targets)), SECURITY_TO_OPERATIONAL, &keys),
+        Verdict::Redirect(other)
+    );
+}

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use ashlar_env::VolumeError;
-use ashlar_env::reservation::{HostId, Nexus, NexusAction};
+use ashlar_env::reservation::{HostId, Nexus, NexusAction, NoticeKind};
 use ashlar_env::volume::Issuer;
 
 use crate::reservation::{
@@ -55,8 +55,14 @@ impl Reservations {
             }
             A::ReserveUnit => self.reserve_unit(issuer),
             A::ReleaseUnit => self.release_unit(issuer),
-            A::ResetUnit => Ok(Effect { changed: self.unit.take().is_some(), ..Effect::default() }),
+            A::ResetUnit => Ok(self.reset_unit()),
         }
+    }
+
+    /// Releases an SPC-2 reservation. The notice is for a holder on another node, which does not see the reset.
+    fn reset_unit(&mut self) -> Effect {
+        let Some(holder) = self.unit.take() else { return Effect::default() };
+        Effect { notices: vec![(holder.host, NoticeKind::ReservationPreempted)], ..CHANGED }
     }
 
     fn register_nexus(&mut self, host: HostId, request: &Register<'_>) -> Result<Effect, VolumeError> {

@@ -169,10 +169,12 @@ impl Model {
                 }
                 Ok(Vec::new())
             }
-            NexusAction::ResetUnit => {
-                self.unit = None;
-                Ok(Vec::new())
-            }
+            NexusAction::ResetUnit => Ok(self
+                .unit
+                .take()
+                .map(|(holder, _)| (holder, NoticeKind::ReservationPreempted))
+                .into_iter()
+                .collect()),
             NexusAction::ReserveUnit | NexusAction::ReleaseUnit if !self.keys.is_empty() => {
                 let shares = self.kind.is_some_and(|kind| kind as u8 > 2) && own.is_some();
                 if shares || self.holder(host_id) { Ok(Vec::new()) } else { conflict }

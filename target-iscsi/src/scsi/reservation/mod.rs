@@ -151,7 +151,8 @@ pub(super) async fn release<V: Volume>(reserved: Vec<(V, Issuer)>) {
 }
 
 /// Releases RESERVE reservations on `volumes` for a reset; persistent reservations are unaffected. Must be
-/// awaited before the task management response is sent.
+/// awaited before the task management response is sent. This node's sessions get the unit attention of the reset
+/// instead of the notices.
 pub async fn reset<V: Volume>(volumes: Vec<V>, issuer: Issuer) {
     for volume in volumes {
         let _ = volume.execute(issuer, Operation::ReserveNexus(Box::new(NexusAction::ResetUnit))).await;

@@ -40,6 +40,12 @@ impl Shared {
     /// skipped.
     pub fn notify(&self, notices: &[Notice]) {
         for notice in notices {
+            if notice.kind == NoticeKind::ReservationPreempted {
+                // A reset on another node may have released a RESERVE.
+                for nexus in self.nexuses().iter().filter(|nexus| nexus.issuer.host == notice.host) {
+                    nexus.report_lost_reservations(|unit| unit == notice.volume);
+                }
+            }
             self.raise(notice.volume, attention(notice.kind), |nexus| nexus.issuer.host == notice.host);
         }
     }

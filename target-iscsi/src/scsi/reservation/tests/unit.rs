@@ -52,6 +52,21 @@ fn reserve_is_released_when_the_session_ends() {
 }
 
 #[test]
+fn the_holder_learns_of_a_reset_on_another_node() {
+    let bed = TestBed::new();
+    let holder = bed.login("a");
+    unit(&bed, &holder, RESERVE_6);
+    let volume = bed.units.volume_at(crate::scsi::lun::encode(1)).unwrap();
+    let kind = ashlar_env::reservation::NoticeKind::ReservationPreempted;
+    holder.nexus.shared().notify(&[ashlar_env::reservation::Notice {
+        volume,
+        host: holder.nexus.issuer().host,
+        kind,
+    }]);
+    assert_eq!(holder.nexus.state().take(volume), Some(crate::scsi::sense::Asc::POWER_ON));
+}
+
+#[test]
 fn an_initiator_reconnects_before_its_old_session_ends() {
     let bed = TestBed::new();
     let old = bed.login("a");
