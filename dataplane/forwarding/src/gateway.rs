@@ -8,7 +8,7 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use ashlar_env::reservation::NexusAction;
-use ashlar_env::sync::PooledDetacher;
+use ashlar_env::sync::{PooledDetacher, WaitList};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Client, Outgoing, ReplySpace, ServiceId};
@@ -29,6 +29,11 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// How long a call waits for an owner that keeps its connection alive.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The share of a connection's window from which a volume sends no more, so that a stalled or throttled volume
+/// does not block the others.
+const SENT_BYTES_MAX: usize = 12 << 20;
+/// The least that an operation counts against [`SENT_BYTES_MAX`], which also limits the number of calls.
+const OPERATION_BYTES_MIN: usize = 16 << 10;
 
 /// A volume whose owner may change. Clones refer to the same handle. `L` leads to an owner on this node.
 ///
@@ -44,13 +49,40 @@ struct Shared<E, L> {
     hosts: Rc<dyn Hosts>,
     info: Cell<VolumeInfo>,
     route: RefCell<Route<E, L>>,
-    /// The number of changes of `route` and `reactor`.
+    /// The number of changes of `route`, `reactor` and `is_isolated`.
     changes: Cell<u64>,
     /// The reactor of the other node that serves the volume, or 0 until that node has named one.
     reactor: Cell<u16>,
+    is_isolated: Cell<bool>,
+    window: Window,
     in_flight: RefCell<BTreeMap<u64, InFlight>>,
     next_id: Cell<u64>,
     futures: PooledDetacher,
+}
+
+/// The bytes that a volume's unanswered requests occupy.
+#[derive(Default)]
+struct Window {
+    bytes: Cell<usize>,
+    opened: WaitList,
+}
+
+/// One request's part of a [`Window`].
+struct Occupied<'a>(&'a Window, usize);
+
+impl Window {
+    async fn occupy(&self, bytes: usize) -> Occupied<'_> {
+        self.opened.wait_until(|| self.bytes.get() < SENT_BYTES_MAX).await;
+        self.bytes.update(|total| total + bytes);
+        Occupied(self, bytes)
+    }
+}
+
+impl Drop for Occupied<'_> {
+    fn drop(&mut self) {
+        self.0.bytes.update(|total| total - self.1);
+        self.0.opened.notify();
+    }
 }
 
 struct InFlight {
@@ -85,9 +117,22 @@ type Attempt = Result<Result<Outcome, VolumeError>, Failure>;
 impl<E: Env, L: Volume> Forwarded<E, L> {
     /// Creates this reactor's handle to a volume. Operations wait for the first route.
     pub fn new(env: E, boot: BootId, hosts: Rc<dyn Hosts>, info: VolumeInfo) -> Self {
-        let (changes, reactor, in_flight, next_id, futures) = Default::default();
+        let (changes, reactor, is_isolated, window, in_flight, next_id, futures) = Default::default();
         let (info, route) = (Cell::new(info), RefCell::new(Route { epoch: 0, way: Way::Closed }));
-        Self(Rc::new(Shared { env, boot, hosts, info, route, changes, reactor, in_flight, next_id, futures }))
+        Self(Rc::new(Shared {
+            env,
+            boot,
+            hosts,
+            info,
+            route,
+            changes,
+            reactor,
+            is_isolated,
+            window,
+            in_flight,
+            next_id,
+            futures,
+        }))
     }
 
     /// Redirects all operations. With a higher epoch that includes those in flight.
@@ -103,11 +148,23 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
         if is_newer {
             drop(self.0.route.replace(route));
             self.0.reactor.set(0);
-            self.0.changes.update(|changes| changes + 1);
-            let wakers: Vec<_> =
-                self.0.in_flight.borrow_mut().values_mut().filter_map(|entry| entry.waker.take()).collect();
-            wakers.into_iter().for_each(Waker::wake);
+            self.announce_change();
         }
+    }
+
+    /// Sets whether this node is cut off from its cluster. All operations then fail at once, including those in
+    /// flight, so that their hosts try another path.
+    pub fn set_isolated(&self, is_isolated: bool) {
+        if self.0.is_isolated.replace(is_isolated) != is_isolated {
+            self.announce_change();
+        }
+    }
+
+    fn announce_change(&self) {
+        self.0.changes.update(|changes| changes + 1);
+        let wakers: Vec<_> =
+            self.0.in_flight.borrow_mut().values_mut().filter_map(|entry| entry.waker.take()).collect();
+        wakers.into_iter().for_each(Waker::wake);
     }
 
     /// Updates the properties, as after a resize.
@@ -246,6 +303,7 @@ impl<E: Env, L: Volume> Execution<E, L> {
         self.changes = self.shared.changes.get();
         let Route { epoch, way } = self.shared.route.borrow().clone();
         match way {
+            _ if self.shared.is_isolated.get() => Err(Failure::NotExecuted),
             Way::Peer(link) => self.attempt_on_peer(epoch, &link, operation).await,
             Way::Local(local) => self.attempt_locally(epoch, &local, operation).await,
             Way::Closed => Err(Failure::NotExecuted),
@@ -271,6 +329,15 @@ impl<E: Env, L: Volume> Execution<E, L> {
     /// Sends the operation once, and has its session confirmed if the owner asks for that.
     async fn attempt_on_peer(&self, epoch: u64, link: &Link<E>, operation: &Operation) -> Attempt {
         let shared = &*self.shared;
+        let bytes = match operation {
+            Operation::Read { range } | Operation::Write { range, .. } | Operation::Compare { range, .. } => {
+                self.bytes(range.blocks())
+            }
+            Operation::CompareAndWrite { range, .. } => 2 * self.bytes(range.blocks()),
+            _ => 0,
+        };
+        let occupied = async { Some(shared.window.occupy(bytes.max(OPERATION_BYTES_MIN)).await) };
+        let _occupied = or(self.superseded(epoch), occupied).await.ok_or(Failure::NotExecuted)?;
         let client = link.client(shared.reactor.get()).ok_or(Failure::NotExecuted)?;
         let target = Target { volume: shared.info.get().id, epoch };
         let request =
@@ -363,7 +430,8 @@ impl<E: Env, L: Volume> Execution<E, L> {
     /// Waits for the next attempt after a failure. Returns false if the time is up.
     async fn back_off(&mut self) -> bool {
         let (env, now) = (&self.shared.env, self.shared.env.now());
-        if now >= *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT)) {
+        let deadline = *self.retry_deadline.get_or_insert(now.plus(RETRY_TIMEOUT));
+        if now >= deadline || self.shared.is_isolated.get() {
             return false;
         }
         let changed = self.wait_until(|| self.shared.changes.get() != self.changes);
@@ -374,9 +442,9 @@ impl<E: Env, L: Volume> Execution<E, L> {
         true
     }
 
-    /// Waits until the route has another epoch than `epoch`, and returns `None`.
+    /// Waits until the route has another epoch than `epoch` or the node is isolated, and returns `None`.
     async fn superseded<T>(&self, epoch: u64) -> Option<T> {
-        self.wait_until(|| self.shared.route.borrow().epoch != epoch).await;
+        self.wait_until(|| self.shared.route.borrow().epoch != epoch || self.shared.is_isolated.get()).await;
         None
     }
 

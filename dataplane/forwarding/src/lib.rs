@@ -45,7 +45,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 #[must_use]
 pub fn services(encryption: Encryption) -> [Service; 2] {
     // Control messages have no payload, and their window must never be the limit.
-    [(OPERATIONS, 16 << 20), (CONTROL, 1 << 30)].map(|(id, window_bytes)| Service {
+    [(OPERATIONS, 64 << 20), (CONTROL, 1 << 30)].map(|(id, window_bytes)| Service {
         id,
         window_bytes,
         encryption,

@@ -2,6 +2,7 @@
 
 mod identifiers;
 mod iscsi;
+mod isolation;
 mod listen;
 mod nvmeof;
 mod qos;
@@ -50,6 +51,8 @@ pub(crate) struct Exports<P: Platform> {
     limits: RefCell<Arc<Limits>>,
     /// The groups that some reactor may still report to hosts as offline.
     offline: RefCell<BTreeSet<GroupId>>,
+    /// True while the node is cut off from its cluster.
+    is_isolated: Cell<bool>,
     throttles: ThrottleTable,
     updates: Updates,
 }
@@ -106,6 +109,7 @@ impl<P: Platform> Exports<P> {
             pending: RefCell::default(),
             limits: RefCell::default(),
             offline: RefCell::default(),
+            is_isolated: Cell::new(false),
             throttles: ThrottleTable::default(),
             updates: Updates::default(),
         })
@@ -190,6 +194,11 @@ impl<P: Platform> Exports<P> {
     fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
         let mut offline = self.storage.offline_groups();
         offline.extend(self.volumes.offline_groups(state));
+        if self.is_isolated.get() {
+            let groups = state.groups().values();
+            offline
+                .extend(groups.filter(|it| it.is_shared() || it.owner != state.local_node()).map(|it| it.id));
+        }
         offline
     }
 

@@ -39,7 +39,7 @@ pub(crate) use self::peers::{PeerSetup, Peers, open_data_port};
 use self::port_groups::PortGroupChanges;
 use self::rejection_log::RejectionLog;
 pub(crate) use self::reservations::UnsavedReservations;
-pub(crate) use self::routing::routed_info;
+pub(crate) use self::routing::{has_peers, routed_info};
 use self::volume_table::{ExportedVolume, TableSetup};
 pub(crate) use self::volume_table::{Part, VolumeSpec, VolumeTable};
 use crate::counters::TargetCounters;

@@ -46,7 +46,7 @@ pub(crate) fn routed_info(state: &State, volume: &state::Volume) -> Option<Volum
 }
 
 /// Returns true if the cluster has several members.
-pub(super) fn has_peers(state: &State) -> bool {
+pub(crate) fn has_peers(state: &State) -> bool {
     state.nodes().values().filter(|node| !node.removed).nth(1).is_some()
 }
 
@@ -111,6 +111,7 @@ pub(super) struct Routing<P: Platform> {
     incarnations: RefCell<BTreeMap<NodeId, u64>>,
     /// True once the node has had peers. All log-structured volumes are routed from then on.
     has_had_peers: Cell<bool>,
+    is_isolated: Cell<bool>,
 }
 
 impl<P: Platform> Routing<P> {
@@ -121,8 +122,8 @@ impl<P: Platform> Routing<P> {
             let owner = owner.clone();
             context.env.spawn(async move { owner.run(&endpoint).await });
         }
-        let (serving, paths, links, watched, incarnations, has_had_peers) = Default::default();
-        Self { context, owner, serving, paths, links, watched, incarnations, has_had_peers }
+        let (serving, paths, links, watched, incarnations, has_had_peers, is_isolated) = Default::default();
+        Self { context, owner, serving, paths, links, watched, incarnations, has_had_peers, is_isolated }
     }
 
     pub fn owner(&self) -> &Owner<P::Env, Owned<P>> {
@@ -132,6 +133,12 @@ impl<P: Platform> Routing<P> {
     /// Routes all log-structured volumes from now on.
     pub fn set_has_peers(&self) {
         self.has_had_peers.set(true);
+    }
+
+    /// Sets whether the node is cut off from its cluster, which fails the operations that need the cluster.
+    pub fn set_isolated(&self, is_isolated: bool) {
+        self.is_isolated.set(is_isolated);
+        self.update(&self.context.control.state());
     }
 
     /// Returns true if a handle follows the control state.
@@ -277,6 +284,7 @@ impl<P: Platform> Routing<P> {
         };
         path.handle.set_info(info);
         let (epoch, is_owner) = (group.epoch, group.owner == state.local_node());
+        path.handle.set_isolated(self.is_isolated.get() && (group.is_shared() || !is_owner));
         let serving = self.serving.borrow();
         let local =
             serving.get(&id).filter(|it| is_owner && it.epoch == epoch).and_then(|it| it.handle.as_ref());

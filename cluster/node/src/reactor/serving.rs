@@ -40,6 +40,12 @@ impl<P: Platform> Reactors<P> {
         join(self.ids().map(drain)).await;
     }
 
+    /// Sets whether the node is cut off from its cluster. Operations on shared groups, and on those of other
+    /// nodes, then fail at once.
+    pub async fn set_isolated(&self, is_isolated: bool) {
+        self.run_on_all(move |it| it.volumes().routing().set_isolated(is_isolated)).await;
+    }
+
     /// Runs `task` for each volume, on all reactors concurrently.
     async fn for_each_volume(
         &self,

@@ -186,6 +186,27 @@ fn a_write_that_no_owner_settles_ends_its_session() {
 }
 
 #[test]
+fn an_isolated_gateway_fails_its_operations_at_once() {
+    run(async |control, env, [owner, gateway, _]| {
+        owner.owner.serve(real(&owner.env), 1);
+        read(&gateway.forwarded, 0).await;
+        control.set_partition(owner.env.node(), gateway.env.node(), true);
+        let start = env.now();
+        let isolate = async {
+            sleep(&env, ms(100)).await;
+            gateway.forwarded.set_isolated(true);
+        };
+        let (written, ()) = zip(gateway.forwarded.execute(issuer(1, 1), write(0, data(1, 0))), isolate).await;
+        assert_eq!(written.err(), Some(VolumeError::NotServed));
+        assert!(env.now().since(start) < ms(200));
+        assert_eq!(gateway.sessions.disconnected.take(), [1].into(), "the write may still take effect");
+        control.set_partition(owner.env.node(), gateway.env.node(), false);
+        gateway.forwarded.set_isolated(false);
+        assert_eq!(read(&gateway.forwarded, 0).await, 0);
+    });
+}
+
+#[test]
 fn a_host_that_writes_on_all_paths_at_once_makes_progress_on_each() {
     run(async |_, env, [owner, first, second]| {
         async fn writes(volume: &impl Volume) {
