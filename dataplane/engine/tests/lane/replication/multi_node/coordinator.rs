@@ -29,6 +29,8 @@ pub struct ControlState {
     pub is_faulty: Cell<bool>,
     /// While true, commits of checkpoints fail.
     pub refuses_checkpoints: Cell<bool>,
+    /// While true, no epochs are issued, as for a lane that stays on its node.
+    pub is_local: Cell<bool>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u32>)>>,
 }
@@ -41,6 +43,7 @@ impl ControlState {
             cut_off: RefCell::default(),
             is_faulty: Cell::new(false),
             refuses_checkpoints: Cell::new(false),
+            is_local: Cell::new(false),
             reserved: RefCell::default(),
         }
     }
@@ -84,6 +87,7 @@ impl Coordinator for Client {
     fn issue_epoch(&self, lane: LaneId, above: Epoch) -> Commit<Option<Epoch>> {
         let node = self.node;
         self.request(move |state| match state.owner.get() == node {
+            true if state.is_local.get() => Box::pin(std::future::ready(Ok(None))),
             true => state.commits.issue_epoch(lane, above),
             false => refuse("another node owns the lane"),
         })

@@ -171,6 +171,9 @@ impl Cluster {
 fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
     let configure = |config: &mut LaneConfig| {
         short_timeouts(config);
+        config.log.min_replicas = 1 + (seed % 2) as u8;
+        config.log.lag_timeout = (seed % 4 >= 2).then_some(config.log.latency_floor);
+        config.log.replica_wait_max = SHORT;
         config.log.planted = planted;
     };
     simulate(seed, Profile::fault_free(), marks, configure, Cluster::depose_owners)

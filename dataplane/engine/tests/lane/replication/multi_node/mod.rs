@@ -7,8 +7,12 @@
 
 mod coordinator;
 mod deposed_owner;
+mod latency;
+mod min_replicas;
 mod remote_store;
+mod replica_count;
 mod takeover;
+mod uncommitted;
 
 use std::cell::{Cell, RefCell};
 use std::future::Future;
@@ -76,17 +80,21 @@ impl Cluster {
     }
 
     async fn format(&self) {
-        for (at, node) in self.nodes.into_iter().enumerate() {
-            let env = self.world.control.env(node, 0);
-            let options = FormatOptions {
-                slot_bytes: self.world.slot_bytes,
-                fence_entries: 4,
-                ..FormatOptions::new(Uuid::from_u128(1 + at as u128), Uuid::from_u128(99))
-            };
-            let disk = env.open_disk(self.world.disks[at]);
-            let store = ChunkStore::format(env, disk, options).await.expect("the disk is blank");
-            self.info.set(Some(store.info()));
+        for at in 0..3 {
+            self.format_node(at).await;
         }
+    }
+
+    async fn format_node(&self, at: usize) {
+        let env = self.world.control.env(self.nodes[at], 0);
+        let options = FormatOptions {
+            slot_bytes: self.world.slot_bytes,
+            fence_entries: 4,
+            ..FormatOptions::new(Uuid::from_u128(1 + at as u128), Uuid::from_u128(99))
+        };
+        let disk = env.open_disk(self.world.disks[at]);
+        let store = ChunkStore::format(env, disk, options).await.expect("the disk is blank");
+        self.info.set(Some(store.info()));
     }
 
     /// Starts the store server on a freshly started node.
@@ -109,7 +117,8 @@ impl Cluster {
     /// Returns the clients through which the lane's node reaches the stores.
     fn clients(&self) -> [RemoteStore; 3] {
         let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
-        let connect = || self.nodes.map(|node| RemoteStore::new(&env, &self.wire, node, info));
+        let connect =
+            || self.nodes.map(|node| RemoteStore::new(&env, &self.wire, node, node == self.world.node, info));
         self.clients.borrow_mut()[self.owner].get_or_insert_with(connect).clone()
     }
 
@@ -123,7 +132,12 @@ impl Cluster {
     }
 
     async fn open(&self, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
-        let stores = self.stores(offline).await;
+        self.open_on(3, offline).await
+    }
+
+    /// Opens the lane with the stores of the first `count` nodes.
+    async fn open_on(&self, count: usize, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
+        let stores = self.stores(offline).await[..count].to_vec();
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
         Lane::open_with(env, stores, LANE, coordinator, self.world.config).await.map(|(lane, _)| lane)
     }
@@ -135,10 +149,15 @@ impl Cluster {
 
     /// Starts the nodes, and creates the lane and its volumes.
     async fn create(&self) -> RemoteLane {
+        self.create_on(3).await
+    }
+
+    /// Like [`Self::create`], with replicas on the first `count` nodes.
+    async fn create_on(&self, count: usize) -> RemoteLane {
         self.format().await;
         (0..3).for_each(|at| self.start(at));
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
-        let stores = self.stores(None).await;
+        let stores = self.stores(None).await[..count].to_vec();
         let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
         for host in &self.hosts {
@@ -160,6 +179,21 @@ impl Cluster {
 
     async fn sleep(&self, time: Duration) {
         self.env.sleep_until(self.env.now().plus(time)).await;
+    }
+
+    /// Waits until `condition` holds.
+    async fn wait_for(&self, what: &str, condition: impl Fn() -> bool) {
+        let end = self.env.now().plus(Duration::from_secs(60));
+        while !condition() {
+            assert!(self.env.now() < end, "timed out waiting until {what}");
+            self.sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Returns the output of `future` and the virtual time that it took.
+    async fn timed<T>(&self, future: impl Future<Output = T>) -> (T, Duration) {
+        let start = self.env.now();
+        (future.await, self.env.now().since(start))
     }
 
     /// Spawns writers on every volume. Returns a counter of those still running.
@@ -433,6 +467,12 @@ fn script<F: Future<Output = ()> + 'static>(
 fn short_timeouts(config: &mut LaneConfig) {
     config.log.latency_floor = Duration::from_millis(20);
     config.log.response_timeout = Duration::from_millis(40);
+}
+
+/// Configures the lane as a node does, with a minimum of 2 replicas.
+fn as_on_a_node(config: &mut LaneConfig) {
+    *config = config.shared();
+    config.log.min_replicas = 2;
 }
 
 /// Runs `body` on a fourth node, which is never faulty.

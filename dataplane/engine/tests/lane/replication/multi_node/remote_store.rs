@@ -10,8 +10,8 @@
 //! or have requests in flight, so that list is outdated until the lane has fenced the store and refreshed it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
-use std::future::{Future, poll_fn};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::{Future, pending, poll_fn};
 use std::io::{IoSlice, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
@@ -20,8 +20,8 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Inventory, Seal, StoreError, StoreInfo};
-use ashlar_engine::ids::{ChunkId, Epoch, LaneKey, SegmentId};
+use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks, Inventory, Reservation, Seal, StoreError, StoreInfo};
+use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::ChunkStore;
 use ashlar_env::disk::DiskError;
@@ -58,6 +58,13 @@ pub struct Wire {
     /// The number of reads so far, and the reads, by that count, that find their store unreachable.
     pub reads: Cell<u32>,
     pub lost_reads: RefCell<Range<u32>>,
+    /// The number of reads from another node's store so far.
+    pub remote_reads: Cell<u32>,
+    /// The nodes that fence and list, but on which no operation on a chunk ever completes.
+    pub hung: RefCell<BTreeSet<NodeId>>,
+    /// The segments reserved on each node, and the most that a node grants unless it is forced to.
+    pub reserved: RefCell<BTreeMap<NodeId, u32>>,
+    pub reservable: RefCell<BTreeMap<NodeId, u32>>,
 }
 
 impl Wire {
@@ -193,6 +200,9 @@ pub struct RemoteStore(Rc<Inner>);
 struct Inner {
     env: SimEnv,
     wire: Rc<Wire>,
+    /// The store's node, and whether the client is on it too.
+    node: NodeId,
+    is_local: bool,
     info: Cell<StoreInfo>,
     chunks: RefCell<BTreeMap<ChunkId, ChunkStat>>,
     /// The current connection. `session` is its id.
@@ -218,10 +228,12 @@ fn unreachable_error() -> StoreError {
 
 impl RemoteStore {
     /// Creates a client for the store on node `to`. `info` is assumed until the node reports its own.
-    pub fn new(env: &SimEnv, wire: &Rc<Wire>, to: NodeId, info: StoreInfo) -> Self {
+    pub fn new(env: &SimEnv, wire: &Rc<Wire>, to: NodeId, is_local: bool, info: StoreInfo) -> Self {
         let inner = Inner {
             env: env.clone(),
             wire: Rc::clone(wire),
+            node: to,
+            is_local,
             info: Cell::new(info),
             chunks: RefCell::default(),
             outbox: RefCell::default(),
@@ -292,6 +304,11 @@ impl RemoteStore {
         self.0.outbox.borrow().is_some()
     }
 
+    /// Returns the future from `start`, or one that never completes if the node's device hangs.
+    fn unless_hung<F: Future + 'static, S: FnOnce() -> F>(&self, start: S) -> Boxed<F::Output> {
+        if self.0.wire.hung.borrow().contains(&self.0.node) { Box::pin(pending()) } else { Box::pin(start()) }
+    }
+
     /// Runs a request on the remote node. Resolves to `None` if no response arrives.
     fn send_request<T: 'static>(
         &self,
@@ -344,20 +361,22 @@ impl RemoteStore {
         id: ChunkId,
         begin: impl FnOnce(&Store) -> Boxed<Result<(), StoreError>> + 'static,
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        let request = self.send_request_and_apply(
-            move |store| {
-                let (started, store) = (begin(store), store.clone());
-                Box::pin(async move { (started.await, store.stat(id), store.info()) })
-            },
-            move |client, (done, stat, info)| {
-                client.0.info.set(info);
-                match stat {
-                    Some(stat) => drop(client.0.chunks.borrow_mut().insert(id, stat)),
-                    None => drop(client.0.chunks.borrow_mut().remove(&id)),
-                }
-                done
-            },
-        );
+        let request = self.unless_hung(|| {
+            self.send_request_and_apply(
+                move |store| {
+                    let (started, store) = (begin(store), store.clone());
+                    Box::pin(async move { (started.await, store.stat(id), store.info()) })
+                },
+                move |client, (done, stat, info)| {
+                    client.0.info.set(info);
+                    match stat {
+                        Some(stat) => drop(client.0.chunks.borrow_mut().insert(id, stat)),
+                        None => drop(client.0.chunks.borrow_mut().remove(&id)),
+                    }
+                    done
+                },
+            )
+        });
         async move { request.await.ok_or_else(unreachable_error)? }
     }
 
@@ -401,6 +420,28 @@ impl Chunks for RemoteStore {
     fn info(&self) -> StoreInfo {
         let info = self.0.info.get();
         StoreInfo { failed: info.failed || !self.is_up(), ..info }
+    }
+
+    fn is_local(&self) -> bool {
+        self.0.is_local
+    }
+
+    fn reserve_space(
+        &self,
+        _: LaneId,
+        Reservation { segments, .. }: Reservation,
+        force: bool,
+    ) -> impl Future<Output = Result<(), u32>> + 'static {
+        let (wire, node) = (Rc::clone(&self.0.wire), self.0.node);
+        let request = self.send_request(move |_| {
+            let limit =
+                wire.reservable.borrow().get(&node).copied().filter(|limit| !force && segments > *limit);
+            if limit.is_none() {
+                wire.reserved.borrow_mut().insert(node, segments);
+            }
+            Box::pin(std::future::ready(limit.map_or(Ok(()), Err)))
+        });
+        async move { request.await.unwrap_or(Err(0)) }
     }
 
     fn create(
@@ -468,9 +509,11 @@ impl Chunk for RemoteChunk {
         // After a reconnect it is unknown which earlier appends were applied.
         let is_known = self.session == self.client.0.session.get();
         let request = is_known.then(|| {
-            self.client.send_request(move |store| match store.open(id) {
-                Some(chunk) => Box::pin(chunk.append(epoch, offset, &data)) as Boxed<_>,
-                None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
+            self.client.unless_hung(|| {
+                self.client.send_request(move |store| match store.open(id) {
+                    Some(chunk) => Box::pin(chunk.append(epoch, offset, &data)) as Boxed<_>,
+                    None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
+                })
             })
         });
         async move {
@@ -485,10 +528,13 @@ impl Chunk for RemoteChunk {
         let id = self.id;
         let wire = &self.client.0.wire;
         let is_lost = wire.lost_reads.borrow().contains(&wire.reads.replace(wire.reads.get() + 1));
-        let request = self.client.send_request(move |store| match store.open(id) {
-            _ if is_lost => Box::pin(std::future::ready(Err(unreachable_error()))) as Boxed<_>,
-            Some(chunk) => Box::pin(chunk.read(offset, buf)),
-            None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
+        wire.remote_reads.set(wire.remote_reads.get() + u32::from(!self.client.0.is_local));
+        let request = self.client.unless_hung(|| {
+            self.client.send_request(move |store| match store.open(id) {
+                _ if is_lost => Box::pin(std::future::ready(Err(unreachable_error()))) as Boxed<_>,
+                Some(chunk) => Box::pin(chunk.read(offset, buf)),
+                None => Box::pin(std::future::ready(Err(StoreError::NotFound))),
+            })
         });
         async move { request.await.unwrap_or_else(|| Err(unreachable_error())) }
     }

@@ -1,0 +1,124 @@
+//! Changing the number of stores, or replacing one, between closing a lane and opening it again.
+
+use super::takeover::{read, write};
+use super::*;
+
+impl Cluster {
+    /// Gives node `at` an empty store.
+    pub async fn replace_node(&self, at: usize) {
+        self.crash(at);
+        self.world.control.replace_disk(self.world.disks[at]);
+        self.clients.borrow_mut()[at] = None;
+        self.world.control.restart(self.nodes[at]);
+        self.format_node(at).await;
+        self.start(at);
+    }
+
+    /// Changes the replica count at random, with a crash at a random point of each raise and replacement.
+    async fn change_replicas(mut self) {
+        self.control_state.is_local.set(true);
+        let (mut lane, mut count) = (self.create_on(1).await, 1);
+        for _ in 0..5 {
+            self.wait_idle(&self.work(&lane)).await;
+            let wanted = 1 + self.env.random_below(3) as usize;
+            if wanted <= count {
+                self.rebuild_all(&lane).await;
+            }
+            if wanted < count {
+                self.mark("the replica count was lowered");
+                lane.close_complete_on(wanted).await.expect("the lane was rebuilt");
+            } else {
+                // The next owner replays the log, and the interrupted writes, onto the new stores.
+                let _interrupted = self.work(&lane);
+                self.pause(Duration::from_millis(30)).await;
+                self.crash(self.owner);
+                self.restart(self.owner);
+                self.reset_ledgers();
+            }
+            if wanted == count && count > 1 {
+                self.mark("a store was replaced");
+                self.replace_node(self.env.random_below(count as u64) as usize).await;
+            }
+            count = wanted;
+            let is_local = count == 1 && self.env.random_below(2) == 0;
+            self.control_state.is_local.set(is_local);
+            self.set_owner(if is_local { 0 } else { self.random_node_except(None) });
+            if self.env.random_below(2) == 0 {
+                self.crash_during_open(count).await;
+            }
+            lane = match self.open_on(count, None).await {
+                Ok(lane) => lane,
+                Err(error) => return self.fail(format!("open with {count} stores: {error}")),
+            };
+            self.audit(&lane).await;
+        }
+    }
+
+    /// Crashes the owner while it opens and rebuilds the lane.
+    async fn crash_during_open(&self, count: usize) {
+        let stores = self.stores(None).await[..count].to_vec();
+        let (coordinator, config) = (self.coordinator(self.owner), self.world.config);
+        self.world.control.spawn_on(self.world.node, 0, move |env| async move {
+            if let Ok((lane, _)) = Lane::open_with(env, stores, LANE, coordinator, config).await {
+                let _ = lane.rebuild(|_, _| {}).await;
+            }
+        });
+        self.pause(Duration::from_millis(100)).await;
+        self.crash(self.owner);
+        self.restart(self.owner);
+    }
+}
+
+#[test]
+fn replica_count_changes_lose_nothing() {
+    scenario::all(crate::seeds::seeds(0..6), |seed, marks| {
+        simulate(seed, Profile::fault_free(), marks, as_on_a_node, Cluster::change_replicas)
+    });
+}
+
+#[test]
+fn empty_stores_are_no_evidence() {
+    script(1, as_on_a_node, |mut cluster| async move {
+        cluster.control_state.is_local.set(true);
+        let local = cluster.create_on(1).await;
+        write(&local, 0, 1).await.unwrap();
+        local.abandon().await;
+        cluster.control_state.is_local.set(false);
+        for round in 0..2 {
+            // The second time, the new stores have the end of the log, but not its beginning.
+            cluster.crash(0);
+            cluster.set_owner(1);
+            assert!(matches!(cluster.open(Some(0)).await, Err(LaneError::Unavailable(_))));
+            cluster.restart(0);
+            let lane = cluster.open(None).await.unwrap();
+            assert_eq!(read(&lane, 0).await, Ok(1));
+            write(&lane, 1, 2).await.unwrap();
+            assert!(lane.is_complete_on(1) && !lane.is_complete_on(2));
+            if round == 1 {
+                cluster.rebuild_all(&lane).await;
+            }
+            lane.abandon().await;
+        }
+        cluster.crash(0);
+        let lane = cluster.open(Some(0)).await.unwrap();
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(2)));
+    });
+}
+
+#[test]
+fn lowering_is_refused_until_the_remaining_stores_are_complete() {
+    script(2, as_on_a_node, |mut cluster| async move {
+        cluster.set_owner(1);
+        let lane = cluster.create().await;
+        cluster.crash(0);
+        write(&lane, 0, 1).await.unwrap();
+        cluster.restart(0);
+        cluster.wait_for("the store is back", || lane.replication_status().absent.is_empty()).await;
+        assert!(matches!(lane.close_complete_on(1).await, Err(LaneError::Unavailable(_))));
+
+        let lane = cluster.open(None).await.unwrap();
+        cluster.rebuild_all(&lane).await;
+        lane.close_complete_on(1).await.unwrap();
+        assert_eq!(read(&cluster.open_on(1, None).await.unwrap(), 0).await, Ok(1));
+    });
+}
