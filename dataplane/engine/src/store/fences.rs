@@ -30,9 +30,31 @@ struct Page {
 }
 
 struct Table {
+    /// The entries of the pages up to the last one that has been used. Most of a large table never is.
     entries: Vec<Entry>,
+    /// No entry before this one is free.
+    first_free: usize,
     index: BTreeMap<LaneKey, u32>,
     pages: Vec<Page>,
+}
+
+impl Table {
+    /// Returns an entry that is free on the device as well, so that a failed write for another lane cannot
+    /// lose the fence that is put there.
+    fn free_entry(&mut self) -> Option<usize> {
+        let is_used = |entry: &&Entry| entry.now.is_some() || entry.durable.is_some();
+        self.first_free += self.entries[self.first_free..].iter().take_while(is_used).count();
+        let page = self.first_free / FENCE_PAGE_ENTRIES;
+        (page < self.pages.len()).then(|| {
+            self.extend_to(page);
+            self.first_free
+        })
+    }
+
+    /// Ensures that `entries` includes page number `page`.
+    fn extend_to(&mut self, page: usize) {
+        self.entries.resize(self.entries.len().max((page + 1) * FENCE_PAGE_ENTRIES), Entry::default());
+    }
 }
 
 /// The fence table of a store.
@@ -52,7 +74,8 @@ pub(crate) struct Draft {
 impl Fences {
     pub fn new(pages: u32) -> Self {
         let table = Table {
-            entries: vec![Entry::default(); pages as usize * FENCE_PAGE_ENTRIES],
+            entries: Vec::new(),
+            first_free: 0,
             index: BTreeMap::new(),
             pages: vec![Page { sequence: 0, first: Side::A }; pages as usize],
         };
@@ -66,8 +89,9 @@ impl Fences {
         let begin = read.page as usize * FENCE_PAGE_ENTRIES;
         table.pages[read.page as usize] = Page { sequence: read.sequence, first };
         for (at, entry) in (begin..).zip(read.entries) {
-            table.entries[at] = Entry { now: entry, durable: entry };
             let Some(FenceEntry { key, epoch }) = entry else { continue };
+            table.extend_to(read.page as usize);
+            table.entries[at] = Entry { now: entry, durable: entry };
             let other = table.index.get(&key).copied().unwrap_or(at as u32) as usize;
             let is_higher = table.entries[other].now.is_none_or(|other| epoch >= other.epoch);
             let (winner, loser) = if is_higher { (at, other) } else { (other, at) };
@@ -97,10 +121,9 @@ impl Fences {
         let known = table.index.get(&key).copied();
         let at = match known {
             Some(at) => at,
-            // Reuse an entry only once it is free on the device as well, so that a failed write for another
-            // lane cannot lose this lane's fence.
-            None => table.entries.iter().position(|e| e.now.is_none() && e.durable.is_none())? as u32,
+            None => table.free_entry()? as u32,
         };
+        table.first_free = table.first_free.min(at as usize);
         table.entries[at as usize].now = epoch.map(|epoch| FenceEntry { key, epoch });
         match epoch {
             Some(_) => table.index.insert(key, at),
@@ -130,8 +153,28 @@ impl Fences {
         let mut table = self.table.borrow_mut();
         table.pages[page.page as usize] = Page { sequence: page.sequence, first: Side::A };
         let begin = page.page as usize * FENCE_PAGE_ENTRIES;
+        table.first_free = table.first_free.min(begin);
         for (at, entry) in (begin..).zip(page.entries) {
             table.entries[at].durable = entry;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_large_table_fills_up_and_reuses_durably_freed_entries() {
+        const PAGES: u32 = 400;
+        let (fences, capacity) = (Fences::new(PAGES), PAGES * FENCE_PAGE_ENTRIES as u32);
+        let set = |key: u32, epoch: Option<u64>| fences.set(LaneKey(key.into()), epoch.map(Epoch));
+        let write = |at| fences.mark_durable(fences.draft(at, Uuid::nil()).expect("the entry changed").page);
+        assert!((0..capacity).all(|key| set(key, Some(1)) == Some(key)));
+        write(300);
+        assert_eq!((set(300, None), set(capacity, Some(1))), (Some(300), None));
+        write(300);
+        assert_eq!((set(capacity, Some(2)), set(capacity + 1, Some(1))), (Some(300), None));
+        assert_eq!(fences.get(LaneKey(capacity.into())), Epoch(2));
     }
 }

@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::buf::{BufMut, BufPool, PoolPlan};
+use ashlar_env::join::join;
 use ashlar_env::slots::Slots;
 use ashlar_env::sync::{Detacher, WaitList};
 use ashlar_env::{Disk, DiskError, DiskInfo, Env};
@@ -319,21 +320,26 @@ async fn read_fences<D: Disk>(
     report: &mut OpenReport,
 ) -> Fences {
     let fences = Fences::new(superblock.geometry.fence_pages);
-    for number in 0..superblock.geometry.fence_pages {
+    let read = |number: u32| async move {
         let decode = |bytes: &[u8]| {
             let page = FencePage::decode(bytes.try_into().expect("the buffer is one page long"))?;
             check_identity(page.device == superblock.device && page.page == number).map(|()| page)
         };
         let copies = reader.pair(superblock.geometry.fence_page_start(number), decode).await;
-        let pair = Pair::from_reads(copies, |page| page.sequence);
-        match pair.newest {
-            Some(page) => {
-                if pair.defect.is_some() {
-                    report.fences_degraded.push(number);
+        (number, Pair::from_reads(copies, |page| page.sequence))
+    };
+    let pages = superblock.geometry.fence_pages;
+    for first in (0..pages).step_by(READS_MAX) {
+        for (number, pair) in join((first..pages).take(READS_MAX).map(read)).await {
+            match pair.newest {
+                Some(page) => {
+                    if pair.defect.is_some() {
+                        report.fences_degraded.push(number);
+                    }
+                    fences.load(page, pair.first);
                 }
-                fences.load(page, pair.first);
+                None => report.fences_lost.push(number),
             }
-            None => report.fences_lost.push(number),
         }
     }
     fences

@@ -22,11 +22,12 @@ use crate::storage::rollback::has_newer_history;
 /// Fences that every device can hold.
 pub(in crate::storage) const FENCES_MIN: usize = 4032;
 
-/// Maximum size of a new fence table. Each entry takes 48 bytes of memory.
+/// Maximum size of a new fence table, which then takes 4 MiB of the device.
 const FENCES_MAX: u64 = 128 << 10;
 
-/// Minimum slots of a lane: the log, its preallocated segment, map pages and checkpoints.
-const LANE_SLOTS_MIN: u64 = 4;
+/// Device bytes per entry of a new fence table. A device needs a fence for every lane of the pool, also for
+/// those whose chunks are all on other devices.
+const BYTES_PER_FENCE: u64 = 1 << 20;
 
 /// Response timeout for a disk that is opened while the node runs. Other control-plane changes queue behind
 /// the attempt.
@@ -95,7 +96,7 @@ impl<P: Platform> DevicePool<P> {
         }
         // A standalone node is a cluster of its own.
         let cluster = state.node().expect("a node has its identity before it accepts changes").id;
-        let lanes_max = disk.info().size_bytes / (LANE_SLOTS_MIN * u64::from(self.slot_bytes));
+        let lanes_max = disk.info().size_bytes / BYTES_PER_FENCE;
         let options = FormatOptions {
             overwrite: force || self.is_interrupted_add(&disk, id, cluster, state).await,
             // All devices use the same alignment, so that any device can join the pool later.

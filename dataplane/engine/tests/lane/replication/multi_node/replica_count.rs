@@ -46,6 +46,8 @@ impl Cluster {
             if self.env.random_below(2) == 0 {
                 self.crash_during_open(count).await;
             }
+            // Let the owner notice the connections that the crashes have broken.
+            self.sleep(FAULT_DURATION_MAX).await;
             lane = match self.open_on(count, None).await {
                 Ok(lane) => lane,
                 Err(error) => return self.fail(format!("open with {count} stores: {error}")),
