@@ -1,0 +1,214 @@
+//! Three nodes that each serve a pool of two devices, and have clients for the others.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_engine::chunks::Inventory;
+use ashlar_engine::format::store::SLOT_HEADERS_BYTES;
+use ashlar_engine::ids::Epoch;
+use ashlar_engine::lane::LaneConfig;
+use ashlar_engine::lane_set::LaneSet;
+use ashlar_engine::store::pool::Pool;
+use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_env::{Clock, Net, Spawn};
+use ashlar_peer::{
+    Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
+    Membership, NodeId, PrivateKey, Refusal,
+};
+use ashlar_replication::{Clients, serve, service};
+use ashlar_sim::conformance::sleep;
+use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
+use uuid::Uuid;
+
+pub const NODES: usize = 3;
+pub const SLOT_BYTES: u32 = 128 << 10;
+pub const CHUNK_BYTES: u32 = SLOT_BYTES - SLOT_HEADERS_BYTES;
+const SLOTS: u64 = 640;
+const PORT: u16 = 7000;
+
+pub fn ms(ms: u64) -> Duration {
+    Duration::from_millis(ms)
+}
+
+struct Everyone;
+
+impl Membership for Everyone {
+    fn is_member(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn join(&self, _: JoinRequest) -> JoinFuture<'_> {
+        Box::pin(async { Err(Refusal::UnknownToken) })
+    }
+}
+
+/// A node's view of the cluster. Nodes are numbered from 0.
+#[derive(Clone)]
+pub struct View {
+    local: u64,
+    machines: [ashlar_sim::NodeId; NODES],
+    endpoint: Endpoint<SimEnv>,
+    down: Rc<RefCell<BTreeSet<u64>>>,
+}
+
+impl ashlar_replication::Cluster<SimEnv> for View {
+    fn is_local(&self, node: u64) -> bool {
+        node == self.local
+    }
+
+    fn is_down(&self, node: u64) -> bool {
+        self.down.borrow().contains(&node)
+    }
+
+    fn connect(&self, node: u64) -> Option<Rc<Client<SimEnv>>> {
+        let address = (self.machines[node as usize].ip(0), PORT).into();
+        Some(Rc::new(self.endpoint.client(NodeId(node + 1), &[address], Encryption::Optional)))
+    }
+}
+
+/// One run of a node's process.
+pub struct Node {
+    pub env: SimEnv,
+    pub view: View,
+    pub lanes: LaneSet<SimEnv, SimDisk>,
+    pub clients: Rc<Clients<SimEnv>>,
+    pub inventory: Rc<Cell<Option<Inventory>>>,
+    /// The newest epoch that the node's control state knows of. `None` makes all lanes private.
+    pub epoch_min: Rc<Cell<Option<Epoch>>>,
+}
+
+impl Node {
+    pub fn pool(&self) -> &Pool<SimEnv, SimDisk> {
+        self.lanes.pool()
+    }
+}
+
+pub struct Cluster {
+    pub control: Control,
+    /// The environment of the test, which no fault affects.
+    pub env: SimEnv,
+    pub machines: [ashlar_sim::NodeId; NODES],
+    pub disks: [[DiskId; 2]; NODES],
+    nodes: RefCell<Vec<Rc<Node>>>,
+    down: Rc<RefCell<BTreeSet<u64>>>,
+}
+
+/// Returns the UUID of a device.
+pub fn device(node: usize, index: usize) -> Uuid {
+    Uuid::from_u64_pair(node as u64 + 1, index as u64)
+}
+
+/// Runs `test` on a cluster whose devices are open.
+pub fn run(seed: u64, test: impl AsyncFnOnce(&Cluster) + 'static) {
+    let sim = Sim::new(seed, Profile::fault_free());
+    let control = sim.control();
+    sim.goal_on(sim.node("test", 1), 0, move |env| async move {
+        let machines = [(); NODES].map(|()| control.node("node", 1));
+        // The devices of node 2 have another alignment than the others.
+        let disks = [512, 512, 4096].map(|block_bytes| {
+            let geometry =
+                DiskGeometry { block_bytes, ..DiskGeometry::of_bytes(SLOTS * u64::from(SLOT_BYTES)) };
+            [(); 2].map(|()| control.disk("disk", geometry))
+        });
+        let cluster =
+            Cluster { control, env, machines, disks, nodes: RefCell::default(), down: Rc::default() };
+        for index in 0..NODES {
+            let node = cluster.start(index);
+            cluster.nodes.borrow_mut().push(Rc::clone(&node));
+            for (at, disk) in cluster.disks[index].iter().enumerate() {
+                let options = FormatOptions::new(device(index, at), Uuid::nil());
+                let options = FormatOptions { slot_bytes: SLOT_BYTES, ..options };
+                let store = ChunkStore::format(node.env.clone(), node.env.open_disk(*disk), options).await;
+                node.lanes.add(store.unwrap()).await.unwrap();
+            }
+            node.inventory.set(Some(Inventory::Complete));
+        }
+        test(&cluster).await;
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+impl Cluster {
+    pub fn node(&self, index: usize) -> Rc<Node> {
+        Rc::clone(&self.nodes.borrow()[index])
+    }
+
+    /// Starts the process of a node, without devices.
+    fn start(&self, index: usize) -> Rc<Node> {
+        let key = |number: usize| PrivateKey::from_secret_bytes([number as u8; 32]);
+        let (env, local) = (self.control.env(self.machines[index], 0), index as u64);
+        let credentials =
+            ClusterCa::create(ClusterId(1), key(NODES)).issue(NodeId(local + 1), &key(index).public_key());
+        let config = Config {
+            services: vec![service(Encryption::Optional)],
+            backoff: ms(10)..=ms(200),
+            ..Config::default()
+        };
+        let identity = Identity::new(credentials, key(index)).unwrap();
+        let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config);
+        let view =
+            View { local, machines: self.machines, endpoint: endpoint.clone(), down: Rc::clone(&self.down) };
+        let lanes = LaneSet::new(
+            env.clone(),
+            Uuid::nil(),
+            LaneConfig { scrub_bytes_per_second: 0, ..LaneConfig::default() },
+        );
+        let clients = Rc::new(Clients::new(env.clone(), CHUNK_BYTES, view.clone()));
+        lanes.set_peer_pools(clients.clone());
+        let (inventory, epoch_min) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Some(Epoch(0)))));
+        let (pool, source, min) = (lanes.pool().clone(), Rc::clone(&inventory), Rc::clone(&epoch_min));
+        pool.set_inventory_source(move || source.get());
+        let (listener, own_env) = (env.listen(([0, 0, 0, 0], PORT).into()).unwrap(), env.clone());
+        env.spawn(async move {
+            let server = serve(&own_env, &endpoint, pool, |_| min.get());
+            futures_lite::future::zip(endpoint.serve(listener), server).await;
+        });
+        Rc::new(Node { env, view, lanes, clients, inventory, epoch_min })
+    }
+
+    /// Kills the process of a node and starts a new one, which has not opened its devices.
+    pub fn restart(&self, index: usize) {
+        self.control.crash(self.machines[index], Crash::Process);
+        self.control.restart(self.machines[index]);
+        let node = self.start(index);
+        self.nodes.borrow_mut()[index] = node;
+    }
+
+    /// Opens a device and adds it to its node's pool. The inventory is complete once both are there.
+    pub async fn open_device(&self, index: usize, at: usize) {
+        let node = self.node(index);
+        let store = ChunkStore::open(node.env.clone(), node.env.open_disk(self.disks[index][at])).await;
+        node.lanes.add(store.unwrap()).await.unwrap();
+        node.inventory.set(Some(if node.pool().stores().len() == 2 {
+            Inventory::Complete
+        } else {
+            Inventory::Partial
+        }));
+    }
+
+    /// Removes a device from its node's pool, as after a hot removal.
+    pub fn lose_device(&self, index: usize, at: usize) {
+        self.node(index).inventory.set(Some(Inventory::Partial));
+        self.node(index).pool().remove(device(index, at), true).unwrap();
+    }
+
+    /// Tells all nodes whether a node is down.
+    pub fn set_down(&self, index: usize, is_down: bool) {
+        match is_down {
+            true => self.down.borrow_mut().insert(index as u64),
+            false => self.down.borrow_mut().remove(&(index as u64)),
+        };
+        self.nodes.borrow().iter().for_each(|node| node.clients.update_liveness());
+    }
+
+    /// Waits until `condition` holds, for at most 30 s of simulated time.
+    pub async fn until(&self, what: &str, condition: impl Fn() -> bool) {
+        let deadline = self.env.now().plus(Duration::from_secs(30));
+        while !condition() {
+            assert!(self.env.now() < deadline, "timed out waiting until {what}");
+            sleep(&self.env, ms(5)).await;
+        }
+    }
+}

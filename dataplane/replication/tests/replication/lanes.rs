@@ -1,0 +1,243 @@
+//! A lane with a replica on each node, of which two must remain.
+
+use std::rc::Rc;
+
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::Compression;
+use ashlar_engine::lane_set::{SharedLane, UnwrittenLane};
+use ashlar_engine::log::LocalCoordinator;
+use ashlar_env::buf::PoolPlan;
+use ashlar_env::disk::{DiskError, Durability};
+use ashlar_env::units::VolumeId;
+use ashlar_env::{BufMut, BufPool, Disk, Rng};
+use ashlar_sim::conformance::sleep;
+use ashlar_sim::parse_seed;
+
+use crate::cluster::{Cluster, NODES, device, ms, run};
+
+const KEY: LaneKey = LaneKey(7);
+const VOLUME: VolumeId = VolumeId(uuid::Uuid::from_u128(1));
+const BLOCKS: usize = 64;
+
+async fn block() -> BufMut {
+    BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(4096).await
+}
+
+/// The lane, its owner, and the last acknowledged value of each block.
+struct Volume<'a> {
+    cluster: &'a Cluster,
+    coordinator: LocalCoordinator,
+    owner: usize,
+    values: [u8; BLOCKS],
+}
+
+impl<'a> Volume<'a> {
+    fn new(cluster: &'a Cluster) -> Self {
+        let volume =
+            Self { cluster, coordinator: LocalCoordinator::issuing(), owner: 0, values: [0; BLOCKS] };
+        volume.share();
+        volume
+    }
+
+    async fn create(cluster: &'a Cluster) -> Self {
+        let (volume, lanes) = (Self::new(cluster), cluster.node(0).lanes.clone());
+        lanes
+            .create_replicated_volume(KEY, NODES, VOLUME, BLOCKS as u64 * 4096, Compression::None)
+            .await
+            .unwrap();
+        volume
+    }
+
+    fn share(&self) {
+        let coordinator = Rc::new(self.coordinator.clone());
+        self.cluster
+            .node(self.owner)
+            .lanes
+            .share(KEY, SharedLane { nodes: vec![0, 1, 2], min_replicas: 2, coordinator });
+    }
+
+    fn disk(&self) -> impl Disk + use<> {
+        self.cluster.node(self.owner).lanes.disk(KEY, VOLUME, 4096).unwrap()
+    }
+
+    async fn take_over(&mut self, owner: usize) {
+        self.owner = owner;
+        let node = self.cluster.node(owner);
+        node.lanes.take_offline(KEY).await;
+        self.share();
+        node.lanes.open_replicated(KEY, NODES).await.unwrap();
+    }
+
+    async fn write(&mut self, count: usize) {
+        for _ in 0..count {
+            let (at, mut data) = (self.cluster.env.random_below(BLOCKS as u64), block().await);
+            let value = &mut self.values[at as usize];
+            *value = value.wrapping_add(1);
+            data.fill(*value);
+            self.disk().write(at * 4096, data.freeze(), Durability::Fua).await.unwrap();
+        }
+    }
+
+    async fn verify(&self) {
+        for (at, value) in (0..).zip(self.values) {
+            let data = self.disk().read(at * 4096, block().await).await.unwrap();
+            assert!(data.iter().all(|byte| *byte == value), "block {at} has {}, not {value}", data[0]);
+        }
+    }
+
+    /// Rebuilds until every segment has all replicas. Returns the number of replicas that were copied.
+    async fn rebuild(&self) -> u64 {
+        let lane = self.cluster.node(self.owner).lanes.lane(KEY).unwrap();
+        let mut copied = 0;
+        for _ in 0..100 {
+            sleep(&self.cluster.env, ms(200)).await;
+            copied += lane.rebuild(|_, _| ()).await.unwrap_or(0);
+            if lane.replication_status().degraded_segments == 0 {
+                return copied;
+            }
+        }
+        panic!("the lane stays degraded: {:?}", lane.replication_status());
+    }
+}
+
+#[test]
+fn a_new_owner_finds_all_writes_and_deposes_the_old_one() {
+    run(1, async |cluster| {
+        let mut volume = Volume::create(cluster).await;
+        volume.write(50).await;
+        for index in 0..NODES {
+            let chunks = cluster.node(index).pool().list(None);
+            assert!(
+                !chunks.is_empty() && chunks.iter().all(|stat| usize::from(stat.id.replica_index) == index)
+            );
+        }
+        let old = volume.disk();
+        volume.take_over(2).await;
+        assert_eq!(old.write(0, block().await.freeze(), Durability::Fua).await, Err(DiskError::Gone));
+        volume.verify().await;
+    });
+}
+
+#[test]
+fn an_unwritten_lane_is_created_while_a_node_is_down() {
+    run(1, async |cluster| {
+        let (mut volume, lanes) = (Volume::new(cluster), cluster.node(0).lanes.clone());
+        let volumes = [(VOLUME, BLOCKS as u64 * 4096)].into();
+        cluster.set_down(1, true);
+        lanes
+            .open_unwritten(KEY, UnwrittenLane { replicas: NODES, compression: Compression::None, volumes })
+            .await
+            .unwrap();
+        lanes.materialize(KEY).await.unwrap();
+        volume.write(20).await;
+        assert_eq!(cluster.node(1).pool().list(None), []);
+        cluster.set_down(1, false);
+        volume.rebuild().await;
+        cluster.set_down(0, true);
+        volume.take_over(1).await;
+        volume.verify().await;
+    });
+}
+
+#[test]
+fn a_thick_volume_reserves_space_on_every_node() {
+    run(1, async |cluster| {
+        let (_volume, lanes) = (Volume::new(cluster), cluster.node(0).lanes.clone());
+        lanes.create_thick_volume(KEY, NODES, VOLUME, 8 << 20, Compression::None).await.unwrap();
+        let reserved = |index| cluster.node(index).pool().reserved_chunks();
+        assert!((0..NODES).all(|index| (64..160).contains(&reserved(index))), "{}", reserved(1));
+    });
+}
+
+#[test]
+fn a_returning_node_receives_only_what_it_missed() {
+    run(1, async |cluster| {
+        let mut volume = Volume::create(cluster).await;
+        volume.write(300).await;
+        cluster.restart(1);
+        volume.write(10).await;
+        cluster.open_device(1, 0).await;
+        cluster.open_device(1, 1).await;
+        let (copied, stored) = (volume.rebuild().await, cluster.node(1).pool().list(None).len());
+        assert!((1..=5).contains(&copied) && stored > 10, "{copied} of {stored} replicas were copied");
+    });
+}
+
+#[test]
+fn a_device_is_drained_while_a_remote_owner_writes() {
+    run(1, async |cluster| {
+        let mut volume = Volume::create(cluster).await;
+        let replica = cluster.node(1);
+        // All chunks, including the open ones, are on the device to be drained.
+        replica.pool().close(device(1, 1)).unwrap();
+        volume.write(60).await;
+        replica.pool().reopen(device(1, 1)).unwrap();
+        let mut passes = 0;
+        while !replica.pool().drain(device(1, 0), |_| ()).await.unwrap().open.is_empty() {
+            passes += 1;
+            assert!(passes < 4, "the owner does not roll its segments");
+            volume.write(1).await;
+            sleep(&cluster.env, ms(2000)).await;
+        }
+        assert!(passes > 0);
+        replica.pool().remove(device(1, 0), false).unwrap();
+        assert_eq!(volume.rebuild().await, 0, "no replica was lost");
+        cluster.set_down(0, true);
+        volume.take_over(1).await;
+        volume.verify().await;
+    });
+}
+
+#[test]
+fn random_faults_lose_no_write() {
+    let number = |name| std::env::var(name).ok().and_then(|text| parse_seed(&text));
+    let first = number("ASHLAR_FIRST_SEED").unwrap_or(0);
+    for seed in first..first + number("ASHLAR_SEEDS").unwrap_or(2) {
+        run(seed, async |cluster| {
+            let mut volume = Volume::create(cluster).await;
+            for _ in 0..8 {
+                let other = (volume.owner + 1 + cluster.env.random_below(2) as usize) % NODES;
+                strike(&mut volume, other).await;
+                volume.write(10).await;
+                volume.verify().await;
+                volume.rebuild().await;
+            }
+        });
+    }
+}
+
+/// Injects a fault that concerns node `other`, writes during it, and ends it.
+async fn strike(volume: &mut Volume<'_>, other: usize) {
+    let (cluster, before) = (volume.cluster, volume.owner);
+    let (control, machines) = (&cluster.control, cluster.machines);
+    match cluster.env.random_below(6) {
+        0 => control.reset_connections(machines[other]),
+        1 => {
+            control.set_partition(machines[before], machines[other], true);
+            volume.write(20).await;
+            control.set_partition(machines[before], machines[other], false);
+        }
+        2 => {
+            cluster.restart(other);
+            volume.write(20).await;
+            cluster.open_device(other, 0).await;
+            cluster.open_device(other, 1).await;
+        }
+        3 => {
+            let at = cluster.env.random_below(2) as usize;
+            cluster.lose_device(other, at);
+            volume.write(20).await;
+            sleep(&cluster.env, ms(1500)).await;
+            volume.rebuild().await;
+            cluster.open_device(other, at).await;
+        }
+        4 => {
+            cluster.set_down(before, true);
+            volume.take_over(other).await;
+            volume.write(20).await;
+            cluster.set_down(before, false);
+        }
+        _ => control.pause(machines[other], ms(cluster.env.random_below(3000))),
+    }
+}

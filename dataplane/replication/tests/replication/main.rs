@@ -1,0 +1,5 @@
+//! The chunk service over simulated connections and disks.
+
+mod cluster;
+mod lanes;
+mod service;
