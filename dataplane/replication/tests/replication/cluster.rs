@@ -25,7 +25,6 @@ use uuid::Uuid;
 pub const NODES: usize = 3;
 pub const SLOT_BYTES: u32 = 128 << 10;
 pub const CHUNK_BYTES: u32 = SLOT_BYTES - SLOT_HEADERS_BYTES;
-const SLOTS: u64 = 640;
 const PORT: u16 = 7000;
 
 pub fn ms(ms: u64) -> Duration {
@@ -102,6 +101,11 @@ pub fn device(node: usize, index: usize) -> Uuid {
 
 /// Runs `test` on a cluster whose devices are open.
 pub fn run(seed: u64, test: impl AsyncFnOnce(&Cluster) + 'static) {
+    run_with_slots(seed, 100, test);
+}
+
+/// Runs `test` on a cluster whose devices are open, and have about `slots` slots each.
+pub fn run_with_slots(seed: u64, slots: u64, test: impl AsyncFnOnce(&Cluster) + 'static) {
     let sim = Sim::new(seed, Profile::fault_free());
     let control = sim.control();
     sim.goal_on(sim.node("test", 1), 0, move |env| async move {
@@ -109,7 +113,7 @@ pub fn run(seed: u64, test: impl AsyncFnOnce(&Cluster) + 'static) {
         // The devices of node 2 have another alignment than the others.
         let disks = [512, 512, 4096].map(|block_bytes| {
             let geometry =
-                DiskGeometry { block_bytes, ..DiskGeometry::of_bytes(SLOTS * u64::from(SLOT_BYTES)) };
+                DiskGeometry { block_bytes, ..DiskGeometry::of_bytes(slots * u64::from(SLOT_BYTES)) };
             [(); 2].map(|()| control.disk("disk", geometry))
         });
         let cluster =

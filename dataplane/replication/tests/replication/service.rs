@@ -14,7 +14,7 @@ use ashlar_replication::{Clients, Cluster as _, service};
 use ashlar_sim::conformance::{join_all, within};
 use ashlar_sim::{DiskFaults, Profile};
 
-use crate::cluster::{CHUNK_BYTES, Cluster, device, ms, run};
+use crate::cluster::{CHUNK_BYTES, Cluster, device, ms, run, run_with_slots};
 
 const LANE: LaneId = LaneId { key: LaneKey(7), index: 0 };
 const GONE: StoreError = StoreError::Disk(DiskError::Gone);
@@ -99,7 +99,7 @@ fn data_survives_any_buffer_boundaries_and_padding() {
 
 #[test]
 fn a_listing_spans_pages_and_shows_only_its_replica_index() {
-    run(1, async |cluster| {
+    run_with_slots(1, 640, async |cluster| {
         let server = cluster.node(1);
         let ids = (1..=1100)
             .map(|segment| ChunkId { replica_index: [0, 1, 5][segment as usize % 3], ..id(segment) });
