@@ -11,7 +11,7 @@ use ashlar_state::{Action, Compression, Group};
 
 use super::probe::{Probes, connect};
 use super::testbed::{Cut, Testbed, simulate};
-use crate::host::{Answer, Host, Link, Path, Protocol, Request, Tolerance, Volume};
+use crate::host::{Answer, Host, Link, Multipath, Path, Protocol, Request, Tolerance, Volume};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::plan::{GroupPlan, NodePlan};
@@ -56,6 +56,10 @@ pub(super) struct Script {
     pub volume: Rc<Volume>,
 }
 
+pub(super) fn group_plan(replicas: u8, min_replicas: u8, lanes: u8) -> GroupPlan {
+    GroupPlan { replicas, min_replicas, lanes, compression: Compression::None, any_host: true, steps: 0 }
+}
+
 /// Runs `script` on `nodes` nodes. It returns the time that it has measured.
 pub(super) fn run(
     test: &str,
@@ -68,14 +72,7 @@ pub(super) fn run(
     let reactors = rng.between(1, 2);
     let nodes = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
     let lanes = rng.between(1, reactors) as u8;
-    let plan = GroupPlan {
-        replicas: 3,
-        min_replicas: 2,
-        lanes,
-        compression: Compression::None,
-        any_host: true,
-        steps: 0,
-    };
+    let plan = group_plan(3, 2, lanes);
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &Profile::fault_free(), nodes, planted, async move |bed| {
@@ -124,7 +121,7 @@ impl Script {
     }
 
     async fn host_of(&self, protocol: Protocol) -> Host {
-        self.tenant.new_host_on(self.bed.env.clone(), protocol, &self.volume).await
+        self.tenant.new_host_on(self.bed.env.clone(), protocol, &self.volume).await.with(Multipath::default())
     }
 
     pub async fn link<'h>(&self, host: &'h Host, gateway: &Machine) -> Link<'h> {
@@ -183,16 +180,20 @@ impl Script {
         }
     }
 
-    /// Writes `blocks` random blocks through `gateway`, and returns their size in bytes.
-    pub async fn fill(&self, gateway: &Machine, blocks: u64) -> u64 {
+    /// Writes block `lba`, which must succeed.
+    pub async fn write(&self, link: &Link<'_>, lba: u64) {
+        let result = link.write(lba).await;
+        self.ensure("status", result.is_ok(), format!("a write failed: {result:?}")).await;
+    }
+
+    /// Writes `blocks` random blocks through `gateway`.
+    pub async fn fill(&self, gateway: &Machine, blocks: u64) {
         let host = self.host().await;
         let link = self.link(&host, gateway).await;
         let extent = self.volume.extents()[0].clone();
         for _ in 0..blocks {
-            let result = link.write(self.bed.choose(extent.clone()).expect("the extent is not empty")).await;
-            self.ensure("status", result.is_ok(), format!("{result:?}")).await;
+            self.write(&link, self.bed.choose(extent.clone()).expect("the extent is not empty")).await;
         }
-        blocks * u64::from(self.volume.block_bytes)
     }
 
     pub async fn audit(&self) {
@@ -304,9 +305,8 @@ pub fn too_few_replicas(test: &str, seed: u64) -> Measured {
     run(test, seed, 5, Planted::default(), async |script| {
         let (bed, owner, replicas) = (&script.bed, script.owner(), script.replicas());
         let (writer, reader) = (script.host().await, script.host().await);
-        let writer = writer.with(crate::host::Multipath::default());
         let (writer, reader) = (script.link(&writer, &owner).await, script.link(&reader, &owner).await);
-        script.ensure("status", writer.write(1).await.is_ok(), "the first write failed").await;
+        script.write(&writer, 1).await;
         replicas.iter().for_each(|machine| machine.crash(Crash::Power));
         let mut write = std::pin::pin!(writer.write(0));
         let early = within(&bed.env, Duration::from_secs(3), &mut write).await;

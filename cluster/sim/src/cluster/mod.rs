@@ -8,7 +8,8 @@
 //! 3. **Audit.** The snapshots and the control state are checked, and the nodes verify their own data. Then all
 //!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
 //!
-//! [`directed`] has scripted runs that measure how long a fault interrupts I/O.
+//! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
+//! force rare interleavings.
 
 mod admin;
 pub mod directed;
@@ -16,6 +17,7 @@ mod history;
 mod nemesis;
 mod plan;
 mod probe;
+pub mod races;
 mod reservations;
 mod testbed;
 

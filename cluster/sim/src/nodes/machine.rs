@@ -77,7 +77,6 @@ impl Machine {
     /// Creates a machine without disks. It is powered on, but has no process yet.
     pub fn new(control: &Control, name: &str, plan: NodePlan, planted: Planted) -> Rc<Self> {
         let control_disk = MemoryDisk::default();
-        control_disk.set_latency(CONTROL_SYNC_TIME);
         if planted.control_store_syncs_late {
             control_disk.plant_late_sync();
         }
@@ -115,6 +114,7 @@ impl Machine {
         self.starts.set(self.starts.get() + 1);
         self.terminate.take();
         self.exited.take();
+        self.control_disk.set_latency(CONTROL_SYNC_TIME);
         let machine = Rc::clone(self);
         self.control.spawn_on(self.id, self.plan.reactors, |env| async move {
             match machine.serve().await {
@@ -149,7 +149,9 @@ impl Machine {
                 reporter.fail("control plane", error.to_string());
             }
         });
-        control.wait_until_current().await.map_err(|error| error.to_string())?;
+        if !self.planted.node.delete_on_lagging_state || self.starts.get() == 1 {
+            control.wait_until_current().await.map_err(|error| error.to_string())?;
+        }
         self.handle.replace(Some(control));
         node.start().await.map_err(|error| format!("cannot listen at {}: {}", error.address, error.cause))?;
         let terminate = self.terminate.borrow().clone();
@@ -161,7 +163,7 @@ impl Machine {
     fn settings(&self) -> Settings {
         let config = Config::default();
         let mut lanes = self.plan.lanes;
-        lanes.planted = self.planted.engine;
+        (lanes.planted, lanes.log.planted) = (self.planted.engine, self.planted.log);
         Settings {
             embedded: false,
             open_to_all: false,
@@ -169,6 +171,7 @@ impl Machine {
             first_session: self.starts.get() << 32 | 1,
             targets: TargetLimits::of(&config),
             lanes,
+            planted: self.planted.node,
             slot_bytes: SLOT_BYTES,
             reduced_limits: Vec::new(),
             config,
@@ -181,6 +184,12 @@ impl Machine {
         self.terminate.borrow().set();
         let exited = self.exited.borrow().clone();
         exited.wait().await;
+    }
+
+    /// Lets no further write to the control store complete until the next start.
+    pub fn hang_control_store(&self) {
+        self.log("hang the control store");
+        self.control_disk.set_latency(Duration::from_secs(3600));
     }
 
     /// Ends the process at once.

@@ -45,6 +45,10 @@ pub struct Planted {
     pub world: ashlar_sim::Planted,
     /// Bugs in the storage engine.
     pub engine: ashlar_engine::lane::Planted,
+    /// Bugs in the log of a lane.
+    pub log: ashlar_engine::log::Planted,
+    /// Bugs in the node.
+    pub node: ashlar_node::Planted,
     /// The control store acknowledges a command before it is durable.
     pub control_store_syncs_late: bool,
 }

@@ -4,13 +4,16 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use ashlar_cluster_sim::cluster::directed::{self, Loss, Measured, Victim};
-use ashlar_cluster_sim::cluster::{MARKS, run, run_with_frozen_clocks, run_without_faults};
+use ashlar_cluster_sim::cluster::{MARKS, races, run, run_with_frozen_clocks, run_without_faults};
 use ashlar_cluster_sim::nodes::Planted;
+use ashlar_sim::{Failure, Report};
 
 /// Default number of seeds.
 const SEEDS: u64 = 40;
 /// Default number of seeds of a directed run. Each way to lose a node gets one.
 const DIRECTED_SEEDS: u64 = 4;
+/// Number of seeds within which a race must detect its planted bug.
+const DETECTION_SEEDS: u64 = 8;
 const FAILOVER_MAX: Duration = Duration::from_secs(2);
 
 #[test]
@@ -97,4 +100,53 @@ fn directed_too_few_replicas() {
 #[test]
 fn directed_fencing() {
     assert_within(Duration::MAX, |seed| directed::fencing("directed_fencing", seed));
+}
+
+type Race = fn(&str, u64, Planted) -> Result<Report, Failure>;
+
+/// Asserts that correct nodes pass `race`, and that one of `checks` detects the bug that `plant` enables.
+fn assert_race_detects(test: &str, race: Race, checks: &[&str], plant: fn(&mut Planted)) {
+    let mut planted = Planted::default();
+    crate::run_seeds(2, &[], |seed| race(test, seed, planted));
+    plant(&mut planted);
+    let failures = (0..DETECTION_SEEDS).filter_map(|seed| race(test, seed, planted).err());
+    let mut failures = failures.inspect(|it| println!("check={} seed={}: {}", it.check, it.seed, it.message));
+    let is_found = failures.any(|failure| checks.contains(&failure.check.as_str()));
+    assert!(is_found, "not found by {checks:?} within {DETECTION_SEEDS} seeds: {planted:?}");
+}
+
+#[test]
+fn planted_read_without_the_lease_check_is_found() {
+    assert_race_detects("planted_read", races::read_at_deposed_owner, &["register"], |planted| {
+        planted.node.skip_lease_check = true;
+    });
+}
+
+#[test]
+fn planted_acknowledgement_before_the_last_replica_is_found() {
+    assert_race_detects("planted_ack", races::write_at_isolated_owner, &["register"], |planted| {
+        planted.log.acknowledge_first = true;
+    });
+}
+
+#[test]
+fn planted_listing_before_fencing_is_found() {
+    assert_race_detects("planted_listing", races::takeover_from_active_owner, &["register"], |planted| {
+        planted.log.list_before_fence = true;
+    });
+}
+
+#[test]
+fn planted_late_forwarded_write_is_found() {
+    assert_race_detects("planted_late", races::late_forwarded_write, &["late write"], |planted| {
+        planted.node.skip_confirmation = true;
+    });
+}
+
+#[test]
+fn planted_deletion_on_a_lagging_state_is_found() {
+    // The engine notices that the data is gone, and does not open the group.
+    assert_race_detects("planted_deletion", races::restart_on_lagging_state, &["liveness"], |planted| {
+        planted.node.delete_on_lagging_state = true;
+    });
 }

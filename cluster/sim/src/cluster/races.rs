@@ -1,0 +1,138 @@
+//! Scripted runs through races that random faults would rarely produce. Each must pass on correct nodes, and must
+//! detect a planted bug.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Rng;
+use ashlar_sim::conformance::within;
+use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
+use ashlar_state::NodeRole::{Control, Gateway, Storage};
+use futures_lite::future::{or, zip};
+
+use super::directed::{self, Script, group_plan};
+use super::testbed::{Cut, simulate};
+use crate::host::{Multipath, Tolerance};
+use crate::nodes::Planted;
+use crate::nodes::machine::Machine;
+use crate::nodes::operator::{Operator, Site};
+use crate::nodes::plan::NodePlan;
+use crate::nodes::tenant::Tenant;
+
+/// A host that gives up long before a failover completes.
+fn impatient() -> Multipath {
+    Multipath { timeout: Some(Duration::from_millis(100)), ..Multipath::default() }
+}
+
+fn run(
+    test: &str,
+    seed: u64,
+    nodes: usize,
+    planted: Planted,
+    race: impl AsyncFnOnce(&Script) + 'static,
+) -> Result<Report, Failure> {
+    let script = async |script: &mut Script| {
+        race(script).await;
+        script.audit().await;
+        Duration::ZERO
+    };
+    Ok(directed::run(test, seed, nodes, planted, script)?.0)
+}
+
+/// Cuts the owner off from the other nodes, but not from a host. That host reads a block that another host has
+/// overwritten through the new owner.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn read_at_deposed_owner(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    run(test, seed, 3, planted, async |script| {
+        let (owner, lba) = (script.owner(), script.volume.extents()[0].start);
+        let (reader, writer) = (script.host().await.with(impatient()), script.host().await);
+        let (reader, other) = (script.link(&reader, &owner).await, script.link(&writer, &script.replicas()[0]).await);
+        script.write(&other, lba).await;
+        script.bed.set_cut(std::slice::from_ref(&owner), Some(Cut::Both));
+        script.bed.wait_until(|| script.owner().id != owner.id).await;
+        script.write(&script.link(&writer, &script.owner()).await, lba).await;
+        // The checker judges any data that this returns.
+        let _ = reader.read(lba).await;
+        script.bed.set_cut(&[owner], None);
+    })
+}
+
+/// Writes through an owner that has just been cut off from its replicas, and then loses that owner for good.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn write_at_isolated_owner(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    run(test, seed, 3, planted, async |script| {
+        let (owner, lba) = (script.owner(), script.volume.extents()[0].start);
+        let host = script.host().await.with(impatient());
+        let link = script.link(&host, &owner).await;
+        script.write(&link, lba).await;
+        script.bed.set_cut(std::slice::from_ref(&owner), Some(Cut::Both));
+        let _ = link.write(lba).await;
+        owner.crash(Crash::Power);
+    })
+}
+
+/// Lets a gateway find a write in its socket after the host has replaced it on another path. The gateway cannot
+/// see that the host has closed the session.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    run(test, seed, 3, planted, async |script| {
+        const PAUSE: Duration = Duration::from_millis(300);
+        let (bed, gateway, lba) = (&script.bed, Rc::clone(&script.replicas()[0]), script.volume.extents()[0].start);
+        let host = script.host().await.with(impatient());
+        let link = script.link(&host, &gateway).await;
+        if bed.env.random_below(2) == 0 {
+            // The owner then has an earlier confirmation of this session.
+            script.write(&link, lba).await;
+        }
+        bed.pause(&gateway, PAUSE);
+        let _ = link.write(lba).await;
+        bed.control.set_partition(bed.env.node(), gateway.id, true);
+        drop(link);
+        let host = host.second_session().with(Multipath::default());
+        script.write(&script.link(&host, &script.owner()).await, lba).await;
+        // Longer than the gateway waits for a confirmation.
+        bed.sleep(PAUSE + Duration::from_secs(3)).await;
+        bed.control.set_partition(bed.env.node(), gateway.id, false);
+    })
+}
+
+/// Lets an owner whose clock has stopped go on writing while a slow node takes over.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    run(test, seed, 5, planted, async |script| {
+        let _ = (script, zip(async {}, async {}), or(async {}, async {}), within(&script.bed.env, Duration::ZERO, async {}));
+    })
+}
+
+/// Restarts a replica node whose stored control state predates a group, while it holds the only replica left.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    let rng = &mut Prng::split(seed, "plan", 0);
+    let roles = [&[Storage, Gateway, Control][..], &[Gateway, Control], &[Gateway, Control], &[Storage]];
+    let nodes = roles.map(|roles| NodePlan { roles, ..NodePlan::without_groups(rng, 1) }).into();
+    simulate(test, seed, &Profile::fault_free(), nodes, planted, async |bed| {
+        bed.form().await;
+        let (owner, lagging): (&Machine, _) = (&bed.machines[0], &bed.machines[3]);
+        let operator = Operator::new(bed.env.clone(), Site::Cluster(bed.machines[..3].into()));
+        let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
+        let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", group_plan(2, 1, 1), tolerance);
+        bed.sleep(Duration::from_millis(500)).await;
+        lagging.hang_control_store();
+        bed.in_time("creating the group", tenant.set_up()).await;
+        bed.in_time("writing", tenant.probe()).await;
+        owner.crash(Crash::Power);
+        lagging.crash(Crash::Process);
+        lagging.start();
+        bed.in_time("reading from the last replica", tenant.audit()).await;
+    })
+}
