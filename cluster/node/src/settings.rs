@@ -27,6 +27,21 @@ pub struct Settings {
     pub slot_bytes: u32,
     /// One sentence for each setting that the platform has lowered, for `ashlar status`.
     pub reduced_limits: Vec<String>,
+    /// Deliberate bugs. Only the simulator enables any.
+    #[doc(hidden)]
+    pub planted: Planted,
+}
+
+/// Deliberate bugs that the simulation must detect.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Planted {
+    /// An owner releases results without a valid lease.
+    pub skip_lease_check: bool,
+    /// A session counts as confirmed without a round trip to its host.
+    pub skip_confirmation: bool,
+    /// Startup deletes the lanes that the local control state does not list, although that may lag.
+    pub delete_on_lagging_state: bool,
 }
 
 /// The connection and queue limits of both targets.

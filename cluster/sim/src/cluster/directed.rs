@@ -70,7 +70,11 @@ pub(super) fn run(
 ) -> Measured {
     let rng = &mut Prng::split(seed, "plan", 0);
     let reactors = rng.between(1, 2);
-    let nodes = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
+    let mut nodes: Vec<_> = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
+    // A checkpoint needs a quorum, which some scripts deny the owner.
+    for node in &mut nodes {
+        (node.lanes.checkpoint_bytes, node.lanes.checkpoint_bytes_max) = (2 << 20, 4 << 20);
+    }
     let lanes = rng.between(1, reactors) as u8;
     let plan = group_plan(3, 2, lanes);
     let measured = Rc::new(Cell::new(Duration::ZERO));
@@ -147,7 +151,7 @@ impl Script {
     }
 
     /// Moves the group as necessary, and returns the node that `victim` describes.
-    async fn arrange(&self, victim: Victim) -> Rc<Machine> {
+    pub async fn arrange(&self, victim: Victim) -> Rc<Machine> {
         let leader = self.bed.leader().await.expect("a healthy cluster has a leader");
         let mut followers: Vec<_> = self.replicas().into_iter().chain([self.owner()]).collect();
         followers.retain(|machine| machine.id != leader.id);

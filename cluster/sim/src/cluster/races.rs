@@ -5,12 +5,10 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Rng;
-use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::NodeRole::{Control, Gateway, Storage};
-use futures_lite::future::{or, zip};
 
-use super::directed::{self, Script, group_plan};
+use super::directed::{self, Script, Victim, group_plan};
 use super::testbed::{Cut, simulate};
 use crate::host::{Multipath, Tolerance};
 use crate::nodes::Planted;
@@ -102,13 +100,48 @@ pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<R
     })
 }
 
-/// Lets an owner whose clock has stopped go on writing while a slow node takes over.
+/// Lets an owner whose clock has stopped go on writing while another node takes over.
 ///
 /// # Errors
 /// Returns the first checker failure.
 pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
     run(test, seed, 5, planted, async |script| {
-        let _ = (script, zip(async {}, async {}), or(async {}, async {}), within(&script.bed.env, Duration::ZERO, async {}));
+        const FREEZE: Duration = Duration::from_secs(6);
+        /// Enough to fill the open segment of each lane, and the preallocated one.
+        const WRITES: u64 = 160;
+        let (bed, lba) = (&script.bed, script.volume.extents()[0].start);
+        let old = script.arrange(Victim::LeadingOwner).await;
+        let [new, witness] = <[_; 2]>::try_from(script.replicas()).ok().expect("there are 3 replicas");
+        // This connects the next owner to the other stores.
+        script.move_to(&new).await;
+        script.move_to(&old).await;
+        let host = script.host().await.with(Multipath { timeout: Some(FREEZE / 8), ..Multipath::default() });
+        let link = script.link(&host, &old).await;
+        bed.control.set_partition(old.id, new.id, true);
+        script.write(&link, lba).await;
+
+        // The old owner now needs only its own store and the witness's, and does not learn that it is deposed.
+        bed.control.freeze_clock(old.id, FREEZE);
+        for other in script.all_but(&[Rc::clone(&old), Rc::clone(&witness)]) {
+            bed.control.set_partition(old.id, other.id, true);
+        }
+        let lane = script.group().id;
+        let lane_epoch = || new.state().map(|state| state.lane_writer(lane, 0).epoch);
+        let before = lane_epoch();
+        while lane_epoch() == before {
+            bed.sleep(if script.owner().id == old.id { Duration::from_millis(1) } else { Duration::from_micros(1) }).await;
+        }
+        // The new owner's first request reaches the witness, but its second has to wait.
+        bed.control.set_path_down(witness.id, new.id, None, true);
+        for _ in 0..WRITES {
+            if link.write(lba).await.is_err() {
+                break;
+            }
+        }
+        drop(link);
+        bed.control.set_path_down(witness.id, new.id, None, false);
+        old.crash(Crash::Power);
+        script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
     })
 }
 
