@@ -24,7 +24,7 @@ use ashlar_config::{Config, Role};
 use ashlar_control::service::{ControlMetrics, NodeConfig, Startup};
 use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
-use ashlar_node::{CannotListen, Settings};
+use ashlar_node::{CannotListen, Planted, Settings};
 use ashlar_runtime::Resources;
 use ashlar_state::{ApiError, ApiErrorKind, Name, NodeRole, State};
 use prometheus_client::registry::Registry;
@@ -191,6 +191,7 @@ fn settings(config: &Config, machine: &Machine, embedded: bool, drop_newer: bool
         lanes,
         slot_bytes: FormatOptions::new(Uuid::nil(), Uuid::nil()).slot_bytes,
         reduced_limits: budget.reduced.clone(),
+        planted: Planted::default(),
     }
 }
 

@@ -77,6 +77,7 @@ impl<P: Platform> Node<P> {
             reactors.clone(),
             storage.clone(),
             volumes.clone(),
+            settings.planted,
         );
         let monitor =
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));

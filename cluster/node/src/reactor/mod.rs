@@ -45,7 +45,7 @@ pub(crate) use self::volume_table::{Part, VolumeSpec, VolumeTable};
 use crate::counters::TargetCounters;
 use crate::exports::Protocol;
 use crate::platform::{DiskAccess, MeshMessage, Platform};
-use crate::settings::{Settings, TargetLimits};
+use crate::settings::{Planted, Settings, TargetLimits};
 use crate::storage::{Engine, EngineSetup};
 
 /// The reactor that accepts connections and runs the NVMe controller manager and the iSCSI session registry.
@@ -77,6 +77,7 @@ pub(crate) struct Common {
     cross_stripe_lock: FifoMutex,
     rejection_log: RejectionLog,
     peers: Option<PeerSetup>,
+    planted: Planted,
 }
 
 impl Common {
@@ -98,6 +99,7 @@ impl Common {
             cross_stripe_lock: FifoMutex::default(),
             rejection_log: RejectionLog::default(),
             peers,
+            planted: settings.planted,
         }
     }
 }
@@ -132,7 +134,8 @@ impl<P: Platform> Reactor<P> {
         engine: EngineSetup<P>,
         inbox: Inbox<P>,
     ) {
-        let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log, peers } = common;
+        let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log, peers, planted } =
+            common;
         let peers = Peers::new(env, control.clone(), peers);
         let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
             limits: limits.nvmeof.clone(),
@@ -169,7 +172,7 @@ impl<P: Platform> Reactor<P> {
         let setup = TableSetup {
             boot: BootId(first_session),
             control: control.clone(),
-            hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi))),
+            hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi), planted)),
             peers: Rc::clone(&peers),
             scsi: Arc::clone(&scsi),
             cross_stripe_lock,

@@ -21,7 +21,7 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, OwnershipChanges};
 use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
-use ashlar_env::{Clock, Spawn};
+use ashlar_env::{Clock, Instant, Spawn};
 use ashlar_state::{Event, GroupId, Name, State, VolumeId};
 use ashlar_volume::LeasePublisher;
 use futures_lite::future::or;
@@ -29,6 +29,7 @@ use futures_lite::future::or;
 use self::task::{Host, Task};
 use crate::platform::Platform;
 use crate::reactor::Reactors;
+use crate::settings::Planted;
 use crate::storage::NodeStorage;
 use crate::volumes::Volumes;
 
@@ -46,6 +47,7 @@ pub(crate) struct SharedGroups<P: Platform> {
     is_started: Cell<bool>,
     have_paths_changed: Cell<bool>,
     paths_changed: WaitList,
+    planted: Planted,
 }
 
 impl<P: Platform> SharedGroups<P> {
@@ -55,10 +57,11 @@ impl<P: Platform> SharedGroups<P> {
         reactors: Reactors<P>,
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
+        planted: Planted,
     ) -> Rc<Self> {
         let host = Rc::new(Host::new(env, control, reactors, storage, volumes));
         let (tasks, is_started, have_paths_changed, paths_changed) = Default::default();
-        Rc::new(Self { host, tasks, is_started, have_paths_changed, paths_changed })
+        Rc::new(Self { host, tasks, is_started, have_paths_changed, paths_changed, planted })
     }
 
     /// Starts to follow the lease and the control state. The devices must be open.
@@ -135,7 +138,11 @@ impl<P: Platform> SharedGroups<P> {
                 self.wake_all();
             }
             if let Some((lease, (_, publisher))) = known.zip(publisher.as_ref()) {
-                publisher.publish(lease.expires);
+                publisher.publish(if self.planted.skip_lease_check {
+                    Instant::FAR_FUTURE
+                } else {
+                    lease.expires
+                });
             }
         }
     }

@@ -27,6 +27,7 @@ use super::placement::GroupLane;
 use super::rollback::RollbackDetector;
 use crate::platform::Platform;
 use crate::reactor::Stopped;
+use crate::settings::Planted;
 
 const OFFLINE_CAUSE: &str = "it is offline until its devices are available; no data was lost";
 
@@ -37,6 +38,7 @@ pub(super) struct Groups<P: Platform> {
     control: ControlHandle,
     missing_devices: MissingDevices,
     inventory: SharedInventory,
+    planted: Planted,
     /// Groups that were closed because they cannot be served for now. Their hosts wait for the path.
     offline: RefCell<BTreeSet<GroupId>>,
     /// Why the last attempt to open a lane failed.
@@ -50,9 +52,10 @@ impl<P: Platform> Groups<P> {
         control: ControlHandle,
         missing_devices: MissingDevices,
         inventory: SharedInventory,
+        planted: Planted,
     ) -> Self {
         let (offline, open_errors) = Default::default();
-        Self { dispatcher, rollback, control, missing_devices, inventory, offline, open_errors }
+        Self { dispatcher, rollback, control, missing_devices, inventory, planted, offline, open_errors }
     }
 
     pub fn offline(&self) -> BTreeSet<GroupId> {
@@ -269,7 +272,9 @@ impl<P: Platform> Groups<P> {
     /// Deletes the `stored` lanes, except those of shared groups, which only a tombstone deletes.
     async fn discard_unknown(&self, stored: BTreeSet<LaneKey>) {
         // A shared group is committed before its first chunk is created, but this node's state may lag.
-        if stored.is_empty() || self.control.read_barrier().await.is_err() {
+        let is_current =
+            async || self.planted.delete_on_lagging_state || self.control.read_barrier().await.is_ok();
+        if stored.is_empty() || !is_current().await {
             return;
         }
         let state = self.control.state();

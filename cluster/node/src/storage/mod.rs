@@ -118,6 +118,7 @@ impl<P: Platform> NodeStorage<P> {
             control.clone(),
             missing.clone(),
             inventory.clone(),
+            settings.planted,
         );
         let groups = Rc::new(groups);
         let shared =

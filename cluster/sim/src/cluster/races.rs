@@ -46,7 +46,8 @@ pub fn read_at_deposed_owner(test: &str, seed: u64, planted: Planted) -> Result<
     run(test, seed, 3, planted, async |script| {
         let (owner, lba) = (script.owner(), script.volume.extents()[0].start);
         let (reader, writer) = (script.host().await.with(impatient()), script.host().await);
-        let (reader, other) = (script.link(&reader, &owner).await, script.link(&writer, &script.replicas()[0]).await);
+        let (reader, other) =
+            (script.link(&reader, &owner).await, script.link(&writer, &script.replicas()[0]).await);
         script.write(&other, lba).await;
         script.bed.set_cut(std::slice::from_ref(&owner), Some(Cut::Both));
         script.bed.wait_until(|| script.owner().id != owner.id).await;
@@ -81,7 +82,8 @@ pub fn write_at_isolated_owner(test: &str, seed: u64, planted: Planted) -> Resul
 pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
     run(test, seed, 3, planted, async |script| {
         const PAUSE: Duration = Duration::from_millis(300);
-        let (bed, gateway, lba) = (&script.bed, Rc::clone(&script.replicas()[0]), script.volume.extents()[0].start);
+        let (bed, gateway, lba) =
+            (&script.bed, Rc::clone(&script.replicas()[0]), script.volume.extents()[0].start);
         let host = script.host().await.with(impatient());
         let link = script.link(&host, &gateway).await;
         if bed.env.random_below(2) == 0 {
@@ -129,7 +131,12 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         let lane_epoch = || new.state().map(|state| state.lane_writer(lane, 0).epoch);
         let before = lane_epoch();
         while lane_epoch() == before {
-            bed.sleep(if script.owner().id == old.id { Duration::from_millis(1) } else { Duration::from_micros(1) }).await;
+            bed.sleep(if script.owner().id == old.id {
+                Duration::from_millis(1)
+            } else {
+                Duration::from_micros(1)
+            })
+            .await;
         }
         // The new owner's first request reaches the witness, but its second has to wait.
         bed.control.set_path_down(witness.id, new.id, None, true);
