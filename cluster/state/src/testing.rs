@@ -175,6 +175,21 @@ pub fn cluster_with_volumes() -> State {
     state
 }
 
+/// Returns a cluster of the nodes 1 to `count`, each with a device and a live incarnation.
+pub fn storage_cluster_of(count: u64) -> State {
+    let mut state = cluster_of(count);
+    for node in (1..=count).map(NodeId) {
+        state.begin_incarnation(node, 1);
+        perform(&mut state, node, Action::AddDevice(device_on(node, "/d")));
+    }
+    state
+}
+
+/// Returns a thin volume whose group has the failure domain `domain`.
+pub fn volume_in_domain(text: &str, domain: &str) -> NewVolume {
+    NewVolume { failure_domain: Some(FailureDomain::parse(domain).unwrap()), ..log_volume(text) }
+}
+
 pub fn propose(state: &mut State, node: NodeId, change: Change) -> Result<Effects, ApiError> {
     state.apply_proposal(node, &Proposal { time_ms: TIME_MS, change })
 }

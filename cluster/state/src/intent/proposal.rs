@@ -137,7 +137,10 @@ impl State {
             }
             _ => None,
         });
-        let nodes = operation.map_or_else(|| [node].into(), |operation| operation.nodes.clone());
+        let mut nodes = operation.map(|operation| operation.nodes.clone()).unwrap_or_default();
+        if !events.iter().any(|event| matches!(event, Event::CheckStarted { .. })) {
+            nodes.insert(node);
+        }
         Ok(Effects { events, nodes })
     }
 

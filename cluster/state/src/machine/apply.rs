@@ -28,7 +28,7 @@ impl State {
         self.set_local_node(node);
         let mut outcome = rule(self);
         if let Ok(events) = &mut outcome {
-            self.replace_abandoned_replicas(events);
+            self.replace_abandoned_nodes(events);
             self.applied += 1;
             self.advance_generation(events);
         }

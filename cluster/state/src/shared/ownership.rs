@@ -88,6 +88,7 @@ impl State {
         events: &mut Vec<Event>,
     ) -> GroupId {
         let former = self.groups[name].owner;
+        events.extend(self.interrupt_checks(former, name));
         self.reindex_group(name, |group| {
             change(group);
             group.epoch += 1;

@@ -112,6 +112,10 @@ impl State {
                     format!("volume {} is not log-structured, so it cannot be replicated", other.name);
                 return refuse(cause, "put pass-through, memory and null volumes in a separate group");
             }
+            if self.incarnation_of(group.owner).is_none() {
+                let cause = format!("node {} has no lease", self.node_name(group.owner));
+                return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the node is up"));
+            }
             nodes.push(group.owner);
         }
         nodes.truncate(replicas.into());
@@ -146,7 +150,7 @@ impl State {
             Some(record) if !record.removed => {
                 Err(Reason::new(ApiErrorKind::Conflict, "it is still a member of the cluster"))
             }
-            Some(record) if !record.abandoned && self.stored_group_count(node) > 0 => {
+            Some(record) if !record.abandoned => {
                 self.nodes.get_mut(&node).expect("found above").abandoned = true;
                 Ok(vec![Event::NodeChanged { node }])
             }
@@ -155,33 +159,51 @@ impl State {
     }
 
     /// Gives the replica indexes of abandoned nodes to other nodes, if `events` may have made that possible.
-    pub(crate) fn replace_abandoned_replicas(&mut self, events: &mut Vec<Event>) {
+    /// Deletes the record and the devices of an abandoned node once no group refers to it.
+    pub(crate) fn replace_abandoned_nodes(&mut self, events: &mut Vec<Event>) {
         let may_help = |event: &Event| {
             matches!(
                 event,
                 Event::DeviceAdded { .. }
                     | Event::DeviceReopened { .. }
                     | Event::NodeChanged { .. }
+                    | Event::TombstonesCleared { .. }
                     | Event::IncarnationChanged { .. }
             )
         };
-        if !events.iter().any(may_help) {
+        let may_replace = events.iter().any(may_help);
+        let may_release =
+            |event: &Event| matches!(event, Event::VolumeDeleted { .. } | Event::GroupsReassigned { .. });
+        if !may_replace && !events.iter().any(may_release) {
             return;
         }
         let abandoned: Vec<_> =
             self.nodes.values().filter(|node| node.abandoned).map(|it| it.node_id).collect();
-        let mut groups = Vec::new();
         for lost in abandoned {
-            for name in self.index.stored_groups.get(&lost).cloned().collect::<Vec<_>>() {
-                let Some(group) = self.groups.get(&name) else { continue };
-                let Some(node) = self.replacement(group, lost) else { continue };
-                let started = self.next_intent(group.owner).map(|intent| intent.id);
-                events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
-                let Some(group) = self.groups.get(&name).cloned() else { continue };
-                let index = group.replica_index(lost).expect("the node stores the group");
-                self.add_empty_replica(&group, index, node);
-                groups.push(self.start_epoch(&name, |group| group.replica_nodes[index] = node, events));
+            if may_replace {
+                self.replace_replicas(lost, events);
             }
+            if self.index.groups.count(&lost) + self.stored_group_count(lost) == 0 {
+                for device in self.devices_of(lost).map(|device| device.id).collect::<Vec<_>>() {
+                    self.remove_device_record(device);
+                }
+                self.nodes.remove(&lost);
+                self.generations.remove(&lost);
+                events.push(Event::NodeRemoved { node: lost });
+            }
+        }
+    }
+
+    fn replace_replicas(&mut self, lost: NodeId, events: &mut Vec<Event>) {
+        let mut groups = Vec::new();
+        for name in self.index.stored_groups.get(&lost).cloned().collect::<Vec<_>>() {
+            let Some(node) = self.replacement(&self.groups[&name], lost) else { continue };
+            let started = self.next_intent(self.groups[&name].owner).map(|intent| intent.id);
+            events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
+            let Some(group) = self.groups.get(&name).cloned() else { continue };
+            let index = group.replica_index(lost).expect("the node stores the group");
+            self.add_empty_replica(&group, index, node);
+            groups.push(self.start_epoch(&name, |group| group.replica_nodes[index] = node, events));
         }
         if !groups.is_empty() {
             events.push(self.groups_reassigned(groups));

@@ -224,7 +224,12 @@ impl State {
 
     /// Returns the groups that the local node owns, ordered by name.
     pub fn local_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
-        self.index.groups.get(&self.local_node()).map(|name| (name, &self.groups[name]))
+        self.groups_of(self.local_node())
+    }
+
+    /// Returns the groups that `node` owns, ordered by name.
+    pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
+        self.index.groups.get(&node).map(|name| (name, &self.groups[name]))
     }
 
     /// Returns the local node's groups that have a log-structured volume, ordered by name.

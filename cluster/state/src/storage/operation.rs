@@ -183,6 +183,24 @@ impl State {
         Ok(self.end_operation(id, time_ms))
     }
 
+    /// Fails the part of `node` in the running checks that cover `group`, whose lanes are being closed. Partial
+    /// results could otherwise pass as healthy.
+    pub(crate) fn interrupt_checks(&mut self, node: NodeId, group: &Name) -> Vec<Event> {
+        let covers = |operation: &&Operation| match &operation.kind {
+            OperationKind::CheckGroups { group: only } => only.as_ref().is_none_or(|only| only == group),
+            OperationKind::DrainDevice { .. } | OperationKind::RebuildReplicas {} => false,
+        };
+        let check = self.operations.values().filter(|it| it.pending.contains(&node)).find(covers);
+        // A change of owner has no timestamp.
+        let Some((id, time_ms)) = check.map(|check| (check.id, check.started_ms)) else { return Vec::new() };
+        let cause = format!("group {group} changed its owner or its replicas; repeat the check");
+        let local = self.local_node();
+        self.set_local_node(node);
+        let events = self.finish_operation(id, Some(&cause), time_ms).expect("the check runs on the node");
+        self.set_local_node(local);
+        events
+    }
+
     pub(crate) fn stop_check(&mut self, id: u64, time_ms: u64) -> Outcome {
         let operation = self.find_operation(id)?;
         if !operation.kind.is_cancellable() {

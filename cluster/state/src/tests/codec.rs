@@ -66,8 +66,8 @@ fn golden_state_hashes() {
     assert_eq!(
         [sample(), sample_with_chap()].map(|state| state.hash().to_string()),
         [
-            "825deb646b66096ab3474ac9c660b03e068a4106a50be696cc87ad07a07211a3",
-            "c514a9e65ea5479a11348df1f124f42482336f159bf815274dfa3cca20a5ca89",
+            "c620885a5571a5512d2735cbdc6f0675ad7b499bbe7b948503237b9242b37ce5",
+            "783e81379c7e574d3ebbf49719ef56be8b8ce9101cb84113c420b361af4de5b0",
         ]
     );
 }
@@ -75,11 +75,11 @@ fn golden_state_hashes() {
 #[test]
 fn decode_rejects_unknown_versions() {
     let text = String::from_utf8(sample().encode()).unwrap();
-    let other = text.replacen("\"format_version\":4", "\"format_version\":5", 1);
+    let other = text.replacen("\"format_version\":5", "\"format_version\":6", 1);
     // Only the version is read, so the other fields can be anything.
-    for text in [other.as_str(), "{\"format_version\":5}", "{\"format_version\":5,\"x\":[]}"] {
+    for text in [other.as_str(), "{\"format_version\":6}", "{\"format_version\":6,\"x\":[]}"] {
         let error = State::decode(text.as_bytes()).unwrap_err();
-        assert_eq!(error, DecodeError::Version { found: 5 });
+        assert_eq!(error, DecodeError::Version { found: 6 });
     }
 }
 
@@ -193,7 +193,7 @@ fn earlier_versions_are_upgraded() {
     assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     let text = String::from_utf8(sample().encode()).unwrap();
-    let version_2 = text.replacen("\"format_version\":4", "\"format_version\":2", 1);
+    let version_2 = text.replacen("\"format_version\":5", "\"format_version\":2", 1);
     assert!(State::is_outdated(version_2.as_bytes()));
     assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample());
     let group = &state.groups()[&name("shop")];
@@ -263,10 +263,39 @@ fn cluster_sample() -> State {
 }
 
 #[test]
-fn stored_form_of_version_4_does_not_change() {
-    let stored = include_str!("version4.json").trim_end();
-    assert_eq!(String::from_utf8(cluster_sample().encode()).unwrap(), stored);
-    assert_eq!(State::decode(stored.as_bytes()).unwrap(), cluster_sample());
+fn version_4_is_upgraded() {
+    assert_eq!(State::decode(include_bytes!("version4.json")).unwrap(), cluster_sample());
+}
+
+/// Returns a cluster with a value in every field that format version 5 has added.
+fn shared_sample() -> State {
+    let mut state = storage_cluster_of(3);
+    for text in ["db", "old"] {
+        perform(&mut state, N2, Action::CreateVolume(volume_in_domain(text, "node")));
+    }
+    let (group, update) = (state.groups()[&name("db")].id, LaneUpdate::IssueEpoch { above: 7 });
+    perform(&mut state, N2, Action::UpdateLane { group, lane: 0, update });
+    perform(&mut state, N2, Action::DeleteVolume { volume: volume_name("old") });
+    state.remove_node(N3, TIME_MS);
+    perform(&mut state, N2, Action::ReplaceNode { node: N3 });
+    state
+}
+
+#[test]
+fn stored_form_of_version_5_does_not_change() {
+    let stored = include_str!("version5.json").trim_end();
+    assert_eq!(String::from_utf8(shared_sample().encode()).unwrap(), stored);
+    assert_eq!(State::decode(stored.as_bytes()).unwrap(), shared_sample());
+    for (from, to, cause) in [
+        (r#""replica_nodes":[2,1,3]"#, r#""replica_nodes":[2,1,1]"#, "invalid replica nodes"),
+        (r#""replica_nodes":[2,1,3]"#, r#""replica_nodes":[2,1]"#, "invalid replica nodes"),
+        (r#""min_replicas":2"#, r#""min_replicas":4"#, "minimum of 4"),
+        (r#""slot":1"#, r#""slot":0"#, "duplicate slot"),
+        (r#""incarnations":{"1""#, r#""incarnations":{"3""#, "no member"),
+    ] {
+        let result = State::decode(stored.replacen(from, to, 1).as_bytes());
+        assert!(matches!(&result, Err(DecodeError::Inconsistent(found)) if found.contains(cause)), "{to}");
+    }
 }
 
 #[test]
@@ -276,7 +305,7 @@ fn decode_rejects_inconsistent_clusters() {
     for (from, to, cause) in [
         (r#""name":"n2""#, r#""name":"n1""#, "duplicate name"),
         (r#""node_id":2"#, r#""node_id":4"#, "stored under the id 2"),
-        (r#""owner":2"#, r#""owner":1"#, "invalid owner"),
+        (r#""owner":2"#, r#""owner":9"#, "invalid owner"),
         (r#""epoch":1"#, r#""epoch":0"#, "epoch 0"),
         (r#""node":1,"path""#, r#""node":9,"path""#, "not on a storage node"),
         (r#""pending":[1,2]"#, r#""pending":[3]"#, "wrong nodes"),

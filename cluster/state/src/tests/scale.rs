@@ -89,3 +89,21 @@ fn cost_of_commands_is_independent_of_the_number_of_objects() {
     let scan = allocation_counter::measure(|| assert!(state.volumes().values().all(|it| !it.read_only)));
     assert!(scan.count_total >= 8000, "the measure must detect a scan");
 }
+
+#[test]
+fn cost_of_a_failover_depends_only_on_the_groups_of_the_node() {
+    let cost = |others: usize| {
+        let mut state = storage_cluster_of(3);
+        perform(&mut state, N2, Action::CreateVolume(volume_in_domain("db", "node")));
+        populate(&mut state, 0..others);
+        let allocations = allocation_counter::measure(|| {
+            let mut state = state.clone();
+            perform(&mut state, N2, Action::CreateVolume(volume_in_domain("new", "node")));
+            perform(&mut state, N2, Action::MoveGroup { group: name("new"), to: N1 });
+            assert_eq!([state.end_incarnation(N1).len(), state.end_incarnation(N2).len()], [2, 2]);
+        });
+        allocations.count_total
+    };
+    let (small, large) = (cost(100), cost(4000));
+    assert!(large <= 2 * small, "{small} allocations with 100 volumes, {large} with 4000");
+}

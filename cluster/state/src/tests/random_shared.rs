@@ -1,0 +1,208 @@
+//! Random commands, failures and removals in a cluster with shared groups.
+//!
+//! A node prepares an intent in one step and reports it in a later one, so changes of owner come in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::Rng;
+use proptest::test_runner::{RngAlgorithm, TestRng};
+
+use crate::testing::*;
+use crate::*;
+
+const NODES: u64 = 5;
+
+struct Bench {
+    state: State,
+    rng: TestRng,
+    last_number: u64,
+    prepared: BTreeMap<NodeId, Change>,
+    /// The nodes that may have chunks of each group.
+    chunks: BTreeSet<(NodeId, GroupId)>,
+    /// The only owner, incarnation and replica nodes that each epoch of a group may have.
+    tenures: BTreeMap<(GroupId, u64), (NodeId, Option<u64>, Vec<NodeId>)>,
+    /// The situations that were reached.
+    seen: BTreeSet<&'static str>,
+}
+
+impl Bench {
+    fn pick(&mut self, count: u64) -> u64 {
+        self.rng.next_u64() % count
+    }
+
+    fn number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
+    fn propose(&mut self, node: NodeId, change: Change) {
+        let before = self.state.clone();
+        let label = match &change {
+            Change::Finish { result: Ok(action), .. } | Change::Submit { action, .. } => action.label(),
+            _ => "other",
+        };
+        let result = propose(&mut self.state, node, change.clone());
+        let mut follower = State::decode(&before.encode()).unwrap().seen_from(N3);
+        assert_eq!((&propose(&mut follower, node, change), &follower), (&result, &self.state));
+        let events = result.map(|effects| effects.events).unwrap_or_default();
+        assert!(!events.is_empty() || self.state == before);
+        if events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. })) {
+            self.seen.insert(label);
+        }
+        self.verify(&before, &events);
+    }
+
+    fn verify(&mut self, before: &State, events: &[Event]) {
+        let state = &self.state;
+        assert_eq!(state.check(), Ok(()), "{events:?}");
+        let is_named = |id| {
+            events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
+        };
+        for group in state.groups().values().filter(|group| group.is_shared()) {
+            let tenure = (group.owner, state.incarnation_of(group.owner), group.replica_nodes.clone());
+            assert_eq!(*self.tenures.entry((group.id, group.epoch)).or_insert(tenure.clone()), tenure);
+            let earlier = before.group_by_id(group.id).map(|(_, group)| group.epoch);
+            assert!(earlier <= Some(group.epoch) && (earlier == Some(group.epoch) || is_named(group.id)));
+            let has_candidate = group.replica_nodes.iter().any(|node| state.incarnation_of(*node).is_some());
+            assert_eq!(state.has_live_owner(group), has_candidate);
+            let members =
+                group.replica_nodes.iter().map(|node| &state.nodes()[node]).filter(|it| !it.removed);
+            let domains: Vec<_> = members.map(|node| group.failure_domain.of(node).unwrap()).collect();
+            assert_eq!(domains.iter().collect::<BTreeSet<_>>().len(), domains.len());
+            self.chunks.extend(group.replica_nodes.iter().map(|node| (*node, group.id)));
+        }
+        for intent in state.intents().values() {
+            assert!(
+                state.group_of(&intent.action).is_none_or(|it| !it.is_shared() || it.owner == intent.node)
+            );
+        }
+        for (node, tombstone) in
+            state.nodes().keys().flat_map(|node| state.tombstones_of(*node).map(move |it| (node, it)))
+        {
+            if let Tombstone::Volume { group, .. } | Tombstone::Snapshot { group, .. } = tombstone {
+                assert!(state.group_by_id(*group).is_none_or(|(_, group)| group.owner == *node));
+            }
+        }
+    }
+
+    /// Lets `node` take one step. Returns false if it has nothing to do.
+    fn work(&mut self, node: NodeId) -> bool {
+        let tombstones: Vec<_> = self.state.tombstones_of(node).copied().collect();
+        if let Some(finish) = self.prepared.remove(&node) {
+            self.propose(node, finish);
+        } else if !tombstones.is_empty() {
+            for tombstone in &tombstones {
+                if let Tombstone::Replicas { group, .. } = tombstone {
+                    assert!(!self.state.seen_from(node).stores_lane(*group));
+                    self.chunks.remove(&(node, *group));
+                }
+            }
+            self.propose(node, Change::ClearTombstones { tombstones });
+        } else if let Some(intent) = self.state.next_intent(node) {
+            self.prepared.insert(node, result_of(&self.state, intent));
+        } else {
+            return false;
+        }
+        true
+    }
+
+    fn action(&mut self) -> Action {
+        let (group, node) = (format!("g{}", self.pick(3)), NodeId(1 + self.pick(NODES)));
+        let volume = volume_name(&format!("{group}/{}", self.pick(2)));
+        let snapshot = snapshot_name(&format!("{group}@a"));
+        let count = Some(self.pick(5) as u8).filter(|count| (1..=3).contains(count));
+        let domain = ["node", "node", "rack", "device"][self.pick(4) as usize].parse().ok();
+        let group = name(&group);
+        match self.pick(16) {
+            0..=3 => Action::CreateVolume(NewVolume {
+                id: VolumeId(Uuid::from_u128(self.number().into())),
+                replicas: count.filter(|_| self.pick(3) == 0),
+                failure_domain: domain.filter(|_| self.pick(3) == 0),
+                ..log_volume(volume.as_str())
+            }),
+            4 | 5 => Action::DeleteVolume { volume },
+            6 => Action::CreateSnapshot { snapshot, id: None },
+            7 | 8 => Action::DeleteSnapshot { snapshot },
+            9 => Action::RestoreSnapshot { snapshot, force: true },
+            10 => Action::RenameVolume { volume, to: volume_name(&format!("g{}/0", self.pick(3))) },
+            11 => Action::MoveGroup { group, to: node },
+            12 | 13 => Action::SetGroupPolicy {
+                group,
+                compression: None,
+                replicas: count,
+                min_replicas: Some(self.pick(6) as u8).filter(|count| *count < 3),
+                failure_domain: domain.filter(|_| self.pick(3) == 0),
+            },
+            14 => {
+                let labels = [(name("rack"), Some(self.pick(4).to_string()))].into();
+                Action::UpdateNode { node, change: NodeChange { labels, ..NodeChange::default() } }
+            }
+            _ => Action::ReplaceNode { node },
+        }
+    }
+
+    fn step(&mut self) {
+        let (node, before) = (NodeId(1 + self.pick(NODES)), self.state.clone());
+        let is_member = before.nodes().get(&node).is_some_and(|node| !node.removed);
+        let events = match self.pick(100) {
+            0..=5 => self.state.end_incarnation(node),
+            6..=19 if is_member && before.incarnation_of(node).is_none() => {
+                let number = self.number();
+                self.state.begin_incarnation(node, number + 1)
+            }
+            20 if node > N3 => self.state.remove_node(node, TIME_MS),
+            21..=23 => {
+                let Some((&intent, _)) = before.intents().first_key_value() else { return };
+                return self.propose(node, Change::Cancel { intent });
+            }
+            24..=59 => {
+                let placement =
+                    Placement { node: None, reachable: (1..=NODES).map(NodeId).collect(), spread: true };
+                let action = self.action();
+                return self.propose(node, Change::submit(&before, action, placement));
+            }
+            _ => {
+                self.work(node);
+                let other = NodeId(1 + self.pick(NODES));
+                self.work(other);
+                return;
+            }
+        };
+        if events.iter().any(|event| matches!(event, Event::IntentEnded { .. })) {
+            self.seen.insert("interrupted intent");
+        }
+        self.verify(&before, &events);
+    }
+}
+
+#[test]
+fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
+    let mut seen = BTreeSet::new();
+    for seed in 0..12 {
+        let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &[seed; 32]);
+        let (prepared, chunks, tenures) = Default::default();
+        let mut bench =
+            Bench { state: storage_cluster_of(NODES), rng, last_number: 0, prepared, chunks, tenures, seen };
+        (0..600).for_each(|_| bench.step());
+        while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
+        for node in bench.state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id) {
+            let stored: BTreeSet<_> =
+                bench.state.stored_groups_of(node).map(|(_, it)| (node, it.id)).collect();
+            assert!(
+                bench.chunks.iter().filter(|(own, _)| *own == node).eq(&stored),
+                "seed {seed}, node {node}"
+            );
+        }
+        seen = bench.seen;
+    }
+    for situation in [
+        "create_volume",
+        "delete_volume",
+        "move_group",
+        "set_group_policy",
+        "replace_node",
+        "interrupted intent",
+    ] {
+        assert!(seen.contains(situation), "{situation}");
+    }
+}

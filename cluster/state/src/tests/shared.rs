@@ -1,0 +1,306 @@
+//! Placement, failover and changes of the replication of shared groups.
+
+use crate::testing::*;
+use crate::*;
+
+const N4: NodeId = NodeId(4);
+
+fn create(text: &str) -> Action {
+    Action::CreateVolume(volume_in_domain(text, "node"))
+}
+
+fn group<'a>(state: &'a State, text: &str) -> &'a Group {
+    &state.groups()[&name(text)]
+}
+
+/// Returns a cluster in which node 1 owns the group `db`, on the nodes 1 to 3.
+fn cluster_with_db(nodes: u64) -> State {
+    let mut state = storage_cluster_of(nodes);
+    perform(&mut state, N1, create("db"));
+    assert_eq!(group(&state, "db").replica_nodes, [N1, N2, N3]);
+    state
+}
+
+fn set(replicas: Option<u8>, min_replicas: Option<u8>, domain: Option<&str>) -> Action {
+    let failure_domain = domain.map(|domain| domain.parse().unwrap());
+    Action::SetGroupPolicy { group: name("db"), compression: None, replicas, min_replicas, failure_domain }
+}
+
+fn label(node: NodeId, rack: Option<&str>) -> Action {
+    let labels = [(name("rack"), rack.map(str::to_owned))].into();
+    Action::UpdateNode { node, change: NodeChange { labels, ..NodeChange::default() } }
+}
+
+fn update_lane(state: &mut State, node: NodeId, epoch: u64, update: LaneUpdate) -> Result<(), ApiErrorKind> {
+    let action =
+        Action::UpdateLane { group: GroupId::from_first_volume(VolumeId(id_of("db"))), lane: 0, update };
+    let change = Change::Submit { action, epoch, placement: Placement::default() };
+    propose(state, node, change).map(drop).map_err(|error| error.kind)
+}
+
+fn refusal(state: &mut State, action: Action) -> String {
+    let before = state.clone();
+    let error = submit(state, N1, action).unwrap_err();
+    assert_eq!(*state, before);
+    error.cause
+}
+
+fn tombstones(state: &State, node: NodeId) -> Vec<Tombstone> {
+    state.tombstones_of(node).copied().collect()
+}
+
+#[test]
+fn defaults_follow_the_number_of_storage_nodes() {
+    for (nodes, expected) in [(1, (false, 1, 1)), (2, (true, 2, 1)), (3, (true, 3, 2)), (5, (true, 3, 2))] {
+        let mut state = storage_cluster_of(nodes);
+        let placement = Placement { node: None, reachable: (1..=nodes).map(NodeId).collect(), spread: true };
+        let change = Change::submit(&state, Action::CreateVolume(log_volume("db")), placement);
+        propose(&mut state, NodeId(nodes), change).unwrap();
+        finish_all(&mut state);
+        let db = group(&state, "db");
+        assert_eq!((db.is_shared(), db.policy.replicas, db.policy.min_replicas), expected);
+        assert_eq!(db.owner, NodeId(nodes));
+    }
+}
+
+#[test]
+fn placement_follows_capacity_and_avoids_nodes_that_are_down() {
+    let mut state = storage_cluster_of(4);
+    perform(&mut state, N4, Action::AddDevice(device_on(N4, "/e")));
+    let pair =
+        |text: &str| Action::CreateVolume(NewVolume { replicas: Some(2), ..volume_in_domain(text, "node") });
+    for number in 0..40 {
+        submit(&mut state, N1, pair(&format!("g{number}"))).unwrap();
+    }
+    finish_all(&mut state);
+    assert_eq!([N1, N2, N3, N4].map(|node| state.stored_group_count(node)), [40, 10, 10, 20]);
+    state.end_incarnation(N2);
+    perform(&mut state, N1, create("db"));
+    assert!(!group(&state, "db").replica_nodes.contains(&N2));
+    state.end_incarnation(N3);
+    state.end_incarnation(N4);
+    assert!(refusal(&mut state, create("late")).contains("only 1 suitable nodes are up"));
+}
+
+#[test]
+fn labels_separate_replicas_and_cannot_be_changed_to_join_them() {
+    let mut state = storage_cluster_of(5);
+    for (node, rack) in [(N1, "a"), (N2, "a"), (N3, "b"), (N4, "b")] {
+        perform(&mut state, N1, label(node, Some(rack)));
+    }
+    let three = NewVolume { replicas: Some(3), ..volume_in_domain("db", "rack") };
+    assert!(refusal(&mut state, Action::CreateVolume(three)).ends_with("3 requested, 2 available"));
+    perform(&mut state, N1, Action::CreateVolume(volume_in_domain("db", "rack")));
+    assert_eq!(group(&state, "db").replica_nodes, [N1, N3]);
+    assert!(refusal(&mut state, label(N3, Some("a"))).contains("have the same rack"));
+    assert!(refusal(&mut state, label(N3, None)).contains("has no label rack"));
+    perform(&mut state, N1, label(N3, Some("c")));
+    perform(&mut state, N1, set(Some(3), None, None));
+    assert_eq!(group(&state, "db").replica_nodes, [N1, N3, N4]);
+}
+
+#[test]
+fn nodes_are_committed_before_the_first_volume_and_released_if_it_fails() {
+    let mut state = storage_cluster_of(3);
+    submit(&mut state, N1, create("db")).unwrap();
+    submit(&mut state, N2, create("db/second")).unwrap();
+    let Group { id, epoch, .. } = *group(&state, "db");
+    assert!(state.seen_from(N3).stores_lane(id) && State::decode(&state.encode()).is_ok());
+    assert_eq!(update_lane(&mut state, N1, epoch, LaneUpdate::IssueEpoch { above: 0 }), Ok(()));
+
+    let intent = state.next_intent(N1).unwrap().id;
+    propose(&mut state, N2, Change::Cancel { intent }).unwrap();
+    assert!(state.groups().is_empty() && state.intents().is_empty());
+    for node in [N1, N2, N3] {
+        assert_eq!(tombstones(&state, node), [Tombstone::Replicas { group: id, lanes: 1 }]);
+    }
+    let late = LaneUpdate::Checkpoint { epoch: 1, checkpoint: 1, start_segment: 0 };
+    assert_eq!(update_lane(&mut state, N1, epoch, late), Err(ApiErrorKind::Conflict));
+}
+
+#[test]
+fn failover_spreads_the_groups_in_one_event() {
+    let mut state = storage_cluster_of(3);
+    for number in 0..6 {
+        perform(&mut state, N1, create(&format!("g{number}")));
+    }
+    perform(&mut state, N1, Action::CreateVolume(volume_in_domain("local", "device")));
+    let events = state.end_incarnation(N1);
+    assert!(
+        matches!(&events[..], [_, Event::GroupsReassigned { groups }] if groups.len() == 6),
+        "{events:?}"
+    );
+    assert_eq!([N1, N2, N3].map(|node| state.usage_of(node).volumes), [1, 3, 3]);
+    assert_eq!(state.begin_incarnation(N1, 2), [Event::IncarnationChanged { node: N1 }]);
+}
+
+#[test]
+fn failover_avoids_a_stale_replica_and_fences_the_former_owner() {
+    let mut state = cluster_with_db(3);
+    let Group { id, epoch, .. } = *group(&state, "db");
+    update_lane(&mut state, N1, epoch, LaneUpdate::IssueEpoch { above: 4 }).unwrap();
+    let seal = LaneSeal { epoch: 5, length: 0, stale_replicas: 0b010, next: 2, next_replicas: 0b101 };
+    update_lane(&mut state, N1, epoch, LaneUpdate::Seal { segment: 1, seal }).unwrap();
+    state.end_incarnation(N1);
+    assert_eq!((group(&state, "db").owner, group(&state, "db").epoch), (N3, epoch + 1));
+    for (node, epoch) in [(N1, epoch), (N1, epoch + 1), (N3, epoch)] {
+        assert_eq!(update_lane(&mut state, node, epoch, LaneUpdate::Written), Err(ApiErrorKind::Conflict));
+    }
+    update_lane(&mut state, N3, epoch + 1, LaneUpdate::IssueEpoch { above: 0 }).unwrap();
+    assert_eq!((state.lane_writer(id, 0).epoch, state.lanes()[&id][&0].epoch), (6, 5));
+    for update in [LaneUpdate::Seal { segment: 2, seal }, LaneUpdate::ReserveSegments { epoch: 5, first: 0 }]
+    {
+        assert_eq!(update_lane(&mut state, N3, epoch + 1, update), Err(ApiErrorKind::Conflict));
+    }
+}
+
+#[test]
+fn group_without_a_candidate_goes_to_the_first_node_that_returns() {
+    let mut state = cluster_with_db(4);
+    for node in [N2, N3, N1] {
+        state.end_incarnation(node);
+    }
+    assert!(group(&state, "db").owner == N1 && !state.has_live_owner(group(&state, "db")));
+    let snapshot = Action::CreateSnapshot { snapshot: snapshot_name("db@a"), id: None };
+    assert!(refusal(&mut state, snapshot).contains("are down"));
+    let epoch = group(&state, "db").epoch;
+    for (first, owner) in [(N1, N1), (N3, N3)] {
+        let mut state = state.clone();
+        state.begin_incarnation(first, 2);
+        state.begin_incarnation(N2, 2);
+        assert_eq!((group(&state, "db").owner, group(&state, "db").epoch), (owner, epoch + 1));
+    }
+}
+
+#[test]
+fn restart_of_a_single_node_is_not_a_change() {
+    let mut state = storage_cluster_of(1);
+    let applied = state.applied();
+    assert_eq!((state.end_incarnation(N1), state.begin_incarnation(N1, 2)), (vec![], vec![]));
+    assert_eq!((state.applied(), state.incarnation_of(N1)), (applied, Some(2)));
+}
+
+#[test]
+fn failover_ends_intents_and_checks_and_hands_over_tombstones() {
+    let mut state = cluster_with_db(3);
+    let id = group(&state, "db").id;
+    perform(&mut state, N1, create("db/old"));
+    perform(&mut state, N1, Action::DeleteVolume { volume: volume_name("db/old") });
+    perform(&mut state, N2, Action::CheckGroups { group: None });
+    submit(&mut state, N2, create("db/started")).unwrap();
+    submit(&mut state, N2, create("db/waiting")).unwrap();
+    let finish = result_of(&state, state.next_intent(N1).unwrap());
+    state.end_incarnation(N1);
+    assert!(state.intents().is_empty() && propose(&mut state, N1, finish).is_err());
+    assert!(state.operations()[&1].failure.as_ref().is_some_and(|cause| cause.contains("repeat the check")));
+    let mut expected =
+        ["db/old", "db/started"].map(|it| Tombstone::Volume { group: id, volume: VolumeId(id_of(it)) });
+    expected.sort();
+    assert_eq!((tombstones(&state, N1), tombstones(&state, N2)), (vec![], expected.to_vec()));
+}
+
+#[test]
+fn move_needs_a_live_replica_node_when_it_commits() {
+    let mut state = cluster_with_db(4);
+    let to = |to| Action::MoveGroup { group: name("db"), to };
+    assert!(refusal(&mut state, to(N4)).contains("has no replica"));
+    assert_eq!(submit(&mut state, N2, to(N1)).unwrap().events, []);
+    submit(&mut state, N2, to(N3)).unwrap();
+    let finish = result_of(&state, state.next_intent(N1).unwrap());
+    let mut failed = state.clone();
+    failed.end_incarnation(N3);
+    propose(&mut failed, N1, finish.clone()).unwrap();
+    assert_eq!((group(&failed, "db"), failed.intents().len()), (group(&state, "db"), 0));
+
+    submit(&mut state, N2, create("db/waiting")).unwrap();
+    propose(&mut state, N1, finish).unwrap();
+    assert_eq!((group(&state, "db").owner, state.intents().len(), state.volumes().len()), (N3, 0, 1));
+}
+
+#[test]
+fn former_single_node_group_is_replicated_and_lowered_again() {
+    let mut state = storage_cluster_of(3);
+    perform(&mut state, N2, Action::CreateVolume(volume_in_domain("db", "device")));
+    let generation = state.seen_from(N3).generation().current;
+    perform(&mut state, N1, set(Some(3), None, None));
+    let db = group(&state, "db").clone();
+    assert_eq!((&db.replica_nodes[..], db.policy.min_replicas, db.epoch), (&[N2, N1, N3][..], 2, 2));
+    assert!(state.seen_from(N3).generation().current > generation);
+
+    perform(&mut state, N1, Action::MoveGroup { group: name("db"), to: N3 });
+    perform(&mut state, N1, set(Some(2), None, None));
+    assert_eq!((group(&state, "db").owner, &group(&state, "db").replica_nodes[..]), (N2, &[N2, N1][..]));
+    let deletion = vec![Tombstone::Replicas { group: db.id, lanes: 1 }];
+    assert_eq!(tombstones(&state, N3), deletion);
+    assert!(refusal(&mut state, set(Some(3), None, None)).contains("still deleting"));
+    propose(&mut state, N3, Change::ClearTombstones { tombstones: deletion }).unwrap();
+    perform(&mut state, N1, set(Some(3), None, None));
+}
+
+#[test]
+fn unsafe_changes_are_refused() {
+    let mut state = cluster_with_db(3);
+    assert!(refusal(&mut state, set(None, None, Some("device"))).contains("cannot return to one node"));
+    assert!(refusal(&mut state, set(None, None, Some("rack"))).contains("has no label rack"));
+    assert!(refusal(&mut state, set(Some(2), Some(3), None)).contains("must be 1 to 2"));
+    assert!(refusal(&mut state, Action::CreateVolume(new_volume("db/ram"))).contains("log-structured"));
+    state.end_incarnation(N2);
+    assert!(refusal(&mut state, set(Some(2), None, None)).contains("n2 would keep its replica"));
+    submit(&mut state, N1, set(None, Some(1), None)).unwrap();
+    assert_eq!(group(&state, "db").policy.min_replicas, 1, "it takes no intent");
+
+    let mut state = storage_cluster_of(3);
+    perform(&mut state, N1, Action::AddDevice(device_on(N1, "/e")));
+    perform(
+        &mut state,
+        N1,
+        Action::CreateVolume(NewVolume { replicas: Some(2), ..volume_in_domain("db", "device") }),
+    );
+    assert!(refusal(&mut state, set(Some(3), None, None)).contains("cannot be separated"));
+    assert!(refusal(&mut storage_cluster_of(1), create("db")).contains("one node"));
+}
+
+#[test]
+fn replica_node_keeps_its_role_and_its_last_device() {
+    let mut state = cluster_with_db(3);
+    let device = device_on(N3, "/d").id;
+    assert!(refusal(&mut state, Action::DrainDevice { device }).contains("no other device"));
+    perform(&mut state, N3, Action::FailDevice { device, cause: "broken".into() });
+    perform(&mut state, N3, Action::RemoveDevice { device, force: true });
+    let change = NodeChange { roles: Some([NodeRole::Gateway].into()), ..NodeChange::default() };
+    assert!(refusal(&mut state, Action::UpdateNode { node: N3, change }).contains("groups: 1"));
+}
+
+#[test]
+fn removed_node_is_replaced_only_on_request() {
+    let mut state = cluster_with_db(4);
+    assert!(refusal(&mut state, Action::ReplaceNode { node: N2 }).contains("still a member"));
+    state.remove_node(N1, TIME_MS);
+    assert_eq!((group(&state, "db").owner, group(&state, "db").replica_nodes[0]), (N2, N1));
+    let epoch = group(&state, "db").epoch;
+    perform(&mut state, N2, Action::ReplaceNode { node: N1 });
+    assert_eq!(
+        (&group(&state, "db").replica_nodes[..], group(&state, "db").epoch),
+        (&[N4, N2, N3][..], epoch + 1)
+    );
+    assert!(!state.nodes().contains_key(&N1) && state.devices().len() == 3);
+}
+
+#[test]
+fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
+    let mut state = cluster_with_db(4);
+    submit(&mut state, N2, create("unfinished")).unwrap();
+    for node in [N1, N2, N3, N4] {
+        state.end_incarnation(node);
+        state.remove_node(node, TIME_MS);
+    }
+    let founder = NodeId(1 << 20);
+    state.found(new_cluster("restored"), NewNode { node_id: founder, ..new_node(N2) }, TIME_MS).unwrap();
+    state.begin_incarnation(founder, 1);
+    let db = group(&state, "db");
+    assert_eq!((db.owner, &db.replica_nodes[..]), (founder, &[N1, founder, N3][..]));
+    assert!(
+        state.lane_writer(db.id, 0).epoch >= TIME_MS && state.lane_writer(db.id, 0).segments_end > 1 << 20
+    );
+    assert_eq!((tombstones(&state, founder), state.check()), (vec![], Ok(())));
+}
