@@ -3,7 +3,7 @@
 use ashlar_config::Bytes;
 use ashlar_control::api::{Compression, GroupList, GroupView, UpdateGroupRequest};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::CliError;
 use super::output::{bytes_or_dash, fields, or_dash, scrub, space_rows};
@@ -19,17 +19,38 @@ pub(crate) enum GroupCommand {
         /// The group
         group: String,
     },
-    /// Change a group's storage policy for future writes
+    /// Change a group's compression or replication, while hosts use it
     Set(Set),
+    /// Make another replica node the owner of a group; returns when that node serves it
+    Move {
+        /// The group
+        group: String,
+        /// The new owner
+        #[arg(long, value_name = "NODE")]
+        to: String,
+    },
 }
 
 #[derive(Args, Debug)]
+#[command(group(
+    ArgGroup::new("change").required(true).multiple(true)
+        .args(["compress", "replicas", "min_replicas", "failure_domain"])
+))]
 pub(crate) struct Set {
     /// The group
     group: String,
-    /// Block compression: zstd compresses better than lz4, but uses more CPU for writes and reads
-    #[arg(long, value_name = "ALGORITHM", required = true, value_parser = compression_parser())]
-    compress: Compression,
+    /// Compression of future writes: zstd compresses better than lz4, but uses more CPU for writes and reads
+    #[arg(long, value_name = "ALGORITHM", value_parser = compression_parser())]
+    compress: Option<Compression>,
+    /// Number of replicas, each on a different node; new ones are filled in the background
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    replicas: Option<u8>,
+    /// Writes wait while fewer replicas than this accept them; returns to its default if only --replicas changes
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    min_replicas: Option<u8>,
+    /// The unit of failure that no two replicas have in common: node, or a node label such as rack
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
 }
 
 /// Returns the parser for compression algorithm names.
@@ -45,14 +66,32 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
     match command {
         GroupCommand::List => output::show(global.output, &client.groups()?, list_table),
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
-        GroupCommand::Set(Set { group, compress }) => {
-            let request = UpdateGroupRequest { compression: Some(compress) };
+        GroupCommand::Set(Set { group, compress, replicas, min_replicas, failure_domain }) => {
+            let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();
+            let request =
+                UpdateGroupRequest { compression: compress, replicas, min_replicas, failure_domain };
             let group = client.update_group(&group, &request)?;
             output::show(global.output, &group, |group| {
-                format!("compression of {}: {}", group.name, group.compression.as_str())
+                let compression = format!("compression of {}: {}", group.name, group.compression.as_str());
+                let replicas = format!("replicas of {}: {}", group.name, replication(group));
+                let lines = [compress.map(|_| compression), changes_replication.then_some(replicas)];
+                lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
             })
         }
+        GroupCommand::Move { group, to } => {
+            let group = client.move_group(&group, &to)?;
+            output::show(global.output, &group, |group| format!("owner of {}: {}", group.name, group.owner))
+        }
     }
+}
+
+/// Formats the replica count and, if the replicas are assigned to nodes, their placement.
+fn replication(group: &GroupView) -> String {
+    if group.replica_nodes.is_empty() {
+        return group.replicas.to_string();
+    }
+    let (nodes, domain) = (group.replica_nodes.join(", "), &group.failure_domain);
+    format!("{} on {nodes}; at least {} for writes, one per {domain}", group.replicas, group.min_replicas)
 }
 
 fn list_table(list: &GroupList) -> String {
@@ -93,7 +132,7 @@ fn show_table(group: &GroupView) -> String {
         ("Size", Bytes::new(group.size_bytes).rounded()),
         ("Snapshots", group.snapshots.to_string()),
         ("Compression", group.compression.as_str().to_owned()),
-        ("Replicas", group.replicas.to_string()),
+        ("Replicas", replication(group)),
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];

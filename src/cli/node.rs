@@ -74,9 +74,9 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
         NodeCommand::Remove { node: name, force } => {
             let node = client.node(&name)?;
             let loss = if force {
-                format!("; its volumes ({}) will be unavailable", node.volumes)
+                "; its replicas will be abandoned, and volumes that have no other will be unavailable"
             } else {
-                String::new()
+                ""
             };
             output::confirm(
                 global.yes,

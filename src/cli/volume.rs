@@ -100,15 +100,23 @@ pub(crate) struct Create {
     /// and reads. By default the existing group's setting, otherwise none
     #[arg(long, value_name = "ALGORITHM", conflicts_with = "backing", value_parser = group::compression_parser())]
     compress: Option<Compression>,
-    /// Number of replicas of the volume's group, each on a different device; by default that of the existing
-    /// group, otherwise 1. Fixed by the group's first volume
+    /// Number of replicas of the volume's group, each in a different failure domain. By default that of the
+    /// existing group; otherwise one per storage node, up to 3
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=3))]
     replicas: Option<u8>,
+    /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
+    /// 2 for 3 replicas on different nodes, else 1
+    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=3))]
+    min_replicas: Option<u8>,
+    /// The unit of failure that no two replicas have in common: device, node, or a node label such as rack. By
+    /// default that of the existing group; otherwise node if several nodes have devices, else device
+    #[arg(long, value_name = "DOMAIN", conflicts_with = "backing")]
+    failure_domain: Option<String>,
     /// Stripe the volume's group over this many reactors, for volumes that need more than one CPU core; by
     /// default that of the existing group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
-    /// The node that stores and serves the volume; by default the owner of its group. A new group goes to the
+    /// The node that serves the volume at first; by default the owner of its group. A new group goes to the
     /// node that --api names, or to another one if that node lacks the storage role or enough devices
     #[arg(long)]
     node: Option<String>,
@@ -209,6 +217,8 @@ impl Create {
             read_only: self.read_only,
             compression: self.compress,
             replicas: self.replicas,
+            min_replicas: self.min_replicas,
+            failure_domain: self.failure_domain,
             lanes: self.lanes,
             limits: self.limits.limits(),
             force: self.force,
@@ -357,11 +367,18 @@ fn list_table(list: &VolumeList) -> String {
     output::table(header, &[1, 2, 4, 5, 6, 7, 8, 9], rows.collect())
 }
 
+fn node(volume: &VolumeView) -> String {
+    match volume.backing.is_log() {
+        true => volume.node.clone(),
+        false => format!("{} (the only node through which hosts reach it)", volume.node),
+    }
+}
+
 fn show_table(volume: &VolumeView) -> String {
     let mut rows = vec![
         ("Name", volume.name.clone()),
         ("Group", volume.group.clone()),
-        ("Node", volume.node.clone()),
+        ("Node", node(volume)),
         ("Size", format!("{} ({} bytes)", Bytes::new(volume.size_bytes).rounded(), volume.size_bytes)),
         ("Block size", Bytes::new(volume.block_size_bytes.into()).to_string()),
         ("Backing", backing(&volume.backing)),

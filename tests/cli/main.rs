@@ -47,7 +47,7 @@ fn status(phase: &str) -> Value {
             "id": "00000000-0000-0000-0000-000000000003", "name": "a", "version": "0.1.0", "phase": phase,
             "uptime_ms": 61_000, "created_ms": 0, "reactors": 2, "nvme_listen": ["127.0.0.1:4420"],
             "iscsi_listen": ["127.0.0.1:3260"],
-            "changes": 1, "state_hash": "00",
+            "changes": 1,
         },
         "counts": { "volumes": 1, "targets": 1, "hosts": 0, "connections": 3, "controllers": 1, "sessions": 2 },
         "capacity": { "provisioned_bytes": 1u64 << 30 }, "warnings": ["one", "two"], "health": "ok",

@@ -15,7 +15,7 @@ use ashlar_control::api::{
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
     DeviceList, DeviceView, DiffView, ErrorBody, GroupList, GroupView, HostList, HostView, JoinTokenView,
-    LoadView, MemberList, MemberView, OperationList, OperationView, ReopenVolumeRequest,
+    LoadView, MemberList, MemberView, MoveGroupRequest, OperationList, OperationView, ReopenVolumeRequest,
     RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
     TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
     UpdateVolumeRequest, VolumeList, VolumeView,
@@ -196,6 +196,12 @@ impl Client {
     /// `PATCH /v1/groups/{name}`
     pub fn update_group(&self, name: &str, request: &UpdateGroupRequest) -> Reply<GroupView> {
         self.send(Method::PATCH, &format!("/v1/groups/{}", segment(name)), request)
+    }
+
+    /// `POST /v1/groups/{name}/move`
+    pub fn move_group(&self, name: &str, to: &str) -> Reply<GroupView> {
+        let request = MoveGroupRequest { to: to.to_owned() };
+        self.send(Method::POST, &format!("/v1/groups/{}/move", segment(name)), &request)
     }
 
     /// `GET /v1/snapshots`, of all groups or of one

@@ -23,6 +23,8 @@ fn memory(name: &str) -> CreateVolumeRequest {
         read_only: false,
         compression: None,
         replicas: None,
+        min_replicas: None,
+        failure_domain: None,
         lanes: None,
         limits: QosLimits::default(),
         force: false,
@@ -288,7 +290,7 @@ fn status_shows_the_node_and_its_warnings() {
     assert_eq!((status.counts.volumes, status.counts.targets, status.counts.hosts), (1, 1, 0));
     assert_eq!((status.counts.connections, status.counts.controllers), (5, 1));
     assert_eq!(status.capacity.provisioned_bytes, 1 << 20);
-    assert_eq!(status.node.state_hash, server.control.state().hash().to_string());
+    assert_eq!(status.node.changes, server.control.state().applied());
     assert!(status.warnings[0].contains("target t allows no hosts"), "{:?}", status.warnings);
     client.set_any_host("t", true).unwrap();
     assert_eq!(client.status().unwrap().warnings, Vec::<String>::new());
@@ -331,7 +333,7 @@ fn state_survives_a_restart() {
     let server = server.restart();
     let client = server.client();
     let after = client.status().unwrap();
-    assert_eq!((after.node.id, after.node.state_hash), (before.node.id, before.node.state_hash));
+    assert_eq!((after.node.id, after.node.changes), (before.node.id, before.node.changes));
     assert_eq!(client.target("t").unwrap(), attached);
 }
 

@@ -18,6 +18,8 @@ fn log(name: &str) -> CreateVolumeRequest {
         read_only: false,
         compression: None,
         replicas: None,
+        min_replicas: None,
+        failure_domain: None,
         lanes: None,
         limits: QosLimits::default(),
         force: false,
@@ -163,7 +165,7 @@ fn groups_and_their_policy() {
     assert_eq!(vm.volumes, ["vm/boot", "vm/data"]);
     assert_eq!(vm.space.logical_bytes, Some(4096));
 
-    let none = UpdateGroupRequest { compression: Some(Compression::None) };
+    let none = UpdateGroupRequest { compression: Some(Compression::None), ..Default::default() };
     assert_eq!(client.update_group("vm", &none).unwrap().compression, Compression::None);
     let policies: Vec<Compression> =
         server.engine().policies.values().map(|policy| policy.compression).collect();

@@ -354,6 +354,10 @@ impl<P: Platform> Node<P> {
                 live.warnings.extend(self.storage.warnings(state).await);
                 self.volumes.open_ids()
             }
+            Scope::Summary => {
+                live.warnings.extend(self.storage.warnings(state).await);
+                Vec::new()
+            }
             Scope::Objects { volumes, .. } => {
                 volumes.iter().copied().filter(|id| self.volumes.info(*id).is_some()).collect()
             }

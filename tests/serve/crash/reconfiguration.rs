@@ -156,7 +156,7 @@ fn compression_is_switched_under_load() {
     {
         let load = fixture.load(&node);
         load.wait_for(150);
-        let request = UpdateGroupRequest { compression: Some(compression) };
+        let request = UpdateGroupRequest { compression: Some(compression), ..Default::default() };
         node.client.update_group("db", &request).unwrap();
         load.wait_for(300);
         if round == 1 {

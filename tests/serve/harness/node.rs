@@ -310,6 +310,8 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         read_only: false,
         compression: None,
         replicas: None,
+        min_replicas: None,
+        failure_domain: None,
         lanes: None,
         limits: QosLimits::default(),
         force: false,

@@ -20,7 +20,6 @@ const MIB: u64 = 1 << 20;
 struct PersistedState {
     node: uuid::Uuid,
     changes: u64,
-    state_hash: String,
     volumes: Vec<VolumeView>,
     targets: Vec<TargetView>,
     hosts: HostList,
@@ -41,8 +40,7 @@ impl PersistedState {
             target.iscsi_addresses.clear();
         }
         let hosts = node.client.hosts().unwrap();
-        let (id, changes, state_hash) = (status.node.id, status.node.changes, status.node.state_hash);
-        Self { node: id, changes, state_hash, volumes, targets, hosts }
+        Self { node: status.node.id, changes: status.node.changes, volumes, targets, hosts }
     }
 }
 

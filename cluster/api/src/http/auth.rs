@@ -62,6 +62,7 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("GET", "/v1/groups", VIEWER),
     ("GET", "/v1/groups/{name}", VIEWER),
     ("PATCH", "/v1/groups/{name}", OPERATOR),
+    ("POST", "/v1/groups/{name}/move", OPERATOR),
     ("GET", "/v1/snapshots", VIEWER),
     ("POST", "/v1/snapshots", OPERATOR),
     ("GET", "/v1/snapshots/{name}", VIEWER),
@@ -143,6 +144,7 @@ impl RequestBody for api::CreateTargetRequest {}
 impl RequestBody for api::CreateTokenRequest {}
 impl RequestBody for api::RestoreSnapshotRequest {}
 impl RequestBody for api::UpdateGroupRequest {}
+impl RequestBody for api::MoveGroupRequest {}
 impl RequestBody for api::UpdateHostRequest {}
 impl RequestBody for api::UpdateNodeRequest {}
 impl RequestBody for api::UpdateTargetRequest {}

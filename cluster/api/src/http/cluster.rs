@@ -107,7 +107,8 @@ async fn update(
 #[into_params(parameter_in = Query)]
 #[serde(deny_unknown_fields)]
 struct RemoveParams {
-    /// Whether to remove a node that has volumes or devices. They stay listed, and are unavailable.
+    /// Whether to remove a node that has data. Other nodes take its place in replicated groups. Groups that only
+    /// it has stay listed, and are unavailable.
     #[serde(default)]
     force: bool,
 }

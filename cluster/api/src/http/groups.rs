@@ -5,15 +5,16 @@ use axum::extract::State;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
-use super::{parse, report};
-use ashlar_control::api::{ErrorBody, GroupList, GroupView, UpdateGroupRequest};
+use super::{optional, parse, report};
+use ashlar_control::api::{ErrorBody, GroupList, GroupView, MoveGroupRequest, UpdateGroupRequest};
 use ashlar_control::service::{ControlHandle, Scope, group_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Name};
+use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, Name};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::new().routes(routes!(list)).routes(routes!(show, update))
+    OpenApiRouter::new().routes(routes!(list)).routes(routes!(show, update)).routes(routes!(move_group))
 }
 
 /// List volume groups
@@ -24,7 +25,9 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
+    // A shared group has no volume while it is being created.
     let groups = state.groups().iter().map(|(name, group)| group_view(&state, &live, name, group));
+    let groups = groups.filter(|group| !group.volumes.is_empty());
     Json(GroupList { groups: groups.collect() })
 }
 
@@ -52,7 +55,7 @@ async fn show(
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
 
-/// Change a group's storage policy for future writes
+/// Change a group's compression or replication
 #[utoipa::path(
     patch, path = "/v1/groups/{name}", operation_id = "update_group",
     tag = "groups", request_body = UpdateGroupRequest,
@@ -75,10 +78,34 @@ async fn update(
     let action = Action::SetGroupPolicy {
         group: group.clone(),
         compression: request.compression,
-        replicas: None,
-        min_replicas: None,
-        failure_domain: None,
+        replicas: request.replicas,
+        min_replicas: request.min_replicas,
+        failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
     };
     control.submit(action).await?;
+    view(&control, &group, &what).await
+}
+
+/// Make another replica node the owner of a group
+///
+/// Responds when the new owner serves the group.
+#[utoipa::path(
+    post, path = "/v1/groups/{name}/move", operation_id = "move_group",
+    tag = "groups", request_body = MoveGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses(
+        (status = 200, body = GroupView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody),
+        (status = 503, body = ErrorBody)
+    )
+)]
+async fn move_group(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(MoveGroupRequest { to }): ApiJson<MoveGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("move group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    let to = named_node(&control, Some(&to), &what)?.expect("a name was given");
+    control.submit(Action::MoveGroup { group: group.clone(), to }).await?;
     view(&control, &group, &what).await
 }

@@ -94,7 +94,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
 async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let barrier = tokio::time::timeout(QUORUM_TIMEOUT, control.read_barrier()).await;
     let state = control.state();
-    let (live, cluster) = tokio::join!(report(&control, &state, Scope::All), cluster::status(&control));
+    let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
     let cause = match barrier {
         Ok(Ok(())) => return Json(view),

@@ -10,13 +10,14 @@ use uuid::Uuid;
 use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
-use super::{parse, report};
+use super::{optional, parse, report};
 use ashlar_control::api::{
     CreateVolumeRequest, ErrorBody, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, NewVolume, Reason, VolumeId, VolumeName, round_up_to_block,
+    Action, ApiError, ApiErrorKind, Backing, FailureDomain, NewVolume, Reason, VolumeId, VolumeName,
+    round_up_to_block,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -103,8 +104,8 @@ async fn create(
         read_only: request.read_only,
         compression: request.compression,
         replicas: request.replicas,
-        min_replicas: None,
-        failure_domain: None,
+        min_replicas: request.min_replicas,
+        failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
         lanes: request.lanes,
         limits: request.limits,
         force: request.force,

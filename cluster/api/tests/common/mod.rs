@@ -161,6 +161,7 @@ impl DataPlane for FakeDataPlane {
                 sessions: 1,
                 targets: state.targets().keys().map(target).collect(),
                 io: match scope {
+                    Scope::Summary => Default::default(),
                     Scope::All => state.volumes().keys().map(io).collect(),
                     Scope::Objects { volumes, .. } => volumes.iter().map(io).collect(),
                 },

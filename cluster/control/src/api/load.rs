@@ -1,5 +1,7 @@
 //! Load statistics of a node.
 
+use std::collections::BTreeMap;
+
 use ashlar_env::counts::LatencyHistogram;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -32,7 +34,7 @@ pub struct ReactorLoadView {
     pub connections: u64,
 }
 
-/// Host I/O statistics of a volume.
+/// Host I/O statistics of a volume, summed over the nodes that hosts are connected to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeLoadView {
     /// Volume name.
@@ -63,6 +65,19 @@ pub struct LatencyBucketView {
     pub upper_bound_us: u64,
     /// Number of operations in the bucket.
     pub count: u64,
+}
+
+impl LatencyView {
+    pub(crate) fn plus(self, other: &Self) -> Self {
+        let mut counts = BTreeMap::<u64, u64>::new();
+        for bucket in self.buckets.iter().chain(&other.buckets) {
+            let count = counts.entry(bucket.upper_bound_us).or_default();
+            *count = count.saturating_add(bucket.count);
+        }
+        let buckets =
+            counts.into_iter().map(|(upper_bound_us, count)| LatencyBucketView { upper_bound_us, count });
+        Self { total_us: self.total_us.saturating_add(other.total_us), buckets: buckets.collect() }
+    }
 }
 
 impl From<&LatencyHistogram> for LatencyView {

@@ -25,9 +25,9 @@ pub use requests::{
 pub use scrub::ScrubView;
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
-    DeviceView, DiffView, ExtentView, GroupList, GroupView, OperationList, OperationState, OperationView,
-    RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView, SpaceView,
-    UpdateGroupRequest,
+    DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationState,
+    OperationView, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView,
+    SpaceView, UpdateGroupRequest,
 };
 pub use tokens::{CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView};
 pub use views::{

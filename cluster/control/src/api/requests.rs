@@ -30,10 +30,19 @@ pub struct CreateVolumeRequest {
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Replica count of the volume's group, 1 to 3; by default that of the existing group, otherwise 1.
-    /// Log-structured volumes only. Fixed when the group is created.
+    /// Replica count of the volume's group, 1 to 3. By default that of the existing group; otherwise one per
+    /// failure domain up to 3, or 1 if the failure domain is `device`. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
+    /// 2 for 3 replicas on different nodes, else 1. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_replicas: Option<u8>,
+    /// The unit of failure that no two replicas have in common: `device`, `node`, or the name of a node label.
+    /// By default that of the existing group; otherwise `node` if several nodes have devices, else `device`.
+    /// Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<String>,
     /// Number of reactors that the volume's group is striped over, 1 to 16; by default that of the existing
     /// group, otherwise 1. Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -45,7 +54,7 @@ pub struct CreateVolumeRequest {
     /// another Ashlar node.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub force: bool,
-    /// Name of the node that stores and serves the volume. By default the owner of the existing group, otherwise
+    /// Name of the node that serves the volume at first. By default the owner of the existing group, otherwise
     /// the responding node. If that node lacks the storage role or enough devices, the least provisioned node
     /// that has them is used, except for an image.
     #[serde(default, skip_serializing_if = "Option::is_none")]

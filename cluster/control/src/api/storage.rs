@@ -135,6 +135,25 @@ pub struct UpdateGroupRequest {
     /// Compression of future writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
+    /// Replica count, 1 to 3. New replicas are filled in the background. Raising it from 1 spreads a group with
+    /// the failure domain `device` over the nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Writes wait while fewer replicas than this accept them. Returns to its default if only the replica count
+    /// changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub min_replicas: Option<u8>,
+    /// The failure domain: `node`, or the name of a node label.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<String>,
+}
+
+/// A planned change of a group's owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MoveGroupRequest {
+    /// Name of the new owner, which must be one of the group's replica nodes.
+    pub to: String,
 }
 
 fn one() -> u8 {
@@ -146,14 +165,24 @@ fn one() -> u8 {
 pub struct GroupView {
     /// Name.
     pub name: String,
-    /// Name of the node that stores and serves it.
+    /// Name of the node that serves it.
     #[serde(default)]
     pub owner: String,
     /// How blocks are compressed.
     pub compression: Compression,
-    /// Number of replicas, each on a different device.
+    /// Number of replicas, each in a different failure domain.
     #[serde(default = "one")]
     pub replicas: u8,
+    /// Writes wait while fewer replicas than this accept them.
+    #[serde(default = "one")]
+    pub min_replicas: u8,
+    /// The unit of failure that no two replicas have in common: `device`, `node`, or the name of a node label.
+    #[serde(default)]
+    pub failure_domain: String,
+    /// Names of the nodes that store its replicas, by replica index. Empty if the failure domain is `device`:
+    /// all replicas are then on the owner.
+    #[serde(default)]
+    pub replica_nodes: Vec<String>,
     /// Number of reactors that its log-structured volumes are striped over.
     #[serde(default = "one")]
     pub lanes: u8,

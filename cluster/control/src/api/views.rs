@@ -108,10 +108,8 @@ pub struct NodeView {
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub iscsi_listen: Vec<SocketAddr>,
-    /// Number of changes of the control state so far.
+    /// Number of changes of the control state so far; equal on nodes that have caught up.
     pub changes: u64,
-    /// SHA-256 of the control state, in hexadecimal; equal on nodes that agree.
-    pub state_hash: String,
 }
 
 /// Object counts.
@@ -164,7 +162,7 @@ pub struct VolumeView {
     pub name: String,
     /// The volume group it belongs to.
     pub group: String,
-    /// Name of the node that stores and serves it.
+    /// Name of the node that serves it: the owner of its group.
     #[serde(default)]
     pub node: String,
     /// Size in bytes.
@@ -235,6 +233,20 @@ pub struct IoCountersView {
     pub deallocates: u64,
     /// Commands that failed.
     pub errors: u64,
+}
+
+impl IoCountersView {
+    pub(crate) fn plus(self, other: &Self) -> Self {
+        Self {
+            reads: self.reads.saturating_add(other.reads),
+            writes: self.writes.saturating_add(other.writes),
+            read_bytes: self.read_bytes.saturating_add(other.read_bytes),
+            written_bytes: self.written_bytes.saturating_add(other.written_bytes),
+            flushes: self.flushes.saturating_add(other.flushes),
+            deallocates: self.deallocates.saturating_add(other.deallocates),
+            errors: self.errors.saturating_add(other.errors),
+        }
+    }
 }
 
 impl From<&VolumeCounts> for IoCountersView {

@@ -48,7 +48,6 @@ pub struct Corruption {
 
 /// Returns the view of a check's results.
 pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) -> CheckView {
-    let named = |id: GroupId| state.groups().iter().find(|(_, group)| group.id == id);
     let mut view = CheckView {
         operation: operation.id,
         state: OperationState::of(operation),
@@ -59,7 +58,7 @@ pub fn check_view(state: &State, operation: &Operation, found: &[CheckedGroup]) 
     };
     for checked in found {
         // A group that was deleted since has nothing that could be corrupt.
-        let Some((name, group)) = named(checked.group) else { continue };
+        let Some((name, group)) = state.group_by_id(checked.group) else { continue };
         view.groups.push(CheckedGroupView {
             group: name.to_string(),
             blocks: checked.blocks,

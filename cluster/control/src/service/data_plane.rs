@@ -16,6 +16,9 @@ use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State
 /// A boxed future that stays on its reactor.
 pub type LocalBoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;
 
+/// The fault of a shared group without a live owner.
+const NO_OWNER: &str = "none of its replica nodes has a lease";
+
 /// An NVMe controller that a host has created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveController {
@@ -64,6 +67,9 @@ pub struct LiveTarget {
 pub enum Scope {
     /// All objects.
     All,
+    /// All faults and warnings, but no I/O statistics, so that the cost of the report does not depend on the
+    /// number of volumes that are not log-structured.
+    Summary,
     /// Per-volume and per-group entries are needed only for these objects, so that the cost of the report
     /// does not depend on the number of volumes. Devices, operations and targets are always reported.
     Objects {
@@ -81,6 +87,15 @@ impl Scope {
     /// Returns the scope of one volume.
     pub fn volume(volume: VolumeId) -> Self {
         Self::Objects { volumes: vec![volume], groups: Vec::new() }
+    }
+
+    /// Returns true if the report needs the I/O statistics of `volume`.
+    pub(super) fn has_volume(&self, volume: VolumeId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Summary => false,
+            Self::Objects { volumes, .. } => volumes.contains(&volume),
+        }
     }
 
     /// Returns the part of the scope that `node` owns.
@@ -118,10 +133,10 @@ pub struct Live {
     pub sessions: u64,
     /// By target. A target that is missing has no hosts.
     pub targets: BTreeMap<Name, LiveTarget>,
-    /// I/O counters of the volumes that this node serves.
+    /// Counters of the I/O that hosts have sent to this node, for each volume that it serves or forwards.
     #[serde(skip)]
     pub io: BTreeMap<VolumeId, VolumeCounts>,
-    /// I/O statistics of the volumes that other nodes serve. Filled in by the control plane.
+    /// The sum of the I/O statistics of the other nodes. Filled in by the control plane.
     pub remote_io: BTreeMap<VolumeId, IoReport>,
     /// The nodes whose report is missing, with the reason. Filled in by the control plane.
     pub unknown: BTreeMap<NodeId, String>,
@@ -145,14 +160,18 @@ impl Live {
         self.unknown.insert(node, cause);
     }
 
-    /// Returns the I/O statistics of a volume on any node, or `None` if it is not known to be served.
+    /// Returns the I/O statistics of a volume over all nodes, or `None` if it is not known to be served.
     pub(super) fn io_of(&self, volume: VolumeId) -> Option<IoReport> {
-        self.io.get(&volume).map(IoReport::from).or_else(|| self.remote_io.get(&volume).cloned())
+        let reports =
+            self.io.get(&volume).map(IoReport::from).into_iter().chain(self.remote_io.get(&volume).cloned());
+        reports.reduce(IoReport::plus)
     }
 
     /// Returns the reason why `volume` is not served, or is not known to be.
-    pub(super) fn volume_fault(&self, state: &State, volume: &Volume) -> Option<&String> {
-        self.faults.get(&volume.id).or_else(|| self.unknown.get(&state.owner_of(volume)))
+    pub(super) fn volume_fault(&self, state: &State, volume: &Volume) -> Option<&str> {
+        let group = &state.groups()[&volume.group()];
+        let reported = self.faults.get(&volume.id).or_else(|| self.unknown.get(&group.owner));
+        reported.map(String::as_str).or_else(|| (!state.has_live_owner(group)).then_some(NO_OWNER))
     }
 
     /// Returns the reason why `device` is not usable, or is not known to be.
@@ -168,6 +187,16 @@ pub struct IoReport {
     pub(super) counters: IoCountersView,
     pub(super) read_latency: LatencyView,
     pub(super) write_latency: LatencyView,
+}
+
+impl IoReport {
+    pub(super) fn plus(self, other: Self) -> Self {
+        Self {
+            counters: self.counters.plus(&other.counters),
+            read_latency: self.read_latency.plus(&other.read_latency),
+            write_latency: self.write_latency.plus(&other.write_latency),
+        }
+    }
 }
 
 impl From<&VolumeCounts> for IoReport {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use super::peer::{Peers, Request, Response, unexpected_response};
-use super::{Live, LiveStorage, Scope};
+use super::{IoReport, Live, LiveStorage, Scope};
 use ashlar_env::Env;
 use ashlar_env::join::join;
-use ashlar_state::{NodeId, State};
+use ashlar_state::{GroupId, NodeId, NodeRole, State};
 
 /// Returns the report of the nodes that `scope` concerns. The fields that describe a single node, such as
 /// its uptime, are those of the local node.
@@ -19,7 +19,7 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
     let mut total = Live::default();
     for (node, response) in reports {
         match response.and_then(|response| match response {
-            Response::Live(live) => Ok(*live),
+            Response::Live(live) => Ok(retain_owned(state, node, *live)),
             _ => Err(unexpected_response()),
         }) {
             Ok(live) if node == local => total = live,
@@ -33,8 +33,21 @@ pub(super) async fn gather<E: Env>(peers: &Peers<'_, E>, state: &State, scope: &
 fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
     match scope {
         Scope::Objects { volumes, groups } if *scope != Scope::NONE => {
-            let volumes = volumes.iter().filter_map(|id| Some(state.owner_of(state.volumes().get(id)?)));
-            volumes.chain(groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.1.owner))).collect()
+            let volumes = || volumes.iter().filter_map(|id| state.volumes().get(id));
+            let owners = volumes().map(|volume| state.owner_of(volume));
+            let groups = || groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.1));
+            let replica_nodes = groups().flat_map(|group| group.replica_nodes.iter().copied());
+            // Each gateway counts the I/O of its own hosts.
+            let is_forwarded =
+                volumes().any(|it| it.backing.is_log() && !state.attachments(it.id).is_empty());
+            let gateways = state
+                .nodes()
+                .values()
+                .filter(|it| is_forwarded && it.profile.roles.contains(&NodeRole::Gateway));
+            // A node that is known to be down would only delay the report.
+            let others = replica_nodes.chain(gateways.map(|node| node.node_id));
+            let others = others.filter(|node| state.incarnation_of(*node).is_some());
+            owners.chain(groups().map(|group| group.owner)).chain(others).collect()
         }
         _ => {
             let has_storage =
@@ -43,6 +56,20 @@ fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
             nodes.map(|node| node.node_id).collect()
         }
     }
+}
+
+/// Drops the entries about groups that `node` does not own, which it may not have closed yet.
+fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
+    let owns_group = |id: &GroupId| state.group_by_id(*id).is_none_or(|(_, group)| group.owner == node);
+    let owns_volume = |id| state.volumes().get(&id).is_none_or(|volume| state.owner_of(volume) == node);
+    live.faults.retain(|id, _| owns_volume(*id));
+    let storage = &mut live.storage;
+    storage.volumes.retain(|id, _| owns_volume(*id));
+    storage.groups.retain(|id, _| owns_group(id));
+    storage.degraded.retain(|id, _| owns_group(id));
+    storage.unavailable.retain(|id, _| owns_group(id));
+    storage.scrubs.retain(|id, _| owns_group(id));
+    live
 }
 
 /// Adds the report of another node to `total`.
@@ -61,7 +88,10 @@ fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
         sum.controllers.extend(target.controllers);
         sum.sessions.extend(target.sessions);
     }
-    total.remote_io.extend(live.remote_io);
+    for (volume, io) in live.remote_io {
+        let sum = total.remote_io.remove(&volume).into_iter().fold(io, IoReport::plus);
+        total.remote_io.insert(volume, sum);
+    }
     total.faults.extend(live.faults);
     total.warnings.extend(live.warnings.iter().map(|warning| format!("node {name}: {warning}")));
     add_storage(&mut total.storage, live.storage);

@@ -332,7 +332,7 @@ impl ControlHandle {
     /// # Errors
     ///
     /// Refuses this node itself. Without `force`, also refuses a node that has volumes or devices; with it,
-    /// these stay listed as unavailable.
+    /// other nodes take its place in shared groups, and its other groups stay listed as unavailable.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;
         removed.map_err(|reason| reason.into_error("remove a node"))?

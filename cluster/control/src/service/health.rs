@@ -1,8 +1,14 @@
 //! Health of volume groups and of the cluster, derived from the control state and the data path's report.
+//!
+//! The summary of the cluster starts from the faults, so that its cost does not depend on the number of healthy
+//! volumes.
 
 use super::Live;
 use crate::api::Health;
 use ashlar_state::{Device, Group, Name, NodeId, State, Volume};
+
+/// Maximum number of groups that get a warning of their own.
+const GROUP_WARNINGS_MAX: usize = 20;
 
 /// Returns true unless the volume is known to be served.
 fn is_down(state: &State, live: &Live, volume: &Volume) -> bool {
@@ -16,26 +22,57 @@ fn is_faulty(live: &Live, device: &Device) -> bool {
 }
 
 fn usable_devices(state: &State, live: &Live, node: NodeId) -> usize {
-    let is_usable = |device: &&Device| device.node == node && device.is_open() && !is_faulty(live, device);
-    state.devices().values().filter(is_usable).count()
+    state.devices_of(node).filter(|device| device.is_open() && !is_faulty(live, device)).count()
 }
 
-/// Returns the health of one group.
-pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
-    // A group that is idle or was never written does not notice that it has too few devices.
-    let devices = usable_devices(state, live, group.owner);
-    let has_fewer_devices_than =
-        |needed: u8| devices < needed.into() && state.volumes_of(name).any(|volume| volume.backing.is_log());
-    if live.storage.unavailable.contains_key(&group.id)
-        || state.volumes_of(name).any(|volume| is_down(state, live, volume))
-        || has_fewer_devices_than(1)
-    {
+/// Returns true if the replicas of shared groups on `node` can be written.
+fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
+    state.incarnation_of(node).is_some() && usable_devices(state, live, node) > 0
+}
+
+/// Returns the health of a group as far as its nodes and devices tell. A group that is idle or was never
+/// written does not notice that it has too few of them.
+fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
+    let usable = match group.is_shared() {
+        true => group.replica_nodes.iter().filter(|node| has_usable_replicas(state, live, **node)).count(),
+        false if state.has_log_volume(name) => usable_devices(state, live, group.owner),
+        false => return Health::Ok,
+    };
+    if usable < group.policy.min_replicas.into() || !state.has_live_owner(group) {
         Health::Unavailable
-    } else if live.storage.degraded.contains_key(&group.id) || has_fewer_devices_than(group.policy.replicas) {
+    } else if usable < group.policy.replicas.into() {
         Health::Degraded
     } else {
         Health::Ok
     }
+}
+
+/// Returns the health of one group.
+pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
+    if live.storage.unavailable.contains_key(&group.id)
+        || state.volumes_of(name).any(|volume| is_down(state, live, volume))
+    {
+        return Health::Unavailable;
+    }
+    match placement_health(state, live, name, group) {
+        Health::Ok if live.storage.degraded.contains_key(&group.id) => Health::Degraded,
+        health => health,
+    }
+}
+
+/// Returns the nodes that have replicas of shared groups, but cannot write them.
+fn failed_replica_nodes<'a>(state: &'a State, live: &'a Live) -> impl Iterator<Item = NodeId> + 'a {
+    let has_failed =
+        |node: &NodeId| state.stored_group_count(*node) > 0 && !has_usable_replicas(state, live, *node);
+    state.nodes().keys().copied().filter(has_failed)
+}
+
+/// Returns the shared groups on `node` that lack an owner or their minimum of replicas.
+fn blocked_groups<'a>(state: &'a State, live: &'a Live, node: NodeId) -> impl Iterator<Item = &'a Name> {
+    let groups = state.stored_groups_of(node);
+    groups
+        .filter(|(name, group)| placement_health(state, live, name, group) == Health::Unavailable)
+        .map(|it| it.0)
 }
 
 /// Returns the health of the cluster: that of its worst group, and at best degraded while a device is
@@ -43,17 +80,24 @@ pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Grou
 pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let storage = &live.storage;
     let devices = || state.devices().values().filter(|device| device.is_open());
-    let lacks_devices =
-        |node: &NodeId| state.usage_of(*node).log_volumes > 0 && usable_devices(state, live, *node) == 0;
-    if state.groups().values().any(|group| storage.unavailable.contains_key(&group.id))
-        || state.volumes().values().any(|volume| is_down(state, live, volume))
+    let lacks_devices = |node: &NodeId| {
+        usable_devices(state, live, *node) == 0
+            && state.usage_of(*node).log_volumes > 0
+            && state.groups_of(*node).any(|(name, group)| !group.is_shared() && state.has_log_volume(name))
+    };
+    if storage.unavailable.keys().any(|group| state.group_by_id(*group).is_some())
+        || live.faults.keys().any(|volume| state.volumes().contains_key(volume))
+        || live.unknown.keys().any(|node| state.usage_of(*node).volumes > 0)
+        || (storage.is_incomplete && state.usage().log_volumes > 0)
         || state.nodes().keys().any(lacks_devices)
+        || failed_replica_nodes(state, live).any(|node| blocked_groups(state, live, node).next().is_some())
     {
         Health::Unavailable
     } else if !storage.degraded.is_empty()
         || storage.is_incomplete
         || !live.unknown.is_empty()
         || devices().any(|device| is_faulty(live, device))
+        || failed_replica_nodes(state, live).next().is_some()
     {
         Health::Degraded
     } else {
@@ -61,23 +105,59 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
     }
 }
 
-/// Returns one warning for each group that the storage engine reports as unavailable or degraded.
+/// Returns the warnings about groups that are unavailable or degraded.
 pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
     let storage = &live.storage;
     let mut warnings = Vec::new();
     if storage.is_incomplete {
         warnings.push("the storage engine did not report its state: the health of groups is unknown".into());
     }
-    for (name, group) in state.groups() {
+    warnings.extend(failed_replica_nodes(state, live).map(|node| replica_node_warning(state, live, node)));
+
+    let only_degraded = storage.degraded.keys().filter(|group| !storage.unavailable.contains_key(group));
+    let mut groups: Vec<_> = storage
+        .unavailable
+        .keys()
+        .chain(only_degraded)
+        .filter_map(|group| state.group_by_id(*group))
+        .collect();
+    groups.sort_by_key(|(name, group)| (!storage.unavailable.contains_key(&group.id), *name));
+    for (name, group) in groups.iter().take(GROUP_WARNINGS_MAX) {
         if let Some(why) = storage.unavailable.get(&group.id) {
             warnings.push(format!("group {name} is unavailable: {why}"));
         } else if let Some(bytes) = storage.degraded.get(&group.id) {
+            let remedy = match group.is_shared() {
+                true => "They are rebuilt while its replica nodes are up and have free space",
+                false => "Reconnect the missing device, or add another: `ashlar device add PATH`",
+            };
             warnings.push(format!(
-                "group {name} is degraded: {bytes} bytes of its data have fewer than {} replicas. Reconnect the \
-                 missing device, or add another: `ashlar device add PATH`",
+                "group {name} is degraded: {bytes} bytes of its data have fewer than {} replicas. {remedy}",
                 group.policy.replicas
             ));
         }
     }
+    if groups.len() > GROUP_WARNINGS_MAX {
+        let more = groups.len() - GROUP_WARNINGS_MAX;
+        warnings.push(format!("{more} more groups are unavailable or degraded; see `ashlar group list`"));
+    }
     warnings
+}
+
+fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
+    let record = &state.nodes()[&node];
+    let (name, groups) = (&record.name, state.stored_group_count(node));
+    let blocked = match blocked_groups(state, live, node).count() {
+        0 => String::new(),
+        blocked => format!(", unavailable: {blocked}"),
+    };
+    let remedy = if record.abandoned {
+        "Add a storage node in another failure domain to take its place".to_owned()
+    } else if record.removed {
+        format!("If its data is lost for good, run `ashlar node remove --force {name}`")
+    } else {
+        format!(
+            "Restore the node and its devices; if it is lost for good, run `ashlar node remove --force {name}`"
+        )
+    };
+    format!("the replicas on node {name} cannot be used (groups: {groups}{blocked}). {remedy}")
 }

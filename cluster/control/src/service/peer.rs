@@ -39,6 +39,11 @@ pub(super) enum Request {
     /// Succeeds if the node is ready, has caught up with the caller, and can write its control state.
     Probe,
     Live(Scope),
+    /// Waits until the node serves a shared group under this epoch or a later one.
+    AwaitGroup {
+        group: GroupId,
+        epoch: u64,
+    },
     Diff(DiffQuery),
     SnapshotSpace {
         group: GroupId,
@@ -269,12 +274,17 @@ impl<'a, E: Env> Peers<'a, E> {
             }
             Request::Live(scope) => {
                 let state = control.state();
-                let scope = scope.restricted_to(&state, self.replica.id());
-                let live = self.replica.timeout(LIVE_TIMEOUT, self.data_plane.live(&state, &scope)).await;
-                Response::Live(Box::new(live.ok_or_else(|| {
+                let owned = scope.clone().restricted_to(&state, self.replica.id());
+                let live = self.replica.timeout(LIVE_TIMEOUT, self.data_plane.live(&state, &owned)).await;
+                let mut live = live.ok_or_else(|| {
                     let cause = format!("the data path did not answer within {} s", LIVE_TIMEOUT.as_secs());
                     Reason::new(ApiErrorKind::Unavailable, cause)
-                })?))
+                })?;
+                live.io.retain(|volume, _| scope.has_volume(*volume));
+                Response::Live(Box::new(live))
+            }
+            Request::AwaitGroup { group, epoch } => {
+                self.replica.await_group(storage, group, epoch).await.map(|()| Response::Done)?
             }
             Request::Diff(query) => Response::Diff(storage.diff(query).await?),
             Request::SnapshotSpace { group, snapshots } => {

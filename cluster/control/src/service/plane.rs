@@ -188,6 +188,10 @@ impl<E: Env> ControlPlane<E> {
         let request = format!("remove node {}", replica.state().node_name(node));
         let state = replica.read_barrier().await.map_err(|reason| reason.into_error(&request))?;
         let has_left = || replica.state().nodes().get(&node).is_none_or(|node| node.removed).then_some(());
+        let replace = async || replica.handle().submit(Action::ReplaceNode { node }).await.map(drop);
+        if force && state.nodes().get(&node).is_some_and(|node| node.removed && !node.abandoned) {
+            return replace().await;
+        }
         if has_left().is_some() {
             return Err(ApiError::new(ApiErrorKind::NotFound, request, "it is not a member of the cluster"));
         }
@@ -197,8 +201,10 @@ impl<E: Env> ControlPlane<E> {
         }
         let volumes = state.usage_of(node).volumes;
         let devices = state.devices_of(node).filter(|device| device.is_open()).count();
-        if volumes + devices > 0 && !force {
-            let cause = format!("it still has data (volumes: {volumes}, devices: {devices})");
+        let replicas = state.stored_group_count(node);
+        if volumes + replicas + devices > 0 && !force {
+            let cause =
+                format!("it still has data (volumes: {volumes}, replicas: {replicas}, devices: {devices})");
             return Err(ApiError::new(ApiErrorKind::InUse, request, cause).hint(
                 "delete its volumes and remove its devices first, or use --force if it is lost for good",
             ));
@@ -207,8 +213,9 @@ impl<E: Env> ControlPlane<E> {
         replica.timeout(REMOVAL_TIMEOUT, replica.handle().wait_for(has_left)).await.ok_or_else(|| {
             ApiError::new(ApiErrorKind::Unavailable, request, "it has not left yet")
                 .impact(OUTCOME_UNKNOWN)
-                .hint("the removal continues once a majority of the remaining voters is reachable")
-        })
+                .hint("the removal continues once a majority of the remaining voters is reachable; repeat the command then")
+        })?;
+        if force { replace().await } else { Ok(()) }
     }
 
     /// Copies the nodes' roles and labels to the Raft membership while this node is the leader, so that the

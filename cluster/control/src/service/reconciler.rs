@@ -18,7 +18,7 @@ use super::{DataPlane, storage};
 use crate::api::Phase;
 use ashlar_env::{Env, Instant};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, CLEARED_TOMBSTONES_MAX, Change, Event, Intent, State, Tombstone,
+    Action, ApiError, ApiErrorKind, CLEARED_TOMBSTONES_MAX, Change, Event, Intent, Reason, State, Tombstone,
 };
 
 /// Delay before a failed commit is retried.
@@ -264,8 +264,28 @@ impl<'a, E: Env> Reconciler<'a, E> {
         if preview.events.is_empty() {
             return Ok(Prepared { action, expected: None });
         }
+        self.await_group(intent).await.map_err(|reason| reason.into_error(action.describe()))?;
         self.prepare(&preview.after, &mut action).await?;
         Ok(Prepared { action, expected: Some(preview.after) })
+    }
+
+    /// Waits until the shared group whose data `intent` changes is open, as it may not be after a failover.
+    async fn await_group(&self, intent: &Intent) -> Result<(), Reason> {
+        // These must remain possible for a group that this node cannot open.
+        let is_remedy = matches!(intent.action, Action::MoveGroup { .. } | Action::SetGroupPolicy { .. });
+        let has_lanes = intent.group.as_ref().is_some_and(|name| self.state.has_log_volume(name));
+        let needs_lanes = has_lanes && intent.action.needs_data_plane() && !is_remedy;
+        let Some(group) =
+            self.state.group_of(&intent.action).filter(|group| needs_lanes && group.is_shared())
+        else {
+            return Ok(());
+        };
+        // Polled first: the group may open under a later epoch, in which the intent must not be performed.
+        let ended = self.replica.handle().wait_for_state(|state| {
+            let ended = || Err(Reason::new(ApiErrorKind::Unavailable, "the request has ended"));
+            (!state.intents().contains_key(&intent.id)).then(ended)
+        });
+        ended.or(self.replica.await_group(self.data_plane.storage(), group.id, group.epoch)).await
     }
 
     /// Runs the steps of `action` that precede its commit.

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures_lite::FutureExt;
 
 use super::machine::{ControlMachine, Transition, member_id, node_id};
-use super::{ClusterStatus, ControlHandle, MemberStatus};
+use super::{ClusterStatus, ControlHandle, MemberStatus, Storage};
 use crate::store;
 use ashlar_env::Env;
 use ashlar_member::{Error, Member, Rejection};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, NodeId, Placement, Proposal, Reason, State,
+    Action, ApiError, ApiErrorKind, Change, Event, GroupId, NodeId, Placement, Proposal, Reason, State,
 };
 
 /// Transitions that may wait for the reconciler. Beyond that, it resynchronizes from the latest state.
@@ -24,6 +24,12 @@ const RESULTS_MAX: usize = 1024;
 
 /// The time within which a node that has joined or returned is known to be reachable.
 pub(super) const REACHABILITY_DELAY: Duration = Duration::from_millis(600);
+
+/// The time within which the incarnation of a lost node ends, with a margin for an election.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The time that a request waits for a new owner to open a group.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The impact of a request whose commit may or may not have happened.
 pub(super) const OUTCOME_UNKNOWN: &str = "the change may still be applied; earlier changes are intact";
@@ -118,12 +124,49 @@ impl<E: Env> Replica<E> {
 
     /// Waits up to [`REACHABILITY_DELAY`] for `node` to become reachable.
     pub async fn await_reachable(&self, node: NodeId) {
-        let reachable = async {
-            while self.reachability(node).is_err() {
+        self.poll_until(REACHABILITY_DELAY, || self.reachability(node).is_ok()).await;
+    }
+
+    /// Waits until a group is not owned by an unreachable node, or until its failover is overdue.
+    pub async fn await_failover(&self, group: GroupId) {
+        let has_owner = || {
+            let state = self.state();
+            state.group_by_id(group).is_none_or(|(_, group)| {
+                !state.has_live_owner(group) || self.reachability(group.owner).is_ok()
+            })
+        };
+        self.poll_until(FAILOVER_TIMEOUT, has_owner).await;
+    }
+
+    /// Waits until the state has the incarnation of this process, or until that is overdue. Before that, the
+    /// end of the previous incarnation would fail the intents of this node's shared groups.
+    pub async fn await_incarnation(&self) {
+        let has_begun = || {
+            let number = self.member.lease().map(|lease| lease.incarnation.number);
+            self.handle.is_alone() || (number.is_some() && number == self.state().incarnation_of(self.id()))
+        };
+        self.poll_until(FAILOVER_TIMEOUT, has_begun).await;
+    }
+
+    async fn poll_until(&self, timeout: Duration, mut condition: impl FnMut() -> bool) {
+        let holds = async {
+            while !condition() {
                 self.sleep(REACHABILITY_DELAY / 16).await;
             }
         };
-        self.timeout(REACHABILITY_DELAY, reachable).await;
+        self.timeout(timeout, holds).await;
+    }
+
+    /// Waits until this node serves a shared group under `epoch` or a later one.
+    pub async fn await_group(&self, storage: &dyn Storage, group: GroupId, epoch: u64) -> Result<(), Reason> {
+        self.timeout(OPEN_TIMEOUT, storage.await_group(group, epoch)).await.unwrap_or_else(|| {
+            let (node, seconds) = (self.state().node_name(self.id()), OPEN_TIMEOUT.as_secs());
+            Err(Reason::new(
+                ApiErrorKind::Unavailable,
+                format!("node {node} has not opened the group within {seconds} s"),
+            )
+            .hint("`ashlar status` shows why"))
+        })
     }
 
     /// Returns the reachable nodes, including this one.

@@ -133,6 +133,7 @@ pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -
         }
         replica.sleep(RETRY_INTERVAL).await;
     }
+    replica.await_incarnation().await;
     Ok(())
 }
 

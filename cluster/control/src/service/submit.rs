@@ -132,6 +132,10 @@ impl<'a, E: Env> Submitter<'a, E> {
     ) -> Result<Applied, ApiError> {
         self.check_phase(&action, for_startup)?;
         let is_report = action.is_report();
+        let reopened = match &action {
+            Action::MoveGroup { group, .. } | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
+            _ => None,
+        };
         let transition = match is_report {
             true => self.report(action, request).await?,
             false => self.command(action, node, request).await?,
@@ -143,6 +147,14 @@ impl<'a, E: Env> Submitter<'a, E> {
         others.remove(&self.replica.id());
         let others = join(others.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
         futures_lite::future::zip(self.replica.reconciled(transition.state.applied()), others).await;
+        if transition.events.iter().any(|event| matches!(event, Event::GroupsReassigned { .. }))
+            && let Some(group) = reopened.and_then(|name| transition.state.groups().get(&name))
+        {
+            let served =
+                self.peers.ask(group.owner, Request::AwaitGroup { group: group.id, epoch: group.epoch });
+            let impact = "the change was committed, but the group is not known to be served yet";
+            served.await.map_err(|reason| reason.into_error(request).impact(impact))?;
+        }
         Ok(applied(transition))
     }
 
@@ -163,8 +175,12 @@ impl<'a, E: Env> Submitter<'a, E> {
     ) -> Result<Option<Transition>, ApiError> {
         // Without a quorum, the barrier fails with a definite error, whereas a proposal may end as unknown.
         let state = self.replica.read_barrier().await.map_err(|reason| reason.into_error(request))?;
-        if let Some(responsible) = state.node_of(&action).or(node).filter(|_| action.needs_data_plane()) {
-            self.replica.await_reachable(responsible).await;
+        if action.needs_data_plane() {
+            if let Some(group) = state.group_of(&action).filter(|group| group.is_shared()) {
+                self.replica.await_failover(group.id).await;
+            } else if let Some(responsible) = state.node_of(&action).or(node) {
+                self.replica.await_reachable(responsible).await;
+            }
         }
         let change = self.replica.submission(action, node);
         // Invalid and redundant commands stay out of the log, so they are answered on a full disk too.

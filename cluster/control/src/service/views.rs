@@ -41,7 +41,7 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         io: live.io_of(volume.id).map(|io| io.counters),
-        fault: live.volume_fault(state, volume).cloned(),
+        fault: live.volume_fault(state, volume).map(str::to_owned),
     }
 }
 
@@ -147,12 +147,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
         name: host.name.to_string(),
         nqn: host.nqn.as_ref().map(ToString::to_string),
         iqn: host.iqn.as_ref().map(ToString::to_string),
-        targets: state
-            .targets()
-            .values()
-            .filter(|target| target.access.hosts.contains(&host.name))
-            .map(|target| target.name.to_string())
-            .collect(),
+        targets: state.targets_allowing(&host.name).map(|target| target.name.to_string()).collect(),
         controllers: controllers.filter(|controller| is_host(host, &controller.host_nqn)).count() as u64,
         chap: match &host.chap {
             None => ChapMode::None,
@@ -227,6 +222,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
+    let usage = state.total_usage();
     let active_devices = || state.devices().values().filter(|device| device.state == DeviceState::Active);
     StatusView {
         node: NodeView {
@@ -241,14 +237,13 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             nvme_listen: live.nvme_listen.clone(),
             iscsi_listen: live.iscsi_listen.clone(),
             changes: state.applied(),
-            state_hash: state.hash().to_string(),
         },
         leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.node_name(leader)),
         nodes: member_views(state, cluster),
         health: node_health(state, live),
         counts: CountsView {
             volumes: state.volumes().len() as u64,
-            snapshots: state.groups().values().map(|group| group.snapshots.len() as u64).sum(),
+            snapshots: usage.snapshots as u64,
             devices: state.devices().values().filter(|device| device.is_open()).count() as u64,
             targets: state.targets().len() as u64,
             hosts: state.hosts().len() as u64,
@@ -258,10 +253,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         },
         capacity: CapacityView {
             // A million volumes of 1 EiB do not fit 64 bits; a sum that is off the scale reads as its end.
-            provisioned_bytes: state
-                .volumes()
-                .values()
-                .fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
+            provisioned_bytes: usage.provisioned_bytes.try_into().unwrap_or(u64::MAX),
             device_bytes: active_devices().map(|device| device.size_bytes).sum(),
             used_bytes: active_devices()
                 .map(|device| live.storage.devices.get(&device.id).and_then(|space| space.used_bytes))

@@ -298,7 +298,7 @@ impl<P: Platform> NodeStorage<P> {
     /// only the groups in scope, and the free space is that of the last poll.
     pub async fn report_of(&self, scope: &Scope) -> LiveStorage {
         let only = match scope {
-            Scope::All => {
+            Scope::All | Scope::Summary => {
                 // Space can run out between two polls, and the warning must not trail a failed write.
                 let _ = self.free_space.measure().await;
                 None

@@ -16,22 +16,27 @@ use crate::service::*;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Rng};
 use ashlar_state::testing::{log_volume, name, new_host, snapshot_name, volume_name};
-use ashlar_state::{Action, ApiError, ApiErrorKind, NodeChange, NodeId, NodeRole};
+use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, NewVolume, NodeChange, NodeId, NodeRole};
 
 /// The time within which every request ends.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
-fn node_id(cluster: &Cluster, index: usize) -> NodeId {
+pub(super) fn node_id(cluster: &Cluster, index: usize) -> NodeId {
     cluster.process(index).control.state().local_node()
+}
+
+/// Returns an action that creates a volume in a group that stays on one node.
+fn unshared(volume: &str) -> Action {
+    Action::CreateVolume(NewVolume { failure_domain: Some(FailureDomain::Device), ..log_volume(volume) })
 }
 
 /// Creates a volume on the node `owner`, through the node `origin`.
 async fn create(cluster: &Cluster, origin: usize, owner: usize, volume: &str) -> Result<Applied, ApiError> {
     let (control, owner) = (cluster.process(origin).control, node_id(cluster, owner));
-    control.submit_on(Action::CreateVolume(log_volume(volume)), Some(owner)).await
+    control.submit_on(unshared(volume), Some(owner)).await
 }
 
-fn snapshot(text: &str) -> Action {
+pub(super) fn snapshot(text: &str) -> Action {
     Action::CreateSnapshot { snapshot: snapshot_name(text), id: None }
 }
 
@@ -285,7 +290,7 @@ async fn run_client(cluster: &Cluster, client: u32, ledger: &Ledger, is_done: &C
     for number in (0..).take_while(|_| !is_done.get()) {
         sleep_ms(&cluster.env, 100).await;
         let volume = format!("v{client}-{number}");
-        let exists = attempt(cluster, Action::CreateVolume(log_volume(&volume))).await;
+        let exists = attempt(cluster, unshared(&volume)).await;
         record(&volume, exists);
         if exists != Some(true) {
             continue;

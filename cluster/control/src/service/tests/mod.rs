@@ -2,6 +2,7 @@
 
 mod cluster;
 mod model;
+mod shared;
 mod single_node;
 
 use std::time::Duration;

@@ -19,7 +19,7 @@ use ashlar_sim::{Control, Crash, Profile, Sim, SimEnv};
 use ashlar_state::testing::name;
 use ashlar_state::{Action, ApiError, Event, GroupId, Name, NewDevice, Policy, Reason, State, VolumeId};
 
-/// The contents of a node's devices, which survive crashes.
+/// The contents of a node's devices, which survive crashes. The data of shared groups is not modelled.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Objects {
     pub volumes: BTreeSet<(GroupId, VolumeId)>,
@@ -29,8 +29,9 @@ pub struct Objects {
 impl Objects {
     /// Returns the objects that `state` lists for its local node.
     pub fn of(state: &State) -> Self {
-        let volumes = state.log_volumes().map(|volume| (state.groups()[&volume.group()].id, volume.id));
-        let groups = state.groups().values().filter(|group| group.owner == state.local_node());
+        let volumes = state.log_volumes().map(|volume| (&state.groups()[&volume.group()], volume.id));
+        let volumes = volumes.filter(|(group, _)| !group.is_shared()).map(|(group, id)| (group.id, id));
+        let groups = state.local_groups().map(|(_, group)| group).filter(|group| !group.is_shared());
         let snapshots = groups.flat_map(|group| group.snapshots.keys().map(|id| (group.id, *id)));
         Self { volumes: volumes.collect(), snapshots: snapshots.collect() }
     }
@@ -46,6 +47,8 @@ pub struct Model {
     pub hangs: Cell<bool>,
     pub restores: Cell<u32>,
     pub resyncs: Cell<u32>,
+    /// The shared groups whose replicas were deleted.
+    pub deleted_replicas: RefCell<Vec<GroupId>>,
     /// The size of a warning in each report, in bytes.
     pub warning_bytes: Cell<usize>,
 }
@@ -136,7 +139,10 @@ impl Storage for Model {
     }
     fn create_volume(&self, new: LogVolume) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.io(move |objects| {
-            assert!(objects.volumes.insert((new.group, new.volume)), "an intent is performed at most once");
+            assert!(
+                new.is_shared || objects.volumes.insert((new.group, new.volume)),
+                "an intent is performed at most once"
+            );
             Ok(())
         })
     }
@@ -144,13 +150,21 @@ impl Storage for Model {
         assert!(!self.open.borrow().contains(&volume), "a volume is closed before it is deleted");
         self.io(move |objects| _ = objects.volumes.remove(&(group, volume)))
     }
+    fn delete_replicas(&self, group: GroupId, _: u8) -> LocalBoxFuture<'_, ()> {
+        self.io(move |_| self.deleted_replicas.borrow_mut().push(group))
+    }
+    fn await_group(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        self.io(|_| Ok(()))
+    }
     fn set_policy(&self, _: GroupId, _: Policy) -> LocalBoxFuture<'_, ()> {
         self.io(|_| ())
     }
     fn create_snapshot(&self, group: GroupId) -> LocalBoxFuture<'_, Result<u64, Reason>> {
         self.io(move |objects| {
             let id = self.env.true_time().0;
-            objects.snapshots.insert((group, id));
+            if objects.volumes.iter().any(|(own, _)| *own == group) {
+                objects.snapshots.insert((group, id));
+            }
             Ok(id)
         })
     }
@@ -286,6 +300,7 @@ impl Cluster {
                 hangs,
                 restores,
                 resyncs,
+                deleted_replicas: RefCell::default(),
                 warning_bytes,
             });
             machine.process.replace(Some(Process { control: control.clone(), model: model.clone() }));

@@ -1,0 +1,162 @@
+//! Shared groups in a cluster of 3 nodes.
+
+use std::time::Duration;
+
+use futures_lite::future::zip;
+
+use super::cluster::{node_id, snapshot};
+use super::model::{Cluster, simulate};
+use super::{sleep_ms, wait_until};
+use crate::api::{Health, Phase};
+use crate::service::*;
+use ashlar_env::Clock;
+use ashlar_state::testing::{log_volume, name, snapshot_name, volume_name};
+use ashlar_state::{Action, ApiErrorKind, Group, LaneUpdate, RESERVED_SEGMENTS};
+
+/// Creates the group `db`, which the node `owner` owns.
+async fn create(cluster: &Cluster, owner: usize) -> Group {
+    let applied = cluster.process(owner).control.submit(Action::CreateVolume(log_volume("db"))).await;
+    let group = applied.unwrap().state.groups()[&name("db")].clone();
+    assert_eq!((group.owner, group.replica_nodes.len()), (node_id(cluster, owner), 3));
+    group
+}
+
+fn group(control: &ControlHandle) -> Group {
+    control.state().groups()[&name("db")].clone()
+}
+
+/// Returns the health of `db` and of the cluster.
+async fn health(control: &ControlHandle) -> [Health; 2] {
+    let (state, group) = (control.state(), group(control));
+    let live = control.live(&state, Scope::Objects { volumes: Vec::new(), groups: vec![group.id] }).await;
+    let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
+    [group_view(&state, &live, &name("db"), &group).health, status.health]
+}
+
+#[test]
+fn group_of_a_dead_owner_is_degraded_and_accepts_commands() {
+    simulate(1, async |cluster| {
+        let before = create(&cluster, 2).await;
+        let control = cluster.process(0).control;
+        assert_eq!(health(&control).await, [Health::Ok; 2]);
+        let (version, start) = (control.state().assignment_version(), cluster.env.now());
+        cluster.crash(2);
+        control.next_assignment(version).await;
+        assert!(cluster.env.now().since(start) < Duration::from_millis(1600));
+        assert_ne!(group(&control).owner, before.owner);
+        assert_eq!(health(&control).await, [Health::Degraded; 2]);
+        control.submit(snapshot("db@a")).await.unwrap();
+
+        cluster.start(2, Startup::Normal);
+        cluster.ready(2).await;
+        sleep_ms(&cluster.env, 1000).await;
+        assert_eq!(health(&control).await, [Health::Ok; 2]);
+    });
+}
+
+#[test]
+fn deposed_writer_is_refused_on_the_same_node_too() {
+    simulate(2, async |cluster| {
+        let Group { id, epoch, owner, .. } = create(&cluster, 0).await;
+        let control = cluster.process(0).control;
+        let volume = control.state().volume(&volume_name("db")).unwrap().id;
+        assert_eq!(control.issue_lane_epoch(id, 0, 6, epoch).await, Ok(7));
+        assert_eq!(control.reserve_segments(id, 0, 7, 5, epoch).await, Ok(5..5 + RESERVED_SEGMENTS));
+        control.save_reservation_in_epoch(volume, vec![1], epoch).await.unwrap();
+
+        for to in [node_id(&cluster, 1), owner] {
+            control.submit(Action::MoveGroup { group: name("db"), to }).await.unwrap();
+        }
+        let written = Action::UpdateLane { group: id, lane: 0, update: LaneUpdate::Written };
+        let errors = [
+            control.issue_lane_epoch(id, 0, 0, epoch).await.unwrap_err(),
+            control.save_reservation_in_epoch(volume, vec![2], epoch).await.unwrap_err(),
+            control.save_reservation(volume, vec![2]).await.unwrap_err(),
+            control.submit(written).await.unwrap_err(),
+        ];
+        assert!(errors.iter().all(|error| error.kind == ApiErrorKind::Conflict), "{errors:?}");
+        assert_eq!(control.issue_lane_epoch(id, 0, 0, epoch + 2).await, Ok(8));
+    });
+}
+
+#[test]
+fn move_returns_when_the_new_owner_serves() {
+    simulate(3, async |cluster| {
+        create(&cluster, 0).await;
+        let (control, model, to) =
+            (cluster.process(2).control, cluster.process(1).model, node_id(&cluster, 1));
+        model.hangs.set(true);
+        let moved = async {
+            control.submit(Action::MoveGroup { group: name("db"), to }).await.unwrap();
+            assert!(!model.hangs.get());
+        };
+        let open = async {
+            wait_until(&cluster.env, "the move is committed", || group(&control).owner == to).await;
+            sleep_ms(&cluster.env, 5000).await;
+            model.hangs.set(false);
+        };
+        zip(moved, open).await;
+    });
+}
+
+#[test]
+fn restore_is_not_repeated_by_the_next_owner() {
+    simulate(4, async |cluster| {
+        create(&cluster, 2).await;
+        let (control, model) = (cluster.process(0).control, cluster.process(2).model);
+        control.submit(snapshot("db@a")).await.unwrap();
+        let crash = async {
+            while model.restores.get() == 0 {
+                cluster.env.sleep_until(cluster.env.now().plus(Duration::from_micros(20))).await;
+            }
+            cluster.crash(2);
+        };
+        let restore = Action::RestoreSnapshot { snapshot: snapshot_name("db@a"), force: false };
+        let error = zip(control.submit(restore), crash).await.0.unwrap_err();
+        assert!(error.impact.contains("may have been restored"), "{error:?}");
+        control.submit(snapshot("db@b")).await.unwrap();
+        assert_eq!([0, 1].map(|index| cluster.process(index).model.restores.get()), [0, 0]);
+    });
+}
+
+#[test]
+fn deletion_reaches_a_replica_node_that_was_down() {
+    simulate(5, async |cluster| {
+        let id = create(&cluster, 0).await.id;
+        cluster.crash(2);
+        cluster.process(1).control.submit(Action::DeleteVolume { volume: volume_name("db") }).await.unwrap();
+        cluster.start(2, Startup::Normal);
+        cluster.converge().await;
+        assert!((0..3).all(|index| *cluster.process(index).model.deleted_replicas.borrow() == [id]));
+    });
+}
+
+#[test]
+fn forced_removal_gives_the_replica_to_the_next_node_with_a_device() {
+    simulate(6, async |cluster| {
+        create(&cluster, 2).await;
+        let (control, lost) = (cluster.process(0).control, node_id(&cluster, 2));
+        cluster.crash(2);
+        assert_eq!(control.remove_node(lost, false).await.unwrap_err().kind, ApiErrorKind::InUse);
+        cluster.start(3, Startup::Join(cluster.token(0).await));
+        let new = cluster.ready(3).await.control;
+        control.remove_node(lost, true).await.unwrap();
+        assert_eq!(health(&control).await, [Health::Degraded; 2]);
+        new.add_device("/dev/x".into(), None, false).await.unwrap();
+        assert_eq!(group(&control).replica_nodes[0], node_id(&cluster, 3));
+        assert_eq!(health(&control).await, [Health::Ok; 2]);
+    });
+}
+
+#[test]
+fn io_statistics_are_summed_over_the_gateways() {
+    simulate(7, async |cluster| {
+        create(&cluster, 0).await;
+        let control = cluster.process(1).control;
+        let state = control.state();
+        let volume = state.volume(&volume_name("db")).unwrap();
+        (1..3).for_each(|index| _ = cluster.process(index).model.open.borrow_mut().insert(volume.id));
+        let live = control.live(&state, Scope::All).await;
+        assert_eq!(load_view(&state, &live).volumes[0].io.reads, 9);
+    });
+}
