@@ -5,7 +5,7 @@ use crate::harness::initiator::{GOOD, Initiator};
 
 /// Starts the nodes `a`, `b` and `c` with a device each, and exports the replicated volume `db`. Returns them
 /// with the owner first.
-fn replicated() -> ([NodeDir; 3], [Node; 3]) {
+pub(super) fn replicated() -> ([NodeDir; 3], [Node; 3]) {
     let (mut dirs, mut nodes) = three_nodes();
     for (dir, node) in dirs.iter().zip(&nodes) {
         add_device(node, &name_of(node), dir);
@@ -18,17 +18,17 @@ fn replicated() -> ([NodeDir; 3], [Node; 3]) {
     (dirs, nodes)
 }
 
-fn name_of(node: &Node) -> String {
+pub(super) fn name_of(node: &Node) -> String {
     node.client.status().unwrap().node.name
 }
 
-fn owner_of(through: &Node, group: &str) -> String {
+pub(super) fn owner_of(through: &Node, group: &str) -> String {
     through.client.group(group).unwrap().owner
 }
 
 /// Runs a command line until it succeeds. A change of owner, which a busy machine can cause at any time, fails
 /// the commands that are in progress.
-fn run_eventually(node: &Node, line: &str) {
+pub(super) fn run_eventually(node: &Node, line: &str) {
     node.wait_until(line, || {
         let (code, output) = node.cli(&line.split(' ').collect::<Vec<_>>());
         eprintln!("{line}: {output}");

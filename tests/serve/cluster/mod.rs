@@ -2,6 +2,7 @@
 
 mod failover;
 mod faults;
+mod gateways;
 mod joining;
 mod network;
 mod operation;

@@ -94,6 +94,16 @@ impl Initiator {
         let mut data = vec![0; length.next_multiple_of(4)];
         self.stream.read_exact(&mut data).unwrap();
         data.truncate(length);
+        if header[0] == 0x20 && header[20..24] != [0xFF; 4] {
+            // A ping. The immediate NOP-Out repeats its LUN and tags.
+            let mut response = [0; 48];
+            (response[0], response[1]) = (0x40, 0x80);
+            response[8..24].copy_from_slice(&header[8..24]);
+            response[24..28].copy_from_slice(&header[28..32]);
+            response[28..32].copy_from_slice(&self.stat_sn.to_be_bytes());
+            self.stream.write_all(&response).unwrap();
+            return self.recv();
+        }
         Pdu { header, data }
     }
 

@@ -1,7 +1,7 @@
 //! Persistence of SCSI and NVMe reservations in the control state.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
@@ -145,7 +145,8 @@ pub(crate) struct UnsavedReservations(BTreeMap<units::VolumeId, SharedReservatio
 
 impl UnsavedReservations {
     /// Follows the reservations of open `volumes`.
-    pub async fn of<P: Platform>(reactors: &Reactors<P>, volumes: Vec<units::VolumeId>) -> Self {
+    pub async fn of<P: Platform>(reactors: &Reactors<P>, volumes: &BTreeSet<VolumeId>) -> Self {
+        let volumes: Vec<_> = volumes.iter().map(|id| units::VolumeId(id.0)).collect();
         let states = reactors.run_on_all(move |reactor| reactor.volumes().reservations().of(&volumes)).await;
         Self(states.into_iter().flatten().collect())
     }

@@ -14,6 +14,7 @@ use futures_lite::future::or;
 
 use super::{SharedGroups, within};
 use crate::platform::Platform;
+use crate::reactor::UnsavedReservations;
 use crate::storage::CloseMode;
 
 /// Timeout for each of the two steps of closing a group. Other intents wait meanwhile.
@@ -78,7 +79,9 @@ impl<P: Platform> SharedGroups<P> {
         lanes.materialize(id).await?;
         lanes.prepare_close(id, CloseMode::Checkpoint).await?;
         let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
-        self.host.close(id, &volumes, CloseMode::Checkpoint).await
+        let reservations = UnsavedReservations::of(&self.host.reactors, &volumes).await;
+        self.host.close(id, &volumes, CloseMode::Checkpoint).await?;
+        reservations.save(&self.host.control).await.map_err(|error| Reason::new(error.kind, error.cause))
     }
 
     /// Undoes [`Self::release`], after `action` has lost its last chance of being committed.
