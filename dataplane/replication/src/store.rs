@@ -159,8 +159,9 @@ impl<E: Env> Store<E> {
 
     fn note_present(&self, state: ChunkState) {
         let entry = self.chunks.borrow().get(&state.stat.id).cloned();
-        // A chunk of another epoch is another chunk, which the existing handles must not reach.
-        if let Some(entry) = entry.filter(|entry| entry.state.get().stat.epoch == state.stat.epoch) {
+        // A returning device may have an older chunk of this ID, which the existing handles must not pass for.
+        let is_same = |old: ChunkStat| old == state.stat || old == ChunkStat { sealed: None, ..state.stat };
+        if let Some(entry) = entry.filter(|entry| is_same(entry.state.get().stat)) {
             return entry.state.set(state);
         }
         self.remove(state.stat.id);
@@ -397,4 +398,18 @@ fn padding_bytes(data: &[Buf]) -> usize {
     let units = head.as_chunks::<PADDING_UNIT_BYTES>().0.iter().rev();
     let bytes = units.take_while(|unit| **unit == [0; PADDING_UNIT_BYTES]).count() * PADDING_UNIT_BYTES;
     if bytes >= PADDING_BYTES_MIN { bytes } else { 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_small_append_omits_its_padding() {
+        let header = Buf::from_heap([&[1; 100][..], &[0; 3996]].concat().into());
+        let data = |len| Buf::from_heap(vec![1; len].into());
+        assert_eq!(padding_bytes(&[header.clone(), data(4096)]), 4096 - 128);
+        assert_eq!(padding_bytes(&[header, data(PADDED_BYTES_MAX)]), 0);
+        assert_eq!([padding_bytes(&[data(8192)]), padding_bytes(&[])], [0, 0]);
+    }
 }

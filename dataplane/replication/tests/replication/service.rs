@@ -262,6 +262,21 @@ fn chunks_of_an_abandoned_device_leave_the_listing() {
 }
 
 #[test]
+fn a_handle_does_not_pass_an_incomplete_duplicate_for_its_chunk() {
+    run(1, async |cluster| {
+        let (store, incomplete) = cluster.written().await;
+        cluster.lose_device(1, device_of(&*incomplete));
+        let rebuilt = store.create(id(1), FIRST, false).await.unwrap();
+        rebuilt.append(FIRST, 0, &[page(1), page(2)]).await.unwrap();
+        rebuilt.seal(FIRST, seal_at(8192)).await.unwrap();
+        cluster.lose_device(1, device_of(&*rebuilt));
+        cluster.open_device(1, device_of(&*incomplete)).await;
+        store.refresh_listing().await.unwrap();
+        assert!(rebuilt.is_failing() && store.stat(id(1)).unwrap().sealed.is_none());
+    });
+}
+
+#[test]
 fn a_pool_with_another_chunk_size_is_unreachable() {
     run(1, async |cluster| {
         let node = cluster.node(0);

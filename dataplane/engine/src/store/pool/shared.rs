@@ -23,7 +23,7 @@ pub const SHARED_ALIGN_BYTES: u32 = 4096;
 
 type InventorySource = Box<dyn Fn() -> Option<Inventory>>;
 
-/// What a pool knows about shared lanes. None of it is persisted.
+/// The in-memory state of the shared lanes of a pool.
 #[derive(Default)]
 pub(super) struct SharedLanes {
     /// The lanes and their fences, which outlive the devices that store them.
