@@ -224,6 +224,18 @@ fn requests_to_a_node_that_is_down_fail_at_once() {
 }
 
 #[test]
+fn requests_to_a_hung_device_end_and_release_the_window() {
+    run(1, async |cluster| {
+        let (store, chunk) = cluster.written().await;
+        cluster.control.replace_disk(cluster.disks[1][device_of(&*chunk)]);
+        // Together they exceed the connection's window.
+        let reads = join_all((0..600).map(|_| read(&*chunk, 0, CHUNK_BYTES as usize))).await;
+        assert!(reads.iter().all(|read| *read == Err(GONE)));
+        assert_eq!(store.refresh_listing().await, Ok(Inventory::Complete));
+    });
+}
+
+#[test]
 fn a_restarted_node_is_unreachable_until_its_devices_are_open() {
     run(1, async |cluster| {
         let (store, chunk) = cluster.written().await;
