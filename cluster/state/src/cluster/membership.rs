@@ -37,6 +37,7 @@ impl State {
         node.profile.peer_address = peer_address;
         after.store_node(node)?;
         after.skip_lane_writers(time_ms);
+        after.require_second_replica();
         (after.cluster, after.join_tokens) = (Some(cluster), Map::default());
         *self = after;
         Ok(())

@@ -141,6 +141,17 @@ impl State {
         self.mark_stale(group, index);
     }
 
+    /// Keeps a rebuilt cluster from serving a single replica until the operator lowers the minimum again. The seal
+    /// record that excluded that replica may be in the lost part of the log. No group may have a live owner.
+    pub(crate) fn require_second_replica(&mut self) {
+        self.groups = self.groups.map_values(|mut group| {
+            if group.replica_nodes.len() > 1 {
+                group.policy.min_replicas = group.policy.min_replicas.max(2);
+            }
+            group
+        });
+    }
+
     /// Declares the replicas on a removed node lost for good, so that other nodes take its place.
     ///
     /// The removal alone does not suffice: restoring a backup removes all nodes, and one of them returns with

@@ -289,6 +289,7 @@ fn removed_node_is_replaced_only_on_request() {
 #[test]
 fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
     let mut state = cluster_with_db(4);
+    perform(&mut state, N1, set(None, Some(1), None));
     submit(&mut state, N2, create("unfinished")).unwrap();
     for node in [N1, N2, N3, N4] {
         state.end_incarnation(node);
@@ -299,6 +300,7 @@ fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
     state.begin_incarnation(founder, 1);
     let db = group(&state, "db");
     assert_eq!((db.owner, &db.replica_nodes[..]), (founder, &[N1, founder, N3][..]));
+    assert_eq!(db.policy.min_replicas, 2);
     assert!(
         state.lane_writer(db.id, 0).epoch >= TIME_MS && state.lane_writer(db.id, 0).segments_end > 1 << 20
     );
