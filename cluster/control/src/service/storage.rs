@@ -463,9 +463,9 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
             events.push(Event::DeviceClosed { device: device.id });
         }
     }
-    for (name, group) in state.groups().iter().filter(|(_, group)| group.owner == state.local_node()) {
+    for (name, group) in state.log_groups() {
         let previous = before.group_by_id(group.id).map(|(_, group)| group.policy);
-        if previous != Some(group.policy) && state.has_log_volume(name) {
+        if previous != Some(group.policy) {
             events.push(Event::GroupPolicyChanged { group: name.clone() });
         }
     }

@@ -34,7 +34,7 @@ impl ReplicaCounts {
     /// Returns the replica counts of the node's groups, and 1.
     pub fn of(state: &State) -> Self {
         let mut counts = BTreeSet::from([1]);
-        counts.extend(ownership::groups(state).map(|(_, group)| group.policy.replicas));
+        counts.extend(ownership::log_groups(state).map(|(_, group)| group.policy.replicas));
         Self(counts)
     }
 

@@ -151,7 +151,7 @@ impl<P: Platform> DeviceMonitor<P> {
             }
         }
         self.reopen_groups(&seen).await?;
-        let is_replicated = ownership::groups(&seen.state).any(|(_, group)| group.policy.replicas > 1)
+        let is_replicated = ownership::log_groups(&seen.state).any(|(_, group)| group.policy.replicas > 1)
             || ownership::shared_groups(&seen.state).next().is_some();
         if is_replicated
             && self.rebuilder.is_due(seen.pool.writable_devices).await?
@@ -244,7 +244,7 @@ impl<P: Platform> DeviceMonitor<P> {
     }
 
     async fn update_commit_failures(&mut self, state: &State) -> Result<(), Stopped> {
-        let replicated = ownership::groups(state).filter(|(_, group)| group.policy.replicas > 1);
+        let replicated = ownership::log_groups(state).filter(|(_, group)| group.policy.replicas > 1);
         let replicated: BTreeSet<_> = replicated.flat_map(|(_, group)| lane_keys(group)).collect();
         self.commit_failures.retain(|key| replicated.contains(key));
         if replicated.is_empty() {

@@ -104,6 +104,6 @@ fn describe_corruption(state: &State, lane: &GroupLane, corruption: &ScrubCorrup
 }
 
 fn group_name(state: &State, id: GroupId) -> String {
-    let found = state.groups().iter().find(|(_, group)| group.id == id);
+    let found = state.group_by_id(id);
     found.map_or_else(|| format!("{:016x}", id.0), |(name, _)| name.to_string())
 }
