@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::peer::{Peers, Request, Response, unexpected_response};
-use super::{IoReport, Live, LiveStorage, Scope};
+use super::{IoReport, Live, LiveStorage, PoolSpace, Scope};
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{GroupId, NodeId, NodeRole, State};
@@ -111,6 +111,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         scrubs,
         reclaimable_bytes,
         low_space_percent,
+        tightest_pool,
     } = storage;
     total.volumes.extend(volumes);
     total.groups.extend(groups);
@@ -126,5 +127,6 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         sum.total_bytes = sum.total_bytes.saturating_add(progress.total_bytes);
     }
     total.reclaimable_bytes = total.reclaimable_bytes.saturating_add(reclaimable_bytes);
+    total.tightest_pool = PoolSpace::tightest(total.tightest_pool.into_iter().chain(tightest_pool));
     total.low_space_percent = total.low_space_percent.into_iter().chain(low_space_percent).min();
 }

@@ -36,6 +36,8 @@ pub use ownership::{NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;
 pub use plane::ControlPlane;
 pub use startup::{NodeConfig, Startup};
-pub use storage::{Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, Progress, SnapshotSpace, Storage};
+pub use storage::{
+    Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, PoolSpace, Progress, SnapshotSpace, Storage,
+};
 pub use storage_views::{device_view, group_view, operation_view, snapshot_view};
 pub use views::{host_view, load_view, member_view, member_views, status_view, target_view, volume_view};

@@ -143,6 +143,31 @@ pub struct LiveStorage {
     pub reclaimable_bytes: u64,
     /// Free space available to hosts, in percent, if it is low.
     pub low_space_percent: Option<u8>,
+    /// The space of the pool with the smallest free share.
+    #[serde(default)]
+    pub tightest_pool: Option<PoolSpace>,
+}
+
+/// The space of one node's pool that is available to hosts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PoolSpace {
+    /// The capacity, in bytes.
+    pub total_bytes: u64,
+    /// Free and reclaimable bytes.
+    pub free_bytes: u64,
+    /// The free bytes below which space is low.
+    pub threshold_bytes: u64,
+    /// Whether space is low.
+    pub is_low: bool,
+}
+
+impl PoolSpace {
+    /// Returns a pool that is low on space if there is one, and otherwise the one with the smallest free share.
+    pub fn tightest(pools: impl IntoIterator<Item = Self>) -> Option<Self> {
+        let free_share =
+            |pool: &Self| (u128::from(pool.free_bytes) << 32) / u128::from(pool.total_bytes.max(1));
+        pools.into_iter().min_by_key(|pool| (!pool.is_low, free_share(pool)))
+    }
 }
 
 /// Space usage of a snapshot.

@@ -1,5 +1,5 @@
 //! The free space of the pool, and whether it is low. The log, `ashlar status`, the metrics and the threshold
-//! notifications to iSCSI hosts all use this one measurement.
+//! notifications to iSCSI hosts all use this one measurement. In a cluster, hosts see the fullest node's.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::api::Phase;
-use ashlar_control::service::ControlHandle;
+use ashlar_control::service::{ControlHandle, PoolSpace, Scope};
 use ashlar_engine::store::pool::{Capacity, Pool};
 use ashlar_env::{Clock, Disk, Env, Instant};
 use ashlar_iscsi::scsi::space::Space;
@@ -25,6 +25,9 @@ const RECLAIMABLE_LIFETIME_MAX: Duration = Duration::from_secs(60);
 /// Counting reclaimable bytes visits every segment while host I/O waits. The result is cached for 100x the
 /// time that it took, which limits the cost to 1 %.
 const RECLAIMABLE_LIFETIME_FACTOR: u32 = 100;
+
+/// Interval at which a gateway asks the other nodes for their free space.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The replica counts for which free space is measured.
 #[derive(Clone)]
@@ -58,6 +61,8 @@ pub(super) struct FreeSpace<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
     gauge: Gauge,
+    /// The fullest pool of the cluster at the last poll. `None` in a cluster of one.
+    in_cluster: Cell<Option<PoolSpace>>,
     /// Reclaimable bytes by device, and when they expire.
     reclaimable: RefCell<Option<(BTreeMap<Uuid, u64>, Instant)>>,
 }
@@ -74,6 +79,7 @@ impl<P: Platform> FreeSpace<P> {
             dispatcher,
             control,
             gauge: Gauge::new(warn_below_percent),
+            in_cluster: Cell::new(None),
             reclaimable: RefCell::default(),
         }
     }
@@ -81,6 +87,35 @@ impl<P: Platform> FreeSpace<P> {
     /// Returns the free share of the last measurement in percent, if it was low.
     pub fn low_percent(&self) -> Option<u8> {
         self.gauge.low_percent()
+    }
+
+    /// Returns the last measurement, unless the node has had no device.
+    pub fn last(&self) -> Option<PoolSpace> {
+        let Space { total_bytes, free_bytes, threshold_bytes, is_low } = self.gauge.last.get();
+        (total_bytes > 0).then_some(PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low })
+    }
+
+    /// Returns the space that hosts see. A volume may be stored on any node, so the fullest one counts.
+    pub fn for_hosts(&self) -> Space {
+        let PoolSpace { total_bytes, free_bytes, threshold_bytes, is_low } =
+            PoolSpace::tightest(self.last().into_iter().chain(self.in_cluster.get())).unwrap_or_default();
+        Space { total_bytes, free_bytes, threshold_bytes, is_low }
+    }
+
+    /// Polls the free space of the other nodes while this one is a gateway of a cluster. Never returns.
+    pub async fn watch_cluster(self: Rc<Self>) {
+        let is_gateway = |state: &State| {
+            state.nodes().len() > 1 && state.gateways().any(|node| node.node_id == state.local_node())
+        };
+        loop {
+            if !is_gateway(&self.control.state()) {
+                self.in_cluster.set(None);
+            }
+            let state = self.control.wait_for_state(|state| is_gateway(state).then(|| state.clone())).await;
+            self.in_cluster.set(self.control.live(&state, Scope::NONE).await.storage.tightest_pool);
+            drop(state);
+            self.env.sleep_until(self.env.now().plus(CLUSTER_POLL_INTERVAL)).await;
+        }
     }
 
     /// Measures the free space now.

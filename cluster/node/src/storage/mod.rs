@@ -11,7 +11,8 @@
 //! | `placement`, `dispatch` | the reactor of each lane, and calls to it |
 //! | `devices` | adding, opening, losing and reopening devices |
 //! | `groups` | recovery, and groups that are offline |
-//! | `shared` | the lanes of shared groups, on their owner and on their replica nodes |
+//! | `shared` | the lanes of shared groups, on their owner |
+//! | `replicas` | deleting the replicas of shared groups that this node no longer stores |
 //! | `rollback` | detection of a control state that was restored from a backup |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
@@ -33,6 +34,7 @@ mod multi_lane;
 mod operations;
 mod ownership;
 mod placement;
+mod replicas;
 mod report;
 mod rollback;
 mod shared;
@@ -70,6 +72,7 @@ use groups::Groups;
 use lane_limit::LaneLimit;
 use monitor::DeviceMonitor;
 use operations::{Checker, Drainer, Rebuilder};
+use replicas::StoredReplicas;
 use rollback::RollbackDetector;
 pub(crate) use shared::{CloseMode, SharedLanes};
 use snapshots::Snapshots;
@@ -87,6 +90,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     rollback: Rc<RollbackDetector<P>>,
     groups: Rc<Groups<P>>,
     shared: Rc<SharedLanes<P>>,
+    replicas: Rc<StoredReplicas<P>>,
     volumes: LogVolumes<P>,
     lane_limit: LaneLimit<P>,
     snapshots: Snapshots<P>,
@@ -134,6 +138,7 @@ impl<P: Platform> NodeStorage<P> {
         let warn_below_percent = settings.config.space.warn_below_percent;
         let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
         Rc::new(Self {
+            replicas: Rc::new(StoredReplicas::new(dispatcher.clone(), rollback.clone(), control.clone())),
             volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone()),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
             snapshots: Snapshots::new(dispatcher.clone(), groups.clone(), control.clone()),
@@ -191,6 +196,8 @@ impl<P: Platform> NodeStorage<P> {
         }
         self.devices.enable_failed_if_needed(state).await;
         self.groups.publish_inventory(state).await;
+        env.spawn(self.replicas.clone().run_sweeps(env.clone()));
+        env.spawn(self.free_space.clone().watch_cluster());
     }
 
     /// Recovers the groups of `state` that never leave this node, and resumes its operations. A group that
@@ -314,6 +321,7 @@ impl<P: Platform> NodeStorage<P> {
         live.unavailable.extend(self.shared.outages(only.as_ref()));
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
+        live.tightest_pool = self.free_space.last();
         live.low_space_percent = self.free_space.low_percent();
         live
     }
@@ -359,7 +367,11 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn reopen_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
-        Box::pin(self.devices.reopen(state, device))
+        Box::pin(async move {
+            let reopened = self.devices.reopen(state, device).await;
+            self.replicas.request_sweep();
+            reopened
+        })
     }
 
     fn lose_device<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
@@ -415,7 +427,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     }
 
     fn delete_replicas(&self, group: GroupId, lanes: u8) -> LocalBoxFuture<'_, ()> {
-        Box::pin(self.shared.delete_replicas(group, lanes))
+        Box::pin(self.replicas.delete(group, lanes))
     }
 
     fn delete_volume(&self, group: GroupId, volume: VolumeId) -> LocalBoxFuture<'_, ()> {

@@ -175,7 +175,8 @@ impl<P: Platform> DeviceMonitor<P> {
     }
 
     async fn publish_space(&mut self, seen: &Observation) -> Result<(), Stopped> {
-        let space = self.free_space.update(seen.replica_counts.clone(), seen.pool.capacity).await?;
+        self.free_space.update(seen.replica_counts.clone(), seen.pool.capacity).await?;
+        let space = self.free_space.for_hosts();
         if self.published_space.replace(space) != Some(space) {
             // The targets of all reactors share this value.
             let publish = async move |reactor: &Reactor<P>| reactor.set_space(space);

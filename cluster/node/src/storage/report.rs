@@ -7,7 +7,7 @@ use ashlar_control::api::{DeviceSpaceView, ScrubView, SpaceView};
 use ashlar_control::service::{LiveStorage, Progress};
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
-use ashlar_engine::lane::{LaneReport, ScrubProgress, VolumeReport};
+use ashlar_engine::lane::{LaneReport, ReplicationStatus, ScrubProgress, VolumeReport};
 use ashlar_env::{Clock, Instant};
 use ashlar_state::{GroupId, VolumeId};
 use uuid::Uuid;
@@ -104,6 +104,11 @@ impl LaneStatus {
         let lane = lane.as_ref();
         let scrub = lane.filter(|_| engine.is_scrub_enabled()).map(|lane| lane.scrub_progress());
         let replication = lane.map(|lane| lane.replication_status());
+        let too_few = replication.filter(|it| engine.lanes().is_shared(key) && it.writable < it.min_replicas);
+        let too_few = too_few.map(|it| {
+            format!("writes wait: they need {} replicas, and {} are available", it.min_replicas, it.writable)
+        });
+        let is_degraded = |it: &ReplicationStatus| it.degraded_segments > 0 || !it.absent.is_empty();
         Some(Self {
             key,
             shared_bytes: report
@@ -113,8 +118,8 @@ impl LaneStatus {
                 .collect(),
             report,
             scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().now())),
-            degraded_bytes: replication.filter(|it| it.degraded_segments > 0).map(|it| it.degraded_bytes),
-            outage: lane.and_then(outage::<P>),
+            degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
+            outage: lane.and_then(outage::<P>).or(too_few),
         })
     }
 

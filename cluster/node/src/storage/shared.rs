@@ -1,4 +1,4 @@
-//! The lanes of shared groups: opening and closing them on their owner, and deleting them on a replica node.
+//! The lanes of shared groups: opening and closing them on their owner.
 //!
 //! `crate::shared` decides when. It never opens and closes one group concurrently.
 
@@ -8,7 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane_set::SharedLane;
 use ashlar_env::Clock;
@@ -215,22 +215,6 @@ impl<P: Platform> SharedLanes<P> {
         });
         lanes.await.unwrap_or_default().into_iter().for_each(|key| self.dispatcher.remove_lane(key));
         self.dispatcher.publish_lane_counts().await;
-    }
-
-    /// Deletes this node's replica of a group, as ordered by a tombstone.
-    pub(super) async fn delete_replicas(&self, group: GroupId, lanes: u8) {
-        let state = self.control.state();
-        for lane in (0..u64::from(lanes)).map(|index| GroupId(group.0 + index)) {
-            // If the group lives on, a later owner may have made this node a replica node again.
-            let last_epoch = state.group_by_id(group).map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch);
-            let key = LaneKey(lane.0);
-            let deleted = self
-                .dispatcher
-                .on_pool(async move |pool| pool.chunks().discard_shared(key, Epoch(last_epoch)).await);
-            if let Ok(Err(error)) = deleted.await {
-                tracing::error!(group = ?key, "cannot delete a replica of a group: {error}");
-            }
-        }
     }
 
     /// Records the epoch under which a group is served, or why it could not be opened.

@@ -9,11 +9,12 @@
 //!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
-//! force rare interleavings.
+//! force rare interleavings. [`lifecycle`] covers planned changes.
 
 mod admin;
 pub mod directed;
 mod history;
+pub mod lifecycle;
 mod nemesis;
 mod plan;
 mod probe;

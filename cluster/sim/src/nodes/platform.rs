@@ -78,6 +78,14 @@ impl Bays {
         path
     }
 
+    /// Hot-removes all disks.
+    pub fn unplug_all(&self, control: &Control) {
+        let disks: Vec<_> = self.by_path.borrow().values().map(|attachment| attachment.disk).collect();
+        for disk in disks {
+            self.unplug(control, disk);
+        }
+    }
+
     /// Returns the number of removed disks that the node still has open. A simulated disk reports its removal
     /// only to I/O, so an idle node may find out long after the disk has returned.
     pub fn stale_handles(&self) -> u8 {

@@ -14,7 +14,7 @@ const SEEDS: u64 = 40;
 const DIRECTED_SEEDS: u64 = 4;
 /// Number of seeds within which a race must detect its planted bug.
 const DETECTION_SEEDS: u64 = 8;
-const FAILOVER_MAX: Duration = Duration::from_secs(2);
+pub const FAILOVER_MAX: Duration = Duration::from_secs(2);
 
 #[test]
 fn random_faults_lose_nothing_and_service_returns() {
@@ -40,7 +40,7 @@ fn one_seed_gives_one_trace() {
 }
 
 /// Runs the seeds of a directed run, and asserts that none measures more than `limit`.
-fn assert_within(limit: Duration, run: impl Fn(u64) -> Measured) {
+pub fn assert_within(limit: Duration, run: impl Fn(u64) -> Measured) {
     let slowest = Cell::new((Duration::ZERO, 0));
     crate::run_seeds(DIRECTED_SEEDS, &[], |seed| {
         let (report, time) = run(seed)?;

@@ -1,0 +1,118 @@
+//! Deletion of the replicas of shared groups that this node no longer stores.
+//!
+//! A tombstone orders the deletion. It misses the chunks on a missing device, and those that the owner creates
+//! before it has closed the group, so a sweep follows.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_env::Clock;
+use ashlar_env::sync::WaitList;
+use ashlar_state::{GroupId, State};
+
+use super::dispatch::Dispatcher;
+use super::rollback::RollbackDetector;
+use crate::platform::Platform;
+
+/// The delay of a sweep, in which the owner closes a deleted group. It also limits the rate of sweeps.
+const SWEEP_DELAY: Duration = Duration::from_secs(10);
+
+/// Deletes this node's chunks of shared groups.
+pub(super) struct StoredReplicas<P: Platform> {
+    dispatcher: Rc<Dispatcher<P>>,
+    rollback: Rc<RollbackDetector<P>>,
+    control: ControlHandle,
+    /// The lanes whose tombstones arrived since the last sweep was scheduled.
+    deleted: RefCell<BTreeSet<LaneKey>>,
+    is_sweep_requested: Cell<bool>,
+    requested: WaitList,
+}
+
+impl<P: Platform> StoredReplicas<P> {
+    pub fn new(
+        dispatcher: Rc<Dispatcher<P>>,
+        rollback: Rc<RollbackDetector<P>>,
+        control: ControlHandle,
+    ) -> Self {
+        let (deleted, requested) = Default::default();
+        Self { dispatcher, rollback, control, deleted, is_sweep_requested: Cell::new(true), requested }
+    }
+
+    /// Deletes the `lanes` lanes of a group, as ordered by a tombstone.
+    pub async fn delete(&self, group: GroupId, lanes: u8) {
+        let state = self.control.state();
+        for key in (0..u64::from(lanes)).map(|index| LaneKey(group.0 + index)) {
+            self.discard(&state, key).await;
+            self.deleted.borrow_mut().insert(key);
+        }
+        self.request_sweep();
+    }
+
+    pub fn request_sweep(&self) {
+        self.is_sweep_requested.set(true);
+        self.requested.notify();
+    }
+
+    /// Sweeps once after startup, and after each request. Never returns.
+    pub async fn run_sweeps(self: Rc<Self>, clock: impl Clock) {
+        loop {
+            self.control.wait_for_state(|state| (state.nodes().len() > 1).then_some(())).await;
+            self.requested.wait_until(|| self.is_sweep_requested.take()).await;
+            let deleted = self.deleted.take();
+            clock.sleep_until(clock.now().plus(SWEEP_DELAY)).await;
+            if !self.sweep(&deleted).await {
+                self.deleted.borrow_mut().extend(deleted);
+                self.request_sweep();
+            }
+        }
+    }
+
+    /// Deletes the stored lanes that do not belong on this node, if they are among `deleted` or are those of a
+    /// shared group. Any other may be that of a local group that is being created. Returns false after a failure.
+    async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
+        let is_garbage = |state: &State, key: &LaneKey| match state.group_of_lane(GroupId(key.0)) {
+            Some((_, group)) => group.is_shared() && !state.stores_lane(GroupId(key.0)),
+            // A request that is repeated with the same volume UUID creates a group with the same id.
+            None => deleted.contains(key) && state.next_intent(state.local_node()).is_none(),
+        };
+        let Ok(mut stored) = self.dispatcher.on_pool(async |pool| pool.chunks().lane_keys()).await else {
+            return true;
+        };
+        let state = self.control.state();
+        stored.retain(|key| deleted.contains(key) || is_garbage(&state, key));
+        if stored.is_empty() || self.rollback.is_rolled_back() {
+            return true;
+        }
+        // The owner's state may be ahead of this node's.
+        if self.control.read_barrier().await.is_err() {
+            return false;
+        }
+        let mut is_complete = true;
+        for key in stored {
+            let state = self.control.state();
+            if is_garbage(&state, &key) {
+                is_complete &= self.discard(&state, key).await;
+            } else {
+                is_complete &= state.stores_lane(GroupId(key.0));
+            }
+        }
+        is_complete
+    }
+
+    /// Deletes a lane that does not belong on this node in `state`. Returns false after a failure.
+    async fn discard(&self, state: &State, key: LaneKey) -> bool {
+        // If the group lives on, a later owner may make this node a replica node again.
+        let lane = GroupId(key.0);
+        let last_epoch =
+            Epoch(state.group_of_lane(lane).map_or(u64::MAX, |_| state.lane_writer(lane, 0).epoch));
+        let deleted =
+            self.dispatcher.on_pool(async move |pool| pool.chunks().discard_shared(key, last_epoch).await);
+        let Ok(Err(error)) = deleted.await else { return true };
+        tracing::warn!(group = ?key, "cannot delete a replica of a group, will retry: {error}");
+        false
+    }
+}
