@@ -29,7 +29,7 @@ async fn query_part<P: Platform>(
     part: GroupLane,
     query: &DiffQuery,
 ) -> Result<Diff, LaneError> {
-    let lane = engine.lanes().lane(part.key).ok_or(LaneError::NoVolume)?;
+    let lane = engine.lanes().lane(part.key).ok_or(LaneError::Closed)?;
     let volume = lane.number_of(VolumeId(query.volume.0)).ok_or(LaneError::NoVolume)?;
     let offset_bytes = part.part_bytes(query.offset_bytes);
     let (from, to) = (snapshot_number(query.from), query.to.map(snapshot_number));

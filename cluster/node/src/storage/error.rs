@@ -4,6 +4,8 @@ use ashlar_config::Bytes;
 use ashlar_engine::chunks::StoreError;
 use ashlar_engine::lane::LaneError;
 use ashlar_engine::log::LogError;
+use ashlar_engine::segment::ReplicaError;
+use ashlar_env::disk::DiskError;
 use ashlar_state::{ApiError, ApiErrorKind, Reason};
 
 use crate::reactor::Stopped;
@@ -26,6 +28,10 @@ pub(super) fn reason(error: LaneError) -> Reason {
             return Reason::new(ApiErrorKind::NoSpace, cause)
                 .hint("delete or unmap data, or add a device with `ashlar device add PATH`");
         }
+        error if is_outage(error) => {
+            return Reason::new(ApiErrorKind::Unavailable, error.to_string())
+                .hint("see `ashlar status`, then retry");
+        }
         LaneError::NoVolume | LaneError::NoSnapshot => ApiErrorKind::NotFound,
         LaneError::InUse(_) => ApiErrorKind::InUse,
         LaneError::Exists => ApiErrorKind::Exists,
@@ -34,6 +40,23 @@ pub(super) fn reason(error: LaneError) -> Reason {
         _ => ApiErrorKind::Failed,
     };
     Reason::new(kind, error.to_string())
+}
+
+/// Returns true if the request may succeed once the group has reopened, or its nodes and devices are back.
+fn is_outage(error: &LaneError) -> bool {
+    match error {
+        LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })) => {
+            matches!(
+                error,
+                StoreError::Disk(DiskError::Gone) | StoreError::Fenced { .. } | StoreError::NoSegmentNumber
+            )
+        }
+        LaneError::Log(error) => matches!(
+            error,
+            LogError::Commit(_) | LogError::Fenced { .. } | LogError::Stopped | LogError::TooFewReplicas
+        ),
+        error => matches!(error, LaneError::Closed | LaneError::Unavailable(_)),
+    }
 }
 
 /// Translates the error of growing a volume from `old_size_bytes`, and suggests a size that fits.

@@ -38,7 +38,7 @@ impl<P: Platform> Snapshots<P> {
         } else {
             let key = LaneKey(group.0);
             self.dispatcher.on_lane(key, async move |engine| {
-                engine.lanes().lane(key).ok_or(LaneError::NoVolume)?.snapshot().await
+                engine.lanes().lane(key).ok_or(LaneError::Closed)?.snapshot().await
             })
         };
         number.await?.map(u64::from).map_err(reason)
@@ -132,7 +132,7 @@ impl<P: Platform> Snapshots<P> {
         task: impl AsyncFnOnce(&Lane<P>) -> Result<(), LaneError> + Clone + Send + 'static,
     ) -> Result<(), Reason> {
         let results = self.dispatcher.on_group(group, async move |engine, lane| {
-            task(&engine.lanes().lane(lane.key).ok_or(LaneError::NoSnapshot)?).await
+            task(&engine.lanes().lane(lane.key).ok_or(LaneError::Closed)?).await
         });
         results.await?.into_iter().collect::<Result<(), _>>().map_err(reason)
     }

@@ -219,7 +219,7 @@ async fn grow_part<P: Platform>(
     {
         return Ok((old_bytes < size_bytes).then_some(old_bytes));
     }
-    let lane = engine.lanes().lane(part.key).ok_or_else(|| reason(LaneError::NoVolume))?;
+    let lane = engine.lanes().lane(part.key).ok_or_else(|| reason(LaneError::Closed))?;
     let number = lane.number_of(volume).ok_or_else(|| reason(LaneError::NoVolume))?;
     let found = lane.report().volumes.into_iter().find(|volume| volume.number == number);
     let old_bytes = found.map(|volume| volume.size_bytes).filter(|old| *old < size_bytes);
@@ -239,6 +239,6 @@ async fn resize_part<P: Platform>(
     if engine.lanes().resize_unwritten(key, volume, |_| size_bytes).await.is_some() {
         return Ok(());
     }
-    let lane = engine.lanes().lane(key).ok_or(LaneError::NoVolume)?;
+    let lane = engine.lanes().lane(key).ok_or(LaneError::Closed)?;
     lane.resize_volume(lane.number_of(volume).ok_or(LaneError::NoVolume)?, size_bytes).await
 }

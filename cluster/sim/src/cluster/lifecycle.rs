@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::Scope;
-use ashlar_sim::conformance::join_all;
+use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
 use ashlar_state::{Action, Compression, DiskIdentity, NewDevice, SnapshotName, VolumeName};
 use futures_lite::future::or;
@@ -245,6 +245,37 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
             bed.fail("command", format!("the slow disks were added before the takeover: {results:?}")).await
         };
         bed.in_time("the takeover", or(takeover, too_fast)).await
+    })
+}
+
+/// Verifies a group while a replica node is down. Neither the check nor the scrub may report corruption.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn check_while_degraded(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (victim, group) = (script.arrange(Victim::Replica).await, Some(script.tenant.name().clone()));
+        let (owner, env) = (script.owner(), script.bed.env.clone());
+        script.fill(&owner, 100).await;
+        victim.crash(Crash::Power);
+        // The first scrub starts 5 s after the node.
+        script.bed.sleep(Duration::from_secs(8)).await;
+        let checked = owner.call(async move |control| {
+            control.submit(Action::CheckGroups { group }).await.ok()?;
+            let operation = *control.state().operations().last_key_value()?.0;
+            while control.state().operations()[&operation].is_running() {
+                sleep(&env, Duration::from_millis(100)).await;
+            }
+            let scrubs = control.live_without_timeout(&control.state(), Scope::All).await?.storage.scrubs;
+            Some((control.check_result(operation).await.ok()??, scrubs))
+        });
+        let found = script.bed.in_time("the check", checked).await.flatten();
+        let is_clean = found.as_ref().is_some_and(|(groups, scrubs)| {
+            matches!(&groups[..], [group] if group.blocks > 0 && group.corruptions.is_empty())
+                && scrubs.values().all(|scrub| scrub.corruptions == 0 && scrub.last_pass_age_ms.is_some())
+        });
+        script.ensure("integrity", is_clean, format!("{found:?}")).await;
+        Duration::ZERO
     })
 }
 

@@ -38,3 +38,8 @@ fn lifecycle_restore_and_deletion_after_a_failover() {
 fn lifecycle_takeover_waits_for_no_intent() {
     assert_within(FAILOVER_MAX, |seed| lifecycle::busy_successors("lifecycle_takeover", seed));
 }
+
+#[test]
+fn lifecycle_check_takes_no_outage_for_corruption() {
+    assert_within(Duration::MAX, |seed| lifecycle::check_while_degraded("lifecycle_check", seed));
+}

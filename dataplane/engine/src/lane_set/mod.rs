@@ -513,7 +513,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         from: VolumeId,
         to: VolumeId,
     ) -> Result<(), LaneError> {
-        let lane = self.lane(key).ok_or(LaneError::NoVolume)?;
+        let lane = self.lane(key).ok_or(LaneError::Closed)?;
         let of = lane.number_of(from).ok_or(LaneError::NoVolume)?;
         lane.clone_volume(to, snapshot, of).await.map(|_| ())
     }

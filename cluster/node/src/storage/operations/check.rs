@@ -7,7 +7,7 @@ use ashlar_control::service::{CheckedGroup, ControlHandle, Corruption};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::VerifyReport;
 use ashlar_env::Spawn;
-use ashlar_state::{GroupId, Name, VolumeId};
+use ashlar_state::{GroupId, Name, State, VolumeId};
 
 use super::{finish, is_shutting_down};
 use crate::platform::Platform;
@@ -88,11 +88,8 @@ impl<P: Platform> Checker<P> {
         self.dispatcher.on_all(async move |engine| engine.progress().remove(operation)).await?;
         let failure = match verified {
             Ok(verified) => {
-                let failure = describe_skipped(
-                    &before,
-                    &self.targets(group),
-                    &verified.into_iter().flatten().collect(),
-                );
+                let verified = verified.into_iter().flatten().collect();
+                let failure = describe_skipped(&before, &self.control.state(), &verified);
                 if failure.is_some() && is_shutting_down(&self.control) {
                     return Ok(());
                 }
@@ -116,10 +113,13 @@ impl<P: Platform> Checker<P> {
     }
 }
 
-/// Describes the groups that existed both `before` and `after` a check but were not `verified`, if any.
-fn describe_skipped(before: &Targets, after: &Targets, verified: &BTreeSet<LaneKey>) -> Option<String> {
+/// Describes the groups that existed both `before` and `after` a check but were not `verified`, if any. That
+/// includes a group that has moved, because its new owner may not check it.
+fn describe_skipped(before: &Targets, after: &State, verified: &BTreeSet<LaneKey>) -> Option<String> {
     let is_skipped = |(name, lanes): &(&Name, &Vec<LaneKey>)| {
-        after.get(*name) == Some(*lanes) && !lanes.iter().all(|lane| verified.contains(lane))
+        after.groups().get(*name).is_some_and(|group| lane_keys(group).eq(lanes.iter().copied()))
+            && after.has_log_volume(name)
+            && !lanes.iter().all(|lane| verified.contains(lane))
     };
     let names: Vec<_> = before.iter().filter(is_skipped).map(|(name, _)| name.as_str()).collect();
     match names[..] {

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
+use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Instant};
@@ -367,6 +368,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             Err(StoreError::NotFound) => return Err(Stop::Gone),
             // The next pass verifies the unresponsive device.
             Err(error) if error == timeout_error() => return Err(Stop::Gone),
+            // An unreachable node is not corrupt.
+            Err(StoreError::Disk(DiskError::Gone)) if inner.segments.is_shared() => return Err(Stop::Gone),
             Err(_) => return Ok(false),
         }
         Ok(true)

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
+use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
 use smallvec::SmallVec;
@@ -14,7 +15,7 @@ use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::integrity::scrub::ScrubCorruption;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
-use crate::segment::ReplicaSet;
+use crate::segment::{Replica, ReplicaSet};
 
 use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 
@@ -160,6 +161,19 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             };
             if matches!(outcome, ReadOutcome::Valid) || !self.inner.still_references(version, item).await? {
                 return Ok(());
+            }
+            let segments = &self.inner.segments;
+            if let (Some(place), ReadOutcome::Unreadable(StoreError::Disk(DiskError::Gone))) =
+                (place, &outcome)
+                && segments.is_shared()
+            {
+                // An unreachable replica is not corrupt, but some replica must be verified.
+                let is_other =
+                    |it: &Replica<_>| it.replica_index != replica_index && !Chunk::is_failing(&it.chunk);
+                return match segments.replicas(place.segment).iter().any(is_other) {
+                    true => Ok(()),
+                    false => Err(LaneError::Unavailable("no replica of a segment is reachable".into())),
+                };
             }
             let is_unmoved =
                 place.is_some() && self.inner.state().table.resolve(item.entry.address()) == place;
