@@ -16,6 +16,7 @@ pub mod directed;
 mod history;
 pub mod lifecycle;
 mod nemesis;
+pub mod paths;
 mod plan;
 mod probe;
 pub mod races;

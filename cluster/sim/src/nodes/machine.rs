@@ -31,9 +31,14 @@ const PEER_PORT: u16 = 7071;
 
 /// Starts the first node, and lets each of the others join through its predecessor.
 pub async fn form_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
+    machines[0].start();
+    join_cluster(env, machines).await;
+}
+
+/// Lets each node but the first, which is running, join through its predecessor.
+pub async fn join_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
     const POLL_INTERVAL: Duration = Duration::from_millis(100);
     const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
-    machines[0].start();
     for pair in machines.windows(2) {
         let token = loop {
             match pair[0].call(async |control| control.create_join_token(TOKEN_LIFETIME).await).await {

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use ashlar_cluster_sim::cluster::directed::{self, Loss, Measured, Victim};
-use ashlar_cluster_sim::cluster::{MARKS, races, run, run_with_frozen_clocks, run_without_faults};
+use ashlar_cluster_sim::cluster::{MARKS, paths, races, run, run_with_frozen_clocks, run_without_faults};
 use ashlar_cluster_sim::nodes::Planted;
 use ashlar_sim::{Failure, Report};
 
@@ -85,6 +85,21 @@ fn directed_reset_of_a_replica() {
 #[test]
 fn directed_move() {
     assert_within(Duration::from_millis(200), |seed| directed::planned_move("directed_move", seed));
+}
+
+#[test]
+fn directed_isolation_of_the_owner() {
+    assert_within(FAILOVER_MAX, |seed| paths::isolated_owner("directed_isolation_of_the_owner", seed));
+}
+
+#[test]
+fn directed_rate_limit() {
+    assert_within(Duration::from_millis(500), |seed| paths::rate_limit("directed_rate_limit", seed));
+}
+
+#[test]
+fn directed_joining() {
+    assert_within(Duration::from_millis(200), |seed| paths::joining("directed_joining", seed));
 }
 
 #[test]

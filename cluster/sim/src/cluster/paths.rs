@@ -1,0 +1,130 @@
+//! Scripted runs for the paths between hosts and a volume's owner.
+
+use std::cell::Cell;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_sim::conformance::join_all;
+use ashlar_sim::{Prng, Profile};
+use ashlar_state::{Action, Compression, QosChange};
+use futures_lite::future::zip;
+
+use super::directed::{Measured, Script, run};
+use super::probe::Probes;
+use super::testbed::{Cut, simulate};
+use crate::host::{Answer, Tolerance};
+use crate::nodes::Planted;
+use crate::nodes::disks::DiskAdmin;
+use crate::nodes::machine::join_cluster;
+use crate::nodes::operator::{Operator, Site};
+use crate::nodes::plan::{GroupPlan, NodePlan};
+use crate::nodes::tenant::Tenant;
+
+impl Script {
+    fn elapsed(&self, since: ashlar_env::Instant) -> Duration {
+        self.bed.now().since(since)
+    }
+}
+
+/// Cuts the owner off from the other nodes while a host uses it. Measures the time until that host is told to try
+/// another path, and checks that the path returns with the node.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn isolated_owner(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (bed, victim, host) = (&script.bed, [script.owner()], script.host().await);
+        let (link, is_write) =
+            (script.link(&host, &victim[0]).await, bed.choose([false, true]) == Some(true));
+        bed.set_cut(&victim, Some(Cut::Both));
+        let began = bed.now();
+        let answer = loop {
+            if let Err(answer) = if is_write { link.write(0).await } else { link.read(0).await } {
+                break answer;
+            }
+            bed.sleep(Duration::from_millis(25)).await;
+        };
+        let time = script.elapsed(began);
+        script
+            .ensure("status", matches!(answer, Answer::PathError | Answer::Lost), format!("{answer:?}"))
+            .await;
+        if answer == Answer::PathError {
+            script.ensure("path state", link.is_optimized().await == Some(false), "still optimized").await;
+        }
+        drop(link);
+        let written = script.link(&host, &script.all_but(&victim)[0]).await.write(0).await;
+        script.ensure("status", written.is_ok(), format!("another path: {written:?}")).await;
+        bed.set_cut(&victim, None);
+        bed.await_health().await;
+        let written = script.link(&host, &victim[0]).await.write(0).await;
+        script.ensure("status", written.is_ok(), format!("the returned path: {written:?}")).await;
+        script.audit().await;
+        time
+    })
+}
+
+/// Reads through all gateways at once, from a volume with a rate limit, and moves its group meanwhile. Checks that
+/// the limit applies to their sum. Measures the duration of the move, which must not wait for throttled reads.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn rate_limit(test: &str, seed: u64) -> Measured {
+    const READS: u32 = 3;
+    run(test, seed, 3, Planted::default(), async |script| {
+        let bed = &script.bed;
+        let hosts = [script.host().await, script.host().await, script.host().await];
+        let mut links = Vec::new();
+        for (host, gateway) in hosts.iter().zip(&bed.machines) {
+            links.push(script.link(host, gateway).await);
+        }
+        let volume = bed.state().and_then(|state| Some(state.volumes().values().next()?.name.clone()));
+        let change = QosChange { iops_max: Some(1), iops_burst: Some(1), ..QosChange::default() };
+        script.submit(Action::SetVolumeLimits { volume: volume.expect("there is a volume"), change }).await;
+        bed.sleep(Duration::from_millis(100)).await;
+        let began = bed.now();
+        let reads = join_all(links.iter().map(async |link| {
+            for _ in 0..READS {
+                let result = link.read(0).await;
+                script.ensure("status", result.is_ok(), format!("{result:?}")).await;
+            }
+        }));
+        let moved = async {
+            bed.sleep(Duration::from_millis(1_500)).await;
+            let began = bed.now();
+            script.move_to(&script.replicas()[0]).await;
+            script.elapsed(began)
+        };
+        let (_, time) = zip(reads, moved).await;
+        // Each of the two owners grants up to two reads at once.
+        let (took, due) = (script.elapsed(began), Duration::from_secs(1) * (3 * READS - 4));
+        script.ensure("rate limit", took >= due, format!("the reads took only {took:?}")).await;
+        time
+    })
+}
+
+/// Lets two nodes join a single one whose host is busy, and then uses the volume through all three. Measures the
+/// slowest command during the joins.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn joining(test: &str, seed: u64) -> Measured {
+    let (rng, profile) = (&mut Prng::split(seed, "plan", 0), Profile::fault_free());
+    // Nodes may differ in their reactor counts.
+    let nodes = [2, 1, 3].map(|reactors| NodePlan::without_groups(rng, reactors)).into();
+    let (lanes, compression) = (1 + (seed % 2) as u8, Compression::None);
+    let plan = GroupPlan { replicas: 1, min_replicas: 1, lanes, compression, any_host: true, steps: 0 };
+    let measured = Rc::new(Cell::new(Duration::ZERO));
+    let result = Rc::clone(&measured);
+    let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
+        let founder = &bed.machines[0];
+        let operator = Operator::new(bed.env.clone(), Site::Node(Rc::clone(founder)));
+        founder.start();
+        DiskAdmin::new(bed.control.clone(), Rc::clone(&operator), profile.disk).add_initial_devices().await;
+        let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", plan, Tolerance::default());
+        let volume = bed.in_time("creating the group", tenant.set_up()).await;
+        let alone = Probes::new(&bed, &tenant, &volume, &bed.machines[..1]).await;
+        result.set(alone.during(join_cluster(&bed.env, &bed.machines)).await);
+        Probes::new(&bed, &tenant, &volume, &bed.machines).await.during(async {}).await;
+    })?;
+    Ok((report, measured.get()))
+}
