@@ -20,6 +20,11 @@ fn step<T>(item: T) -> T {
 }
 
 impl<K: Ord, V> Map<K, V> {
+    /// Returns true if `other` is an unmodified clone of this map. Takes constant time.
+    pub fn is_clone_of(&self, other: &Self) -> bool {
+        self.0.ptr_eq(&other.0)
+    }
+
     /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.0.size()

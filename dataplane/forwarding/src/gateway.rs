@@ -275,7 +275,9 @@ impl<E: Env, L: Volume> Execution<E, L> {
                 }
                 Err(_) => {}
             }
-            if !self.back_off().await {
+            // The usage is optional information, and hosts ask for it while they scan for volumes.
+            let is_optional = matches!(operation, Operation::Usage) && self.retry_delay == RETRY_DELAY_MAX;
+            if is_optional || !self.back_off().await {
                 break Err(VolumeError::NotServed);
             }
         };

@@ -19,6 +19,9 @@ const ISOLATION_DELAY: Duration = Duration::from_millis(600);
 /// How long the first lease may take. After a crash, that of the previous process has to end first.
 const STARTUP_DELAY: Duration = Duration::from_secs(5);
 
+pub(super) const WARNING: &str =
+    "the node has no lease; its paths to shared groups and to other nodes' volumes are inaccessible";
+
 impl<P: Platform> Exports<P> {
     /// Follows the node's lease for as long as the node runs.
     pub async fn watch_isolation(self: Rc<Self>) {
@@ -32,7 +35,7 @@ impl<P: Platform> Exports<P> {
             if let Some(expires) = or(async { Some(self.connected().await) }, overdue).await {
                 env.sleep_until(expires).await;
             } else {
-                tracing::warn!("the node has no lease; its paths to the cluster's volumes are inaccessible");
+                tracing::warn!("{WARNING}");
                 self.set_isolated(true).await;
                 self.connected().await;
                 self.set_isolated(false).await;

@@ -261,9 +261,11 @@ impl<P: Platform> Exports<P> {
         self.portals.borrow().iter().map(|portal| portal.tag).collect()
     }
 
-    /// Returns a warning for each configured address at which the node does not listen yet.
+    /// Returns a warning for each configured address at which the node does not listen yet, and one if the
+    /// node is isolated.
     pub fn warnings(&self) -> Vec<String> {
-        self.pending.borrow().iter().map(PendingAddress::warning).collect()
+        let isolated = self.is_isolated.get().then(|| isolation::WARNING.to_owned());
+        self.pending.borrow().iter().map(PendingAddress::warning).chain(isolated).collect()
     }
 }
 

@@ -112,6 +112,8 @@ pub(super) struct Routing<P: Platform> {
     /// True once the node has had peers. All log-structured volumes are routed from then on.
     has_had_peers: Cell<bool>,
     is_isolated: Cell<bool>,
+    /// The latest state that [`Self::update`] has seen.
+    applied: RefCell<Option<State>>,
 }
 
 impl<P: Platform> Routing<P> {
@@ -122,8 +124,20 @@ impl<P: Platform> Routing<P> {
             let owner = owner.clone();
             context.env.spawn(async move { owner.run(&endpoint).await });
         }
-        let (serving, paths, links, watched, incarnations, has_had_peers, is_isolated) = Default::default();
-        Self { context, owner, serving, paths, links, watched, incarnations, has_had_peers, is_isolated }
+        let (serving, paths, links, watched, incarnations, has_had_peers, is_isolated, applied) =
+            Default::default();
+        Self {
+            context,
+            owner,
+            serving,
+            paths,
+            links,
+            watched,
+            incarnations,
+            has_had_peers,
+            is_isolated,
+            applied,
+        }
     }
 
     pub fn owner(&self) -> &Owner<P::Env, Owned<P>> {
@@ -138,6 +152,7 @@ impl<P: Platform> Routing<P> {
     /// Sets whether the node is cut off from its cluster, which fails the operations that need the cluster.
     pub fn set_isolated(&self, is_isolated: bool) {
         self.is_isolated.set(is_isolated);
+        self.applied.take();
         self.update(&self.context.control.state());
     }
 
@@ -229,6 +244,17 @@ impl<P: Platform> Routing<P> {
 
     /// Applies the owners, sizes, attachments and incarnations of `state`.
     pub fn update(&self, state: &State) {
+        // Most changes are updates of lanes, which must not cost a scan of all volumes.
+        let is_same = |applied: &State| {
+            applied.assignment_version() == state.assignment_version()
+                && applied.volumes().is_clone_of(state.volumes())
+                && applied.groups().is_clone_of(state.groups())
+                && applied.targets().is_clone_of(state.targets())
+                && applied.nodes().is_clone_of(state.nodes())
+        };
+        if self.applied.replace(Some(state.clone())).as_ref().is_some_and(is_same) {
+            return;
+        }
         self.report_lost_reservations(state);
         for (id, path) in self.paths.borrow().iter() {
             self.route(state, *id, path);
