@@ -48,9 +48,10 @@ pub fn isolated_owner(test: &str, seed: u64) -> Measured {
         script
             .ensure("status", matches!(answer, Answer::PathError | Answer::Lost), format!("{answer:?}"))
             .await;
-        if answer == Answer::PathError {
-            script.ensure("path state", link.is_optimized().await == Some(false), "still optimized").await;
-        }
+        // A write that cannot be settled also ends its session.
+        let found = link.is_optimized().await;
+        let is_closed = found == Some(false) || is_write && found.is_none();
+        script.ensure("path state", is_closed, format!("optimized is {found:?}")).await;
         drop(link);
         let written = script.link(&host, &script.all_but(&victim)[0]).await.write(0).await;
         script.ensure("status", written.is_ok(), format!("another path: {written:?}")).await;
