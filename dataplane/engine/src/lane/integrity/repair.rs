@@ -218,8 +218,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         if !inner.segments.is_replicated() {
             return Ok(0);
         }
-        inner.fence_returned_stores(inner.segments.all()).await;
-        self.refresh_replicas().await;
         inner.roll_degraded_streams().await?;
         inner.reconcile_chunks(inner.segments.all()).await;
         let to_rebuild = inner.to_rebuild();

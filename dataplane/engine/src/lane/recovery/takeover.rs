@@ -165,7 +165,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if !self.unless_stopped(async { _ = due.await }).await {
                 return;
             }
-            let has_returned = !self.fence_returned_stores(store).await.is_empty();
+            let has_returned = self.fence_if_returned(replica_index).await;
             if !segments.absent().contains(replica_index) {
                 self.log().add_replicas().await;
             }
@@ -179,24 +179,23 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Fences and lists those of `stores` that are absent but appear to be reachable. Returns the ones that
-    /// are in use again.
-    pub(crate) async fn fence_returned_stores(&self, stores: ReplicaSet) -> ReplicaSet {
-        let is_up = |replica_index: &u8| self.segments.store(*replica_index).can_hold(0);
-        let candidates: ReplicaSet = self.segments.absent().and(stores).iter().filter(is_up).collect();
-        if candidates.is_empty() {
-            return ReplicaSet::EMPTY;
+    /// Fences and lists a store if it is absent but appears to be reachable. Returns true if that has taken it
+    /// into use again.
+    async fn fence_if_returned(&self, replica_index: u8) -> bool {
+        let (segments, store) = (&self.segments, ReplicaSet::single(replica_index));
+        if !segments.absent().contains(replica_index) || !segments.store(replica_index).can_hold(0) {
+            return false;
         }
         let deadline = fence_deadline(&self.env, &self.config);
-        if let Err(fenced) = self.segments.fence(candidates, FenceMode::List, pending(), deadline).await {
+        if let Err(fenced) = segments.fence(store, FenceMode::List, pending(), deadline).await {
             self.fail(fenced.into());
         }
-        let returned = candidates.without(self.segments.absent());
-        if !returned.is_empty() {
-            self.adopt_listings(returned);
-            self.renew_reservation().await;
+        if segments.absent().contains(replica_index) {
+            return false;
         }
-        returned
+        self.adopt_listings(store);
+        self.renew_reservation().await;
+        true
     }
 
     /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and

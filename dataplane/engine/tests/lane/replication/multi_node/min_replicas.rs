@@ -73,6 +73,33 @@ fn minimum_changes_on_an_open_lane_and_applies_to_recovery() {
 }
 
 #[test]
+fn map_segment_with_one_replica_is_rebuilt_before_a_checkpoint_needs_it() {
+    let configure = |config: &mut LaneConfig| {
+        as_on_a_node(config);
+        config.free_share_min = 0;
+    };
+    script(4, configure, |mut cluster| async move {
+        let lane = cluster.create().await;
+        cluster.crash(2);
+        write(&lane, 0, 1).await.unwrap();
+        // Starts a map segment on the first two nodes.
+        lane.roll().await.unwrap();
+        cluster.restart(2);
+        cluster.wait_for("the store is back", || lane.replication_status().absent.is_empty()).await;
+        cluster.crash(1);
+        write(&lane, 1, 2).await.unwrap();
+        lane.close().await.unwrap();
+        assert!(lane.replication_status().repaired > 0);
+
+        cluster.crash(0);
+        cluster.restart(1);
+        cluster.set_owner(2);
+        let lane = cluster.open(Some(0)).await.unwrap();
+        assert_eq!((read(&lane, 0).await, read(&lane, 1).await), (Ok(1), Ok(2)));
+    });
+}
+
+#[test]
 fn lane_with_one_remote_replica_survives_its_restart() {
     let configure = |config: &mut LaneConfig| *config = config.shared();
     script(3, configure, |mut cluster| async move {
