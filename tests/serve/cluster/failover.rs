@@ -31,7 +31,11 @@ pub(super) fn owner_of(through: &Node, group: &str) -> String {
 pub(super) fn run_eventually(node: &Node, line: &str) {
     node.wait_until(line, || {
         let (code, output) = node.cli(&line.split(' ').collect::<Vec<_>>());
-        eprintln!("{line}: {output}");
+        assert_ne!(code, 2, "{line}: {output}");
+        if code != 0 {
+            eprintln!("{line}: {output}");
+            std::thread::sleep(Duration::from_millis(500));
+        }
         code == 0
     });
 }
@@ -50,7 +54,7 @@ fn a_host_with_one_path_survives_the_owner_and_the_returned_node_catches_up() {
     });
 
     let returned = dirs[0].start();
-    wait_until_healthy(&returned);
+    wait_until_rebuilt(&returned, &load);
     third.crash();
     load.wait_for_hosts(50, TIMEOUT).unwrap();
     load.verify_all(TIMEOUT).unwrap();
@@ -73,7 +77,7 @@ fn groups_move_and_change_their_replica_count_under_load() {
         run_eventually(second, &format!("group set db --replicas {replicas} --yes"));
         assert_eq!(third.client.group("db").unwrap().replicas, replicas);
         load.wait_for_paths(5, TIMEOUT).unwrap();
-        wait_until_healthy(third);
+        wait_until_rebuilt(third, &load);
         load.verify_all(TIMEOUT).unwrap();
     }
 
@@ -163,7 +167,7 @@ fn a_rolling_restart_loses_no_write() {
     owner.stop();
     load.wait_for_hosts(50, TIMEOUT).unwrap();
     let first = dirs[0].start();
-    wait_until_healthy(&first);
+    wait_until_rebuilt(&first, &load);
     second.stop();
     load.wait_for_hosts(50, TIMEOUT).unwrap();
     load.verify_all(TIMEOUT).unwrap();

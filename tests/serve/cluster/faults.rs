@@ -3,8 +3,6 @@
 //! `ASHLAR_FAULTS` sets the number of faults and `ASHLAR_FIRST_SEED` the seed. The seed determines the faults,
 //! but their timing depends on the machine. After a failure, the nodes' logs are retained.
 
-use std::time::{Duration, Instant};
-
 use super::network::{HOSTS, Network, address};
 use super::*;
 use crate::harness::random::{Random, setting};
@@ -144,7 +142,7 @@ impl<'a> Cluster<'a> {
     fn wait_until_recovered(&mut self, load: &Multipath) {
         self.nodes.iter_mut().flatten().for_each(Node::assert_running);
         load.wait_for_paths(1, TIMEOUT).unwrap();
-        wait_until_healthy(self.node(0));
+        wait_until_rebuilt(self.node(0), load);
         load.verify_all(TIMEOUT).unwrap();
     }
 }

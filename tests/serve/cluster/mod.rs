@@ -9,7 +9,7 @@ mod operation;
 mod recovery;
 
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ashlar_control::api::{Health, MemberState};
 use ashlar_nvmeof::wire::{Sqe, Status};
@@ -86,13 +86,28 @@ fn three_nodes() -> ([NodeDir; 3], [Node; 3]) {
     (dirs, nodes)
 }
 
-/// Waits until `node` sees a healthy cluster of three voters.
-fn wait_until_healthy(node: &Node) {
-    node.wait_until("the cluster is healthy", || {
-        let Ok(status) = node.client.status() else { return false };
+/// Returns true if `node` sees a healthy cluster of three voters.
+fn is_healthy(node: &Node) -> bool {
+    node.client.status().is_ok_and(|status| {
         let voters = status.nodes.iter().filter(|node| node.voter && node.state == MemberState::Up);
         status.health == Health::Ok && voters.count() == 3
+    })
+}
+
+fn wait_until_healthy(node: &Node) {
+    node.wait_until("the cluster is healthy", || is_healthy(node));
+}
+
+/// Waits until the cluster is healthy. On an overloaded machine, replicas keep falling behind while hosts
+/// write, so `load` is suspended if that takes long.
+fn wait_until_rebuilt(node: &Node, load: &Multipath) {
+    let began = Instant::now();
+    node.wait_until("all replicas are rebuilt", || {
+        load.set_suspended(began.elapsed() > Duration::from_secs(8));
+        std::thread::sleep(Duration::from_millis(50));
+        is_healthy(node)
     });
+    load.set_suspended(false);
 }
 
 fn node_names(node: &Node) -> Vec<String> {

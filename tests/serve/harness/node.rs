@@ -154,6 +154,11 @@ impl Drop for Node {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        if std::thread::panicking() {
+            let log = std::fs::read_to_string(&self.log).unwrap_or_default();
+            let lines: Vec<_> = log.lines().collect();
+            eprintln!("--- the node at {}\n{}", self.api, lines[lines.len().saturating_sub(30)..].join("\n"));
+        }
     }
 }
 

@@ -80,6 +80,7 @@ struct Shared {
     longest_gap: Duration,
     /// The first wrong read, protocol violation or permanent error.
     failure: Option<String>,
+    is_suspended: bool,
     is_stopping: bool,
 }
 
@@ -117,6 +118,7 @@ impl Multipath {
             last_write: Instant::now(),
             longest_gap: Duration::ZERO,
             failure: None,
+            is_suspended: false,
             is_stopping: false,
         }));
         let mut threads = Vec::new();
@@ -159,6 +161,11 @@ impl Multipath {
     pub fn verify_all(&self, timeout: Duration) -> Result<(), MultipathError> {
         lock(&self.shared).history.begin_sweep();
         self.wait(timeout, |shared| shared.history.is_swept())
+    }
+
+    /// Stops or resumes the submission of commands. The sessions stay connected.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        lock(&self.shared).is_suspended = is_suspended;
     }
 
     /// Returns the longest interval between two acknowledged writes since the previous call.

@@ -136,7 +136,7 @@ impl PathWorker {
                 return Err(ClientError::Timeout("a command").into());
             }
             let count = match submitted.elapsed() {
-                elapsed if elapsed < self.pause => 0,
+                elapsed if elapsed < self.pause || lock(&self.shared).is_suspended => 0,
                 elapsed => DEPTH.saturating_sub(port.in_flight()).max(usize::from(elapsed >= PROBE_INTERVAL)),
             };
             for _ in 0..count.min(port.available_slots()) {
