@@ -60,7 +60,8 @@ impl History {
         if let Some(block) = self.unsent[host].pop_front() {
             return Command::Write { block, version: self.blocks[block as usize].issued };
         }
-        if let Some(block) = self.sweep.pop() {
+        // A reader would hold up the sweep on an unresponsive path.
+        if writes && let Some(block) = self.sweep.pop() {
             return self.read(block, Purpose::Sweep);
         }
         // Low blocks are overwritten all the time, and high blocks keep their data through many faults.

@@ -154,7 +154,7 @@ impl Multipath {
         })
     }
 
-    /// Reads and checks every block that has been written, while the load continues.
+    /// Reads and checks every block that has been written, through the writers and while the load continues.
     ///
     /// # Errors
     /// If the load has failed, or `timeout` expires.
