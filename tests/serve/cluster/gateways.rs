@@ -80,7 +80,9 @@ fn every_gateway_lists_all_paths_and_only_the_owner_is_optimized() {
 fn a_reservation_without_aptpl_survives_replication_and_the_owner() {
     let (dirs, [a, b, c]) = three_nodes();
     add_device(&a, "a", &dirs[0]);
-    write_new_volume(&a, "db", 1);
+    for line in ["volume create db --size 16MiB", "target create db --any-host", "target attach db db"] {
+        run(&a, line);
+    }
     let (mut holder, mut fenced) = (login(&b, "holder"), login(&c, "fenced"));
     // REGISTER AND IGNORE EXISTING KEY, and RESERVE as Write Exclusive.
     for (action, keys) in [(6, [0, 0x11]), (1, [0x11, 0])] {

@@ -114,3 +114,20 @@ fn advertised_addresses_replace_bound_ones() {
     assert_eq!(announced(&BTreeSet::new(), listeners.into_iter()), [at("203.0.113.9:4420"), public]);
     assert_eq!(announced(&BTreeSet::from([public]), listeners.into_iter()), [public]);
 }
+
+#[test]
+fn overlapping_updates_run_one_at_a_time_and_share_a_later_one() {
+    use futures_lite::future::{block_on, yield_now};
+
+    let (updates, log) = (Updates::default(), RefCell::new(Vec::new()));
+    let call = async |caller: u8| {
+        let update = async {
+            log.borrow_mut().push(("start", caller));
+            yield_now().await;
+            log.borrow_mut().push(("end", caller));
+        };
+        updates.run(update).await;
+    };
+    block_on(ashlar_env::join::join((1..=3).map(call)));
+    assert_eq!(log.take(), [("start", 1), ("end", 1), ("start", 2), ("end", 2)]);
+}

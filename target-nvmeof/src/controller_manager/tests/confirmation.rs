@@ -1,3 +1,5 @@
+use std::collections::VecDeque;
+
 use ashlar_target_common::confirmation::Confirmation;
 
 use super::*;
@@ -115,4 +117,38 @@ fn a_reset_or_a_disconnect_ends_the_session() {
     host.fixture.manager.end_session(host.queue.session);
     assert!(host.queue.has_ended());
     assert_eq!((host.state(ticket), host.fixture.closed()), (Confirmation::Ended, vec![host.admin]));
+}
+
+proptest::proptest! {
+    /// The host keeps `depth` requests outstanding, and both directions delay their messages.
+    #[test]
+    fn a_proof_never_precedes_the_hosts_last_activity(
+        depth in 1..=u16::from(AERS_MAX),
+        reuses_cids: bool,
+        steps in proptest::collection::vec(0..3_u8, 0..60),
+    ) {
+        let mut host = Host::with_requests(&[]);
+        host.fixture.run(host.admin, &set_feature(0x0B, 1 << 11, 0));
+        // Each request in flight, with the number of confirmations that had been requested when the host sent it.
+        let mut to_target: VecDeque<_> = (0..depth).map(|cid| (cid, 0)).collect();
+        let (mut to_host, mut tickets, mut next_cid, mut active_after) = (VecDeque::new(), Vec::new(), depth, 0);
+        // The network eventually delivers everything.
+        for step in steps.into_iter().chain([1, 2].repeat(20)) {
+            match step {
+                0 => tickets.push(host.confirm()),
+                1 => to_target.extend(to_host.pop_front().map(|cid| {
+                    next_cid += 1;
+                    (if reuses_cids { cid } else { next_cid }, tickets.len())
+                })),
+                _ => {
+                    let Some((cid, requested)) = to_target.pop_front() else { continue };
+                    active_after = requested;
+                    host.submit(cid);
+                }
+            }
+            to_host.extend(host.probes());
+            assert!(tickets[active_after..].iter().all(|ticket| host.state(*ticket) == Confirmation::Pending));
+        }
+        assert!(tickets.iter().all(|ticket| host.state(*ticket) == Confirmation::Proven));
+    }
 }
