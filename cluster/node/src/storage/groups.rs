@@ -279,7 +279,8 @@ impl<P: Platform> Groups<P> {
         }
         let state = self.control.state();
         for key in stored {
-            if state.group_of_lane(GroupId(key.0)).is_none_or(|(_, group)| !group.is_shared()) {
+            let is_shared = state.group_of_lane(GroupId(key.0)).is_some_and(|(_, group)| group.is_shared());
+            if !is_shared || self.planted.delete_on_lagging_state {
                 self.discard_lane(key).await;
             }
         }

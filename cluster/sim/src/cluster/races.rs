@@ -5,9 +5,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_env::Rng;
+use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
 use ashlar_state::NodeRole::{Control, Gateway, Storage};
 
+use super::admin::set_replicas;
 use super::directed::{self, Script, Victim, group_plan};
 use super::testbed::{Cut, simulate};
 use crate::host::{Multipath, Tolerance};
@@ -108,35 +110,36 @@ pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<R
 /// Returns the first checker failure.
 pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
     run(test, seed, 5, planted, async |script| {
-        const FREEZE: Duration = Duration::from_secs(6);
+        const FREEZE: Duration = Duration::from_secs(20);
         /// Enough to fill the open segment of each lane, and the preallocated one.
         const WRITES: u64 = 160;
         let (bed, lba) = (&script.bed, script.volume.extents()[0].start);
         let old = script.arrange(Victim::LeadingOwner).await;
         let [new, witness] = <[_; 2]>::try_from(script.replicas()).ok().expect("there are 3 replicas");
-        // This connects the next owner to the other stores.
-        script.move_to(&new).await;
-        script.move_to(&old).await;
-        let host = script.host().await.with(Multipath { timeout: Some(FREEZE / 8), ..Multipath::default() });
+        let host = script
+            .host()
+            .await
+            .with(Multipath { timeout: Some(Duration::from_millis(700)), ..Multipath::default() });
         let link = script.link(&host, &old).await;
         bed.control.set_partition(old.id, new.id, true);
         script.write(&link, lba).await;
 
-        // The old owner now needs only its own store and the witness's, and does not learn that it is deposed.
+        // The old owner now needs only its own store and the witness's, and does not learn that it is deposed. The
+        // witness loses its lease too, because it would be the preferred successor.
         bed.control.freeze_clock(old.id, FREEZE);
+        bed.set_cut(&[Rc::clone(&old), Rc::clone(&witness)], Some(Cut::Both));
+        bed.wait_until(|| script.owner().id == new.id).await;
         for other in script.all_but(&[Rc::clone(&old), Rc::clone(&witness)]) {
-            bed.control.set_partition(old.id, other.id, true);
+            bed.control.set_partition(witness.id, other.id, false);
         }
-        let lane = script.group().id;
-        let lane_epoch = || new.state().map(|state| state.lane_writer(lane, 0).epoch);
-        let before = lane_epoch();
-        while lane_epoch() == before {
-            bed.sleep(if script.owner().id == old.id {
-                Duration::from_millis(1)
-            } else {
-                Duration::from_micros(1)
-            })
-            .await;
+        let (lane, state) = (script.group().id, || new.state().expect("the node is up"));
+        let witness_node = witness.state().expect("the node is up").local_node();
+        while state().incarnation_of(witness_node).is_none() {
+            bed.sleep(Duration::from_micros(500)).await;
+        }
+        let epoch = state().lane_writer(lane, 0).epoch;
+        while state().lane_writer(lane, 0).epoch == epoch {
+            bed.sleep(Duration::from_micros(1)).await;
         }
         // The new owner's first request reaches the witness, but its second has to wait.
         bed.control.set_path_down(witness.id, new.id, None, true);
@@ -152,7 +155,7 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
     })
 }
 
-/// Restarts a replica node whose stored control state predates a group, while it holds the only replica left.
+/// Restarts a replica node whose stored control state predates its replica of a group, while that is the only replica left.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -165,11 +168,19 @@ pub fn restart_on_lagging_state(test: &str, seed: u64, planted: Planted) -> Resu
         let (owner, lagging): (&Machine, _) = (&bed.machines[0], &bed.machines[3]);
         let operator = Operator::new(bed.env.clone(), Site::Cluster(bed.machines[..3].into()));
         let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
-        let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", group_plan(2, 1, 1), tolerance);
-        bed.sleep(Duration::from_millis(500)).await;
-        lagging.hang_control_store();
+        let mut tenant = Tenant::new(operator, Rc::clone(&bed.clients), "g", group_plan(1, 1, 1), tolerance);
         bed.in_time("creating the group", tenant.set_up()).await;
         bed.in_time("writing", tenant.probe()).await;
+        lagging.hang_control_store();
+        // The node keeps its lease for about 1 s, and receives its replica meanwhile.
+        let raise = set_replicas(tenant.name(), 2, 1);
+        within(
+            &bed.env,
+            Duration::from_millis(400),
+            owner.call(async |control| control.submit(raise).await.is_ok()),
+        )
+        .await;
+        bed.sleep(Duration::from_millis(400)).await;
         owner.crash(Crash::Power);
         lagging.crash(Crash::Process);
         lagging.start();
