@@ -119,7 +119,7 @@ impl<P: Platform> Engine<P> {
             let lanes = LaneSet::new(env.clone(), Uuid::nil(), config);
             let source = inventory.clone();
             lanes.pool().set_inventory_source(move || source.known());
-            peers::start_server(env, peers, lanes.pool().clone(), control.clone());
+            peers::start_server(env, peers, lanes.pool().clone(), control.clone(), config.log.planted);
             let server = PoolServer::start(env, mesh, lanes.pool().clone());
             let pool = DevicePool::new(env.clone(), lanes.clone(), slot_bytes, warn_below_percent);
             (lanes, PoolAccess::Local(pool, server))

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use ashlar_control::service::ControlHandle;
 use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::log::Planted;
 use ashlar_engine::store::pool::Pool;
 use ashlar_env::{Disk, Env};
 use ashlar_peer::{Client, Destination};
@@ -46,11 +47,17 @@ pub(super) fn start_server<E: Env, D: Disk>(
     peers: &Peers<E>,
     pool: Pool<E, D>,
     control: ControlHandle,
+    planted: Planted,
 ) {
     let Some(endpoint) = peers.endpoint().cloned() else { return };
     let own_env = env.clone();
     env.spawn(async move {
-        ashlar_replication::serve(&own_env, &endpoint, pool, |key| epoch_min(&control.state(), key)).await;
+        // A state that is current acts as a second fence, which would hide the planted bug.
+        let issued = |epoch| if planted.list_before_fence { Epoch(0) } else { epoch };
+        ashlar_replication::serve(&own_env, &endpoint, pool, |key| {
+            epoch_min(&control.state(), key).map(issued)
+        })
+        .await;
     });
 }
 
