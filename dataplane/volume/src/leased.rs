@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const ENDED: Instant = Instant(0);
 /// The expiry before the first grant.
 const NOT_GRANTED: Instant = Instant(1);
-/// The expiry on a node without peers.
+/// The expiry of [`Lease::unlimited`].
 const UNLIMITED: Instant = Instant::FAR_FUTURE;
 
 /// Publishes the lease of one incarnation to all reactors. Dropping it ends the lease.
@@ -43,9 +43,8 @@ impl Default for LeasePublisher {
 }
 
 impl LeasePublisher {
-    /// Sets the expiry, on the node's [`Clock`]. A node without peers passes [`Instant::FAR_FUTURE`], which
-    /// disables the check for operations that start from then on. Before it admits a peer, it must publish a
-    /// finite expiry and wait for those operations.
+    /// Sets the expiry, on the node's [`Clock`]. [`Instant::FAR_FUTURE`] disables the check for operations
+    /// that start from then on.
     pub fn publish(&self, expires: Instant) {
         self.0.0.store(expires.max(NOT_GRANTED).0, Ordering::Release);
     }
@@ -78,7 +77,7 @@ impl Lease {
         Instant(self.0.load(Ordering::Acquire))
     }
 
-    /// Returns true if the lease is valid now. Does not read the clock on a node without peers.
+    /// Returns true if the lease is valid now. Does not read the clock if the lease is unlimited.
     #[must_use]
     pub fn is_valid(&self, clock: &impl Clock) -> bool {
         let expires = self.expires();

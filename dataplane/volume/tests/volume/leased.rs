@@ -14,7 +14,7 @@ use ashlar_sim::conformance::sleep;
 use ashlar_sim::no_alloc::NoAllocDisk;
 use ashlar_sim::{Control, Profile, Sim, SimEnv, SimMesh};
 use ashlar_volume::qos::{Limited, Throttle};
-use ashlar_volume::{AnyVolume, Lease, LeasePublisher, Leased, NoStore, PassThrough, Reservations};
+use ashlar_volume::{AnyVolume, Gated, Lease, LeasePublisher, Leased, NoStore, PassThrough, Reservations};
 
 type Any = AnyVolume<SimEnv, NoAllocDisk, SimMesh<Message>, Message>;
 type Guarded = Leased<SimEnv, Limited<SimEnv, Any>>;
@@ -61,6 +61,23 @@ fn every_kind_of_result_needs_a_valid_lease() {
             assert_eq!(volume.execute(issuer(1), operation).await.err(), Some(VolumeError::NotServed));
             assert!(volume.try_execute(issuer(1), &read()).is_none());
         }
+    });
+}
+
+#[test]
+fn a_closed_gate_starts_nothing_and_drains_what_has_started() {
+    run(async |_, env, _| {
+        let gate = Gated::new(env.clone(), volume(&env, Lease::unlimited(), true));
+        let unmap = Operation::Unmap { ranges: [range(0, 1)].into() };
+        gate.admit_writes(false);
+        assert_eq!(gate.execute(issuer(1), unmap).await.err(), Some(VolumeError::NotServed));
+        let mut running = pin!(gate.execute(issuer(1), read()));
+        assert!(running.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        gate.close();
+        assert_eq!(gate.execute(issuer(1), read()).await.err(), Some(VolumeError::NotServed));
+        assert!(pin!(gate.drained()).poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        assert!(running.await.is_ok());
+        gate.drained().await;
     });
 }
 

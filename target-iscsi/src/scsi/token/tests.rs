@@ -181,6 +181,21 @@ fn a_change_of_its_source_revokes_a_token() {
 }
 
 #[test]
+fn a_volume_that_another_node_owns_has_no_tokens() {
+    use ashlar_env::{Instant, Volume};
+    let bed = TestBed::new();
+    let host = bed.login("a");
+    let set_foreign = |is| bed.shared.tokens.set_foreign(bed.stores[0].info().id, is, Instant(0));
+    let earlier = write_list(0, 0, &token(&bed, &host, 1, &[(0, 64)]), &[(0, 64)]);
+    set_foreign(true);
+    assert_eq!(populate(&bed, &host, 1, 2, &[(0, 64)]), Some((5, 0x55, 0x0D)));
+    set_foreign(false);
+    assert_eq!(write(&bed, &host, 2, 5, &earlier), Some((5, 0x23, 0x06)));
+    let later = write_list(0, 0, &token(&bed, &host, 1, &[(0, 64)]), &[(0, 64)]);
+    assert_eq!(write(&bed, &host, 2, 5, &later), None);
+}
+
+#[test]
 fn a_change_while_a_token_is_copied_ends_the_copy() {
     for delete in [0, 2] {
         let bed = TestBed::new();
