@@ -369,7 +369,14 @@ wire_enums! {
         3 AbortQueued { target, boot, issuer },
         4 Watch { boot, cursor },
     }
-    Reply { 1 Done { outcome }, 2 Failed { error }, 3 Rejected, 4 Confirm { ticket }, 5 Notices { cursor, notices }, 6 Moved { reactor }, }
+    Reply {
+        1 Done { outcome },
+        2 Failed { error },
+        3 Rejected,
+        4 Confirm { ticket },
+        5 Notices { cursor, notices },
+        6 Moved { reactor },
+    }
     Operation {
         1 Read { range },
         2 Write { range, data, durability },
