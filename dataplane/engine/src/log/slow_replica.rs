@@ -105,10 +105,14 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             let error = StoreError::Disk(DiskError::Medium(format!("append timed out after {timeout:?}")));
             state.mark_broken(ReplicaError { replica_index, error });
         }
+        if !timed_out.is_empty() {
+            self.segments.note_lag();
+        }
     }
 
     fn timeout(&self, latency: &super::latency::Latency) -> Duration {
-        let (floor, limit) = (self.config.latency_floor, self.config.response_timeout);
+        let (floor, limit) =
+            (self.config.latency_floor * self.segments.lag_factor(), self.config.response_timeout);
         let timeout = latency.timeout(self.config.latency_multiple, floor);
         if self.segments.is_shared() { timeout.min(limit.max(floor)) } else { timeout }
     }

@@ -6,18 +6,42 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use ashlar_env::Clock;
 use ashlar_env::join::join;
+use ashlar_env::{Clock, Instant};
 
 use super::{ReplicaSet, Segments, Timer, timeout_error};
 use crate::chunks::{Chunks, StoreError, StoreInfo};
 use crate::ids::SegmentId;
 use crate::timeout::{pause_tolerant_sleep, with_deadline};
 
+/// Maximum number of times that the lag timeout is doubled.
+const DOUBLINGS_MAX: u32 = 3;
+
+/// The time after which one exclusion for lag is forgotten.
+const EXCLUSION_MEMORY: Duration = Duration::from_secs(30);
+
 /// The time for which a store may lag behind the others.
+///
+/// It doubles with each recent exclusion after the first. An overloaded store returns at once, and each cycle
+/// costs new segments and a rebuild, which add to the load.
 pub(super) struct LagTimeout {
     time: Duration,
     sleep: Rc<dyn Fn(Duration) -> Timer>,
+    now: Box<dyn Fn() -> Instant>,
+    /// The number of recent exclusions at the time of the last one, and that time.
+    exclusions: (u32, Instant),
+}
+
+impl LagTimeout {
+    fn recent_exclusions(&self) -> u32 {
+        let (count, last) = self.exclusions;
+        let forgotten = (self.now)().since(last).as_secs() / EXCLUSION_MEMORY.as_secs();
+        u64::from(count).saturating_sub(forgotten) as u32
+    }
+
+    fn factor(&self) -> u32 {
+        1 << self.recent_exclusions().saturating_sub(1)
+    }
 }
 
 impl<C: Chunks> Segments<C> {
@@ -83,13 +107,27 @@ impl<C: Chunks> Segments<C> {
 
     /// Sets the time for which a store may lag behind once enough others have completed an operation.
     pub(crate) fn set_lag_timeout(&self, clock: impl Clock + Clone + 'static, time: Duration) {
+        let (exclusions, reader) = ((0, clock.now()), clock.clone());
+        let now = Box::new(move || reader.now());
         let sleep = Rc::new(move |time| Box::pin(pause_tolerant_sleep(clock.clone(), time)) as Timer);
-        *self.inner.lag_timeout.borrow_mut() = Some(LagTimeout { time, sleep });
+        *self.inner.lag_timeout.borrow_mut() = Some(LagTimeout { time, sleep, now, exclusions });
+    }
+
+    /// Records that the log has excluded a store for lagging.
+    pub(crate) fn note_lag(&self) {
+        if let Some(lag) = &mut *self.inner.lag_timeout.borrow_mut() {
+            lag.exclusions = ((lag.recent_exclusions() + 1).min(DOUBLINGS_MAX + 1), (lag.now)());
+        }
+    }
+
+    /// Returns the factor by which recent exclusions lengthen the timeouts for a lagging store.
+    pub(crate) fn lag_factor(&self) -> u32 {
+        self.inner.lag_timeout.borrow().as_ref().map_or(1, LagTimeout::factor)
     }
 
     /// Returns a timer for the lag timeout divided by `divisor`, if the lane has a lag timeout.
     pub(super) fn lag_timer(&self, divisor: u32) -> Option<Timer> {
-        self.inner.lag_timeout.borrow().as_ref().map(|lag| (lag.sleep)(lag.time / divisor))
+        self.inner.lag_timeout.borrow().as_ref().map(|lag| (lag.sleep)(lag.time * lag.factor() / divisor))
     }
 
     /// Runs one operation on each of several stores, and returns the results with their replica indexes. An

@@ -589,7 +589,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 }
             }
             bytes.extend_from_slice(&found?);
-            yield_now().await;
         }
         Some(bytes)
     }
@@ -691,8 +690,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 let buf = self.pools.device().alloc(len).await;
                 self.segments.read_replica_with_timeout(segment, replica_index, from as u32, buf).await
             };
+            let must_read = ahead.get(from, len).is_empty();
             if self.segments.is_shared()
-                && ahead.get(from, len).is_empty()
+                && must_read
                 && let Ok(piece) = read(PIECE_BYTES.min(left)).await
             {
                 *ahead = ReadAhead { start: from, bytes: piece.to_vec() };
@@ -702,7 +702,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 [] => bytes.extend_from_slice(&read(len).await.ok()?),
                 known => bytes.extend_from_slice(known),
             }
-            yield_now().await;
+            if must_read {
+                yield_now().await;
+            }
         }
         Some(())
     }

@@ -71,6 +71,22 @@ fn lost_store_delays_io_briefly_and_rejoins_by_itself() {
 }
 
 #[test]
+fn store_that_keeps_pausing_is_not_excluded_every_time() {
+    script(1, as_on_a_node, |cluster| async move {
+        let lane = cluster.create().await;
+        let pause = Duration::from_millis(400);
+        let mut waits = Vec::new();
+        for idle_secs in [5, 5, 5, 5, 200, 0] {
+            cluster.world.control.pause(cluster.nodes[2], pause);
+            waits.push(cluster.timed(write(&lane, 0, 1)).await.1.as_millis() / 100);
+            cluster.sleep(Duration::from_secs(idle_secs)).await;
+        }
+        // After 3 exclusions the log waits out the pause. Later it has forgotten them.
+        assert_eq!(waits, [1, 1, 3, 4, 4, 1]);
+    });
+}
+
+#[test]
 fn reads_prefer_the_local_store_and_fail_over() {
     script(1, as_on_a_node, |mut cluster| async move {
         let old = cluster.create().await;
