@@ -99,7 +99,10 @@ impl<P: Platform> SharedGroups<P> {
                 }
                 Event::VolumeDeleted { group_id, .. } => drop(groups.insert(*group_id)),
                 Event::SnapshotRestored { group, .. } => groups.extend(of_name(group)),
-                Event::GroupsReassigned { groups: reassigned } => groups.extend(reassigned),
+                // A deleted group is closed before its tombstone is handled. No change waits for a takeover.
+                Event::GroupsReassigned { groups: reassigned } => {
+                    groups.extend(reassigned.iter().filter(|id| state.group_by_id(**id).is_none()));
+                }
                 Event::DeviceAdded { .. }
                 | Event::DeviceClosed { .. }
                 | Event::DeviceFailed { .. }

@@ -119,6 +119,30 @@ impl<P: Platform> Host<P> {
         closed
     }
 
+    /// Fails if too few replica nodes are up. A recovery would then only commit another epoch.
+    fn check_nodes(&self, id: GroupId) -> Result<(), String> {
+        let state = self.control.state();
+        let Some((_, group)) = state.group_by_id(id) else { return Ok(()) };
+        let down = group.replica_nodes.iter().filter(|node| state.incarnation_of(**node).is_none());
+        let down: Vec<_> = down.map(|node| state.node_name(*node)).collect();
+        let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
+        if total - down.len() >= needed {
+            return Ok(());
+        }
+        Err(format!(
+            "it needs {needed} of its {total} replica nodes, and these are down: {}. No data was lost; \
+             restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
+            down.join(", ")
+        ))
+    }
+
+    /// Reports why a group cannot be opened, and logs the cause if it is new.
+    fn record_outage(&self, id: GroupId, cause: String) {
+        if self.storage.shared().set_status(id, Some(Err(cause.clone()))) != Some(Err(cause.clone())) {
+            tracing::warn!(group = %describe(self, id), "cannot open group, will retry: {cause}");
+        }
+    }
+
     async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
         self.recovery_ended.wait_until(|| self.recoveries.get() < RECOVERIES_MAX).await;
         self.recoveries.update(|count| count + 1);
@@ -253,9 +277,13 @@ impl Task {
         if opening.is_none() {
             let Some((tenure, lease)) = self.wanted(host) else { return true };
             self.have_replicas_changed.set(false);
+            if let Err(cause) = host.check_nodes(id) {
+                // The return of a node requests another pass.
+                host.record_outage(id, cause);
+                return true;
+            }
             if let Err(cause) = host.recover(id, tenure.epoch).await {
-                tracing::warn!(group = %describe(host, id), "cannot open group, will retry: {cause}");
-                lanes.set_status(id, Some(Err(cause)));
+                host.record_outage(id, cause);
                 return false;
             }
             tracing::info!(group = %describe(host, id), epoch = tenure.epoch, "opened group");

@@ -28,6 +28,9 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const OPENING: &str = "its owner is opening it";
 
+/// The epoch under which a group is served, or why it could not be opened.
+type Status = Result<u64, String>;
+
 /// How the lanes of a group are closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseMode {
@@ -45,8 +48,7 @@ pub(crate) struct SharedLanes<P: Platform> {
     groups: Rc<Groups<P>>,
     control: ControlHandle,
     inventory: SharedInventory,
-    /// For each group, the epoch under which it is served, or why it could not be opened.
-    status: RefCell<BTreeMap<GroupId, Result<u64, String>>>,
+    status: RefCell<BTreeMap<GroupId, Status>>,
     /// The numbers of the recoveries in progress.
     recoveries: RefCell<BTreeSet<u64>>,
     recovery_count: Cell<u64>,
@@ -217,13 +219,15 @@ impl<P: Platform> SharedLanes<P> {
         self.dispatcher.publish_lane_counts().await;
     }
 
-    /// Records the epoch under which a group is served, or why it could not be opened.
-    pub fn set_status(&self, id: GroupId, status: Option<Result<u64, String>>) {
-        match status {
+    /// Records the epoch under which a group is served, or why it could not be opened. Returns the previous
+    /// record.
+    pub fn set_status(&self, id: GroupId, status: Option<Status>) -> Option<Status> {
+        let previous = match status {
             Some(status) => self.status.borrow_mut().insert(id, status),
             None => self.status.borrow_mut().remove(&id),
         };
         self.changed.notify();
+        previous
     }
 
     /// Returns why a group is not served under `epoch` or a later one.

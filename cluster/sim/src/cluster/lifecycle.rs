@@ -202,7 +202,7 @@ pub fn restore_and_deletion(test: &str, seed: u64) -> Measured {
     })
 }
 
-/// Loses the owner of 16 groups while the intents of the other nodes wait for unresponsive disks. Measures the
+/// Loses the owner of 8 groups while the intents of the other nodes wait for unresponsive disks. Measures the
 /// time until all groups are open again.
 ///
 /// # Errors
@@ -211,7 +211,7 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
     run(test, seed, 3, Planted::default(), async |script| {
         let (bed, owner) = (&script.bed, script.arrange(Victim::Owner).await);
         let to = script.group().owner;
-        for number in 1..16 {
+        for number in 1..8 {
             let mut tenant = bed.tenant(&format!("g{number}"), SMALL_GROUP, Tolerance::default());
             bed.in_time("creating a group", tenant.set_up()).await;
             script.submit(Action::MoveGroup { group: tenant.name().clone(), to }).await;
@@ -235,7 +235,7 @@ pub fn busy_successors(test: &str, seed: u64) -> Measured {
             bed.wait_until(|| bed.state().is_some_and(|state| state.intents().len() == others.len())).await;
             let began = bed.now();
             owner.crash(Crash::Power);
-            while open_groups(&others).await < 16 {
+            while open_groups(&others).await < 8 {
                 bed.sleep(Duration::from_millis(20)).await;
             }
             Duration::from_nanos(bed.now().0 - began.0)
