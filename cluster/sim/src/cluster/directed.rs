@@ -73,7 +73,8 @@ pub(super) fn run(
     let mut nodes: Vec<_> = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
     // A checkpoint needs a quorum, which some scripts deny the owner.
     for node in &mut nodes {
-        (node.lanes.checkpoint_bytes, node.lanes.checkpoint_bytes_max) = (2 << 20, 4 << 20);
+        (node.lanes.checkpoint_bytes, node.lanes.checkpoint_bytes_max) = (32 << 20, 32 << 20);
+        node.lanes.free_share_min = 1;
     }
     let lanes = rng.between(1, reactors) as u8;
     let plan = group_plan(3, 2, lanes);

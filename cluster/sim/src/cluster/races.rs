@@ -112,14 +112,15 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
     run(test, seed, 5, planted, async |script| {
         const FREEZE: Duration = Duration::from_secs(20);
         /// Enough to fill the open segment of each lane, and the preallocated one.
-        const WRITES: u64 = 160;
+        const WRITES: u64 = 130;
+        const STEPS_MAX: u64 = 24;
         let (bed, lba) = (&script.bed, script.volume.extents()[0].start);
         let old = script.arrange(Victim::LeadingOwner).await;
         let [new, witness] = <[_; 2]>::try_from(script.replicas()).ok().expect("there are 3 replicas");
         let host = script
             .host()
             .await
-            .with(Multipath { timeout: Some(Duration::from_millis(700)), ..Multipath::default() });
+            .with(Multipath { timeout: Some(Duration::from_millis(200)), ..Multipath::default() });
         let link = script.link(&host, &old).await;
         bed.control.set_partition(old.id, new.id, true);
         script.write(&link, lba).await;
@@ -141,15 +142,19 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         while state().lane_writer(lane, 0).epoch == epoch {
             bed.sleep(Duration::from_micros(1)).await;
         }
-        // The new owner's first request reaches the witness, but its second has to wait.
-        bed.control.set_path_down(witness.id, new.id, None, true);
-        for _ in 0..WRITES {
-            if link.write(lba).await.is_err() {
-                break;
+        // The new owner advances by about one message at a time, until it has fenced the old one.
+        'steps: for _ in 0..STEPS_MAX {
+            bed.pause(&new, FREEZE);
+            for _ in 0..WRITES {
+                if link.write(lba).await.is_err() {
+                    break 'steps;
+                }
             }
+            bed.pause(&new, Duration::ZERO);
+            bed.sleep(Duration::from_micros(1)).await;
         }
         drop(link);
-        bed.control.set_path_down(witness.id, new.id, None, false);
+        bed.pause(&new, Duration::ZERO);
         old.crash(Crash::Power);
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
     })

@@ -357,10 +357,15 @@ impl Host {
         }
     }
 
+    /// Returns true if the target on the current path need not have the volume.
+    fn may_lack_volume(&self) -> bool {
+        let (path, opened) = self.current.get().expect("a reply arrives on a connection");
+        self.volume.is_retired() || self.volume.may_be_unknown(path.node, opened)
+    }
+
     /// Handles the status for a namespace or logical unit that does not exist.
     fn check_unknown_volume(&self, error: String) {
-        let (path, opened) = self.current.get().expect("a status arrives on a connection");
-        if !self.volume.may_be_unknown(path.node, opened) {
+        if !self.may_lack_volume() {
             self.check_error(error);
         }
     }

@@ -171,7 +171,7 @@ impl<'a> NvmeInitiator<'a> {
             identify.cdw10 = U32::new(1);
             let reply = self.call_expecting_success(&admin, identify, Vec::new(), 4096).await?;
             let cache = reply.data.get(525).is_some_and(|vwc| vwc & 1 != 0);
-            if cache != self.host.volume.volatile_cache && !self.host.volume.is_retired() {
+            if cache != self.host.volume.volatile_cache && !self.host.may_lack_volume() {
                 self.host.fail("identify", format!("unexpected VWC: {cache}"));
             }
         }
