@@ -3,13 +3,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_env::Rng;
 use ashlar_sim::conformance::{join_all, within};
 use ashlar_sim::{Crash, NodeId};
+use ashlar_state::State;
 
-use super::testbed::{Cut, Testbed};
+use super::testbed::{Cut, SERVICE_TIMEOUT, Testbed};
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::Operator;
 
@@ -35,6 +37,16 @@ impl<'a> Nemesis<'a> {
     /// Injects up to `faults` faults, one after the other, until `is_done` is set. Several calls may run
     /// concurrently. When all have returned, all nodes are running.
     pub async fn run(&self, faults: u64, is_done: &Cell<bool>) {
+        if self.random_below(5) > 0 {
+            let is_in_service =
+                |state: Arc<State>| state.targets().values().any(|it| !it.namespaces.is_empty());
+            within(
+                &self.bed.env,
+                SERVICE_TIMEOUT,
+                self.bed.wait_until(|| self.bed.state().is_some_and(is_in_service)),
+            )
+            .await;
+        }
         for _ in 0..faults {
             self.wait_for_activity().await;
             if is_done.get() {

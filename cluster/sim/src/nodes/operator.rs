@@ -170,6 +170,8 @@ impl Operator {
                 }
                 // An earlier attempt, whose outcome was unknown, is still in progress.
                 Some(error) if error.cause.ends_with("is already being created") => {}
+                // An earlier attempt has failed, and a real client would not reuse its UUID.
+                Some(error) if error.cause.ends_with("is pending deletion") => {}
                 Some(_) if had_disk_fault => {
                     self.env.marks().hit("operator: command failed on a faulty disk")
                 }
