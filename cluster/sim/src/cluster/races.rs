@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_control::service::Scope;
 use ashlar_env::Rng;
 use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, Failure, Prng, Profile, Report};
@@ -104,7 +105,8 @@ pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<R
     })
 }
 
-/// Lets an owner whose clock has stopped go on writing while another node takes over.
+/// Lets an owner whose clock has stopped go on writing while another node takes over. The takeover must
+/// find an intact log.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -156,6 +158,18 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         drop(link);
         bed.pause(&new, Duration::ZERO);
         old.crash(Crash::Power);
+        let outage = async || {
+            let live =
+                new.call(async |control| control.live_without_timeout(&control.state(), Scope::All).await);
+            live.await.flatten().expect("the node is up").storage.unavailable.remove(&lane)
+        };
+        bed.in_time("the takeover", async {
+            while let Some(cause) = outage().await {
+                script.ensure("integrity", !cause.contains("corrupt"), cause).await;
+                bed.sleep(Duration::from_millis(5)).await;
+            }
+        })
+        .await;
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
     })
 }

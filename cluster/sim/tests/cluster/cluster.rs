@@ -146,7 +146,8 @@ fn planted_acknowledgement_before_the_last_replica_is_found() {
 
 #[test]
 fn planted_listing_before_fencing_is_found() {
-    assert_race_detects("planted_listing", races::takeover_from_active_owner, &["register"], |planted| {
+    // Recovery finds that the log continues in a segment that it has not listed. Its next attempt succeeds.
+    assert_race_detects("planted_listing", races::takeover_from_active_owner, &["integrity"], |planted| {
         planted.log.list_before_fence = true;
     });
 }
