@@ -174,7 +174,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         saved
     }
 
-    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted or has a new owner.
+    /// Stops the lane's tasks without a checkpoint, for a group that is about to be deleted or has a new
+    /// owner.
     pub async fn abandon(&self) {
         let scheduler = &self.0.scheduler;
         scheduler.close();

@@ -113,8 +113,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         self.env.spawn(async move { shared.seal(segment, seal).await });
     }
 
-    /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. A shared lane
-    /// retries while no replica is reachable.
+    /// Seals the replicas of `segment` and returns the failures, or `None` if the log has ended. A shared
+    /// lane retries while no replica is reachable.
     async fn seal_replicas(&self, segment: SegmentId, seal: Seal) -> Option<Vec<ReplicaError>> {
         loop {
             let (replicas, epoch) = (self.segments.replicas(segment), self.epoch);

@@ -5,8 +5,8 @@
 //! affect performance, never durability. A single timer is armed for the earliest deadline, so there is no
 //! per-record cost. If that timer fires far too late, the node itself was paused (see [`crate::timeout`]).
 //!
-//! Replicas without which too few would remain are dropped only after the much longer response timeout, because
-//! the log must then wait for other stores.
+//! Replicas without which too few would remain are dropped only after the much longer response timeout,
+//! because the log must then wait for other stores.
 
 use std::future::Future;
 use std::pin::Pin;

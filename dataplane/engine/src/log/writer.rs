@@ -257,8 +257,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         shared.wake();
     }
 
-    /// Fails all pending and future operations. Returns true if the replicas of the current segment are final:
-    /// the log had not failed, and was not about to exclude one.
+    /// Fails all pending and future operations. Returns true if the replicas of the current segment are
+    /// final: the log had not failed, and was not about to exclude one.
     pub fn stop(&self) -> bool {
         let shared = &self.handle.0;
         let is_settled = {

@@ -131,8 +131,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Runs one operation on each of several stores, and returns the results with their replica indexes. An
-    /// operation times out if it is incomplete at `deadline`, or lags behind [`Self::min_replicas`] successful
-    /// ones by the lag timeout. A store of a shared lane that fails or times out becomes absent.
+    /// operation times out if it is incomplete at `deadline`, or lags behind [`Self::min_replicas`]
+    /// successful ones by the lag timeout. A store of a shared lane that fails or times out becomes absent.
     pub(crate) async fn join_stores<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         deadline: impl Future<Output = ()>,
@@ -154,8 +154,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Runs `operations` until `deadline`, or until `lag` completes, which is first polled when
-    /// [`Self::min_replicas`] of them have succeeded. A lane that is not shared waits for at least one result,
-    /// because nobody else could serve its hosts.
+    /// [`Self::min_replicas`] of them have succeeded. A lane that is not shared waits for at least one
+    /// result, because no other node could serve its hosts.
     pub(super) async fn join_with_lag<T, F: Future<Output = Result<T, StoreError>>>(
         &self,
         lag: impl Future<Output = ()>,

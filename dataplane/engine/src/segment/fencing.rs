@@ -26,13 +26,13 @@ pub(crate) type ReserveNumbers =
 /// Maximum number of chunks per store that [`FenceMode::Probe`] reads.
 const PROBED_CHUNKS_MAX: usize = 16;
 
-/// What a store must do to become visible, in addition to being fenced and listed.
+/// The condition for using a store, in addition to being fenced and listed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FenceMode {
-    /// Nothing.
+    /// None.
     List,
-    /// Respond to a read of each open chunk. A pool completes a fence even if one of its devices hangs, and
-    /// recovery would then wait for that device.
+    /// It responds to a read of each open chunk. A pool completes a fence even if one of its devices hangs,
+    /// and recovery would then wait for that device.
     Probe,
 }
 

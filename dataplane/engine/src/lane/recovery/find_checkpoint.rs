@@ -131,7 +131,8 @@ fn is_abandoned(record: &Checkpoint, committed: Option<CheckpointMin>) -> bool {
 }
 
 /// Finds the newest valid checkpoint. `committed` is the coordinator's record of the lane. A later checkpoint
-/// counts only if it has the minimum number of replicas, because recovery deletes what its choice does not need.
+/// counts only if it has the minimum number of replicas, because recovery deletes what its choice does not
+/// need.
 ///
 /// # Errors
 /// [`LaneError::Corrupt`] if there is none, or the error of a store that might hold the newest one.

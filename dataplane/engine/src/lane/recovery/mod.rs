@@ -202,8 +202,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Self::open_retrying(env, stores, id, coordinator, config, false).await
     }
 
-    /// Opens a shared lane that the control state records as never written. Creates it unless an earlier owner
-    /// has done so. A failed attempt needs no cleanup.
+    /// Opens a shared lane that the control state records as never written. Creates it unless an earlier
+    /// owner has done so. A failed attempt needs no cleanup.
     ///
     /// # Errors
     /// As for [`Self::open_with`] and [`Self::create_with`].
@@ -232,8 +232,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let segments = segments_of(&env, stores.clone(), id, &config);
             let takeover = take_over(&env, &segments, &coordinator, &fencing).await?;
             let (env, coordinator) = (env.clone(), Rc::clone(&coordinator));
-            // No write is logged before the first checkpoint is committed, but the control state may have been
-            // restored from a backup.
+            // No write is logged before the first checkpoint is committed, but the control state may have
+            // been restored from a backup.
             if may_create && committed_checkpoint(&*coordinator, id).is_none() && !holds_data(&segments).await
             {
                 let leftovers = segments.list();

@@ -99,8 +99,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.epoch
     }
 
-    /// Lists the chunks on the stores of a shared lane again, so that [`Self::replication_status`] reflects the
-    /// devices that other nodes have lost or regained.
+    /// Lists the chunks on the stores of a shared lane again, so that [`Self::replication_status`] reflects
+    /// the devices that other nodes have lost or regained.
     pub async fn refresh_replicas(&self) {
         let segments = &self.0.segments;
         if !segments.is_shared() {
@@ -148,8 +148,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Takes a store into use again whenever it is absent or the log lacks it, until the lane is closed or has
-    /// failed.
+    /// Takes a store into use again whenever it is absent or the log lacks it, until the lane is closed or
+    /// has failed.
     pub(crate) async fn watch_store(self: Rc<Self>, replica_index: u8) {
         let (segments, store) = (&self.segments, ReplicaSet::single(replica_index));
         let interval = self.config.log.create_retry_interval;
@@ -179,8 +179,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Fences and lists a store if it is absent but appears to be reachable. Returns true if that has taken it
-    /// into use again.
+    /// Fences and lists a store if it is absent but appears to be reachable. Returns true if that has taken
+    /// it into use again.
     async fn fence_if_returned(&self, replica_index: u8) -> bool {
         let (segments, store) = (&self.segments, ReplicaSet::single(replica_index));
         if !segments.absent().contains(replica_index) || !segments.store(replica_index).can_hold(0) {

@@ -13,8 +13,8 @@ use super::walk::WalkedSegment;
 use super::{RecoverError, Recovery};
 use crate::format::record::{FIXED_BYTES, HEADER_BYTES_MAX, RecordError, decode_header};
 
-/// The distance, in bytes, that is searched after the end if several replicas of a shared lane agree on it. It
-/// covers the largest record and the header of the next one.
+/// The distance, in bytes, that is searched after the end if several replicas of a shared lane agree on it.
+/// It covers the largest record and the header of the next one.
 const AGREED_SEARCH_BYTES: u32 = 2 * MAX_BYTES as u32;
 
 /// Maximum number of concurrent searches in a shared lane.

@@ -140,8 +140,9 @@ impl<C: Chunks> Recovery<'_, C> {
         scan.pipelined(self.segments.is_shared())
     }
 
-    /// In a shared lane, unregisters the replicas of `segment` that cannot be sealed, if there are others, and
-    /// returns the rest of `available`. They will be excluded, so the end must not depend on their records.
+    /// In a shared lane, unregisters the replicas of `segment` that cannot be sealed, if there are others,
+    /// and returns the rest of `available`. They will be excluded, so the end must not depend on their
+    /// records.
     fn without_failing(&self, segment: SegmentId, available: ReplicaSet) -> ReplicaSet {
         let replicas = self.segments.replicas(segment);
         let failing = replicas.iter().filter(|replica| replica.chunk.is_failing());

@@ -1,7 +1,7 @@
 //! Recovery may ignore a checkpoint that the coordinator has not committed, so nothing may depend on one.
 //!
-//! A clone used to be logged as soon as a checkpoint with its snapshot was durable. If that checkpoint was not
-//! committed and its stores were missing, recovery could not replay the clone, and the lane did not open.
+//! A clone used to be logged as soon as a checkpoint with its snapshot was durable. If that checkpoint was
+//! not committed and its stores were missing, recovery could not replay the clone, and the lane did not open.
 
 use ashlar_engine::log::Coordinator;
 
