@@ -18,6 +18,14 @@ pub const RESERVED_SEGMENTS: u32 = 1024;
 /// The segment numbers that a rebuilt cluster skips, because the lost part of the log may have reserved them.
 const REBUILD_SEGMENT_GAP: u32 = 1 << 24;
 
+/// The epochs that a rebuilt cluster skips. The engine accepts only epochs below 2^31, because it uses them as
+/// the upper half of checkpoint numbers.
+const REBUILD_EPOCH_GAP: u64 = 1 << 20;
+
+/// The period, in milliseconds, and the limit of the clock that a rebuilt cluster's epochs start from.
+const EPOCH_CLOCK_PERIOD_MS: u64 = 4000;
+const EPOCH_CLOCK_MAX: u64 = 1 << 30;
+
 /// The values that were issued to the writers of a shared lane. They outlive the lane's [`LaneRecord`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -134,13 +142,14 @@ impl State {
         }
     }
 
-    /// Skips the epochs and segment numbers that a lost part of the log may have issued. Epochs are issued
-    /// less often than once per millisecond, so `time_ms` also exceeds those of an earlier restore.
+    /// Skips the epochs and segment numbers that a lost part of the log may have issued. The epochs also
+    /// depend on `time_ms`, so that they exceed those of an earlier restore of the same backup.
     pub(crate) fn skip_lane_writers(&mut self, time_ms: u64) {
+        let clock = (time_ms / EPOCH_CLOCK_PERIOD_MS).min(EPOCH_CLOCK_MAX);
         let shared = self.groups.values().filter(|group| group.is_shared());
         for lane in shared.flat_map(Group::lanes).collect::<Vec<_>>() {
             self.update_writer(lane, 0, |writer| {
-                writer.epoch = writer.epoch.saturating_add(1 << 32).max(time_ms);
+                writer.epoch = writer.epoch.max(clock).saturating_add(REBUILD_EPOCH_GAP);
                 writer.segments_end = writer.segments_end.saturating_add(REBUILD_SEGMENT_GAP);
             });
         }

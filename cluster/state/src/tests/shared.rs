@@ -301,8 +301,8 @@ fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
     let db = group(&state, "db");
     assert_eq!((db.owner, &db.replica_nodes[..]), (founder, &[N1, founder, N3][..]));
     assert_eq!(db.policy.min_replicas, 2);
-    assert!(
-        state.lane_writer(db.id, 0).epoch >= TIME_MS && state.lane_writer(db.id, 0).segments_end > 1 << 20
-    );
+    let writer = state.lane_writer(db.id, 0);
+    // The engine takes a lane with an epoch of 2^31 or more for corrupt.
+    assert!((1 << 20..1 << 30).contains(&writer.epoch) && writer.segments_end > 1 << 20, "{writer:?}");
     assert_eq!((tombstones(&state, founder), state.check()), (vec![], Ok(())));
 }
