@@ -479,7 +479,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         );
         let store = self.segments.store(replica_index);
         let old = self.segments.find(segment, kind, replica_index);
-        let name = if store.stat(old).is_none() || old == copy { first } else { copy };
+        // A takeover with only this store would take a partial copy under the primary ID for the end of the log.
+        let is_replayed = self.segments.is_shared()
+            && kind == SegmentKind::Log
+            && segment >= self.checkpointer.replay_start();
+        let name = if old == copy || (store.stat(old).is_none() && !is_replayed) { first } else { copy };
         let chunk = match self.write_replica(replica_index, name, &bytes, seal).await {
             Ok(chunk) => chunk,
             // Another task is rebuilding the replica, or it was deleted concurrently.
