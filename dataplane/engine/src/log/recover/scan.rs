@@ -11,7 +11,9 @@ use crate::segment::Replicas;
 
 use super::super::config::Planted;
 use super::super::op::{Applied, AppliedOp, BlockLocation};
-use crate::format::record::{BlockChecksum, Extent, Record, decode_header, verify_payload};
+use crate::format::record::{
+    BlockChecksum, Extent, FIXED_BYTES, Record, RecordError, decode_header, verify_payload,
+};
 
 /// The state of the record chain at a position in a segment, against which the next record is validated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,8 +74,10 @@ struct Reader<K> {
     /// Segment offset of the first byte of `bytes`.
     start: u32,
     bytes: Vec<u8>,
-    /// True if the last search for a record ended because the device was unreachable.
+    /// True if the last search for a record ended because the chunk was unreachable.
     is_unreachable: bool,
+    /// True if `bytes` may contain zeros in place of unreadable sectors.
+    has_gaps: bool,
     /// The number of concurrent reads that extend `bytes` next, and its limit. It grows with each round, so
     /// that a short scan reads little.
     reads: usize,
@@ -106,10 +110,38 @@ impl<K: Chunk> Reader<K> {
             // An unreadable sector invalidates only its own record, which another replica may have.
             let read =
                 read_skipping_bad_sectors(&self.chunk, pool, (at, length), align, &mut self.bytes).await;
-            if read.is_err() {
-                self.is_unreachable = read == Err(StoreError::Disk(DiskError::Gone));
+            self.has_gaps |= read != Ok(0);
+            if let Err(error) = read {
+                // An open chunk disappears only when its device leaves the pool.
+                self.is_unreachable =
+                    matches!(error, StoreError::Disk(DiskError::Gone) | StoreError::NotFound);
                 return false;
             }
+        }
+        true
+    }
+
+    /// Returns true if the last search has shown that this replica lacks the next record of `chain`. A read
+    /// error shows nothing, so after one the place of that record is read again, and nothing else.
+    async fn lacks(&self, pool: &BufPool, chain: &Chain) -> bool {
+        if self.is_unreachable || !self.has_gaps {
+            return !self.is_unreachable;
+        }
+        let (mut bytes, mut need) = (Vec::new(), FIXED_BYTES);
+        while need <= chain.limit.saturating_sub(chain.offset) as usize {
+            while bytes.len() < need {
+                let length = (need - bytes.len()).next_multiple_of(1 << chain.align_shift).min(MAX_BYTES);
+                match self.chunk.read(chain.offset + bytes.len() as u32, pool.alloc(length).await).await {
+                    Ok(read) => bytes.extend_from_slice(&read),
+                    Err(_) => return false,
+                }
+            }
+            need = match decode_header(&bytes) {
+                Ok(record) if record.total_bytes() <= bytes.len() => return !chain.accepts(&record, &bytes),
+                Ok(record) => record.total_bytes(),
+                Err(RecordError::Short { need }) => need,
+                Err(_) => break,
+            };
         }
         true
     }
@@ -135,7 +167,7 @@ impl<K: Chunk> Reader<K> {
 
     /// Returns true if this replica has the next record of `chain`. The record is then fully buffered.
     async fn has(&mut self, pool: &BufPool, chain: &Chain) -> bool {
-        let mut need = crate::format::record::FIXED_BYTES;
+        let mut need = FIXED_BYTES;
         self.is_unreachable = false;
         loop {
             if !self.fill(pool, chain, need).await {
@@ -145,7 +177,7 @@ impl<K: Chunk> Reader<K> {
             match decode_header(bytes) {
                 Ok(record) if record.total_bytes() <= bytes.len() => return chain.accepts(&record, bytes),
                 Ok(record) => need = record.total_bytes(),
-                Err(crate::format::record::RecordError::Short { need: more }) => need = more,
+                Err(RecordError::Short { need: more }) => need = more,
                 Err(_) => return false,
             }
         }
@@ -169,6 +201,7 @@ impl<K: Chunk> Scan<K> {
             start: 0,
             bytes: Vec::new(),
             is_unreachable: false,
+            has_gaps: false,
             reads: 1,
             reads_max: 1,
         };
@@ -207,6 +240,16 @@ impl<K: Chunk> Scan<K> {
     /// Returns true if the scan stopped because every replica was unreachable.
     pub fn is_interrupted(&self) -> bool {
         self.readers.iter().all(|reader| reader.is_unreachable)
+    }
+
+    /// Returns true if a replica shows that no record follows `chain`, at which the scan has stopped.
+    pub async fn is_end_proven(&self, chain: &Chain) -> bool {
+        for reader in &self.readers {
+            if reader.lacks(&self.pool, chain).await {
+                return true;
+            }
+        }
+        false
     }
 
     /// Follows `chain` to its end, calling `each` with every record and its bytes.

@@ -111,6 +111,11 @@ impl<C: Chunks> Recovery<'_, C> {
         if scan.is_interrupted() {
             return Err(RecoverError::Interrupted { segment });
         }
+        // The end is committed for good, although an absent replica may have the record that is unreadable here.
+        let must_prove_end = self.segments.is_shared() && self.segments.is_replicated();
+        if must_prove_end && seal.is_none() && next.is_none() && !scan.is_end_proven(&chain).await {
+            return Err(RecoverError::Interrupted { segment });
+        }
         if let Some(Seal { length, .. }) = seal
             && chain.offset != length
         {

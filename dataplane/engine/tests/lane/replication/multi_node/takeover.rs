@@ -153,3 +153,37 @@ fn unreachable_replicas_do_not_end_the_log() {
         },
     );
 }
+
+#[test]
+fn unreadable_record_is_not_the_end_of_the_log() {
+    script(
+        1,
+        |_| {},
+        |mut cluster| async move {
+            let old = cluster.create_on(2).await;
+            write(&old, 0, 1).await.unwrap();
+            write(&old, 0, 0xA7).await.unwrap();
+            let (control, disk) = (cluster.world.control.clone(), cluster.world.disks[1]);
+            let image = control.image(disk);
+            let bytes = image.read(0, image.size_bytes as usize);
+            let start = 512 * bytes.chunks(512).position(|sector| sector == [0xA7; 512]).unwrap() as u64;
+            control.break_sectors(disk, start, 512);
+            cluster.crash(0);
+            cluster.set_owner(1);
+            assert!(cluster.open_on(2, Some(0)).await.is_err(), "only node 0 has the last write");
+
+            cluster.restart(0);
+            let lane = cluster.open_on(2, None).await.unwrap();
+            assert_eq!(read(&lane, 0).await, Ok(0xA7));
+            cluster.rebuild_all(&lane).await;
+            write(&lane, 0, 0xB8).await.unwrap();
+            lane.abandon().await;
+            let bytes = control.image(disk).read(0, bytes.len());
+            let last = 512 * bytes.chunks(512).rposition(|sector| sector == [0xB8; 512]).unwrap() as u64;
+            // A bad sector after the end does not matter.
+            control.break_sectors(disk, last + 8192, 512);
+            cluster.crash(0);
+            assert_eq!(read(&cluster.open_on(2, Some(0)).await.unwrap(), 0).await, Ok(0xB8));
+        },
+    );
+}
