@@ -7,6 +7,7 @@ mod joining;
 mod network;
 mod operation;
 mod recovery;
+mod reshaping;
 
 use std::process::Command;
 use std::time::{Duration, Instant};

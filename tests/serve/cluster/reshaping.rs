@@ -1,0 +1,85 @@
+//! Shared groups while nodes join, are replaced, or are lost together with the quorum.
+
+use super::failover::{name_of, replicated, run_eventually};
+use super::*;
+
+#[test]
+fn the_volume_of_a_single_node_is_replicated_and_outlives_that_node() {
+    let dirs = ["a", "b", "c"].map(member);
+    let a = dirs[0].start();
+    add_device(&a, "a", &dirs[0]);
+    write_new_volume(&a, "db", 0xa1);
+    run(&a, "snapshot create db@single");
+    write_block(&a, "db", 0xa2);
+    let (b, c) = (join(&dirs[1], &a), join(&dirs[2], &a));
+    add_device(&a, "b", &dirs[1]);
+    add_device(&a, "c", &dirs[2]);
+    assert_fails(&b, "group move db --to b", 4, "--replicas 3");
+
+    run_eventually(&b, "group set db --replicas 3");
+    let group = c.client.group("db").unwrap();
+    assert_eq!((group.failure_domain.as_str(), group.min_replicas), ("node", 2));
+    assert_eq!(group.replica_nodes, ["a", "b", "c"]);
+    wait_until_healthy(&b);
+    a.crash();
+    assert_holds(&b, "db", 0xa2);
+    run_eventually(&c, "snapshot restore db@single --force --yes");
+    assert_holds(&c, "db", 0xa1);
+}
+
+#[test]
+fn a_new_node_takes_the_place_of_a_lost_one() {
+    let (_dirs, [lost, second, third]) = replicated();
+    write_block(&lost, "db", 0xb1);
+    let name = name_of(&lost);
+    lost.crash();
+    assert_fails(&second, &format!("node remove {name} --yes"), 4, "--force");
+    let dir = member("d");
+    let new = join(&dir, &second);
+    run_eventually(&second, &format!("node remove {name} --force --yes"));
+    assert!(run(&third, "status").contains("Add a storage node"));
+
+    add_device(&new, "d", &dir);
+    wait_until_healthy(&new);
+    assert!(!node_names(&new).contains(&name));
+    run_eventually(&new, "debug check db");
+    second.crash();
+    third.crash();
+    new.crash();
+    let new = dir.start_with(serve(&dir, &["--rebuild-quorum", "--yes"]));
+    assert_eq!(new.client.group("db").unwrap().health, Health::Unavailable);
+    run_eventually(&new, "group set db --min-replicas 1");
+    assert_holds(&new, "db", 0xb1);
+    write_block(&new, "db", 0xb2);
+    assert_holds(&new, "db", 0xb2);
+}
+
+#[test]
+fn a_backup_on_a_replica_node_serves_later_writes_and_retains_later_volumes() {
+    let (dirs, [owner, second, third]) = replicated();
+    let backup = dirs[1].path("backup");
+    run(&owner, &format!("cluster backup {}", backup.display()));
+    // The backup knows neither these epochs nor this group.
+    for to in [&third, &owner] {
+        run_eventually(&owner, &format!("group move db --to {}", name_of(to)));
+    }
+    write_block(&owner, "db", 0xc1);
+    export_replicated(&owner, "newer");
+    write_block(&owner, "newer", 0xc2);
+    wait_until_healthy(&second);
+    [owner, second, third].into_iter().for_each(Node::crash);
+
+    let (dir, original) = (&dirs[1], dirs[1].path("original"));
+    std::fs::rename(dir.data(), &original).unwrap();
+    let node = dir.start_with(serve(dir, &["--restore", backup.to_str().unwrap()]));
+    run_eventually(&node, "group set db --min-replicas 1");
+    assert_holds(&node, "db", 0xc1);
+    assert!(run(&node, "status").contains("older than the data"));
+    node.stop();
+
+    std::fs::remove_dir_all(dir.data()).unwrap();
+    std::fs::rename(&original, dir.data()).unwrap();
+    let node = dir.start_with(serve(dir, &["--rebuild-quorum", "--yes"]));
+    run_eventually(&node, "group set newer --min-replicas 1");
+    assert_holds(&node, "newer", 0xc2);
+}
