@@ -121,19 +121,29 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
         .chain(only_degraded)
         .filter_map(|group| state.group_by_id(*group))
         .collect();
+    // The warning about a failed replica node stands for the groups that it degrades.
+    groups.retain(|(name, group)| {
+        storage.unavailable.contains_key(&group.id)
+            || !group.is_shared()
+            || placement_health(state, live, name, group) == Health::Ok
+    });
     groups.sort_by_key(|(name, group)| (!storage.unavailable.contains_key(&group.id), *name));
     for (name, group) in groups.iter().take(GROUP_WARNINGS_MAX) {
         if let Some(why) = storage.unavailable.get(&group.id) {
             warnings.push(format!("group {name} is unavailable: {why}"));
         } else if let Some(bytes) = storage.degraded.get(&group.id) {
-            let remedy = match group.is_shared() {
-                true => "They are rebuilt while its replica nodes are up and have free space",
-                false => "Reconnect the missing device, or add another: `ashlar device add PATH`",
-            };
-            warnings.push(format!(
-                "group {name} is degraded: {bytes} bytes of its data have fewer than {} replicas. {remedy}",
-                group.policy.replicas
-            ));
+            let missing =
+                format!("{bytes} bytes of its data have fewer than {} replicas", group.policy.replicas);
+            warnings.push(match (group.is_shared(), bytes) {
+                (true, 0) => format!("group {name} is degraded: a replica does not receive its writes"),
+                (true, _) => format!(
+                    "group {name} is degraded: {missing}. They are rebuilt while its replica nodes have free space"
+                ),
+                (false, _) => format!(
+                    "group {name} is degraded: {missing}. Reconnect the missing device, or add another: `ashlar \
+                     device add PATH`"
+                ),
+            });
         }
     }
     if groups.len() > GROUP_WARNINGS_MAX {
@@ -150,7 +160,10 @@ fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
         0 => String::new(),
         blocked => format!(", unavailable: {blocked}"),
     };
-    let remedy = if record.abandoned {
+    let remedy = if record.abandoned && !blocked.is_empty() {
+        "A group gets a new replica only while it has its minimum; see `ashlar group set --min-replicas`"
+            .to_owned()
+    } else if record.abandoned {
         "Add a storage node in another failure domain to take its place".to_owned()
     } else if record.removed {
         format!("If its data is lost for good, run `ashlar node remove --force {name}`")

@@ -177,6 +177,7 @@ impl State {
                 event,
                 Event::DeviceAdded { .. }
                     | Event::DeviceReopened { .. }
+                    | Event::GroupPolicyChanged { .. }
                     | Event::NodeChanged { .. }
                     | Event::TombstonesCleared { .. }
                     | Event::IncarnationChanged { .. }
@@ -221,11 +222,12 @@ impl State {
         }
     }
 
-    /// Returns a live node that can take the place of `lost`. Without a live owner there is none, because
-    /// nothing could be copied to it.
+    /// Returns a live node that can take the place of `lost`. There is none while the group lacks its minimum of
+    /// replicas, because an empty replica must not be the reason that it opens.
     fn replacement(&self, group: &Group, lost: NodeId) -> Option<NodeId> {
         let is_up = |node| self.incarnation_of(node).is_some();
-        if !is_up(group.owner) {
+        if group.replica_nodes.iter().filter(|node| is_up(**node)).count() < group.policy.min_replicas.into()
+        {
             return None;
         }
         let mut nodes: Vec<_> = group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();

@@ -287,6 +287,17 @@ fn removed_node_is_replaced_only_on_request() {
 }
 
 #[test]
+fn empty_replica_does_not_make_up_the_minimum() {
+    let mut state = cluster_with_db(4);
+    state.end_incarnation(N2);
+    state.remove_node(N3, TIME_MS);
+    perform(&mut state, N1, Action::ReplaceNode { node: N3 });
+    assert_eq!(group(&state, "db").replica_nodes, [N1, N2, N3]);
+    perform(&mut state, N1, set(None, Some(1), None));
+    assert_eq!(group(&state, "db").replica_nodes, [N1, N2, N4]);
+}
+
+#[test]
 fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
     let mut state = cluster_with_db(4);
     perform(&mut state, N1, set(None, Some(1), None));
