@@ -22,6 +22,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use ashlar_env::reservation::Notice;
+use ashlar_env::units::VolumeId;
 use ashlar_env::{Clock, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
@@ -74,6 +75,9 @@ pub trait Hosts: 'static {
 
     /// Delivers a notice that a host of another node has caused.
     fn notify(&self, notice: Notice);
+
+    /// Reports that a host of another node has reset the logical unit of a volume. Only SCSI hosts need that.
+    fn notify_reset(&self, _volume: VolumeId) {}
 }
 
 /// Returns the output of `future`, or `None` at `deadline`.

@@ -5,8 +5,9 @@ use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use ashlar_env::reservation::Notice;
+use ashlar_env::reservation::{HostId, Notice, NoticeKind};
 use ashlar_env::sync::WaitList;
+use ashlar_env::units::VolumeId;
 use ashlar_env::{Env, Instant};
 use ashlar_peer::{Client, Outgoing, ReplySpace};
 
@@ -18,6 +19,20 @@ const RETAINED_MAX: usize = 1 << 16;
 /// How long an owner retains a notice. A gateway that starts to watch receives all retained notices.
 const RETENTION: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the notice that stands for a reset of a logical unit. It concerns all hosts, and names none.
+pub(crate) fn reset_notice(volume: VolumeId) -> Notice {
+    Notice { volume, host: HostId(*b"ASHLAR:unitreset"), kind: NoticeKind::ReservationPreempted }
+}
+
+/// Passes a notice from the log to the hosts of this node.
+pub(crate) fn deliver(hosts: &dyn Hosts, notice: Notice) {
+    if notice == reset_notice(notice.volume) {
+        hosts.notify_reset(notice.volume);
+    } else {
+        hosts.notify(notice);
+    }
+}
 
 /// A notice on its way to the log that gateways watch.
 #[derive(Clone, Copy, Debug)]
@@ -80,7 +95,7 @@ pub async fn watch_notices<E: Env>(env: &E, client: &Client<E>, boot: BootId, ho
         match client.call(request, ReplySpace::UpTo(LIST_REPLY_BYTES_MAX)).await.ok().and_then(decode) {
             Some(Reply::Notices { cursor, notices }) => {
                 position = cursor;
-                notices.into_iter().for_each(|notice| hosts.notify(notice));
+                notices.into_iter().for_each(|notice| deliver(hosts, notice));
             }
             _ => env.sleep_until(env.now().plus(RETRY_INTERVAL)).await,
         }

@@ -15,7 +15,7 @@ use ashlar_peer::{Endpoint, NodeId, Request as Call};
 use ashlar_volume::{OperationFuture, Start};
 use futures_lite::future::{or, zip};
 
-use crate::notices::{LoggedNotice, NoticeLog};
+use crate::notices::{LoggedNotice, NoticeLog, deliver, reset_notice};
 use crate::order::{Order, Place};
 use crate::wire::{Reply, Request, Target, decode, encode};
 use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
@@ -303,19 +303,22 @@ impl<E: Env, V: Volume> Shared<E, V> {
         }
         let reserves_unit =
             matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ReserveUnit);
+        let resets_unit =
+            matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ResetUnit);
         let volume = if origin.is_some() { &served.volume } else { &served.local };
         let result = volume.execute(issuer, operation).await;
         if reserves_unit && result.is_ok() {
             served.unit_holder.set(origin.map(|(node, _)| (node, issuer)));
         }
         if let Ok(Outcome::Reservation { notices, .. }) = &result {
-            for &notice in notices {
+            let reset = resets_unit.then(|| reset_notice(volume.info().id));
+            for notice in notices.iter().copied().chain(reset) {
                 match self.notice_sink.get() {
                     Some(sink) => sink(LoggedNotice { origin, notice }),
                     None => self.notices.append(self.env.now(), origin, notice),
                 }
                 if origin.is_some() {
-                    self.hosts.notify(notice);
+                    deliver(&*self.hosts, notice);
                 }
             }
         }

@@ -114,7 +114,12 @@ fn reserve_excludes_other_gateways_until_a_reset_or_the_death_of_its_own() {
         });
     };
     reserve(&mut holder, &mut other);
+    let mut bystander = login(&owner, "bystander");
+    retried(&owner, &mut bystander, &[0; 6], &[], 0);
     other.reset(1);
+    owner.wait_until("other nodes report the reset", || {
+        bystander.command(1, &[0; 6], &[], 0).sense == Some((UNIT_ATTENTION, 0x2903))
+    });
     assert_eq!(write(&second, &mut other), GOOD);
     third.wait_until("the holder sees a reset", || {
         holder.command(1, &[0; 6], &[], 0).sense == Some((UNIT_ATTENTION, 0x2900))

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use ashlar_env::reservation::Notice;
+use ashlar_env::units::VolumeId;
 use ashlar_forwarding::Hosts;
 use ashlar_iscsi::scsi::Shared;
 
@@ -67,5 +68,9 @@ impl<P: Platform> Hosts for NodeHosts<P> {
     fn notify(&self, notice: Notice) {
         self.scsi.notify(&[notice]);
         notify_nvme(&self.reactors, vec![notice]);
+    }
+
+    fn notify_reset(&self, volume: VolumeId) {
+        self.scsi.reset_unit(volume);
     }
 }
