@@ -9,7 +9,7 @@ use ashlar_sim::check::Value;
 /// The most operations that a history can hold.
 pub const OPERATIONS_MAX: usize = 128;
 
-/// What a host asks for. Hosts are numbered from 1 to 63, and the number is the host's key.
+/// A request. Hosts are numbered from 1 to 63, and the number is the host's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     Read,
@@ -22,7 +22,7 @@ pub enum Call {
     ReadHolder,
 }
 
-/// What a host is told.
+/// The result of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Done,

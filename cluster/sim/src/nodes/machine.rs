@@ -191,7 +191,7 @@ impl Machine {
         exited.wait().await;
     }
 
-    /// Lets no further write to the control store complete until the next start.
+    /// Stalls all writes to the control store until the node restarts.
     pub fn hang_control_store(&self) {
         self.log("hang the control store");
         self.control_disk.set_latency(Duration::from_secs(3600));
