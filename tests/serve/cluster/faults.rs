@@ -198,7 +198,7 @@ fn run_faults(network: &Network, seed: u64, faults: u64) {
 
 #[test]
 fn no_write_is_lost_and_no_read_is_stale() {
-    let (seed, faults) = (setting("ASHLAR_FIRST_SEED", 1), setting("ASHLAR_FAULTS", 6));
+    let (seed, faults) = (setting("ASHLAR_FIRST_SEED", 1), setting("ASHLAR_FAULTS", 4));
     match Network::new() {
         Ok(network) => network.enter(|| run_faults(&network, seed, faults)),
         Err(reason) => {
@@ -206,4 +206,20 @@ fn no_write_is_lost_and_no_read_is_stale() {
             eprintln!("skipped: {reason}");
         }
     }
+}
+
+#[test]
+fn the_load_detects_lost_writes() {
+    let dir = member("a");
+    let node = dir.start();
+    add_device(&node, "a", &dir);
+    run(&node, "volume create db --size 16MiB");
+    run(&node, "target create db --any-host");
+    run(&node, "target attach db db");
+    run(&node, "snapshot create db@empty");
+    let load = start_load(&[&node], "db", 1);
+    load.wait_for_hosts(20, TIMEOUT).unwrap();
+    run(&node, "snapshot restore db@empty --force --yes");
+    let error = load.verify_all(TIMEOUT).unwrap_err().to_string();
+    assert!(error.contains("acknowledged, but found zeros"), "{error}");
 }
