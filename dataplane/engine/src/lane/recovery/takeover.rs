@@ -11,7 +11,7 @@ use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{Epoch, LaneId, SegmentKind};
 use crate::lane::{Inner, Lane, LaneConfig, LaneError};
 use crate::log::Coordinator;
-use crate::segment::{FenceMode, Listings, Replica, ReplicaSet, ReserveNumbers, Segments};
+use crate::segment::{FenceMode, Listings, Replica, ReplicaSet, ReserveNumbers, Segments, timeout_error};
 use crate::timeout::{pause_tolerant_sleep, with_deadline};
 
 /// Maximum interval between attempts to use a store again, in retry intervals. Each attempt with a store that
@@ -243,6 +243,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             match self.segments.with_timeout(deleted).await {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 Err(fenced @ StoreError::Fenced { .. }) => return drop(self.fail(fenced.into())),
+                // A drain of a failed device waits for an attempt to delete each of its stale chunks.
+                Err(error) if error.is_device_error() && error != timeout_error() => {}
                 // The next call continues.
                 Err(_) => return,
             }
