@@ -165,6 +165,7 @@ impl<P: Platform> Node<P> {
         env.spawn(async move { monitor.run().await });
         env.spawn(follow_owners(self.shared.clone(), self.exports.clone()));
         env.spawn(self.volumes.clone().watch_images(control.clone()));
+        env.spawn(self.exports.clone().watch_access());
         env.spawn(self.exports.clone().watch_isolation());
         env.spawn(self.exports.clone().watch_addresses(move || control.phase() == Phase::Ready));
         Ok(addresses)

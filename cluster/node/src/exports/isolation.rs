@@ -62,6 +62,10 @@ impl<P: Platform> Exports<P> {
 
     /// Changes the path states so that no host is directed to a path whose operations fail.
     async fn set_isolated(&self, is_isolated: bool) {
+        if !is_isolated {
+            // Hosts may have lost their access meanwhile.
+            self.update_targets().await;
+        }
         self.is_isolated.set(is_isolated);
         if !is_isolated {
             self.reactors.set_isolated(false).await;

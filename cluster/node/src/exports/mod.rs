@@ -30,7 +30,7 @@ pub use self::listen::{Addresses, CannotListen, Protocol};
 use crate::counters::ThrottleTable;
 use crate::disks::POLL_INTERVAL;
 use crate::platform::Platform;
-use crate::reactor::{MANAGER_REACTOR, Reactors, routed_info};
+use crate::reactor::{MANAGER_REACTOR, Reactors, has_peers, routed_info};
 use crate::settings::Settings;
 use crate::storage::NodeStorage;
 use crate::volumes::Volumes;
@@ -189,6 +189,22 @@ impl<P: Platform> Exports<P> {
     /// Gives all reactors the targets of the latest control state. Calls may overlap.
     pub async fn update_targets(&self) {
         self.updates.run(async { self.distribute_targets(&self.control.state()).await }).await;
+    }
+
+    /// Applies changes of targets and hosts as soon as Raft has them, for as long as the node runs. The other
+    /// nodes acknowledge a revocation without this one's reconciler, which may be waiting for a disk.
+    pub async fn watch_access(self: Rc<Self>) {
+        let state = self.control.state();
+        let mut known = (state.targets().clone(), state.hosts().clone());
+        drop(state);
+        loop {
+            let changed = self.control.wait_for_state(|state| {
+                let is_same = known.0.is_clone_of(state.targets()) && known.1.is_clone_of(state.hosts());
+                (!is_same && has_peers(state)).then(|| (state.targets().clone(), state.hosts().clone()))
+            });
+            known = changed.await;
+            self.update_targets().await;
+        }
     }
 
     fn offline_groups(&self, state: &State) -> BTreeSet<GroupId> {
