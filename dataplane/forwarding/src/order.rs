@@ -12,6 +12,7 @@ use ashlar_env::reservation::{NexusAction, ReservationAction};
 use ashlar_env::sync::{LockGuard, LockMode, RangeLock};
 use ashlar_env::units::{BlockRange, Lba};
 use ashlar_env::volume::{InitiatorKey, Operation};
+use ashlar_peer::NodeId;
 
 use crate::Origin;
 
@@ -141,6 +142,13 @@ impl Order {
         let rivals = VecDeque::new();
         sessions.push(Session { key, used_at: position, confirmed_at: 0, rivals, complete_from: position });
         false
+    }
+
+    /// Forgets the sessions of `gateway`, so that their next updates need a confirmation.
+    pub fn forget(&self, gateway: NodeId) {
+        for sessions in self.hosts.borrow_mut().values_mut() {
+            sessions.retain(|session| session.key.0.is_none_or(|(node, _)| node != gateway));
+        }
     }
 
     /// Waits until all updates that have a place now have completed or have been discarded.

@@ -98,8 +98,10 @@ impl<E: Env, V: Volume> Owner<E, V> {
     /// others.
     pub fn serve_split(&self, volume: V, local: V, epoch: u64) -> Local<E, V> {
         let id = volume.info().id;
+        let unit_holder =
+            self.0.find(Target { volume: id, epoch }).and_then(|it| it.unit_holder.get()).into();
         self.withdraw(id);
-        let (order, is_withdrawn, unit_holder) = Default::default();
+        let (order, is_withdrawn) = Default::default();
         let served = Rc::new(Served { epoch, volume, local, order, is_withdrawn, unit_holder });
         self.0.volumes.borrow_mut().insert(id, Rc::clone(&served));
         Local { shared: Rc::clone(&self.0), served }
@@ -123,6 +125,12 @@ impl<E: Env, V: Volume> Owner<E, V> {
     /// still admit a host whose access has been revoked. It may still settle its earlier updates.
     pub fn suspend_gateways(&self, gateways: BTreeSet<NodeId>) {
         self.0.suspended.replace(gateways);
+    }
+
+    /// Discards the confirmations of the sessions of `gateway`, whose lease has ended. It may have been paused for
+    /// so long that another host has taken over the volume from the sender of a write that it has yet to read.
+    pub fn expire_confirmations(&self, gateway: NodeId) {
+        self.0.volumes.borrow().values().for_each(|served| served.order.forget(gateway));
     }
 
     /// Releases the SPC-2 reservations that sessions of `gateway` hold. Those sessions must have ended with

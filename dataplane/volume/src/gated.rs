@@ -43,6 +43,12 @@ impl<E, V> Gated<E, V> {
         self.0.admits_writes.set(admits);
     }
 
+    /// Returns true if operations that change blocks may start.
+    #[must_use]
+    pub fn admits_writes(&self) -> bool {
+        !self.0.is_closed.get() && self.0.admits_writes.get()
+    }
+
     /// Starts no more operations, permanently.
     pub fn close(&self) {
         self.0.is_closed.set(true);

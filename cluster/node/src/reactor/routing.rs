@@ -27,7 +27,10 @@ use crate::platform::{DiskAccess, Platform};
 type Env<P> = <P as DiskAccess>::Env;
 
 /// An owned volume below its rate limits, so that draining it does not wait for throttled operations.
-pub(super) type Gate<P> = Gated<Env<P>, Leased<Env<P>, Switch<BareVolume<P>>>>;
+pub(super) type Gate<P> = Gated<Env<P>, Guarded<P>>;
+
+/// An open volume under the lease guard.
+type Guarded<P> = Leased<Env<P>, Switch<BareVolume<P>>>;
 
 /// An owned volume below the order of its updates, where the operations of all paths pass.
 type Owned<P> = Watched<Limited<Env<P>, Gate<P>>>;
@@ -187,12 +190,16 @@ impl<P: Platform> Routing<P> {
 
     /// Serves `volume`, whose home is this reactor, unless it is already served under `epoch`.
     pub fn serve_at_home(&self, id: VolumeId, volume: BareVolume<P>, epoch: u64, lease: Lease) {
-        if self.is_serving(id, epoch) {
-            return;
+        if !self.is_serving(id, epoch) {
+            self.open_gate(id, Leased::new(self.context.env.clone(), Switch::new(volume), lease), epoch);
         }
-        self.withdraw(id);
+    }
+
+    /// Serves `volume` through a new gate. The operations that wait before the previous one never start.
+    fn open_gate(&self, id: VolumeId, volume: Guarded<P>, epoch: u64) {
+        self.gate(id).iter().for_each(Gated::close);
         let Context { env, throttle, watcher, exchange, control, .. } = &self.context;
-        let gate = Gated::new(env.clone(), Leased::new(env.clone(), Switch::new(volume), lease));
+        let gate = Gated::new(env.clone(), volume);
         let owned = |throttle| Watched::new(Limited::new(gate.clone(), throttle), watcher.clone());
         // The operations of this node's hosts have passed the rate limits on their own reactors.
         let local = self.owner.serve_split(owned(throttle.clone()), owned(Throttle::new(env.clone())), epoch);
@@ -259,13 +266,11 @@ impl<P: Platform> Routing<P> {
         for (id, path) in self.paths.borrow().iter() {
             self.route(state, *id, path);
         }
-        for (id, serving) in self.serving.borrow().iter() {
-            // A gateway whose state lags must not write to a volume that has been detached, and perhaps restored.
-            serving.gate.iter().for_each(|gate| gate.admit_writes(is_attached(state, *id)));
-        }
+        self.apply_attachments(state);
         self.incarnations.borrow_mut().retain(|node, number| {
             let is_live = state.incarnation_of(*node) == Some(*number);
             if !is_live {
+                self.owner.expire_confirmations(ashlar_peer::NodeId(node.0));
                 self.owner.release_units(ashlar_peer::NodeId(node.0));
             }
             is_live
@@ -274,6 +279,21 @@ impl<P: Platform> Routing<P> {
         self.incarnations.borrow_mut().extend(live);
         let lapsed = state.nodes().keys().filter(|node| state.incarnation_of(**node).is_none());
         self.owner.suspend_gateways(lapsed.map(|node| ashlar_peer::NodeId(node.0)).collect());
+    }
+
+    /// Keeps writes from a volume that has been detached, and may be restored or given to another host: those of
+    /// a gateway whose state lags, and those that are still throttled when it is attached again.
+    fn apply_attachments(&self, state: &State) {
+        let mut detached = Vec::new();
+        for (id, serving) in self.serving.borrow().iter() {
+            let Some(gate) = &serving.gate else { continue };
+            if is_attached(state, *id) {
+                gate.admit_writes(true);
+            } else if gate.admits_writes() {
+                detached.push((*id, gate.volume().clone(), serving.epoch));
+            }
+        }
+        detached.into_iter().for_each(|(id, volume, epoch)| self.open_gate(id, volume, epoch));
     }
 
     /// Notifies the holders of SPC-2 reservations that a new epoch has lost, or that owners release because this
