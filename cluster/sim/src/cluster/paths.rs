@@ -5,9 +5,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
-use ashlar_sim::{Prng, Profile};
-use ashlar_state::{Action, Compression, QosChange};
-use futures_lite::future::zip;
+use ashlar_sim::{Crash, Prng, Profile};
+use ashlar_state::{Action, Compression, QosChange, SnapshotName};
+use futures_lite::future::{or, zip};
 
 use super::directed::{Measured, Script, run};
 use super::probe::Probes;
@@ -100,6 +100,73 @@ pub fn rate_limit(test: &str, seed: u64) -> Measured {
         let (took, due) = (script.elapsed(began), Duration::from_secs(1) * (3 * READS - 4));
         script.ensure("rate limit", took >= due, format!("the reads took only {took:?}")).await;
         time
+    })
+}
+
+/// Detaches and attaches a volume while the owner throttles forwarded writes, and checks that they are revoked.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn detach(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (bed, target) = (&script.bed, script.tenant.name().clone());
+        let hosts = join_all((0..6).map(|_| script.host())).await;
+        let mut links = Vec::new();
+        // Each gateway applies the limit too, so only their sum builds a queue on the owner.
+        for (host, gateway) in hosts.iter().zip(script.replicas().iter().cycle()) {
+            links.push(script.link(host, gateway).await);
+        }
+        let volume = bed.state().and_then(|state| Some(state.volumes().values().next()?.name.clone()));
+        let volume = volume.expect("there is a volume");
+        let change = QosChange { iops_max: Some(2), iops_burst: Some(1), ..QosChange::default() };
+        script.submit(Action::SetVolumeLimits { volume: volume.clone(), change }).await;
+        let written = Cell::new(0);
+        let writes = join_all(links.iter().zip(0..).map(async |(link, lba)| {
+            if link.write(lba).await.is_ok() {
+                written.update(|count| count + 1);
+            }
+        }));
+        let reattached = async {
+            bed.sleep(Duration::from_millis(1_200)).await;
+            script.submit(Action::DetachVolume { target: target.clone(), volume: volume.clone() }).await;
+            let before = written.get();
+            script.submit(Action::AttachVolume { target, volume, nsid: Some(1) }).await;
+            before
+        };
+        let (_, before) = zip(writes, reattached).await;
+        let message = format!("{before} writes completed before the detach, and {} in all", written.get());
+        script.ensure("detach", before < links.len() && written.get() == before, message).await;
+        Duration::ZERO
+    })
+}
+
+/// Revokes a host's access while its gateway is stuck in a snapshot, and checks that its session ends at once.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn revocation(test: &str, seed: u64) -> Measured {
+    run(test, seed, 5, Planted::default(), async |script| {
+        let (bed, name, host) = (&script.bed, script.tenant.name(), script.host().await);
+        script.replicas().iter().for_each(|replica| replica.crash(Crash::Power));
+        bed.sleep(Duration::from_secs(4)).await;
+        let link = script.link(&host, &script.owner()).await;
+        let snapshot = SnapshotName::parse(&format!("{name}@stuck")).expect("the name is valid");
+        let stuck = async {
+            let result = bed.submit(Action::CreateSnapshot { snapshot, id: None }).await;
+            bed.fail("script", format!("the snapshot did not wait for its replicas: {result:?}")).await
+        };
+        let revoked = async {
+            bed.sleep(Duration::from_millis(200)).await;
+            script.submit(Action::SetAnyHost { target: name.clone(), any_host: false }).await;
+            std::future::pending().await
+        };
+        let checked = async {
+            bed.sleep(Duration::from_millis(700)).await;
+            let found = link.is_optimized().await;
+            script.ensure("access", found.is_none(), "the session is still open").await;
+        };
+        or(stuck, or(revoked, checked)).await;
+        Duration::ZERO
     })
 }
 

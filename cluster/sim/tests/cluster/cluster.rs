@@ -98,6 +98,16 @@ fn directed_rate_limit() {
 }
 
 #[test]
+fn directed_detach_with_throttled_writes() {
+    assert_within(Duration::MAX, |seed| paths::detach("directed_detach_with_throttled_writes", seed));
+}
+
+#[test]
+fn directed_revocation_on_a_busy_node() {
+    assert_within(Duration::MAX, |seed| paths::revocation("directed_revocation_on_a_busy_node", seed));
+}
+
+#[test]
 fn directed_joining() {
     assert_within(Duration::from_millis(200), |seed| paths::joining("directed_joining", seed));
 }
