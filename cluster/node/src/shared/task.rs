@@ -166,7 +166,7 @@ struct Opening {
 }
 
 /// An order to close a group and leave it closed under one epoch.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 struct Hold {
     epoch: u64,
     mode: CloseMode,
@@ -215,7 +215,7 @@ impl Task {
         self.released.take();
     }
 
-    /// Returns the result of closing the group for the hold, or `None` if it was not open.
+    /// Returns the result of closing the group for the hold, or `None` if it was not open or closed for another reason.
     pub fn take_released(&self) -> Option<Result<(), Reason>> {
         self.released.take()
     }
@@ -267,7 +267,8 @@ impl Task {
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
             lanes.set_status(id, failure.map(Err));
             let closed = host.close(id, &open.volumes, mode).await;
-            if mode != CloseMode::Abandon {
+            // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
+            if self.hold.get() == Some(Hold { epoch, mode }) {
                 self.released.replace(Some(closed));
             }
             if is_flapping {

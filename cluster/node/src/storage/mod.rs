@@ -239,7 +239,7 @@ impl<P: Platform> NodeStorage<P> {
     /// # Errors
     /// The cause, for the operator.
     pub async fn open_volume(&self, volume: &Volume, group: &Group) -> Result<Vec<Part>, String> {
-        let may_resize = !self.rollback.is_rolled_back() && !self.shared.is_being_restored(group);
+        let may_resize = !self.rollback.is_rolled_back() && !self.shared.is_size_outdated(volume, group);
         self.volumes.open(group.id, VolumeSpec::of(volume, group)?, may_resize).await
     }
 

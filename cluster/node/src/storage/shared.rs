@@ -13,7 +13,7 @@ use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane_set::SharedLane;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
-use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Name, Reason, State, VolumeId};
+use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Name, Reason, State, Volume, VolumeId};
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
@@ -144,12 +144,13 @@ impl<P: Platform> SharedLanes<P> {
         results.await.is_ok_and(|results| !results.contains(&false))
     }
 
-    /// Returns true if the shared `group` has a pending restore. Its volumes may then have the snapshot's sizes.
-    pub(super) fn is_being_restored(&self, group: &Group) -> bool {
+    /// Returns true if `volume` of the shared `group` may have been restored to another size: the restore is
+    /// pending, or was committed after the caller read `volume`.
+    pub(super) fn is_size_outdated(&self, volume: &Volume, group: &Group) -> bool {
         let state = self.control.state();
-        let name = state.group_by_id(group.id).filter(|_| group.is_shared()).map(|(name, _)| name);
-        let intent = name.and_then(|name| current_intent(&state, name));
-        intent.is_some_and(|intent| matches!(intent.action, Action::RestoreSnapshot { .. }))
+        let Some((name, _)) = state.group_by_id(group.id).filter(|_| group.is_shared()) else { return false };
+        current_intent(&state, name).is_some_and(|it| matches!(it.action, Action::RestoreSnapshot { .. }))
+            || state.volumes().get(&volume.id).is_none_or(|it| it.size_bytes != volume.size_bytes)
     }
 
     /// Returns one future for each lane of an open group. It returns the cause once the lane must be reopened,
