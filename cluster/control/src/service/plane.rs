@@ -170,6 +170,7 @@ impl<E: Env> ControlPlane<E> {
             }
             Query::JoinToken { valid_for, reply } => {
                 let create = async {
+                    check_not_rolled_back(data_plane)?;
                     let generated = replica.member().generate_token();
                     let (token, hash) = generated.map_err(|error| explain(&error, "create a join token"))?;
                     let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
@@ -241,6 +242,17 @@ impl<E: Env> ControlPlane<E> {
             }
         }
     }
+}
+
+/// Keeps a rolled-back node alone. Only its own devices show the rollback, so another owner of its groups would
+/// delete their newer volumes and snapshots, and shrink the volumes that have grown.
+fn check_not_rolled_back(data_plane: &dyn DataPlane) -> Result<(), ApiError> {
+    if !data_plane.storage().is_rolled_back() {
+        return Ok(());
+    }
+    let cause = "the control state is older than the data on the devices";
+    Err(ApiError::new(ApiErrorKind::Conflict, "create a join token", cause)
+        .hint("see `ashlar status` for the recovery steps"))
 }
 
 /// Sends the output of `work` to `reply`. Cancels `work` if the receiver is dropped.

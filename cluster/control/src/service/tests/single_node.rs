@@ -490,6 +490,15 @@ fn tombstones_survive_a_restart_unless_the_state_was_rolled_back() {
 }
 
 #[test]
+fn rolled_back_node_admits_no_other() {
+    simulate(async |bench| {
+        let bench = bench.restart(Recorder { is_rolled_back: true, ..Recorder::default() }).await;
+        let created = bench.control.create_join_token(std::time::Duration::from_secs(60)).await;
+        assert!(created.is_err_and(|error| error.cause.contains("older than the data")));
+    });
+}
+
+#[test]
 fn hot_removed_device_is_closed_even_if_the_store_is_full() {
     simulate(async |bench| {
         bench.control.submit(Action::AddDevice(new_device("/d1"))).await.unwrap();
