@@ -20,9 +20,9 @@
 //! end, in the last segment and in segments that the chain does not reach. If one proves that the missing
 //! record was acknowledged, recovery fails ([`RecoverError::Corrupt`]) before it changes anything.
 //!
-//! An unreachable replica says nothing about the end. Neither does a replica of a shared lane that is
-//! unreadable there. At least one valid replica must show that there is no further record; otherwise recovery
-//! fails ([`RecoverError::Interrupted`]).
+//! An unreachable replica says nothing about the end. Neither does one that is unreadable there, if the lane
+//! is shared or another replica may be on a missing device. At least one valid replica must show that there is
+//! no further record; otherwise recovery fails ([`RecoverError::Interrupted`]).
 //!
 //! Each record may be read from any valid replica, because its sequence number, chain link and checksum
 //! identify it uniquely.

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::chunks::{Chunk, ChunkStat, Chunks, Seal};
+use crate::chunks::{Chunk, ChunkStat, Chunks, Inventory, Seal};
 use crate::ids::{Epoch, SegmentId, SegmentKind};
 use crate::segment::ReplicaSet;
 
@@ -84,7 +84,8 @@ impl<C: Chunks> Recovery<'_, C> {
         let decision = self.coordinator.decision(self.segments.lane(), segment);
         let members = at.replica_set.without(decision.map_or(ReplicaSet::EMPTY, |decision| decision.without));
         let available = members.and(self.reachable);
-        if self.segments.open(segment, SegmentKind::Log, available) == 0 {
+        let present = self.segments.open(segment, SegmentKind::Log, available);
+        if present == 0 {
             return Err(RecoverError::Missing { segment });
         }
         let available = self.without_failing(segment, available);
@@ -112,7 +113,8 @@ impl<C: Chunks> Recovery<'_, C> {
             return Err(RecoverError::Interrupted { segment });
         }
         // The end is committed for good, although an absent replica may have the record that is unreadable here.
-        let must_prove_end = self.segments.is_shared() && self.segments.is_replicated();
+        let may_return = present < members.len() && self.coordinator.inventory() == Inventory::Partial;
+        let must_prove_end = may_return || (self.segments.is_shared() && self.segments.is_replicated());
         if must_prove_end && seal.is_none() && next.is_none() && !scan.is_end_proven(&chain).await {
             return Err(RecoverError::Interrupted { segment });
         }

@@ -233,6 +233,24 @@ fn relocated_blocks_survive(inventory: Inventory) {
     });
 }
 
+/// Recovery would commit that end of the log, and exclude the missing replica that has the record.
+#[test]
+fn unreadable_record_does_not_end_the_log_while_a_device_is_missing() {
+    device_loss::run(2, |world, _| async move {
+        let lane = world.create(&world.format().await).await;
+        let (volume, _) = fill(&lane, 1).await;
+        write(&lane, volume, 0, 4096, 0xA7).await;
+        drop(lane);
+        let image = world.control.image(world.disks[1]);
+        let (bytes, record) = (image.read(0, image.size_bytes as usize), filled(4096, 0xA7));
+        let sector = bytes.chunks(512).position(|sector| sector == &record[..512]).unwrap();
+        world.control.break_sectors(world.disks[1], 512 * sector as u64, 512);
+
+        assert!(restart(&world, &BTreeSet::from([0])).await.is_err(), "only device 0 has the last write");
+        verify(&restart(&world, &BTreeSet::new()).await.unwrap(), volume, &[0xA7]).await;
+    });
+}
+
 /// A crash leaves the newest checkpoint, or a new log segment, on one device only. A startup without that
 /// device recovers from the older state and cleans up. The leftovers must not count when the device returns.
 #[test]
