@@ -212,6 +212,7 @@ impl Storage for FakeStorage {
                 scrubs: BTreeMap::new(),
                 reclaimable_bytes: 1 << 10,
                 low_space_percent: engine.low_space_percent,
+                ..LiveStorage::default()
             }
         })
     }

@@ -12,6 +12,9 @@ use crate::*;
 
 const NODES: u64 = 5;
 
+/// The owner of a group, its incarnation, and the replica nodes.
+type Tenure = (NodeId, Option<u64>, Vec<NodeId>);
+
 struct Bench {
     state: State,
     rng: TestRng,
@@ -20,7 +23,7 @@ struct Bench {
     /// The nodes that may have chunks of each group.
     chunks: BTreeSet<(NodeId, GroupId)>,
     /// The only owner, incarnation and replica nodes that each epoch of a group may have.
-    tenures: BTreeMap<(GroupId, u64), (NodeId, Option<u64>, Vec<NodeId>)>,
+    tenures: BTreeMap<(GroupId, u64), Tenure>,
     /// The situations that were reached.
     seen: BTreeSet<&'static str>,
 }

@@ -39,6 +39,7 @@ fn creation_is_repeated_after_an_owner_change_at_any_point() {
         script(step, as_on_a_node, |mut cluster| async move {
             cluster.format().await;
             (0..3).for_each(|at| cluster.start(at));
+            #[expect(clippy::async_yields_async, reason = "the caller interrupts the open")]
             let open = async |cluster: &Cluster, offline| {
                 let (env, stores) = (cluster.world.env(), cluster.stores(offline).await);
                 Lane::open_or_create(
