@@ -26,6 +26,7 @@ mod diff;
 mod dispatch;
 mod engine;
 mod error;
+mod exclusions;
 mod free_space;
 mod groups;
 mod lane_limit;

@@ -21,6 +21,7 @@ use uuid::Uuid;
 use super::dispatch::{Dispatcher, call};
 use super::engine::DevicePool;
 use super::error::is_commit_failure;
+use super::exclusions::ExclusionLog;
 use super::free_space::{FreeSpace, ReplicaCounts};
 use super::operations::Rebuilder;
 use super::ownership::{self, lane_keys};
@@ -103,6 +104,7 @@ pub(super) struct DeviceMonitor<P: Platform> {
     reopen_backoff: Backoff<ReopenConditions>,
     /// Lanes that failed because the control state was unwritable, until they are open again.
     commit_failures: BTreeSet<LaneKey>,
+    exclusions: ExclusionLog,
 }
 
 impl<P: Platform> DeviceMonitor<P> {
@@ -123,6 +125,7 @@ impl<P: Platform> DeviceMonitor<P> {
             reopened_under: ReopenConditions::default(),
             reopen_backoff: Backoff::default(),
             commit_failures: BTreeSet::new(),
+            exclusions: ExclusionLog::default(),
         }
     }
 
@@ -151,10 +154,23 @@ impl<P: Platform> DeviceMonitor<P> {
             }
         }
         self.reopen_groups(&seen).await?;
-        let is_replicated = ownership::log_groups(&seen.state).any(|(_, group)| group.policy.replicas > 1)
-            || ownership::shared_groups(&seen.state).next().is_some();
-        if is_replicated
-            && self.rebuilder.is_due(seen.pool.writable_devices).await?
+        self.check_replicas(&seen).await
+    }
+
+    /// Logs the exclusions of replicas, and starts a rebuild if one is due.
+    async fn check_replicas(&mut self, seen: &Observation) -> Result<(), Stopped> {
+        let may_rebuild = self.rebuilder.may_start(seen.pool.writable_devices);
+        let is_needed = ownership::shared_groups(&seen.state).next().is_some()
+            || (may_rebuild
+                && ownership::log_groups(&seen.state).any(|(_, group)| group.policy.replicas > 1));
+        let mut lanes = BTreeMap::new();
+        if is_needed {
+            let reactors = self.dispatcher.on_all(async |engine| engine.lanes().replication()).await?;
+            lanes.extend(reactors.into_iter().flatten());
+        }
+        self.exclusions.update(&self.control.state(), &lanes, self.env.now());
+        if may_rebuild
+            && self.rebuilder.has_work(&lanes)
             && let Err(error) = self.control.submit(Action::RebuildReplicas).await
         {
             tracing::warn!("cannot start rebuilding replicas, will retry: {}", error.cause);

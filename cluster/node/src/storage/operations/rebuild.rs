@@ -1,10 +1,13 @@
 //! Rebuilding the replicas that lanes lost with a failed or missing device, or with a node that was down.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::{Clock, Instant, Spawn};
 
 use super::finish;
@@ -53,21 +56,20 @@ impl<P: Platform> Rebuilder<P> {
         self.shared_delay.set(SHARED_RETRY_DELAY);
     }
 
-    /// Returns true if a rebuild should start now, given the current number of `writable_devices`.
-    pub async fn is_due(&self, writable_devices: usize) -> Result<bool, Stopped> {
+    /// Returns true if a rebuild may start now, given the current number of `writable_devices`.
+    pub fn may_start(&self, writable_devices: usize) -> bool {
         let is_delayed =
             writable_devices == self.writable_devices.get() && self.env.now() < self.not_before.get();
-        if is_delayed || self.is_running.get() {
-            return Ok(false);
-        }
-        let has_work = self.dispatcher.on_all(async |engine| {
-            engine.lanes().replication().values().any(|status| status.rebuildable_segments > 0)
-        });
-        let has_work = has_work.await?.contains(&true);
+        !is_delayed && !self.is_running.get()
+    }
+
+    /// Returns true if one of the open `lanes` has a replica that can be rebuilt.
+    pub fn has_work(&self, lanes: &BTreeMap<LaneKey, ReplicationStatus>) -> bool {
+        let has_work = lanes.values().any(|status| status.rebuildable_segments > 0);
         if !has_work {
             self.shared_delay.set(SHARED_RETRY_DELAY);
         }
-        Ok(has_work)
+        has_work
     }
 
     /// Starts a rebuild in the background, unless one is running.
