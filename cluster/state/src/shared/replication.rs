@@ -118,6 +118,11 @@ impl State {
             }
             nodes.push(group.owner);
         }
+        if group.is_shared() && replicas > group.policy.replicas && self.lacks_minimum(group) {
+            let cause = format!("fewer than {} of its replica nodes are up", group.policy.min_replicas);
+            return Err(Reason::new(ApiErrorKind::Unavailable, cause)
+                .hint("restore a node, or first lower the minimum with `ashlar group set --min-replicas`"));
+        }
         nodes.truncate(replicas.into());
         if replicas < group.policy.replicas
             && let Some(down) = nodes.iter().find(|node| self.incarnation_of(**node).is_none())
@@ -222,12 +227,17 @@ impl State {
         }
     }
 
-    /// Returns a live node that can take the place of `lost`. There is none while the group lacks its minimum of
-    /// replicas, because an empty replica must not be the reason that it opens.
+    /// Returns true if too few replica nodes of a shared group are up. It then gets no new replica, because an
+    /// empty one must not be the reason that it opens.
+    fn lacks_minimum(&self, group: &Group) -> bool {
+        let up = group.replica_nodes.iter().filter(|node| self.incarnation_of(**node).is_some());
+        up.count() < group.policy.min_replicas.into()
+    }
+
+    /// Returns a live node that can take the place of `lost`, unless the group lacks its minimum.
     fn replacement(&self, group: &Group, lost: NodeId) -> Option<NodeId> {
         let is_up = |node| self.incarnation_of(node).is_some();
-        if group.replica_nodes.iter().filter(|node| is_up(**node)).count() < group.policy.min_replicas.into()
-        {
+        if self.lacks_minimum(group) {
             return None;
         }
         let mut nodes: Vec<_> = group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();
