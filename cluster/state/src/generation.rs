@@ -3,11 +3,14 @@
 //!
 //! Each node has its own generation. With a common one, changes on other nodes would advance a restored state
 //! past the value that an offline node has recorded.
+//!
+//! A node records a generation only when it applies the entry, but stores chunks of shared groups regardless. After
+//! the loss of a quorum, the state is therefore *unconfirmed* until it has been compared with the stored data.
 
 use serde::{Deserialize, Serialize};
 
 use super::machine::apply::Outcome;
-use super::{Event, Group, NodeId, State};
+use super::{Event, Group, GroupId, NodeId, State};
 
 /// Monotonic generation counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -66,7 +69,36 @@ impl State {
             return Ok(Vec::new());
         }
         self.generations.insert(self.local_node(), generation);
+        self.unconfirmed_pool = None;
+        self.groups = self.groups.map_values(|group| Group { is_unconfirmed: false, ..group });
         Ok(vec![Event::RollbackAccepted])
+    }
+
+    /// Returns true if the devices of the local node may have lanes that only a lost part of the log lists.
+    pub fn is_pool_unconfirmed(&self) -> bool {
+        self.unconfirmed_pool == Some(self.local_node())
+    }
+
+    /// Marks the pool of `founder`, and all groups that have lanes, as unconfirmed.
+    pub(crate) fn require_confirmation(&mut self, founder: NodeId) {
+        self.unconfirmed_pool = Some(founder);
+        for name in self.groups.keys().filter(|name| self.has_log_volume(name)).cloned().collect::<Vec<_>>() {
+            self.groups.get_mut(&name).expect("listed above").is_unconfirmed = true;
+        }
+    }
+
+    /// Records that the state lists everything in `group`, or else every lane of the local node.
+    pub(super) fn confirm_listed(&mut self, group: Option<GroupId>) -> Vec<Event> {
+        let local = self.local_node();
+        let was_unconfirmed = match group {
+            None => self.unconfirmed_pool.take_if(|node| *node == local).is_some(),
+            Some(id) => {
+                let name = self.group_by_id(id).map(|(name, _)| name.clone());
+                let group = name.and_then(|name| self.groups.get_mut(&name));
+                group.is_some_and(|group| std::mem::take(&mut group.is_unconfirmed))
+            }
+        };
+        Vec::from_iter(was_unconfirmed.then_some(Event::ListingConfirmed))
     }
 }
 

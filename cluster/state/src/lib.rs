@@ -122,6 +122,9 @@ pub struct State {
     /// The state generation of each node, for rollback detection.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     generations: Map<NodeId, StateGeneration>,
+    /// The node that has recovered a lost quorum, until it has found no unlisted lane on its devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    unconfirmed_pool: Option<NodeId>,
     /// Log recovery metadata that the engine needs regardless of which device is missing.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     lanes: Map<GroupId, BTreeMap<u16, LaneRecord>>,
@@ -197,6 +200,7 @@ impl Default for State {
             operations: Map::default(),
             last_operation: 0,
             generations: Map::default(),
+            unconfirmed_pool: None,
             lanes: Map::default(),
             lane_writers: Map::default(),
             incarnations: Map::default(),

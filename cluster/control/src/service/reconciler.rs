@@ -374,6 +374,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::TombstonesCleared { .. }
             | Event::ReservationSaved { .. }
             | Event::LaneUpdated { .. }
+            | Event::ListingConfirmed
     )
 }
 

@@ -258,6 +258,7 @@ impl<'a, E: Env> Submitter<'a, E> {
         let is_always_accepted = matches!(
             action,
             Action::AcceptRollback { .. }
+                | Action::ConfirmListed { .. }
                 | Action::FailDevice { .. }
                 | Action::GrowDevice { .. }
                 | Action::FinishOperation { .. }

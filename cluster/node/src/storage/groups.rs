@@ -119,6 +119,11 @@ impl<P: Platform> Groups<P> {
         self.rollback.is_rolled_back()
     }
 
+    /// Looks for data of a lost part of the log in a group whose lanes were just opened.
+    pub async fn audit(&self, group: GroupId) {
+        self.rollback.audit_group(group).await;
+    }
+
     /// Returns true if `group` exists and is shared.
     pub fn is_shared(&self, group: GroupId) -> bool {
         self.control.state().group_by_id(group).is_some_and(|(_, group)| group.is_shared())
@@ -181,6 +186,7 @@ impl<P: Platform> Groups<P> {
                 continue;
             }
             self.finish_restore(group.id).await;
+            self.audit(group.id).await;
             if !self.rollback.is_rolled_back() {
                 self.delete_orphans(state, name, group).await;
             }
@@ -237,7 +243,10 @@ impl<P: Platform> Groups<P> {
             {
                 stored.remove(&key);
             }
-            self.discard_unknown(stored).await;
+            self.rollback.audit_pool(&stored).await;
+            if !self.rollback.is_rolled_back() {
+                self.discard_unknown(stored).await;
+            }
         }
         if !out_of_space.is_empty() {
             let _ = self.dispatcher.reclaim_space().await;

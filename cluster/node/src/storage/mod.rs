@@ -116,7 +116,7 @@ impl<P: Platform> NodeStorage<P> {
         let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
         let engine_setup =
             EngineSetup::new(dispatcher.device_reactor(), settings, control.clone(), inventory.clone());
-        let rollback = Rc::new(RollbackDetector::new(dispatcher.clone(), control.clone()));
+        let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
         let groups = Groups::new(
             dispatcher.clone(),
             rollback.clone(),

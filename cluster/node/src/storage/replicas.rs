@@ -84,7 +84,7 @@ impl<P: Platform> StoredReplicas<P> {
         };
         let state = self.control.state();
         stored.retain(|key| deleted.contains(key) || is_garbage(&state, key));
-        if stored.is_empty() || self.rollback.is_rolled_back() {
+        if stored.is_empty() || self.rollback.is_rolled_back() || state.is_pool_unconfirmed() {
             return true;
         }
         // The owner's state may be ahead of this node's.

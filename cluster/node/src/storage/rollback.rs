@@ -5,6 +5,9 @@
 //! inherits when it joins the pool. A rolled-back state serves the volumes that it lists. Once it creates an
 //! object, its history has diverged: neither it nor the lost state counts as current until an operator
 //! decides.
+//!
+//! The survivor of a lost quorum may store data of entries that it never applied, so its devices record no newer
+//! generation. Such a state counts as rolled back once that data is found.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -15,8 +18,8 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_engine::store::ChunkStore;
 use ashlar_engine::store::pool::Pool;
-use ashlar_env::{Disk, Env};
-use ashlar_state::{Action, ApiErrorKind, Reason, StateGeneration};
+use ashlar_env::{Disk, Env, Spawn};
+use ashlar_state::{Action, ApiErrorKind, GroupId, Reason, StateGeneration, VolumeId};
 
 use super::dispatch::Dispatcher;
 use crate::platform::Platform;
@@ -31,25 +34,36 @@ const LAST_DEVICE_KEY: LaneKey = LaneKey(u64::MAX - 1);
 const DIVERGENCE_STEP: u64 = 1 << 32;
 
 const ROLLBACK_WARNING: &str = "the control state is older than the data on the devices, probably because \
-     it was restored from a backup. Newer volumes and snapshots are retained but offline. Stop the node and \
+     it was restored from a backup, or rebuilt from a node that had missed changes. \
+     Newer volumes and snapshots are retained but offline. Stop the node and \
      restore the latest control.redb; if it is lost, start the node once with `ashlar serve --drop-newer`, \
      which deletes them";
 
 /// Compares the generation of the control state with the one that the devices record.
 pub(super) struct RollbackDetector<P: Platform> {
+    env: P::Env,
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
     is_rolled_back: Cell<bool>,
+    /// Whether unlisted data was found. It holds even if the devices could not record that.
+    has_unlisted_data: Cell<bool>,
 }
 
 impl<P: Platform> RollbackDetector<P> {
-    pub fn new(dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
-        Self { dispatcher, control, is_rolled_back: Cell::new(false) }
+    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle) -> Self {
+        Self {
+            env,
+            dispatcher,
+            control,
+            is_rolled_back: Cell::new(false),
+            has_unlisted_data: Cell::new(false),
+        }
     }
 
-    /// Returns true if the last [`Self::detect`] found a newer generation on the devices.
+    /// Returns true if the last [`Self::detect`] found a newer generation on the devices, or an audit found
+    /// unlisted data.
     pub fn is_rolled_back(&self) -> bool {
-        self.is_rolled_back.get()
+        self.is_rolled_back.get() || self.has_unlisted_data.get()
     }
 
     /// Returns the warning for the operator, if the control state is rolled back.
@@ -89,6 +103,68 @@ impl<P: Platform> RollbackDetector<P> {
             );
         }
         lists_all_devices
+    }
+
+    /// Compares the open lanes of a group with the control state, if the group is unconfirmed. Must precede the
+    /// deletion of its orphans and the opening of its volumes.
+    pub async fn audit_group(&self, id: GroupId) {
+        let is_unconfirmed = self.control.state().group_by_id(id).is_some_and(|(_, it)| it.is_unconfirmed);
+        if !is_unconfirmed || self.is_rolled_back() {
+            return;
+        }
+        let control = self.control.clone();
+        let are_listed = self.dispatcher.on_group(id, async move |engine, part| {
+            let Some(lane) = engine.lanes().lane(part.key) else {
+                // A lane that was never written holds nothing, but a closed one is unknown.
+                return engine.lanes().is_open(part.key).then_some(true);
+            };
+            let (report, state) = (lane.report(), control.state());
+            let (_, group) = state.group_by_id(id)?;
+            let has_volumes = report.volumes.iter().all(|stored| {
+                let listed = state.volumes().get(&VolumeId(stored.id.0));
+                listed.is_some_and(|listed| stored.size_bytes <= part.part_bytes(listed.size_bytes))
+            });
+            let mut snapshots = report.snapshots.iter().filter(|snapshot| !snapshot.deleted);
+            Some(has_volumes && snapshots.all(|it| group.snapshots.contains_key(&u64::from(it.number))))
+        });
+        let Ok(are_listed) = are_listed.await else { return };
+        if are_listed.contains(&Some(false)) {
+            self.retain_unlisted().await;
+        } else if !are_listed.contains(&None) {
+            self.confirm(Some(id));
+        }
+    }
+
+    /// Judges the `unlisted` lanes of a pool that has all its devices, if it is unconfirmed. Must precede their
+    /// deletion.
+    pub async fn audit_pool(&self, unlisted: &BTreeSet<LaneKey>) {
+        if !self.control.state().is_pool_unconfirmed() {
+            return;
+        }
+        if unlisted.is_empty() {
+            self.confirm(None);
+        } else {
+            self.retain_unlisted().await;
+        }
+    }
+
+    /// Makes the control state count as rolled back, also after a restart.
+    async fn retain_unlisted(&self) {
+        if !self.has_unlisted_data.replace(true) {
+            tracing::error!("{ROLLBACK_WARNING}");
+            self.before_generation_change().await;
+        }
+    }
+
+    /// Commits a passed audit in the background, because the control plane may be waiting for the caller. After
+    /// a failure, the next recovery repeats the audit.
+    fn confirm(&self, group: Option<GroupId>) {
+        let control = self.control.clone();
+        self.env.spawn(async move {
+            if let Err(error) = control.submit(Action::ConfirmListed { group }).await {
+                tracing::warn!("cannot record that the control state lists the stored data: {}", error.cause);
+            }
+        });
     }
 
     /// Declares the control state current, so that recovery deletes the data that it does not list.

@@ -113,6 +113,7 @@ impl<P: Platform> SharedLanes<P> {
         if policy.lanes > 1 {
             self.groups.try_finish_restore(id).await?;
         }
+        self.groups.audit(id).await;
         Ok(())
     }
 

@@ -36,6 +36,11 @@ impl State {
             former.map_or(new, |former| Node { node_id, public_key, removed, abandoned, ..former });
         node.profile.peer_address = peer_address;
         after.store_node(node)?;
+        if self.cluster.is_some() {
+            // An intent that is pending here may have succeeded in the lost part of the log.
+            after.discard_pending_work();
+            after.require_confirmation(node_id);
+        }
         after.skip_lane_writers(time_ms);
         after.require_second_replica();
         (after.cluster, after.join_tokens) = (Some(cluster), Map::default());
@@ -67,7 +72,7 @@ impl State {
         self.discard_pending_work();
     }
 
-    /// Drops all intents and tombstones. Required after a backup is restored: the nodes have since completed
+    /// Drops all intents and tombstones. Required after a restore or a rebuild: the nodes may have completed
     /// them, and repeating them could destroy newer data.
     pub fn discard_pending_work(&mut self) {
         self.index = Index::build(self);

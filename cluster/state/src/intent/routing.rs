@@ -32,6 +32,7 @@ impl Action {
         matches!(
             self,
             Self::AcceptRollback { .. }
+                | Self::ConfirmListed { .. }
                 | Self::DisplaceDisk { .. }
                 | Self::FailDevice { .. }
                 | Self::FinishOperation { .. }

@@ -180,6 +180,11 @@ pub enum Action {
         #[serde(rename = "growth")]
         generation: StateGeneration,
     },
+    /// Report that the state lists all stored data, after the loss of a quorum.
+    ConfirmListed {
+        /// The group whose volumes and snapshots were compared, or `None` for the lanes of the node's pool.
+        group: Option<GroupId>,
+    },
     /// Disable CHAP for a host.
     ClearChap {
         /// The host.
@@ -526,6 +531,7 @@ impl Action {
                 format!("attach volume {volume} to target {target}")
             }
             Action::AcceptRollback { .. } => "discard data that is newer than the control state".to_owned(),
+            Action::ConfirmListed { .. } => "confirm that the control state lists the stored data".to_owned(),
             Action::ClearChap { host } => format!("disable CHAP for host {host}"),
             Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
             Action::CheckGroups { group: None } => "verify all groups".to_owned(),
@@ -601,6 +607,7 @@ impl Action {
             Action::AllowHost { .. } => "allow_host",
             Action::AttachVolume { .. } => "attach_volume",
             Action::AcceptRollback { .. } => "accept_rollback",
+            Action::ConfirmListed { .. } => "confirm_listed",
             Action::ClearChap { .. } => "clear_chap",
             Action::CheckGroups { .. } => "check_groups",
             Action::CloneVolume(_) => "clone_volume",

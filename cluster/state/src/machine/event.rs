@@ -29,6 +29,8 @@ pub enum Event {
     },
     /// A state restored from a backup was accepted as current.
     RollbackAccepted,
+    /// After the loss of a quorum, a group or a pool was found to hold only data that the state lists.
+    ListingConfirmed,
     /// A disk was added, and is open.
     DeviceAdded {
         /// Its UUID.

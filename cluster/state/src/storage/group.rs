@@ -176,6 +176,10 @@ pub struct Group {
     /// lane has data on the devices, and is unavailable if that cannot be reached.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub unwritten_lanes: BTreeSet<u8>,
+    /// True from the recovery of a lost quorum until an owner has found nothing in its lanes that the state
+    /// does not list.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_unconfirmed: bool,
 }
 
 impl Group {
@@ -381,6 +385,7 @@ impl State {
             policy,
             snapshots: Map::default(),
             unwritten_lanes: BTreeSet::new(),
+            is_unconfirmed: false,
         }
     }
 

@@ -277,6 +277,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.operations()[operation].is_running()
                 && !state.operations()[operation].pending.contains(node)
         }
+        Event::ListingConfirmed => state.cluster().is_some(),
         Event::RollbackAccepted => state.generation().current > 0,
         Event::DeviceAdded { device } => state.devices()[device].state == DeviceState::Active,
         Event::DeviceClosed { device } => {

@@ -317,3 +317,46 @@ fn founder_of_a_restored_cluster_keeps_its_replicas_and_skips_epochs() {
     assert!((1 << 20..1 << 30).contains(&writer.epoch) && writer.segments_end > 1 << 20, "{writer:?}");
     assert_eq!((tombstones(&state, founder), state.check()), (vec![], Ok(())));
 }
+
+#[test]
+fn replica_count_is_not_raised_while_the_group_lacks_its_minimum() {
+    let mut state = storage_cluster_of(3);
+    let pair = NewVolume { replicas: Some(2), ..volume_in_domain("db", "node") };
+    perform(&mut state, N1, Action::CreateVolume(pair));
+    perform(&mut state, N1, set(None, Some(2), None));
+    state.end_incarnation(group(&state, "db").replica_nodes[1]);
+    assert!(refusal(&mut state, set(Some(3), None, None)).contains("fewer than 2"));
+    perform(&mut state, N1, set(None, Some(1), None));
+    perform(&mut state, N1, set(Some(3), None, None));
+    assert_eq!(group(&state, "db").replica_nodes.len(), 3);
+}
+
+#[test]
+fn rebuilt_state_orders_no_deletion_and_is_unconfirmed() {
+    let mut state = cluster_with_db(3);
+    let unconfirmed =
+        |state: &State| (state.seen_from(N2).is_pool_unconfirmed(), group(state, "db").is_unconfirmed);
+    assert_eq!(unconfirmed(&state), (false, false));
+    // The lost part of the log may have the results of these.
+    submit(&mut state, N1, create("db/second")).unwrap();
+    submit(&mut state, N2, create("unfinished")).unwrap();
+    for node in [N1, N3] {
+        state.remove_node(node, TIME_MS);
+    }
+    state.end_incarnation(N2);
+    assert_ne!(tombstones(&state, N2), []);
+    state.found(new_cluster("rebuilt"), new_node(N2), TIME_MS).unwrap();
+    assert_eq!((tombstones(&state, N2), state.check()), (vec![], Ok(())));
+    assert_eq!(unconfirmed(&State::decode(&state.encode()).unwrap()), (true, true));
+
+    let mut accepted = state.clone();
+    let generation = StateGeneration { current: 1 << 32, ..state.seen_from(N2).generation() };
+    perform(&mut accepted, N2, Action::AcceptRollback { generation });
+    assert_eq!(unconfirmed(&accepted), (false, false));
+
+    perform(&mut state, N2, Action::ConfirmListed { group: None });
+    assert_eq!(unconfirmed(&state), (false, true));
+    let id = group(&state, "db").id;
+    perform(&mut state, N2, Action::ConfirmListed { group: Some(id) });
+    assert_eq!(unconfirmed(&state), (false, false));
+}
