@@ -526,6 +526,7 @@ fn openapi_document_covers_every_client_request() {
         ("/v1/groups", "get"),
         ("/v1/groups/{name}", "get"),
         ("/v1/groups/{name}", "patch"),
+        ("/v1/groups/{name}/move", "post"),
         ("/v1/snapshots", "get"),
         ("/v1/snapshots", "post"),
         ("/v1/snapshots/{name}", "get"),
