@@ -172,6 +172,8 @@ impl Operator {
                 Some(error) if error.cause.ends_with("is already being created") => {}
                 // An earlier attempt has failed, and a real client would not reuse its UUID.
                 Some(error) if error.cause.ends_with("is pending deletion") => {}
+                // The same, after a change of owner: the lane has that attempt's volume until no intent is pending.
+                Some(error) if is_shared && error.cause.ends_with("with this UUID already exists") => {}
                 Some(_) if had_disk_fault => {
                     self.env.marks().hit("operator: command failed on a faulty disk")
                 }
