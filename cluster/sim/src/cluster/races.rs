@@ -106,7 +106,7 @@ pub fn late_forwarded_write(test: &str, seed: u64, planted: Planted) -> Result<R
 }
 
 /// Lets an owner whose clock has stopped go on writing while another node takes over. The takeover must
-/// find an intact log.
+/// find an intact log at its first attempt.
 ///
 /// # Errors
 /// Returns the first checker failure.
@@ -140,7 +140,9 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
         while state().incarnation_of(witness_node).is_none() {
             bed.sleep(Duration::from_micros(500)).await;
         }
-        let epoch = state().lane_writer(lane, 0).epoch;
+        let epochs =
+            || script.group().lanes().map(|lane| state().lane_writer(lane, 0).epoch).collect::<Vec<_>>();
+        let (before, epoch) = (epochs(), state().lane_writer(lane, 0).epoch);
         while state().lane_writer(lane, 0).epoch == epoch {
             bed.sleep(Duration::from_micros(1)).await;
         }
@@ -170,6 +172,12 @@ pub fn takeover_from_active_owner(test: &str, seed: u64, planted: Planted) -> Re
             }
         })
         .await;
+        // The engine repeats a recovery that cannot prove the end of the log, and each attempt takes an epoch.
+        let after = epochs();
+        let is_first_attempt = before.iter().zip(&after).all(|(before, after)| *after <= before + 1);
+        let message =
+            format!("recovery was repeated although no store failed: epochs {before:?}, then {after:?}");
+        script.ensure("integrity", is_first_attempt, message).await;
         script.volume.tolerance.set(Tolerance { path_errors: true, ..Tolerance::default() });
     })
 }

@@ -156,7 +156,7 @@ fn planted_acknowledgement_before_the_last_replica_is_found() {
 
 #[test]
 fn planted_listing_before_fencing_is_found() {
-    // Recovery finds that the log continues in a segment that it has not listed. Its next attempt succeeds.
+    // Recovery cannot follow the log with a stale listing. Its next attempt succeeds.
     assert_race_detects("planted_listing", races::takeover_from_active_owner, &["integrity"], |planted| {
         planted.log.list_before_fence = true;
     });

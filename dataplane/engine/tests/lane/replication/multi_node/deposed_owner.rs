@@ -2,6 +2,7 @@
 //! writing, checkpointing, compacting and rebuilding while its successor serves hosts, and is itself deposed
 //! during recovery in some rounds.
 
+use super::takeover::{read, write};
 use super::*;
 
 const TAKEOVERS: u32 = 4;
@@ -166,6 +167,52 @@ impl Cluster {
         }
         self.check_segment_numbers();
     }
+
+    /// Lets the owner fill several segments while the fences of its successor are in transit. No store
+    /// fails, so the successor must open the lane at its first attempt, and find all of those writes.
+    async fn write_until_fenced(mut self) {
+        const BLOCKS: u64 = 40;
+        let old = self.create().await;
+        self.control_state.cut_off.borrow_mut().insert(self.owner);
+        self.set_owner(1);
+        self.wire.held_fences.set(Some(0));
+        let (wire, old_epoch) = (Rc::clone(&self.wire), old.epoch());
+        self.world.control.spawn_on(self.nodes[0], 0, |env| async move {
+            while wire.held_fences.get() < Some(3) {
+                env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+            }
+            for with in [1, 2] {
+                for block in 0..BLOCKS {
+                    write(&old, block, with).await.expect("no store is fenced yet");
+                }
+            }
+            wire.held_fences.set(None);
+        });
+        let new = match self.open(None).await {
+            Ok(lane) => lane,
+            Err(error) => return self.fail(format!("the lane does not open: {error}")),
+        };
+        // An interrupted recovery is repeated under the next epoch.
+        if new.epoch().0 != old_epoch.0 + 1 {
+            return self.fail("recovery was repeated although no store failed");
+        }
+        for block in 0..BLOCKS {
+            if read(&new, block).await != Ok(2) {
+                return self.fail(format!("the acknowledged write to block {block} is lost"));
+            }
+        }
+    }
+}
+
+fn run_late_fences(seed: u64, planted: Planted) -> Result<u64, Failure> {
+    let configure = |config: &mut LaneConfig| {
+        // The old owner cannot commit a checkpoint, so its writes must not wait for one.
+        (config.checkpoint_bytes, config.checkpoint_bytes_max) = (4 << 20, 4 << 20);
+        config.free_share_min = 0;
+        config.leaves_max = LaneConfig::default().leaves_max;
+        config.log.planted = planted;
+    };
+    simulate(seed, Profile::fault_free(), &mut Marks::default(), configure, Cluster::write_until_fenced)
 }
 
 fn run(seed: u64, planted: Planted, marks: &mut Marks) -> Result<u64, Failure> {
@@ -194,14 +241,24 @@ fn deposed_owners_change_nothing() {
     }
 }
 
+/// A stale listing only interrupts recovery. Random takeovers cannot detect that, because their faults do too.
+#[test]
+fn takeover_finds_late_segments_unless_it_lists_before_fencing() {
+    let planted = Planted { list_before_fence: true, ..Planted::default() };
+    for seed in 0..4 {
+        run_late_fences(seed, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
+        let failure = run_late_fences(seed, planted).expect_err("the planted bug is detected");
+        assert_eq!(failure.check, "nodes", "{failure}");
+        println!("seed {seed} detects listing before fencing: {failure}");
+    }
+}
+
 #[test]
 fn planted_bugs_are_detected() {
     let none = Planted::default();
-    for planted in [
-        Planted { list_before_fence: true, ..none },
-        Planted { acknowledge_first: true, ..none },
-        Planted { delete_with_fence_epoch: true, ..none },
-    ] {
+    for planted in
+        [Planted { acknowledge_first: true, ..none }, Planted { delete_with_fence_epoch: true, ..none }]
+    {
         let found = (0..30).find_map(|seed| Some((seed, run(seed, planted, &mut Marks::default()).err()?)));
         let (seed, failure) = found.unwrap_or_else(|| panic!("not detected: {planted:?}"));
         println!("seed {seed} detects {planted:?}: {failure}");

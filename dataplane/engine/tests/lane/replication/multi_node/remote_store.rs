@@ -55,6 +55,8 @@ pub struct Wire {
     pub creators: RefCell<BTreeMap<SegmentId, Epoch>>,
     /// The longest delay of a fence request.
     pub fence_delay_max: Cell<Duration>,
+    /// While set, fence requests are held back. It counts them.
+    pub held_fences: Cell<Option<u32>>,
     /// The number of reads so far, and the reads, by that count, that find their store unreachable.
     pub reads: Cell<u32>,
     pub lost_reads: RefCell<Range<u32>>,
@@ -484,6 +486,11 @@ impl Chunks for RemoteStore {
             let (env, delay_max) = (&client.0.env, client.0.wire.fence_delay_max.get());
             let delay = Duration::from_nanos(env.random_below(delay_max.as_nanos() as u64 + 1));
             env.sleep_until(env.now().plus(delay)).await;
+            let held = &client.0.wire.held_fences;
+            held.set(held.get().map(|count| count + 1));
+            while held.get().is_some() {
+                env.sleep_until(env.now().plus(Duration::from_millis(1))).await;
+            }
             let request = client.send_request(move |store| Box::pin(store.fence(key, epoch)));
             request.await.ok_or_else(unreachable_error)?
         }
