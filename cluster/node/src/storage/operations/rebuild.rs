@@ -15,12 +15,12 @@ use crate::platform::Platform;
 use crate::reactor::Stopped;
 use crate::storage::dispatch::Dispatcher;
 
-/// Delay after a rebuild that failed or made no progress.
-const RETRY_DELAY: Duration = Duration::from_secs(60);
+/// The first delay after a rebuild that failed or copied nothing. It is short, because a reset connection suffices
+/// to fail a rebuild, and one that only replaces open segments copies nothing.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 
-/// The first such delay on the owner of a shared group, where a reset connection suffices to fail a rebuild.
-/// It doubles up to [`RETRY_DELAY`].
-const SHARED_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The limit up to which that delay doubles.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// Runs one rebuild at a time, and decides when the next is due.
 pub(in crate::storage) struct Rebuilder<P: Platform> {
@@ -30,8 +30,8 @@ pub(in crate::storage) struct Rebuilder<P: Platform> {
     is_running: Cell<bool>,
     /// The earliest start of the next rebuild, unless the number of writable devices changes.
     not_before: Cell<Instant>,
-    /// The delay after the next unsuccessful rebuild, if the node owns a shared group.
-    shared_delay: Cell<Duration>,
+    /// The delay after the next unsuccessful rebuild.
+    delay: Cell<Duration>,
     /// The number of writable devices when the last rebuild started.
     writable_devices: Cell<usize>,
 }
@@ -45,7 +45,7 @@ impl<P: Platform> Rebuilder<P> {
             control,
             is_running: Cell::new(false),
             not_before,
-            shared_delay: Cell::new(SHARED_RETRY_DELAY),
+            delay: Cell::new(RETRY_DELAY_MIN),
             writable_devices: Cell::new(0),
         }
     }
@@ -53,7 +53,7 @@ impl<P: Platform> Rebuilder<P> {
     /// Cancels the delay after an unsuccessful rebuild, because more space or another node is available.
     pub fn reset_delay(&self) {
         self.not_before.set(self.env.now());
-        self.shared_delay.set(SHARED_RETRY_DELAY);
+        self.delay.set(RETRY_DELAY_MIN);
     }
 
     /// Returns true if a rebuild may start now, given the current number of `writable_devices`.
@@ -67,7 +67,7 @@ impl<P: Platform> Rebuilder<P> {
     pub fn has_work(&self, lanes: &BTreeMap<LaneKey, ReplicationStatus>) -> bool {
         let has_work = lanes.values().any(|status| status.rebuildable_segments > 0);
         if !has_work {
-            self.shared_delay.set(SHARED_RETRY_DELAY);
+            self.delay.set(RETRY_DELAY_MIN);
         }
         has_work
     }
@@ -100,10 +100,7 @@ impl<P: Platform> Rebuilder<P> {
         let rebuilt: Result<u64, String> = results.await?.into_iter().sum();
         self.dispatcher.on_all(async move |engine| engine.progress().remove(operation)).await?;
         if !matches!(rebuilt, Ok(1..)) {
-            let delay = match self.control.state().owned_shared_groups().next() {
-                Some(_) => self.shared_delay.replace((self.shared_delay.get() * 2).min(RETRY_DELAY)),
-                None => RETRY_DELAY,
-            };
+            let delay = self.delay.replace((self.delay.get() * 2).min(RETRY_DELAY_MAX));
             self.not_before.set(self.env.now().plus(delay));
         }
         finish(&self.env, &self.control, operation, rebuilt.err()).await;
