@@ -14,6 +14,8 @@ use crate::wire::{Sqe, Status};
 pub struct Fused {
     /// A first command whose second has not arrived.
     first: Option<Half>,
+    /// True if the latest command was a first command that failed before its second arrived.
+    has_first_failed: bool,
     pairs: Vec<[Half; 2]>,
 }
 
@@ -65,6 +67,7 @@ impl Fused {
     /// Registers the command that arrived in `slot`. `sqe_of` looks up the SQE of the first command.
     pub fn arrive<'a>(&mut self, slot: Slot, sqe: &Sqe, sqe_of: impl Fn(Slot) -> &'a Sqe) -> Arrival {
         let refused = |status, first| Arrival::Rejected { status, first };
+        let has_first_failed = std::mem::take(&mut self.has_first_failed);
         match sqe.fuse() {
             Fuse::None => Arrival::Single,
             Fuse::Reserved => refused(Status::INVALID_FIELD, None),
@@ -73,6 +76,7 @@ impl Fused {
                 self.first = Some(Half { slot, data: None });
                 Arrival::Held
             }
+            Fuse::Second if has_first_failed => refused(Status::ABORTED_FAILED_FUSED, None),
             Fuse::Second => {
                 let Some(first) = self.first.take() else {
                     return refused(Status::ABORTED_MISSING_FUSED, None);
@@ -115,6 +119,7 @@ impl Fused {
     pub fn fail(&mut self, slot: Slot) -> Option<Half> {
         if self.first.as_ref().is_some_and(|first| first.slot == slot) {
             self.first = None;
+            self.has_first_failed = true;
             return None;
         }
         let at = self.pairs.iter().position(|pair| pair.iter().any(|half| half.slot == slot))?;
@@ -176,6 +181,17 @@ mod tests {
         assert_eq!((status, first.slot), (Status::INVALID_FIELD, Slot(1)));
         let unpaired = fused.arrive(Slot(3), &sqe(io::WRITE, 1, 8), |_| unreachable!());
         assert!(matches!(unpaired, Arrival::Rejected { status: Status::INVALID_OPCODE, .. }));
+    }
+
+    #[test]
+    fn the_second_command_reports_a_first_that_failed_before_it_arrived() {
+        let mut fused = Fused::default();
+        fused.arrive(Slot(0), &sqe(io::COMPARE, 1, 8), |_| unreachable!());
+        assert!(fused.fail(Slot(0)).is_none());
+        for expected in [Status::ABORTED_FAILED_FUSED, Status::ABORTED_MISSING_FUSED] {
+            let second = fused.arrive(Slot(1), &sqe(io::WRITE, 2, 8), |_| unreachable!());
+            assert!(matches!(second, Arrival::Rejected { status, first: None } if status == expected));
+        }
     }
 
     #[test]

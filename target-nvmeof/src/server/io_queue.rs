@@ -381,6 +381,11 @@ impl<V: Volume> IoQueue<V> {
                     self.complete(first, Status::SUCCESS, link);
                     self.complete(second, Status::SUCCESS, link);
                 }
+                // The write may have taken effect, which Failed Fused Command would deny.
+                Err(error @ VolumeError::NotServed) => {
+                    self.complete(first, status(&error), link);
+                    self.complete(second, status(&error), link);
+                }
                 Err(error) => {
                     self.complete(first, status(&error), link);
                     self.complete(second, Status::ABORTED_FAILED_FUSED, link);
