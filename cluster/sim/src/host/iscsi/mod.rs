@@ -135,7 +135,7 @@ impl<'a> IscsiInitiator<'a> {
                 return Some(session);
             }
             if reply.key() != Some(6) {
-                self.check_error("TEST UNIT READY", &reply);
+                self.check_failure("TEST UNIT READY", &reply);
                 return None;
             }
         }
