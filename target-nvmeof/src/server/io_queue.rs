@@ -382,7 +382,7 @@ impl<V: Volume> IoQueue<V> {
                     self.complete(second, Status::SUCCESS, link);
                 }
                 // The write may have taken effect, which Failed Fused Command would deny.
-                Err(error @ VolumeError::NotServed) => {
+                Err(error @ (VolumeError::NotServed | VolumeError::WriteFault | VolumeError::NoSpace)) => {
                     self.complete(first, status(&error), link);
                     self.complete(second, status(&error), link);
                 }

@@ -260,7 +260,9 @@ impl Access<'_> {
             && compared != Ok(Compared::Differs)
         {
             self.succeeded("the compare of a pair", first, Status::WRITE_FAULT);
-            if second.status != Status::ABORTED_FAILED_FUSED {
+            // Failed Fused Command would deny that a failed write may have taken effect.
+            let has_written = first.status == Status::WRITE_FAULT;
+            if second.status != if has_written { Status::WRITE_FAULT } else { Status::ABORTED_FAILED_FUSED } {
                 self.env.fail("status", format!("the write of a failed pair ended with {:?}", second.status));
             }
         }
