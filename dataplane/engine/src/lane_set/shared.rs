@@ -8,6 +8,7 @@ use std::rc::Rc;
 use ashlar_env::{Disk, Env};
 
 use super::{LANE_REPLICAS_MAX, LaneSet, PoolLane, lane_of};
+use crate::chunks::StoreError;
 use crate::ids::LaneKey;
 use crate::lane::{Lane, LaneConfig, LaneError, Recovery};
 use crate::log::Coordinator;
@@ -80,7 +81,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     ) -> Result<PoolLane<E, D>, LaneError> {
         let (env, config) = (self.inner.env.clone(), self.config_of(&shared));
         let stores = self.shared_stores(key, &shared).await?;
-        let lane = Lane::open_or_create(env, stores, lane_of(key), shared.coordinator, config).await?;
+        let lane = match Lane::open_or_create(env, stores, lane_of(key), shared.coordinator, config).await {
+            // Here the stores are nodes, and one may be missing only until it has reconnected.
+            Err(LaneError::Store(StoreError::NoDevice)) => {
+                return Err(LaneError::Unavailable("too few replicas are reachable".into()));
+            }
+            lane => lane?,
+        };
         self.insert(key, &lane);
         Ok(lane)
     }
