@@ -8,7 +8,9 @@ use std::time::Duration;
 use ashlar_env::Rng;
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
-use ashlar_state::{Action, ApiErrorKind, Name, SnapshotName, State, VolumeName};
+use ashlar_state::{
+    Action, ApiErrorKind, Name, NewClone, NewVolume, SnapshotName, State, VolumeId, VolumeName,
+};
 use uuid::Uuid;
 
 use super::machine::Machine;
@@ -135,7 +137,7 @@ impl Operator {
     /// Submits `action`, which gives `object` the `value`, until it has taken effect.
     ///
     /// The node may refuse only while it is starting, stopping or without a quorum, or while one of its disks is faulty.
-    pub async fn change(&self, object: Object, value: Option<u64>, action: Action) {
+    pub async fn change(&self, object: Object, value: Option<u64>, mut action: Action) {
         self.changed.borrow_mut().insert(object.clone());
         self.pending.borrow_mut().insert(object.clone(), value);
         let mut pause = Duration::from_millis(10);
@@ -170,10 +172,8 @@ impl Operator {
                 }
                 // An earlier attempt, whose outcome was unknown, is still in progress.
                 Some(error) if error.cause.ends_with("is already being created") => {}
-                // An earlier attempt has failed, and a real client would not reuse its UUID.
+                // A device keeps its UUID in a retry.
                 Some(error) if error.cause.ends_with("is pending deletion") => {}
-                // The same, after a change of owner: the lane has that attempt's volume until no intent is pending.
-                Some(error) if is_shared && error.cause.ends_with("with this UUID already exists") => {}
                 Some(_) if had_disk_fault => {
                     self.env.marks().hit("operator: command failed on a faulty disk")
                 }
@@ -185,6 +185,12 @@ impl Operator {
             }
             sleep(&self.env, pause).await;
             pause = (pause * 2).min(Duration::from_secs(1));
+            // The API draws a UUID for each request. A group's id, which must never be reused, derives from it.
+            if let Action::CreateVolume(NewVolume { id, .. }) | Action::CloneVolume(NewClone { id, .. }) =
+                &mut action
+            {
+                *id = VolumeId(self.new_id());
+            }
         };
         self.env.marks().hit(&format!("operator: {}", action.label()));
         self.pending.borrow_mut().remove(&object);

@@ -22,6 +22,14 @@ fn random_faults_lose_nothing_and_service_returns() {
 }
 
 #[test]
+fn seeds_that_once_failed_pass() {
+    // A retried creation; a connection reset during a creation.
+    for seed in [0x187f6, 0x18916] {
+        run(seed, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
+    }
+}
+
+#[test]
 fn without_faults_hosts_see_no_error() {
     crate::run_seeds(4, &[], run_without_faults);
 }
