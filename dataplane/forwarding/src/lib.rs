@@ -27,7 +27,7 @@ use ashlar_env::{Clock, Instant};
 use ashlar_peer::{Encryption, NodeId, Service, ServiceId};
 
 pub use gateway::Forwarded;
-pub use notices::{LoggedNotice, watch_notices};
+pub use notices::{NoticeBatch, watch_notices};
 pub use owner::{Local, Owner};
 pub use route::{Link, Route, Way};
 #[doc(hidden)]

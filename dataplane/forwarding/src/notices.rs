@@ -1,23 +1,26 @@
 //! Reservation notices for the hosts of other nodes. The node of the host that caused a notice finds it in the
-//! outcome of the operation. All other gateways poll the owner's log.
+//! outcome of the operation. All other gateways poll the owner's log. A poll acknowledges the notices before its
+//! cursor, and the operation waits for that.
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use ashlar_env::reservation::{HostId, Notice, NoticeKind};
 use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
-use ashlar_env::{Env, Instant};
-use ashlar_peer::{Client, Outgoing, ReplySpace};
+use ashlar_env::{Clock, Env, Instant};
+use ashlar_peer::{Client, NodeId, Outgoing, ReplySpace};
 
 use crate::wire::{Cursor, ITEMS_MAX, LIST_REPLY_BYTES_MAX, Reply, Request, decode, encode};
-use crate::{BootId, CONTROL, Hosts, Origin};
+use crate::{BootId, CONTROL, Hosts, Origin, before};
 
 /// The maximum number of notices that an owner retains.
 const RETAINED_MAX: usize = 1 << 16;
 /// How long an owner retains a notice. A gateway that starts to watch receives all retained notices.
 const RETENTION: Duration = Duration::from_secs(60);
+/// How long an operation waits for a gateway to acknowledge its notices. It is shorter than a failover.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the notice that stands for a reset of a logical unit. It concerns all hosts, and names none.
@@ -34,11 +37,11 @@ pub(crate) fn deliver(hosts: &dyn Hosts, notice: Notice) {
     }
 }
 
-/// A notice on its way to the log that gateways watch.
-#[derive(Clone, Copy, Debug)]
-pub struct LoggedNotice {
+/// The notices of one operation, on their way to the log that gateways watch.
+#[derive(Clone, Debug)]
+pub struct NoticeBatch {
     pub(crate) origin: Origin,
-    pub(crate) notice: Notice,
+    pub(crate) notices: Vec<Notice>,
 }
 
 pub(crate) struct NoticeLog {
@@ -47,14 +50,41 @@ pub(crate) struct NoticeLog {
     /// The number of notices ever appended.
     end: Cell<u64>,
     appended: WaitList,
+    /// The position that each responsive gateway has acknowledged.
+    readers: RefCell<BTreeMap<NodeId, u64>>,
+    acknowledged: WaitList,
 }
 
 impl NoticeLog {
     pub fn new(id: u64) -> Self {
-        Self { id, entries: RefCell::default(), end: Cell::new(0), appended: WaitList::default() }
+        let (entries, end, appended, readers, acknowledged) = Default::default();
+        Self { id, entries, end, appended, readers, acknowledged }
     }
 
-    pub fn append(&self, now: Instant, origin: Origin, notice: Notice) {
+    /// Appends `batch`, and waits until the other gateways have delivered it. A gateway that takes too long is not
+    /// waited for again until its next poll.
+    pub async fn publish(&self, clock: &impl Clock, batch: NoticeBatch) {
+        let NoticeBatch { origin, notices } = batch;
+        notices.into_iter().for_each(|notice| self.append(clock.now(), origin, notice));
+        let end = self.end.get();
+        let is_current =
+            |node: &NodeId, position: u64| position >= end || origin.is_some_and(|it| it.0 == *node);
+        let delivered = self
+            .acknowledged
+            .wait_until(|| self.readers.borrow().iter().all(|(node, position)| is_current(node, *position)));
+        if before(clock, clock.now().plus(DELIVERY_TIMEOUT), delivered).await.is_none() {
+            self.readers.borrow_mut().retain(|node, position| is_current(node, *position));
+            self.acknowledged.notify();
+        }
+    }
+
+    /// Records that `reader` has delivered the notices before `cursor`.
+    pub fn acknowledge(&self, reader: NodeId, cursor: Cursor) {
+        self.readers.borrow_mut().insert(reader, self.position(cursor));
+        self.acknowledged.notify();
+    }
+
+    fn append(&self, now: Instant, origin: Origin, notice: Notice) {
         let mut entries = self.entries.borrow_mut();
         if entries.len() == RETAINED_MAX {
             entries.pop_front();

@@ -3,6 +3,7 @@
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::pin::Pin;
 use std::rc::Rc;
 use std::task::{Context, Waker};
 
@@ -15,7 +16,7 @@ use ashlar_peer::{Endpoint, NodeId, Request as Call};
 use ashlar_volume::{OperationFuture, Start};
 use futures_lite::future::{or, zip};
 
-use crate::notices::{LoggedNotice, NoticeLog, deliver, reset_notice};
+use crate::notices::{NoticeBatch, NoticeLog, deliver, reset_notice};
 use crate::order::{Order, Place};
 use crate::wire::{Reply, Request, Target, decode, encode};
 use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before};
@@ -25,6 +26,8 @@ use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before}
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 /// The least that an operation counts against [`IN_FLIGHT_BYTES_MAX`].
 const OPERATION_BYTES_MIN: usize = 16 << 10;
+
+type NoticeSink = Box<dyn Fn(NoticeBatch) -> Pin<Box<dyn Future<Output = ()>>>>;
 
 /// The volumes that one reactor serves to gateways. Clones share it.
 #[derive(Clone)]
@@ -45,7 +48,7 @@ struct Shared<E, V> {
     in_flight_bytes: Cell<usize>,
     notices: NoticeLog,
     /// Replaces `notices`, if another reactor has the node's log.
-    notice_sink: OnceCell<Box<dyn Fn(LoggedNotice)>>,
+    notice_sink: OnceCell<NoticeSink>,
     local_futures: PooledDetacher,
 }
 
@@ -151,14 +154,18 @@ impl<E: Env, V: Volume> Owner<E, V> {
     }
 
     /// Passes notices to `sink` instead of logging them, so that gateways need to watch only one reactor of the
-    /// node. The sink must call [`Self::log_notice`] there. Later calls have no effect.
-    pub fn divert_notices(&self, sink: impl Fn(LoggedNotice) + 'static) {
-        self.0.notice_sink.get_or_init(|| Box::new(sink));
+    /// node. The sink must await [`Self::publish_notices`] there. Later calls have no effect.
+    pub fn divert_notices<F: Future<Output = ()> + 'static>(
+        &self,
+        sink: impl Fn(NoticeBatch) -> F + 'static,
+    ) {
+        let sink: NoticeSink = Box::new(move |batch| Box::pin(sink(batch)));
+        self.0.notice_sink.get_or_init(|| sink);
     }
 
-    /// Adds a notice of another reactor to the log.
-    pub fn log_notice(&self, logged: LoggedNotice) {
-        self.0.notices.append(self.0.env.now(), logged.origin, logged.notice);
+    /// Adds the notices of another reactor to the log, and waits up to 1 s until the gateways have delivered them.
+    pub async fn publish_notices(&self, batch: NoticeBatch) {
+        self.0.notices.publish(&self.0.env, batch).await;
     }
 
     /// Answers the requests that reach `endpoint`, which must offer [`services`](crate::services). Never
@@ -240,6 +247,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 }
             }
             Some(Request::Watch { boot, cursor }) => {
+                self.notices.acknowledge(node, cursor);
                 let this = Rc::clone(self);
                 self.env.spawn(async move {
                     or(this.notices.wait(cursor), call.cancelled()).await;
@@ -299,7 +307,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
         issuer: Issuer,
         operation: Operation,
     ) -> Option<Result<Outcome, VolumeError>> {
-        let _guard = match place {
+        let guard = match place {
             Some(place) => Some(place.reached().await),
             None => None,
         };
@@ -320,17 +328,26 @@ impl<E: Env, V: Volume> Shared<E, V> {
         }
         if let Ok(Outcome::Reservation { notices, .. }) = &result {
             let reset = resets_unit.then(|| reset_notice(volume.info().id));
-            for notice in notices.iter().copied().chain(reset) {
-                match self.notice_sink.get() {
-                    Some(sink) => sink(LoggedNotice { origin, notice }),
-                    None => self.notices.append(self.env.now(), origin, notice),
-                }
-                if origin.is_some() {
-                    deliver(&*self.hosts, notice);
-                }
+            let notices: Vec<_> = notices.iter().copied().chain(reset).collect();
+            if !notices.is_empty() {
+                // A slow gateway must not delay other operations.
+                drop(guard);
+                Box::pin(self.announce(NoticeBatch { origin, notices })).await;
             }
         }
         Some(result)
+    }
+
+    /// Delivers notices to the hosts of all nodes but their origin. A host expects the unit attention on every path as
+    /// soon as the command that caused it has completed.
+    async fn announce(&self, batch: NoticeBatch) {
+        if batch.origin.is_some() {
+            batch.notices.iter().for_each(|notice| deliver(&*self.hosts, *notice));
+        }
+        match self.notice_sink.get() {
+            Some(sink) => sink(batch).await,
+            None => self.notices.publish(&self.env, batch).await,
+        }
     }
 }
 

@@ -179,8 +179,12 @@ impl<P: Platform> Reactor<P> {
         };
         let volumes = VolumeTable::new(env, mesh, setup);
         // Other nodes watch the notices of one reactor only.
-        volumes.routing().owner().divert_notices(move |notice| {
-            reactors.notify(MANAGER_REACTOR, move |it| it.volumes.routing().owner().log_notice(notice));
+        volumes.routing().owner().divert_notices(move |batch| {
+            let published = reactors.call(MANAGER_REACTOR, move |reactor| async move {
+                reactor.volumes.routing().owner().publish_notices(batch).await;
+            });
+            // It fails only while the node is stopping.
+            async move { _ = published.await }
         });
         let engine = Engine::new(env, mesh, &peers, engine);
         let reactor = Rc::new(Self {

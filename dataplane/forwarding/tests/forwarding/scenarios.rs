@@ -250,16 +250,40 @@ fn equal_session_numbers_of_two_gateways_are_different_sessions() {
     });
 }
 
+fn watch(node: &Node<Real>) {
+    let (env, client, sessions) = (node.env.clone(), Rc::clone(&node.clients[0]), Rc::clone(&node.sessions));
+    node.env.spawn(async move { watch_notices(&env, &client, BOOT, &*sessions).await });
+}
+
+#[test]
+fn a_command_completes_after_the_responsive_gateways_have_its_notice() {
+    run(async |control, env, [owner, acting, other]| {
+        owner.owner.serve(real(&owner.env), 1);
+        [&acting, &other].into_iter().for_each(watch);
+        let reserve = |host, action| acting.forwarded.execute(issuer(host, 1), Operation::Reserve(action));
+        let preempt = async |pause| {
+            for host in [1, 2] {
+                reserve(host, ReservationAction::Register { key: host.into(), persist: None }).await.unwrap();
+            }
+            control.pause(other.env.node(), pause);
+            let (kind, start) = (ReservationType::WriteExclusive, env.now());
+            reserve(1, ReservationAction::Preempt { key: 1, victim: 2, kind, abort: false }).await.unwrap();
+            (other.sessions.notices.take().len(), env.now().since(start))
+        };
+        let (delivered, time) = preempt(ms(200)).await;
+        assert!(delivered == 1 && time < ms(300), "{delivered} after {time:?}");
+        // A gateway that stays silent delays one command.
+        assert!(preempt(ms(5000)).await.1 < ms(1100));
+        assert!(preempt(ms(5000)).await.1 < ms(100));
+    });
+}
+
 #[test]
 fn a_notice_reaches_every_node_once() {
     run(async |control, env, nodes| {
         let [owner, first, second] = &nodes;
         owner.owner.serve(real(&owner.env), 1);
-        for node in [first, second] {
-            let (env, client, sessions) =
-                (node.env.clone(), Rc::clone(&node.clients[0]), Rc::clone(&node.sessions));
-            node.env.spawn(async move { watch_notices(&env, &client, BOOT, &*sessions).await });
-        }
+        [first, second].into_iter().for_each(watch);
         for (host, node) in [(1, first), (2, second)] {
             let register = ReservationAction::Register { key: host.into(), persist: None };
             node.forwarded.execute(issuer(host, 1), Operation::Reserve(register)).await.unwrap();
