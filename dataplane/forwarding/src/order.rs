@@ -3,25 +3,22 @@
 //! An update takes its place when it arrives, and overlapping updates run in that order. A host retries a
 //! command only after it has abandoned the session. If the host is seen to use the session after the update has
 //! taken its place, any retry therefore comes later in the order. One such confirmation also covers the
-//! session's later updates, except those that overlap what the host has since sent in other sessions.
+//! session's later updates, except those that overlap what has since arrived in other sessions: the host's
+//! retry, or the data of another host that has taken over from it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use ashlar_env::reservation::{NexusAction, ReservationAction};
 use ashlar_env::sync::{LockGuard, LockMode, RangeLock};
 use ashlar_env::units::{BlockRange, Lba};
-use ashlar_env::volume::{InitiatorKey, Operation};
+use ashlar_env::volume::Operation;
 use ashlar_peer::NodeId;
 
 use crate::Origin;
 
-// Exceeding any of these limits only costs another confirmation.
-/// The maximum number of hosts that a volume remembers.
-const HOSTS_MAX: usize = 256;
-/// The maximum number of sessions that a volume remembers per host.
-const SESSIONS_MAX: usize = 16;
-/// The maximum length of [`Session::rivals`].
+/// The maximum length of [`Session::rivals`], and so the number of sessions that a volume remembers. Exceeding it only
+/// costs another confirmation.
 const RIVALS_MAX: usize = 256;
 
 /// The range that orders reservation actions. No volume has this block.
@@ -69,7 +66,7 @@ fn is_session_cleanup(operation: &Operation) -> bool {
 #[derive(Default)]
 pub(crate) struct Order {
     locks: RangeLock<()>,
-    hosts: RefCell<BTreeMap<InitiatorKey, Vec<Session>>>,
+    sessions: RefCell<Vec<Session>>,
     /// The position of the latest update.
     position: Cell<u64>,
 }
@@ -80,7 +77,7 @@ struct Session {
     used_at: u64,
     /// The position of its latest confirmed update, or 0.
     confirmed_at: u64,
-    /// The positions and ranges of the host's updates in other sessions since `confirmed_at`.
+    /// The positions and ranges of the updates in other sessions since `confirmed_at`.
     rivals: VecDeque<(u64, BlockRange)>,
     /// `rivals` is complete from this position on. Never 0.
     complete_from: u64,
@@ -106,7 +103,6 @@ impl Session {
 pub(crate) struct Place<'a> {
     order: &'a Order,
     lock: LockGuard<'a, ()>,
-    host: InitiatorKey,
     key: SessionKey,
     position: u64,
     is_confirmed: bool,
@@ -114,31 +110,29 @@ pub(crate) struct Place<'a> {
 
 impl Order {
     /// Appends `operation` to the order. Returns `None` if it is not an update.
-    pub fn enter(&self, host: InitiatorKey, key: SessionKey, operation: &Operation) -> Option<Place<'_>> {
+    pub fn enter(&self, key: SessionKey, operation: &Operation) -> Option<Place<'_>> {
         let range = updated_range(operation)?;
         let position = self.position.get() + 1;
         self.position.set(position);
-        let is_confirmed = self.record(host, key, position, range) || is_session_cleanup(operation);
+        let is_confirmed = self.record(key, position, range) || is_session_cleanup(operation);
         let lock = self.locks.request(range, LockMode::Exclusive, ());
-        Some(Place { order: self, lock, host, key, position, is_confirmed })
+        Some(Place { order: self, lock, key, position, is_confirmed })
     }
 
     /// Records an update. Returns true if an earlier confirmation covers it.
-    fn record(&self, host: InitiatorKey, key: SessionKey, position: u64, range: BlockRange) -> bool {
-        let mut hosts = self.hosts.borrow_mut();
-        if hosts.len() == HOSTS_MAX && !hosts.contains_key(&host) {
-            hosts.pop_first();
-        }
-        let sessions = hosts.entry(host).or_default();
-        for other in sessions.iter_mut().filter(|other| other.key != key) {
-            other.add_rival(position, range);
-        }
+    fn record(&self, key: SessionKey, position: u64, range: BlockRange) -> bool {
+        let mut sessions = self.sessions.borrow_mut();
+        sessions.retain_mut(|other| {
+            if other.key != key {
+                other.add_rival(position, range);
+            }
+            // No confirmation of its past updates can cover a later one any more.
+            other.used_at >= other.complete_from
+        });
         if let Some(session) = sessions.iter_mut().find(|session| session.key == key) {
             session.used_at = position;
             return session.is_confirmed_for(range);
         }
-        sessions.sort_unstable_by_key(|session| std::cmp::Reverse(session.used_at));
-        sessions.truncate(SESSIONS_MAX - 1);
         let rivals = VecDeque::new();
         sessions.push(Session { key, used_at: position, confirmed_at: 0, rivals, complete_from: position });
         false
@@ -146,9 +140,7 @@ impl Order {
 
     /// Forgets the sessions of `gateway`, so that their next updates need a confirmation.
     pub fn forget(&self, gateway: NodeId) {
-        for sessions in self.hosts.borrow_mut().values_mut() {
-            sessions.retain(|session| session.key.0.is_none_or(|(node, _)| node != gateway));
-        }
+        self.sessions.borrow_mut().retain(|session| session.key.0.is_none_or(|(node, _)| node != gateway));
     }
 
     /// Waits until all updates that have a place now have completed or have been discarded.
@@ -165,10 +157,8 @@ impl<'a> Place<'a> {
     /// Records that the host has used the session since this place was taken.
     pub fn confirm(&mut self) {
         self.is_confirmed = true;
-        let mut hosts = self.order.hosts.borrow_mut();
-        if let Some(session) =
-            hosts.get_mut(&self.host).into_iter().flatten().find(|session| session.key == self.key)
-        {
+        let mut sessions = self.order.sessions.borrow_mut();
+        if let Some(session) = sessions.iter_mut().find(|session| session.key == self.key) {
             session.confirmed_at = session.confirmed_at.max(self.position);
             session.rivals.retain(|(position, _)| *position > self.position);
         }
@@ -185,37 +175,38 @@ impl<'a> Place<'a> {
 mod tests {
     use super::*;
 
-    fn enter<'a>(order: &'a Order, host: &str, session: u64, lba: u64) -> Place<'a> {
+    fn enter(order: &Order, session: u64, lba: u64) -> Place<'_> {
         let ranges = [BlockRange::new(Lba(lba), 1).unwrap()].into();
-        order.enter(InitiatorKey::from_name(host), (None, session), &Operation::Unmap { ranges }).unwrap()
+        order.enter((None, session), &Operation::Unmap { ranges }).unwrap()
     }
 
     #[test]
-    fn a_confirmation_covers_all_but_what_the_host_has_since_sent_in_other_sessions() {
+    fn a_confirmation_covers_all_but_what_has_since_arrived_in_other_sessions() {
         let order = Order::default();
-        let enter = |host, session, lba| enter(&order, host, session, lba);
-        assert!(enter("a", 1, 0).needs_confirmation());
-        enter("a", 1, 0).confirm();
-        drop((enter("b", 2, 0), enter("a", 3, 1)));
-        assert!(!enter("a", 1, 0).needs_confirmation());
-        let mut slow = enter("a", 1, 1);
+        let enter = |session, lba| enter(&order, session, lba);
+        assert!(enter(1, 0).needs_confirmation());
+        enter(1, 0).confirm();
+        drop((enter(2, 7), enter(3, 1)));
+        assert!(!enter(1, 0).needs_confirmation());
+        let mut slow = enter(1, 1);
         assert!(slow.needs_confirmation());
         // The host may have answered before this arrived.
-        drop(enter("a", 3, 2));
+        drop(enter(3, 2));
         slow.confirm();
-        assert!(!enter("a", 1, 1).needs_confirmation());
-        assert!(enter("a", 1, 2).needs_confirmation());
+        assert!(!enter(1, 1).needs_confirmation());
+        assert!(enter(1, 2).needs_confirmation());
     }
 
     #[test]
     fn a_forgotten_update_or_session_needs_a_confirmation() {
         let order = Order::default();
-        let enter = |session, lba| enter(&order, "a", session, lba);
+        let enter = |session, lba| enter(&order, session, lba);
         enter(1, 0).confirm();
         (0..=RIVALS_MAX as u64).for_each(|lba| drop(enter(2, lba)));
         let mut slow = enter(1, 0);
         assert!(slow.needs_confirmation());
-        (0..SESSIONS_MAX as u64).for_each(|other| drop(enter(10 + other, 0)));
+        (0..=RIVALS_MAX as u64).for_each(|other| drop(enter(10 + other, 0)));
+        assert!(order.sessions.borrow().len() <= RIVALS_MAX + 1);
         drop(enter(1, 1));
         slow.confirm();
         assert!(enter(1, 0).needs_confirmation());

@@ -267,7 +267,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
     ) {
         let node = call.peer();
         let origin = Some((node, boot));
-        let mut place = served.order.enter(issuer.initiator, (origin, issuer.session), &operation);
+        let mut place = served.order.enter((origin, issuer.session), &operation);
         let issuer = localize(node, boot, issuer);
         if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
             match self.ask_gateway(call).await {
@@ -365,7 +365,7 @@ impl<E: Env, V: Volume> Start for Local<E, V> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
         let Self { shared, served } = self.clone();
         let run = async move {
-            let mut place = served.order.enter(issuer.initiator, (None, issuer.session), &operation);
+            let mut place = served.order.enter((None, issuer.session), &operation);
             if let Some(place) = place.as_mut().filter(|place| place.needs_confirmation()) {
                 let deadline = shared.env.now().plus(CONFIRM_TIMEOUT);
                 if before(&shared.env, deadline, shared.hosts.confirm(issuer.session)).await != Some(true) {

@@ -170,16 +170,19 @@ fn the_unit_reservation_of_a_dead_gateway_is_released() {
 }
 
 #[test]
-fn a_gateway_that_lost_its_lease_cannot_overwrite_the_data_of_a_hosts_successor() {
+fn a_late_write_cannot_overwrite_the_data_of_a_hosts_successor() {
     run(async |_, _, [owner, paused, other]| {
         owner.owner.serve(real(&owner.env), 1);
         paused.forwarded.execute(issuer(1, 1), write(0, data(1, 0))).await.unwrap();
         // The host dies after it has sent another write, which it therefore never retries.
         paused.sessions.abandoned.borrow_mut().insert(1);
-        owner.owner.expire_confirmations(ashlar_peer::NodeId(2));
         other.forwarded.execute(issuer(2, 2), write(0, data(3, 0))).await.unwrap();
         let late = paused.forwarded.execute(issuer(1, 1), write(0, data(2, 0))).await;
         assert_eq!((late.err(), read(&other.forwarded, 0).await), (Some(VolumeError::NotServed), 3));
+        // Once the gateway has lost its lease, that also holds for blocks that the successor has only read.
+        owner.owner.expire_confirmations(ashlar_peer::NodeId(2));
+        let late = paused.forwarded.execute(issuer(1, 1), write(1, data(2, 0))).await;
+        assert_eq!(late.err(), Some(VolumeError::NotServed));
     });
 }
 
