@@ -8,6 +8,7 @@
 //! A store that fails or lags later is *suspended*: the lane treats it like one that was never reached.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
@@ -18,6 +19,7 @@ use ashlar_env::join::join;
 use super::{ReplicaSet, Segments, heap_buffer, timeout_error};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{Epoch, SegmentId};
+use crate::timeout::with_deadline;
 
 /// Reserves a range of segment numbers that starts at the given one or above.
 pub(crate) type ReserveNumbers =
@@ -160,6 +162,28 @@ impl<C: Chunks> Segments<C> {
         });
         let unreachable = StoreError::Disk(DiskError::Gone);
         if join(reads).await.contains(&Some(unreachable.clone())) { Err(unreachable) } else { Ok(()) }
+    }
+
+    /// Completes once a device of the owner's own node has stopped responding, unless the lane cannot
+    /// do without that store. Unlike requests to other nodes, those to local devices have no deadline.
+    pub(crate) async fn local_device_hung(&self) {
+        loop {
+            self.timer().await;
+            let can_spare_one = self.visible().len() > self.min_replicas();
+            let stores = self.visible().iter().map(|replica_index| self.store(replica_index));
+            let mut by_device = BTreeMap::new();
+            for store in stores.filter(|store| can_spare_one && store.is_local()) {
+                let chunks =
+                    store.list(Some(self.lane().key)).into_iter().filter_map(|stat| store.open(stat.id));
+                by_device.extend(chunks.map(|chunk| (chunk.device(), chunk)));
+            }
+            let reads = by_device.into_values().map(|chunk| async move {
+                drop(chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await);
+            });
+            if with_deadline(self.timer(), join(reads)).await.is_none() {
+                return;
+            }
+        }
     }
 
     /// Ensures that no other writer of a shared lane can use the next segment number.

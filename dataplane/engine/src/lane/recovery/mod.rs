@@ -279,7 +279,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let recovery = Self::recover(env, segments.clone(), issued, coordinator, config, inventory);
         let recovered = match segments.is_shared() {
             true => {
-                with_deadline(segments.run_watchdog(), recovery).await.expect("the watchdog never completes")
+                let hung =
+                    async { _ = with_deadline(segments.run_watchdog(), segments.local_device_hung()).await };
+                // The next takeover fences this one like any deposed owner, and leaves the hung store behind.
+                with_deadline(hung, recovery)
+                    .await
+                    .unwrap_or_else(|| Err(crate::segment::timeout_error().into()))
             }
             false => recovery.await,
         };

@@ -171,7 +171,7 @@ impl<C: Chunks> Recovery<'_, C> {
     ) -> Result<(), StoreError> {
         let id = self.segments.chunk_id(segment, SegmentKind::Log, replica_index);
         let chunk = self.segments.store(replica_index).open(id).ok_or(StoreError::NotFound)?;
-        chunk.seal(self.epoch, seal).await
+        self.bounded(chunk.seal(self.epoch, seal)).await
     }
 
     /// Reads the whole segment up to its agreed end, taking each record from any replica that has it.

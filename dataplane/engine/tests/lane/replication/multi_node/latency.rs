@@ -129,6 +129,30 @@ fn takeover_waits_only_briefly_for_a_lost_store() {
 }
 
 #[test]
+fn takeover_leaves_its_own_device_behind_whenever_that_hangs() {
+    for step in 0..12 {
+        script(1, as_on_a_node, move |mut cluster| async move {
+            let old = cluster.create().await;
+            cluster.worst_latency(&old, 10).await;
+            old.abandon().await;
+            cluster.set_owner(1);
+            let (lane, undisturbed) = cluster.timed(cluster.open(None)).await;
+            cluster.worst_latency(lane.as_ref().unwrap(), 10).await;
+            lane.unwrap().abandon().await;
+            let hang = async {
+                cluster.sleep(undisturbed * step / 12).await;
+                cluster.set_lost(1, Loss::HungDevice, true);
+                std::future::pending::<()>().await;
+            };
+            let opened = ashlar_env::join::join_until(hang, [cluster.timed(cluster.open(None))]).await;
+            let (lane, time) = opened.into_iter().flatten().next().unwrap();
+            assert_eq!(read(&lane.unwrap(), 9).await, Ok(9));
+            assert!(time < Duration::from_secs(20), "step {step}: {time:?}");
+        });
+    }
+}
+
+#[test]
 fn takeover_waits_for_a_slow_store_that_it_needs() {
     let configure = |config: &mut LaneConfig| *config = config.shared();
     script(1, configure, |mut cluster| async move {
