@@ -1,16 +1,18 @@
 //! The server: executes the requests of other nodes on the local pool.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::task::Poll;
+use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::store::pool::{Pool, PoolChunk, ReplicaStore};
 use ashlar_env::buf::{MAX_BYTES, PoolPlan};
 use ashlar_env::slots::Slots;
-use ashlar_env::{Buf, BufMut, BufPool, Disk, Env, memcpy};
+use ashlar_env::{Buf, BufMut, BufPool, Disk, Env, Instant, memcpy};
 use ashlar_peer::{COPY_PATH, Endpoint, Payload, Request as Call};
 use futures_lite::future::or;
 use smallvec::SmallVec;
@@ -26,6 +28,11 @@ use crate::{CHUNKS, GONE};
 const IN_FLIGHT_MAX: usize = 4096;
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 
+/// The time after which a fence counts as hung. Further fences of its lane then fail at once.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The number of lanes that may be being fenced, so that a hung device leaves slots for other requests.
+const FENCES_MAX: usize = IN_FLIGHT_MAX / 2;
+
 /// The number of requests that start before the server yields to other tasks.
 const BATCH_MAX: usize = 128;
 
@@ -33,6 +40,7 @@ const BATCH_MAX: usize = 128;
 const BUFFER_POOL_BYTES: usize = 32 << 20;
 
 struct Server<E, D, A> {
+    env: E,
     pool: Pool<E, D>,
     /// The view through which chunks are created.
     store: ReplicaStore<E, D>,
@@ -41,6 +49,8 @@ struct Server<E, D, A> {
     /// Distinguishes this server from earlier ones of the node.
     boot: u64,
     replies: Cell<u64>,
+    /// The start and the pool generation of the oldest fence in flight of each lane.
+    fences: RefCell<BTreeMap<LaneKey, (Instant, u64)>>,
 }
 
 /// A reply and its payload.
@@ -61,6 +71,8 @@ pub async fn serve<E: Env, D: Disk>(
         buffers: env.pool(PoolPlan::for_bytes(BUFFER_POOL_BYTES)),
         boot: env.random_u64(),
         replies: Cell::new(0),
+        fences: RefCell::default(),
+        env: env.clone(),
         pool,
         epoch_min,
     };
@@ -236,7 +248,25 @@ impl<E: Env, D: Disk, A: Fn(LaneKey) -> Option<Epoch>> Server<E, D, A> {
     async fn fence(&self, key: LaneKey, epoch: Epoch) -> Result<(), StoreError> {
         self.check_epoch(key, epoch)?;
         self.pool.share(key);
-        self.pool.fence(key, epoch).await
+        let started @ (now, generation) = (self.env.now(), self.pool.generation());
+        let oldest = {
+            let mut fences = self.fences.borrow_mut();
+            // The device that an earlier fence waits for may have failed or left.
+            fences.retain(|_, fence| fence.1 == generation);
+            if fences.len() >= FENCES_MAX {
+                return Err(GONE);
+            }
+            *fences.entry(key).or_insert(started)
+        };
+        if now.since(oldest.0) > FENCE_TIMEOUT {
+            return Err(GONE);
+        }
+        let fenced = self.pool.fence(key, epoch).await;
+        let mut fences = self.fences.borrow_mut();
+        if fences.get(&key) == Some(&started) {
+            fences.remove(&key);
+        }
+        fenced
     }
 
     /// Fails unless the control state allows the writer of `epoch` to change lane `key`.

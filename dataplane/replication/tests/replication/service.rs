@@ -236,6 +236,20 @@ fn requests_to_a_hung_device_end_and_release_the_window() {
 }
 
 #[test]
+fn repeated_fences_on_a_hung_device_leave_the_server_responsive() {
+    run(1, async |cluster| {
+        let (store, chunk) = cluster.written().await;
+        cluster.control.replace_disk(cluster.disks[1][device_of(&*chunk)]);
+        assert_eq!(store.fence(Epoch(100)).await, Err(GONE));
+        for round in 0..5 {
+            let fences = join_all((0..1000).map(|_| store.fence(Epoch(101 + round)))).await;
+            assert!(fences.iter().all(|fence| *fence == Err(GONE)));
+        }
+        assert_eq!(store.refresh_listing().await, Ok(Inventory::Complete));
+    });
+}
+
+#[test]
 fn a_restarted_node_is_unreachable_until_its_devices_are_open() {
     run(1, async |cluster| {
         let (store, chunk) = cluster.written().await;
