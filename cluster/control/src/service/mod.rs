@@ -17,6 +17,7 @@ mod peer;
 mod plane;
 mod reconciler;
 mod replica;
+mod revocation;
 mod startup;
 mod storage;
 mod storage_views;

@@ -12,11 +12,12 @@ use super::machine::Transition;
 use super::peer::{Peers, Request};
 use super::reconciler::{Report, is_for_data_plane};
 use super::replica::{IntentResult, OUTCOME_UNKNOWN, Replica};
+use super::revocation::Revocation;
 use crate::api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, NodeId, Placement, Reason, VolumeId,
+    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, NodeId, Placement, Reason, State, VolumeId,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -136,13 +137,22 @@ impl<'a, E: Env> Submitter<'a, E> {
             Action::MoveGroup { group, .. } | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             _ => None,
         };
-        let transition = match is_report {
-            true => self.report(action, request).await?,
-            false => self.command(action, node, request).await?,
+        let mut revocation = None;
+        let transition = if is_report {
+            self.report(action, request).await?
+        } else {
+            // Without a quorum, the barrier fails with a definite error, whereas a proposal may end as unknown.
+            let state = self.replica.read_barrier().await.map_err(|reason| reason.into_error(request))?;
+            revocation = Revocation::of(&state, &action);
+            self.command(&state, action, node, request).await?
         };
+        // A repeated revocation changes nothing, but the first one may not have been confirmed.
+        if let Some(revocation) = revocation {
+            revocation.confirm(self.replica, self.peers, request).await?;
+        }
         let Some(transition) = transition else { return Ok(self.unchanged()) };
-        // A client can use a new volume, or rely on a revocation, as soon as it has the response. A node that
-        // does not answer in time catches up later.
+        // A client can use a new volume as soon as it has the response. A node that does not answer in time catches
+        // up later.
         let mut others = if is_report { BTreeSet::new() } else { self.replica.reachable_nodes() };
         others.remove(&self.replica.id());
         let others = join(others.into_iter().map(|node| self.peers.ask(node, Request::Reconcile)));
@@ -169,12 +179,11 @@ impl<'a, E: Env> Submitter<'a, E> {
     /// Commits a command, and waits for its intent if it has one. Returns `None` if it changes nothing.
     async fn command(
         &self,
+        state: &State,
         action: Action,
         node: Option<NodeId>,
         request: &str,
     ) -> Result<Option<Transition>, ApiError> {
-        // Without a quorum, the barrier fails with a definite error, whereas a proposal may end as unknown.
-        let state = self.replica.read_barrier().await.map_err(|reason| reason.into_error(request))?;
         if action.needs_data_plane() {
             if let Some(group) = state.group_of(&action).filter(|group| group.is_shared()) {
                 self.replica.await_failover(group.id).await;

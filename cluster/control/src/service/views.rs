@@ -3,6 +3,7 @@
 use core::net::SocketAddr;
 
 use super::health::{group_warnings, node_health};
+use super::revocation::stale_access_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use crate::api::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView, LoadView,
@@ -268,6 +269,8 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
 /// Returns the warnings for the operator, one sentence each.
 fn warnings(state: &State, live: &Live) -> Vec<String> {
     let mut warnings = live.warnings.clone();
+    let unknown = live.unknown.keys().filter(|node| **node != state.local_node());
+    warnings.extend(unknown.filter_map(|node| stale_access_warning(state, *node)));
     for (id, fault) in &live.faults {
         if let Some(volume) = state.volumes().get(id) {
             warnings.push(format!("volume {} cannot be served: {fault}", volume.name));

@@ -106,6 +106,45 @@ fn isolated_node_fails_requests_and_is_reported_as_unreachable() {
 }
 
 #[test]
+fn revocation_succeeds_only_if_no_gateway_can_still_admit_the_host() {
+    use ashlar_state::testing::{name, new_target};
+    simulate(11, async |cluster| {
+        let control = cluster.process(0).control;
+        create(&cluster, 0, 2, "local").await.unwrap();
+        control.submit(Action::CreateVolume(log_volume("shared"))).await.unwrap();
+        control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
+        for text in ["local", "shared"] {
+            let attach = Action::AttachVolume { target: name(text), volume: volume_name(text), nsid: None };
+            let allow = Action::AllowHost { target: name(text), host: name("h") };
+            for action in [Action::CreateTarget(new_target(text)), attach, allow] {
+                control.submit(action).await.unwrap();
+            }
+        }
+        let deny = |text| control.submit(Action::DenyHost { target: name(text), host: name("h") });
+        let isolated = node_id(&cluster, 2);
+        cluster.isolate(2, true);
+        deny("shared").await.unwrap();
+        assert_eq!(control.state().incarnation_of(isolated), None, "it can no longer reach a shared group");
+        // The second changes nothing.
+        let close = || control.submit(Action::SetAnyHost { target: name("local"), any_host: false });
+        for error in [deny("local").await.unwrap_err(), close().await.unwrap_err()] {
+            assert!(
+                error.cause.ends_with("the change: c") && error.impact.contains("was committed"),
+                "{error:?}"
+            );
+        }
+        let state = control.state();
+        let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
+        assert!(
+            status.warnings.iter().any(|it| it.starts_with("node c may not have the latest access rules"))
+        );
+        cluster.isolate(2, false);
+        cluster.converge().await;
+        close().await.unwrap();
+    });
+}
+
+#[test]
 fn intent_of_a_node_that_becomes_unreachable_is_cancelled_and_undone() {
     simulate(3, async |cluster| {
         create(&cluster, 0, 2, "db").await.unwrap();

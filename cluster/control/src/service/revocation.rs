@@ -1,0 +1,97 @@
+//! Confirms that a revocation of access has taken effect on every gateway.
+//!
+//! A gateway without an incarnation reaches neither shared groups nor other nodes, and applies the log before it
+//! gets the next one. It needs no lease for the groups that only it stores, so it must confirm a change of those.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::peer::{Peers, Request};
+use super::reconciler::RETRY_INTERVAL;
+use super::replica::Replica;
+use ashlar_env::Env;
+use ashlar_env::join::join;
+use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, State, Target};
+
+/// How long a gateway may take to confirm a revocation or to lose its incarnation.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An action that may take access away from a host.
+pub(super) struct Revocation {
+    /// The owners of the affected volumes that cannot fail over.
+    bound_nodes: BTreeSet<NodeId>,
+}
+
+impl Revocation {
+    /// Returns `None` if `action` revokes nothing. `state` is current, and does not have the action yet.
+    pub fn of(state: &State, action: &Action) -> Option<Self> {
+        let volumes_of = |target: &Target| target.namespaces.values().copied().collect::<Vec<_>>();
+        let volumes: Vec<_> = match action {
+            Action::DetachVolume { volume, .. } => state.volume(volume).map(|it| it.id).into_iter().collect(),
+            Action::DeleteTarget { target, .. }
+            | Action::DenyHost { target, .. }
+            | Action::SetAnyHost { target, any_host: false } => {
+                state.targets().get(target).map(volumes_of).unwrap_or_default()
+            }
+            Action::SetChap { host, .. } | Action::SetHostNames { host, .. } => {
+                state.targets_allowing(host).flat_map(volumes_of).collect()
+            }
+            _ => return None,
+        };
+        let groups = volumes.iter().map(|id| &state.groups()[&state.volumes()[id].group()]);
+        Some(Self { bound_nodes: groups.filter(|it| !it.is_shared()).map(|it| it.owner).collect() })
+    }
+
+    /// Waits until no other gateway can admit a host by an earlier state than this node's.
+    ///
+    /// # Errors
+    /// Names the gateways for which that is not known.
+    pub async fn confirm<E: Env>(
+        &self,
+        replica: &Replica<E>,
+        peers: &Peers<'_, E>,
+        request: &str,
+    ) -> Result<(), ApiError> {
+        let deadline = replica.env().now().plus(CONFIRMATION_TIMEOUT);
+        let mut pending: Vec<_> = replica.state().gateways().map(|node| node.node_id).collect();
+        pending.retain(|node| *node != replica.id());
+        let may_serve = |node: &NodeId| {
+            self.bound_nodes.contains(node) || replica.state().incarnation_of(*node).is_some()
+        };
+        loop {
+            // The change is applied here, so a gateway that gets an incarnation later has it too.
+            pending.retain(may_serve);
+            let answers = join(pending.iter().map(|node| peers.ask(*node, Request::Reconcile))).await;
+            let failed = pending.into_iter().zip(answers).filter(|(_, answer)| answer.is_err());
+            pending = failed.map(|(node, _)| node).filter(may_serve).collect();
+            if pending.is_empty() {
+                return Ok(());
+            }
+            if replica.env().now() >= deadline {
+                return Err(unconfirmed(&replica.state(), &pending, request));
+            }
+            replica.sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+fn unconfirmed(state: &State, nodes: &[NodeId], request: &str) -> ApiError {
+    let names: Vec<_> = nodes.iter().map(|node| state.node_name(*node)).collect();
+    let cause = format!("these nodes have not confirmed the change: {}", names.join(", "));
+    ApiError::new(ApiErrorKind::Unavailable, request, cause)
+        .impact("the change was committed, but those nodes may still admit hosts as before")
+        .hint("reconnect or stop those nodes; a node applies the change when it reaches the cluster again")
+}
+
+/// Returns a warning if `node`, which does not answer, may be serving hosts by an outdated state.
+pub(super) fn stale_access_warning(state: &State, node: NodeId) -> Option<String> {
+    let gateway = state.gateways().find(|gateway| gateway.node_id == node)?;
+    let mut bound = state.groups_of(node).filter(|(_, group)| !group.is_shared());
+    bound.next().map(|_| {
+        format!(
+            "node {} may not have the latest access rules: if it is running, it still serves its own volumes to \
+             hosts whose access has been revoked since it was last reachable",
+            gateway.name
+        )
+    })
+}
