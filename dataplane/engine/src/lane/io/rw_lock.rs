@@ -61,7 +61,8 @@ impl RwLock {
 impl Drop for SharedGuard<'_> {
     fn drop(&mut self) {
         self.0.shared_count.set(self.0.shared_count.get().checked_sub(1).expect("each guard is counted"));
-        if self.0.is_exclusive.get() {
+        // An exclusive request may wait although the flag is clear: abandoning a lane unlocks it by force.
+        if self.0.shared_count.get() == 0 {
             self.0.changed.notify();
         }
     }
@@ -70,5 +71,40 @@ impl Drop for SharedGuard<'_> {
 impl Drop for ExclusiveGuard<'_> {
     fn drop(&mut self) {
         self.0.unlock_exclusive();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::task::{Context, Poll, Wake, Waker};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Woken(AtomicBool);
+
+    impl Wake for Woken {
+        fn wake(self: Arc<Self>) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn the_last_writer_wakes_an_exclusive_request_after_a_forced_unlock() {
+        let (lock, woken) = (RwLock::default(), Arc::new(Woken::default()));
+        let waker = Waker::from(Arc::clone(&woken));
+        let cx = &mut Context::from_waker(&waker);
+        let Poll::Ready(writer) = pin!(lock.shared()).poll(cx) else { panic!("the lock is free") };
+        let mut exclusive = pin!(lock.exclusive());
+        assert!(exclusive.as_mut().poll(cx).is_pending());
+        lock.unlock_exclusive();
+        assert!(exclusive.as_mut().poll(cx).is_pending());
+        woken.0.store(false, Ordering::Relaxed);
+        drop(writer);
+        assert!(woken.0.load(Ordering::Relaxed));
+        assert!(exclusive.poll(cx).is_ready());
     }
 }

@@ -165,7 +165,10 @@ pub async fn finish<M: GroupMember>(lanes: &[M]) -> Result<(), RestoreError> {
 impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
     async fn pause(&self) -> Result<SnapshotNumber, LaneError> {
         self.0.check()?;
-        self.0.write_lock.exclusive().await.keep_locked();
+        let exclusive = self.0.write_lock.exclusive().await;
+        // Nothing resumes a lane that was closed during the wait.
+        self.0.check()?;
+        exclusive.keep_locked();
         Ok(self.next_snapshot())
     }
 
