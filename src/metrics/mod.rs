@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use ashlar_control::api::LoadView;
 use ashlar_control::service::{Live, load_view};
 use ashlar_env::memcpy::{CopyPath, total_copied_bytes};
-use ashlar_node::{Counters, EngineCounters, TargetCounters, ThrottleTable};
+use ashlar_node::{Counters, EngineCounters, StorageCounters, TargetCounters, ThrottleTable};
 use ashlar_runtime::ControllerReport;
 use ashlar_state::State;
 use prometheus_client::collector::Collector;
@@ -42,6 +42,7 @@ impl NodeMetrics {
         let sample = Arc::<Mutex<Sample>>::default();
         registry.register_collector(Box::new(Throttles(counters.throttles)));
         registry.register_collector(Box::new(Targets(counters.reactors)));
+        registry.register_collector(Box::new(Reactors(counters.storage)));
         registry.register_collector(Box::new(Engine { counters: counters.engine }));
         registry.register_collector(Box::new(Controllers));
         registry.register_collector(Box::new(Copies));
@@ -233,6 +234,35 @@ impl Collector for Throttles {
     }
 }
 
+/// The work of each reactor for the node's devices.
+#[derive(Debug)]
+struct Reactors(Vec<Arc<StorageCounters>>);
+
+const REACTORS: [Row<StorageCounters>; 2] = [
+    ("ashlar_reactor_device_writes", "Writes that a reactor has submitted to devices", None, |c| {
+        c.device_writes.load(Ordering::Relaxed)
+    }),
+    (
+        "ashlar_reactor_replica_requests",
+        "Requests for replicas that a reactor has received from other nodes",
+        None,
+        |c| c.replica_requests.load(Ordering::Relaxed),
+    ),
+];
+
+impl Collector for Reactors {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
+        for (name, help, unit, value) in &REACTORS {
+            let mut metrics = encoder.encode_descriptor(name, help, unit.as_ref(), MetricType::Counter)?;
+            for (reactor, counters) in self.0.iter().enumerate() {
+                let label = [("reactor", reactor.to_string())];
+                ConstCounter::new(value(counters)).encode(metrics.encode_family(&label)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
 /// The counters of both targets, by reactor.
 #[derive(Debug)]
 struct Targets(Vec<TargetCounters>);
@@ -295,8 +325,12 @@ mod tests {
 
     #[test]
     fn the_availability_of_the_data_path_is_reported() {
-        let counters =
-            Counters { reactors: Vec::new(), engine: Arc::default(), throttles: ThrottleTable::default() };
+        let counters = Counters {
+            reactors: Vec::new(),
+            storage: Vec::new(),
+            engine: Arc::default(),
+            throttles: ThrottleTable::default(),
+        };
         let metrics = NodeMetrics::new(Registry::default(), counters);
         for (live, is_up) in [(Some(Live::default()), 1), (None, 0)] {
             let text = metrics.render(&State::default(), live.as_ref());

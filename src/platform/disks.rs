@@ -149,6 +149,10 @@ impl OpenDisk for LinuxDisk {
         self.0.is_gone()
     }
 
+    fn shares_controller(&self) -> bool {
+        self.0.shares_controller()
+    }
+
     fn limit_size(&self, size_bytes: u64) {
         self.0.limit_size(size_bytes);
     }

@@ -5,7 +5,7 @@ use ashlar_runtime::Topology;
 
 /// Returns the core of each reactor, in reactor order.
 ///
-/// The first reactor accepts connections and the last one owns the devices, so they are placed on the NUMA
+/// The first reactor accepts connections and the last one has the pool, so they are placed on the NUMA
 /// nodes of the network card and of the disks where possible. If only some of the `usable` cores are wanted,
 /// those local to the disks are preferred, because all data passes through them.
 ///

@@ -1,5 +1,6 @@
 //! Counters that any thread can read without waiting for a reactor.
 
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use ashlar_volume::qos::ThrottleStats;
@@ -11,6 +12,8 @@ use crate::storage::EngineCounters;
 pub struct Counters {
     /// The counters of the targets, by data reactor.
     pub reactors: Vec<TargetCounters>,
+    /// The counters of device I/O and replica traffic, by data reactor.
+    pub storage: Vec<Arc<StorageCounters>>,
     /// The counters of scrubbing and repair.
     pub engine: Arc<EngineCounters>,
     /// The delays that QoS limits have caused.
@@ -24,6 +27,15 @@ pub struct TargetCounters {
     pub nvme: Arc<ashlar_nvmeof::server::stats::IoStats>,
     /// The counters of the iSCSI target.
     pub iscsi: Arc<ashlar_iscsi::server::stats::IoStats>,
+}
+
+/// The work that one reactor has done for the node's pool.
+#[derive(Debug, Default)]
+pub struct StorageCounters {
+    /// The writes that it has submitted to devices.
+    pub device_writes: AtomicU64,
+    /// The requests of the chunk service that it has received from other nodes.
+    pub replica_requests: AtomicU64,
 }
 
 /// The kind of a limited object (`volume` or `host`), its name, and the delays that its limits have caused.

@@ -30,7 +30,7 @@ mod shared;
 mod storage;
 mod volumes;
 
-pub use counters::{Counters, TargetCounters, ThrottleRow, ThrottleTable};
+pub use counters::{Counters, StorageCounters, TargetCounters, ThrottleRow, ThrottleTable};
 pub use exports::{Addresses, CannotListen, Protocol};
 pub use node::Node;
 pub use platform::Platform;

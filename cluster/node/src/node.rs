@@ -97,6 +97,7 @@ impl<P: Platform> Node<P> {
         }
         let counters = Counters {
             reactors: reactors.run_on_all(Reactor::counters).await.into_iter().rev().collect(),
+            storage: reactors.run_on_all(|it| it.engine().counters()).await.into_iter().rev().collect(),
             engine: storage.counters(),
             throttles: exports.throttles(),
         };

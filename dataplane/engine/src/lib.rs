@@ -8,7 +8,7 @@
 //!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
-//! * [`remote`] lets lanes run on reactors other than the one that owns the devices.
+//! * [`remote`] lets lanes run on reactors other than the one that has the pool.
 //! * [`lane_set`] manages the lanes of one reactor over a local or remote pool of devices.
 //! * [`format`](mod@format) defines the on-disk structures.
 //! * [`debug`] verifies a stopped store and dumps its on-disk structures.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ashlar_env::buf::PoolPlan;
 
+use crate::succession::LatestConnections;
 use crate::tls::Crypto;
 
 /// The number of service ids.
@@ -87,6 +88,9 @@ pub struct Config {
     pub receive_pool: PoolPlan,
     /// The cryptographic primitives.
     pub crypto: Crypto,
+    /// Shared by clones of this value. A client's requests keep their order when it reconnects to any endpoint
+    /// that has the same table.
+    pub latest_connections: LatestConnections,
 }
 
 impl Default for Config {
@@ -104,6 +108,7 @@ impl Default for Config {
             connections_per_peer_max: 256,
             receive_pool: PoolPlan::for_bytes(64 << 20),
             crypto: Crypto::default(),
+            latest_connections: LatestConnections::default(),
         }
     }
 }

@@ -9,7 +9,7 @@ const MAGIC: [u8; 2] = *b"AR";
 /// The data reactor that is to serve a connection. It is not authenticated, so it must not grant anything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Destination {
-    /// The reactor that owns the node's devices.
+    /// A reactor of the server's choice, for access to its devices. It may differ for each connection.
     Devices,
     /// The reactor with this number, modulo the node's reactor count.
     Reactor(u16),

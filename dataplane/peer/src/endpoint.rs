@@ -22,6 +22,7 @@ use crate::identity::{Credentials, Identity, NodeId};
 use crate::join::{JoinFuture, JoinGrant, JoinRequest};
 use crate::link::Link;
 use crate::session::{Inboxes, Request, Server, Session};
+use crate::succession::ConnectionToken;
 use crate::timer::{race, within};
 use crate::tls::Tls;
 
@@ -160,7 +161,7 @@ impl<E: Env> Endpoint<E> {
     pub async fn receive(&self, service: ServiceId) -> Request {
         loop {
             let request = self.incoming.inboxes.pop(service).await;
-            if self.shared.authorize(request.peer()).is_ok() {
+            if self.shared.authorize(request.peer()).is_ok() && !request.is_superseded() {
                 return request;
             }
         }
@@ -350,7 +351,11 @@ impl<E: Env> Endpoint<E> {
             return Err(Refusal::Unavailable);
         }
         incoming.sessions_opened.update(|count| count + 1);
-        let session = Session::new(node, incoming.sessions_opened.get(), windows);
+        let token = match self.shared.has_bug(Planted::OldConnectionKept) {
+            true => ConnectionToken::default(),
+            false => self.shared.config.latest_connections.replace(key),
+        };
+        let session = Session::new(node, incoming.sessions_opened.get(), token, windows);
         sessions.insert(key, Rc::clone(&session));
         Ok(Registration { incoming: Rc::clone(incoming), key, session })
     }

@@ -26,6 +26,7 @@ mod identity;
 mod join;
 mod link;
 mod session;
+mod succession;
 #[cfg(feature = "testing")]
 pub mod testing;
 mod timer;
@@ -46,5 +47,6 @@ pub use identity::{
 pub use join::{JoinFuture, JoinGrant, JoinRequest, Joined, join};
 pub use link::COPY_PATH;
 pub use session::Request;
+pub use succession::{ConnectionToken, LatestConnections};
 pub use tls::Crypto;
 pub use token::{JoinToken, SERVERS_MAX, TokenError, TokenHash, TokenRecord};

@@ -15,6 +15,7 @@ use crate::connection::{Outbox, Role};
 use crate::error::ConnectionError;
 use crate::frame::{Args, Credit, Header, Kind, Message, Tag};
 use crate::identity::NodeId;
+use crate::succession::ConnectionToken;
 
 /// A received request or one-way message. It occupies its part of the service's window until it is answered
 /// or dropped, so a service applies backpressure by holding it. Each connection has a new window, so a
@@ -39,6 +40,17 @@ impl Request {
     #[must_use]
     pub fn connection(&self) -> u64 {
         self.session.number
+    }
+
+    /// Returns the token of the connection. A service that starts the request on another reactor must check it
+    /// there, or the request could follow those of the client's next connection.
+    #[must_use]
+    pub fn connection_token(&self) -> ConnectionToken {
+        self.session.token.clone()
+    }
+
+    pub(crate) fn is_superseded(&self) -> bool {
+        self.session.token.is_superseded()
     }
 
     /// Returns the largest reply payload that the caller accepts, in bytes.
@@ -113,6 +125,7 @@ impl Inboxes {
 pub(crate) struct Session {
     peer: NodeId,
     number: u64,
+    token: ConnectionToken,
     state: RefCell<State>,
     is_closed: Cell<bool>,
     /// Wakes the connection's task.
@@ -155,7 +168,7 @@ struct QueuedAnswer {
 }
 
 impl Session {
-    pub fn new(peer: NodeId, number: u64, windows: &Windows) -> Rc<Self> {
+    pub fn new(peer: NodeId, number: u64, token: ConnectionToken, windows: &Windows) -> Rc<Self> {
         let state = State {
             slots: Vec::new(),
             credits: windows.map(Credit::new),
@@ -163,7 +176,7 @@ impl Session {
             buffers: VecDeque::new(),
         };
         let (is_closed, work) = Default::default();
-        Rc::new(Self { peer, number, state: RefCell::new(state), is_closed, work })
+        Rc::new(Self { peer, number, token, state: RefCell::new(state), is_closed, work })
     }
 
     /// Ends the session. No service receives a request of it afterwards.
@@ -199,7 +212,8 @@ pub(crate) struct Server<'a> {
 impl Role for Server<'_> {
     fn register(&self, cx: &Context<'_>) -> Result<(), ConnectionError> {
         self.session.work.register(cx.waker());
-        if self.session.is_closed.get() { Err(ConnectionError::Superseded) } else { Ok(()) }
+        let is_over = self.session.is_closed.get() || self.session.token.is_superseded();
+        if is_over { Err(ConnectionError::Superseded) } else { Ok(()) }
     }
 
     fn admit(&self, header: &Header) -> Result<Option<BufMut>, ConnectionError> {

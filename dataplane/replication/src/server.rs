@@ -2,50 +2,33 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::future::{Future, poll_fn};
 use std::pin::pin;
-use std::task::Poll;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey};
 use ashlar_engine::store::pool::{Pool, PoolChunk, ReplicaStore};
-use ashlar_env::buf::{MAX_BYTES, PoolPlan};
-use ashlar_env::slots::Slots;
-use ashlar_env::{Buf, BufMut, BufPool, Disk, Env, Instant, memcpy};
-use ashlar_peer::{COPY_PATH, Endpoint, Payload, Request as Call};
+use ashlar_env::{Buf, BufMut, Disk, Env, Instant};
+use ashlar_peer::{Endpoint, Request as Call};
 use futures_lite::future::or;
-use smallvec::SmallVec;
 
-use crate::wire::{
-    Bytes, ChunkState, Detail, PADDED_BYTES_MAX, PADDING_END, PAGE_CHUNKS_MAX, PoolStatus, Reply, Request,
-    Wire,
-};
-use crate::{CHUNKS, GONE};
-
-/// The number of requests, and the bytes that they hold, at which the server takes no more. The transport's
-/// windows do not cover requests that were cancelled while a device still works on them.
-const IN_FLIGHT_MAX: usize = 4096;
-const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
+use crate::GONE;
+use crate::intake::{IN_FLIGHT_MAX, Job, Outcome, receive_requests};
+use crate::wire::{Bytes, ChunkState, Detail, PAGE_CHUNKS_MAX, PoolStatus, Reply, Request, Wire};
 
 /// The time after which a fence counts as hung. Further fences of its lane then fail at once.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of lanes that may be being fenced, so that a hung device leaves slots for other requests.
 const FENCES_MAX: usize = IN_FLIGHT_MAX / 2;
 
-/// The number of requests that start before the server yields to other tasks.
-const BATCH_MAX: usize = 128;
-
-/// The size of the pool for the data of reads, in bytes. Beyond it, buffers come from the heap.
-const BUFFER_POOL_BYTES: usize = 32 << 20;
-
-struct Server<E, D, A> {
+/// Serves a pool to the other nodes.
+pub struct Server<E, D> {
     env: E,
     pool: Pool<E, D>,
     /// The view through which chunks are created.
     store: ReplicaStore<E, D>,
-    epoch_min: A,
-    buffers: BufPool,
+    epoch_min: Box<dyn Fn(LaneKey) -> Option<Epoch>>,
     /// Distinguishes this server from earlier ones of the node.
     boot: u64,
     replies: Cell<u64>,
@@ -56,127 +39,64 @@ struct Server<E, D, A> {
 /// A reply and its payload.
 type Response = (Reply, Option<Buf>);
 
-/// Serves `pool` to the other nodes. `endpoint` must offer the [`service`](crate::service). Never completes.
-///
-/// `epoch_min` returns the newest epoch of a lane that the local control state knows of, or `None` if other
-/// nodes must not change that lane. It rejects a deposed owner even if its fence is on a missing device.
-pub async fn serve<E: Env, D: Disk>(
-    env: &E,
-    endpoint: &Endpoint<E>,
-    pool: Pool<E, D>,
-    epoch_min: impl Fn(LaneKey) -> Option<Epoch>,
-) {
-    let server = Server {
-        store: ReplicaStore::all(&pool, 1).remove(0),
-        buffers: env.pool(PoolPlan::for_bytes(BUFFER_POOL_BYTES)),
-        boot: env.random_u64(),
-        replies: Cell::new(0),
-        fences: RefCell::default(),
-        env: env.clone(),
-        pool,
-        epoch_min,
-    };
-    let mut next = pin!(endpoint.receive(CHUNKS));
-    let (mut in_flight, mut in_flight_bytes) = (Slots::new(IN_FLIGHT_MAX), 0);
-    poll_fn(|cx| {
-        while let Poll::Ready(Some((_, bytes))) = in_flight.poll_next(cx) {
-            in_flight_bytes -= bytes;
-        }
-        for _ in 0..BATCH_MAX {
-            if in_flight.is_full() || in_flight_bytes >= IN_FLIGHT_BYTES_MAX {
-                return Poll::Pending;
-            }
-            let Poll::Ready(call) = next.as_mut().poll(cx) else { return Poll::Pending };
-            next.set(endpoint.receive(CHUNKS));
-            let bytes =
-                call.message.payload.iter().map(|buf| buf.len()).sum::<usize>() + call.reply_bytes_max();
-            let id = in_flight.insert(server.answer(call, bytes)).ok().expect("a slot is free");
-            // The first poll starts the request, so requests take effect in the order of their arrival.
-            if in_flight.poll_one(id, cx).is_pending() {
-                in_flight_bytes += bytes;
-            }
-        }
-        env.yield_task(cx);
-        Poll::Pending
-    })
-    .await
-}
+impl<E: Env, D: Disk> Server<E, D> {
+    /// Creates the server of `pool`.
+    ///
+    /// `epoch_min` returns the newest epoch of a lane that the local control state knows of, or `None` if
+    /// other nodes must not change that lane. It rejects a deposed owner even if its fence is on a missing
+    /// device.
+    pub fn new(env: &E, pool: Pool<E, D>, epoch_min: impl Fn(LaneKey) -> Option<Epoch> + 'static) -> Self {
+        let (store, epoch_min) = (ReplicaStore::all(&pool, 1).remove(0), Box::new(epoch_min));
+        let (replies, fences) = Default::default();
+        Self { env: env.clone(), pool, store, epoch_min, boot: env.random_u64(), replies, fences }
+    }
 
-impl<E: Env, D: Disk, A: Fn(LaneKey) -> Option<Epoch>> Server<E, D, A> {
-    /// Executes a request and replies. Returns `held_bytes` once its memory is free.
-    async fn answer(&self, mut call: Call, held_bytes: usize) -> usize {
-        let (request, payload) =
-            (Request::decode(&call.message.args), std::mem::take(&mut call.message.payload));
-        let mut execution = pin!(self.execute(request, payload, call.reply_bytes_max()));
+    /// Executes the requests of `endpoint`, which must offer the [`service`](crate::service), and counts them
+    /// in `received`. Never completes.
+    pub async fn serve(&self, endpoint: &Endpoint<E>, received: &AtomicU64) {
+        receive_requests(&self.env, endpoint, received, |call, job| self.answer(call, job)).await;
+    }
+
+    /// Executes a request and replies. Returns once its memory is free.
+    async fn answer(&self, mut call: Call, job: Job) {
+        let mut execution = pin!(self.execute(job));
         let cancelled = async {
             call.cancelled().await;
             None
         };
-        if let Some((reply, data)) = or(async { Some(execution.as_mut().await) }, cancelled).await {
-            call.reply(&reply.encode(), data.as_slice());
+        if let Some(outcome) = or(async { Some(execution.as_mut().await) }, cancelled).await {
+            outcome.reply_to(call);
         } else {
             // Return the credit, so that a hung device does not block the connection's other requests.
             drop(call);
             execution.await;
         }
-        held_bytes
     }
 
-    async fn execute(&self, request: Option<Request>, payload: Payload, reply_bytes: usize) -> Response {
-        match request {
-            Some(Request::Append { id, epoch, offset, padding_bytes }) => {
-                (Reply::of(self.append(id, epoch, offset, padding_bytes.into(), payload).await), None)
+    /// Executes `job`, which starts with the first poll.
+    pub(crate) async fn execute(&self, job: Job) -> Outcome {
+        Outcome::Io(match job {
+            Job::Append { id, epoch, offset, data } => {
+                self.append(id, epoch, offset, &data).await.map(|()| None)
             }
-            Some(Request::Read { id, offset }) => match self.read(id, offset, reply_bytes).await {
-                Ok(data) => (Reply::of(Ok(())), Some(data.freeze())),
-                Err(error) => (Reply::of(Err(error)), None),
-            },
-            Some(request) if self.pool.inventory().is_some() => Box::pin(self.manage(request)).await,
-            _ => (Reply::of(Err(GONE)), None),
-        }
+            Job::Read { id, offset, buf } => self.read(id, offset, buf).await.map(|buf| Some(buf.freeze())),
+            Job::Manage(request) if self.pool.inventory().is_some() => {
+                return Outcome::Managed(Box::new(Box::pin(self.manage(request)).await));
+            }
+            Job::Manage(_) => Err(GONE),
+            Job::Invalid(error) => Err(error),
+        })
     }
 
-    async fn append(
-        &self,
-        id: ChunkId,
-        epoch: Epoch,
-        offset: u32,
-        padding_bytes: usize,
-        payload: Payload,
-    ) -> Result<(), StoreError> {
-        let data: SmallVec<[Buf; 4]> = match padding_bytes {
-            0 => payload.into_iter().map(BufMut::freeze).collect(),
-            _ => [self.pad(payload, padding_bytes).ok_or(StoreError::OutOfRange)?].into_iter().collect(),
-        };
+    async fn append(&self, id: ChunkId, epoch: Epoch, offset: u32, data: &[Buf]) -> Result<(), StoreError> {
         if !self.pool.is_shared(id.lane.key) {
             return Err(GONE);
         }
-        self.chunk(id)?.append(epoch, offset, &data).await
+        self.chunk(id)?.append(epoch, offset, data).await
     }
 
-    /// Restores the zeros that the client has omitted. Returns `None` if the lengths are invalid.
-    fn pad(&self, payload: Payload, padding_bytes: usize) -> Option<Buf> {
-        let sent: &[u8] = payload.first().map_or(&[], |buf| buf);
-        let (head, tail) = sent.split_at_checked(PADDING_END.checked_sub(padding_bytes)?)?;
-        let len = Some(PADDING_END + tail.len()).filter(|len| *len <= PADDED_BYTES_MAX)?;
-        let mut data = self.allocate(len);
-        memcpy::copy(COPY_PATH, &mut data[..head.len()], head);
-        data[head.len()..PADDING_END].fill(0);
-        memcpy::copy(COPY_PATH, &mut data[PADDING_END..], tail);
-        Some(data.freeze())
-    }
-
-    async fn read(&self, id: ChunkId, offset: u32, len: usize) -> Result<BufMut, StoreError> {
-        if !(1..=MAX_BYTES).contains(&len) {
-            return Err(StoreError::OutOfRange);
-        }
-        self.chunk(id)?.read(offset, self.allocate(len)).await
-    }
-
-    /// Allocates without waiting, which would let later requests overtake this one.
-    fn allocate(&self, len: usize) -> BufMut {
-        let overflow = || BufPool::on_heap(PoolPlan { limits: [1; _] }).try_alloc(len);
-        self.buffers.try_alloc(len).or_else(overflow).expect("a new pool has a buffer of every size")
+    async fn read(&self, id: ChunkId, offset: u32, buf: BufMut) -> Result<BufMut, StoreError> {
+        self.chunk(id)?.read(offset, buf).await
     }
 
     /// Returns a handle to a chunk. One that may be on a missing device is unreachable, not absent.

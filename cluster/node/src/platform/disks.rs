@@ -120,6 +120,12 @@ pub trait OpenDisk: Clone + Send + 'static {
     /// Returns true if the disk has been hot-removed since it was opened.
     fn is_gone(&self) -> bool;
 
+    /// Returns true if other disks must be attached to the same reactor as this one: it is one of several
+    /// namespaces of an NVMe controller that the userspace driver operates.
+    fn shares_controller(&self) -> bool {
+        false
+    }
+
     /// Restricts a block device to its first `size_bytes`, without modifying it. Has no effect on files.
     fn limit_size(&self, size_bytes: u64);
 

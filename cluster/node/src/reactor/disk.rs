@@ -13,15 +13,15 @@ use ashlar_env::units::ByteRange;
 use ashlar_volume::Replaceable;
 
 use crate::platform::{DiskAccess, Platform};
+use crate::storage::DeviceDisk;
 
-type LaneDisk<P> =
-    VolumeDisk<<P as DiskAccess>::Env, AnyStore<<P as DiskAccess>::Env, <P as DiskAccess>::Disk>>;
+type LaneDisk<P> = VolumeDisk<<P as DiskAccess>::Env, AnyStore<<P as DiskAccess>::Env, DeviceDisk<P>>>;
 
 /// A volume of the engine.
 pub(crate) enum LogDisk<P: Platform> {
     Lane(LaneDisk<P>),
     /// The volume's lane had never been written when the disk was last used.
-    Unwritten(UnwrittenDisk<P::Env, P::Disk>),
+    Unwritten(UnwrittenDisk<P::Env, DeviceDisk<P>>),
 }
 
 impl<P: Platform> LogDisk<P> {
@@ -63,7 +63,7 @@ enum Current<P: Platform> {
     Memory(P::Disk),
     Image(Replaceable<P::Disk>),
     Log(LaneDisk<P>),
-    Unwritten(UnwrittenDisk<P::Env, P::Disk>),
+    Unwritten(UnwrittenDisk<P::Env, DeviceDisk<P>>),
 }
 
 impl<P: Platform> NodeDisk<P> {

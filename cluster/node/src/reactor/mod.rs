@@ -205,6 +205,12 @@ impl<P: Platform> Reactor<P> {
             remote::Event::Other(_, Message::Nvme(message)) => receiver.nvme.deliver(message),
             remote::Event::Other(_, Message::Iscsi(message)) => receiver.iscsi.deliver(message),
             remote::Event::Other(from, Message::Store(message)) => receiver.engine.receive(from, message),
+            remote::Event::Other(from, Message::Relay(message)) => {
+                receiver.engine.receive_relayed(from, message)
+            }
+            remote::Event::Other(from, Message::Device(message)) => {
+                receiver.engine.receive_device(from, message)
+            }
             _ => {}
         }));
         env.spawn(inbox.run(reactor));

@@ -1,6 +1,6 @@
 //! A data reactor's connections to the data reactors of other nodes.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
@@ -129,6 +129,10 @@ fn address_of(state: &State, node: NodeId) -> Option<SocketAddr> {
     state.nodes().get(&node)?.profile.peer_address
 }
 
+fn has_several_devices(state: &State) -> bool {
+    state.local_devices().filter(|device| device.is_open()).nth(1).is_some()
+}
+
 /// Waits until the cluster has a second node, and from then on passes the connections of `port` to the data
 /// reactors. Runs on the control reactor.
 pub(crate) async fn open_data_port<P: Platform>(
@@ -140,9 +144,12 @@ pub(crate) async fn open_data_port<P: Platform>(
     control.wait_for(|| has_peers(&control.state()).then_some(())).await;
     // No operation may be forwarded here while a reactor still bypasses the order of a volume's updates.
     reactors.run_on_all(Reactor::set_has_peers).await;
+    let next = Cell::new(device_reactor.0);
     port.open(move |destination, stream| {
         let id = match destination {
-            Destination::Devices => device_reactor,
+            // With one device, the hop to another reactor would only add latency.
+            Destination::Devices if !has_several_devices(&control.state()) => device_reactor,
+            Destination::Devices => ReactorId(next.replace((next.get() + 1) % reactors.count())),
             Destination::Reactor(number) => ReactorId(number % reactors.count()),
         };
         // After any failure the connection is closed, and the client reconnects.

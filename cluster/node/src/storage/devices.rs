@@ -6,6 +6,7 @@ use std::rc::Rc;
 
 use ashlar_control::service::{ControlHandle, DiskContents};
 use ashlar_engine::store::OpenError;
+use ashlar_env::ReactorId;
 use ashlar_state::{
     Action, ApiErrorKind, Device, DeviceState, DiskIdentity, Group, NewDevice, Reason, State,
 };
@@ -14,9 +15,10 @@ use uuid::Uuid;
 use super::dispatch::Dispatcher;
 use super::groups::Groups;
 use super::ownership::{self, lane_keys};
+use super::placement::DevicePlacement;
 use super::shared::SharedLanes;
 use crate::disks::{Disks, Wait};
-use crate::platform::{Platform, is_pci_path};
+use crate::platform::{OpenDisk, Platform, is_pci_path};
 use crate::reactor::Stopped;
 
 /// The devices that could not be opened or were hot-removed, each with the cause. Clones share state.
@@ -64,6 +66,7 @@ pub(super) struct Devices<P: Platform> {
     shared: Rc<SharedLanes<P>>,
     control: ControlHandle,
     missing: MissingDevices,
+    placement: RefCell<DevicePlacement>,
 }
 
 impl<P: Platform> Devices<P> {
@@ -75,7 +78,8 @@ impl<P: Platform> Devices<P> {
         control: ControlHandle,
         missing: MissingDevices,
     ) -> Self {
-        Self { dispatcher, disks, groups, shared, control, missing }
+        let placement = RefCell::new(DevicePlacement::new(dispatcher.reactors().count()));
+        Self { dispatcher, disks, groups, shared, control, missing, placement }
     }
 
     /// Opens the devices of `state` at startup, except those already marked missing. A device that cannot be
@@ -98,8 +102,8 @@ impl<P: Platform> Devices<P> {
         let disk = self.disks.open_device(&device.path, Wait::ForPredecessor).await;
         let disk = disk.map_err(|error| error.to_string())?;
         self.disks.register(id, &disk);
-        let handle = disk.clone();
-        let opened = self.dispatcher.on_pool(async move |pool| pool.open(disk, id, has_failed).await);
+        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
+        let opened = self.dispatcher.on_pool(async move |pool| pool.open(disk, driver, id, has_failed).await);
         opened.await??;
         self.share_read_handle(id, handle).await;
         Ok(())
@@ -123,13 +127,16 @@ impl<P: Platform> Devices<P> {
         let (disk, is_new_file) = self.disks.open_new_device(new).await?;
         let (id, force, after) = (new.id, new.force, after.clone());
         self.disks.register(id, &disk);
-        let handle = disk.clone();
-        let formatted = self.dispatcher.on_pool(async move |pool| pool.format(disk, id, force, &after).await);
+        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
+        let formatted =
+            self.dispatcher.on_pool(async move |pool| pool.format(disk, driver, id, force, &after).await);
         let formatted = formatted.await.unwrap_or_else(|stopped| Err(stopped.into()));
         if formatted.is_ok() {
             self.share_read_handle(id, handle).await;
         } else {
             drop(handle);
+            self.placement.borrow_mut().remove(id);
+            let _ = self.dispatcher.on_pool(async |pool| pool.wait_for_release().await).await;
             self.disks.unregister(id);
             if is_new_file {
                 self.disks.remove_file(&new.path).await;
@@ -147,6 +154,7 @@ impl<P: Platform> Devices<P> {
     pub async fn close(&self, id: Uuid) {
         let _ = self.detach(id).await;
         self.missing.remove(id);
+        self.placement.borrow_mut().remove(id);
         self.disks.unregister(id);
         self.groups.update_inventory().await;
     }
@@ -198,7 +206,7 @@ impl<P: Platform> Devices<P> {
         let (id, has_failed) = (device.id, device.state == DeviceState::Failed);
         let disk = self.disks.open_device(&device.path, Wait::ForClose).await?;
         self.disks.register(id, &disk);
-        let handle = disk.clone();
+        let (handle, driver) = (disk.clone(), self.driver_of(id, &disk));
         let unreachable = self.groups.close_unreachable().await?;
         let open = self.groups.open_lanes().await?;
         if unreachable.iter().any(|lane| open.contains(lane)) {
@@ -207,7 +215,7 @@ impl<P: Platform> Devices<P> {
             return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("try again"));
         }
         let reopened =
-            self.dispatcher.on_pool(async move |pool| pool.reopen(disk, id, has_failed, &open).await);
+            self.dispatcher.on_pool(async move |pool| pool.reopen(disk, driver, id, has_failed, &open).await);
         if let Err(cause) = reopened.await? {
             self.missing.insert(id, cause.clone());
             return Err(Reason::new(ApiErrorKind::Conflict, cause)
@@ -252,6 +260,13 @@ impl<P: Platform> Devices<P> {
         Ok(groups.filter(|group| lane_keys(group).any(|key| lanes.contains(&key))).collect())
     }
 
+    /// Returns the reactor that is to drive device `id`.
+    fn driver_of(&self, id: Uuid, disk: &P::OpenDisk) -> ReactorId {
+        // The controller's other namespaces may be pass-through volumes, which run on the pool's reactor.
+        let required = disk.shares_controller().then(|| self.dispatcher.device_reactor());
+        self.placement.borrow_mut().place(id, required)
+    }
+
     async fn share_read_handle(&self, id: Uuid, disk: P::OpenDisk) {
         let _ = self.dispatcher.on_all(async move |engine| engine.add_read_handle(id, disk)).await;
     }
@@ -259,6 +274,10 @@ impl<P: Platform> Devices<P> {
     /// Drops all reactors' references to a device, which releases its disk.
     async fn detach(&self, id: Uuid) -> Result<(), Stopped> {
         let _ = self.dispatcher.on_all(async move |engine| engine.remove_read_handle(id)).await;
-        self.dispatcher.on_pool(async move |pool| pool.remove(id)).await
+        let removed = self.dispatcher.on_pool(async move |pool| {
+            pool.remove(id);
+            pool.wait_for_release().await;
+        });
+        removed.await
     }
 }

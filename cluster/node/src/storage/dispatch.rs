@@ -33,7 +33,7 @@ pub(super) fn call<P: Platform, T: Send + 'static>(
     Box::pin(reactors.call(reactor, task))
 }
 
-/// Routes calls to the reactor that owns the devices, or to the reactors that run a group's lanes.
+/// Routes calls to the reactor that has the pool, or to the reactors that run a group's lanes.
 pub(super) struct Dispatcher<P: Platform> {
     reactors: Reactors<P>,
     placement: RefCell<LanePlacement>,
@@ -48,7 +48,7 @@ impl<P: Platform> Dispatcher<P> {
         &self.reactors
     }
 
-    /// Returns the reactor that owns the devices.
+    /// Returns the reactor that has the pool.
     pub fn device_reactor(&self) -> ReactorId {
         ReactorId(self.reactors.count() - 1)
     }
@@ -82,7 +82,7 @@ impl<P: Platform> Dispatcher<P> {
         call(&self.reactors, reactor, async move |reactor: &Reactor<P>| task(reactor.engine()).await)
     }
 
-    /// Runs `task` on the reactor that owns the devices.
+    /// Runs `task` on the reactor that has the pool.
     pub fn on_pool<T: Send + 'static>(
         &self,
         task: impl AsyncFnOnce(&DevicePool<P>) -> T + Send + 'static,
@@ -127,7 +127,7 @@ impl<P: Platform> Dispatcher<P> {
         concurrently(replies)
     }
 
-    /// Runs `task` on every engine in turn, ending with the one that owns the devices.
+    /// Runs `task` on every engine in turn, ending with the one that has the pool.
     pub fn on_all<T: Send + 'static>(
         &self,
         task: impl AsyncFnOnce(&Engine<P>) -> T + Clone + Send + 'static,

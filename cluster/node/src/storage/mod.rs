@@ -66,8 +66,9 @@ use crate::settings::Settings;
 pub use counters::EngineCounters;
 use devices::{Devices, MissingDevices};
 use dispatch::Dispatcher;
+pub use engine::DeviceMessage;
 use engine::SharedInventory;
-pub(crate) use engine::{Engine, EngineSetup};
+pub(crate) use engine::{DeviceDisk, Engine, EngineSetup};
 use free_space::FreeSpace;
 use groups::Groups;
 use lane_limit::LaneLimit;
@@ -166,7 +167,7 @@ impl<P: Platform> NodeStorage<P> {
         self.engine_setup.clone()
     }
 
-    /// Returns the reactor that owns the devices and drives NVMe controllers.
+    /// Returns the reactor that has the pool, and drives the NVMe controllers of pass-through volumes.
     pub fn device_reactor(&self) -> ReactorId {
         self.dispatcher.device_reactor()
     }

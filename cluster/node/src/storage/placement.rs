@@ -1,7 +1,7 @@
-//! Lane placement: the lanes of each group, and the reactor that runs each lane.
+//! Placement: the lanes of each group, the reactor that runs each lane, and the reactor that drives each device.
 //!
 //! A new lane goes to the reactor with the fewest lanes, apart from the other lanes of its group if possible.
-//! Ties go to the highest reactor: the last one owns the devices, and the first runs the controller manager.
+//! Ties go to the highest reactor: the last one has the pool, and the first runs the controller manager.
 //! Recovery places lanes in the order of their creation, so a restart reproduces the placement unless groups
 //! were deleted.
 
@@ -12,6 +12,7 @@ use ashlar_env::ReactorId;
 use ashlar_env::stripes::{PARTS_MAX, Stripes, part_id};
 use ashlar_env::units::VolumeId;
 use ashlar_state::{GroupId, LANES_MAX};
+use uuid::Uuid;
 
 /// Extra lanes that the device reactor takes, because it accesses the devices without messages.
 const DEVICE_REACTOR_EXTRA_LANES: usize = 2;
@@ -159,6 +160,33 @@ impl LanePlacement {
     }
 }
 
+/// The assignment of devices to the reactors that drive them.
+pub(super) struct DevicePlacement {
+    reactor_count: u16,
+    driver_of: BTreeMap<Uuid, ReactorId>,
+}
+
+impl DevicePlacement {
+    pub fn new(reactor_count: u16) -> Self {
+        Self { reactor_count, driver_of: BTreeMap::new() }
+    }
+
+    /// Returns the driver of `device`: the `required` one, or else its previous one, or else the reactor with
+    /// the fewest devices. Ties go to the highest, so the first device is on the pool's reactor.
+    pub fn place(&mut self, device: Uuid, required: Option<ReactorId>) -> ReactorId {
+        let load = |reactor: &ReactorId| self.driver_of.values().filter(|driver| *driver == reactor).count();
+        let least_loaded = || (0..self.reactor_count).rev().map(ReactorId).min_by_key(load);
+        let driver = required.or(self.driver_of.get(&device).copied()).or_else(least_loaded);
+        let driver = driver.expect("a node has a reactor");
+        self.driver_of.insert(device, driver);
+        driver
+    }
+
+    pub fn remove(&mut self, device: Uuid) {
+        self.driver_of.remove(&device);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -173,6 +201,16 @@ mod tests {
         assert_eq!(placement.place(LaneKey(1)), ReactorId(2));
         placement.remove(LaneKey(4));
         assert_eq!(placement.place(LaneKey(9)), ReactorId(0));
+    }
+
+    #[test]
+    fn a_device_goes_to_the_reactor_with_the_fewest_and_returns_there() {
+        let mut placement = DevicePlacement::new(3);
+        let placed = [0, 1, 2, 3, 1].map(|device| placement.place(Uuid::from_u128(device), None).0);
+        assert_eq!(placed, [2, 1, 0, 2, 1]);
+        placement.remove(Uuid::from_u128(2));
+        assert_eq!(placement.place(Uuid::from_u128(4), Some(ReactorId(2))), ReactorId(2));
+        assert_eq!(placement.place(Uuid::from_u128(5), None), ReactorId(0));
     }
 
     #[test]

@@ -9,13 +9,13 @@ use ashlar_sim::{Crash, Prng, Profile};
 use ashlar_state::{Action, Compression, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
-use super::directed::{Measured, Script, run};
+use super::directed::{Measured, Script, group_plan, run};
 use super::probe::Probes;
 use super::testbed::{Cut, simulate};
 use crate::host::{Answer, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
-use crate::nodes::machine::join_cluster;
+use crate::nodes::machine::{Machine, join_cluster};
 use crate::nodes::operator::{Operator, Site};
 use crate::nodes::plan::{GroupPlan, NodePlan};
 use crate::nodes::tenant::Tenant;
@@ -193,6 +193,40 @@ pub fn joining(test: &str, seed: u64) -> Measured {
         let alone = Probes::new(&bed, &tenant, &volume, &bed.machines[..1]).await;
         result.set(alone.during(join_cluster(&bed.env, &bed.machines)).await);
         Probes::new(&bed, &tenant, &volume, &bed.machines).await.during(async {}).await;
+    })?;
+    Ok((report, measured.get()))
+}
+
+/// Writes to a group of 2 lanes on nodes with 2 reactors. The nodes with 2 devices must use both reactors for device
+/// I/O and for replica traffic, and the node with one device only the pool's. Measures the slowest command.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn reactors(test: &str, seed: u64) -> Measured {
+    let rng = &mut Prng::split(seed, "plan", 0);
+    let nodes = [2, 2, 1].map(|devices| NodePlan { devices, ..NodePlan::without_groups(rng, 2) }).into();
+    let measured = Rc::new(Cell::new(Duration::ZERO));
+    let result = Rc::clone(&measured);
+    let report = simulate(test, seed, &Profile::fault_free(), nodes, Planted::default(), async move |bed| {
+        bed.form().await;
+        let writes = |machine: &Rc<Machine>| machine.by_reactor(|it| &it.device_writes);
+        let formatted: Vec<_> = bed.machines.iter().map(writes).collect();
+        let mut tenant = bed.tenant("g", group_plan(3, 2, 2), Tolerance::default());
+        let volume = bed.in_time("creating the group", tenant.set_up()).await;
+        result.set(Probes::new(&bed, &tenant, &volume, &bed.machines).await.during(async {}).await);
+        let owner = bed.owner_of(tenant.name()).expect("the group exists");
+        for (machine, before) in bed.machines.iter().zip(formatted) {
+            let (writes, requests) = (writes(machine), machine.by_reactor(|it| &it.replica_requests));
+            let is_spread = (0..2).all(|reactor| {
+                let is_used = machine.plan.devices > 1 || reactor == 1;
+                (writes[reactor] > before[reactor]) == is_used
+                    && (machine.id == owner.id || (requests[reactor] > 0) == is_used)
+            });
+            if !is_spread {
+                let counts = format!("writes {before:?} to {writes:?}, requests {requests:?}");
+                bed.env.fail("reactors", format!("{}: {counts}", machine.name));
+            }
+        }
     })?;
     Ok((report, measured.get()))
 }

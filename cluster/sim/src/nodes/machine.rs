@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use ashlar_config::Config;
@@ -12,7 +13,7 @@ use ashlar_control::store::Store;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
 use ashlar_node::platform::Platform;
-use ashlar_node::{Node, Settings, TargetLimits};
+use ashlar_node::{Node, Settings, StorageCounters, TargetLimits};
 use ashlar_sim::conformance::{Signal, sleep};
 use ashlar_sim::{Control, Crash, NodeId, SimEnv};
 use ashlar_state::{Name, State};
@@ -67,6 +68,8 @@ pub struct Machine {
     starts: Cell<u64>,
     /// Present from when the control state is current until the process ends.
     handle: RefCell<Option<ControlHandle>>,
+    /// The counters of the latest process, by data reactor.
+    counters: RefCell<Vec<Arc<StorageCounters>>>,
     /// Asks the current process to shut down, like SIGTERM.
     terminate: RefCell<Signal>,
     /// Set when the current process has shut down or crashed.
@@ -96,6 +99,7 @@ impl Machine {
             join_token: RefCell::default(),
             starts: Cell::new(0),
             handle: RefCell::default(),
+            counters: RefCell::default(),
             terminate: RefCell::default(),
             exited: RefCell::default(),
             volumes: RefCell::default(),
@@ -147,6 +151,7 @@ impl Machine {
         let plane = ControlPlane::start(env.clone(), store, config, startup, ControlMetrics::default());
         let plane = plane.await.map_err(|error| error.to_string())?;
         let node = Node::new(platform, settings, plane.handle(), plane.data_port()).await;
+        self.counters.replace(node.counters().storage);
         let (control, reporter) = (plane.handle(), env.clone());
         let running = plane.run(node.clone(), std::future::pending());
         env.spawn(async move {
@@ -219,6 +224,11 @@ impl Machine {
     /// Returns the node's control state, unless the node is down.
     pub fn state(&self) -> Option<Arc<State>> {
         self.handle.borrow().as_ref().map(ControlHandle::state)
+    }
+
+    /// Returns the value of a counter on each data reactor.
+    pub fn by_reactor(&self, counter: fn(&StorageCounters) -> &AtomicU64) -> Vec<u64> {
+        self.counters.borrow().iter().map(|counters| counter(counters).load(Ordering::Relaxed)).collect()
     }
 
     pub fn is_ready(&self) -> bool {

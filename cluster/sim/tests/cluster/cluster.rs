@@ -184,3 +184,9 @@ fn planted_deletion_on_a_lagging_state_is_found() {
         planted.node.delete_on_lagging_state = true;
     });
 }
+
+#[test]
+fn devices_and_replica_traffic_are_spread_over_the_reactors() {
+    let test = "devices_and_replica_traffic_are_spread_over_the_reactors";
+    assert_within(Duration::from_millis(500), |seed| paths::reactors(test, seed));
+}

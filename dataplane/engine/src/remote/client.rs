@@ -21,7 +21,7 @@ use crate::segment::REPLICAS_MAX;
 pub struct RemotePool(Rc<Client>);
 
 pub(super) struct Client {
-    sender: Rc<dyn Sender>,
+    sender: Rc<dyn Sender<StoreMessage>>,
     calls: Rc<CallTable<Response>>,
     pool_state: Cell<PoolState>,
     lanes: RefCell<BTreeMap<LaneId, Rc<ChunkCache>>>,

@@ -1,6 +1,6 @@
 //! Access to a pool on another reactor.
 //!
-//! The devices belong to one reactor, but lanes may run on any. The reactor that owns the
+//! The pool belongs to one reactor, but lanes may run on any. The reactor that owns the
 //! [`Pool`](crate::store::pool::Pool) runs a [`PoolServer`]. Each other reactor has a [`RemotePool`], whose
 //! stores lanes use like local ones ([`AnyPool`] is either). Requests are sent by value and buffers by
 //! reference, and each response is delivered to a waiting call slot. A shared lane also has stores on other
@@ -23,6 +23,7 @@
 mod any;
 mod client;
 mod peer;
+mod queue;
 mod read_handles;
 mod sender;
 mod server;
@@ -42,7 +43,9 @@ use crate::segment::REPLICAS_MAX;
 pub use any::{AnyChunk, AnyPool, AnyStore};
 pub use client::RemotePool;
 pub use peer::{PeerChunk, PeerFuture, PeerPools, PeerStore};
+pub use queue::RequestQueue;
 pub use read_handles::ReadHandles;
+pub use sender::{Sender, spawn_sender};
 pub use server::PoolServer;
 pub use store::{RemoteChunk, RemoteStore};
 

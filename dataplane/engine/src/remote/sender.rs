@@ -9,12 +9,10 @@ use std::task::{Context, Poll, Waker};
 use ashlar_env::Spawn;
 use ashlar_env::mesh::{Mesh, ReactorId};
 
-use super::StoreMessage;
-
 /// A sender to one reactor, independent of the link's message type.
-pub(super) trait Sender {
+pub trait Sender<T> {
     /// Sends `message`, or queues it if the link is full. Preserves order in both cases.
-    fn send(&self, message: StoreMessage);
+    fn send(&self, message: T);
 }
 
 struct Outbox<X, M> {
@@ -27,10 +25,10 @@ struct Outbox<X, M> {
 }
 
 /// Creates a sender to reactor `to` and spawns its task.
-pub(super) fn spawn_sender<X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Sender>
+pub fn spawn_sender<T, X, M>(spawn: &impl Spawn, mesh: &X, to: ReactorId) -> Rc<dyn Sender<T>>
 where
     X: Mesh<M>,
-    M: From<StoreMessage> + Send + 'static,
+    M: From<T> + Send + 'static,
 {
     let (mesh, unsent, waker) = (mesh.clone(), RefCell::default(), Cell::default());
     let outbox = Rc::new(Outbox { mesh, to, unsent, waker });
@@ -56,8 +54,8 @@ impl<X: Mesh<M>, M: Send + 'static> Outbox<X, M> {
     }
 }
 
-impl<X: Mesh<M>, M: From<StoreMessage> + Send + 'static> Sender for Outbox<X, M> {
-    fn send(&self, message: StoreMessage) {
+impl<T, X: Mesh<M>, M: From<T> + Send + 'static> Sender<T> for Outbox<X, M> {
+    fn send(&self, message: T) {
         let mut unsent = self.unsent.borrow_mut();
         if !unsent.is_empty() {
             unsent.push_back(message.into());

@@ -1,19 +1,18 @@
 //! The server side: executes requests from lanes on other reactors against the local pool.
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, VecDeque};
-use std::future::{Future, poll_fn};
+use std::collections::BTreeMap;
+use std::future::Future;
 use std::hash::{Hash, Hasher};
 use std::rc::{Rc, Weak};
-use std::task::{Context, Poll, Waker};
 
 use ashlar_env::mesh::{Mesh, ReactorId};
-use ashlar_env::slots::Slots;
 use ashlar_env::sync::CallId;
 use ashlar_env::{Disk, Env};
 use rustc_hash::{FxHashMap, FxHasher};
 use uuid::Uuid;
 
+use super::queue::RequestQueue;
 use super::sender::{Sender, spawn_sender};
 use super::{
     ChunkChange, ChunkState, Message, PoolState, Request, Response, StoreMessage, UPDATE_INTERVAL, Update,
@@ -25,9 +24,6 @@ use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
 /// Maximum number of requests executing concurrently. Further requests are queued.
 const IN_FLIGHT_MAX: usize = 8192;
-
-/// Maximum number of requests started before yielding to other tasks.
-const BATCH_MAX: usize = 128;
 
 /// Serves a pool to the lanes of other reactors. Clones refer to the same server.
 pub struct PoolServer<E, D>(Rc<Inner<E, D>>);
@@ -41,14 +37,11 @@ impl<E, D> Clone for PoolServer<E, D> {
 struct Inner<E, D> {
     pool: Pool<E, D>,
     /// The senders to the reactors, by reactor number.
-    senders: Vec<Rc<dyn Sender>>,
+    senders: Vec<Rc<dyn Sender<StoreMessage>>>,
     lanes: RefCell<BTreeMap<LaneId, RemoteLane<E, D>>>,
     /// Cached handles of the chunks that requests have used.
     chunks: RefCell<FxHashMap<ChunkId, PoolChunk<E, D>>>,
-    /// Queued requests that have not been started.
-    queue: RefCell<VecDeque<QueuedRequest>>,
-    /// Wakes the serving task.
-    waker: Cell<Option<Waker>>,
+    queue: RequestQueue<QueuedRequest>,
     /// The pool state last reported to each reactor, by reactor number.
     reported: RefCell<Vec<Option<PoolState>>>,
     /// Each device and whether it had failed, as of the last check for changes to report.
@@ -86,8 +79,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
             senders: (0..reactors).map(|to| spawn_sender(env, mesh, ReactorId(to))).collect(),
             lanes: RefCell::default(),
             chunks: RefCell::default(),
-            queue: RefCell::default(),
-            waker: Cell::default(),
+            queue: RequestQueue::default(),
             reported: RefCell::new(vec![None; usize::from(reactors)]),
             health: RefCell::default(),
             env: env.clone(),
@@ -115,10 +107,7 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
             }
             request => request,
         };
-        self.0.queue.borrow_mut().push_back(QueuedRequest { from, call, request });
-        if let Some(waker) = self.0.waker.take() {
-            waker.wake();
-        }
+        self.0.queue.push(QueuedRequest { from, call, request });
     }
 
     /// Responds when `outcome` completes. Bypasses the request queue, because `outcome` waits for lanes that
@@ -139,7 +128,6 @@ impl<E: Env, D: Disk> PoolServer<E, D> {
 
 /// Executes requests, starting them in arrival order.
 async fn serve<E: Env, D: Disk>(server: Rc<Inner<E, D>>) {
-    let mut in_flight = Slots::new(IN_FLIGHT_MAX);
     let start = |queued: QueuedRequest| {
         let server = Rc::clone(&server);
         async move {
@@ -147,10 +135,10 @@ async fn serve<E: Env, D: Disk>(server: Rc<Inner<E, D>>) {
             if !server.lanes.borrow().is_empty() && !server.is_publishing.replace(true) {
                 server.env.spawn(publish_periodically(server.env.clone(), Rc::downgrade(&server)));
             }
-            (queued.from, queued.call, response)
+            server.respond(queued.from, queued.call, response);
         }
     };
-    poll_fn(|cx| server.poll_requests(cx, &mut in_flight, start)).await
+    server.queue.run(IN_FLIGHT_MAX, start).await;
 }
 
 /// Periodically reports pool changes to the remote lanes. Exits when there are none.
@@ -166,39 +154,7 @@ async fn publish_periodically<E: Env, D: Disk>(env: E, server: Weak<Inner<E, D>>
 }
 
 impl<E: Env, D: Disk> Inner<E, D> {
-    /// Starts queued requests and responds to completed ones. Always returns `Pending`.
-    fn poll_requests<F>(
-        &self,
-        cx: &mut Context<'_>,
-        in_flight: &mut Slots<F>,
-        start: impl Fn(QueuedRequest) -> F,
-    ) -> Poll<()>
-    where
-        F: Future<Output = (ReactorId, CallId, Response)>,
-    {
-        self.waker.set(Some(cx.waker().clone()));
-        let mut started = 0;
-        loop {
-            while !in_flight.is_full() {
-                let Some(queued) = self.queue.borrow_mut().pop_front() else { break };
-                let id = in_flight.insert(start(queued)).unwrap_or_else(|_| unreachable!("a slot is free"));
-                if let Poll::Ready(done) = in_flight.poll_one(id, cx) {
-                    self.respond(done);
-                }
-                started += 1;
-                if started == BATCH_MAX {
-                    cx.waker().wake_by_ref();
-                    return Poll::Pending;
-                }
-            }
-            match in_flight.poll_next(cx) {
-                Poll::Ready(Some((_, done))) => self.respond(done),
-                _ => return Poll::Pending,
-            }
-        }
-    }
-
-    fn respond(&self, (to, call, response): (ReactorId, CallId, Response)) {
+    fn respond(&self, to: ReactorId, call: CallId, response: Response) {
         let may_have_changed = match &response {
             Response::Changed(_) | Response::Registered { .. } => true,
             Response::Done(result) => result.is_err(),

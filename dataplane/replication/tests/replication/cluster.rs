@@ -1,8 +1,11 @@
-//! Three nodes that each serve a pool of two devices, and have clients for the others.
+//! Three nodes that each serve a pool of two devices, and have clients for the others. Reactor 0 has the pool and
+//! the clients. Any reactor may receive a connection.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use ashlar_engine::chunks::Inventory;
@@ -12,19 +15,21 @@ use ashlar_engine::lane::LaneConfig;
 use ashlar_engine::lane_set::LaneSet;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
-use ashlar_env::{Clock, Net, Spawn};
+use ashlar_env::{Clock, Listener, Mesh, Net, ReactorId, Rng, Spawn};
 use ashlar_peer::{
     Client, ClusterCa, ClusterId, Config, Encryption, Endpoint, Identity, JoinFuture, JoinRequest,
     Membership, NodeId, PrivateKey, Refusal,
 };
-use ashlar_replication::{Clients, serve, service};
+use ashlar_replication::{Clients, Relay, RelayMessage, RelayServer, Server, service};
 use ashlar_sim::conformance::sleep;
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, Profile, Sim, SimDisk, SimEnv};
+use futures_lite::future::or;
 use uuid::Uuid;
 
 pub const NODES: usize = 3;
 pub const SLOT_BYTES: u32 = 128 << 10;
 pub const CHUNK_BYTES: u32 = SLOT_BYTES - SLOT_HEADERS_BYTES;
+const REACTORS: u16 = 3;
 const PORT: u16 = 7000;
 
 pub fn ms(ms: u64) -> Duration {
@@ -76,6 +81,16 @@ pub struct Node {
     pub inventory: Rc<Cell<Option<Inventory>>>,
     /// The newest epoch that the node's control state knows of. `None` makes all lanes private.
     pub epoch_min: Rc<Cell<Option<Epoch>>>,
+    pub routing: Rc<Routing>,
+}
+
+/// The way of a node's incoming requests.
+#[derive(Default)]
+pub struct Routing {
+    /// The reactor for new connections. By default it is random.
+    pub reactor: Cell<Option<u16>>,
+    /// While set, relayed requests do not reach the pool's reactor.
+    pub is_delayed: Cell<bool>,
 }
 
 impl Node {
@@ -109,7 +124,7 @@ pub fn run_with_slots(seed: u64, slots: u64, test: impl AsyncFnOnce(&Cluster) + 
     let sim = Sim::new(seed, Profile::fault_free());
     let control = sim.control();
     sim.goal_on(sim.node("test", 1), 0, move |env| async move {
-        let machines = [(); NODES].map(|()| control.node("node", 1));
+        let machines = [(); NODES].map(|()| control.node("node", REACTORS));
         // The devices of node 2 have another alignment than the others.
         let disks = [512, 512, 4096].map(|block_bytes| {
             let geometry =
@@ -151,7 +166,7 @@ impl Cluster {
             ..Config::default()
         };
         let identity = Identity::new(credentials, key(index)).unwrap();
-        let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config);
+        let endpoint = Endpoint::new(env.clone(), &identity, Rc::new(Everyone), config.clone());
         let view =
             View { local, machines: self.machines, endpoint: endpoint.clone(), down: Rc::clone(&self.down) };
         let lanes = LaneSet::new(
@@ -164,12 +179,63 @@ impl Cluster {
         let (inventory, epoch_min) = (Rc::new(Cell::new(None)), Rc::new(Cell::new(Some(Epoch(0)))));
         let (pool, source, min) = (lanes.pool().clone(), Rc::clone(&inventory), Rc::clone(&epoch_min));
         pool.set_inventory_source(move || source.get());
-        let (listener, own_env) = (env.listen(([0, 0, 0, 0], PORT).into()).unwrap(), env.clone());
-        env.spawn(async move {
-            let server = serve(&own_env, &endpoint, pool, |_| min.get());
-            futures_lite::future::zip(endpoint.serve(listener), server).await;
+        let (server, routing) = (Server::new(&env, pool, move |_| min.get()), Rc::default());
+        let relay = |reactor| {
+            let env = self.control.env(self.machines[index], reactor);
+            (env.clone(), Endpoint::new(env, &identity, Rc::new(Everyone), config.clone()))
+        };
+        let reactors = [(env.clone(), endpoint)].into_iter().chain((1..REACTORS).map(relay)).collect();
+        self.serve(index, Rc::new(server), reactors, Rc::clone(&routing));
+        Rc::new(Node { env, view, lanes, clients, inventory, epoch_min, routing })
+    }
+
+    /// Runs the server and the relays of a node, and distributes its connections.
+    fn serve(
+        &self,
+        index: usize,
+        server: Rc<Server<SimEnv, SimDisk>>,
+        reactors: Vec<(SimEnv, Endpoint<SimEnv>)>,
+        routing: Rc<Routing>,
+    ) {
+        let mut meshes = self.control.mesh_of::<RelayMessage>(self.machines[index], REACTORS);
+        for ((env, endpoint), mesh) in reactors[1..].iter().cloned().zip(meshes.split_off(1)) {
+            env.clone().spawn(async move {
+                let relay = Relay::new(&env, &mesh, ReactorId(0));
+                let receive = async {
+                    loop {
+                        relay.handle_message(poll_fn(|cx| mesh.poll_recv(cx)).await.1);
+                    }
+                };
+                or(relay.serve(&env, &endpoint, &AtomicU64::new(0)), receive).await;
+            });
+        }
+        let ((env, endpoint), mesh) = (reactors[0].clone(), meshes.remove(0));
+        let (relayed, own_routing) = (RelayServer::start(&env, &mesh, &server), Rc::clone(&routing));
+        env.clone().spawn(async move {
+            let receive = async {
+                loop {
+                    let (from, message) = poll_fn(|cx| mesh.poll_recv(cx)).await;
+                    while own_routing.is_delayed.get() {
+                        sleep(&env, ms(5)).await;
+                    }
+                    relayed.handle_message(from, message);
+                }
+            };
+            or(server.serve(&endpoint, &AtomicU64::new(0)), receive).await;
         });
-        Rc::new(Node { env, view, lanes, clients, inventory, epoch_min })
+        let env = reactors[0].0.clone();
+        let listener = env.listen(([0, 0, 0, 0], PORT).into()).unwrap();
+        env.clone().spawn(async move {
+            loop {
+                let Ok((accepted, _)) = listener.accept().await else { continue };
+                let reactor =
+                    routing.reactor.get().unwrap_or_else(|| env.random_below(REACTORS.into()) as u16);
+                let (env, endpoint) = &reactors[usize::from(reactor)];
+                if let Ok(stream) = env.adopt(accepted) {
+                    endpoint.accept(stream);
+                }
+            }
+        });
     }
 
     /// Kills the process of a node and starts a new one, which has not opened its devices.

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_engine::chunks::{Chunks, Inventory, Reservation, Seal, StoreError};
+use ashlar_engine::chunks::{Chunk, Chunks, Inventory, Reservation, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
 use ashlar_engine::remote::{PeerChunk, PeerPools, PeerStore};
 use ashlar_env::buf::PoolPlan;
@@ -11,7 +11,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::{Buf, BufPool, Clock, Rng};
 use ashlar_peer::{Encryption, Outgoing, ReplySpace};
 use ashlar_replication::{Clients, Cluster as _, service};
-use ashlar_sim::conformance::{join_all, within};
+use ashlar_sim::conformance::{join_all, sleep, within};
 use ashlar_sim::{DiskFaults, Profile};
 
 use crate::cluster::{CHUNK_BYTES, Cluster, device, ms, run, run_with_slots};
@@ -225,14 +225,62 @@ fn requests_to_a_node_that_is_down_fail_at_once() {
 
 #[test]
 fn requests_to_a_hung_device_end_and_release_the_window() {
-    run(1, async |cluster| {
+    for reactor in [0, 1] {
+        run(1, async move |cluster| {
+            cluster.node(1).routing.reactor.set(Some(reactor));
+            let (store, chunk) = cluster.written().await;
+            cluster.control.replace_disk(cluster.disks[1][device_of(&*chunk)]);
+            // Together they exceed the connection's window.
+            let reads = join_all((0..600).map(|_| read(&*chunk, 0, CHUNK_BYTES as usize))).await;
+            assert!(reads.iter().all(|read| *read == Err(GONE)));
+            assert_eq!(store.refresh_listing().await, Ok(Inventory::Complete));
+        });
+    }
+}
+
+/// Runs a test in which `request` is still on its way from a relay to the pool when `overtake` runs. Afterwards the
+/// pool must still have chunk 1, and its data must be unchanged.
+fn overtaken(
+    request: fn(&dyn PeerStore, &dyn PeerChunk),
+    overtake: impl AsyncFnOnce(&Cluster, &dyn PeerStore) + 'static,
+) {
+    run(1, async move |cluster| {
+        let routing = Rc::clone(&cluster.node(1).routing);
+        routing.reactor.set(Some(1));
         let (store, chunk) = cluster.written().await;
-        cluster.control.replace_disk(cluster.disks[1][device_of(&*chunk)]);
-        // Together they exceed the connection's window.
-        let reads = join_all((0..600).map(|_| read(&*chunk, 0, CHUNK_BYTES as usize))).await;
-        assert!(reads.iter().all(|read| *read == Err(GONE)));
-        assert_eq!(store.refresh_listing().await, Ok(Inventory::Complete));
+        routing.is_delayed.set(true);
+        routing.reactor.set(Some(0));
+        request(&*store, &*chunk);
+        sleep(&cluster.env, ms(100)).await;
+        overtake(cluster, &*store).await;
+        routing.is_delayed.set(false);
+        sleep(&cluster.env, ms(100)).await;
+        let stored = cluster.node(1).pool().open(id(1)).expect("the chunk was not deleted");
+        let buf = BufPool::on_heap(PoolPlan { limits: [1; 5] }).alloc(4096).await;
+        assert!(stored.read(4096, buf).await.unwrap()[..] != [2; 4096], "the late append was written");
     });
+}
+
+#[test]
+fn a_relayed_request_does_not_follow_those_of_the_next_connection() {
+    overtaken(
+        |store, _| drop(store.delete(id(1), FIRST)),
+        async |cluster, store| {
+            cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, true);
+            cluster.until("the connection is lost", || !store.is_writable()).await;
+            cluster.control.set_path_down(cluster.machines[1], cluster.machines[0], None, false);
+            cluster.until("the node is reachable", || store.is_writable()).await;
+            store.refresh_listing().await.unwrap();
+        },
+    );
+}
+
+#[test]
+fn a_fence_stops_an_append_that_another_reactor_has_received() {
+    overtaken(
+        |_, chunk| drop(chunk.append(FIRST, 4096, &[page(2)])),
+        async |cluster, _| drop(cluster.take_over(2, Epoch(2)).await),
+    );
 }
 
 #[test]
@@ -259,7 +307,7 @@ fn a_restarted_node_is_unreachable_until_its_devices_are_open() {
         cluster.restart(1);
         for _ in 0..20 {
             assert_eq!(store.refresh_listing().await, Err(GONE));
-            ashlar_sim::conformance::sleep(&cluster.env, ms(20)).await;
+            sleep(&cluster.env, ms(20)).await;
         }
         cluster.open_device(1, 1 - device_of(&*chunk)).await;
         assert_eq!(store.refresh_listing().await, Ok(Inventory::Partial));

@@ -276,6 +276,13 @@ impl OpenDevice {
         }
     }
 
+    /// Returns true if the device is one of several namespaces of a controller that this process drives. They
+    /// must all be attached to the same reactor.
+    #[must_use]
+    pub fn shares_controller(&self) -> bool {
+        matches!(&self.opened, Opened::Namespace(namespace) if namespace.controller().namespaces.has_several())
+    }
+
     /// Returns the properties that the device will have once attached.
     #[must_use]
     pub fn info(&self) -> DiskInfo {

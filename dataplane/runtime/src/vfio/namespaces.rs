@@ -19,6 +19,11 @@ impl Namespaces {
         }
     }
 
+    /// Returns true if more than one namespace is usable.
+    pub(crate) fn has_several(&self) -> bool {
+        self.usable.len() > 1
+    }
+
     /// Returns the namespace with id `number`, or the first usable one.
     ///
     /// # Errors

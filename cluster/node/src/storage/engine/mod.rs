@@ -2,6 +2,7 @@
 
 mod backing;
 mod coordinator;
+mod drivers;
 mod exclusive_space;
 mod peers;
 mod pool;
@@ -13,6 +14,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ashlar_control::service::{ControlHandle, Progress};
@@ -22,15 +24,18 @@ use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_engine::lane_set::{LaneSet, PoolLane};
 use ashlar_engine::remote::{PoolServer, RemotePool, StoreMessage};
 use ashlar_env::{Mesh, ReactorId};
-use ashlar_replication::Clients;
+use ashlar_replication::{Clients, RelayMessage};
 use uuid::Uuid;
 
+use crate::counters::StorageCounters;
 use crate::platform::{DiskAccess, OpenDisk, Platform};
 use crate::reactor::Peers;
 use crate::settings::Settings;
 pub(super) use coordinator::{ControlCoordinator, SharedInventory};
+pub use drivers::DeviceMessage;
+use drivers::{Drivers, PoolDisk};
 use exclusive_space::ExclusiveSpace;
-use peers::ControlCluster;
+use peers::{ChunkService, ControlCluster};
 pub(super) use pool::{DevicePool, FENCES_MIN};
 use served::ServedDisks;
 use shared_space::SharedSpace;
@@ -43,8 +48,10 @@ const SLOW_DEVICE_LATENCY: Duration = Duration::from_secs(2);
 /// Timeout for creating or sealing a chunk.
 const DEVICE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, <P as DiskAccess>::Disk>;
-pub(super) type Lane<P> = PoolLane<<P as DiskAccess>::Env, <P as DiskAccess>::Disk>;
+/// The disk of a device, as the engine sees it.
+pub(crate) type DeviceDisk<P> = PoolDisk<<P as DiskAccess>::Disk>;
+pub(super) type Lanes<P> = LaneSet<<P as DiskAccess>::Env, DeviceDisk<P>>;
+pub(super) type Lane<P> = PoolLane<<P as DiskAccess>::Env, DeviceDisk<P>>;
 
 /// The parameters of [`Engine::new`], which are the same for all reactors.
 pub(crate) struct EngineSetup<P: Platform> {
@@ -93,6 +100,10 @@ pub(crate) struct Engine<P: Platform> {
     env: P::Env,
     lanes: Lanes<P>,
     pool: PoolAccess<P>,
+    drivers: Rc<Drivers<P>>,
+    /// `None` if the node has no peer port.
+    chunk_service: Option<ChunkService>,
+    counters: Arc<StorageCounters>,
     clients: Rc<Clients<P::Env>>,
     is_scrub_enabled: bool,
     served: ServedDisks<P>,
@@ -103,9 +114,9 @@ pub(crate) struct Engine<P: Platform> {
 }
 
 enum PoolAccess<P: Platform> {
-    /// This reactor owns the devices and serves the other reactors' requests.
-    Local(DevicePool<P>, PoolServer<P::Env, P::Disk>),
-    /// Another reactor owns the devices.
+    /// This reactor has the pool and serves the other reactors' requests.
+    Local(DevicePool<P>, PoolServer<P::Env, DeviceDisk<P>>),
+    /// Another reactor has the pool.
     Remote(RemotePool),
 }
 
@@ -115,15 +126,31 @@ impl<P: Platform> Engine<P> {
         let EngineSetup {
             device_reactor, config, slot_bytes, warn_below_percent, control, inventory, ..
         } = setup;
+        let counters = Arc::<StorageCounters>::default();
+        let drivers = Rc::new(Drivers::new(env, mesh, Arc::clone(&counters)));
+        let chunk_service;
         let (lanes, pool) = if mesh.local_id() == device_reactor {
             let lanes = LaneSet::new(env.clone(), Uuid::nil(), config);
             let source = inventory.clone();
             lanes.pool().set_inventory_source(move || source.known());
-            peers::start_server(env, peers, lanes.pool().clone(), control.clone(), config.log.planted);
+            chunk_service = peers.endpoint().map(|endpoint| {
+                let server =
+                    peers::new_server(env, lanes.pool().clone(), control.clone(), config.log.planted);
+                ChunkService::serve::<P>(env, mesh, endpoint, server, Arc::clone(&counters))
+            });
             let server = PoolServer::start(env, mesh, lanes.pool().clone());
-            let pool = DevicePool::new(env.clone(), lanes.clone(), slot_bytes, warn_below_percent);
+            let pool = DevicePool::new(
+                env.clone(),
+                lanes.clone(),
+                Rc::clone(&drivers),
+                slot_bytes,
+                warn_below_percent,
+            );
             (lanes, PoolAccess::Local(pool, server))
         } else {
+            chunk_service = peers.endpoint().map(|endpoint| {
+                ChunkService::relay::<P>(env, mesh, endpoint, device_reactor, Arc::clone(&counters))
+            });
             let pool = RemotePool::new(env, mesh, device_reactor);
             (LaneSet::remote(env.clone(), pool.clone(), config), PoolAccess::Remote(pool))
         };
@@ -135,6 +162,9 @@ impl<P: Platform> Engine<P> {
         Rc::new(Self {
             env: env.clone(),
             pool,
+            drivers,
+            chunk_service,
+            counters,
             clients,
             is_scrub_enabled: config.scrub_bytes_per_second > 0,
             served: ServedDisks::new(lanes.clone()),
@@ -154,6 +184,20 @@ impl<P: Platform> Engine<P> {
         }
     }
 
+    /// Handles a request of another node that reactor `from` has relayed, or its response.
+    pub fn receive_relayed(&self, from: ReactorId, message: RelayMessage) {
+        self.chunk_service.as_ref().expect("all reactors have an endpoint").handle_message(from, message);
+    }
+
+    /// Handles an operation on a device that this reactor drives, or a response of the driver `from`.
+    pub fn receive_device(&self, from: ReactorId, message: DeviceMessage) {
+        self.drivers.handle_message(from, message);
+    }
+
+    pub fn counters(&self) -> Arc<StorageCounters> {
+        Arc::clone(&self.counters)
+    }
+
     /// Fails the requests to nodes whose incarnation has ended. Must follow every change of the control state.
     pub fn update_liveness(&self) {
         self.clients.update_liveness();
@@ -167,7 +211,7 @@ impl<P: Platform> Engine<P> {
         &self.lanes
     }
 
-    /// Returns the devices, if this reactor owns them.
+    /// Returns the devices, if this reactor has the pool.
     pub(super) fn local_pool(&self) -> Option<&DevicePool<P>> {
         match &self.pool {
             PoolAccess::Local(pool, _) => Some(pool),
@@ -178,9 +222,9 @@ impl<P: Platform> Engine<P> {
     /// Returns the devices.
     ///
     /// # Panics
-    /// If another reactor owns them.
+    /// If another reactor has the pool.
     pub(super) fn pool(&self) -> &DevicePool<P> {
-        self.local_pool().expect("this reactor owns the devices")
+        self.local_pool().expect("this reactor has the pool")
     }
 
     pub(super) fn is_scrub_enabled(&self) -> bool {
@@ -212,7 +256,7 @@ impl<P: Platform> Engine<P> {
     pub(super) fn add_read_handle(&self, device: Uuid, disk: P::OpenDisk) {
         let Some(handles) = self.lanes.read_handles() else { return };
         match disk.attach_read_only(&self.env) {
-            Ok(disk) => handles.insert(device, disk),
+            Ok(disk) => handles.insert(device, self.drivers.local(disk)),
             Err(error) => tracing::debug!(
                 %device,
                 "cannot share a read handle; only the device's own reactor will read it: {error}"

@@ -1,4 +1,4 @@
-//! The node's devices, on the reactor that owns them: formatting, opening and refreshing their stores.
+//! The node's devices, on the pool's reactor: formatting, opening and refreshing their stores.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -9,12 +9,13 @@ use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions};
-use ashlar_env::{Disk, Spawn};
+use ashlar_env::{Disk, ReactorId, Spawn};
 use ashlar_state::{ApiErrorKind, Reason, State};
 use uuid::Uuid;
 
-use super::Lanes;
 use super::backing::BackingMonitor;
+use super::drivers::Drivers;
+use super::{DeviceDisk, Lanes};
 use crate::disks::check_not_member;
 use crate::platform::{DiskAccess, OpenDisk, Platform};
 use crate::storage::rollback::has_newer_history;
@@ -33,24 +34,31 @@ const BYTES_PER_FENCE: u64 = 1 << 20;
 /// the attempt.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
-type Store<P> = ChunkStore<<P as DiskAccess>::Env, <P as DiskAccess>::Disk>;
+type Store<P> = ChunkStore<<P as DiskAccess>::Env, DeviceDisk<P>>;
 
 /// The pool of open devices.
 pub(in crate::storage) struct DevicePool<P: Platform> {
     env: P::Env,
     lanes: Lanes<P>,
+    drivers: Rc<Drivers<P>>,
     /// The slot size of devices that are formatted from now on.
     slot_bytes: u32,
     backing: Rc<BackingMonitor>,
 }
 
 impl<P: Platform> DevicePool<P> {
-    pub(super) fn new(env: P::Env, lanes: Lanes<P>, slot_bytes: u32, warn_below_percent: u8) -> Self {
-        Self { env, lanes, slot_bytes, backing: Rc::new(BackingMonitor::new(warn_below_percent)) }
+    pub(super) fn new(
+        env: P::Env,
+        lanes: Lanes<P>,
+        drivers: Rc<Drivers<P>>,
+        slot_bytes: u32,
+        warn_below_percent: u8,
+    ) -> Self {
+        Self { env, lanes, drivers, slot_bytes, backing: Rc::new(BackingMonitor::new(warn_below_percent)) }
     }
 
     /// Returns the engine's pool of chunk stores.
-    pub fn chunks(&self) -> &Pool<P::Env, P::Disk> {
+    pub fn chunks(&self) -> &Pool<P::Env, DeviceDisk<P>> {
         self.lanes.pool()
     }
 
@@ -82,11 +90,12 @@ impl<P: Platform> DevicePool<P> {
     pub async fn format(
         &self,
         disk: P::OpenDisk,
+        driver: ReactorId,
         id: Uuid,
         force: bool,
         state: &State,
     ) -> Result<(), Reason> {
-        let disk = disk.attach(&self.env).map_err(failed)?;
+        let disk = self.drivers.attach(disk, driver).await.map_err(failed)?;
         if force {
             match self.read_superblock_id(disk.clone()).await {
                 Ok(found) if found != id => check_not_member(state.devices(), found)?,
@@ -115,7 +124,7 @@ impl<P: Platform> DevicePool<P> {
     /// Returns true if this node formatted `disk` but stopped before committing the device, which is then
     /// empty. A disk that another node formatted may be in use there. The interrupted command may have
     /// been the one that is now adding device `id`.
-    async fn is_interrupted_add(&self, disk: &P::Disk, id: Uuid, cluster: Uuid, state: &State) -> bool {
+    async fn is_interrupted_add(&self, disk: &DeviceDisk<P>, id: Uuid, cluster: Uuid, state: &State) -> bool {
         let options = OpenOptions {
             cluster: Some(cluster),
             response_timeout: Some(REOPEN_TIMEOUT),
@@ -129,10 +138,10 @@ impl<P: Platform> DevicePool<P> {
     /// Reads the device id in the superblock of `disk`, without writing to it. Returns `None` if the disk
     /// cannot be attached.
     pub async fn read_device_id(&self, disk: P::OpenDisk) -> Option<Result<Uuid, OpenError>> {
-        Some(self.read_superblock_id(disk.attach(&self.env).ok()?).await)
+        Some(self.read_superblock_id(self.drivers.local(disk.attach(&self.env).ok()?)).await)
     }
 
-    async fn read_superblock_id(&self, disk: P::Disk) -> Result<Uuid, OpenError> {
+    async fn read_superblock_id(&self, disk: DeviceDisk<P>) -> Result<Uuid, OpenError> {
         // No device has the nil id, so opening stops right after the superblock.
         let options = OpenOptions { device: Some(Uuid::nil()), ..OpenOptions::default() };
         match ChunkStore::open_with(self.env.clone(), disk, options).await {
@@ -143,8 +152,14 @@ impl<P: Platform> DevicePool<P> {
     }
 
     /// Adds device `id` to the pool at startup. A device that `has_failed` takes no new chunks.
-    pub async fn open(&self, disk: P::OpenDisk, id: Uuid, has_failed: bool) -> Result<(), String> {
-        let disk = disk.attach(&self.env).map_err(|error| error.to_string())?;
+    pub async fn open(
+        &self,
+        disk: P::OpenDisk,
+        driver: ReactorId,
+        id: Uuid,
+        has_failed: bool,
+    ) -> Result<(), String> {
+        let disk = self.drivers.attach(disk, driver).await.map_err(|error| error.to_string())?;
         let store = ChunkStore::open(self.env.clone(), disk).await.map_err(|error| error.to_string())?;
         self.add(store, id, has_failed).await
     }
@@ -154,11 +169,12 @@ impl<P: Platform> DevicePool<P> {
     pub async fn reopen(
         &self,
         disk: P::OpenDisk,
+        driver: ReactorId,
         id: Uuid,
         has_failed: bool,
         open_lanes: &BTreeSet<LaneKey>,
     ) -> Result<(), String> {
-        let disk = disk.attach(&self.env).map_err(|error| error.to_string())?;
+        let disk = self.drivers.attach(disk, driver).await.map_err(|error| error.to_string())?;
         let options = OpenOptions { response_timeout: Some(REOPEN_TIMEOUT), ..OpenOptions::default() };
         let store = ChunkStore::open_with(self.env.clone(), disk, options).await;
         let store = store.map_err(|error| error.to_string())?;
@@ -208,6 +224,11 @@ impl<P: Platform> DevicePool<P> {
         if let Err(error) = self.chunks().remove(device, true) {
             tracing::warn!(%device, "cannot close device: {error}");
         }
+    }
+
+    /// Waits until other reactors have released the idle disks that the pool no longer uses.
+    pub async fn wait_for_release(&self) {
+        self.drivers.wait_for_release().await;
     }
 
     /// Extends the file of `device` to `size_bytes_min` if it is smaller, and uses all of its size. Returns
