@@ -192,6 +192,8 @@ pub struct ControllerManager {
     subsystems: BTreeMap<String, SubsystemState>,
     controllers: BTreeMap<u16, Controller>,
     queues: BTreeMap<ConnectionId, Queue>,
+    /// The I/O queues that a reset has closed and that may still have operations in flight, with their admin queues.
+    draining: BTreeMap<ConnectionId, ConnectionId>,
     /// One entry per controller with a running timer: the time to check it, no later than its deadline.
     timers: BTreeSet<(Instant, u16)>,
     effects: VecDeque<Effect>,
@@ -218,6 +220,7 @@ impl ControllerManager {
             subsystems: BTreeMap::new(),
             controllers: BTreeMap::new(),
             queues: BTreeMap::new(),
+            draining: BTreeMap::new(),
             timers: BTreeSet::new(),
             effects: VecDeque::new(),
             cntlid_next: config.cntlid_min,
@@ -243,6 +246,7 @@ impl ControllerManager {
     /// removes only that queue. Does nothing if the controller manager closed the connection itself or does
     /// not know it.
     pub fn disconnected(&mut self, connection: ConnectionId) {
+        self.draining.remove(&connection);
         match self.queues.remove(&connection) {
             None => {}
             Some(Queue { cntlid, qid: 0 }) => self.terminate_controller(cntlid),
@@ -290,9 +294,11 @@ impl ControllerManager {
 
     /// Closes the controller's I/O queues without terminating the controller.
     fn close_io_queues(&mut self, cntlid: u16) {
-        let io = std::mem::take(&mut self.controller_mut(cntlid).io);
+        let controller = self.controller_mut(cntlid);
+        let (admin, io) = (controller.admin, std::mem::take(&mut controller.io));
         for connection in io.into_values() {
             self.queues.remove(&connection);
+            self.draining.insert(connection, admin);
             self.close(connection);
         }
     }

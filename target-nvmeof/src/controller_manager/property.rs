@@ -127,12 +127,17 @@ impl ControllerManager {
     /// Executes Property Get (Base, section 6.5).
     pub(super) fn property_get(&self, cntlid: u16, sqe: &Sqe) -> Outcome {
         let command = sqe.as_property();
-        let properties = &self.controller(cntlid).properties;
+        let controller = self.controller(cntlid);
+        let properties = &controller.properties;
         let value = match (command.attributes & 7, command.offset.get()) {
             (1, property::CAPABILITIES) => capabilities(&self.config.limits),
             (0, property::VERSION) => u64::from(VERSION),
             (0, property::CONFIGURATION) => u64::from(properties.configuration),
-            (0, property::STATUS) => u64::from(properties.status()),
+            (0, property::STATUS) => {
+                // RDY = 0 tells the host that no command from before the reset can still take effect.
+                let is_draining = self.draining.values().any(|admin| *admin == controller.admin);
+                u64::from(properties.status() | if is_draining { csts::READY } else { 0 })
+            }
             _ => return Err(Status::INVALID_FIELD),
         };
         Ok(Response { dw0: value as u32, dw1: (value >> 32) as u32, data: None }.into())

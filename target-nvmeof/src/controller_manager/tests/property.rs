@@ -107,6 +107,8 @@ fn a_reset_closes_io_queues_and_starts_a_new_session() {
     assert!(before.has_ended());
     assert!(matches!(fixture.manager.poll_effect(), Some(Effect::Close { connection }) if connection == io));
     assert_eq!(fixture.completion().unwrap().status, Status::SUCCESS);
+    assert_eq!(status(&mut fixture, connection), 1, "the queue may have writes in flight");
+    fixture.manager.disconnected(io);
     assert_eq!(status(&mut fixture, connection), 0);
     fixture.run(connection, &property_set(CC, 0, u64::from(CC_ENABLE)));
     let (_, again) = fixture.connect(&ConnectParams::io(admin.cntlid, 1)).unwrap();
