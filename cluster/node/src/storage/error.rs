@@ -48,7 +48,10 @@ fn is_outage(error: &LaneError) -> bool {
         LaneError::Store(error) | LaneError::Log(LogError::Failed(ReplicaError { error, .. })) => {
             matches!(
                 error,
-                StoreError::Disk(DiskError::Gone) | StoreError::Fenced { .. } | StoreError::NoSegmentNumber
+                StoreError::Disk(DiskError::Gone)
+                    | StoreError::Fenced { .. }
+                    | StoreError::NoDevice
+                    | StoreError::NoSegmentNumber
             )
         }
         LaneError::Log(error) => matches!(
