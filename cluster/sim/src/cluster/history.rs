@@ -77,7 +77,14 @@ impl Model {
 /// the longest order.
 pub fn check(history: &[Operation]) -> Result<(), usize> {
     assert!(history.len() <= OPERATIONS_MAX);
-    let (mut seen, mut stack, mut furthest) = (BTreeSet::new(), vec![(0_u128, Model::default())], 0);
+    // An unanswered write whose value nothing has read explains no result, but would double the search.
+    let is_unobserved = |operation: &Operation| match (operation.call, operation.outcome) {
+        (Call::Write(value), None) => history.iter().all(|it| it.outcome != Some(Outcome::Value(value))),
+        _ => false,
+    };
+    let unobserved = history.iter().enumerate().filter(|(_, operation)| is_unobserved(operation));
+    let omitted = unobserved.fold(0_u128, |omitted, (index, _)| omitted | 1 << index);
+    let (mut seen, mut stack, mut furthest) = (BTreeSet::new(), vec![(omitted, Model::default())], 0);
     while let Some((placed, model)) = stack.pop() {
         let open =
             || (0..history.len()).filter(|index| placed & 1 << index == 0).map(|it| (it, &history[it]));
