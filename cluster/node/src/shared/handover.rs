@@ -59,6 +59,11 @@ impl<P: Platform> SharedGroups<P> {
         let unavailable =
             |cause| Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry");
         let task = self.wake(group.id).ok_or_else(|| unavailable("the group is not open"))?;
+        if !task.is_open() && mode == CloseMode::Checkpoint {
+            // A recovery may hang. If it ends, the task sees the hold before it serves any host.
+            task.hold(group.epoch, mode);
+            return Ok(());
+        }
         let prepared = self.host.storage.shared().prepare_close(group.id, mode);
         let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
         prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;

@@ -9,8 +9,10 @@
 //! |---|---|
 //! | `task` | the task of one group: opening, serving, retrying and closing |
 //! | `handover` | planned moves, changes of the replicas, and the evacuation at shutdown |
+//! | `stalls` | handing over the groups that this node cannot open |
 
 mod handover;
+mod stalls;
 mod task;
 
 use std::cell::{Cell, RefCell};
@@ -69,6 +71,7 @@ impl<P: Platform> SharedGroups<P> {
         self.is_started.set(true);
         self.host.env.spawn(Rc::clone(self).follow_lease());
         self.host.env.spawn(Rc::clone(self).follow_assignments());
+        self.host.env.spawn(Rc::clone(self).watch_stalls());
     }
 
     /// Closes all groups for good, with a checkpoint if that takes at most 3 s.

@@ -5,12 +5,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use ashlar_control::service::ControlHandle;
+use ashlar_control::api::Phase;
+use ashlar_control::service::{ControlHandle, Storage};
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn, units};
 use ashlar_state::{GroupId, Reason, VolumeId};
 use ashlar_volume::Lease;
 
+use super::stalls::Attempts;
 use super::within;
 use crate::platform::Platform;
 use crate::reactor::Reactors;
@@ -42,6 +44,7 @@ pub(super) struct Host<P: Platform> {
     is_stopping: Cell<bool>,
     recoveries: Cell<usize>,
     recovery_ended: WaitList,
+    last_opened: Cell<Instant>,
 }
 
 /// One period in which this process may serve a group.
@@ -60,7 +63,19 @@ impl<P: Platform> Host<P> {
         volumes: Rc<Volumes<P>>,
     ) -> Self {
         let (lease, is_stopping, recoveries, recovery_ended) = Default::default();
-        Self { env, control, reactors, storage, volumes, lease, is_stopping, recoveries, recovery_ended }
+        let last_opened = Cell::new(env.now());
+        Self {
+            env,
+            control,
+            reactors,
+            storage,
+            volumes,
+            lease,
+            is_stopping,
+            recoveries,
+            recovery_ended,
+            last_opened,
+        }
     }
 
     pub fn set_lease(&self, lease: Option<(u64, Lease)>) {
@@ -69,6 +84,19 @@ impl<P: Platform> Host<P> {
 
     pub fn has_valid_lease(&self) -> bool {
         self.lease.borrow().as_ref().is_some_and(|(_, lease)| lease.is_valid(&self.env))
+    }
+
+    /// Returns true if this node may propose to move its groups or to change their members.
+    pub fn may_reassign(&self) -> bool {
+        self.control.phase() == Phase::Ready
+            && self.has_valid_lease()
+            && !self.storage.is_rolled_back()
+            && !self.control.state().is_pool_unconfirmed()
+    }
+
+    /// Returns when this node last opened a group.
+    pub fn last_opened(&self) -> Instant {
+        self.last_opened.get()
     }
 
     /// Makes every task close its group and end, once it is woken.
@@ -182,13 +210,28 @@ pub(super) struct Task {
     /// The result of closing the group for the hold.
     released: RefCell<Option<Result<(), Reason>>>,
     have_replicas_changed: Cell<bool>,
+    /// True from the end of a recovery until the group is closed again.
+    is_open: Cell<bool>,
+    attempts: Cell<Option<(Tenure, Attempts)>>,
     changed: WaitList,
 }
 
 impl Task {
     pub fn new(id: GroupId) -> Self {
         let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
-        Self { id, requested, served, hold, released, have_replicas_changed, changed }
+        let (is_open, attempts) = Default::default();
+        Self { id, requested, served, hold, released, have_replicas_changed, is_open, attempts, changed }
+    }
+
+    /// Returns false if no host can use the group. That remains so while it is held.
+    pub fn is_open(&self) -> bool {
+        self.is_open.get()
+    }
+
+    /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
+    pub fn attempts<P: Platform>(&self, host: &Host<P>) -> Option<Attempts> {
+        let (tenure, attempts) = self.attempts.get()?;
+        (self.wanted(host)?.0 == tenure && host.check_nodes(self.id).is_ok()).then_some(attempts)
     }
 
     /// Requests another pass.
@@ -267,6 +310,7 @@ impl Task {
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
             lanes.set_status(id, failure.map(Err));
             let closed = host.close(id, &open.volumes, mode).await;
+            self.is_open.set(false);
             // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
             if self.hold.get() == Some(Hold { epoch, mode }) {
                 self.released.replace(Some(closed));
@@ -280,11 +324,11 @@ impl Task {
             self.have_replicas_changed.set(false);
             if let Err(cause) = host.check_nodes(id) {
                 // The return of a node requests another pass.
+                self.attempts.set(None);
                 host.record_outage(id, cause);
                 return true;
             }
-            if let Err(cause) = host.recover(id, tenure.epoch).await {
-                host.record_outage(id, cause);
+            if !self.recover(host, tenure).await {
                 return false;
             }
             tracing::info!(group = %describe(host, id), epoch = tenure.epoch, "opened group");
@@ -310,6 +354,22 @@ impl Task {
             host.env.spawn(async move { storage.shared().refresh_replicas(id).await });
         }
         has_all_volumes && open.is_clean
+    }
+
+    /// Makes one attempt to open the lanes, and records its outcome.
+    async fn recover<P: Platform>(&self, host: &Host<P>, tenure: Tenure) -> bool {
+        let earlier = self.attempts.get().filter(|(of, _)| *of == tenure);
+        let attempts = earlier.map_or_else(|| Attempts::new(host.env.now()), |(_, attempts)| attempts);
+        self.attempts.set(Some((tenure, attempts)));
+        if let Err(cause) = host.recover(self.id, tenure.epoch).await {
+            self.attempts.set(Some((tenure, attempts.failed(host.env.now()))));
+            host.record_outage(self.id, cause);
+            return false;
+        }
+        self.attempts.set(None);
+        self.is_open.set(true);
+        host.last_opened.set(host.env.now());
+        true
     }
 
     /// Returns the tenure under which the group should be open now.

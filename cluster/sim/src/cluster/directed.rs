@@ -68,13 +68,26 @@ pub(super) fn run(
     planted: Planted,
     script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
 ) -> Measured {
+    run_with(test, seed, nodes, planted, |_, _| {}, script)
+}
+
+/// Runs `script` like [`run`], after `adjust` has changed the plan of each node, given its index.
+pub(super) fn run_with(
+    test: &str,
+    seed: u64,
+    nodes: usize,
+    planted: Planted,
+    adjust: impl Fn(usize, &mut NodePlan),
+    script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
+) -> Measured {
     let rng = &mut Prng::split(seed, "plan", 0);
     let reactors = rng.between(1, 2);
     let mut nodes: Vec<_> = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
     // A checkpoint needs a quorum, which some scripts deny the owner.
-    for node in &mut nodes {
+    for (index, node) in nodes.iter_mut().enumerate() {
         (node.lanes.checkpoint_bytes, node.lanes.checkpoint_bytes_max) = (32 << 20, 32 << 20);
         node.lanes.free_share_min = 1;
+        adjust(index, node);
     }
     let lanes = rng.between(1, reactors) as u8;
     let plan = group_plan(3, 2, lanes);

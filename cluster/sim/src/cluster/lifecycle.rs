@@ -6,17 +6,17 @@ use std::time::Duration;
 use ashlar_control::service::Scope;
 use ashlar_sim::conformance::{join_all, sleep};
 use ashlar_sim::{Crash, DiskFaults, Profile, Rate};
-use ashlar_state::{Action, Compression, DiskIdentity, NewDevice, SnapshotName, VolumeName};
+use ashlar_state::{Action, Compression, DiskIdentity, NewDevice, NodeRole, SnapshotName, VolumeName};
 use futures_lite::future::or;
 
 use super::admin::set_replicas;
-use super::directed::{Loss, Measured, Script, Victim, run};
+use super::directed::{Loss, Measured, Script, Victim, run, run_with};
 use super::probe::Probes;
 use crate::host::{Answer, Request, Tolerance};
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::{Operator, Site};
-use crate::nodes::plan::GroupPlan;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 use crate::nodes::tenant::Tenant;
 
 const SMALL_GROUP: GroupPlan = GroupPlan {
@@ -276,6 +276,41 @@ pub fn check_while_degraded(test: &str, seed: u64) -> Measured {
         });
         script.ensure("integrity", is_clean, format!("{found:?}")).await;
         Duration::ZERO
+    })
+}
+
+/// Moves the group to a node that has a lease, but reaches no other replica node. Measures the time until another
+/// node serves the group.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn stalled_owner(test: &str, seed: u64) -> Measured {
+    let separate_roles = |index, node: &mut NodePlan| {
+        node.roles = if index == 0 { &[NodeRole::Control] } else { &[NodeRole::Storage, NodeRole::Gateway] };
+    };
+    run_with(test, seed, 4, Planted::default(), separate_roles, async |script| {
+        let (bed, group) = (&script.bed, script.tenant.name().clone());
+        let (stalled, others) = (script.replicas().remove(0), [script.owner(), script.replicas().remove(1)]);
+        script.fill(&script.owner(), 20).await;
+        others.iter().for_each(|other| bed.control.set_partition(stalled.id, other.id, true));
+        let (began, to) = (bed.now(), stalled.state().expect("the node is up").local_node());
+        let epoch = script.group().epoch;
+        // The command fails after its commit, because the group is not served.
+        bed.machines[0]
+            .call(async move |it| it.submit(Action::MoveGroup { group, to }).await.map(drop))
+            .await;
+        script.ensure("command", script.group().epoch > epoch, "the group has not moved").await;
+        let served = async {
+            while open_groups(&others).await == 0 {
+                bed.sleep(Duration::from_millis(100)).await;
+            }
+        };
+        bed.in_time("the handover", served).await;
+        let took = Duration::from_nanos(bed.now().0 - began.0);
+        others.iter().for_each(|other| bed.control.set_partition(stalled.id, other.id, false));
+        bed.await_health().await;
+        script.audit().await;
+        took
     })
 }
 

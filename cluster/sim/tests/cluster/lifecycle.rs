@@ -43,3 +43,8 @@ fn lifecycle_takeover_waits_for_no_intent() {
 fn lifecycle_check_takes_no_outage_for_corruption() {
     assert_within(Duration::MAX, |seed| lifecycle::check_while_degraded("lifecycle_check", seed));
 }
+
+#[test]
+fn lifecycle_stalled_owner_hands_over() {
+    assert_within(Duration::from_secs(15), |seed| lifecycle::stalled_owner("lifecycle_stalled", seed));
+}
