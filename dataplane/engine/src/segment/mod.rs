@@ -116,12 +116,15 @@ type Timer = Pin<Box<dyn Future<Output = ()>>>;
 /// Creates timers for the store timeout, which applies once another store has responded.
 type TimerFactory = Rc<dyn Fn() -> Timer>;
 
-/// Lists a segment as being created until it is dropped.
-struct Creation<'a>(&'a RefCell<Vec<SegmentId>>, SegmentId);
+/// Lists a segment as one with a chunk that is being created, until it is dropped.
+pub(crate) struct Creation<'a>(&'a RefCell<Vec<SegmentId>>, SegmentId);
 
 impl Drop for Creation<'_> {
     fn drop(&mut self) {
-        self.0.borrow_mut().retain(|segment| *segment != self.1);
+        let mut creating = self.0.borrow_mut();
+        if let Some(at) = creating.iter().position(|segment| *segment == self.1) {
+            creating.swap_remove(at);
+        }
     }
 }
 
@@ -388,8 +391,7 @@ impl<C: Chunks> Segments<C> {
         for _ in 0..CREATE_ATTEMPTS_MAX {
             let segment =
                 self.allocate_number().await.map_err(|error| ReplicaError { replica_index: 0, error })?;
-            self.inner.creating.borrow_mut().push(segment);
-            let _creation = Creation(&self.inner.creating, segment);
+            let _creation = self.begin_creation(segment);
             let deadline = std::future::poll_fn(|cx| {
                 has_expired = has_expired || deadline.as_mut().poll(cx).is_ready();
                 if has_expired { Poll::Ready(()) } else { Poll::Pending }
@@ -491,9 +493,23 @@ impl<C: Chunks> Segments<C> {
         self.inner.registry.borrow().contains_key(&segment)
     }
 
-    /// Returns true if the segment is neither registered nor being created. Its chunks are then garbage.
-    pub(crate) fn is_unknown(&self, segment: SegmentId) -> bool {
-        !self.contains(segment) && !self.inner.creating.borrow().contains(&segment)
+    /// Keeps the chunks of `segment` from counting as garbage until the result is dropped.
+    pub(crate) fn begin_creation(&self, segment: SegmentId) -> Creation<'_> {
+        self.inner.creating.borrow_mut().push(segment);
+        Creation(&self.inner.creating, segment)
+    }
+
+    /// Returns true if chunk `id` of store `replica_index` belongs to no registered segment, or if it is unsealed
+    /// and the replica in use is a sealed chunk on a working device of the same store.
+    pub(crate) fn is_garbage(&self, replica_index: u8, id: ChunkId) -> bool {
+        let is_sealed = |id| self.store(replica_index).stat(id).is_some_and(|stat| stat.sealed.is_some());
+        let is_working = |it: &Replica<C::Chunk>| it.replica_index == replica_index && !it.chunk.is_failing();
+        let is_superseded = || {
+            !is_sealed(id)
+                && is_sealed(self.find(id.segment, id.kind, replica_index))
+                && self.replicas(id.segment).iter().any(is_working)
+        };
+        !self.inner.creating.borrow().contains(&id.segment) && (!self.contains(id.segment) || is_superseded())
     }
 
     /// Returns the stores that have a replica of the segment.

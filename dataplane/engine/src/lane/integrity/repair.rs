@@ -484,6 +484,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && kind == SegmentKind::Log
             && segment >= self.checkpointer.replay_start();
         let name = if old == copy || (store.stat(old).is_none() && !is_replayed) { first } else { copy };
+        let _creation = self.segments.begin_creation(segment);
         let chunk = match self.write_replica(replica_index, name, &bytes, seal).await {
             Ok(chunk) => chunk,
             // Another task is rebuilding the replica, or it was deleted concurrently.

@@ -226,17 +226,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
     }
 
-    /// Adopts the valid replicas on `stores`, and deletes the chunks of segments that the lane does not have.
+    /// Adopts the valid replicas on `stores`, and deletes the chunks that the lane does not need.
     /// Does nothing unless the lane is shared: a local pool reconciles a device before it rejoins.
     pub(crate) async fn reconcile_chunks(&self, stores: ReplicaSet) {
         if !self.segments.is_shared() {
             return;
         }
         self.adopt_listings(stores);
-        let mut chunks = self.segments.list();
-        chunks.retain(|(index, stat)| stores.contains(*index) && self.segments.is_unknown(stat.id.segment));
-        for (replica_index, stat) in chunks {
-            if self.check().is_err() || self.segments.absent().contains(replica_index) {
+        for (replica_index, stat) in self.segments.list() {
+            let is_reachable = stores.without(self.segments.absent()).contains(replica_index);
+            if self.check().is_err() || !is_reachable || !self.segments.is_garbage(replica_index, stat.id) {
                 continue;
             }
             let deleted = self.segments.store(replica_index).delete(stat.id, self.epoch);
