@@ -24,8 +24,9 @@ fn random_faults_lose_nothing_and_service_returns() {
 #[test]
 fn seeds_that_once_failed_pass() {
     // A retried creation; a connection reset and a crash during a creation; a snapshot on an owner that loses its
-    // lease; an unmap that is in flight during a controller reset; a history with many unanswered writes.
-    for seed in [0x187f6, 0x18916, 0x493e1, 0x30d50, 0x49419, 0x61ba3] {
+    // lease; an unmap that is in flight during a controller reset; a history with many unanswered writes; a
+    // check that is the first to notice a removed disk; a drain of a device with a superseded, unsealed chunk.
+    for seed in [0x187f6, 0x18916, 0x493e1, 0x30d50, 0x49419, 0x61ba3, 0x61e54, 0x61fdf] {
         run(seed, Planted::default()).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

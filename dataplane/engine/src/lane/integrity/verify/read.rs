@@ -15,7 +15,7 @@ use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::integrity::scrub::ScrubCorruption;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
-use crate::segment::{Replica, ReplicaSet};
+use crate::segment::ReplicaSet;
 
 use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 
@@ -163,17 +163,23 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 return Ok(());
             }
             let segments = &self.inner.segments;
-            if let (Some(place), ReadOutcome::Unreadable(StoreError::Disk(DiskError::Gone))) =
-                (place, &outcome)
+            if let (Some(place), ReadOutcome::Unreadable(error)) = (place, &outcome)
                 && segments.is_shared()
             {
-                // An unreachable replica is not corrupt, but some replica must be verified.
-                let is_other =
-                    |it: &Replica<_>| it.replica_index != replica_index && !Chunk::is_failing(&it.chunk);
-                return match segments.replicas(place.segment).iter().any(is_other) {
-                    true => Ok(()),
-                    false => Err(LaneError::Unavailable("no replica of a segment is reachable".into())),
-                };
+                // A replica that is unreachable, or whose device has left its pool, is not corrupt. But some
+                // replica must be verified.
+                let mut working = segments.replicas(place.segment);
+                working.retain(|replica| !replica.chunk.is_failing());
+                let has_other = working.iter().any(|replica| replica.replica_index != replica_index);
+                let has_left = working.iter().all(|replica| replica.replica_index != replica_index);
+                match error {
+                    StoreError::Disk(DiskError::Gone) if has_other => return Ok(()),
+                    StoreError::NotFound if has_other && has_left => return Ok(()),
+                    StoreError::Disk(DiskError::Gone) => {
+                        return Err(LaneError::Unavailable("no replica of a segment is reachable".into()));
+                    }
+                    _ => {}
+                }
             }
             let is_unmoved =
                 place.is_some() && self.inner.state().table.resolve(item.entry.address()) == place;
