@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use ashlar_engine::chunks::StoreError;
+use ashlar_engine::chunks::{ChunkStat, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, SegmentId, SegmentKind};
 use ashlar_engine::log::Coordinator;
+use ashlar_engine::segment::REPLICAS_MAX;
 
 use super::*;
 use crate::harness::helpers::pool;
@@ -186,4 +187,22 @@ fn unreadable_record_is_not_the_end_of_the_log() {
             assert_eq!(read(&cluster.open_on(2, Some(0)).await.unwrap(), 0).await, Ok(0xB8));
         },
     );
+}
+
+#[test]
+fn rebuild_deletes_an_unsealed_chunk_beside_a_complete_replica() {
+    script(1, as_on_a_node, |cluster| async move {
+        let lane = cluster.create().await;
+        write(&lane, 0, 1).await.unwrap();
+        lane.roll().await.unwrap();
+        let store = cluster.stores(None).await.remove(1);
+        let is_sealed_log = |stat: &ChunkStat| stat.sealed.is_some() && stat.id.kind == SegmentKind::Log;
+        let replica = store.list(None).into_iter().rfind(is_sealed_log).unwrap().id;
+        // An interrupted copy leaves such a chunk. A drain can neither seal nor move it.
+        let partial = ChunkId { replica_index: replica.replica_index + REPLICAS_MAX as u8, ..replica };
+        store.create(partial, lane.epoch()).await.unwrap();
+        lane.rebuild(|_, _| {}).await.unwrap();
+        assert!(store.stat(partial).is_none() && store.stat(replica).is_some());
+        assert_eq!(read(&lane, 0).await, Ok(1));
+    });
 }
