@@ -217,10 +217,17 @@ impl DiskAdmin {
         self.problem = format!("the drain of {device} does not finish");
         let mut failures = Vec::new();
         while let Err(cause) = self.drain(device).await {
-            // A group with 1 replica cannot seal its open segments on a failed device until the node restarts.
+            // Until the node restarts, a lane cannot seal an open segment whose only replica is on a failed device.
+            // A replicated lane gets there if the node has lost its other disks at the same time, and goes offline.
             let has_failed =
                 self.machine.state().is_some_and(|state| state.devices()[&device].failure.is_some());
-            if cause.is_some() && has_failed && self.machine.plan.redundancy == 0 && self.machine.is_ready() {
+            let is_offline =
+                async || self.status().await.is_some_and(|it| !it.1.storage.unavailable.is_empty());
+            if cause.is_some()
+                && has_failed
+                && (self.machine.plan.redundancy == 0 || is_offline().await)
+                && self.machine.is_ready()
+            {
                 self.env.marks().hit("disks: restarted to finish a drain");
                 self.machine.crash(Crash::Process);
                 self.machine.start();
