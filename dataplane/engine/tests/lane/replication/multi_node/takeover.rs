@@ -190,7 +190,7 @@ fn unreadable_record_is_not_the_end_of_the_log() {
 }
 
 #[test]
-fn rebuild_deletes_an_unsealed_chunk_beside_a_complete_replica() {
+fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
     script(1, as_on_a_node, |cluster| async move {
         let lane = cluster.create().await;
         write(&lane, 0, 1).await.unwrap();
