@@ -13,7 +13,7 @@ pub(crate) struct Table {
 }
 
 /// The schema, except for `[[device]]`, which repeats, and `node.labels`, whose keys are user-defined.
-pub(crate) const TABLES: [Table; 12] = [
+pub(crate) const TABLES: [Table; 14] = [
     Table { path: "node", keys: &["name", "data", "labels", "roles"] },
     Table { path: "reactors", keys: &["cores", "numa_node", "spin"] },
     Table { path: "memory", keys: &["buffers", "map_cache"] },
@@ -47,6 +47,8 @@ pub(crate) const TABLES: [Table; 12] = [
     },
     Table { path: "api", keys: &["listen", "names"] },
     Table { path: "cluster", keys: &["listen", "advertise", "encrypt_data"] },
+    Table { path: "repair", keys: &["automatic", "grace", "bandwidth"] },
+    Table { path: "placement", keys: &["rebalance", "follow_hosts", "follow_after"] },
     Table { path: "log", keys: &["format", "level"] },
 ];
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use toml::de::DeTable;
@@ -12,11 +13,14 @@ use crate::schema::{API_PORT, CLUSTER_PORT, DISCOVERY_PORT, ISCSI_PORT, NVME_TCP
 use crate::section::{Errors, Section};
 use crate::{
     Api, Bytes, Cluster, Config, ConfigError, Iscsi, IscsiLimits, Limits, Log, Memory, Node, Nvmeof,
-    Reactors, Scrub, Space, validate, value,
+    Placement, Reactors, Repair, Scrub, Space, validate, value,
 };
 
 /// Maximum file size in bytes. A typical configuration has a few KiB.
 pub(crate) const TEXT_LEN_MAX: usize = 1 << 20;
+
+/// The permitted delays before data moves.
+const DELAYS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
 
 impl Config {
     /// Parses a configuration. `file` is only used to name the file in errors.
@@ -112,6 +116,8 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
             names: api.read("names", default.api.names, value::host_names),
         },
         cluster: read_cluster(&cluster),
+        repair: read_repair(&open("repair"), default.repair),
+        placement: read_placement(&open("placement"), default.placement),
         log: Log {
             format: log.read("format", default.log.format, value::log_format),
             level: log.read("level", default.log.level, value::log_level),
@@ -141,6 +147,22 @@ fn read_cluster(section: &Section<'_, '_>) -> Cluster {
         Ok(Some(SocketAddr::new(ip, own_port.unwrap_or(port))))
     });
     Cluster { listen, advertise, encrypt_data: section.read("encrypt_data", true, value::boolean) }
+}
+
+fn read_repair(section: &Section<'_, '_>, default: Repair) -> Repair {
+    Repair {
+        automatic: section.read("automatic", default.automatic, value::boolean),
+        grace: section.read("grace", default.grace, value::time(DELAYS)),
+        bandwidth: section.read("bandwidth", default.bandwidth, value::bandwidth),
+    }
+}
+
+fn read_placement(section: &Section<'_, '_>, default: Placement) -> Placement {
+    Placement {
+        rebalance: section.read("rebalance", default.rebalance, value::boolean),
+        follow_hosts: section.read("follow_hosts", default.follow_hosts, value::boolean),
+        follow_after: section.read("follow_after", default.follow_after, value::time(DELAYS)),
+    }
 }
 
 fn read_nvmeof(section: &Section<'_, '_>, limits: Limits, default: Nvmeof) -> Nvmeof {

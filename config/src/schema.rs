@@ -48,6 +48,10 @@ pub struct Config {
     pub api: Api,
     /// `[cluster]`: connections between nodes.
     pub cluster: Cluster,
+    /// `[repair]`: rebuilding the replicas of lost nodes.
+    pub repair: Repair,
+    /// `[placement]`: automatic moves of healthy groups.
+    pub placement: Placement,
     /// `[log]`: logging to standard error.
     pub log: Log,
 }
@@ -240,6 +244,40 @@ pub struct Cluster {
 impl Default for Cluster {
     fn default() -> Self {
         Self { listen: None, advertise: None, encrypt_data: true }
+    }
+}
+
+/// `[repair]`
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Repair {
+    /// `automatic`: whether the replicas and the vote of a lost node go to other nodes without an operator.
+    pub automatic: bool,
+    /// `grace`: how long a node may be down before it counts as lost.
+    pub grace: Duration,
+    /// `bandwidth`: bytes per second that this node copies for the groups that it owns. `None` is unlimited.
+    pub bandwidth: Option<Bytes>,
+}
+
+impl Default for Repair {
+    fn default() -> Self {
+        Self { automatic: true, grace: Duration::from_secs(600), bandwidth: Some(Bytes::from_mib(256)) }
+    }
+}
+
+/// `[placement]`
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Placement {
+    /// `rebalance`: whether replicas and owners move to even out the nodes.
+    pub rebalance: bool,
+    /// `follow_hosts`: whether a group moves to the node at which its I/O arrives.
+    pub follow_hosts: bool,
+    /// `follow_after`: how long the I/O must arrive there first.
+    pub follow_after: Duration,
+}
+
+impl Default for Placement {
+    fn default() -> Self {
+        Self { rebalance: true, follow_hosts: true, follow_after: Duration::from_secs(60) }
     }
 }
 

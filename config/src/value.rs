@@ -104,6 +104,17 @@ pub(crate) fn rate(value: &Value<'_>) -> Result<Bytes, ValueError> {
     })
 }
 
+/// Parses a limit in bytes per second: 1 MiB to 1 TiB, or `None` for `"unlimited"`.
+pub(crate) fn bandwidth(value: &Value<'_>) -> Result<Option<Bytes>, ValueError> {
+    if value.get_ref().as_str() == Some("unlimited") {
+        return Ok(None);
+    }
+    let limit = size(Bytes::from_mib(1)..=Bytes::from_mib(1 << 20))(value);
+    limit
+        .map(Some)
+        .map_err(|error| error.help("write a size per second, such as \"256MiB\", or \"unlimited\""))
+}
+
 /// Returns a parser for a whole percentage within `range`.
 pub(crate) fn percent(range: RangeInclusive<u8>) -> impl FnOnce(&Value<'_>) -> Result<u8, ValueError> {
     move |value| {

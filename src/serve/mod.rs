@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use ashlar_api::http::Keyring;
 use ashlar_config::{Config, Role};
-use ashlar_control::service::{ControlMetrics, NodeConfig, Startup};
+use ashlar_control::service::{ControlMetrics, HealingConfig, NodeConfig, Startup};
 use ashlar_control::store;
 use ashlar_engine::store::FormatOptions;
 use ashlar_node::{CannotListen, Planted, Settings};
@@ -167,6 +167,11 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
         roles: config.node.roles.as_ref().map(|roles| roles.iter().map(role).collect()),
         labels: config.node.labels.iter().map(label).collect::<Result<_, _>>()?,
         api_address: config.publishes_addresses().then_some(api_address),
+        healing: HealingConfig {
+            grace: config.repair.automatic.then_some(config.repair.grace),
+            rebalance: config.placement.rebalance,
+            bandwidth_bytes: config.repair.bandwidth.map(ashlar_config::Bytes::get),
+        },
         ..NodeConfig::new(name.clone())
     };
     (node.member.listen, node.member.advertise) = (config.cluster.listen, config.cluster.advertise);

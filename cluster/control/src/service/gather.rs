@@ -69,6 +69,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.degraded.retain(|id, _| owns_group(id));
     storage.unavailable.retain(|id, _| owns_group(id));
     storage.scrubs.retain(|id, _| owns_group(id));
+    storage.rebuilds.retain(|id, _| owns_group(id));
     live
 }
 
@@ -112,6 +113,8 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         reclaimable_bytes,
         low_space_percent,
         tightest_pool,
+        rebuilds,
+        rebuilt_bytes,
     } = storage;
     total.volumes.extend(volumes);
     total.groups.extend(groups);
@@ -121,6 +124,8 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.degraded.extend(degraded);
     total.unavailable.extend(unavailable);
     total.scrubs.extend(scrubs);
+    total.rebuilds.extend(rebuilds);
+    total.rebuilt_bytes = total.rebuilt_bytes.saturating_add(rebuilt_bytes);
     for (operation, progress) in operations {
         let sum = total.operations.entry(operation).or_default();
         sum.done_bytes = sum.done_bytes.saturating_add(progress.done_bytes);

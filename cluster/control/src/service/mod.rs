@@ -36,7 +36,7 @@ pub use metrics::ControlMetrics;
 pub use ownership::{NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;
 pub use plane::ControlPlane;
-pub use startup::{NodeConfig, Startup};
+pub use startup::{HealingConfig, NodeConfig, Startup};
 pub use storage::{
     Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, PoolSpace, Progress, SnapshotSpace, Storage,
 };

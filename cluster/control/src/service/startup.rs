@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use uuid::Uuid;
 
@@ -29,6 +30,8 @@ pub struct NodeConfig {
     pub labels: BTreeMap<Name, String>,
     /// The address at which clients reach the node's API.
     pub api_address: Option<SocketAddr>,
+    /// The rules by which this node moves replicas while it is the leader.
+    pub healing: HealingConfig,
     /// The peer address, and parameters of Raft and the transport. The profile and details are ignored.
     pub member: ashlar_member::Config,
 }
@@ -36,9 +39,20 @@ pub struct NodeConfig {
 impl NodeConfig {
     /// Returns the configuration of a node that listens nowhere.
     pub fn new(name: Name) -> Self {
-        let (portals, labels, member) = Default::default();
-        Self { name, portals, roles: None, labels, api_address: None, member }
+        let (portals, labels, healing, member) = Default::default();
+        Self { name, portals, roles: None, labels, api_address: None, healing, member }
     }
+}
+
+/// The rules for automatic moves of replicas. By default, only an operator or a full node causes any.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct HealingConfig {
+    /// How long a node may be down before other nodes take its replicas and its vote. With `None`, they never do.
+    pub grace: Option<Duration>,
+    /// Whether utilization and ownership are balanced.
+    pub rebalance: bool,
+    /// The rebuild rate of one owner in bytes per second, for estimates. `None` is unlimited.
+    pub bandwidth_bytes: Option<u64>,
 }
 
 /// How a node gets its control state.

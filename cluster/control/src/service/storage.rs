@@ -146,6 +146,12 @@ pub struct LiveStorage {
     /// The space of the pool with the smallest free share.
     #[serde(default)]
     pub tightest_pool: Option<PoolSpace>,
+    /// Bytes left to rebuild or move, by group.
+    #[serde(default)]
+    pub rebuilds: BTreeMap<GroupId, u64>,
+    /// Bytes that rebuilds and moves have copied since startup.
+    #[serde(default)]
+    pub rebuilt_bytes: u64,
 }
 
 /// The space of one node's pool that is available to hosts.
