@@ -41,6 +41,8 @@ pub use cluster::identity::{Cluster, PublicKey, SecretHash, SecretKey};
 pub use cluster::join::{JOIN_TOKENS_MAX, JoinError, JoinToken, NewNode};
 pub use cluster::node::{LABELS_MAX, NODES_MAX, Node, NodeChange, NodeId, NodeProfile, NodeRole};
 pub use cluster::token::{ApiToken, NewToken, Role, TOKENS_MAX};
+pub use cluster::version::CLUSTER_VERSIONS;
+use cluster::version::FORMAT_OF_VERSION_1;
 pub use error::{ApiError, ApiErrorKind, Reason};
 pub use export::ana::ANA_GROUP_ID_MAX;
 pub use export::chap::{
@@ -353,7 +355,7 @@ impl State {
         Ok(state)
     }
 
-    /// Converts a decoded state to the current format version.
+    /// Converts a state of format versions 1 to 4.
     fn upgrade(&mut self) {
         if self.format_version == 1 {
             self.assign_group_ids();
@@ -377,12 +379,13 @@ impl State {
                 self.nodes.insert(node.node_id, Node { slot, ..node.clone() });
             }
         }
-        self.format_version = FORMAT_VERSION;
+        // Only the cluster as a whole goes further.
+        self.format_version = self.format_version.max(FORMAT_OF_VERSION_1);
     }
 
-    /// Returns true if `bytes`, which must be decodable, have an earlier format version.
+    /// Returns true if `bytes`, which must be decodable, have a format version that decoding upgrades.
     pub fn is_outdated(bytes: &[u8]) -> bool {
-        version_of(bytes).is_ok_and(|version| version < u64::from(FORMAT_VERSION))
+        version_of(bytes).is_ok_and(|version| version < u64::from(FORMAT_OF_VERSION_1))
     }
 
     /// Returns a hash that is equal for equal states on every machine and in every process.

@@ -5,3 +5,4 @@ pub(super) mod join;
 mod membership;
 pub(super) mod node;
 pub(super) mod token;
+pub(super) mod version;

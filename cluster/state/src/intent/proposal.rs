@@ -108,6 +108,9 @@ impl State {
         if !matches!(change, Change::Submit { action: Action::JoinNode { .. }, .. }) {
             self.check_member(proposer).map_err(to_error)?;
         }
+        if let Change::Submit { action, .. } | Change::Finish { result: Ok(action), .. } = change {
+            self.check_version_of(action).map_err(to_error)?;
+        }
         let applied = self.applied;
         let node = match change {
             Change::Submit { action, epoch, placement } => self.route(proposer, action, *epoch, placement),

@@ -69,6 +69,7 @@ impl State {
                 self.finish_operation(*operation, failure.as_deref(), time_ms)
             }
             Action::InitCluster(cluster) => self.init_cluster(cluster),
+            Action::RaiseClusterVersion { to } => self.raise_cluster_version(*to),
             Action::InitNode { id, name } => self.init_node(*id, name, time_ms),
             Action::CreateJoinToken { hash, expires_at_ms } => {
                 self.create_join_token(*hash, *expires_at_ms, time_ms)

@@ -320,6 +320,11 @@ pub enum Action {
     },
     /// Give the cluster its identity, once.
     InitCluster(Cluster),
+    /// Switch on the features of the next cluster version, which every member must support.
+    RaiseClusterVersion {
+        /// The new version.
+        to: u16,
+    },
     /// Create a token that admits one node, and drop expired ones.
     CreateJoinToken {
         /// Hash of the secret, which the submitter generates.
@@ -552,6 +557,7 @@ impl Action {
             Action::FailDevice { device, .. } => format!("mark device {device} as failed"),
             Action::FinishOperation { operation, .. } => format!("end operation {operation}"),
             Action::StopCheck { operation } => format!("stop operation {operation}"),
+            Action::RaiseClusterVersion { to } => format!("raise the cluster version to {to}"),
             Action::InitCluster(_) => "initialise the cluster".to_owned(),
             Action::CreateJoinToken { .. } => "create a join token".to_owned(),
             Action::JoinNode { node, .. } => format!("add node {} to the cluster", node.name),
@@ -627,6 +633,7 @@ impl Action {
             Action::FailDevice { .. } => "fail_device",
             Action::FinishOperation { .. } => "finish_operation",
             Action::StopCheck { .. } => "stop_check",
+            Action::RaiseClusterVersion { .. } => "raise_cluster_version",
             Action::InitCluster(_) => "init_cluster",
             Action::CreateJoinToken { .. } => "create_join_token",
             Action::JoinNode { .. } => "join_node",

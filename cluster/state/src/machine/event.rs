@@ -173,6 +173,11 @@ pub enum Event {
     },
     /// The cluster got its identity.
     ClusterInitialized,
+    /// The features of a cluster version were switched on.
+    ClusterVersionRaised {
+        /// The new version.
+        version: u16,
+    },
     /// A join token was created.
     JoinTokenCreated,
     /// A node was registered.

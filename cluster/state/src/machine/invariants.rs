@@ -6,7 +6,7 @@ use crate::export::chap::check_chap;
 use crate::model::{AnaState, NAMESPACES_PER_TARGET_MAX, SERIAL_CHARS, Target};
 use crate::qos::check_limits;
 use crate::storage::volume::{check_backing, check_geometry};
-use crate::{FORMAT_VERSION, Index, State};
+use crate::{CLUSTER_VERSIONS, Index, State};
 
 /// Returns the message built by `rule` as an error unless `holds` is true.
 pub(crate) fn ensure(holds: bool, rule: impl FnOnce() -> String) -> Result<(), String> {
@@ -34,7 +34,9 @@ impl State {
 
     /// Checks the stored objects, given valid keys and indexes.
     pub(crate) fn check_objects(&self) -> Result<(), String> {
-        ensure(self.format_version == FORMAT_VERSION, || format!("format version {}", self.format_version))?;
+        ensure(CLUSTER_VERSIONS.contains(&self.cluster_version()), || {
+            format!("format version {}", self.format_version)
+        })?;
         self.check_volumes()?;
         self.check_groups()?;
         self.check_storage()?;

@@ -64,7 +64,7 @@ fn state_round_trips() {
 #[test]
 fn golden_state_hashes() {
     assert_eq!(
-        [sample(), sample_with_chap()].map(|state| state.hash().to_string()),
+        [sample(), sample_with_chap()].map(|state| state.limited_to(1).hash().to_string()),
         [
             "c620885a5571a5512d2735cbdc6f0675ad7b499bbe7b948503237b9242b37ce5",
             "783e81379c7e574d3ebbf49719ef56be8b8ce9101cb84113c420b361af4de5b0",
@@ -75,11 +75,11 @@ fn golden_state_hashes() {
 #[test]
 fn decode_rejects_unknown_versions() {
     let text = String::from_utf8(sample().encode()).unwrap();
-    let other = text.replacen("\"format_version\":5", "\"format_version\":6", 1);
+    let other = text.replacen("\"format_version\":6", "\"format_version\":7", 1);
     // Only the version is read, so the other fields can be anything.
-    for text in [other.as_str(), "{\"format_version\":6}", "{\"format_version\":6,\"x\":[]}"] {
+    for text in [other.as_str(), "{\"format_version\":7}", "{\"format_version\":7,\"x\":[]}"] {
         let error = State::decode(text.as_bytes()).unwrap_err();
-        assert_eq!(error, DecodeError::Version { found: 6 });
+        assert_eq!(error, DecodeError::Version { found: 7 });
     }
 }
 
@@ -193,9 +193,9 @@ fn earlier_versions_are_upgraded() {
     assert!(State::is_outdated(VERSION_1.as_bytes()) && !State::is_outdated(&state.encode()));
     assert_eq!(State::decode(&state.encode()).unwrap(), state);
     let text = String::from_utf8(sample().encode()).unwrap();
-    let version_2 = text.replacen("\"format_version\":5", "\"format_version\":2", 1);
+    let version_2 = text.replacen("\"format_version\":6", "\"format_version\":2", 1);
     assert!(State::is_outdated(version_2.as_bytes()));
-    assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample());
+    assert_eq!(State::decode(version_2.as_bytes()).unwrap(), sample().limited_to(1));
     let group = &state.groups()[&name("shop")];
     assert_eq!((group.ana_group_id, group.policy), (1, Policy::default()));
     assert!(group.snapshots.is_empty() && state.devices().is_empty() && state.operations().is_empty());
@@ -224,7 +224,7 @@ fn version_1_commands_encode_unchanged() {
 /// fixtures use all of these names.
 #[test]
 fn stored_names_of_version_3_do_not_change() {
-    let mut state = State::default();
+    let mut state = State::default().limited_to(1);
     for line in include_str!("version3-log.jsonl").lines() {
         let command: Command = serde_json::from_str(line).unwrap();
         assert_eq!(serde_json::to_string(&command).unwrap(), line);
@@ -264,12 +264,12 @@ fn cluster_sample() -> State {
 
 #[test]
 fn version_4_is_upgraded() {
-    assert_eq!(State::decode(include_bytes!("version4.json")).unwrap(), cluster_sample());
+    assert_eq!(State::decode(include_bytes!("version4.json")).unwrap(), cluster_sample().limited_to(1));
 }
 
 /// Returns a cluster with a value in every field that format version 5 has added.
 fn shared_sample() -> State {
-    let mut state = storage_cluster_of(3);
+    let mut state = storage_cluster_of(3).limited_to(1);
     for text in ["db", "old"] {
         perform(&mut state, N2, Action::CreateVolume(volume_in_domain(text, "node")));
     }
@@ -325,7 +325,7 @@ fn decode_rejects_inconsistent_clusters() {
 /// Each line has the id of the proposer, and a proposal.
 #[test]
 fn stored_proposals_of_version_4_replay() {
-    let mut state = State::default();
+    let mut state = State::default().limited_to(1);
     for line in include_str!("version4-log.txt").lines() {
         let (proposer, text) = line.split_at(1);
         let proposal = Proposal::decode(text.as_bytes()).unwrap();

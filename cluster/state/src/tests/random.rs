@@ -263,6 +263,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
                 && target(name).unwrap().ana_group_id(&state.groups()[group]) == *ana_group_id
         }
         Event::ClusterInitialized => state.cluster().is_some(),
+        Event::ClusterVersionRaised { version } => state.cluster_version() == *version,
         Event::JoinTokenCreated => !state.join_tokens().is_empty(),
         Event::NodeJoined { node } | Event::NodeChanged { node } => state.nodes().contains_key(node),
         Event::NodeRemoved { node } => state.check_member(*node).is_err(),
