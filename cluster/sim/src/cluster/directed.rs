@@ -57,7 +57,15 @@ pub(super) struct Script {
 }
 
 pub(super) fn group_plan(replicas: u8, min_replicas: u8, lanes: u8) -> GroupPlan {
-    GroupPlan { replicas, min_replicas, lanes, compression: Compression::None, any_host: true, steps: 0 }
+    GroupPlan {
+        replicas,
+        min_replicas,
+        label: None,
+        lanes,
+        compression: Compression::None,
+        any_host: true,
+        steps: 0,
+    }
 }
 
 /// Runs `script` on `nodes` nodes. It returns the time that it has measured.
@@ -68,16 +76,16 @@ pub(super) fn run(
     planted: Planted,
     script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
 ) -> Measured {
-    run_with(test, seed, nodes, planted, |_, _| {}, script)
+    run_adjusted(test, seed, nodes, planted, |_, _| {}, script)
 }
 
-/// Runs `script` like [`run`], after `adjust` has changed the plan of each node, given its index.
-pub(super) fn run_with(
+/// Runs `script` on `nodes` nodes, after `adjust` has changed the plans of the nodes and of the group.
+pub(super) fn run_adjusted(
     test: &str,
     seed: u64,
     nodes: usize,
     planted: Planted,
-    adjust: impl Fn(usize, &mut NodePlan),
+    adjust: impl FnOnce(&mut [NodePlan], &mut GroupPlan),
     script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
 ) -> Measured {
     let rng = &mut Prng::split(seed, "plan", 0);
@@ -90,7 +98,8 @@ pub(super) fn run_with(
         adjust(index, node);
     }
     let lanes = rng.between(1, reactors) as u8;
-    let plan = group_plan(3, 2, lanes);
+    let mut plan = group_plan(3, 2, lanes);
+    adjust(&mut nodes, &mut plan);
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &Profile::fault_free(), nodes, planted, async move |bed| {

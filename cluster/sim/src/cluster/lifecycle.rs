@@ -22,6 +22,7 @@ use crate::nodes::tenant::Tenant;
 const SMALL_GROUP: GroupPlan = GroupPlan {
     replicas: 3,
     min_replicas: 2,
+    label: None,
     lanes: 1,
     compression: Compression::None,
     any_host: true,

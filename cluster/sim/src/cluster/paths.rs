@@ -180,7 +180,8 @@ pub fn joining(test: &str, seed: u64) -> Measured {
     // Nodes may differ in their reactor counts.
     let nodes = [2, 1, 3].map(|reactors| NodePlan::without_groups(rng, reactors)).into();
     let (lanes, compression) = (1 + (seed % 2) as u8, Compression::None);
-    let plan = GroupPlan { replicas: 1, min_replicas: 1, lanes, compression, any_host: true, steps: 0 };
+    let plan =
+        GroupPlan { replicas: 1, min_replicas: 1, label: None, lanes, compression, any_host: true, steps: 0 };
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {

@@ -68,15 +68,12 @@ pub fn simulate(
 impl Testbed {
     /// Forms the cluster and adds its devices. Returns the disk administrators of the storage nodes.
     pub async fn form(&self) -> Vec<DiskAdmin> {
-        let admin = |machine: &Rc<Machine>| {
-            let operator = Operator::new(self.env.clone(), Site::Node(Rc::clone(machine)));
-            DiskAdmin::new(self.control.clone(), operator, self.disk_faults)
-        };
-        let mut admins: Vec<_> = self.with_role(NodeRole::Storage).iter().map(admin).collect();
+        let mut admins: Vec<_> =
+            self.with_role(NodeRole::Storage).iter().map(|it| self.disk_admin(it)).collect();
         let form = async {
-            form_cluster(&self.env, &self.machines).await;
+            form_cluster(&self.env, &self.members()).await;
             join_all(admins.iter_mut().map(DiskAdmin::add_initial_devices)).await;
-            while self.voters().await != Some(self.planned_voters()) {
+            while self.voters().await.map(|voters| voters.len()) != Some(self.planned_voters()) {
                 self.sleep(POLL_INTERVAL).await;
             }
         };
@@ -84,14 +81,21 @@ impl Testbed {
         admins
     }
 
+    pub fn disk_admin(&self, machine: &Rc<Machine>) -> DiskAdmin {
+        let operator = Operator::new(self.env.clone(), Site::Node(Rc::clone(machine)));
+        DiskAdmin::new(self.control.clone(), operator, self.disk_faults)
+    }
+
     /// Returns the number of voters that the cluster chooses.
     pub fn planned_voters(&self) -> usize {
         (self.with_role(NodeRole::Control).len() - 1) | 1
     }
 
-    async fn voters(&self) -> Option<usize> {
-        let status = self.machines[0].call(async |control| control.cluster_status().await).await?.ok()?;
-        Some(status.members.values().filter(|member| member.is_voter).count())
+    /// Returns the voters, as the first node that is ready sees them.
+    pub async fn voters(&self) -> Option<Vec<Rc<Machine>>> {
+        let machine = self.machines.iter().find(|machine| machine.is_member() && machine.is_ready())?;
+        let status = machine.call(async |control| control.cluster_status().await).await?.ok()?;
+        status.members.iter().filter(|(_, it)| it.is_voter).map(|(node, _)| self.machine_of(*node)).collect()
     }
 
     /// Returns a tenant of a shared group, whose commands go through any node.
@@ -100,8 +104,13 @@ impl Testbed {
         Tenant::new(operator, Rc::clone(&self.clients), name, plan, tolerance)
     }
 
+    /// Returns the machines that have joined, and have been neither lost nor removed.
+    pub fn members(&self) -> Vec<Rc<Machine>> {
+        self.machines.iter().filter(|machine| machine.is_member()).cloned().collect()
+    }
+
     pub fn with_role(&self, role: NodeRole) -> Vec<Rc<Machine>> {
-        self.machines.iter().filter(|machine| machine.plan.roles.contains(&role)).cloned().collect()
+        self.members().into_iter().filter(|machine| machine.plan.roles.contains(&role)).collect()
     }
 
     /// Returns one of `candidates`, unless there is none.
@@ -136,8 +145,8 @@ impl Testbed {
         self.machine_of(within(&self.env, POLL_INTERVAL, status).await??.ok()?.leader?)
     }
 
-    fn any_ready(&self) -> Option<&Rc<Machine>> {
-        self.choose(self.machines.iter().filter(|machine| machine.is_ready()))
+    pub fn any_ready(&self) -> Option<&Rc<Machine>> {
+        self.choose(self.machines.iter().filter(|machine| machine.is_member() && machine.is_ready()))
     }
 
     /// Submits `action` once, through any node. Returns `None` if that node is down or goes down.
@@ -152,7 +161,8 @@ impl Testbed {
 
     /// Returns why `ashlar status` on any node does not report that the cluster is healthy.
     pub async fn problem(&self) -> Option<String> {
-        if let Some(machine) = self.machines.iter().find(|machine| !machine.is_ready()) {
+        if let Some(machine) = self.machines.iter().find(|machine| machine.is_member() && !machine.is_ready())
+        {
             return Some(format!("{} is not ready", machine.name));
         }
         let status = self.any_ready()?.call(async |control| {

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use ashlar_config::Config;
+use ashlar_config::{Bytes, Config};
 use ashlar_control::api::Phase;
-use ashlar_control::service::{ControlHandle, ControlMetrics, ControlPlane, JoinToken, NodeConfig, Startup};
+use ashlar_control::service::{
+    ControlHandle, ControlMetrics, ControlPlane, HealingConfig, JoinToken, NodeConfig, Startup,
+};
 use ashlar_control::store::Store;
 use ashlar_env::Spawn;
 use ashlar_member::testing::MemoryDisk;
@@ -20,7 +22,7 @@ use ashlar_state::{Name, State};
 use futures_channel::oneshot;
 
 use super::Planted;
-use super::plan::{NodePlan, SLOT_BYTES};
+use super::plan::{Membership, NodePlan, SLOT_BYTES};
 use super::platform::{Bays, SimPlatform};
 use crate::host::Volume;
 
@@ -39,12 +41,11 @@ pub async fn form_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
 /// Lets each node but the first, which is running, join through its predecessor.
 pub async fn join_cluster(env: &SimEnv, machines: &[Rc<Machine>]) {
     const POLL_INTERVAL: Duration = Duration::from_millis(100);
-    const TOKEN_LIFETIME: Duration = Duration::from_secs(600);
     for pair in machines.windows(2) {
         let token = loop {
-            match pair[0].call(async |control| control.create_join_token(TOKEN_LIFETIME).await).await {
-                Some(Ok((token, _))) => break token,
-                _ => sleep(env, POLL_INTERVAL).await,
+            match pair[0].create_join_token().await {
+                Some(token) => break token,
+                None => sleep(env, POLL_INTERVAL).await,
             }
         };
         pair[1].join(token);
@@ -66,6 +67,8 @@ pub struct Machine {
     /// The token with which the node joins its cluster, unless it is the founder.
     join_token: RefCell<Option<JoinToken>>,
     starts: Cell<u64>,
+    /// False until a spare has joined, and again once the node is lost or about to be removed.
+    is_member: Rc<Cell<bool>>,
     /// Present from when the control state is current until the process ends.
     handle: RefCell<Option<ControlHandle>>,
     /// The counters of the latest process, by data reactor.
@@ -91,6 +94,7 @@ impl Machine {
         Rc::new(Self {
             id: control.node(name, plan.reactors + 1),
             name: Name::parse(name).expect("a valid name"),
+            is_member: Rc::new(Cell::new(plan.membership != Membership::Spare)),
             plan,
             bays: Rc::default(),
             control: control.clone(),
@@ -108,8 +112,22 @@ impl Machine {
         })
     }
 
+    pub fn is_member(&self) -> bool {
+        self.is_member.get()
+    }
+
+    /// Sets whether the node is expected to run. The process of any other node may fail.
+    pub fn set_member(&self, is_member: bool) {
+        self.is_member.set(is_member);
+    }
+
+    pub async fn create_join_token(&self) -> Option<JoinToken> {
+        const LIFETIME: Duration = Duration::from_secs(600);
+        Some(self.call(async |control| control.create_join_token(LIFETIME).await).await?.ok()?.0)
+    }
+
     /// Starts the node as a new member of the cluster that issued `token`.
-    fn join(self: &Rc<Self>, token: JoinToken) {
+    pub fn join(self: &Rc<Self>, token: JoinToken) {
         self.join_token.replace(Some(token));
         self.start();
     }
@@ -128,6 +146,7 @@ impl Machine {
         self.control.spawn_on(self.id, self.plan.reactors, |env| async move {
             match machine.serve().await {
                 Ok(()) => machine.exited.borrow().set(),
+                Err(error) if !machine.is_member() => machine.log(error),
                 Err(error) => env.fail("startup", format!("{}: {error}", machine.name)),
             }
         });
@@ -138,7 +157,15 @@ impl Machine {
         let platform = SimPlatform::new(&self.control, self.id, self.plan.reactors, Rc::clone(&self.bays));
         let (env, settings) = (platform.env().clone(), self.settings());
         let store = Store::in_memory(self.control_disk.executor(env.clone()));
+        let label = |(name, value)| (Name::parse(name).expect("a valid name"), format!("{name}{value}"));
+        let repair = self.plan.repair;
         let config = NodeConfig {
+            labels: self.plan.label.into_iter().map(label).collect(),
+            healing: HealingConfig {
+                grace: repair.automatic.then_some(repair.grace),
+                rebalance: self.plan.placement.rebalance,
+                bandwidth_bytes: repair.bandwidth.map(Bytes::get),
+            },
             portals: settings.config.iscsi.listen.clone(),
             roles: Some(self.plan.roles.iter().copied().collect()),
             member: ashlar_member::Config {
@@ -152,10 +179,12 @@ impl Machine {
         let plane = plane.await.map_err(|error| error.to_string())?;
         let node = Node::new(platform, settings, plane.handle(), plane.data_port()).await;
         self.counters.replace(node.counters().storage);
-        let (control, reporter) = (plane.handle(), env.clone());
+        let (control, reporter, is_member) = (plane.handle(), env.clone(), Rc::clone(&self.is_member));
         let running = plane.run(node.clone(), std::future::pending());
         env.spawn(async move {
-            if let Err(error) = running.await {
+            if let Err(error) = running.await
+                && is_member.get()
+            {
                 reporter.fail("control plane", error.to_string());
             }
         });
@@ -171,7 +200,7 @@ impl Machine {
     }
 
     fn settings(&self) -> Settings {
-        let config = Config::default();
+        let config = Config { repair: self.plan.repair, placement: self.plan.placement, ..Config::default() };
         let mut lanes = self.plan.lanes;
         (lanes.planted, lanes.log.planted) = (self.planted.engine, self.planted.log);
         Settings {

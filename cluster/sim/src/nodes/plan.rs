@@ -1,5 +1,6 @@
 //! The parameters of a run, derived from its seed.
 
+use ashlar_config::{Placement, Repair};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{DiskGeometry, Prng, Rate};
 use ashlar_state::{Compression, NodeRole};
@@ -58,6 +59,11 @@ pub struct NodePlan {
     /// Number of data reactors.
     pub reactors: u16,
     pub roles: &'static [NodeRole],
+    /// The name and the value of the node's only label.
+    pub label: Option<(&'static str, u8)>,
+    pub membership: Membership,
+    pub repair: Repair,
+    pub placement: Placement,
     pub devices: u8,
     pub disk: DiskGeometry,
     pub lanes: LaneConfig,
@@ -68,10 +74,23 @@ pub struct NodePlan {
     pub redundancy: u8,
 }
 
+/// When a node belongs to its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Membership {
+    /// For the whole run.
+    Permanent,
+    /// From the start, until it is lost or removed.
+    Initial,
+    /// From when it joins, until it is lost or removed.
+    Spare,
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct GroupPlan {
     pub replicas: u8,
     pub min_replicas: u8,
+    /// The label that is the failure domain of a shared group. By default, that is the node.
+    pub label: Option<&'static str>,
     pub lanes: u8,
     pub compression: Compression,
     /// Whether the group's target admits all hosts, instead of listed ones.
@@ -94,6 +113,7 @@ impl NodePlan {
         let group = |rng: &mut Prng| GroupPlan {
             replicas: rng.between(replicas_min, 3.min(replicas_min + 1)) as u8,
             min_replicas: 1,
+            label: None,
             lanes: rng.between(1, 2.min(reactors.into())) as u8,
             compression: if rng.hits(Rate::percent(20)) { Compression::Lz4 } else { Compression::None },
             any_host: rng.hits(Rate::percent(50)),
@@ -126,6 +146,10 @@ impl NodePlan {
         Self {
             reactors,
             roles: &NodeRole::ALL,
+            label: None,
+            membership: Membership::Permanent,
+            repair: Repair::default(),
+            placement: Placement::default(),
             devices: 1,
             disk,
             lanes,

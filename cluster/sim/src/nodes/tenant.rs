@@ -19,7 +19,7 @@ use ashlar_state::{
 };
 
 use super::operator::{Object, Operator};
-use super::plan::GroupPlan;
+use super::plan::{GroupPlan, Membership};
 use crate::host::{self, Export, Host, Multipath, Path, Protocol, Tolerance, Volume};
 
 const HOSTS_MAX: usize = 4;
@@ -229,9 +229,20 @@ impl Tenant {
 
     /// Returns a random way to use the paths of a shared volume.
     fn any_multipath(&self, volume: &Volume) -> Multipath {
-        let timeout = Duration::from_millis([150, 600, 4_000, 30_000][self.random_below(4) as usize]);
+        let mut timeout = Duration::from_millis([150, 600, 4_000, 30_000][self.random_below(4) as usize]);
+        let is_permanent = |path: &&Path| {
+            self.operator
+                .machines()
+                .iter()
+                .any(|it| it.id == path.node && it.plan.membership == Membership::Permanent)
+        };
+        let permanent: Vec<_> = volume.export.paths.iter().filter(is_permanent).copied().collect();
+        if permanent.len() < volume.export.paths.len() {
+            // Each attempt to connect to a lost gateway takes this long.
+            timeout = timeout.min(HOST_TIMEOUT);
+        }
         Multipath {
-            only: self.choose(volume.export.paths.iter().copied()).filter(|_| self.random_below(4) == 0),
+            only: self.choose(permanent).filter(|_| self.random_below(4) == 0),
             timeout: Some(timeout),
             retries_at_once: self.random_below(3) > 0,
             follows_path_states: self.random_below(3) == 0,
@@ -282,7 +293,11 @@ impl Tenant {
         let thick = self.random_below(3) == 0;
         // The replica count of an existing group may have changed.
         let is_first = self.volumes.is_empty();
-        let domain = if self.operator.is_shared() { FailureDomain::Node } else { FailureDomain::Device };
+        let domain = match self.plan.label {
+            Some(label) => FailureDomain::parse(label).expect("a valid name"),
+            None if self.operator.is_shared() => FailureDomain::Node,
+            None => FailureDomain::Device,
+        };
         let new = NewVolume {
             id: VolumeId(self.operator.new_id()),
             name: name.clone(),
