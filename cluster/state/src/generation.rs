@@ -39,7 +39,7 @@ impl State {
             self.generations.update(local, |generation| generation.at_last_device = generation.current);
         }
         let Some(group) = events.iter().find_map(|event| self.group_with_new_data(event)) else { return };
-        for node in if group.is_shared() { group.replica_nodes.clone() } else { vec![local] } {
+        for node in if group.is_shared() { group.nodes().collect() } else { vec![local] } {
             self.advance_generation_of(node);
         }
     }

@@ -10,10 +10,11 @@ use std::ops::{AddAssign, SubAssign};
 use uuid::Uuid;
 
 use crate::map::{Map, MultiMap, Numbers, Set};
+use crate::shared::usage::saturate;
 use crate::storage::device::disk_key;
 use crate::{
-    ApiToken, Backing, Device, Group, GroupId, Host, Intent, Name, NodeId, SecretHash, State, Target,
-    Tombstone, Volume, VolumeId, VolumeName,
+    ApiToken, Backing, Device, DeviceState, Group, GroupId, Host, Intent, Name, NodeId, SecretHash, State,
+    Target, Tombstone, Volume, VolumeId, VolumeName,
 };
 
 /// Totals over the volumes and groups that a node owns.
@@ -54,6 +55,13 @@ fn count<T: AddAssign + SubAssign>(total: &mut T, part: T, present: bool) {
     if present { *total += part } else { *total -= part }
 }
 
+/// The estimated live data on a node; see [`NodeLoad`](crate::NodeLoad).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Load {
+    pub bytes: u128,
+    pub draining_bytes: u128,
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Index {
     pub usage: Map<NodeId, Usage>,
@@ -69,10 +77,22 @@ pub(crate) struct Index {
     pub group_numbers: Numbers,
     pub groups: MultiMap<NodeId, Name>,
     pub log_groups: MultiMap<NodeId, Name>,
-    /// Shared groups by replica node.
+    /// Shared groups by primary and further member.
     pub stored_groups: MultiMap<NodeId, Name>,
     /// The provisioned size of the replicas on each node, in bytes.
     pub stored_bytes: Map<NodeId, u128>,
+    /// The size of the active devices of each node, in bytes.
+    pub device_bytes: Map<NodeId, u128>,
+    /// The nodes with an active device, by [`Index::provisioned_share`] and by their number of shared groups.
+    pub ranked_nodes: Set<(u128, usize, NodeId)>,
+    pub loads: Map<NodeId, Load>,
+    /// The size of the thick volumes of each group, in bytes.
+    pub thick_bytes: Map<GroupId, u128>,
+    /// The groups that have a draining member.
+    pub moving_groups: Set<Name>,
+    /// The groups whose owner is not the preferred one.
+    pub displaced_groups: Set<Name>,
+    pub abandoned_nodes: Set<NodeId>,
     pub devices: MultiMap<NodeId, Uuid>,
     /// Namespace ids by volume and target.
     pub attachments: Map<VolumeId, BTreeMap<Name, u32>>,
@@ -112,6 +132,7 @@ impl Index {
                 index.volume(volume, group, true);
             }
         }
+        state.nodes.values().for_each(|node| index.abandoned_nodes.set(node.node_id, node.abandoned));
         state.devices.values().for_each(|device| index.device(device, true));
         state.targets.values().for_each(|target| index.target(target, true));
         state.hosts.values().for_each(|host| index.host(host, true));
@@ -138,12 +159,19 @@ impl Index {
                     self.image_paths.set((node, disk_key(path)), id, present);
                 }
             }
-            Backing::Log { .. } => {
+            Backing::Log { thick } => {
+                if *thick {
+                    self.load(group, false);
+                    self.thick_bytes.update(group.id, |total| count(total, size_bytes, present));
+                    self.load(group, true);
+                }
                 (usage.log_volumes, usage.log_bytes) = (1, size_bytes);
                 self.log_volumes.set(node, id, present);
                 for index in 0..usize::from(group.policy.replicas) {
                     let node = group.replica_nodes.get(index).copied().unwrap_or(node);
-                    self.stored_bytes.update(node, |total| count(total, size_bytes, present));
+                    self.rerank(node, |it| {
+                        it.stored_bytes.update(node, |total| count(total, size_bytes, present))
+                    });
                 }
                 let had_any = self.log_volume_counts.contains_key(&group.id);
                 self.log_volume_counts.update(group.id, |total| count(total, 1, present));
@@ -162,14 +190,70 @@ impl Index {
         self.group_names.set(group.id, name.clone(), present);
         self.group_numbers.set(group.ana_group_id, present);
         self.groups.set(group.owner, name.clone(), present);
-        for node in &group.replica_nodes {
-            self.stored_groups.set(*node, name.clone(), present);
+        for node in group.nodes() {
+            self.rerank(node, |it| it.stored_groups.set(node, name.clone(), present));
+        }
+        self.group_details(name, group, present);
+    }
+
+    /// The entries of a group that depend on more than its id and its nodes.
+    fn group_details(&mut self, name: &Name, group: &Group, present: bool) {
+        self.load(group, present);
+        if group.draining_indexes() != 0 {
+            self.moving_groups.set(name.clone(), present);
+        }
+        if group.preferred_owner().is_some_and(|node| node != group.owner) {
+            self.displaced_groups.set(name.clone(), present);
         }
         self.usage.update(group.owner, |total| count(&mut total.snapshots, group.snapshots.len(), present));
     }
 
+    /// Returns the space that one replica of `group` needs, in bytes.
+    pub fn replica_bytes(&self, group: &Group) -> u64 {
+        group.usage.bytes.max(saturate(self.thick_bytes.get(&group.id).copied().unwrap_or(0)))
+    }
+
+    fn load(&mut self, group: &Group, present: bool) {
+        let replica_bytes = self.replica_bytes(group);
+        if !group.is_shared() && replica_bytes > 0 {
+            let bytes = u128::from(replica_bytes) * u128::from(group.policy.replicas);
+            self.loads.update(group.owner, |load| count(&mut load.bytes, bytes, present));
+        }
+        for node in group.nodes() {
+            let bytes = u128::from(group.share_bytes(replica_bytes, node));
+            match group.writable_index(node) {
+                _ if bytes == 0 => {}
+                Some(_) => self.loads.update(node, |load| count(&mut load.bytes, bytes, present)),
+                None => self.loads.update(node, |load| count(&mut load.draining_bytes, bytes, present)),
+            }
+        }
+    }
+
+    /// Returns the provisioned size of the replicas on `node` plus `added_bytes`, in units of 2^-32 of its devices.
+    pub fn provisioned_share(&self, node: NodeId, added_bytes: u128) -> u128 {
+        let bytes = self.stored_bytes.get(&node).unwrap_or(&0) + added_bytes;
+        (bytes << 32) / self.device_bytes.get(&node).unwrap_or(&1)
+    }
+
+    /// Applies a `change` on which the rank of `node` depends.
+    fn rerank(&mut self, node: NodeId, change: impl FnOnce(&mut Self)) {
+        let set = |index: &mut Self, present| {
+            if index.device_bytes.contains_key(&node) {
+                let rank = (index.provisioned_share(node, 0), index.stored_groups.count(&node), node);
+                index.ranked_nodes.set(rank, present);
+            }
+        };
+        set(self, false);
+        change(self);
+        set(self, true);
+    }
+
     fn device(&mut self, device: &Device, present: bool) {
-        self.devices.set(device.node, device.id, present);
+        let (node, size_bytes) = (device.node, u128::from(device.size_bytes));
+        self.devices.set(node, device.id, present);
+        if device.state == DeviceState::Active {
+            self.rerank(node, |it| it.device_bytes.update(node, |total| count(total, size_bytes, present)));
+        }
     }
 
     pub fn target(&mut self, target: &Target, present: bool) {
@@ -280,18 +364,21 @@ impl State {
         group
     }
 
-    /// Changes a group. The entries of its volumes depend on its id, nodes and policy, so these must stay.
+    /// Changes a group. Other entries depend on its id, number, nodes and policy, so these must stay.
     pub(crate) fn update_group(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
-        let mut group = self.remove_group(name);
-        change(&mut group);
-        self.insert_group(name.clone(), group);
+        let group = self.groups.get_mut(name).expect("the group exists");
+        self.index.group_details(name, group, false);
+        change(group);
+        self.index.group_details(name, group, true);
     }
 
     /// Changes any field of a group, in time proportional to the number of its volumes.
     pub(crate) fn reindex_group(&mut self, name: &Name, change: impl FnOnce(&mut Group)) {
         let volumes: Vec<_> = self.volumes_of(name).map(|volume| volume.id).collect();
         volumes.iter().for_each(|id| self.index.volume(&self.volumes[id], &self.groups[name], false));
-        self.update_group(name, change);
+        let mut group = self.remove_group(name);
+        change(&mut group);
+        self.insert_group(name.clone(), group);
         volumes.iter().for_each(|id| self.index.volume(&self.volumes[id], &self.groups[name], true));
     }
 
@@ -303,6 +390,13 @@ impl State {
     pub(crate) fn remove_device_record(&mut self, id: Uuid) {
         let device = self.devices.remove(&id).expect("the device exists");
         self.index.device(&device, false);
+    }
+
+    pub(crate) fn update_device(&mut self, id: Uuid, change: impl FnOnce(&mut Device)) {
+        let device = self.devices.get_mut(&id).expect("the device exists");
+        self.index.device(device, false);
+        change(device);
+        self.index.device(device, true);
     }
 
     pub(crate) fn update_host(&mut self, name: &Name, change: impl FnOnce(&mut Host)) {

@@ -74,6 +74,8 @@ pub use names::object::{
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
 pub use shared::domain::FailureDomain;
+pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
+pub use shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
 pub use storage::device::{
     DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk,
 };
@@ -136,6 +138,9 @@ pub struct State {
     /// The live incarnation of each node that has one.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     incarnations: Map<NodeId, u64>,
+    /// The live data that the working devices of each node can hold, in bytes, if the node has reported it.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    capacities: Map<NodeId, u64>,
     #[serde(default)]
     assignment_version: u64,
     /// Recently deleted targets.
@@ -206,6 +211,7 @@ impl Default for State {
             lanes: Map::default(),
             lane_writers: Map::default(),
             incarnations: Map::default(),
+            capacities: Map::default(),
             assignment_version: 0,
             deleted_targets: Map::default(),
             portals: Map::default(),

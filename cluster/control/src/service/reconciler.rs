@@ -272,7 +272,10 @@ impl<'a, E: Env> Reconciler<'a, E> {
     /// Waits until the shared group whose data `intent` changes is open, as it may not be after a failover.
     async fn await_group(&self, intent: &Intent) -> Result<(), Reason> {
         // These must remain possible for a group that this node cannot open.
-        let is_remedy = matches!(intent.action, Action::MoveGroup { .. } | Action::SetGroupPolicy { .. });
+        let is_remedy = matches!(
+            intent.action,
+            Action::MoveGroup { .. } | Action::ReplaceMember { .. } | Action::SetGroupPolicy { .. }
+        );
         let has_lanes = intent.group.as_ref().is_some_and(|name| self.state.has_log_volume(name));
         let needs_lanes = has_lanes && intent.action.needs_data_plane() && !is_remedy;
         let Some(group) =
@@ -375,6 +378,8 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::ReservationSaved { .. }
             | Event::LaneUpdated { .. }
             | Event::ListingConfirmed
+            | Event::GroupPreferenceChanged { .. }
+            | Event::UsageReported { .. }
     )
 }
 

@@ -135,8 +135,8 @@ impl State {
     }
 
     pub(crate) fn join_node(&mut self, token: &SecretHash, new: &NewNode, time_ms: u64) -> Outcome {
-        let NewNode { node_id, id, name, public_key, profile } = new.clone();
-        if self.check_join(token, &public_key, &name, id, time_ms)?.is_some() {
+        let &NewNode { node_id, id, public_key, .. } = new;
+        if self.check_join(token, &public_key, &new.name, id, time_ms)?.is_some() {
             return Ok(Vec::new());
         }
         if self.nodes.is_empty() {
@@ -145,17 +145,7 @@ impl State {
         if self.is_member(node_id) {
             return Err(JoinError::AlreadyMember.into());
         }
-        self.store_node(Node {
-            node_id,
-            id,
-            name,
-            created_ms: time_ms,
-            public_key: Some(public_key),
-            profile,
-            removed: false,
-            abandoned: false,
-            slot: self.free_slot(),
-        })?;
+        self.store_node(Node::joined(new.clone(), self.free_slot(), time_ms))?;
         self.join_tokens.get_mut(token).expect("checked above").used_by = Some((public_key, node_id));
         Ok(vec![Event::NodeJoined { node: node_id }])
     }

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use crate::{
-    ApiErrorKind, ApiToken, Cluster, Device, Event, Group, Index, Map, Name, NewNode, Node, NodeId,
-    Operation, Reason, State,
+    ApiErrorKind, ApiToken, Cluster, Device, Event, Group, GroupUsage, Index, Map, Member, Name, NewNode,
+    Node, NodeId, Operation, Reason, State,
 };
 
 impl State {
@@ -18,9 +18,9 @@ impl State {
     /// If the cluster or the founder is invalid. The state is then unchanged.
     pub fn found(&mut self, cluster: Cluster, founder: NewNode, time_ms: u64) -> Result<(), Reason> {
         cluster.check()?;
-        let NewNode { node_id, id, name, public_key, profile } = founder;
-        let former = self.nodes.get(&node_id).or_else(|| self.find_node(&name).ok());
-        let former = former.or_else(|| self.nodes.values().find(|node| node.id == id)).cloned();
+        let node_id = founder.node_id;
+        let former = self.nodes.get(&node_id).or_else(|| self.find_node(&founder.name).ok());
+        let former = former.or_else(|| self.nodes.values().find(|node| node.id == founder.id)).cloned();
         let former_id = former.as_ref().map(|node| node.node_id);
         let mut after = self.clone();
         if let Some(from) = former_id.or(self.nodes.is_empty().then_some(NodeId::FIRST))
@@ -28,10 +28,9 @@ impl State {
         {
             after.reassign(from, node_id);
         }
-        let (peer_address, public_key) = (profile.peer_address, Some(public_key));
-        let (removed, abandoned, slot) = (false, false, after.free_slot());
-        let new =
-            Node { node_id, id, name, created_ms: time_ms, public_key, profile, removed, abandoned, slot };
+        let new = Node::joined(founder, after.free_slot(), time_ms);
+        let (peer_address, public_key) = (new.profile.peer_address, new.public_key);
+        let (removed, abandoned) = (false, false);
         let mut node =
             former.map_or(new, |former| Node { node_id, public_key, removed, abandoned, ..former });
         node.profile.peer_address = peer_address;
@@ -54,9 +53,22 @@ impl State {
         let all = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().map(one).collect();
         self.nodes.remove(&from);
         self.incarnations.remove(&from);
+        self.capacities.remove(&from);
         self.groups = self.groups.map_values(|it| Group {
             owner: one(it.owner),
             replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
+            members: it.members.iter().map(|member| Member { node: one(member.node), ..*member }).collect(),
+            pinned: it.pinned.map(one),
+            follows: it.follows.map(one),
+            usage: GroupUsage {
+                extension_bytes: it
+                    .usage
+                    .extension_bytes
+                    .iter()
+                    .map(|(node, bytes)| (one(*node), *bytes))
+                    .collect(),
+                ..it.usage
+            },
             ..it
         });
         self.devices = self.devices.map_values(|it| Device { node: one(it.node), ..it });
@@ -86,7 +98,8 @@ impl State {
 
     /// Records that `node` has left the cluster for good, and ends everything that waits for it.
     ///
-    /// Its groups and devices are never deleted. If it has any, its record stays and is marked as removed.
+    /// Its groups are never deleted, and its devices only if it was drained. If it keeps any, its record stays and
+    /// is marked as removed.
     pub fn remove_node(&mut self, node: NodeId, time_ms: u64) -> Vec<Event> {
         if self.nodes.get(&node).is_none_or(|record| record.removed) {
             return Vec::new();
@@ -105,11 +118,10 @@ impl State {
             // A join token tells its holder to trust the nodes that it names.
             state.join_tokens = Map::default();
             let has_groups = state.local_groups().chain(state.stored_groups()).next().is_some();
-            if has_groups || state.local_devices().next().is_some() {
+            if has_groups || (state.local_devices().next().is_some() && !state.nodes[&node].draining) {
                 state.nodes.get_mut(&node).expect("found above").removed = true;
             } else {
-                state.nodes.remove(&node);
-                state.generations.remove(&node);
+                state.delete_node(node);
             }
             events.push(Event::NodeRemoved { node });
             Ok(events)

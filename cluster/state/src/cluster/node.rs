@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::machine::apply::{Outcome, not_found};
 use crate::machine::invariants::ensure;
-use crate::{ApiErrorKind, Device, Event, Map, Name, PublicKey, Reason, State};
+use crate::{ApiErrorKind, Device, Event, Map, Name, NewNode, PublicKey, Reason, State};
 
 /// Maximum number of nodes in a cluster.
 pub const NODES_MAX: usize = 1024;
@@ -167,6 +167,13 @@ pub struct Node {
     /// True if it was removed and its replicas were declared lost, so that other nodes take its place.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub abandoned: bool,
+    /// True if its replicas are being moved to other nodes. It gets no new ones.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub draining: bool,
+    /// The expiry of its maintenance, in milliseconds since 1970 UTC. The rules have no clock, so for them the
+    /// maintenance lasts until the planner clears this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance_until_ms: Option<u64>,
     /// A number below [`NODES_MAX`] that no other node has and that never changes. Unlike its id, it is reused
     /// after the node's record is deleted.
     #[serde(default)]
@@ -201,6 +208,24 @@ pub struct NodeChange {
 }
 
 impl Node {
+    /// Returns the record of a node that has just joined.
+    pub(crate) fn joined(new: NewNode, slot: u16, created_ms: u64) -> Self {
+        let NewNode { node_id, id, name, public_key, profile } = new;
+        Self {
+            node_id,
+            id,
+            name,
+            created_ms,
+            public_key: Some(public_key),
+            profile,
+            removed: false,
+            abandoned: false,
+            draining: false,
+            maintenance_until_ms: None,
+            slot,
+        }
+    }
+
     fn changed(self, change: NodeChange) -> Self {
         let NodeProfile {
             peer_address,
@@ -309,6 +334,8 @@ impl State {
             profile,
             removed: false,
             abandoned: false,
+            draining: false,
+            maintenance_until_ms: None,
             slot: self.free_slot(),
         })?;
         Ok(vec![Event::NodeNamed { name: name.clone() }])
@@ -347,6 +374,34 @@ impl State {
         Ok(vec![Event::NodeChanged { node: id }])
     }
 
+    /// Changes whether a member is draining or in maintenance.
+    pub(crate) fn change_service(&mut self, id: NodeId, change: impl FnOnce(&mut Node)) -> Outcome {
+        self.check_member(id)?;
+        let mut node = self.nodes.get(&id).ok_or_else(not_initialized)?.clone();
+        change(&mut node);
+        if node == self.nodes[&id] {
+            return Ok(Vec::new());
+        }
+        self.nodes.insert(id, node);
+        Ok(vec![Event::NodeChanged { node: id }])
+    }
+
+    /// Returns true if `node` is draining or in maintenance.
+    pub fn is_leaving(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.draining || node.maintenance_until_ms.is_some())
+    }
+
+    /// Deletes the record of a node that has no groups, and the records of its devices.
+    pub(crate) fn delete_node(&mut self, node: NodeId) {
+        for device in self.devices_of(node).map(|device| device.id).collect::<Vec<_>>() {
+            self.remove_device_record(device);
+        }
+        self.nodes.remove(&node);
+        self.generations.remove(&node);
+        self.capacities.remove(&node);
+        self.index.abandoned_nodes.set(node, false);
+    }
+
     /// Returns the lowest [`Node::slot`] that no node has.
     pub(super) fn free_slot(&self) -> u16 {
         let taken: BTreeSet<_> = self.nodes.values().map(|node| node.slot).collect();
@@ -369,6 +424,7 @@ impl State {
                 return Err(Reason::new(ApiErrorKind::Exists, cause));
             }
         }
+        self.index.abandoned_nodes.set(node.node_id, node.abandoned);
         self.nodes.insert(node.node_id, node);
         Ok(())
     }
@@ -400,7 +456,7 @@ impl State {
             "a node that is no member has an incarnation".into()
         })?;
         let operations = self.operations.values().flat_map(|operation| &operation.pending);
-        let mut users = operations.chain(self.generations.keys());
+        let mut users = operations.chain(self.generations.keys()).chain(self.capacities.keys());
         ensure(users.all(|node| self.is_member(*node)), || {
             "an operation or generation belongs to an unknown node".into()
         })

@@ -11,7 +11,7 @@
 use std::ops::RangeInclusive;
 
 use crate::machine::apply::Outcome;
-use crate::{Action, ApiErrorKind, Event, Map, Node, NodeProfile, Reason, State};
+use crate::{Action, ApiErrorKind, Event, Map, NewVolume, Node, NodeProfile, Reason, State};
 
 /// The cluster versions that this release supports.
 pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=2;
@@ -36,7 +36,13 @@ impl Action {
     /// Returns the lowest cluster version at which the action may be applied.
     fn cluster_version(&self) -> u16 {
         let is_old = || VERSION_1_ACTIONS.split(' ').any(|label| label == self.label());
-        if matches!(self, Self::RaiseClusterVersion { .. }) || is_old() { 1 } else { 2 }
+        match self {
+            Self::CreateVolume(NewVolume { replicas: Some(4), .. })
+            | Self::SetGroupPolicy { replicas: Some(4), .. } => 2,
+            Self::RaiseClusterVersion { .. } => 1,
+            _ if is_old() => 1,
+            _ => 2,
+        }
     }
 }
 

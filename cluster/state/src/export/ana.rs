@@ -89,7 +89,7 @@ mod tests {
                 &mut state,
                 ["a", "b"].map(|name| Action::CreateVolume(new_volume(&format!("g{number}/{name}")))),
             );
-            state.update_group(&name(&format!("g{number}")), |group| group.ana_group_id = number);
+            state.reindex_group(&name(&format!("g{number}")), |group| group.ana_group_id = number);
         }
         state
     }

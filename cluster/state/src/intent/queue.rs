@@ -105,6 +105,9 @@ impl State {
     /// An action that could invalidate an intent of its group waits behind it. Otherwise a restore, which
     /// cannot be undone, could be performed and then refused.
     pub(super) fn must_queue(&self, action: &Action) -> bool {
+        if let Action::ReplaceMember { group, from, cause, .. } = action {
+            return self.groups.get(group).is_some_and(|group| group.needs_handover(*from, *cause));
+        }
         let may_invalidate = matches!(
             action,
             Action::AttachVolume { .. }

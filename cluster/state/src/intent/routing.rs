@@ -36,12 +36,14 @@ impl Action {
                 | Self::DisplaceDisk { .. }
                 | Self::FailDevice { .. }
                 | Self::FinishOperation { .. }
+                | Self::FollowHost { .. }
                 | Self::GrowDevice { .. }
                 | Self::InitNode { .. }
                 | Self::LoseDevice { .. }
                 | Self::LoseVolume { .. }
                 | Self::RebuildReplicas
                 | Self::RenameNode { .. }
+                | Self::ReportUsage { .. }
                 | Self::SetPortals { .. }
                 | Self::SetReservation { .. }
                 | Self::UpdateLane { .. }
@@ -63,8 +65,10 @@ impl Action {
                 | Self::LoseDevice { .. }
                 | Self::LoseVolume { .. }
                 | Self::MoveGroup { .. }
+                | Self::ReleaseDraining { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
+                | Self::ReplaceMember { .. }
                 | Self::ResizeVolume { .. }
                 | Self::RestoreSnapshot { .. }
                 | Self::SetGroupPolicy { replicas: Some(_), .. }
@@ -99,7 +103,13 @@ impl State {
             | Action::DeleteSnapshot { snapshot }
             | Action::RestoreSnapshot { snapshot, .. } => Some(snapshot.group.clone()),
             Action::CheckGroups { group } => group.clone(),
-            Action::MoveGroup { group, .. } | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
+            Action::ExtendReplica { group, .. }
+            | Action::FollowHost { group, .. }
+            | Action::MoveGroup { group, .. }
+            | Action::PinGroup { group, .. }
+            | Action::ReleaseDraining { group, .. }
+            | Action::ReplaceMember { group, .. }
+            | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::LoseVolume { volume, .. }
             | Action::ReopenVolume { volume }
             | Action::SetReservation { volume, .. } => of_volume(*volume),
@@ -200,13 +210,13 @@ impl State {
     }
 
     /// Chooses the owner of a new group that is not shared, among the reachable storage nodes: one with enough
-    /// devices, then the proposer, then the lowest provisioned share of its capacity, then the fewest volumes,
+    /// devices, then one that is not avoided, then the proposer, then the lowest provisioned share of its capacity, then the fewest volumes,
     /// then the lowest id.
     fn place(&self, new: &NewVolume, proposer: NodeId, placement: &Placement) -> Result<NodeId, Reason> {
         let rank = |&node: &NodeId| {
             let Load { volumes, log_bytes } = self.load_of(node);
             if !new.backing.is_log() {
-                return (Reverse(0), node != proposer, 0, volumes, node);
+                return (Reverse(0), self.is_leaving(node), node != proposer, 0, volumes, node);
             }
             let active = self.devices_of(node).filter(|device| device.state == DeviceState::Active);
             let (devices, capacity_bytes) = active
@@ -215,6 +225,7 @@ impl State {
             let usable = usize::min(devices, new.replicas.unwrap_or(1).into());
             (
                 Reverse(usable),
+                self.is_avoided(node),
                 node != proposer,
                 (log_bytes << 32) / u128::max(capacity_bytes, 1),
                 volumes,

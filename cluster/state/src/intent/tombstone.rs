@@ -97,7 +97,7 @@ impl Tombstone {
     fn names_live_data(&self, state: &State, node: NodeId) -> bool {
         match self {
             Self::Replicas { group, .. } => {
-                state.group_by_id(*group).is_some_and(|(_, group)| group.replica_nodes.contains(&node))
+                state.group_by_id(*group).is_some_and(|(_, group)| group.replica_index(node).is_some())
             }
             Self::Snapshot { group, snapshot } => {
                 state.group_by_id(*group).is_some_and(|(_, group)| group.snapshots.contains_key(snapshot))

@@ -104,6 +104,18 @@ impl State {
                 self.set_group_policy(group, *compression, *replicas, *min_replicas, failure_domain.as_ref())
             }
             Action::MoveGroup { group, to } => self.move_group(group, *to),
+            Action::ReplaceMember { group, from, to, cause } => {
+                self.replace_member(group, *from, *to, *cause)
+            }
+            Action::ExtendReplica { group, index, node } => self.extend_replica(group, *index, *node),
+            Action::ReleaseDraining { group, index } => self.release_draining(group, *index),
+            Action::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
+            Action::FollowHost { group, node } => self.set_preference(group, *node, |it| &mut it.follows),
+            Action::PinGroup { group, node } => self.set_preference(group, *node, |it| &mut it.pinned),
+            Action::DrainNode { node, draining } => self.change_service(*node, |it| it.draining = *draining),
+            Action::SetMaintenance { node, until_ms } => {
+                self.change_service(*node, |it| it.maintenance_until_ms = *until_ms)
+            }
             Action::ReplaceNode { node } => self.replace_node(*node),
             Action::SetHostLimits { host, change } => self.set_host_limits(host, change),
             Action::SetListen { target, listen } => self.set_listen(target, listen),

@@ -15,7 +15,9 @@ use crate::qos::{QosChange, QosLimits};
 use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
-use crate::{Cluster, FailureDomain, NewNode, NewToken, NodeChange, NodeId, SecretHash};
+use crate::{
+    Cluster, FailureDomain, MoveCause, NewNode, NewToken, NodeChange, NodeId, SecretHash, UsageReport,
+};
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
 /// deterministic.
@@ -487,6 +489,68 @@ pub enum Action {
         /// The new owner.
         to: NodeId,
     },
+    /// Give the place of a primary or extension to another node. The former becomes a draining member.
+    ReplaceMember {
+        /// The group.
+        group: Name,
+        /// The primary or extension.
+        from: NodeId,
+        /// A node outside the group, or another member of the same replica index.
+        to: NodeId,
+        /// Why it moves. With [`MoveCause::Locality`], a new primary becomes the owner.
+        cause: MoveCause,
+    },
+    /// Let a replica that has outgrown its primary create chunks on a further node.
+    ExtendReplica {
+        /// The group.
+        group: Name,
+        /// The replica index.
+        index: u8,
+        /// The new extension.
+        node: NodeId,
+    },
+    /// Drop the draining members of a replica, once the owner has verified that the others have all data.
+    ReleaseDraining {
+        /// The group.
+        group: Name,
+        /// The replica index.
+        index: u8,
+    },
+    /// Record the capacity of a node and the usage of the groups that it owns. Submitted by the node.
+    ReportUsage {
+        /// The live data that its working devices can hold, in bytes; `None` if that is unchanged.
+        capacity_bytes: Option<u64>,
+        /// At most [`USAGE_REPORTS_MAX`](crate::USAGE_REPORTS_MAX) groups.
+        groups: Vec<UsageReport>,
+    },
+    /// Record the node at which the I/O of a group arrives, so that ownership follows. Submitted by the owner.
+    FollowHost {
+        /// The group.
+        group: Name,
+        /// The node; `None` if there is no such node any more.
+        node: Option<NodeId>,
+    },
+    /// Keep the ownership of a group on one node whenever that node is in service.
+    PinGroup {
+        /// The group.
+        group: Name,
+        /// The node; `None` to unpin the group.
+        node: Option<NodeId>,
+    },
+    /// Start or stop moving all replicas off a node.
+    DrainNode {
+        /// The node.
+        node: NodeId,
+        /// False to stop.
+        draining: bool,
+    },
+    /// Start or end the maintenance of a node, during which it hands over its groups and is not healed.
+    SetMaintenance {
+        /// The node.
+        node: NodeId,
+        /// The expiry, in milliseconds since 1970 UTC; `None` to end the maintenance.
+        until_ms: Option<u64>,
+    },
     /// Give the replicas of a removed node to other nodes, now or as soon as suitable ones exist.
     ReplaceNode {
         /// The removed node.
@@ -598,6 +662,21 @@ impl Action {
             Action::SetChap { host, .. } => format!("set the CHAP secrets of host {host}"),
             Action::SetGroupPolicy { group, .. } => format!("change group {group}"),
             Action::MoveGroup { group, .. } => format!("move group {group}"),
+            Action::ReplaceMember { group, .. } => format!("move a replica of group {group}"),
+            Action::ExtendReplica { group, .. } => format!("extend a replica of group {group}"),
+            Action::ReleaseDraining { group, .. } => {
+                format!("complete the move of a replica of group {group}")
+            }
+            Action::ReportUsage { .. } => "record the usage of the node".to_owned(),
+            Action::FollowHost { group, .. } => format!("let group {group} follow its host"),
+            Action::PinGroup { group, node: Some(_) } => format!("pin group {group}"),
+            Action::PinGroup { group, node: None } => format!("unpin group {group}"),
+            Action::DrainNode { node, draining: true } => format!("drain node {node}"),
+            Action::DrainNode { node, draining: false } => format!("stop draining node {node}"),
+            Action::SetMaintenance { node, until_ms: Some(_) } => {
+                format!("start the maintenance of node {node}")
+            }
+            Action::SetMaintenance { node, until_ms: None } => format!("end the maintenance of node {node}"),
             Action::ReplaceNode { node } => format!("replace the replicas of node {node}"),
             Action::SetHostLimits { host, .. } => format!("change the limits of host {host}"),
             Action::SetListen { target, .. } => format!("change the listen addresses of target {target}"),
@@ -660,6 +739,14 @@ impl Action {
             Action::SetChap { .. } => "set_chap",
             Action::SetGroupPolicy { .. } => "set_group_policy",
             Action::MoveGroup { .. } => "move_group",
+            Action::ReplaceMember { .. } => "replace_member",
+            Action::ExtendReplica { .. } => "extend_replica",
+            Action::ReleaseDraining { .. } => "release_draining",
+            Action::ReportUsage { .. } => "report_usage",
+            Action::FollowHost { .. } => "follow_host",
+            Action::PinGroup { .. } => "pin_group",
+            Action::DrainNode { .. } => "drain_node",
+            Action::SetMaintenance { .. } => "set_maintenance",
             Action::ReplaceNode { .. } => "replace_node",
             Action::SetHostLimits { .. } => "set_host_limits",
             Action::SetListen { .. } => "set_listen",

@@ -117,6 +117,16 @@ pub enum Event {
         /// The group.
         group: Name,
     },
+    /// The node that a group is pinned to, or that it follows, changed.
+    GroupPreferenceChanged {
+        /// The group.
+        group: Name,
+    },
+    /// A node reported its capacity or the usage of its groups.
+    UsageReported {
+        /// The node.
+        node: NodeId,
+    },
     /// Groups have a new epoch, and possibly another owner or other replica nodes; or a shared group was
     /// created or deleted.
     GroupsReassigned {

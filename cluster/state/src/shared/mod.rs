@@ -2,6 +2,8 @@
 //! replication. `docs/design/cluster-state.md` has the safety arguments.
 
 pub(super) mod domain;
+pub(super) mod members;
 mod ownership;
 pub(super) mod placement;
 mod replication;
+pub(super) mod usage;

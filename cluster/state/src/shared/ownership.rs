@@ -25,10 +25,12 @@ impl State {
         self.stored_groups().filter(|(_, group)| group.owner == self.local_node())
     }
 
-    /// Records that an incarnation of `node` has begun, and gives it the groups that it stores and that have no
-    /// live owner.
+    /// Records that an incarnation of `node` has begun, and gives it the groups of which it is a primary and that
+    /// have no live owner.
     pub fn begin_incarnation(&mut self, node: NodeId, number: u64) -> Vec<Event> {
-        let is_vacant = |group: &Group| group.owner == node || !self.has_live_owner(group);
+        let is_vacant = |group: &Group| {
+            group.owner == node || (!self.has_live_owner(group) && group.replica_nodes.contains(&node))
+        };
         let vacant = self.stored_groups_of(node).filter(|(_, group)| is_vacant(group));
         let names = vacant.map(|(name, _)| name.clone()).collect();
         self.change_incarnation(node, Some(number), names)
@@ -70,14 +72,18 @@ impl State {
         self.transition(node, change).expect("the rule does not fail")
     }
 
-    /// Returns the best owner among the live replica nodes of `group`: one whose replica is not known to be
-    /// stale, so that it reads locally, and then the one that owns the fewest groups.
-    pub(super) fn successor(&self, group: &Group) -> Option<NodeId> {
-        let stale = self.stale_replicas(group);
+    /// Returns the best owner among the live primaries of `group`: one that is in service, then one whose replica is
+    /// not known to lack data, so that it reads locally, then the preferred one, then the one with the fewest groups.
+    pub(crate) fn successor(&self, group: &Group) -> Option<NodeId> {
+        let stale = self.stale_replicas(group) | group.draining_indexes() | group.usage.incomplete;
         let live =
             group.replica_nodes.iter().enumerate().filter(|(_, node)| self.incarnations.contains_key(node));
-        live.min_by_key(|(index, node)| (stale >> index & 1, self.index.groups.count(node), **node))
-            .map(|(_, node)| *node)
+        let rank = |&(index, &node): &(usize, &NodeId)| {
+            let is_unfit = self.is_leaving(node) || self.reported_capacity(node) == Some(0);
+            let is_other = group.preferred_owner() != Some(node);
+            (is_unfit, stale >> index & 1, is_other, self.index.groups.count(&node), node)
+        };
+        live.min_by_key(rank).map(|(_, node)| *node)
     }
 
     /// Applies `change` to a group and increments its epoch. Its tombstones follow a new owner.
@@ -132,7 +138,9 @@ impl State {
         }
         self.check_created(name)?;
         let mut events = self.fail_waiting_intents(name, &format!("its group has moved to node {node}"));
-        let group = self.start_epoch(name, |group| group.owner = to, &mut events);
+        let change =
+            |group: &mut Group| (group.owner, group.follows) = (to, group.follows.filter(|it| *it == to));
+        let group = self.start_epoch(name, change, &mut events);
         events.push(self.groups_reassigned(vec![group]));
         Ok(events)
     }

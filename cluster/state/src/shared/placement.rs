@@ -3,11 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::machine::invariants::ensure;
-use crate::storage::group::{FIRST_EPOCH, check_replica_counts, default_min_replicas};
+use crate::storage::group::{FIRST_EPOCH, REPLICAS_DEFAULT, check_replica_counts, default_min_replicas};
 use crate::{
-    Action, ApiErrorKind, DeviceState, Event, FailureDomain, Group, GroupId, Name, NewVolume, Node, NodeId,
-    Placement, Policy, REPLICAS_MAX, Reason, State, Tombstone, VolumeId,
+    Action, ApiErrorKind, Event, FailureDomain, Group, GroupId, MEMBERS_MAX, MemberRole, Name, NewVolume,
+    Node, NodeId, Placement, Policy, Reason, State, Tombstone, VolumeId,
 };
+
+/// The order of the candidates for a new replica: the replicas in the node's domain, whether it is down, whether it is
+/// avoided, its provisioned share, its number of groups, and its id.
+type Rank = (usize, bool, bool, u128, usize, NodeId);
 
 /// The placement of a new shared group.
 pub(crate) struct Plan {
@@ -36,20 +40,26 @@ impl State {
     /// Returns true if the chunks of `lane` belong on the local node's devices.
     pub fn stores_lane(&self, lane: GroupId) -> bool {
         self.group_of_lane(lane).is_some_and(|(name, group)| match group.is_shared() {
-            true => group.replica_nodes.contains(&self.local_node()),
+            true => group.replica_index(self.local_node()).is_some(),
             false => group.owner == self.local_node() && self.has_log_volume(name),
         })
     }
 
     /// Returns the size of the active devices of `node`, in bytes.
-    fn capacity_bytes(&self, node: NodeId) -> u128 {
-        let active = self.devices_of(node).filter(|device| device.state == DeviceState::Active);
-        active.map(|device| u128::from(device.size_bytes)).sum()
+    pub(crate) fn capacity_bytes(&self, node: NodeId) -> u128 {
+        self.index.device_bytes.get(&node).copied().unwrap_or(0)
     }
 
     /// Returns the nodes that can take a new replica.
-    pub(super) fn storage_nodes(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.values().filter(|node| !node.removed && self.capacity_bytes(node.node_id) > 0)
+    pub(crate) fn storage_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.index.device_bytes.keys().filter_map(|node| self.nodes.get(node)).filter(|node| !node.removed)
+    }
+
+    /// Returns true if `node` gets a new group only for lack of an alternative: it is draining, in maintenance or full.
+    pub(crate) fn is_avoided(&self, node: NodeId) -> bool {
+        // Earlier releases, whose logs must replay, report no capacity and know no full nodes.
+        let is_full = |bytes| bytes == 0 || self.node_load(node).is_full();
+        self.is_leaving(node) || self.reported_capacity(node).is_some_and(is_full)
     }
 
     /// Returns the placement of the group that `new` creates, or `None` if that group is not shared. `owner`
@@ -74,8 +84,11 @@ impl State {
             return Ok(None);
         }
         self.check_may_share()?;
-        let domains: BTreeSet<_> = self.storage_nodes().filter_map(|node| failure_domain.of(node)).collect();
-        let replicas = new.replicas.unwrap_or(domains.len().clamp(1, REPLICAS_MAX.into()) as u8);
+        let replicas = new.replicas.unwrap_or_else(|| {
+            let mut seen = BTreeSet::new();
+            let domains = self.storage_nodes().filter_map(|node| failure_domain.of(node));
+            domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1) as u8
+        });
         let min_replicas = new.min_replicas.unwrap_or(default_min_replicas(&failure_domain, replicas));
         check_replica_counts(replicas, min_replicas)?;
 
@@ -83,13 +96,13 @@ impl State {
             self.incarnation_of(node).is_some() && (node == proposer || placement.reachable.contains(&node))
         };
         let may_own = |node: NodeId| {
-            is_up(node)
-                && self.storage_nodes().any(|it| it.node_id == node && failure_domain.of(it).is_some())
+            is_up(node) && self.capacity_bytes(node) > 0 && failure_domain.of(&self.nodes[&node]).is_some()
         };
         if let Some(owner) = owner.filter(|owner| !may_own(*owner)) {
             return Err(self.cannot_own(owner, is_up(owner), &failure_domain));
         }
-        let first = owner.or(Some(proposer)).filter(|node| may_own(*node));
+        let first =
+            owner.or(Some(proposer).filter(|node| !self.is_avoided(*node))).filter(|node| may_own(*node));
         let mut replica_nodes = Vec::from_iter(first);
         self.add_replica_nodes(&mut replica_nodes, replicas, &failure_domain, None, is_up)?;
         let up = replica_nodes.iter().filter(|node| is_up(**node)).count();
@@ -99,7 +112,8 @@ impl State {
                 .hint("run `ashlar node list` to see the state of the nodes"));
         }
         if first.is_none() {
-            replica_nodes.sort_by_key(|node| (!is_up(*node), self.index.groups.count(node)));
+            replica_nodes
+                .sort_by_key(|node| (!is_up(*node), self.is_avoided(*node), self.index.groups.count(node)));
         }
         let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
         let policy = Policy { compression, replicas, min_replicas, lanes };
@@ -130,8 +144,9 @@ impl State {
         Reason::new(kind, cause).hint("choose another node, or omit --node")
     }
 
-    /// Extends `nodes` to `replicas` nodes in distinct failure domains. Prefers nodes that are up, then the
-    /// lowest provisioned share of the capacity, then the fewest groups. `group` is the group if it exists.
+    /// Extends the primaries `nodes` to `replicas` nodes, evenly over the failure domains. Prefers nodes that are up,
+    /// then those that are not avoided, then the lowest provisioned share of the capacity, then the fewest groups.
+    /// `group` is the group if it exists.
     pub(super) fn add_replica_nodes(
         &self,
         nodes: &mut Vec<NodeId>,
@@ -141,26 +156,43 @@ impl State {
         is_up: impl Fn(NodeId) -> bool,
     ) -> Result<(), Reason> {
         let pending_bytes = self.pending_bytes();
-        let rank = |node: &NodeId| {
-            let bytes =
-                self.index.stored_bytes.get(node).unwrap_or(&0) + pending_bytes.get(node).unwrap_or(&0);
-            (!is_up(*node), (bytes << 32) / self.capacity_bytes(*node), self.stored_group_count(*node), *node)
-        };
+        let members = group.map_or(&[][..], |group| &group.members);
         // The node would delete its new replica together with its former one.
         let is_deleting = |node: &NodeId| {
             group.is_some_and(|group| self.tombstones.contains(node, &Tombstone::of_replicas(group)))
         };
+        let limit = domain.replicas_per_domain(replicas);
         while nodes.len() < usize::from(replicas) {
-            let members = nodes.iter().map(|node| &self.nodes[node]).filter(|node| !node.removed);
-            let taken: Vec<_> = members.filter_map(|node| domain.of(node)).collect();
-            let is_free = |node: &&Node| domain.of(node).is_some_and(|own| !taken.contains(&own));
-            let free: Vec<_> = self.storage_nodes().filter(is_free).map(|node| node.node_id).collect();
-            match free.iter().copied().filter(|node| !is_deleting(node)).min_by_key(rank) {
-                Some(node) => nodes.push(node),
-                None if free.is_empty() => return Err(too_few_domains(domain, replicas, nodes.len())),
-                None => {
-                    let cause =
-                        format!("node {} is still deleting its former replica", self.node_name(free[0]));
+            // The extensions of a replica in a site are in the site of its primary.
+            let extensions = members.iter().filter(|it| it.role == MemberRole::Extension && limit == 1);
+            let used = nodes.iter().chain(extensions.map(|it| &it.node)).map(|node| &self.nodes[node]);
+            let taken: Vec<_> =
+                used.filter(|node| !node.removed).filter_map(|node| domain.of(node)).collect();
+            let (mut best, mut deleting): (Option<Rank>, Option<NodeId>) = (None, None);
+            for &(share, groups, node) in self.index.ranked_nodes.iter() {
+                // Pending volumes only lower the rank of a node, so no later one can be better.
+                if best.is_some_and(|best| best < (0, false, false, share, groups, node)) {
+                    break;
+                }
+                let own = self.nodes.get(&node).filter(|it| !it.removed).and_then(|it| domain.of(it));
+                let sharing = own.map_or(limit, |own| taken.iter().filter(|it| **it == own).count());
+                if sharing >= limit || nodes.contains(&node) || members.iter().any(|it| it.node == node) {
+                    continue;
+                }
+                if is_deleting(&node) {
+                    deleting = Some(deleting.map_or(node, |other| node.min(other)));
+                    continue;
+                }
+                let share =
+                    self.index.provisioned_share(node, pending_bytes.get(&node).copied().unwrap_or(0));
+                let rank = (sharing, !is_up(node), self.is_avoided(node), share, groups, node);
+                best = Some(best.map_or(rank, |best| rank.min(best)));
+            }
+            match (best, deleting) {
+                (Some((.., node)), _) => nodes.push(node),
+                (None, None) => return Err(too_few_domains(domain, replicas, nodes.len())),
+                (None, Some(node)) => {
+                    let cause = format!("node {} is still deleting its former replica", self.node_name(node));
                     return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later"));
                 }
             }
@@ -214,36 +246,23 @@ impl State {
         }
         let tombstone = Tombstone::of_replicas(&group);
         let mut events = vec![self.groups_reassigned(vec![group.id])];
-        events.extend(group.replica_nodes.iter().filter_map(|node| self.add_tombstone_of(*node, tombstone)));
+        events.extend(group.nodes().filter_map(|node| self.add_tombstone_of(node, tombstone)));
         events
     }
 
-    /// Checks that `nodes`, apart from removed ones, are in distinct failure domains.
-    pub(super) fn check_domains<'a>(
-        domain: &FailureDomain,
-        nodes: impl Iterator<Item = &'a Node>,
-    ) -> Result<(), String> {
-        let mut seen = BTreeMap::new();
-        for node in nodes.filter(|node| !node.removed) {
-            let own = domain.of(node).ok_or_else(|| format!("node {} has no label {domain}", node.name))?;
-            if let Some(other) = seen.insert(own, &node.name) {
-                return Err(format!("nodes {other} and {} have the same {domain}", node.name));
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that the replicas of all groups stay in distinct failure domains if `node` replaces its record.
+    /// Checks that the replicas of all groups keep their failure domains if `node` replaces its record.
     pub(crate) fn check_labels(&self, node: &Node) -> Result<(), Reason> {
+        let record = |id: NodeId| if id == node.node_id { node } else { &self.nodes[&id] };
         for (name, group) in self.stored_groups_of(node.node_id) {
-            let record = |id: &NodeId| if *id == node.node_id { node } else { &self.nodes[id] };
-            Self::check_domains(&group.failure_domain, group.replica_nodes.iter().map(record)).map_err(
-                |rule| {
+            let keeps_sites = || group.site_masks(record) == self.site_masks(group);
+            group
+                .check_domains(record)
+                .and_then(|()| ensure(keeps_sites(), || "its sites would change".into()))
+                .map_err(|rule| {
                     let cause = format!("group {name} would lose its failure domains: {rule}");
                     Reason::new(ApiErrorKind::InUse, cause)
                         .hint(format!("first run `ashlar group set {name} --failure-domain node`"))
-                },
-            )?;
+                })?;
         }
         Ok(())
     }
@@ -252,12 +271,14 @@ impl State {
     pub(crate) fn check_placement(&self, name: &Name, group: &Group) -> Result<(), String> {
         let nodes = &group.replica_nodes;
         let is_valid = match group.is_shared() {
-            false => nodes.is_empty() && self.is_storage_node(group.owner),
+            false => group.nodes().next().is_none() && self.is_storage_node(group.owner),
             true => {
                 nodes.len() == usize::from(group.policy.replicas)
-                    && nodes.iter().collect::<BTreeSet<_>>().len() == nodes.len()
+                    && group.nodes().collect::<BTreeSet<_>>().len() == nodes.len() + group.members.len()
+                    && group.members.len() <= MEMBERS_MAX
+                    && group.members.iter().all(|member| member.index < group.policy.replicas)
                     && nodes.contains(&group.owner)
-                    && nodes.iter().all(|node| self.nodes.contains_key(node) && self.is_storage_node(*node))
+                    && group.nodes().all(|node| self.nodes.contains_key(&node) && self.is_storage_node(node))
             }
         };
         ensure(is_valid, || format!("group {name} has an invalid owner or invalid replica nodes"))?;
@@ -269,6 +290,10 @@ impl State {
 
 fn too_few_domains(domain: &FailureDomain, replicas: u8, available: usize) -> Reason {
     let (unit, hint) = match domain {
+        FailureDomain::Label(label) if domain.replicas_per_domain(replicas) > 1 => (
+            format!("storage node, and at most 2 may have the same {label}"),
+            "add nodes, set labels with `ashlar node set`, or request fewer replicas",
+        ),
         FailureDomain::Label(label) => (
             format!("value of the label {label} among the storage nodes"),
             "set labels with `ashlar node set`, or request fewer replicas",

@@ -2,10 +2,7 @@
 
 use crate::machine::apply::Outcome;
 use crate::storage::group::{check_replica_counts, default_min_replicas};
-use crate::{
-    Action, ApiErrorKind, Compression, Event, FailureDomain, Group, Name, NodeId, Policy, Reason, State,
-    Tombstone,
-};
+use crate::{ApiErrorKind, Compression, Event, FailureDomain, Group, Name, NodeId, Policy, Reason, State};
 
 impl State {
     pub(crate) fn set_group_policy(
@@ -44,47 +41,25 @@ impl State {
             return Ok(vec![changed]);
         }
         check_replica_counts(replicas, min_replicas)?;
-        let replica_nodes = self.replica_nodes_for(name, replicas, &domain)?;
-        let mut after = Group { failure_domain: domain, replica_nodes, policy, ..group.clone() };
+        let mut after = Group { failure_domain: domain, policy, ..group.clone() };
+        after.remove_members(|member| member.index >= replicas);
+        self.assign_replica_nodes(name, &mut after)?;
         if !after.replica_nodes.contains(&after.owner) {
             after.owner = self.successor(&after).ok_or_else(|| {
                 Reason::new(ApiErrorKind::Unavailable, "the nodes of the remaining replicas are down")
             })?;
         }
-        let started = self.next_intent(group.owner).filter(|intent| intent.group.as_ref() == Some(name));
-        if !is_intent && started.is_some_and(|intent| matches!(intent.action, Action::RestoreSnapshot { .. }))
-        {
-            return Err(
-                Reason::new(ApiErrorKind::Unavailable, "a snapshot of it is being restored").hint("retry")
-            );
-        }
-
-        let (started, former) = (started.map(|intent| intent.id), group.replica_nodes.clone());
-        let cause = "the replication of its group has changed";
-        let mut events = match is_intent {
-            true => self.fail_waiting_intents(name, cause),
-            false => self.fail_group_intents(name, started, cause),
-        };
-        for node in former.iter().filter(|node| !after.replica_nodes.contains(node)) {
-            events.extend(self.add_tombstone_of(*node, Tombstone::of_replicas(&after)));
-        }
-        for (index, node) in after.replica_nodes.iter().enumerate().skip(former.len().max(1)) {
-            self.add_empty_replica(&after, index, *node);
-        }
-        let group = self.start_epoch(name, |group| *group = after, &mut events);
-        events.extend([self.groups_reassigned(vec![group]), changed]);
+        let added = group.replica_nodes.len().max(1)..after.replica_nodes.len();
+        let mut events = self.commit_members(name, after.clone(), is_intent)?;
+        added.for_each(|index| self.mark_stale(&after, index));
+        events.push(changed);
         Ok(events)
     }
 
-    /// Returns the replica nodes of a group after a change of its replica count or failure domain. A chunk
-    /// is named after its replica index, so the nodes that remain keep their indexes.
-    fn replica_nodes_for(
-        &self,
-        name: &Name,
-        replicas: u8,
-        domain: &FailureDomain,
-    ) -> Result<Vec<NodeId>, Reason> {
-        let group = &self.groups[name];
+    /// Sets the primaries of `after`, which is the group `name` with another replica count or failure domain. A
+    /// chunk is named after its replica index, so the nodes that remain keep their indexes.
+    fn assign_replica_nodes(&self, name: &Name, after: &mut Group) -> Result<(), Reason> {
+        let (group, replicas, domain) = (&self.groups[name], after.policy.replicas, &after.failure_domain);
         let refuse = |cause: String, hint: &str| Err(Reason::new(ApiErrorKind::Conflict, cause).hint(hint));
         let copy = "create a new group with that policy, and copy the volumes through a host";
         if group.is_shared() && domain.is_device() {
@@ -130,20 +105,16 @@ impl State {
             let cause = format!("node {} would keep its replica, but is down", self.node_name(*down));
             return Err(Reason::new(ApiErrorKind::Unavailable, cause).hint("retry when the group is healthy"));
         }
-        if let Err(rule) = Self::check_domains(domain, nodes.iter().map(|node| &self.nodes[node])) {
+        after.replica_nodes.clone_from(&nodes);
+        if let Err(rule) = after.check_domains(|node| &self.nodes[&node]) {
             let cause = format!("its replicas would not be in distinct failure domains: {rule}");
             return refuse(cause, "set labels with `ashlar node set`");
         }
         self.add_replica_nodes(&mut nodes, replicas, domain, Some(group), |node| {
             self.incarnation_of(node).is_some()
         })?;
-        Ok(nodes)
-    }
-
-    /// Records that `node` is about to store the replica `index` of `group`, of which it has nothing yet.
-    fn add_empty_replica(&mut self, group: &Group, index: usize, node: NodeId) {
-        self.advance_generation_of(node);
-        self.mark_stale(group, index);
+        after.replica_nodes = nodes;
+        Ok(())
     }
 
     /// Keeps a rebuilt cluster from serving a single replica until the operator lowers the minimum again. The seal
@@ -168,6 +139,7 @@ impl State {
             }
             Some(record) if !record.abandoned => {
                 self.nodes.get_mut(&node).expect("found above").abandoned = true;
+                self.index.abandoned_nodes.set(node, true);
                 Ok(vec![Event::NodeChanged { node }])
             }
             _ => Ok(Vec::new()),
@@ -194,18 +166,12 @@ impl State {
         if !may_replace && !events.iter().any(may_release) {
             return;
         }
-        let abandoned: Vec<_> =
-            self.nodes.values().filter(|node| node.abandoned).map(|it| it.node_id).collect();
-        for lost in abandoned {
+        for lost in self.index.abandoned_nodes.clone().iter().copied() {
             if may_replace {
                 self.replace_replicas(lost, events);
             }
             if self.index.groups.count(&lost) + self.stored_group_count(lost) == 0 {
-                for device in self.devices_of(lost).map(|device| device.id).collect::<Vec<_>>() {
-                    self.remove_device_record(device);
-                }
-                self.nodes.remove(&lost);
-                self.generations.remove(&lost);
+                self.delete_node(lost);
                 events.push(Event::NodeRemoved { node: lost });
             }
         }
@@ -214,36 +180,55 @@ impl State {
     fn replace_replicas(&mut self, lost: NodeId, events: &mut Vec<Event>) {
         let mut groups = Vec::new();
         for name in self.index.stored_groups.get(&lost).cloned().collect::<Vec<_>>() {
-            let Some(node) = self.replacement(&self.groups[&name], lost) else { continue };
-            let started = self.next_intent(self.groups[&name].owner).map(|intent| intent.id);
+            let Some(after) = self.without_abandoned(&self.groups[&name], lost) else { continue };
+            let started = self.next_intent(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.groups.get(&name).cloned() else { continue };
-            let index = group.replica_index(lost).expect("the node stores the group");
-            self.add_empty_replica(&group, index, node);
-            groups.push(self.start_epoch(&name, |group| group.replica_nodes[index] = node, events));
+            for node in after.nodes().filter(|node| group.replica_index(*node).is_none()) {
+                self.advance_generation_of(node);
+            }
+            self.mark_stale(&group, group.replica_index(lost).expect("the node stores the group"));
+            groups.push(self.start_epoch(&name, |group| *group = after, events));
         }
         if !groups.is_empty() {
             events.push(self.groups_reassigned(groups));
         }
     }
 
-    /// Returns true if too few replica nodes of a shared group are up. It then gets no new replica, because an
-    /// empty one must not be the reason that it opens.
+    /// Returns true if too few replicas of a shared group are up, not counting those that are moving. It then gets no
+    /// replica without a draining member, because an empty one must not be the reason that it opens.
     fn lacks_minimum(&self, group: &Group) -> bool {
-        let up = group.replica_nodes.iter().filter(|node| self.incarnation_of(**node).is_some());
-        up.count() < group.policy.min_replicas.into()
+        let counts = self.live_replicas(group) & !group.draining_indexes();
+        counts.count_ones() < u32::from(group.policy.min_replicas)
     }
 
-    /// Returns a live node that can take the place of `lost`, unless the group lacks its minimum.
-    fn replacement(&self, group: &Group, lost: NodeId) -> Option<NodeId> {
+    /// Returns `group` without the abandoned node `lost`, unless the group lacks its minimum, or no live node can take
+    /// the place of a primary. Unlike a draining member, `lost` is not waited for: its chunks count as lost.
+    fn without_abandoned(&self, group: &Group, lost: NodeId) -> Option<Group> {
         let is_up = |node| self.incarnation_of(node).is_some();
         if self.lacks_minimum(group) {
             return None;
         }
-        let mut nodes: Vec<_> = group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();
-        self.add_replica_nodes(&mut nodes, group.policy.replicas, &group.failure_domain, Some(group), is_up)
+        let mut after = group.clone();
+        if !after.remove_members(|member| member.node == lost).is_empty() {
+            return Some(after);
+        }
+        let index = group.replica_index(lost)?;
+        let node = group.extensions(index).find(|node| is_up(*node)).or_else(|| {
+            let mut nodes: Vec<_> =
+                group.replica_nodes.iter().copied().filter(|node| *node != lost).collect();
+            self.add_replica_nodes(
+                &mut nodes,
+                group.policy.replicas,
+                &group.failure_domain,
+                Some(group),
+                is_up,
+            )
             .ok()?;
-        nodes.pop().filter(|node| is_up(*node))
+            nodes.pop().filter(|node| is_up(*node))
+        })?;
+        after.substitute(index, lost, node, 0);
+        after.check_domains(|node| &self.nodes[&node]).is_ok().then_some(after)
     }
 }
 

@@ -278,31 +278,33 @@ impl State {
         }
         let kind = OperationKind::DrainDevice { device: id, path };
         let operation = self.start_operation(kind, [self.local_node()].into(), time_ms);
-        self.devices.get_mut(&id).expect("found above").state = DeviceState::Draining;
+        self.update_device(id, |device| device.state = DeviceState::Draining);
         Ok(vec![Event::DeviceDraining { device: id, operation }])
     }
 
     /// Completes a drain. The device becomes removed, or returns to its previous state if the drain `failed`.
     pub(crate) fn finish_drain(&mut self, id: Uuid, failed: bool) -> Option<Event> {
-        let device = self.devices.get_mut(&id).filter(|device| device.state == DeviceState::Draining)?;
-        device.state = match (failed, &device.failure) {
+        let device = self.devices.get(&id).filter(|device| device.state == DeviceState::Draining)?;
+        let state = match (failed, &device.failure) {
             (false, _) => DeviceState::Removed,
             (true, None) => DeviceState::Active,
             (true, Some(_)) => DeviceState::Failed,
         };
+        self.update_device(id, |device| device.state = state);
         (!failed).then_some(Event::DeviceClosed { device: id })
     }
 
     pub(crate) fn fail_device(&mut self, id: Uuid, cause: &str) -> Outcome {
-        self.find_device(id)?;
-        let device = self.devices.get_mut(&id).expect("found above");
+        let device = self.find_device(id)?;
         if device.failure.is_some() || !device.is_open() {
             return Ok(Vec::new());
         }
-        device.failure = Some(truncate_failure(cause));
-        if device.state == DeviceState::Active {
-            device.state = DeviceState::Failed;
-        }
+        self.update_device(id, |device| {
+            device.failure = Some(truncate_failure(cause));
+            if device.state == DeviceState::Active {
+                device.state = DeviceState::Failed;
+            }
+        });
         Ok(vec![Event::DeviceFailed { device: id }])
     }
 
@@ -313,7 +315,7 @@ impl State {
             return Ok(Vec::new());
         }
         check_device(&device.path, size_bytes)?;
-        self.devices.get_mut(&id).expect("found above").size_bytes = size_bytes;
+        self.update_device(id, |device| device.size_bytes = size_bytes);
         Ok(vec![Event::DeviceGrown { device: id }])
     }
 
@@ -328,9 +330,8 @@ impl State {
         if !self.find_device(id)?.is_open() {
             return Err(Reason::new(ApiErrorKind::Conflict, "it was removed and contains no data"));
         }
-        let device = self.devices.get_mut(&id).expect("found above");
-        if clear_failure && device.state == DeviceState::Failed {
-            (device.state, device.failure) = (DeviceState::Active, None);
+        if clear_failure && self.devices[&id].state == DeviceState::Failed {
+            self.update_device(id, |device| (device.state, device.failure) = (DeviceState::Active, None));
         }
         Ok(vec![Event::DeviceReopened { device: id }])
     }

@@ -10,7 +10,10 @@ use super::snapshot::Snapshot;
 use crate::machine::apply::not_found;
 use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
-use crate::{ApiErrorKind, Backing, FailureDomain, Map, NewVolume, NodeId, Reason, State, Volume};
+use crate::shared::usage::is_default;
+use crate::{
+    ApiErrorKind, Backing, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId, Reason, State, Volume,
+};
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -87,7 +90,9 @@ pub struct Policy {
 }
 
 /// Maximum replica count of a group.
-pub const REPLICAS_MAX: u8 = 3;
+pub const REPLICAS_MAX: u8 = 4;
+/// Replica count of a new shared group, if there are enough failure domains.
+pub(crate) const REPLICAS_DEFAULT: u8 = 3;
 /// Maximum number of lanes in a group.
 pub const LANES_MAX: u8 = PARTS_MAX as u8;
 
@@ -163,9 +168,21 @@ pub struct Group {
     /// The unit of failure that no two replicas have in common.
     #[serde(default, skip_serializing_if = "FailureDomain::is_device")]
     pub failure_domain: FailureDomain,
-    /// The node that stores each replica index, including the owner. Empty unless the group is shared.
+    /// The primary of each replica index, including the owner. Empty unless the group is shared.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replica_nodes: Vec<NodeId>,
+    /// The further nodes that store its chunks; at most [`MEMBERS_MAX`](crate::MEMBERS_MAX).
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<Member>,
+    /// The node that an operator wants to own it. It may have left the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pinned: Option<NodeId>,
+    /// The node at which the I/O of its host arrives. It may have left the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub follows: Option<NodeId>,
+    /// Its last reported usage.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub usage: GroupUsage,
     /// Storage policy.
     #[serde(default)]
     pub policy: Policy,
@@ -187,11 +204,6 @@ impl Group {
     /// Otherwise they are on the devices of its owner, which never changes.
     pub fn is_shared(&self) -> bool {
         !self.failure_domain.is_device()
-    }
-
-    /// Returns the replica index that `node` stores.
-    pub fn replica_index(&self, node: NodeId) -> Option<usize> {
-        self.replica_nodes.iter().position(|other| *other == node)
     }
 
     /// Returns the engine's ids for the group's lanes. The engine treats each lane as a separate
@@ -382,6 +394,10 @@ impl State {
             legacy_nodes: Obsolete,
             failure_domain: FailureDomain::Device,
             replica_nodes: Vec::new(),
+            members: Vec::new(),
+            pinned: None,
+            follows: None,
+            usage: GroupUsage::default(),
             policy,
             snapshots: Map::default(),
             unwritten_lanes: BTreeSet::new(),

@@ -142,6 +142,13 @@ impl State {
         }
     }
 
+    /// Records that the replicas outside the bit mask `stale` have caught up in `lane`.
+    pub(crate) fn retain_stale(&mut self, lane: GroupId, stale: u8) {
+        if self.lane_writer(lane, 0).stale_replicas & !stale != 0 {
+            self.update_writer(lane, 0, |writer| writer.stale_replicas &= stale);
+        }
+    }
+
     /// Skips the epochs and segment numbers that a lost part of the log may have issued. The epochs also
     /// depend on `time_ms`, so that they exceed those of an earlier restore of the same backup.
     pub(crate) fn skip_lane_writers(&mut self, time_ms: u64) {

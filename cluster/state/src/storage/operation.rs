@@ -186,11 +186,7 @@ impl State {
     /// Fails the part of `node` in the running checks that cover `group`, whose lanes are being closed. Partial
     /// results could otherwise pass as healthy.
     pub(crate) fn interrupt_checks(&mut self, node: NodeId, group: &Name) -> Vec<Event> {
-        let covers = |operation: &&Operation| match &operation.kind {
-            OperationKind::CheckGroups { group: only } => only.as_ref().is_none_or(|only| only == group),
-            OperationKind::DrainDevice { .. } | OperationKind::RebuildReplicas {} => false,
-        };
-        let check = self.operations.values().filter(|it| it.pending.contains(&node)).find(covers);
+        let check = self.check_covering(node, group);
         // A change of owner has no timestamp.
         let Some((id, time_ms)) = check.map(|check| (check.id, check.started_ms)) else { return Vec::new() };
         let cause = format!("group {group} changed its owner or its replicas; repeat the check");
@@ -199,6 +195,15 @@ impl State {
         let events = self.finish_operation(id, Some(&cause), time_ms).expect("the check runs on the node");
         self.set_local_node(local);
         events
+    }
+
+    /// Returns a check of `group` that `node` is running.
+    pub(crate) fn check_covering(&self, node: NodeId, group: &Name) -> Option<&Operation> {
+        let covers = |operation: &&Operation| match &operation.kind {
+            OperationKind::CheckGroups { group: only } => only.as_ref().is_none_or(|only| only == group),
+            OperationKind::DrainDevice { .. } | OperationKind::RebuildReplicas {} => false,
+        };
+        self.operations.values().filter(|it| it.pending.contains(&node)).find(covers)
     }
 
     pub(crate) fn stop_check(&mut self, id: u64, time_ms: u64) -> Outcome {

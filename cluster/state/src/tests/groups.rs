@@ -75,7 +75,7 @@ fn replica_count_is_fixed_at_creation_and_needs_enough_devices() {
     assert!(error.cause.contains("2 requested, 1 available"), "{error:?}");
     run(&mut state, [Action::AddDevice(new_device("/e")), replicated("vm/boot", 2)]);
     assert_eq!(state.groups()[&name("vm")].policy.replicas, 2);
-    for replicas in [0, 4] {
+    for replicas in [0, 5] {
         assert_eq!(expect_error(&mut state, replicated("x", replicas)).kind, ApiErrorKind::Invalid);
     }
     assert_eq!(expect_error(&mut state, replicated("vm/data", 1)).kind, ApiErrorKind::Conflict);

@@ -1,0 +1,181 @@
+//! Coarse usage of groups and nodes, which the planner works from. It is a hint: no safety rule depends on it.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::machine::apply::Outcome;
+use crate::{ApiErrorKind, Event, Group, GroupId, MemberRole, NodeId, Reason, State};
+
+/// Maximum number of groups in one [`Action::ReportUsage`](crate::Action::ReportUsage).
+pub const USAGE_REPORTS_MAX: usize = 1024;
+
+/// The utilisation above which a node is full, in percent. The rest absorbs writes while data moves away.
+pub const FULL_PERCENT: u64 = 85;
+
+/// The smallest change that is worth a log entry, in bytes.
+const CHANGE_BYTES_MIN: u64 = 4 << 20;
+
+/// The usage of a group, as its owner last reported it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct GroupUsage {
+    /// The live data of one replica, in bytes.
+    pub bytes: u64,
+    /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining member are not lacking.
+    #[serde(skip_serializing_if = "is_default")]
+    pub incomplete: u8,
+    /// The data that has yet to be copied, over all replicas, in bytes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rebuild_bytes: u64,
+    /// The part of `bytes` that is on each extension. The primary has the rest.
+    #[serde(with = "pairs", skip_serializing_if = "BTreeMap::is_empty")]
+    pub extension_bytes: BTreeMap<NodeId, u64>,
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Serializes a map as a list of pairs. Numeric keys cannot be decoded inside an internally tagged enum.
+mod pairs {
+    use super::{BTreeMap, Deserialize, NodeId};
+
+    pub fn serialize<S: serde::Serializer>(map: &BTreeMap<NodeId, u64>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(map)
+    }
+
+    pub fn deserialize<'de, D: serde::Deserializer<'de>>(from: D) -> Result<BTreeMap<NodeId, u64>, D::Error> {
+        Ok(Vec::deserialize(from)?.into_iter().collect())
+    }
+}
+
+impl GroupUsage {
+    /// Returns true if the difference to the `committed` usage is worth a report.
+    pub fn differs_from(&self, committed: &Self) -> bool {
+        let exceeds = |one: u64, other: u64, fraction: u64| {
+            one.abs_diff(other) > CHANGE_BYTES_MIN.max(committed.bytes / fraction)
+        };
+        let on = |usage: &Self, node: &NodeId| usage.extension_bytes.get(node).copied().unwrap_or(0);
+        let mut extensions = self.extension_bytes.keys().chain(committed.extension_bytes.keys());
+        self.incomplete != committed.incomplete
+            || (self.rebuild_bytes == 0) != (committed.rebuild_bytes == 0)
+            || exceeds(self.bytes, committed.bytes, 32)
+            || exceeds(self.rebuild_bytes, committed.rebuild_bytes, 8)
+            || (self.rebuild_bytes == 0 && extensions.any(|it| exceeds(on(self, it), on(committed, it), 32)))
+    }
+}
+
+/// The usage of one group in a report.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UsageReport {
+    /// The group.
+    pub group: GroupId,
+    /// The epoch in which it was measured.
+    pub epoch: u64,
+    /// The usage.
+    pub usage: GroupUsage,
+}
+
+/// The capacity of a node and the data that is assigned to it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct NodeLoad {
+    /// The live data that its working devices can hold, in bytes.
+    pub capacity_bytes: u64,
+    /// The live data that it has once the moves in flight have ended, in bytes. Thick volumes count in full.
+    pub bytes: u64,
+    /// The data that it still has as a draining member, in bytes.
+    pub draining_bytes: u64,
+}
+
+impl NodeLoad {
+    /// Returns the utilisation in percent, or 0 without capacity. It exceeds 100 if the data does not fit.
+    pub fn percent(&self) -> u64 {
+        (u128::from(self.bytes) * 100).checked_div(self.capacity_bytes.into()).map_or(0, saturate)
+    }
+
+    /// Returns true if the utilisation exceeds [`FULL_PERCENT`].
+    pub fn is_full(&self) -> bool {
+        self.bytes > self.bytes_at(FULL_PERCENT)
+    }
+
+    /// Returns `percent` of the capacity, in bytes.
+    pub(crate) fn bytes_at(&self, percent: u64) -> u64 {
+        saturate(u128::from(self.capacity_bytes) * u128::from(percent) / 100)
+    }
+}
+
+pub(crate) fn saturate(bytes: u128) -> u64 {
+    bytes.try_into().unwrap_or(u64::MAX)
+}
+
+impl Group {
+    /// Returns the part of a replica of `replica_bytes` that is on `node`.
+    pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
+        let on = |node: NodeId| self.usage.extension_bytes.get(&node).copied().unwrap_or(0);
+        match (self.member(node), self.replica_index(node)) {
+            (Some(member), _) if member.role == MemberRole::Draining => member.bytes,
+            (Some(_), _) => on(node),
+            (None, Some(index)) => self.extensions(index).map(on).fold(replica_bytes, u64::saturating_sub),
+            (None, None) => 0,
+        }
+    }
+}
+
+impl State {
+    /// Returns the capacity of `node` and the data that is assigned to it.
+    pub fn node_load(&self, node: NodeId) -> NodeLoad {
+        let stored = self.index.loads.get(&node).copied().unwrap_or_default();
+        NodeLoad {
+            capacity_bytes: saturate(self.capacity_bytes(node))
+                .min(self.reported_capacity(node).unwrap_or(u64::MAX)),
+            bytes: saturate(stored.bytes),
+            draining_bytes: saturate(stored.draining_bytes),
+        }
+    }
+
+    /// Returns the capacity that `node` last reported, in bytes.
+    pub fn reported_capacity(&self, node: NodeId) -> Option<u64> {
+        self.capacities.get(&node).copied()
+    }
+
+    /// Returns the estimated size of the data of the shared `group` on `node`, in bytes.
+    pub fn share_bytes(&self, group: &Group, node: NodeId) -> u64 {
+        group.share_bytes(self.index.replica_bytes(group), node)
+    }
+
+    /// Records the capacity of the local node and the usage of its groups. Ignores outdated entries.
+    pub(crate) fn report_usage(&mut self, capacity_bytes: Option<u64>, reports: &[UsageReport]) -> Outcome {
+        if reports.len() > USAGE_REPORTS_MAX {
+            let cause = format!("a report has at most {USAGE_REPORTS_MAX} groups");
+            return Err(Reason::new(ApiErrorKind::Limit, cause));
+        }
+        let (node, mut changed) = (self.local_node(), false);
+        if let Some(bytes) = capacity_bytes.filter(|bytes| self.reported_capacity(node) != Some(*bytes)) {
+            self.capacities.insert(node, bytes);
+            changed = true;
+        }
+        for report in reports {
+            let is_current = |(_, it): &(_, &Group)| it.owner == node && it.epoch == report.epoch;
+            let Some((name, group)) = self.group_by_id(report.group).filter(is_current) else { continue };
+            let mut usage = report.usage.clone();
+            let is_extension = |node| group.member(node).is_some_and(|it| it.role == MemberRole::Extension);
+            usage.extension_bytes.retain(|node, _| is_extension(*node));
+            // An extension that is being rebuilt is about to get the data that was assigned to it.
+            for (node, assigned) in
+                group.usage.extension_bytes.iter().filter(|_| report.usage.rebuild_bytes > 0)
+            {
+                let bytes = usage.extension_bytes.entry(*node).or_default();
+                *bytes = (*bytes).max(*assigned);
+            }
+            if usage != group.usage {
+                let (name, lanes) = (name.clone(), group.lanes());
+                lanes.for_each(|lane| self.retain_stale(lane, usage.incomplete));
+                self.update_group(&name, |group| group.usage = usage);
+                changed = true;
+            }
+        }
+        Ok(Vec::from_iter(changed.then_some(Event::UsageReported { node })))
+    }
+}
