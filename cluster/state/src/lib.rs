@@ -21,6 +21,7 @@ mod machine;
 mod map;
 mod model;
 mod names;
+mod planner;
 mod qos;
 mod shared;
 mod storage;
@@ -72,6 +73,8 @@ pub use names::object::{
     NameError, Nqn, VolumeName,
 };
 pub use names::snapshot::{SnapshotName, SnapshotVolumeName};
+pub use planner::forecast::{Forecast, NodeForecast, Risk, Scenario};
+pub use planner::{Move, Observations, Observer, PlannerSettings};
 pub use qos::{LIMIT_BYTES_MAX, LIMIT_BYTES_MIN, LIMIT_IOPS_MAX, QosChange, QosLimits};
 pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};

@@ -1,0 +1,131 @@
+//! The moves that even out utilisation and ownership.
+
+use std::cmp::Reverse;
+
+use super::destination::{Request, Search};
+use super::pass::{NodeView, POINT, Pass, level};
+use super::repair::order_by_fit;
+use crate::shared::usage::saturate;
+use crate::{FULL_PERCENT, MoveCause, NodeId, NodeLoad};
+
+/// The difference in utilisation above which two nodes are out of balance.
+const SPREAD_LEVEL: u64 = 8 * POINT;
+/// The least by which a move narrows the difference between its two nodes. Each move thus lowers the variance of
+/// the utilisation, and no sequence of moves can return to its start.
+const GAIN_LEVEL: u64 = 2 * POINT;
+/// Maximum number of nodes whose groups one rule of a pass examines. An imbalance that cannot be fixed, as between
+/// racks of different sizes, therefore costs the same in a cluster of any size.
+pub(super) const WINDOW_NODES: usize = 32;
+
+impl Pass<'_> {
+    /// Returns the part of `nodes` whose turn it is.
+    pub fn window<'n>(&self, nodes: &'n [NodeId]) -> &'n [NodeId] {
+        let windows = nodes.len().div_ceil(WINDOW_NODES).max(1) as u64;
+        nodes.chunks(WINDOW_NODES).nth((self.seen.pass % windows) as usize).unwrap_or_default()
+    }
+
+    /// Moves replicas from the fullest nodes to the emptiest, unless more urgent moves are in flight.
+    pub fn balance_utilisation(&mut self) {
+        if self.most_urgent().is_some_and(|cause| cause < MoveCause::Locality) {
+            return;
+        }
+        let Some(lowest) = self.eligible().next().map(|(_, view)| view.level()) else { return };
+        let sources = self.eligible().rev().take_while(|(_, view)| view.level() > lowest + SPREAD_LEVEL);
+        let sources: Vec<_> = sources.map(|(node, _)| node).collect();
+        let total = |part: fn(&NodeLoad) -> u64| {
+            saturate(self.eligible().map(|it| u128::from(part(&it.1.load))).sum())
+        };
+        let all = NodeLoad { capacity_bytes: total(|it| it.capacity_bytes), ..NodeLoad::default() };
+        let mean = level(&all, total(|it| it.bytes));
+        for &node in self.window(&sources) {
+            self.shed(node, mean, true);
+        }
+        // Other moves may have to be corrected later, so they are a last resort, and are made one at a time.
+        for &node in self.window(&sources) {
+            if self.most_urgent().is_none() {
+                self.shed(node, mean, false);
+            }
+        }
+    }
+
+    /// Moves one replica off `node` if that improves the balance. With `is_direct`, only if both nodes approach the
+    /// `mean` utilisation, and neither ends up far beyond it.
+    fn shed(&mut self, node: NodeId, mean: u64, is_direct: bool) {
+        let (state, source) = (self.state, self.node(node));
+        let high = source.level();
+        if is_direct && high <= mean {
+            return;
+        }
+        let floor = mean.saturating_sub(SPREAD_LEVEL / 2);
+        let mut replicas = self.replicas_on(node);
+        order_by_fit(&mut replicas, source.load.bytes.saturating_sub(source.load.bytes_at(mean / POINT)));
+        for (bytes, name, group) in replicas {
+            let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
+            // The primary of an extended replica is meant to be full.
+            let is_extended = !group.members.is_empty();
+            if bytes == 0
+                || (is_direct && after < floor)
+                || is_extended
+                || group.preferred_owner() == Some(node)
+            {
+                continue;
+            }
+            if !self.may_optimise(name, group) || !self.is_at_rest(group) {
+                continue;
+            }
+            let improves = |view: &NodeView| {
+                let raised = level(&view.load, view.load.bytes.saturating_add(bytes));
+                raised + GAIN_LEVEL <= high
+                    && view.level() + GAIN_LEVEL <= after
+                    && (!is_direct || raised <= mean + SPREAD_LEVEL / 2)
+            };
+            let request = self.request(group, node, MoveCause::Balance, FULL_PERCENT);
+            let request = Request { level_max: high.saturating_sub(SPREAD_LEVEL), ..request };
+            if let Search::Found(to) = self.search(request, improves) {
+                let reason = format!(
+                    "node {} is {} % full, and node {} {} %",
+                    state.node_name(node),
+                    source.load.percent(),
+                    state.node_name(to),
+                    self.node(to).load.percent()
+                );
+                return self.replace(name, (node, to), MoveCause::Balance, reason);
+            }
+        }
+    }
+
+    /// Moves the ownership of groups to primaries that own clearly fewer groups.
+    pub fn balance_ownership(&mut self) {
+        let state = self.state;
+        let is_uneven = |high: usize, low: usize| high >= low + 2 && 3 * high > 4 * low;
+        let fewest = self.eligible().filter(|(_, view)| view.stored > 0).map(|(_, view)| view.owned).min();
+        let mut sources = self
+            .nodes_where(|_, view| view.is_eligible && fewest.is_some_and(|low| is_uneven(view.owned, low)));
+        sources.sort_by_key(|node| Reverse(self.node(*node).owned));
+        for &node in self.window(&sources) {
+            for (name, group) in state.groups_of(node).filter(|(_, it)| it.preferred_owner().is_none()) {
+                let source = self.node(node);
+                if source.intents >= self.settings.moves_per_node {
+                    break;
+                }
+                let others = group.replica_nodes.iter().copied().filter(|to| {
+                    is_uneven(source.owned, self.node(*to).owned)
+                        && self.may_own(*to)
+                        && !self.lacks_data(group, *to)
+                });
+                if let Some(to) = others.min_by_key(|to| self.node(*to).owned)
+                    && self.may_optimise(name, group)
+                    && self.is_at_rest(group)
+                {
+                    let (from, owned) = (state.node_name(node), self.node(to).owned);
+                    let reason = format!(
+                        "node {from} owns {} groups, and node {} {owned}",
+                        source.owned,
+                        state.node_name(to)
+                    );
+                    self.move_owner(name, to, MoveCause::Balance, reason);
+                }
+            }
+        }
+    }
+}

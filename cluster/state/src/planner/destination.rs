@@ -1,0 +1,169 @@
+//! The choice of the node that takes a replica.
+
+use super::pass::{NodeView, POINT, Pass};
+use crate::{FailureDomain, Group, MoveCause, Name, NodeId};
+
+/// The failure domains in which a new member of a replica may be.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Domains<'a> {
+    /// `None` if every node is its own domain.
+    label: Option<&'a Name>,
+    /// The domains that have no place for another replica.
+    taken: Vec<&'a str>,
+    /// The site that the rest of the replica is in.
+    required: Option<&'a str>,
+}
+
+/// A replica, or a part of one, that needs a node.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub group: &'a Group,
+    /// The member that is replaced or, with `extends`, relieved.
+    pub from: NodeId,
+    pub extends: bool,
+    pub cause: MoveCause,
+    /// The size of the data, in bytes.
+    pub bytes: u64,
+    /// The highest utilisation that the destination may have afterwards, in percent.
+    pub percent_max: u64,
+    /// The utilisation that the destination must be below beforehand.
+    pub level_max: u64,
+    /// Whether the limit of moves in flight applies.
+    pub may_wait: bool,
+}
+
+/// The result of a search for a destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Search {
+    Found(NodeId),
+    /// A node will be suitable once moves in flight have ended.
+    Busy,
+    NoSpace,
+    NoDomain,
+}
+
+/// How much fuller a destination may be than a better one that is busy. More would have to be balanced later.
+const DETOUR_LEVEL: u64 = 4 * POINT;
+
+impl<'a> Pass<'a> {
+    /// Returns a request to replace the member `from` of `group`.
+    pub fn request(&self, group: &'a Group, from: NodeId, cause: MoveCause, percent_max: u64) -> Request<'a> {
+        let bytes = self.state.share_bytes(group, from);
+        Request {
+            group,
+            from,
+            extends: false,
+            cause,
+            bytes,
+            percent_max,
+            level_max: u64::MAX,
+            may_wait: true,
+        }
+    }
+
+    /// Returns the least utilised node that can serve `request` and that `accepts` agrees to.
+    pub fn search(&mut self, request: Request<'a>, accepts: impl Fn(&NodeView) -> bool) -> Search {
+        let Request { cause, bytes, percent_max, may_wait, .. } = request;
+        let limit = self.settings.moves_per_node;
+        let domains = self.domains(request);
+        // Without this, the loss of a whole rack would cost a scan of all nodes for each of its groups.
+        if self.unsatisfiable.get(&domains).is_some_and(|level| *level >= request.level_max) {
+            return Search::NoDomain;
+        }
+        let (mut result, mut has_domain, mut level_max) = (Search::NoDomain, false, request.level_max);
+        for (node, view) in self.eligible() {
+            if view.level() >= level_max {
+                break;
+            }
+            if !self.is_in(&domains, node) {
+                continue;
+            }
+            has_domain = true;
+            if !self.may_join(request, node) {
+                continue;
+            }
+            if view.free_bytes(percent_max) < bytes.max(1) || !accepts(view) {
+                result = if result == Search::Busy { result } else { Search::NoSpace };
+                continue;
+            }
+            if !self.is_permitted(request, node) {
+                continue;
+            }
+            if may_wait && self.node(request.group.owner).driving.ahead_of(cause) >= limit {
+                return Search::Busy;
+            }
+            let is_busy = may_wait && view.receiving.ahead_of(cause) >= limit;
+            let kept_bytes = request.group.member(node).map_or(0, |member| member.bytes);
+            let draining_bytes = view.load.draining_bytes.saturating_sub(kept_bytes);
+            if !is_busy && view.free_bytes(percent_max) >= bytes.saturating_add(draining_bytes) {
+                return Search::Found(node);
+            }
+            result = Search::Busy;
+            if cause != MoveCause::Heal {
+                level_max = level_max.min(view.level() + DETOUR_LEVEL);
+            }
+        }
+        if !has_domain {
+            self.unsatisfiable.insert(domains, request.level_max);
+        }
+        result
+    }
+
+    /// Returns the node with the most free space, if the data fits on it together with future extensions.
+    pub fn search_spanning(&mut self, request: Request<'a>) -> Search {
+        let domains = self.domains(request);
+        let candidates =
+            self.eligible().filter(|(node, _)| self.is_in(&domains, *node) && self.may_join(request, *node));
+        let free: Vec<_> = candidates.map(|(_, view)| view.free_bytes(request.percent_max)).collect();
+        if free.iter().copied().fold(0, u64::saturating_add) < request.bytes {
+            return Search::NoSpace;
+        }
+        let most = free.into_iter().max().unwrap_or(0);
+        self.search(Request { bytes: most, ..request }, |_| true)
+    }
+
+    /// Returns true if the rules would accept `node` as the destination.
+    pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
+        let Request { group, from, extends, cause, .. } = request;
+        match group.writable_index(from).filter(|_| extends) {
+            Some(index) => self.state.with_extension(group, index, node).is_ok(),
+            None => self.state.with_replacement(group, from, node, cause).is_ok(),
+        }
+    }
+
+    /// Returns false for the members of the group, apart from those of the same replica that can take its data.
+    fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
+        let Request { group, from, extends, cause, .. } = request;
+        let may_merge = !extends && node != from && matches!(cause, MoveCause::Heal | MoveCause::Drain);
+        group.replica_index(node).is_none_or(|index| may_merge && Some(index) == group.replica_index(from))
+    }
+
+    fn is_in(&self, domains: &Domains<'_>, node: NodeId) -> bool {
+        let Some(label) = domains.label else { return true };
+        self.state.nodes[&node].profile.labels.get(label).is_some_and(|own| {
+            !domains.taken.contains(&own.as_str()) && domains.required.is_none_or(|site| site == own)
+        })
+    }
+
+    fn domains(&self, request: Request<'a>) -> Domains<'a> {
+        let (state, group) = (self.state, request.group);
+        let FailureDomain::Label(label) = &group.failure_domain else {
+            return Domains { label: None, taken: Vec::new(), required: None };
+        };
+        let of = |node: NodeId| {
+            Some(&state.nodes[&node]).filter(|it| !it.removed).and_then(|it| group.failure_domain.of(it))
+        };
+        let limit = group.failure_domain.replicas_per_domain(group.policy.replicas);
+        let own = group.replica_index(request.from).unwrap_or(0);
+        let others = (0..group.replica_nodes.len()).filter(|index| *index != own);
+        let count = if limit > 1 { 1 } else { usize::MAX };
+        let used: Vec<_> =
+            others.flat_map(|index| group.writable_nodes(index).filter_map(of).take(count)).collect();
+        let is_taken = |domain: &&str| used.iter().filter(|other| *other == domain).count() >= limit;
+        let mut taken: Vec<_> = used.iter().copied().filter(is_taken).collect();
+        taken.sort_unstable();
+        taken.dedup();
+        let mut rest = group.writable_nodes(own).filter(|node| request.extends || *node != request.from);
+        Domains { label: Some(label), taken, required: rest.find_map(of).filter(|_| limit > 1) }
+    }
+}

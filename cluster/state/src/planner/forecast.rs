@@ -1,0 +1,379 @@
+//! The planner run to its end on a copy of the state, and the checks of an operator's requests that build on it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use uuid::Uuid;
+
+use super::balance::WINDOW_NODES;
+use super::pass::Pass;
+use super::{Move, Observations, PlannerSettings};
+use crate::{
+    Action, ApiErrorKind, DEVICE_BYTES_MIN, FULL_PERCENT, FailureDomain, Group, Name, NewDevice, Node,
+    NodeId, NodeLoad, NodeProfile, Reason, State,
+};
+
+/// Maximum number of passes of a forecast. The planner terminates, so this only bounds the time.
+const PASSES_MAX: usize = 100_000;
+
+/// A hypothetical change of the cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Scenario {
+    /// No change.
+    Current,
+    /// A storage node joins.
+    Add {
+        /// The size of its devices, in bytes.
+        capacity_bytes: u64,
+        /// Its labels.
+        labels: BTreeMap<Name, String>,
+    },
+    /// A node is drained.
+    Drain(NodeId),
+    /// A node is lost for good.
+    Lose(NodeId),
+}
+
+/// What the planner would do in a [`Scenario`], if no data were written and the nodes that are down stayed down.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Forecast {
+    /// The new moves, in order.
+    pub moves: Vec<Move>,
+    /// The data that they copy, in bytes.
+    pub bytes: u64,
+    /// The effect on each node that has capacity or data.
+    pub nodes: BTreeMap<NodeId, NodeForecast>,
+    /// The id that stands for the node of [`Scenario::Add`].
+    pub added: Option<NodeId>,
+    /// The groups that would be without redundancy for a time, or could not be repaired or moved.
+    pub at_risk: Vec<Risk>,
+}
+
+/// The effect of a [`Scenario`] on one node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct NodeForecast {
+    /// Its load now.
+    pub before: NodeLoad,
+    /// Its load at the end.
+    pub after: NodeLoad,
+    /// The data that it would receive, in bytes.
+    pub received_bytes: u64,
+    /// The data that it would send as an owner, in bytes.
+    pub sent_bytes: u64,
+}
+
+/// A group that a [`Scenario`] endangers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Risk {
+    /// The group.
+    pub group: Name,
+    /// Its complete replicas right after the change.
+    pub replicas_left: u8,
+    /// Human-readable description of the risk.
+    pub reason: String,
+}
+
+impl State {
+    /// Returns what the planner would do in `scenario` with the default settings.
+    ///
+    /// # Errors
+    /// If the scenario names an unknown node or describes an invalid one.
+    pub fn forecast(&self, scenario: &Scenario) -> Result<Forecast, Reason> {
+        self.forecast_with(scenario, &PlannerSettings::default())
+    }
+
+    /// Returns what the planner would do in `scenario` with `settings`, once all grace periods have passed.
+    ///
+    /// # Errors
+    /// If the scenario names an unknown node or describes an invalid one.
+    pub fn forecast_with(&self, scenario: &Scenario, settings: &PlannerSettings) -> Result<Forecast, Reason> {
+        self.require_cluster_version(2)?;
+        let (mut state, mut forecast) = (self.clone(), Forecast::default());
+        state.complete_pending_work();
+        let mut risks = BTreeMap::new();
+        match *scenario {
+            Scenario::Current => {}
+            Scenario::Add { capacity_bytes, ref labels } => {
+                forecast.added = Some(state.add_hypothetical_node(capacity_bytes, labels)?);
+            }
+            Scenario::Drain(node) => drop(state.change_service(node, |it| it.draining = true)?),
+            Scenario::Lose(node) => {
+                state.change_service(node, |it| it.maintenance_until_ms = None)?;
+                state.end_incarnation(node);
+                risks.extend(
+                    state.stored_groups_of(node).filter_map(|(name, it)| state.risk_of_loss(name, it)),
+                );
+            }
+        }
+        if let Scenario::Drain(node) | Scenario::Lose(node) = *scenario {
+            let local = state.groups_of(node).filter(|(_, group)| !group.is_shared());
+            risks.extend(local.map(|(name, _)| risk(name, 0, "all its data is on this node")));
+        }
+        let start = state.clone();
+        let settings = PlannerSettings { grace_ms: 0, settle_ms: 0, ..*settings };
+        for (name, reason) in state.run_planner(&settings, &mut forecast) {
+            risks.extend([risk(&name, start.complete_replicas(&start.groups[&name]), reason)]);
+        }
+        if let Scenario::Drain(node) = *scenario {
+            for (name, group) in state.stored_groups_of(node).filter(|(name, _)| state.has_log_volume(name)) {
+                let (name, stranded) = risk(name, state.complete_replicas(group), "the group is unavailable");
+                risks.entry(name).or_insert(stranded);
+            }
+        }
+        forecast.at_risk = risks.into_values().collect();
+        for &node in state.nodes.keys() {
+            let (before, after) = (self.node_load(node), state.node_load(node));
+            if (before, after) != Default::default() {
+                let effect = forecast.nodes.entry(node).or_default();
+                (effect.before, effect.after) = (before, after);
+            }
+        }
+        Ok(forecast)
+    }
+
+    fn risk_of_loss(&self, name: &Name, group: &Group) -> Option<(Name, Risk)> {
+        let reason = match self.complete_replicas(group) {
+            0 => "no complete replica is left",
+            left if left < group.policy.min_replicas => "writes wait until a replica has been replaced",
+            1 => "it has no redundancy until it has been rebuilt",
+            _ => return None,
+        };
+        Some(risk(name, self.complete_replicas(group), reason))
+    }
+
+    /// Drops the intents and tombstones, which would otherwise hold up moves for ever.
+    fn complete_pending_work(&mut self) {
+        for intent in std::mem::take(&mut self.intents).values() {
+            self.index.intent(intent, false);
+        }
+        (self.tombstones, self.index.reserved_ids, self.index.reserved_groups) = Default::default();
+    }
+
+    fn add_hypothetical_node(
+        &mut self,
+        capacity_bytes: u64,
+        labels: &BTreeMap<Name, String>,
+    ) -> Result<NodeId, Reason> {
+        let Some((last, template)) = self.nodes.last_key_value() else {
+            return Err(Reason::new(ApiErrorKind::NotFound, "the node is not initialized yet"));
+        };
+        let node_id = NodeId(last.0.saturating_add(1));
+        let node = Node {
+            node_id,
+            id: Uuid::max(),
+            name: Name::parse("new-node").expect("a valid name"),
+            public_key: None,
+            profile: NodeProfile { labels: labels.clone(), ..NodeProfile::default() },
+            removed: false,
+            abandoned: false,
+            draining: false,
+            maintenance_until_ms: None,
+            slot: self.free_slot(),
+            ..template.clone()
+        };
+        node.profile.check()?;
+        // The new node is assumed to set aside the same share of its devices as the others.
+        let reported = self.capacities.iter().filter(|(_, bytes)| **bytes > 0);
+        let (usable, raw) = reported.fold((1, 1), |(usable, raw), (node, _)| {
+            (usable + u128::from(self.node_load(*node).capacity_bytes), raw + self.capacity_bytes(*node))
+        });
+        self.nodes.insert(node_id, node);
+        self.incarnations.insert(node_id, 1);
+        let share = (usable << 16) / raw;
+        self.capacities.insert(node_id, ((u128::from(capacity_bytes) * share) >> 16) as u64);
+        let device = NewDevice {
+            id: Uuid::max(),
+            path: "/new".into(),
+            size_bytes: Some(capacity_bytes.max(DEVICE_BYTES_MIN)),
+            force: false,
+            identity: Default::default(),
+        };
+        self.set_local_node(node_id);
+        self.add_device(&device, 0)?;
+        Ok(node_id)
+    }
+
+    /// Applies the planner's moves until it has none, and returns the groups that are stuck.
+    fn run_planner(
+        &mut self,
+        settings: &PlannerSettings,
+        forecast: &mut Forecast,
+    ) -> BTreeMap<Name, &'static str> {
+        let (mut seen, mut idle_passes) = (Observations::default(), 0);
+        for _ in 0..PASSES_MAX {
+            let proposed = Pass::run(self, &seen, settings);
+            let mut has_changed = false;
+            for step in proposed.moves {
+                if self.dispatch(&step.action, 0).is_err() {
+                    continue;
+                }
+                has_changed = true;
+                if let (Some(group), Some(to)) = (&step.group, step.to) {
+                    let add = |total: &mut u64| *total = total.saturating_add(step.bytes);
+                    add(&mut forecast.nodes.entry(self.groups[group].owner).or_default().sent_bytes);
+                    add(&mut forecast.nodes.entry(to).or_default().received_bytes);
+                    add(&mut forecast.bytes);
+                }
+                forecast.moves.push(step);
+            }
+            if has_changed || self.complete_rebuilds() {
+                idle_passes = 0;
+            } else if idle_passes >= self.nodes.len() / WINDOW_NODES {
+                return proposed.stuck;
+            } else {
+                (idle_passes, seen.pass) = (idle_passes + 1, seen.pass + 1);
+            }
+        }
+        BTreeMap::new()
+    }
+
+    /// Does what the owners would: fills the new members, and releases the draining ones. Returns false if no
+    /// move can be completed.
+    pub(crate) fn complete_rebuilds(&mut self) -> bool {
+        let mut has_changed = false;
+        for name in self.index.moving_groups.clone().iter() {
+            let group = &self.groups[name];
+            let ready = group.draining_indexes() & self.live_replicas(group);
+            for index in (0..group.policy.replicas).filter(|index| ready >> index & 1 == 1) {
+                self.spill(name, index.into());
+                has_changed |=
+                    self.dispatch(&Action::ReleaseDraining { group: name.clone(), index }, 0).is_ok();
+            }
+        }
+        self.complete_pending_work();
+        has_changed
+    }
+
+    /// Assigns the data that does not fit on a member of a replica to its other extensions.
+    fn spill(&mut self, name: &Name, index: usize) {
+        let nodes: Vec<_> = self.groups[name].writable_nodes(index).collect();
+        for (from, to) in nodes.iter().flat_map(|from| nodes.iter().map(move |to| (*from, *to))) {
+            let (source, destination) = (self.node_load(from), self.node_load(to));
+            let bytes = (source.bytes.saturating_sub(source.bytes_at(FULL_PERCENT)))
+                .min(destination.bytes_at(FULL_PERCENT).saturating_sub(destination.bytes))
+                .min(self.share_bytes(&self.groups[name], from));
+            self.update_group(name, |group| {
+                let assigned = &mut group.usage.extension_bytes;
+                assigned.entry(from).and_modify(|total| *total -= bytes);
+                if to != nodes[0] && bytes > 0 {
+                    *assigned.entry(to).or_default() += bytes;
+                }
+            });
+        }
+    }
+
+    /// Checks that all data of `node` could be moved to other nodes.
+    ///
+    /// # Errors
+    /// If it could not. The error names a group and the reason.
+    pub fn check_drain(&self, node: NodeId) -> Result<(), Reason> {
+        self.check_no_local_group(node)?;
+        let settings = PlannerSettings { heal: false, balance: false, ..PlannerSettings::default() };
+        let forecast = self.forecast_with(&Scenario::Drain(node), &settings)?;
+        let Some(Risk { group, reason, .. }) = forecast.at_risk.first() else { return Ok(()) };
+        let others = match forecast.at_risk.len() - 1 {
+            0 => String::new(),
+            others => format!(" and of {others} more"),
+        };
+        let cause = format!("the replica of group {group}{others} cannot be moved: {reason}");
+        Err(Reason::new(ApiErrorKind::Conflict, cause)
+            .hint("first add a node or devices, or lower the replica count with `ashlar group set`"))
+    }
+
+    /// Checks that all groups stay writable while `node` is down.
+    ///
+    /// # Errors
+    /// If one would not. The error names it.
+    pub fn check_maintenance(&self, node: NodeId) -> Result<(), Reason> {
+        self.check_no_local_group(node)?;
+        let mut after = self.clone();
+        for (name, group) in self.stored_groups_of(node) {
+            let is_absent =
+                |other: &NodeId| *other == node || self.nodes[other].maintenance_until_ms.is_some();
+            group.nodes().filter(is_absent).for_each(|other| drop(after.incarnations.remove(&other)));
+            let (left, needed) = (after.complete_replicas(group), group.policy.min_replicas);
+            if left < needed {
+                let cause =
+                    format!("group {name} would have {left} complete replicas, but writes need {needed}");
+                return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                    .hint("wait until `ashlar status` is ok, and no other node is in maintenance"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that `node` has no data.
+    ///
+    /// # Errors
+    /// If it has. The error says how to move the data.
+    pub fn check_removal(&self, node: NodeId) -> Result<(), Reason> {
+        self.check_no_local_group(node)?;
+        match self.stored_group_count(node) {
+            0 => Ok(()),
+            groups => {
+                Err(Reason::new(ApiErrorKind::InUse, format!("it still has replicas (groups: {groups})"))
+                    .hint("run `ashlar node drain` first, or use --force if it is lost for good"))
+            }
+        }
+    }
+
+    fn check_no_local_group(&self, node: NodeId) -> Result<(), Reason> {
+        self.check_member(node)?;
+        let Some((name, group)) = self.groups_of(node).find(|(_, group)| !group.is_shared()) else {
+            return Ok(());
+        };
+        let hint = match self.volumes_of(name).all(|it| it.backing.is_log()) && group.policy.replicas == 1 {
+            true => format!("replicate it first: ashlar group set {name} --replicas 3"),
+            false => "copy its volumes to a replicated group through a host, and delete them".to_owned(),
+        };
+        let cause = format!("all data of group {name} is on node {}", self.node_name(node));
+        Err(Reason::new(ApiErrorKind::InUse, cause).hint(hint))
+    }
+
+    /// Returns the node with the most data, and the bytes of it for which the others would have no space after its
+    /// loss; or `None` if they have enough. Ignores replicas that no amount of space could heal, as on 3 nodes with
+    /// 3 replicas. Takes time in proportion to the number of nodes and to the groups of that node.
+    pub fn loss_shortfall(&self) -> Option<(NodeId, u64)> {
+        let nodes: Vec<_> = self.storage_nodes().map(|node| (node, self.node_load(node.node_id))).collect();
+        let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
+        let lost = largest.node_id;
+        let mut needs: Vec<(&FailureDomain, u8, u64)> = Vec::new();
+        for (_, group) in self.stored_groups_of(lost).filter(|(_, it)| it.writable_index(lost).is_some()) {
+            let (kind, bytes) =
+                ((&group.failure_domain, group.policy.replicas), self.share_bytes(group, lost));
+            match needs.iter_mut().find(|need| (need.0, need.1) == kind) {
+                Some(need) => need.2 = need.2.saturating_add(bytes),
+                None => needs.push((kind.0, kind.1, bytes)),
+            }
+        }
+        let free_bytes = |is_candidate: &dyn Fn(&Node) -> bool| {
+            let others = nodes.iter().filter(|(node, _)| node.node_id != lost && is_candidate(node));
+            let free = others.map(|(node, load)| {
+                match node.draining || self.incarnation_of(node.node_id).is_none() {
+                    true => 0,
+                    false => load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes),
+                }
+            });
+            free.reduce(u64::saturating_add)
+        };
+        let (mut total_bytes, mut shortfall) = (0_u64, 0);
+        for (domain, replicas, bytes) in needs {
+            let domains: BTreeSet<_> = nodes.iter().filter_map(|(node, _)| domain.of(node)).collect();
+            // If the replicas fill all domains, each must stay in its own.
+            let is_confined = domains.len() * domain.replicas_per_domain(replicas) <= replicas.into();
+            let is_candidate = |node: &Node| {
+                domain.of(node).is_some_and(|own| !is_confined || Some(own) == domain.of(largest))
+            };
+            let candidates = nodes.iter().filter(|(node, _)| is_candidate(node)).count();
+            if candidates > if is_confined { domain.replicas_per_domain(replicas) } else { replicas.into() } {
+                total_bytes = total_bytes.saturating_add(bytes);
+                shortfall = shortfall.max(bytes.saturating_sub(free_bytes(&is_candidate).unwrap_or(0)));
+            }
+        }
+        let shortfall = shortfall.max(total_bytes.saturating_sub(free_bytes(&|_| true).unwrap_or(0)));
+        (shortfall > 0).then_some((lost, shortfall))
+    }
+}
+
+fn risk(name: &Name, replicas_left: u8, reason: &str) -> (Name, Risk) {
+    (name.clone(), Risk { group: name.clone(), replicas_left, reason: reason.to_owned() })
+}

@@ -1,0 +1,311 @@
+//! One pass of the planner: its view of the nodes, and the moves that it has chosen so far.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::destination::Domains;
+use super::{Move, Observations, PlannerSettings};
+use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State};
+
+/// Maximum number of moves of a pass.
+const MOVES_MAX: usize = 256;
+
+/// One percentage point of utilisation, in the unit of [`level`].
+pub(super) const POINT: u64 = 10_000;
+
+/// Returns the utilisation of `load` with `bytes` of data, in parts per million.
+pub(super) fn level(load: &NodeLoad, bytes: u64) -> u64 {
+    let level = u128::from(bytes) * u128::from(100 * POINT) / u128::from(load.capacity_bytes.max(1));
+    level.min(u32::MAX.into()) as u64
+}
+
+/// A node, as if the moves that are queued or chosen had been committed.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct NodeView {
+    pub load: NodeLoad,
+    /// True if it is up and has a working device.
+    pub is_working: bool,
+    /// True if it may get replicas and groups.
+    pub is_eligible: bool,
+    pub owned: usize,
+    pub stored: usize,
+    /// The intents that it must perform.
+    pub intents: usize,
+    pub receiving: InFlight,
+    pub driving: InFlight,
+}
+
+impl NodeView {
+    pub fn level(&self) -> u64 {
+        level(&self.load, self.load.bytes)
+    }
+
+    /// Returns the data that the node can take until it has a utilisation of `percent`, in bytes.
+    pub fn free_bytes(&self, percent: u64) -> u64 {
+        self.load.bytes_at(percent).saturating_sub(self.load.bytes)
+    }
+}
+
+/// A count of moves. Healing does not wait for other moves.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct InFlight {
+    healing: usize,
+    all: usize,
+}
+
+impl InFlight {
+    fn add(&mut self, cause: MoveCause) {
+        self.healing += usize::from(cause == MoveCause::Heal);
+        self.all += 1;
+    }
+
+    pub fn ahead_of(self, cause: MoveCause) -> usize {
+        if cause == MoveCause::Heal { self.healing } else { self.all }
+    }
+}
+
+/// The result of a pass.
+#[derive(Debug, Default)]
+pub(super) struct Proposed {
+    pub moves: Vec<Move>,
+    /// The groups that must leave a node but cannot, with the reason.
+    pub stuck: BTreeMap<Name, &'static str>,
+}
+
+pub(super) struct Pass<'a> {
+    pub state: &'a State,
+    pub seen: &'a Observations,
+    pub settings: &'a PlannerSettings,
+    nodes: BTreeMap<NodeId, NodeView>,
+    /// The eligible nodes by utilisation, then by their number of groups.
+    by_level: BTreeSet<(u64, usize, NodeId)>,
+    /// The failure domain constraints that no eligible node below the utilisation satisfies.
+    pub unsatisfiable: BTreeMap<Domains<'a>, u64>,
+    chosen: BTreeSet<&'a Name>,
+    /// The most urgent cause among the moves of replicas that are in flight or chosen.
+    most_urgent: Option<MoveCause>,
+    proposed: Proposed,
+}
+
+impl<'a> Pass<'a> {
+    pub fn run(state: &'a State, seen: &'a Observations, settings: &'a PlannerSettings) -> Proposed {
+        let is_unconfirmed = state.unconfirmed_pool.is_some_and(|node| state.check_member(node).is_ok());
+        if is_unconfirmed || !state.has_self_healing() {
+            return Proposed::default();
+        }
+        let (nodes, by_level, unsatisfiable, chosen, proposed) = Default::default();
+        let mut pass = Self {
+            state,
+            seen,
+            settings,
+            nodes,
+            by_level,
+            unsatisfiable,
+            chosen,
+            most_urgent: None,
+            proposed,
+        };
+        pass.view_nodes();
+        pass.count_moves_in_flight();
+        pass.heal();
+        pass.swap_back();
+        pass.hand_over();
+        pass.drain();
+        pass.relieve();
+        pass.follow_preferences();
+        if settings.balance {
+            pass.balance_utilisation();
+            pass.balance_ownership();
+        }
+        pass.proposed
+    }
+
+    fn view_nodes(&mut self) {
+        let (state, seen) = (self.state, self.seen);
+        for (&node, record) in &state.nodes {
+            if record.maintenance_until_ms.is_some_and(|until| until <= seen.now_ms) && !record.removed {
+                let reason = format!("the maintenance of node {} has expired", record.name);
+                let (action, cause) = (Action::SetMaintenance { node, until_ms: None }, MoveCause::Drain);
+                self.push(None, Move { action, cause, group: None, from: None, to: None, bytes: 0, reason });
+            }
+            let load = state.node_load(node);
+            let is_working = state.incarnation_of(node).is_some() && load.capacity_bytes > 0;
+            let is_settled = seen.up_ms.get(&node).is_none_or(|up| *up >= self.settings.settle_ms);
+            let view = NodeView {
+                load,
+                is_working,
+                is_eligible: is_working
+                    && is_settled
+                    && !state.is_leaving(node)
+                    && !seen.excluded.contains(&node),
+                owned: state.index.groups.count(&node),
+                stored: state.stored_group_count(node),
+                intents: state.index.node_intents.count(&node),
+                ..NodeView::default()
+            };
+            self.update(node, |it| *it = view);
+        }
+    }
+
+    fn count_moves_in_flight(&mut self) {
+        let state = self.state;
+        for (_, group) in state.moving_groups() {
+            for index in 0..group.replica_nodes.len() {
+                let causes = group.draining_nodes(index).filter_map(|node| group.member(node));
+                // A move to a node that is down makes no progress, and must not hold up others.
+                if let Some(cause) = causes.map(|member| member.cause).min()
+                    && self.is_present(group, index)
+                {
+                    self.count_move(group.owner, group.replica_nodes[index], cause);
+                }
+            }
+        }
+        for intent in state.intents.values() {
+            match (&intent.action, state.group_of(&intent.action)) {
+                (&Action::ReplaceMember { from, to, cause, .. }, Some(group)) => {
+                    self.count_replacement(group, from, to, cause);
+                }
+                (Action::MoveGroup { to, .. }, Some(group)) => self.count_handover(group.owner, *to),
+                _ => {}
+            }
+        }
+    }
+
+    fn count_move(&mut self, owner: NodeId, to: NodeId, cause: MoveCause) {
+        self.update(owner, |it| it.driving.add(cause));
+        self.update(to, |it| it.receiving.add(cause));
+        self.most_urgent = Some(self.most_urgent.map_or(cause, |other| other.min(cause)));
+    }
+
+    fn count_replacement(&mut self, group: &Group, from: NodeId, to: NodeId, cause: MoveCause) {
+        let bytes = self.state.share_bytes(group, from);
+        self.update(from, |it| {
+            it.load.bytes = it.load.bytes.saturating_sub(bytes);
+            it.load.draining_bytes = it.load.draining_bytes.saturating_add(bytes);
+        });
+        self.update(to, |it| {
+            (it.load.bytes, it.stored) = (it.load.bytes.saturating_add(bytes), it.stored + 1)
+        });
+        self.count_move(group.owner, to, cause);
+    }
+
+    fn count_handover(&mut self, from: NodeId, to: NodeId) {
+        self.update(from, |it| it.owned = it.owned.saturating_sub(1));
+        self.update(to, |it| it.owned += 1);
+    }
+
+    fn update(&mut self, node: NodeId, change: impl FnOnce(&mut NodeView)) {
+        let view = self.nodes.entry(node).or_default();
+        self.by_level.remove(&(view.level(), view.stored, node));
+        change(view);
+        if view.is_eligible {
+            self.by_level.insert((view.level(), view.stored, node));
+        }
+    }
+
+    pub fn node(&self, node: NodeId) -> NodeView {
+        self.nodes.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Returns the nodes that match, ordered by id.
+    pub fn nodes_where(&self, matches: impl Fn(NodeId, &NodeView) -> bool) -> Vec<NodeId> {
+        self.nodes.iter().filter(|(node, view)| matches(**node, view)).map(|(node, _)| *node).collect()
+    }
+
+    /// Returns the eligible nodes, the least utilised first.
+    pub fn eligible(&self) -> impl DoubleEndedIterator<Item = (NodeId, &NodeView)> {
+        self.by_level.iter().map(|(.., node)| (*node, &self.nodes[node]))
+    }
+
+    pub fn most_urgent(&self) -> Option<MoveCause> {
+        self.most_urgent
+    }
+
+    /// Returns true if all writable nodes of the replica `index` are working.
+    pub fn is_present(&self, group: &Group, index: usize) -> bool {
+        group.writable_nodes(index).all(|node| self.node(node).is_working)
+    }
+
+    /// Returns true if `group` has all its replicas, and none of them is moving.
+    pub fn is_at_rest(&self, group: &Group) -> bool {
+        group.draining_indexes() == 0 && self.state.complete_replicas(group) == group.policy.replicas
+    }
+
+    /// Returns true if this pass may still choose a move of the group `name`, and the rules would consider it.
+    pub fn may_change(&self, name: &Name) -> bool {
+        self.proposed.moves.len() < MOVES_MAX
+            && !self.chosen.contains(name)
+            && self.state.changeable_group(name).is_ok()
+    }
+
+    /// Returns true if the group `name` may change without failing a request or repeating a queued move.
+    pub fn is_idle(&self, name: &Name) -> bool {
+        self.may_change(name) && !self.state.has_intents(name)
+    }
+
+    /// Returns true if a move that can wait may change the group `name`. A new epoch fails a check of the group.
+    pub fn may_optimise(&self, name: &Name, group: &Group) -> bool {
+        self.is_idle(name) && self.state.check_covering(group.owner, name).is_none()
+    }
+
+    pub fn mark_stuck(&mut self, name: &Name, reason: &'static str) {
+        self.proposed.stuck.insert(name.clone(), reason);
+    }
+
+    /// Chooses to replace `from` by `to`, which the rules must permit.
+    pub fn replace(
+        &mut self,
+        name: &'a Name,
+        (from, to): (NodeId, NodeId),
+        cause: MoveCause,
+        reason: String,
+    ) {
+        let group = &self.state.groups[name];
+        let kept_bytes = group.member(to).map_or(0, |member| member.bytes);
+        let bytes = self.state.share_bytes(group, from).saturating_sub(kept_bytes);
+        self.count_replacement(group, from, to, cause);
+        let action = Action::ReplaceMember { group: name.clone(), from, to, cause };
+        self.push(
+            Some(name),
+            Move { action, cause, group: None, from: Some(from), to: Some(to), bytes, reason },
+        );
+    }
+
+    /// Chooses to extend the replica `index`, which is on the full node `from`, by `to`.
+    pub fn extend(&mut self, name: &'a Name, index: usize, (from, to): (NodeId, NodeId), reason: String) {
+        self.update(to, |it| it.stored += 1);
+        let action = Action::ExtendReplica { group: name.clone(), index: index as u8, node: to };
+        let (cause, from, to) = (MoveCause::Full, Some(from), Some(to));
+        self.push(Some(name), Move { action, cause, group: None, from, to, bytes: 0, reason });
+    }
+
+    /// Chooses to make the primary `to` the owner.
+    pub fn move_owner(&mut self, name: &'a Name, to: NodeId, cause: MoveCause, reason: String) {
+        let from = self.state.groups[name].owner;
+        self.count_handover(from, to);
+        self.update(from, |it| it.intents += 1);
+        let action = Action::MoveGroup { group: name.clone(), to };
+        self.push(
+            Some(name),
+            Move { action, cause, group: None, from: Some(from), to: Some(to), bytes: 0, reason },
+        );
+    }
+
+    fn push(&mut self, name: Option<&'a Name>, step: Move) {
+        self.chosen.extend(name);
+        self.proposed.moves.push(Move { group: name.cloned(), ..step });
+    }
+}
+
+impl State {
+    /// Returns the number of replicas of `group` that are complete as far as the state knows, and whose nodes are
+    /// all up and have a working device.
+    pub fn complete_replicas(&self, group: &Group) -> u8 {
+        let is_working =
+            |node| self.incarnation_of(node).is_some() && self.node_load(node).capacity_bytes > 0;
+        let is_complete = |index: &usize| {
+            group.usage.incomplete >> index & 1 == 0
+                && group.writable_nodes(*index).chain(group.draining_nodes(*index)).all(is_working)
+        };
+        (0..group.replica_nodes.len()).filter(is_complete).count() as u8
+    }
+}

@@ -1,0 +1,294 @@
+//! The moves that are needed: off nodes that are lost, leaving or full, and to the preferred owner.
+
+use super::destination::{Request, Search};
+use super::pass::{NodeView, Pass};
+use crate::{Action, FULL_PERCENT, Group, MoveCause, Name, NodeId};
+
+/// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. The distance to
+/// [`FULL_PERCENT`] keeps them from being moved on at once.
+const SPARE_PERCENT: u64 = 80;
+/// The utilisation up to which redundancy takes precedence over free space, in percent.
+const HEAL_PERCENT: u64 = 95;
+/// Maximum number of queued handovers of a node that enters maintenance.
+const HANDOVERS_MAX: usize = 32;
+
+impl<'a> Pass<'a> {
+    /// Replaces the nodes that are down or have no working device, the most endangered group first.
+    pub fn heal(&mut self) {
+        let state = self.state;
+        let mut endangered = Vec::new();
+        for node in self.nodes_where(|_, view| !view.is_working && view.stored > 0) {
+            let Some(is_overdue) = self.is_lost(node) else { continue };
+            for (name, group) in
+                state.stored_groups_of(node).filter(|(_, it)| it.writable_index(node).is_some())
+            {
+                let complete = state.complete_replicas(group);
+                if is_overdue || complete <= 1 {
+                    endangered.push((complete, name, node));
+                }
+            }
+        }
+        endangered.sort_unstable();
+        for (_, name, node) in endangered {
+            let group = &state.groups[name];
+            let present =
+                (0..group.replica_nodes.len()).filter(|index| self.is_present(group, *index)).count();
+            if present == 0 {
+                self.mark_stuck(name, "no other replica is available");
+                continue;
+            }
+            let is_queued = |id: &u64| matches!(state.intents[id].action, Action::ReplaceMember { from, .. } if from == node);
+            if !self.may_change(name) || state.index.group_intents.get(name).any(is_queued) {
+                continue;
+            }
+            let reason = match state.incarnation_of(node) {
+                None => format!("node {} is down", state.node_name(node)),
+                Some(_) => format!("node {} has no working device", state.node_name(node)),
+            };
+            // Writes are stalled until the group has its minimum again.
+            let may_wait = present >= group.policy.min_replicas.into();
+            let request = Request { may_wait, ..self.request(group, node, MoveCause::Heal, FULL_PERCENT) };
+            self.evacuate(name, request, reason);
+        }
+    }
+
+    /// Returns whether all replicas of a node that is not working must be healed, or only those of groups without
+    /// redundancy; or `None` if none may be healed yet.
+    fn is_lost(&self, node: NodeId) -> Option<bool> {
+        let (record, settings) = (&self.state.nodes[&node], self.settings);
+        let is_up = self.state.incarnation_of(node).is_some();
+        let durations = if is_up { &self.seen.deviceless_ms } else { &self.seen.down_ms };
+        let elapsed_ms = durations.get(&node).copied().unwrap_or(0);
+        let is_expected = record.maintenance_until_ms.is_some() && !record.removed;
+        let is_enabled = (settings.heal && !is_expected) || record.draining;
+        // Missing devices may return, but failed ones and removed nodes do not.
+        let is_final = record.draining || record.removed || self.state.capacity_bytes(node) == 0;
+        (is_enabled && elapsed_ms >= settings.settle_ms.min(settings.grace_ms))
+            .then_some(is_final || elapsed_ms >= settings.grace_ms)
+    }
+
+    /// Finds a place for a replica that must leave its node.
+    fn evacuate(&mut self, name: &'a Name, request: Request<'a>, reason: String) {
+        let Request { group, from, cause, .. } = request;
+        let index = group.replica_index(from).expect("the node is a member");
+        // A former member still has most of the data.
+        let former = group.draining_nodes(index).find(|node| self.can_take_back(request, *node));
+        let mut search = former.map_or_else(|| self.search(request, |_| true), Search::Found);
+        if search == Search::NoSpace && cause == MoveCause::Heal {
+            search = self.search(Request { percent_max: HEAL_PERCENT, ..request }, |_| true);
+        }
+        if search == Search::NoSpace {
+            search = self.search_spanning(request);
+        }
+        match search {
+            Search::Found(to) => self.replace(name, (from, to), cause, reason),
+            Search::Busy => {}
+            Search::NoSpace => self.mark_stuck(name, "no suitable node has enough free space"),
+            Search::NoDomain => {
+                self.mark_stuck(name, "no further node is available in a suitable failure domain")
+            }
+        }
+    }
+
+    fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
+        let view = self.node(node);
+        view.is_eligible && view.free_bytes(HEAL_PERCENT) >= request.bytes && self.is_permitted(request, node)
+    }
+
+    /// Gives a replica back to a node that was replaced, if it has returned before half of it was rebuilt.
+    pub fn swap_back(&mut self) {
+        let state = self.state;
+        for (name, group) in state.moving_groups() {
+            for (index, &from) in group.replica_nodes.iter().enumerate() {
+                let mut draining = group.draining_nodes(index).filter_map(|node| group.member(node));
+                // A second draining member means that the replica has moved twice, so the first may have little.
+                let (Some(former), None) = (draining.next(), draining.next()) else { continue };
+                let request = self.request(group, from, MoveCause::Return, FULL_PERCENT);
+                if former.cause == MoveCause::Heal
+                    && group.usage.rebuild_bytes >= former.bytes.div_ceil(2)
+                    && group.extensions(index).next().is_none()
+                    && self.node(from).is_working
+                    && self.is_idle(name)
+                    && self.can_take_back(request, former.node)
+                {
+                    let reason = format!("node {} has returned", state.node_name(former.node));
+                    self.replace(name, (from, former.node), MoveCause::Return, reason);
+                }
+            }
+        }
+    }
+
+    /// Moves the ownership of groups off the nodes that are in maintenance.
+    pub fn hand_over(&mut self) {
+        let state = self.state;
+        let is_leaving = |node| state.nodes.get(&node).is_some_and(|it| it.maintenance_until_ms.is_some());
+        for node in self.nodes_where(|node, view| view.owned > 0 && is_leaving(node)) {
+            for (name, group) in state.groups_of(node) {
+                if self.node(node).intents >= HANDOVERS_MAX {
+                    break;
+                }
+                let rank = |to: &NodeId| (self.lacks_data(group, *to), self.node(*to).owned);
+                let others = group.replica_nodes.iter().copied().filter(|to| self.node(*to).is_eligible);
+                if let Some(to) = others.min_by_key(rank).filter(|_| self.is_idle(name)) {
+                    let reason = format!("node {} is in maintenance", state.node_name(node));
+                    self.move_owner(name, to, MoveCause::Drain, reason);
+                }
+            }
+        }
+    }
+
+    /// Returns true if the replica of `node` is being rebuilt, so that an owner there would read remotely.
+    pub fn lacks_data(&self, group: &Group, node: NodeId) -> bool {
+        let lacking = group.draining_indexes() | group.usage.incomplete | self.state.stale_replicas(group);
+        group.replica_index(node).is_none_or(|index| lacking >> index & 1 == 1)
+    }
+
+    /// Moves the replicas off the nodes that are being drained.
+    pub fn drain(&mut self) {
+        let state = self.state;
+        let is_draining = |node| state.nodes.get(&node).is_some_and(|it| it.draining);
+        for node in self.nodes_where(|node, view| view.is_working && view.stored > 0 && is_draining(node)) {
+            let reason = format!("node {} is being drained", state.node_name(node));
+            // The largest first, while there is still a node on which it fits.
+            for (_, name, group) in self.replicas_on(node).into_iter().rev() {
+                if self.is_idle(name) {
+                    self.evacuate(
+                        name,
+                        self.request(group, node, MoveCause::Drain, FULL_PERCENT),
+                        reason.clone(),
+                    );
+                }
+            }
+        }
+    }
+
+    /// Returns the groups of which `node` takes new chunks, with their size on it in bytes, the smallest first.
+    pub fn replicas_on(&self, node: NodeId) -> Vec<(u64, &'a Name, &'a Group)> {
+        let state = self.state;
+        let writable = state.stored_groups_of(node).filter(|(_, group)| group.writable_index(node).is_some());
+        let mut replicas: Vec<_> =
+            writable.map(|(name, it)| (state.share_bytes(it, node), name, it)).collect();
+        replicas.sort_by_key(|(bytes, ..)| *bytes);
+        replicas
+    }
+
+    /// Moves replicas off full nodes, and extends those that fit nowhere else.
+    pub fn relieve(&mut self) {
+        let state = self.state;
+        let lowest = self.eligible().next().map(|(_, view)| view.load.percent());
+        let is_full = |node, view: &NodeView| {
+            view.is_working
+                && view.load.is_full()
+                && lowest.is_some_and(|lowest| lowest < extension_percent(view.load.percent()))
+                && !state.is_leaving(node)
+        };
+        let full = self.nodes_where(is_full);
+        for &node in self.window(&full) {
+            let load = self.node(node).load;
+            let reason = format!("node {} is {} % full", state.node_name(node), load.percent());
+            let mut excess_bytes = load.bytes.saturating_sub(load.bytes_at(FULL_PERCENT));
+            let mut replicas = self.replicas_on(node);
+            // A replica that is still arriving spills to extensions, which moves no data twice.
+            let is_arriving = |(_, _, group): &mut (u64, &Name, &Group)| {
+                group.replica_index(node).is_some_and(|index| group.draining_indexes() >> index & 1 == 1)
+            };
+            for (bytes, name, group) in replicas.extract_if(.., is_arriving).collect::<Vec<_>>() {
+                excess_bytes = excess_bytes.saturating_sub(bytes);
+                self.extend_if_needed(name, group, node, &reason);
+            }
+            order_by_fit(&mut replicas, excess_bytes);
+            replicas.sort_by_key(|(bytes, _, group)| (*bytes == 0, group.preferred_owner() == Some(node)));
+            let mut immovable = Vec::new();
+            for (bytes, name, group) in replicas {
+                if excess_bytes == 0 {
+                    break;
+                }
+                match self.search(self.request(group, node, MoveCause::Full, SPARE_PERCENT), |_| true) {
+                    Search::Found(to) if self.is_idle(name) => {
+                        self.replace(name, (node, to), MoveCause::Full, reason.clone());
+                    }
+                    Search::Found(_) | Search::Busy => {}
+                    Search::NoSpace | Search::NoDomain => {
+                        immovable.push((name, group));
+                        continue;
+                    }
+                }
+                excess_bytes = excess_bytes.saturating_sub(bytes);
+            }
+            for (name, group) in immovable.into_iter().filter(|_| excess_bytes > 0) {
+                self.extend_if_needed(name, group, node, &reason);
+            }
+        }
+    }
+
+    /// Extends the replica on the full `node`, unless its other members have space for new chunks and for the data
+    /// that does not fit on `node`.
+    fn extend_if_needed(&mut self, name: &'a Name, group: &'a Group, node: NodeId, reason: &str) {
+        let index = group.replica_index(node).expect("the node is a member");
+        let load = self.node(node).load;
+        let percent_max = extension_percent(load.percent());
+        let others = group.writable_nodes(index).filter(|other| *other != node);
+        let free_bytes =
+            others.map(|other| self.node(other).free_bytes(percent_max)).fold(0, u64::saturating_add);
+        let overflow_bytes = load.bytes.saturating_sub(load.bytes_at(HEAL_PERCENT));
+        if free_bytes > overflow_bytes.min(self.state.share_bytes(group, node)) || !self.may_change(name) {
+            return;
+        }
+        let request = self.request(group, node, MoveCause::Full, percent_max);
+        let request = Request { extends: true, bytes: 0, may_wait: false, ..request };
+        if let Search::Found(to) = self.search(request, |_| true) {
+            self.extend(name, index, (node, to), reason.to_owned());
+        }
+    }
+
+    /// Moves each group to the node that it is pinned to or that it follows, with a replica if that has none.
+    pub fn follow_preferences(&mut self) {
+        let state = self.state;
+        for name in state.index.displaced_groups.iter() {
+            let group = &state.groups[name];
+            let Some(to) = group.preferred_owner().filter(|to| self.may_own(*to)) else { continue };
+            if !self.may_optimise(name, group)
+                || self.node(group.owner).intents >= self.settings.moves_per_node
+            {
+                continue;
+            }
+            let reason = match group.pinned {
+                Some(_) => format!("it is pinned to node {}", state.node_name(to)),
+                None => format!("its host uses node {}", state.node_name(to)),
+            };
+            if group.replica_nodes.contains(&to) {
+                self.move_owner(name, to, MoveCause::Locality, reason);
+                continue;
+            }
+            let view = self.node(to);
+            let is_busy = view.receiving.ahead_of(MoveCause::Locality) >= self.settings.moves_per_node;
+            let free_bytes = view.free_bytes(SPARE_PERCENT).saturating_sub(view.load.draining_bytes);
+            let is_possible = |from: &NodeId| {
+                let request = self.request(group, *from, MoveCause::Locality, SPARE_PERCENT);
+                request.bytes < free_bytes && self.is_permitted(request, to)
+            };
+            let mut primaries = [group.owner].into_iter().chain(group.replica_nodes.iter().copied());
+            if let Some(from) = primaries.find(is_possible).filter(|_| !is_busy && self.is_at_rest(group)) {
+                self.replace(name, (from, to), MoveCause::Locality, reason);
+            }
+        }
+    }
+
+    /// Returns true if `node` may be given the ownership of a group that could stay where it is.
+    pub fn may_own(&self, node: NodeId) -> bool {
+        let elapsed_ms = self.seen.handed_over_ms.get(&node);
+        self.node(node).is_eligible && elapsed_ms.is_none_or(|it| *it >= self.settings.balance_delay_ms)
+    }
+}
+
+/// Returns the utilisation below which a node is a useful extension of a node with `percent`.
+fn extension_percent(percent: u64) -> u64 {
+    percent.saturating_sub(5).clamp(SPARE_PERCENT, HEAL_PERCENT)
+}
+
+/// Orders `replicas`, which are sorted by size, by how well they shed `bytes`: first those that do not exceed it,
+/// the largest first, then the others.
+pub(super) fn order_by_fit(replicas: &mut [(u64, &Name, &Group)], bytes: u64) {
+    let fitting = replicas.partition_point(|(size, ..)| *size <= bytes);
+    replicas[..fitting].reverse();
+}
