@@ -403,7 +403,7 @@ impl State {
     }
 
     /// Returns the lowest [`Node::slot`] that no node has.
-    pub(super) fn free_slot(&self) -> u16 {
+    pub(crate) fn free_slot(&self) -> u16 {
         let taken: BTreeSet<_> = self.nodes.values().map(|node| node.slot).collect();
         (0..).find(|slot| !taken.contains(slot)).expect("fewer nodes than numbers")
     }
