@@ -108,6 +108,10 @@ impl LaneStatus {
         let too_few = too_few.map(|it| {
             format!("writes wait: they need {} replicas, and {} are available", it.min_replicas, it.writable)
         });
+        let too_few = too_few.or_else(|| {
+            let cause = "writes wait for a replica in another site, whose nodes are up but do not respond";
+            replication.filter(|it| it.lacks_site).map(|_| cause.to_owned())
+        });
         let is_degraded = |it: &ReplicationStatus| it.degraded_segments > 0 || !it.absent.is_empty();
         Some(Self {
             key,

@@ -44,7 +44,7 @@ const SCRUB_POLL_INTERVAL: Duration = Duration::from_secs(5);
 pub type PoolLane<E, D> = Lane<E, AnyStore<E, D>>;
 
 /// Maximum replica count of a lane.
-pub const LANE_REPLICAS_MAX: usize = 3;
+pub const LANE_REPLICAS_MAX: usize = 4;
 const _: () = assert!(LANE_REPLICAS_MAX <= REPLICAS_MAX);
 
 /// Maximum number of attempts to open a lane when devices fail during recovery.

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use crate::chunks::Inventory;
 use crate::ids::{Epoch, LaneId, SegmentId};
-use crate::segment::ReplicaSet;
+use crate::segment::{ReplicaSet, Sites};
 
 /// A decision on where a segment ends, which of its replicas are valid, and where the log continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +110,12 @@ pub trait Coordinator: 'static {
     /// Returns the last value committed by `commit_checkpoint` for `lane`, if any. Its epoch is that of the
     /// last committed checkpoint or decision; issuing an epoch does not change it.
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
+        let _ = lane;
+        None
+    }
+
+    /// Returns the sites of the stores of `lane`, or `None` if no two of them share a site.
+    fn sites(&self, lane: LaneId) -> Option<Sites> {
         let _ = lane;
         None
     }

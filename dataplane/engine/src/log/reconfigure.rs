@@ -77,9 +77,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
 
     /// Returns true if the log must wait for stores, because too few of its replicas are healthy.
     fn lacks_replicas(&self) -> bool {
-        let state = self.state.borrow();
-        let healthy = state.healthy().len();
-        healthy < state.min_replicas && (healthy > 0 || self.segments.is_shared())
+        let healthy = self.state.borrow().healthy();
+        !self.segments.suffices(healthy) && (!healthy.is_empty() || self.segments.is_shared())
     }
 
     /// Ends the log after its last acknowledged record, and continues it once enough stores are available.
@@ -143,8 +142,8 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 self.fail(LogError::Stopped);
             }
             let mut stores = self.segments.placeable(healthy);
-            let was_lacking = stores.len() < self.segments.min_replicas();
-            while stores.len() >= self.segments.min_replicas() && self.state.borrow().failed.is_none() {
+            let was_lacking = !self.segments.suffices(stores);
+            while self.segments.suffices(stores) && self.state.borrow().failed.is_none() {
                 match self.create_segment(stores, true).await {
                     Ok((segment, replicas)) => return Some(OpenSegment { segment, replicas, end: 0 }),
                     Err(failed) => match failed.error {
@@ -221,7 +220,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             // The preallocated segment may be on another device, which may have failed unnoticed by the log.
             let is_unusable = |next: &OpenSegment<C::Chunk>| {
                 !next.failing().without(broken).is_empty()
-                    || next.replica_set().without(broken).len() < self.segments.min_replicas()
+                    || !self.segments.suffices(next.replica_set().without(broken))
             };
             if matches!(&spare, Spare::Ready(next) if is_unusable(next)) {
                 self.discard_spare(std::mem::replace(&mut spare, Spare::Missing));
@@ -301,6 +300,7 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
         {
             let mut state = self.state.borrow_mut();
             state.current = next;
+            state.is_narrow = !self.segments.follow_log(replica_set);
             for replica_index in broken.iter().filter(|_| self.segments.is_shared()) {
                 state.latency[usize::from(replica_index)] = Default::default();
             }

@@ -86,12 +86,12 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
                 }
             }
         }
-        let remaining = healthy.without(timed_out).len();
-        if !timed_out.is_empty() && remaining < state.min_replicas {
+        let remaining = healthy.without(timed_out);
+        if !timed_out.is_empty() && !self.segments.suffices(remaining) {
             let timeouts = timed_out.iter().map(|index| self.timeout(&state.latency[usize::from(index)]));
             let restarts = state.in_flight.iter().map(|record| record.restarts).max().unwrap_or(0);
             let waited = timeouts.min().unwrap_or_default().saturating_mul(restarts + 1);
-            let can_wait_for_stores = remaining > 0 || self.segments.is_shared();
+            let can_wait_for_stores = !remaining.is_empty() || self.segments.is_shared();
             if waited < self.config.response_timeout || !can_wait_for_stores {
                 // Restart all timeouts, so that the first replicas to respond survive.
                 for record in &mut state.in_flight {

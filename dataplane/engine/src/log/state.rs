@@ -84,8 +84,8 @@ pub(super) struct State<K> {
     pub spare: Spare<K>,
     /// A segment on more stores than the current one, which the log is to switch to.
     pub wider: Option<OpenSegment<K>>,
-    /// The number of replicas on which a record must be durable before it is applied.
-    pub min_replicas: usize,
+    /// True if the replicas of the current segment do not suffice to acknowledge a record.
+    pub is_narrow: bool,
     /// True while the log is changing its replica set.
     pub is_reconfiguring: bool,
     pub preallocations: u64,
@@ -131,8 +131,8 @@ impl<K> State<K> {
     /// returning one.
     pub fn must_reconfigure(&self) -> bool {
         let has_broken = !self.current.replica_set().and(self.broken).is_empty();
-        let is_narrow = self.current.replicas.len() < self.min_replicas;
-        self.failed.is_none() && (has_broken || is_narrow || self.wider.is_some() || self.is_reconfiguring)
+        self.failed.is_none()
+            && (has_broken || self.is_narrow || self.wider.is_some() || self.is_reconfiguring)
     }
 
     /// Marks replica `failed.replica_index` as broken.

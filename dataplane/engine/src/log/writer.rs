@@ -154,10 +154,10 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
         let state = State {
             queue: Default::default(),
             in_flight: Default::default(),
+            is_narrow: !segments.follow_log(open.replica_set()),
             current: open,
             spare: Spare::Missing,
             wider: None,
-            min_replicas: segments.min_replicas(),
             is_reconfiguring: false,
             preallocations: 0,
             full: false,
@@ -253,7 +253,8 @@ impl<E: Env, C: Chunks, S: Sink> Log<E, C, S> {
     pub fn set_min_replicas(&self, count: u8) {
         let shared = &self.handle.0;
         shared.segments.set_min_replicas(count);
-        shared.state.borrow_mut().min_replicas = shared.segments.min_replicas();
+        let is_narrow = !shared.segments.follow_log(self.replica_set());
+        shared.state.borrow_mut().is_narrow = is_narrow;
         shared.wake();
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use ashlar_env::join::join;
 use ashlar_env::{Clock, Instant};
 
-use super::{ReplicaSet, Segments, Timer, timeout_error};
+use super::{ReplicaSet, Segments, Sites, Timer, timeout_error};
 use crate::chunks::{Chunks, StoreError, StoreInfo};
 use crate::ids::SegmentId;
 use crate::timeout::{pause_tolerant_sleep, with_deadline};
@@ -57,14 +57,33 @@ impl<C: Chunks> Segments<C> {
         self.notify_change();
     }
 
+    /// Returns true if new data may be acknowledged once `replicas` have it: they are at least
+    /// [`Self::min_replicas`], and are not confined to one site while another is up. A minimum of 1 waives the
+    /// second condition.
+    pub(crate) fn suffices(&self, replicas: ReplicaSet) -> bool {
+        let min = self.min_replicas();
+        replicas.len() >= min && (min == 1 || !self.inner.site_rule.is_violated_by(self.all(), replicas))
+    }
+
+    /// Sets the function that returns the current sites of the stores.
+    pub(crate) fn set_sites(&self, source: impl Fn() -> Option<Sites> + 'static) {
+        self.inner.site_rule.set_source(source);
+    }
+
+    /// Records that the log is now written to `replicas`, and returns true if they suffice.
+    pub(crate) fn follow_log(&self, replicas: ReplicaSet) -> bool {
+        self.inner.site_rule.follow_log(self.all(), replicas);
+        self.suffices(replicas)
+    }
+
     /// Returns true if the lane waits for stores to return when it has too few, instead of failing.
     pub(crate) fn waits_for_stores(&self) -> bool {
         self.is_shared() || self.min_replicas() > 1
     }
 
-    /// Returns true if fewer than [`Self::min_replicas`] stores can hold a new segment.
+    /// Returns true if the stores that can hold a new segment do not [suffice](Self::suffices).
     pub(crate) fn lacks_stores(&self) -> bool {
-        self.placeable(ReplicaSet::EMPTY).len() < self.min_replicas()
+        !self.suffices(self.placeable(ReplicaSet::EMPTY))
     }
 
     /// Records that the writer of `segment` has continued with fewer than [`Self::min_replicas`] replicas.
@@ -76,7 +95,7 @@ impl<C: Chunks> Segments<C> {
     /// replicas and have not been rebuilt since. No checkpoint may be written while there is one.
     pub(crate) fn below_minimum(&self) -> Vec<SegmentId> {
         let mut marked = self.inner.below_minimum.borrow_mut();
-        marked.retain(|id| self.contains(*id) && self.replica_set(*id).len() < self.min_replicas());
+        marked.retain(|id| self.contains(*id) && !self.suffices(self.replica_set(*id)));
         marked.iter().copied().collect()
     }
 
@@ -174,8 +193,9 @@ impl<C: Chunks> Segments<C> {
         }));
         let expiry = async {
             let lagging = async {
-                let successes = || results.borrow().iter().flatten().filter(|result| result.is_ok()).count();
-                holds(|| successes() >= self.min_replicas()).await;
+                let has_succeeded = |(at, _): &(usize, &u8)| matches!(results.borrow()[*at], Some(Ok(_)));
+                let successes = || indexes.iter().enumerate().filter(has_succeeded).map(|(_, index)| *index);
+                holds(|| self.suffices(successes().collect())).await;
                 lag.await;
             };
             with_deadline(deadline, lagging).await;

@@ -13,6 +13,7 @@ mod availability;
 mod failover;
 mod fencing;
 mod replica_set;
+mod sites;
 mod writer;
 
 use std::cell::{Cell, OnceCell, RefCell};
@@ -39,6 +40,7 @@ use failover::ReadWatchdog;
 use fencing::Fencing;
 pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers};
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
+pub use sites::Sites;
 pub use writer::SegmentWriter;
 
 /// Maximum number of segment numbers that [`Segments::create`] tries when a store reports that they exist.
@@ -84,6 +86,7 @@ struct Inner<C: Chunks> {
     /// Notified when the stores in use, or the minimum number of them, change.
     changed: WaitList,
     min_replicas: Cell<usize>,
+    site_rule: sites::SiteRule,
     below_minimum: RefCell<BTreeSet<SegmentId>>,
     lag_timeout: RefCell<Option<LagTimeout>>,
     /// Unset unless the lane is shared.
@@ -183,6 +186,7 @@ impl<C: Chunks> Segments<C> {
             suspended: Cell::default(),
             changed: WaitList::default(),
             min_replicas: Cell::new(1),
+            site_rule: sites::SiteRule::default(),
             below_minimum: RefCell::default(),
             lag_timeout: RefCell::default(),
             fencing: OnceCell::new(),
@@ -360,7 +364,7 @@ impl<C: Chunks> Segments<C> {
         let waits = self.waits_for_stores();
         let mut left = if placeable.is_empty() && !waits { replica_set } else { placeable };
         loop {
-            if waits && left.len() < self.min_replicas() {
+            if waits && !self.suffices(left) {
                 let replica_index = self.all().without(left).iter().next().unwrap_or(0);
                 return Err(ReplicaError { replica_index, error: StoreError::NoDevice });
             }

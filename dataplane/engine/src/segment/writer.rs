@@ -67,7 +67,7 @@ fn merge_results<C: Chunks>(
     }
     segments.drop_replicas(segment, failed);
     // A checkpoint segment is not rebuilt: its writer checks the replica count after each record.
-    if kind != SegmentKind::Checkpoint && all.without(dropped.get()).len() < segments.min_replicas() {
+    if kind != SegmentKind::Checkpoint && !segments.suffices(all.without(dropped.get())) {
         segments.mark_below_minimum(segment);
     }
     Ok(())
@@ -133,7 +133,7 @@ impl<C: Chunks> SegmentWriter<C> {
     /// Drops the replicas on absent stores if enough others remain, so as not to wait for those stores again.
     fn drop_absent(&self) {
         let absent = self.replica_set().and(self.segments.absent());
-        if self.replica_set().without(absent).len() >= self.segments.min_replicas() {
+        if self.segments.suffices(self.replica_set().without(absent)) {
             self.dropped.set(self.dropped.get().with(absent));
             self.segments.drop_replicas(self.segment, absent);
         }

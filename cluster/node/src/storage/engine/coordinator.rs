@@ -9,7 +9,7 @@ use ashlar_control::api::Phase;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory};
-use ashlar_engine::segment::ReplicaSet;
+use ashlar_engine::segment::{ReplicaSet, Sites};
 use ashlar_env::Env;
 use ashlar_state::{Action, ApiError, ApiErrorKind, GroupId, LaneRecord, LaneSeal, LaneUpdate, State};
 use futures_lite::future::or;
@@ -206,6 +206,15 @@ impl<E: Env> Coordinator for ControlCoordinator<E> {
             sequence: record.checkpoint,
             segment: SegmentId(record.start_segment),
         })
+    }
+
+    fn sites(&self, lane: LaneId) -> Option<Sites> {
+        let state = self.control.state();
+        let (_, group) = state.group_of_lane(GroupId(lane.key.0))?;
+        let sites: Vec<_> = state.site_masks(group).into_iter().map(ReplicaSet).collect();
+        let site_of = |index: usize| sites.iter().copied().find(|site| site.contains(index as u8));
+        let members = std::array::from_fn(|index| site_of(index).unwrap_or(ReplicaSet::EMPTY));
+        (!sites.is_empty()).then(|| Sites { members, live: ReplicaSet(state.live_replicas(group)) })
     }
 
     fn inventory(&self) -> Inventory {

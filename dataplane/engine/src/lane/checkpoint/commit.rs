@@ -89,7 +89,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             pieces.extend_from_within(..);
         }
         let appended = writer.append(&pieces).await;
-        if self.segments.waits_for_stores() && writer.replica_set().len() < self.segments.min_replicas() {
+        if self.segments.waits_for_stores() && !self.segments.suffices(writer.replica_set()) {
             // The record must not be committed. The next one starts a new segment.
             segments.old.push(writer.segment());
             segments.writer = None;

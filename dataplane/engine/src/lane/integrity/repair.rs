@@ -39,6 +39,8 @@ pub struct ReplicationStatus {
     pub min_replicas: usize,
     /// The number of replicas that new data can have now. Writes wait while it is below `min_replicas`.
     pub writable: usize,
+    /// True if writes wait although `writable` suffices, because those replicas are all in one site.
+    pub lacks_site: bool,
     /// The stores of a shared lane that are not in use, because they have failed or did not respond.
     pub absent: ReplicaSet,
     /// The number of under-replicated segments.
@@ -113,6 +115,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             unrepaired,
             ..ReplicationStatus::default()
         };
+        status.lacks_site = status.writable >= status.min_replicas && inner.segments.lacks_stores();
         if !inner.segments.is_replicated() {
             return status;
         }

@@ -67,8 +67,8 @@ pub(super) struct Found {
     /// The replicas of the newest checkpoint's segment that lack the record, because of a device failure or a
     /// crash.
     pub lagging: ReplicaSet,
-    /// The number of stores that have the record.
-    replicas: usize,
+    /// The stores that have the record.
+    replicas: ReplicaSet,
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
@@ -142,7 +142,7 @@ pub(super) async fn newest<C: Chunks>(
 ) -> Result<Found, LaneError> {
     let found = newest_up_to(segments, committed, u64::MAX).await?;
     match committed.filter(|committed| found.record.sequence > committed.sequence) {
-        Some(older) if found.replicas < segments.min_replicas() => {
+        Some(older) if !segments.suffices(found.replicas) => {
             newest_up_to(segments, committed, older.sequence).await
         }
         _ => Ok(found),
@@ -209,8 +209,9 @@ async fn newest_up_to<C: Chunks>(
         *segment == record.segment && *last != Some(record.sequence)
     };
     let lagging = ends.iter().filter(is_lagging).map(|(_, replica_index, _)| *replica_index).collect();
+    let complete = ends.iter().filter(|(.., last)| *last == Some(record.sequence));
     Ok(Found {
-        replicas: ends.iter().filter(|(.., last)| *last == Some(record.sequence)).count(),
+        replicas: complete.map(|(_, replica_index, _)| *replica_index).collect(),
         is_torn: started_sequence > record.sequence,
         record,
         segments: ids.into_iter().collect(),

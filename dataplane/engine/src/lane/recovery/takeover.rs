@@ -42,6 +42,8 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         return Ok(None);
     };
     segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence);
+    let source = Rc::clone(coordinator);
+    segments.set_sites(move || source.sites(lane));
     let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     let listings = segments.fence(segments.all(), FenceMode::Probe, lag, fence_deadline(env, config)).await?;
     let (reachable, needed) = (segments.visible().len(), segments.min_replicas());
@@ -49,6 +51,10 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         // Recovery would exclude the other replicas from the log.
         let why = format!("{reachable} of the group's replicas are reachable, and it needs {needed}");
         return Err(LaneError::Unavailable(why));
+    }
+    if !segments.suffices(segments.visible()) {
+        let why = "the group's replicas in another site are unreachable, although their nodes are up";
+        return Err(LaneError::Unavailable(why.into()));
     }
     let newest = newest_epoch(segments);
     if newest >= epoch {

@@ -11,6 +11,7 @@ use ashlar_engine::ids::{Epoch, LaneId, SegmentId};
 use ashlar_engine::log::{
     CheckpointMin, Commit, CommitError, Coordinator, Decision, Inventory, LocalCoordinator,
 };
+use ashlar_engine::segment::Sites;
 use ashlar_env::{Clock, Rng};
 use ashlar_sim::SimEnv;
 
@@ -33,6 +34,7 @@ pub struct ControlState {
     pub is_local: Cell<bool>,
     /// The segment numbers reserved for each epoch.
     pub reserved: RefCell<Vec<(Epoch, Range<u32>)>>,
+    pub sites: Cell<Option<Sites>>,
 }
 
 impl ControlState {
@@ -45,6 +47,7 @@ impl ControlState {
             refuses_checkpoints: Cell::new(false),
             is_local: Cell::new(false),
             reserved: RefCell::default(),
+            sites: Cell::new(None),
         }
     }
 }
@@ -125,6 +128,10 @@ impl Coordinator for Client {
 
     fn checkpoint(&self, lane: LaneId) -> Option<CheckpointMin> {
         self.state.commits.checkpoint(lane)
+    }
+
+    fn sites(&self, _: LaneId) -> Option<Sites> {
+        self.state.sites.get()
     }
 
     fn inventory(&self) -> Inventory {

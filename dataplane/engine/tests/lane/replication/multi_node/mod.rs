@@ -11,6 +11,7 @@ mod latency;
 mod min_replicas;
 mod remote_store;
 mod replica_count;
+mod sites;
 mod takeover;
 mod uncommitted;
 
