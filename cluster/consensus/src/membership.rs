@@ -18,7 +18,8 @@ const REBUILD_ID_GAP: u64 = 1 << 20;
 /// The properties of a node that determine whether it becomes a voter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Profile {
-    /// The failure domain, such as a rack, in at most [`DOMAIN_BYTES_MAX`].
+    /// The failure domain, such as a rack, in at most [`DOMAIN_BYTES_MAX`]. `/` separates nested domains,
+    /// outermost first.
     pub domain: String,
     /// True if the node may be a voter.
     pub eligible: bool,

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::ids::NodeId;
-use crate::membership::{Member, Membership};
+use crate::membership::{LeaseState, Member, Membership};
 
 /// One step towards the desired set of voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,30 +31,62 @@ pub fn next_step(members: &Membership, ready: &BTreeSet<NodeId>, leader: NodeId)
     if 2 * (ready_voters - usize::from(ready.contains(&voter))) < voters.len() {
         return None;
     }
+    // A learner with a lease lags only briefly, which is no reason to go down to a single voter.
+    let is_usable =
+        |member: &Member| member.may_vote() && (member.voter || member.lease == LeaseState::Active);
+    if voters.len() == 2
+        && members.iter().filter(|(_, member)| is_usable(member)).count() >= 3
+        && stays(&voter)
+    {
+        return None;
+    }
     if voter != leader {
         return Some(Step::Demote(voter));
     }
     voters.into_iter().find(|id| desired.contains(id) && ready.contains(id)).map(Step::Transfer)
 }
 
-/// Picks 1, 3 or 5 nodes, spread as evenly as possible over the failure domains.
+/// Returns the number of voters for this many candidates.
+fn voter_count(candidates: usize) -> usize {
+    [5, 3, 1].into_iter().find(|count| *count <= candidates).unwrap_or(0)
+}
+
+/// Returns the first `depth` levels of a member's failure domain.
+fn domain_of(member: &Member, depth: usize) -> &str {
+    let domain = &member.profile.domain;
+    domain.match_indices('/').nth(depth - 1).map_or(domain, |(end, _)| &domain[..end])
+}
+
+/// Returns the number of `nodes` that share the first `depth` levels of their failure domain with `member`.
+fn peer_count(nodes: &[(NodeId, &Member)], member: &Member, depth: usize) -> usize {
+    nodes.iter().filter(|(_, other)| domain_of(other, depth) == domain_of(member, depth)).count()
+}
+
+/// Picks 1, 3 or 5 nodes, spread as evenly as possible over the failure domains, outermost level first.
 ///
-/// An unreachable voter remains a candidate: it is replaced only when an operator removes it.
+/// An unreachable voter remains a candidate until it is removed or made ineligible.
 fn desired_voters(members: &Membership, ready: &BTreeSet<NodeId>, leader: NodeId) -> Vec<NodeId> {
     let mut candidates: Vec<(NodeId, &Member)> = members
         .iter()
         .filter(|(id, member)| member.may_vote() && (member.voter || ready.contains(id)))
         .collect();
-    let count = [5, 3, 1].into_iter().find(|count| *count <= candidates.len()).unwrap_or(0);
+    let count = voter_count(candidates.len());
     let mut chosen: Vec<(NodeId, &Member)> = Vec::new();
     while chosen.len() < count {
         let cost = |at: &usize| {
             let (id, member) = candidates[*at];
-            let peers = chosen.iter().filter(|(_, other)| other.profile.domain == member.profile.domain);
-            (peers.count(), !member.voter, !ready.contains(&id), id != leader, id)
+            let peers = [1, 2, usize::MAX].map(|depth| peer_count(&chosen, member, depth));
+            (peers, !member.voter, !ready.contains(&id), id != leader, id)
         };
         let best = (0..candidates.len()).min_by_key(cost).expect("enough candidates");
         chosen.push(candidates.swap_remove(best));
+    }
+    // 1 + 1 + 1 voters survive the loss of any site, and 3 + 1 + 1 do not.
+    let survives_a_domain = |nodes: &[(NodeId, &Member)]| {
+        nodes.iter().all(|(_, member)| 2 * peer_count(nodes, member, 1) < nodes.len())
+    };
+    if count == 5 && !survives_a_domain(&chosen) && survives_a_domain(&chosen[..3]) {
+        chosen.truncate(3);
     }
     chosen.into_iter().map(|(id, _)| id).collect()
 }
@@ -113,6 +145,26 @@ mod tests {
         assert_eq!(settle(&mut table("Aabc"), &[]), [1, 3, 4]);
         assert_eq!(settle(&mut table("AABc"), &[]), [1, 3, 4]);
         assert_eq!(settle(&mut table("Aaaabbc"), &[]), [1, 2, 5, 6, 7]);
+    }
+
+    #[test]
+    fn no_site_gets_a_majority() {
+        assert_eq!(settle(&mut table("AAAbw"), &[]), [1, 4, 5]);
+        let mut members = table("AAAAAbw");
+        for (node, domain) in (1..).zip(["a/1", "a/2", "a/3", "b/1", "b/1", "b/2", "w"]) {
+            members.set_profile(id(node), Profile { domain: domain.into(), eligible: true }).unwrap();
+        }
+        assert_eq!(settle(&mut members, &[]), [1, 2, 4, 6, 7]);
+    }
+
+    #[test]
+    fn a_briefly_lagging_successor_does_not_leave_a_single_voter() {
+        let mut members = table("ABCd");
+        let incarnation = crate::ids::Incarnation { node: id(4), number: 1 };
+        members.apply(&Operation::Begin { incarnation, boot: 1 }).unwrap();
+        members.mark_leaving(id(3)).unwrap();
+        assert_eq!(settle(&mut members, &[3, 4]), [1, 2]);
+        assert_eq!(settle(&mut members, &[3]), [1, 2, 4]);
     }
 
     #[test]
