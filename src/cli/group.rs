@@ -21,13 +21,29 @@ pub(crate) enum GroupCommand {
     },
     /// Change a group's compression or replication, while hosts use it
     Set(Set),
-    /// Make another replica node the owner of a group; returns when that node serves it
+    /// Make another node the owner of a group; returns when that node serves it
+    ///
+    /// If the node has no replica, one moves there in the background. Unless the group is pinned, the cluster may
+    /// move it again.
     Move {
         /// The group
         group: String,
         /// The new owner
         #[arg(long, value_name = "NODE")]
         to: String,
+    },
+    /// Keep a group on one node whenever that node is up
+    Pin {
+        /// The group
+        group: String,
+        /// The node, to which the group moves in the background; by default its present owner
+        #[arg(long, value_name = "NODE")]
+        to: Option<String>,
+    },
+    /// Let a pinned group move again
+    Unpin {
+        /// The group
+        group: String,
     },
 }
 
@@ -43,10 +59,10 @@ pub(crate) struct Set {
     #[arg(long, value_name = "ALGORITHM", value_parser = compression_parser())]
     compress: Option<Compression>,
     /// Number of replicas, each on a different node; new ones are filled in the background
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
     /// Writes wait while fewer replicas than this accept them; returns to its default if only --replicas changes
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=3))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     min_replicas: Option<u8>,
     /// The unit of failure that no two replicas have in common: node, or a node label such as rack
     #[arg(long, value_name = "DOMAIN")]
@@ -82,6 +98,19 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
             let group = client.move_group(&group, &to)?;
             output::show(global.output, &group, |group| format!("owner of {}: {}", group.name, group.owner))
         }
+        GroupCommand::Pin { group, to } => {
+            output::show(global.output, &client.pin_group(&group, to.as_deref())?, pin_summary)
+        }
+        GroupCommand::Unpin { group } => {
+            output::show(global.output, &client.unpin_group(&group)?, pin_summary)
+        }
+    }
+}
+
+fn pin_summary(group: &GroupView) -> String {
+    match &group.pinned {
+        Some(node) => format!("{} is pinned to node {node}", group.name),
+        None => format!("{} is not pinned", group.name),
     }
 }
 
@@ -91,7 +120,7 @@ fn replication(group: &GroupView) -> String {
         return group.replicas.to_string();
     }
     let (nodes, domain) = (group.replica_nodes.join(", "), &group.failure_domain);
-    format!("{} on {nodes}; at least {} for writes, one per {domain}", group.replicas, group.min_replicas)
+    format!("{} on {nodes}; at least {} for writes, spread by {domain}", group.replicas, group.min_replicas)
 }
 
 fn list_table(list: &GroupList) -> String {
@@ -136,6 +165,10 @@ fn show_table(group: &GroupView) -> String {
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];
+    rows.extend(group.pinned.clone().map(|node| ("Pinned to", node)));
+    for (name, nodes) in [("Extended on", &group.extension_nodes), ("Moving off", &group.draining_nodes)] {
+        rows.extend((!nodes.is_empty()).then(|| (name, nodes.join(", "))));
+    }
     rows.extend(space_rows(&group.space));
     rows.extend(group.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     fields(rows)

@@ -13,6 +13,7 @@ mod host;
 mod node;
 mod operation;
 mod output;
+mod placement;
 mod qos;
 mod shell;
 mod snapshot;
@@ -95,7 +96,11 @@ enum Command {
     /// 127.0.0.1:4420, iSCSI on 127.0.0.1:3260 and the API on 127.0.0.1:7070.
     Serve(Serve),
     /// Show a health summary; succeeds only if a node responds and is ready
-    Status,
+    Status {
+        /// First show the progress of rebuilds and moves until none is left
+        #[arg(long)]
+        watch: bool,
+    },
     /// Show live reactor and volume statistics
     Top(top::Top),
     /// Create join tokens, and back up the control state
@@ -104,6 +109,14 @@ enum Command {
     /// Manage the nodes of the cluster
     #[command(subcommand)]
     Node(node::NodeCommand),
+    /// Predict what adding, draining or losing a node would move; changes nothing
+    #[command(subcommand)]
+    Plan(placement::PlanCommand),
+    /// Explain the placement and health of a volume
+    Why {
+        /// The volume
+        volume: String,
+    },
     /// Manage volumes (virtual disks)
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
@@ -183,11 +196,13 @@ fn run(cli: Cli) -> Result<ExitCode, CliError> {
             let startup = serve.startup.resolve(&config, global.yes)?;
             return Ok(crate::serve::run(&config, startup, embedded, drop_newer));
         }
-        Command::Status => return status::run(&global),
+        Command::Status { watch } => return status::run(watch, &global),
         Command::Top(top) => top::run(&top, &global),
         Command::Debug(command) => return debug::run(command, &global),
         Command::Cluster(command) => cluster::run(command, &global),
         Command::Node(command) => node::run(command, &global),
+        Command::Plan(command) => placement::plan(command, &global),
+        Command::Why { volume } => placement::why(&volume, &global),
         Command::Volume(command) => volume::run(command, &global),
         Command::Group(command) => group::run(command, &global),
         Command::Snapshot(command) => snapshot::run(command, &global),

@@ -1,15 +1,21 @@
 //! `ashlar node`: the nodes of the cluster.
 
 use std::net::SocketAddr;
+use std::time::{Duration, Instant};
 
-use ashlar_config::Bytes;
-use ashlar_control::api::{MemberList, MemberView, NodeRole, UpdateNodeRequest};
+use ashlar_config::{Bytes, duration};
+use ashlar_control::api::{
+    ApiErrorKind, MaintenanceRequest, MemberList, MemberView, NodeRole, UpdateNodeRequest,
+};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 
-use super::error::CliError;
-use super::output::{fields, or_dash, time_ago};
-use super::{Global, output};
+use super::error::{CliError, Exit};
+use super::output::{count, fields, or_dash, time_ago, time_until};
+use super::{Global, output, status};
+
+/// The time for which `node maintenance` waits for the next group to leave the node.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
@@ -25,15 +31,52 @@ pub(crate) enum NodeCommand {
     ///
     /// At its next startup, the node reapplies the roles and labels that its configuration file sets.
     Set(Set),
-    /// Remove another node from the cluster for good; it can join again only with an empty data directory
+    /// Move all replicas off a node, in the background and without a loss of redundancy
+    Drain {
+        /// The node
+        node: String,
+        /// Show progress until the node has no replicas left
+        #[arg(long)]
+        watch: bool,
+        /// Let the node take replicas again
+        #[arg(long, conflicts_with = "watch")]
+        cancel: bool,
+    },
+    /// Prepare a node for a reboot; returns when it may be stopped
+    ///
+    /// The node hands over its groups and gets no new ones. Its replicas stay, and are not rebuilt elsewhere
+    /// while the maintenance lasts.
+    Maintenance(Maintenance),
+    /// Drain another node, and remove it from the cluster for good
+    ///
+    /// If the command is interrupted, the drain continues; repeat the command to remove the node. It can join
+    /// again only with an empty data directory.
     #[command(visible_alias = "rm")]
     Remove {
         /// The node
         node: String,
-        /// Remove a lost node although it has volumes or devices; they stay listed, and are unavailable
+        /// Show the progress of the drain
+        #[arg(long)]
+        watch: bool,
+        /// Remove a lost node without a drain; volumes that only it has stay listed, and are unavailable
         #[arg(long)]
         force: bool,
     },
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Maintenance {
+    /// The node
+    node: String,
+    /// The time after which the maintenance ends by itself, from 1s to 7days [default: 1h]
+    #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse)]
+    duration: Option<Duration>,
+    /// Proceed although stopping the node would interrupt I/O
+    #[arg(long)]
+    force: bool,
+    /// End the maintenance
+    #[arg(long, conflicts_with_all = ["duration", "force"])]
+    end: bool,
 }
 
 #[derive(Args, Debug)]
@@ -61,7 +104,7 @@ fn role_parser() -> impl TypedValueParser<Value = NodeRole> {
     })
 }
 
-fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     let (key, value) = text.split_once('=').ok_or("write a label as KEY=VALUE, such as rack=1")?;
     Ok((key.to_owned(), value.to_owned()))
 }
@@ -71,20 +114,19 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
     match command {
         NodeCommand::List => output::show(global.output, &client.nodes()?, list_table),
         NodeCommand::Show { node } => output::show(global.output, &client.node(&node)?, show_table),
-        NodeCommand::Remove { node: name, force } => {
-            let node = client.node(&name)?;
-            let loss = if force {
-                "; its replicas will be abandoned, and volumes that have no other will be unavailable"
-            } else {
-                ""
-            };
-            output::confirm(
-                global.yes,
-                &format!("Node {name} will be removed from the cluster for good{loss}."),
-            )?;
-            client.remove_node(&name, force)?;
-            output::show(global.output, &node, |node| format!("removed {}", node.name))
+        NodeCommand::Drain { node, watch, cancel } => {
+            let mut node = client.drain_node(&node, !cancel)?;
+            if watch {
+                node = await_drained(&node.name, true, global)?;
+            }
+            output::show(global.output, &node, |node| match (node.draining, node.replicas) {
+                (false, _) => format!("node {} takes replicas again", node.name),
+                (true, 0) => format!("node {} is drained", node.name),
+                (true, left) => format!("draining node {}: {} left", node.name, count(left, "replica")),
+            })
         }
+        NodeCommand::Maintenance(arguments) => maintenance(&arguments, global),
+        NodeCommand::Remove { node, watch, force } => remove(&node, watch, force, global),
         NodeCommand::Set(Set { node, roles, label, remove_label }) => {
             let removed = remove_label.into_iter().map(|key| (key, None));
             let labels = removed.chain(label.into_iter().map(|(key, value)| (key, Some(value)))).collect();
@@ -99,6 +141,87 @@ pub(crate) fn run(command: NodeCommand, global: &Global) -> Result<(), CliError>
             })
         }
     }
+}
+
+/// Polls a node until `is_done` accepts it.
+fn await_node(
+    name: &str,
+    watch: bool,
+    global: &Global,
+    mut is_done: impl FnMut(&MemberView) -> bool,
+) -> Result<MemberView, CliError> {
+    let status = status::poll_until(global, watch, |status| {
+        status.nodes.iter().find(|node| node.name == name).is_none_or(&mut is_done)
+    })?;
+    let node = status.nodes.into_iter().find(|node| node.name == name);
+    node.ok_or_else(|| CliError::new(Exit::NotFound, format!("node {name} was removed meanwhile"), ""))
+}
+
+fn await_drained(name: &str, watch: bool, global: &Global) -> Result<MemberView, CliError> {
+    let node = await_node(name, watch, global, |node| node.replicas == 0 || !node.draining)?;
+    match node.draining {
+        true => Ok(node),
+        false => Err(CliError::new(Exit::Failed, format!("the drain of node {name} was cancelled"), "")),
+    }
+}
+
+fn remove(name: &str, watch: bool, force: bool, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    let node = client.node(name)?;
+    let loss = match force {
+        true => "; its replicas will be abandoned, and volumes that have no other will be unavailable",
+        false => "",
+    };
+    output::confirm(global.yes, &format!("Node {name} will be removed from the cluster for good{loss}."))?;
+    match client.remove_node(name, force) {
+        // All other refusals come first, so that a node is not drained in vain.
+        Err(error) if error.detail.kind == ApiErrorKind::InUse && !force => {
+            let hint = "  help: if the node is lost for good, use --force";
+            client.drain_node(name, true).map_err(|error| CliError::from(error).append(hint))?;
+            await_drained(name, watch, global)?;
+            client.remove_node(name, false)?;
+        }
+        removed => removed?,
+    }
+    output::show(global.output, &node, |node| format!("removed {}", node.name))
+}
+
+fn maintenance(arguments: &Maintenance, global: &Global) -> Result<(), CliError> {
+    let (client, name, force) = (global.client(), &arguments.node, arguments.force);
+    if arguments.end {
+        let node = client.end_maintenance(name)?;
+        return output::show(global.output, &node, |node| format!("node {} is in service", node.name));
+    }
+    let duration_ms = arguments.duration.map(|it| u64::try_from(it.as_millis()).unwrap_or(u64::MAX));
+    let mut node = client.start_maintenance(name, &MaintenanceRequest { duration_ms, force })?;
+    if !force {
+        let mut progress = (node.owned_groups, Instant::now());
+        node = await_node(name, false, global, |node| {
+            if node.owned_groups < progress.0 {
+                progress = (node.owned_groups, Instant::now());
+            }
+            node.owned_groups == 0 || progress.1.elapsed() > HANDOVER_TIMEOUT
+        })?;
+    }
+    if node.owned_groups > 0 && !force {
+        let summary = format!("node {name} still serves {}", count(node.owned_groups, "group"));
+        return Err(CliError::new(Exit::Failed, summary, "see `ashlar group list`, and repeat the command"));
+    }
+    output::show(global.output, &node, |node| {
+        let left = node.maintenance_until_ms.map_or_else(|| "0 s".to_owned(), time_until);
+        format!("node {name} is in maintenance for {left}, and serves {}", count(node.owned_groups, "group"))
+    })
+}
+
+/// Returns the node's reachability, and what an operator has ordered for it.
+fn state(node: &MemberView) -> String {
+    let draining = if node.replicas == 0 { "drained" } else { "draining" };
+    let orders = [node.draining.then_some(draining), node.maintenance_until_ms.map(|_| "maintenance")];
+    [node.state.as_str()].into_iter().chain(orders.into_iter().flatten()).collect::<Vec<_>>().join(",")
+}
+
+fn utilization(node: &MemberView) -> String {
+    node.utilization_percent.map_or_else(|| "-".to_owned(), |percent| format!("{percent} %"))
 }
 
 fn roles(node: &MemberView) -> String {
@@ -127,24 +250,26 @@ fn list_table(list: &MemberList) -> String {
     let rows = list.nodes.iter().map(|node| {
         [
             node.name.clone(),
-            node.state.as_str().to_owned(),
+            state(node),
             quorum(node),
             addresses(node.peer_address.as_slice()),
             node.devices.to_string(),
             Bytes::new(node.device_bytes).rounded(),
+            utilization(node),
             node.volumes.to_string(),
             roles(node),
             labels(node),
         ]
     });
-    let header = ["NAME", "STATE", "QUORUM", "ADDRESS", "DEVICES", "CAPACITY", "VOLUMES", "ROLES", "LABELS"];
-    output::table(header, &[4, 5, 6], rows.collect())
+    let header =
+        ["NAME", "STATE", "QUORUM", "ADDRESS", "DEVICES", "CAPACITY", "USED", "VOLUMES", "ROLES", "LABELS"];
+    output::table(header, &[4, 5, 6, 7], rows.collect())
 }
 
 fn show_table(node: &MemberView) -> String {
     fields(vec![
         ("Name", node.name.clone()),
-        ("State", node.state.as_str().to_owned()),
+        ("State", state(node)),
         ("Fault", or_dash(node.fault.clone().unwrap_or_default())),
         ("Quorum", quorum(node)),
         ("Roles", roles(node)),
@@ -155,7 +280,9 @@ fn show_table(node: &MemberView) -> String {
         ("NVMe/TCP", addresses(&node.nvme_addresses)),
         ("iSCSI", addresses(&node.iscsi_addresses)),
         ("Devices", format!("{}, {}", node.devices, Bytes::new(node.device_bytes).rounded())),
+        ("Used", format!("{}, {}", Bytes::new(node.data_bytes).rounded(), utilization(node))),
         ("Volumes", node.volumes.to_string()),
+        ("Replicas", format!("{}, of which it serves {}", node.replicas, node.owned_groups)),
         ("Joined", time_ago(node.created_ms)),
         ("UUID", node.id.to_string()),
     ])

@@ -14,7 +14,7 @@ use super::output::{age, bytes_or_dash, fields, or_dash, time_ago};
 use super::{Global, output};
 
 /// Polling interval for a watched operation.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OperationCommand {

@@ -177,10 +177,18 @@ pub(crate) fn age(ms: u64) -> String {
 
 /// Formats the time elapsed since `ms`, which is in milliseconds since 1970 UTC.
 pub(crate) fn time_ago(ms: u64) -> String {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     // The node's clock may be ahead of this machine's.
-    format!("{} ago", age(now_ms.saturating_sub(ms)))
+    format!("{} ago", age(now_ms().saturating_sub(ms)))
+}
+
+/// Formats the time that is left until `ms`, which is in milliseconds since 1970 UTC.
+pub(crate) fn time_until(ms: u64) -> String {
+    age(ms.saturating_sub(now_ms()))
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -1,21 +1,74 @@
 //! `ashlar status`: the health summary.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use ashlar_config::Bytes;
-use ashlar_control::api::{MemberState, Phase, StatusView};
+use ashlar_control::api::{MemberState, Phase, RebuildView, StatusView};
+use indicatif::{ProgressBar, ProgressStyle};
 
 use super::error::CliError;
-use super::output::{age, count, fields, or_dash, scrub};
+use super::operation::POLL_INTERVAL;
+use super::output::{age, count, fields, or_dash, printable, scrub};
 use super::{Global, output};
 
 /// Succeeds only when the node is ready, so that scripts can wait for it.
-pub(crate) fn run(global: &Global) -> Result<ExitCode, CliError> {
-    let status = global.client().status()?;
+pub(crate) fn run(watch: bool, global: &Global) -> Result<ExitCode, CliError> {
+    let status = poll_until(global, watch, |status| !watch || status.rebuild.is_none())?;
     output::show(global.output, &status, table)?;
     let ready = status.node.phase == Phase::Ready;
     Ok(if ready { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Polls the status until `is_done` accepts it. With `watch`, shows the progress of rebuilds and new warnings on
+/// standard error meanwhile.
+pub(crate) fn poll_until(
+    global: &Global,
+    watch: bool,
+    mut is_done: impl FnMut(&StatusView) -> bool,
+) -> Result<StatusView, CliError> {
+    let client = global.client();
+    // It is hidden unless standard error is a terminal.
+    let line = if watch { ProgressBar::new_spinner() } else { ProgressBar::hidden() };
+    line.set_style(ProgressStyle::with_template("{wide_msg}").expect("the template is valid"));
+    let (mut last_percent, mut warned) = (None, BTreeSet::new());
+    loop {
+        let status = client.status()?;
+        if is_done(&status) {
+            line.finish_and_clear();
+            return Ok(status);
+        }
+        for warning in status.warnings.iter().filter(|_| watch) {
+            // A warning is not new just because a count in it has changed.
+            if warned.insert(warning.replace(|c: char| c.is_ascii_digit(), "")) {
+                line.suspend(|| output::print_stderr(&format!("warning: {}", printable(warning.clone()))));
+            }
+        }
+        if let Some(rebuild) = status.rebuild.as_ref().filter(|_| watch) {
+            line.set_message(progress(rebuild));
+            if line.is_hidden() && last_percent.replace(percent(rebuild)) != Some(percent(rebuild)) {
+                output::print_stderr(&progress(rebuild));
+            }
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn percent(rebuild: &RebuildView) -> usize {
+    let percent = (u128::from(rebuild.done_bytes) * 100).checked_div(rebuild.total_bytes.into());
+    percent.map_or(0, |percent| percent.min(100) as usize)
+}
+
+/// Formats the progress of rebuilds as a bar with an estimate.
+fn progress(rebuild: &RebuildView) -> String {
+    let (percent, total) = (percent(rebuild), Bytes::new(rebuild.total_bytes).rounded());
+    let mut parts = vec![format!("[{:20}] {percent} % of {total}", "=".repeat(percent / 5))];
+    parts.extend(rebuild.remaining_ms.map(|ms| format!("{} left", age(ms))));
+    if rebuild.groups > 0 {
+        parts.push(format!("{} ({})", count(rebuild.groups, "group"), rebuild.causes.join(", ")));
+    }
+    parts.join(", ")
 }
 
 fn table(status: &StatusView) -> String {
@@ -55,6 +108,7 @@ fn table(status: &StatusView) -> String {
             status.leader.as_ref().map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
         rows.insert(1, ("Cluster", format!("{up} of {} nodes up, {leader}", status.nodes.len())));
     }
+    rows.extend(status.rebuild.as_ref().map(|rebuild| ("Rebuild", progress(rebuild))));
     rows.extend(status.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));
     if !node.reduced_limits.is_empty() {
         rows.push(("Limits", node.reduced_limits.join("\n")));
@@ -74,5 +128,20 @@ fn capacity(status: &StatusView) -> String {
     match capacity.reclaimable_bytes {
         bytes if bytes == 0 || bytes < used / 8 => usage,
         bytes => format!("{usage} ({} reclaimable)", size(bytes)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_has_a_bar_and_an_estimate_if_known() {
+        let (causes, total_bytes) = (vec!["heal".to_owned()], 4 << 30);
+        let view =
+            RebuildView { causes, groups: 3, done_bytes: 1 << 30, total_bytes, remaining_ms: Some(90_000) };
+        assert_eq!(progress(&view), "[=====               ] 25 % of 4 GiB, 1 min 30 s left, 3 groups (heal)");
+        let empty = RebuildView { groups: 0, done_bytes: 0, total_bytes: 0, remaining_ms: None, ..view };
+        assert_eq!(progress(&empty), "[                    ] 0 % of 0 B");
     }
 }

@@ -102,11 +102,11 @@ pub(crate) struct Create {
     compress: Option<Compression>,
     /// Number of replicas of the volume's group, each in a different failure domain. By default that of the
     /// existing group; otherwise one per storage node, up to 3
-    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=3))]
+    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
     /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
     /// 2 for 3 replicas on different nodes, else 1
-    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=3))]
+    #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=4))]
     min_replicas: Option<u8>,
     /// The unit of failure that no two replicas have in common: device, node, or a node label such as rack. By
     /// default that of the existing group; otherwise node if several nodes have devices, else device

@@ -8,6 +8,7 @@ use ashlar_control::service::{Live, device_view, group_view, volume_view};
 use ashlar_state::State;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
+use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Unit;
 
@@ -17,10 +18,68 @@ use super::Sample;
 #[derive(Debug, Default)]
 pub(super) struct Space {
     is_low: bool,
+    node: NodeSpace,
     devices: Vec<DeviceView>,
     /// Each group with its id.
     groups: Vec<(String, GroupView)>,
     volumes: Vec<VolumeView>,
+}
+
+/// The figures of this node as a whole, in bytes.
+#[derive(Debug, Default)]
+struct NodeSpace {
+    usable: u64,
+    data: u64,
+    rebuilt: u64,
+    rebuild_remaining: u64,
+    loss_shortfall: u64,
+}
+
+impl NodeSpace {
+    fn of(state: &State, live: &Live) -> Self {
+        let (load, rebuilds) = (state.node_load(state.local_node()), live.storage.rebuilds.values());
+        Self {
+            usable: load.capacity_bytes,
+            data: load.bytes.saturating_add(load.draining_bytes),
+            rebuilt: live.storage.rebuilt_bytes,
+            rebuild_remaining: rebuilds.map(|it| it.total_bytes.saturating_sub(it.done_bytes)).sum(),
+            loss_shortfall: state.loss_shortfall().map_or(0, |(_, bytes)| bytes),
+        }
+    }
+
+    fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> Result<(), Error> {
+        let gauges = [
+            ("ashlar_node_usable", "Live data that the node's devices can hold", self.usable),
+            ("ashlar_node_data", "Approximate live data that is assigned to the node", self.data),
+            (
+                "ashlar_rebuild_remaining",
+                "Data left to copy for the groups of this node",
+                self.rebuild_remaining,
+            ),
+            (
+                "ashlar_loss_shortfall",
+                "Space that the cluster lacks to absorb the loss of its largest node",
+                self.loss_shortfall,
+            ),
+        ];
+        for (name, help, bytes) in gauges {
+            let gauge = ConstGauge::new(bytes);
+            gauge.encode(encoder.encode_descriptor(
+                name,
+                help,
+                Some(&Unit::Bytes),
+                gauge.metric_type(),
+            )?)?;
+        }
+        let rebuilt = ConstCounter::new(self.rebuilt);
+        let help = "Data that this node has copied to rebuild or move replicas";
+        rebuilt.encode(encoder.encode_descriptor(
+            "ashlar_rebuilt",
+            help,
+            Some(&Unit::Bytes),
+            rebuilt.metric_type(),
+        )?)
+    }
 }
 
 impl Space {
@@ -30,6 +89,7 @@ impl Space {
             .map(|(name, group)| (format!("{:016x}", group.id.0), group_view(state, live, name, group)));
         Self {
             is_low: live.storage.low_space_percent.is_some(),
+            node: NodeSpace::of(state, live),
             devices: state.local_devices().map(|device| device_view(state, live, device)).collect(),
             groups: groups.collect(),
             volumes: state.local_volumes().map(|volume| volume_view(state, live, volume)).collect(),
@@ -127,11 +187,12 @@ fn encode<V>(
 impl Collector for SpaceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let sample = self.0.lock().expect("no panic while held");
-        let Space { is_low, devices, groups, volumes } = &sample.space;
+        let Space { is_low, node, devices, groups, volumes } = &sample.space;
         if sample.load.is_some() {
             let low = ConstGauge::new(u64::from(*is_low));
             let help = "1 if free space is below the configured `space.warn_below`";
             low.encode(encoder.encode_descriptor("ashlar_space_low", help, None, low.metric_type())?)?;
+            node.encode(&mut encoder)?;
         }
         let devices = devices.iter().map(|view| (view.path.as_str(), view.id.to_string(), view));
         encode(&mut encoder, "device", &DEVICES, &devices.collect::<Vec<_>>())?;

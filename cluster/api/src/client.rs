@@ -14,11 +14,11 @@ use ashlar_control::api::{
     AddDeviceRequest, AllowHostRequest, AnaState, AnaStateRequest, AttachVolumeRequest, ChapRequest,
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
-    DeviceList, DeviceView, DiffView, ErrorBody, GroupList, GroupView, HostList, HostView, JoinTokenView,
-    LoadView, MemberList, MemberView, MoveGroupRequest, OperationList, OperationView, ReopenVolumeRequest,
-    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
-    TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
-    UpdateVolumeRequest, VolumeList, VolumeView,
+    DeviceList, DeviceView, DiffView, ErrorBody, ExplanationView, GroupList, GroupView, HostList, HostView,
+    JoinTokenView, LoadView, MaintenanceRequest, MemberList, MemberView, MoveGroupRequest, OperationList,
+    OperationView, PinGroupRequest, PlanView, PlannedChange, ReopenVolumeRequest, RestoreSnapshotRequest,
+    SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest,
+    UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_state::{ApiError, ApiErrorKind};
 
@@ -137,6 +137,37 @@ impl Client {
         self.delete(&format!("/v1/nodes/{}?force={force}", segment(name)))
     }
 
+    /// `PUT /v1/nodes/{name}/drain`, or `DELETE` if `is_draining` is false.
+    pub fn drain_node(&self, name: &str, is_draining: bool) -> Reply<MemberView> {
+        let method = if is_draining { Method::PUT } else { Method::DELETE };
+        self.call(method, &format!("/v1/nodes/{}/drain", segment(name)))
+    }
+
+    /// `PUT /v1/nodes/{name}/maintenance`
+    pub fn start_maintenance(&self, name: &str, request: &MaintenanceRequest) -> Reply<MemberView> {
+        self.send(Method::PUT, &format!("/v1/nodes/{}/maintenance", segment(name)), request)
+    }
+
+    /// `DELETE /v1/nodes/{name}/maintenance`
+    pub fn end_maintenance(&self, name: &str) -> Reply<MemberView> {
+        self.call(Method::DELETE, &format!("/v1/nodes/{}/maintenance", segment(name)))
+    }
+
+    /// `GET /v1/plan`; `capacity_bytes` and `labels` describe a node to add.
+    pub fn plan(
+        &self,
+        change: PlannedChange,
+        node: &str,
+        capacity_bytes: Option<u64>,
+        labels: &[(String, String)],
+    ) -> Reply<PlanView> {
+        let mut query = vec![format!("change={}&node={}", change.as_str(), segment(node))];
+        query.extend(capacity_bytes.map(|bytes| format!("capacity_bytes={bytes}")));
+        let labels: Vec<_> = labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+        query.extend((!labels.is_empty()).then(|| format!("labels={}", segment(&labels.join(",")))));
+        self.get(&format!("/v1/plan?{}", query.join("&")))
+    }
+
     /// `POST /v1/cluster/join-tokens`
     pub fn create_join_token(&self, request: &CreateJoinTokenRequest) -> Reply<JoinTokenView> {
         self.send(Method::POST, "/v1/cluster/join-tokens", request)
@@ -155,6 +186,11 @@ impl Client {
     /// `GET /v1/volumes/{name}`
     pub fn volume(&self, name: &str) -> Reply<VolumeView> {
         self.get(&format!("/v1/volumes/{}", segment(name)))
+    }
+
+    /// `GET /v1/volumes/{name}/explanation`
+    pub fn explain_volume(&self, name: &str) -> Reply<ExplanationView> {
+        self.get(&format!("/v1/volumes/{}/explanation", segment(name)))
     }
 
     /// `POST /v1/volumes`
@@ -202,6 +238,17 @@ impl Client {
     pub fn move_group(&self, name: &str, to: &str) -> Reply<GroupView> {
         let request = MoveGroupRequest { to: to.to_owned() };
         self.send(Method::POST, &format!("/v1/groups/{}/move", segment(name)), &request)
+    }
+
+    /// `PUT /v1/groups/{name}/pin`; without `node`, to the present owner.
+    pub fn pin_group(&self, name: &str, node: Option<&str>) -> Reply<GroupView> {
+        let request = PinGroupRequest { node: node.map(str::to_owned) };
+        self.send(Method::PUT, &format!("/v1/groups/{}/pin", segment(name)), &request)
+    }
+
+    /// `DELETE /v1/groups/{name}/pin`
+    pub fn unpin_group(&self, name: &str) -> Reply<GroupView> {
+        self.call(Method::DELETE, &format!("/v1/groups/{}/pin", segment(name)))
     }
 
     /// `GET /v1/snapshots`, of all groups or of one
@@ -286,9 +333,7 @@ impl Client {
 
     /// `DELETE /v1/operations/{number}`: cancels the operation.
     pub fn stop_operation(&self, number: u64) -> Reply<OperationView> {
-        let path = format!("/v1/operations/{number}");
-        let body = self.request(Method::DELETE, &path, Vec::new())?;
-        self.parse(&path, &body)
+        self.call(Method::DELETE, &format!("/v1/operations/{number}"))
     }
 
     /// `POST /v1/checks`: returns the check's operation.
@@ -410,7 +455,11 @@ impl Client {
     }
 
     fn get<T: DeserializeOwned>(&self, path: &str) -> Reply<T> {
-        self.parse(path, &self.request(Method::GET, path, Vec::new())?)
+        self.call(Method::GET, path)
+    }
+
+    fn call<T: DeserializeOwned>(&self, method: Method, path: &str) -> Reply<T> {
+        self.parse(path, &self.request(method, path, Vec::new())?)
     }
 
     fn send<T: DeserializeOwned>(&self, method: Method, path: &str, body: &impl Serialize) -> Reply<T> {

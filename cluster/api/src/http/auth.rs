@@ -50,6 +50,11 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("GET", "/v1/nodes/{name}", VIEWER),
     ("PATCH", "/v1/nodes/{name}", ADMIN),
     ("DELETE", "/v1/nodes/{name}", ADMIN),
+    ("PUT", "/v1/nodes/{name}/drain", ADMIN),
+    ("DELETE", "/v1/nodes/{name}/drain", ADMIN),
+    ("PUT", "/v1/nodes/{name}/maintenance", ADMIN),
+    ("DELETE", "/v1/nodes/{name}/maintenance", ADMIN),
+    ("GET", "/v1/plan", VIEWER),
     ("POST", "/v1/cluster/join-tokens", ADMIN),
     ("GET", "/v1/cluster/backup", ADMIN),
     ("GET", "/v1/volumes", VIEWER),
@@ -58,11 +63,14 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("PATCH", "/v1/volumes/{name}", OPERATOR),
     ("DELETE", "/v1/volumes/{name}", OPERATOR),
     ("POST", "/v1/volumes/{name}/reopen", OPERATOR),
+    ("GET", "/v1/volumes/{name}/explanation", VIEWER),
     ("POST", "/v1/clones", OPERATOR),
     ("GET", "/v1/groups", VIEWER),
     ("GET", "/v1/groups/{name}", VIEWER),
     ("PATCH", "/v1/groups/{name}", OPERATOR),
     ("POST", "/v1/groups/{name}/move", OPERATOR),
+    ("PUT", "/v1/groups/{name}/pin", OPERATOR),
+    ("DELETE", "/v1/groups/{name}/pin", OPERATOR),
     ("GET", "/v1/snapshots", VIEWER),
     ("POST", "/v1/snapshots", OPERATOR),
     ("GET", "/v1/snapshots/{name}", VIEWER),
@@ -142,6 +150,8 @@ impl RequestBody for api::CreateJoinTokenRequest {}
 impl RequestBody for api::CreateSnapshotRequest {}
 impl RequestBody for api::CreateTargetRequest {}
 impl RequestBody for api::CreateTokenRequest {}
+impl RequestBody for api::MaintenanceRequest {}
+impl RequestBody for api::PinGroupRequest {}
 impl RequestBody for api::RestoreSnapshotRequest {}
 impl RequestBody for api::UpdateGroupRequest {}
 impl RequestBody for api::MoveGroupRequest {}

@@ -39,7 +39,7 @@ pub(super) async fn status(control: &ControlHandle) -> Option<ClusterStatus> {
     tokio::time::timeout(REPORT_TIMEOUT, control.cluster_status()).await.ok()?.ok()
 }
 
-fn find<'a>(state: &'a ashlar_state::State, name: &str, what: &str) -> Result<&'a Node, ApiError> {
+pub(super) fn find<'a>(state: &'a ashlar_state::State, name: &str, what: &str) -> Result<&'a Node, ApiError> {
     state.find_node(&parse(Name::parse(name), what)?).map_err(|reason| reason.into_error(what))
 }
 
@@ -114,6 +114,8 @@ struct RemoveParams {
 }
 
 /// Remove another node from the cluster for good
+///
+/// A node with devices must be drained first.
 #[utoipa::path(
     delete, path = "/v1/nodes/{name}", operation_id = "remove_node",
     tag = "cluster",

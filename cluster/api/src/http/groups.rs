@@ -9,12 +9,18 @@ use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::{optional, parse, report};
-use ashlar_control::api::{ErrorBody, GroupList, GroupView, MoveGroupRequest, UpdateGroupRequest};
+use ashlar_control::api::{
+    ErrorBody, GroupList, GroupView, MoveGroupRequest, PinGroupRequest, UpdateGroupRequest,
+};
 use ashlar_control::service::{ControlHandle, Scope, group_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, Name};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
-    OpenApiRouter::new().routes(routes!(list)).routes(routes!(show, update)).routes(routes!(move_group))
+    OpenApiRouter::new()
+        .routes(routes!(list))
+        .routes(routes!(show, update))
+        .routes(routes!(move_group))
+        .routes(routes!(pin, unpin))
 }
 
 /// List volume groups
@@ -86,9 +92,9 @@ async fn update(
     view(&control, &group, &what).await
 }
 
-/// Make another replica node the owner of a group
+/// Make another node the owner of a group
 ///
-/// Responds when the new owner serves the group.
+/// Responds when the new owner serves the group. If it had no replica, the data follows in the background.
 #[utoipa::path(
     post, path = "/v1/groups/{name}/move", operation_id = "move_group",
     tag = "groups", request_body = MoveGroupRequest,
@@ -106,6 +112,44 @@ async fn move_group(
     let what = format!("move group {name}");
     let group = parse(Name::parse(&name), &what)?;
     let to = named_node(&control, Some(&to), &what)?.expect("a name was given");
-    control.submit(Action::MoveGroup { group: group.clone(), to }).await?;
+    control.move_group(&group, to).await?;
+    view(&control, &group, &what).await
+}
+
+/// Keep a group on one node whenever that node is up
+///
+/// The group moves there in the background.
+#[utoipa::path(
+    put, path = "/v1/groups/{name}/pin", operation_id = "pin_group",
+    tag = "groups", request_body = PinGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn pin(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(PinGroupRequest { node }): ApiJson<PinGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("pin group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    let owner = control.state().find_group(&group).map_err(|reason| reason.into_error(&what))?.owner;
+    let node = named_node(&control, node.as_deref(), &what)?.or(Some(owner));
+    control.submit(Action::PinGroup { group: group.clone(), node }).await?;
+    view(&control, &group, &what).await
+}
+
+/// Let a pinned group move again
+#[utoipa::path(
+    delete, path = "/v1/groups/{name}/pin", operation_id = "unpin_group", tag = "groups",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 200, body = GroupView), (status = 404, body = ErrorBody))
+)]
+async fn unpin(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("unpin group {name}");
+    let group = parse(Name::parse(&name), &what)?;
+    control.submit(Action::PinGroup { group: group.clone(), node: None }).await?;
     view(&control, &group, &what).await
 }

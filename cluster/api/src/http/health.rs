@@ -11,10 +11,13 @@ use tokio::task::JoinHandle;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use super::healing::{now_ms, spawn_planner};
 use super::{cluster, report};
 use ashlar_control::api::{Health, LoadView, Phase, StatusView};
 use ashlar_control::metrics::CONTENT_TYPE;
-use ashlar_control::service::{ControlHandle, Live, Scope, load_view, status_view};
+use ashlar_control::service::{
+    ControlHandle, Live, Scope, healing_warnings, load_view, rebuild_view, status_view,
+};
 
 /// How long a reactor may leave a probe unanswered before the node counts as hung.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -96,6 +99,13 @@ async fn status(State(control): State<ControlHandle>) -> Json<StatusView> {
     let state = control.state();
     let (live, cluster) = tokio::join!(report(&control, &state, Scope::Summary), cluster::status(&control));
     let mut view = status_view(&state, &live, cluster.as_ref(), control.phase());
+    if state.nodes().len() > 1 {
+        let healing =
+            move || (rebuild_view(&state, &live, now_ms()), healing_warnings(&state, &live, now_ms()));
+        let (rebuild, warnings) = spawn_planner(healing).await;
+        view.rebuild = rebuild;
+        view.warnings.extend(warnings);
+    }
     let cause = match barrier {
         Ok(Ok(())) => return Json(view),
         Ok(Err(reason)) => reason.cause,

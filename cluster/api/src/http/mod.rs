@@ -27,6 +27,7 @@ mod error;
 mod extract;
 mod groups;
 mod guard;
+mod healing;
 mod health;
 mod hosts;
 mod keyring;
@@ -72,7 +73,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
     ),
     tags(
         (name = "status", description = "Health, load and metrics of the node"),
-        (name = "cluster", description = "Nodes, join tokens and backups of the control state"),
+        (name = "cluster", description = "Nodes, plans, join tokens and backups of the control state"),
         (name = "volumes", description = "Virtual disks"),
         (name = "groups", description = "Volume groups: the unit of snapshots and storage policy"),
         (name = "snapshots", description = "Crash-consistent snapshots of volume groups, and clones"),
@@ -90,6 +91,7 @@ fn routes() -> OpenApiRouter<ControlHandle> {
     let mut routes = OpenApiRouter::with_openapi(Document::openapi())
         .merge(health::routes())
         .merge(cluster::routes())
+        .merge(healing::routes())
         .merge(volumes::routes())
         .merge(groups::routes())
         .merge(snapshots::routes())

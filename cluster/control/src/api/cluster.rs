@@ -44,6 +44,12 @@ pub struct MemberView {
     pub name: String,
     /// Whether it is reachable.
     pub state: MemberState,
+    /// Whether it is being drained, or has been.
+    #[serde(default)]
+    pub draining: bool,
+    /// When its maintenance expires, in milliseconds since 1970 UTC; absent if it is not in maintenance.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub maintenance_until_ms: Option<u64>,
     /// Why it is unreachable; absent otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
@@ -73,8 +79,23 @@ pub struct MemberView {
     pub devices: u64,
     /// Total size of its devices, in bytes.
     pub device_bytes: u64,
+    /// The live data that its devices can hold, in bytes.
+    #[serde(default)]
+    pub usable_bytes: u64,
+    /// The approximate live data that is assigned to it, in bytes. A replica that moves counts on both nodes.
+    #[serde(default)]
+    pub data_bytes: u64,
+    /// `data_bytes` in percent of `usable_bytes`; null without a usable device.
+    #[serde(default)]
+    pub utilization_percent: Option<u64>,
     /// Number of its volumes.
     pub volumes: u64,
+    /// Number of groups with replicas on several nodes of which it stores data.
+    #[serde(default)]
+    pub replicas: u64,
+    /// Number of these groups that it serves.
+    #[serde(default)]
+    pub owned_groups: u64,
     /// When it founded or joined the cluster, in milliseconds since 1970 UTC.
     pub created_ms: u64,
 }

@@ -5,6 +5,7 @@
 
 mod check;
 mod cluster;
+mod healing;
 mod load;
 mod requests;
 mod scrub;
@@ -15,6 +16,10 @@ mod views;
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
 pub use cluster::{
     CreateJoinTokenRequest, JoinTokenView, MemberList, MemberState, MemberView, UpdateNodeRequest,
+};
+pub use healing::{
+    ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,
+    RebuildView, ReplicaRole, ReplicaView, RiskView,
 };
 pub use load::{LatencyBucketView, LatencyView, LoadView, ReactorLoadView, VolumeLoadView};
 pub use requests::{

@@ -135,7 +135,7 @@ pub struct UpdateGroupRequest {
     /// Compression of future writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Replica count, 1 to 3. New replicas are filled in the background. Raising it from 1 spreads a group with
+    /// Replica count, 1 to 4. New replicas are filled in the background. Raising it from 1 spreads a group with
     /// the failure domain `device` over the nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
@@ -152,7 +152,7 @@ pub struct UpdateGroupRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveGroupRequest {
-    /// Name of the new owner, which must be one of the group's replica nodes.
+    /// Name of the new owner. If it has no replica, one moves there in the background.
     pub to: String,
 }
 
@@ -183,6 +183,15 @@ pub struct GroupView {
     /// all replicas are then on the owner.
     #[serde(default)]
     pub replica_nodes: Vec<String>,
+    /// Names of the nodes that store the parts of replicas for which `replica_nodes` have no space.
+    #[serde(default)]
+    pub extension_nodes: Vec<String>,
+    /// Names of the nodes whose data of the group is being copied to others.
+    #[serde(default)]
+    pub draining_nodes: Vec<String>,
+    /// Name of the node to which it is pinned; null if it is not pinned.
+    #[serde(default)]
+    pub pinned: Option<String>,
     /// Number of reactors that its log-structured volumes are striped over.
     #[serde(default = "one")]
     pub lanes: u8,

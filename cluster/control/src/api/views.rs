@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::{DeviceBackend, MemberView, ScrubView, SpaceView};
+use super::{DeviceBackend, MemberView, RebuildView, ScrubView, SpaceView};
 use ashlar_state::{AnaState, ApiError, Backing, QosLimits};
 
 /// Lifecycle phase of a node.
@@ -67,8 +67,8 @@ pub struct StatusView {
     /// All nodes, in the order of their names.
     #[serde(default)]
     pub nodes: Vec<MemberView>,
-    /// Health of the worst group. At best `degraded` while a device is unusable or a node does not answer, and
-    /// `unavailable` without a quorum.
+    /// Health of the worst group. At best `degraded` while a device is unusable or a node does not answer and
+    /// has not been replaced, and `unavailable` without a quorum.
     pub health: Health,
     /// Object counts.
     pub counts: CountsView,
@@ -77,6 +77,9 @@ pub struct StatusView {
     /// Scrub progress over all groups; absent if scrubbing is disabled or there is nothing to scrub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,
+    /// Progress of the rebuilds and moves of replicas; absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rebuild: Option<RebuildView>,
     /// Warnings, one sentence each; empty if there are none.
     pub warnings: Vec<String>,
 }

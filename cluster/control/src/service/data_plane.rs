@@ -9,7 +9,8 @@ use std::sync::Arc;
 use ashlar_env::counts::VolumeCounts;
 use serde::{Deserialize, Serialize};
 
-use super::{LiveStorage, Storage};
+use super::healing_views::duration;
+use super::{HealingReport, LiveStorage, Storage};
 use crate::api::{IoCountersView, LatencyView, ReactorLoadView};
 use ashlar_state::{Action, ApiError, Device, Event, GroupId, Name, NodeId, State, Volume, VolumeId};
 
@@ -146,6 +147,9 @@ pub struct Live {
     pub storage: LiveStorage,
     /// Other warnings, one sentence each.
     pub warnings: Vec<String>,
+    /// The leader's report, if it has answered. Filled in by the control plane.
+    #[serde(default)]
+    pub healing: Option<HealingReport>,
 }
 
 impl Live {
@@ -158,6 +162,23 @@ impl Live {
     pub(super) fn set_unknown(&mut self, node: NodeId, cause: String) {
         self.warnings.push(cause.clone());
         self.unknown.insert(node, cause);
+    }
+
+    /// Returns true if `node` is lost, and others have taken its place.
+    pub(super) fn is_replaced(&self, node: NodeId) -> bool {
+        self.healing.as_ref().is_some_and(|leader| leader.replaced.contains(&node))
+    }
+
+    /// Describes what will happen to the replicas of `node`, which is down.
+    pub(super) fn outlook(&self, node: NodeId) -> String {
+        match self.healing.as_ref().and_then(|leader| leader.lost_in_ms.get(&node)) {
+            None => "it is not known to be replaced automatically".to_owned(),
+            Some(0) => {
+                "its replicas are rebuilt on other nodes, if these have space and a free failure domain"
+                    .into()
+            }
+            Some(ms) => format!("it is replaced unless it returns within {}", duration(*ms)),
+        }
     }
 
     /// Returns the I/O statistics of a volume over all nodes, or `None` if it is not known to be served.

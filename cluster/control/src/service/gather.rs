@@ -76,6 +76,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
 /// Adds the report of another node to `total`.
 fn add(total: &mut Live, state: &State, node: NodeId, live: Live) {
     let name = state.node_name(node);
+    total.healing = total.healing.take().or(live.healing);
     if live.storage.is_incomplete {
         return total
             .set_unknown(node, format!("the storage engine of node {name} did not report its state"));

@@ -11,11 +11,13 @@ use uuid::Uuid;
 use super::ownership::OwnershipFeed;
 use super::peer::{Request, Response, unexpected_response};
 use super::submit::SaveKey;
-use super::{CheckedGroup, ControlMetrics, Diff, DiffQuery, JoinToken, Live, Scope, SnapshotSpace};
+use super::{
+    CheckedGroup, ControlMetrics, Diff, DiffQuery, HealingConfig, JoinToken, Live, Scope, SnapshotSpace,
+};
 use crate::api::Phase;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Event, GroupId, LaneUpdate, NodeId, RESERVED_SEGMENTS, Reason, State,
-    VolumeId,
+    Action, ApiError, ApiErrorKind, Event, GroupId, LaneUpdate, MoveCause, Name, NodeId, RESERVED_SEGMENTS,
+    Reason, State, VolumeId,
 };
 
 /// Capacity of each queue to the control task. A submitter waits while its queue is full.
@@ -125,6 +127,7 @@ pub struct ControlHandle {
     changed: Arc<event_listener::Event>,
     ownership: Arc<OwnershipFeed>,
     metrics: ControlMetrics,
+    healing: HealingConfig,
     for_startup: bool,
 }
 
@@ -135,7 +138,7 @@ impl std::fmt::Debug for ControlHandle {
 }
 
 impl ControlHandle {
-    pub(super) fn new(metrics: ControlMetrics) -> (Self, Queues) {
+    pub(super) fn new(metrics: ControlMetrics, healing: HealingConfig) -> (Self, Queues) {
         let (to_jobs, jobs) = async_channel::bounded(QUEUE_MAX);
         let (to_saves, saves) = async_channel::bounded(QUEUE_MAX);
         let (to_queries, queries) = async_channel::bounded(QUEUE_MAX);
@@ -149,6 +152,7 @@ impl ControlHandle {
             changed: Arc::default(),
             ownership: Arc::default(),
             metrics,
+            healing,
             for_startup: false,
         };
         (handle, Queues { jobs, saves, queries })
@@ -314,6 +318,42 @@ impl ControlHandle {
         &self.metrics
     }
 
+    /// Returns this node's rules for automatic moves.
+    pub fn healing_config(&self) -> HealingConfig {
+        self.healing
+    }
+
+    /// Makes `to` the owner of a group, and waits until it serves it. If it has no replica, it takes that of the
+    /// owner, or else another that the failure domains permit; the data follows in the background.
+    pub async fn move_group(&self, group: &Name, to: NodeId) -> Result<Applied, ApiError> {
+        let (state, action) = (self.state(), Action::MoveGroup { group: group.clone(), to });
+        let Some(current) = state.groups().get(group).filter(|it| it.is_shared() && state.has_self_healing())
+        else {
+            return self.submit(action).await;
+        };
+        if let Some(pinned) = current.pinned.filter(|pinned| *pinned != to) {
+            let cause = format!("it is pinned to node {}", state.node_name(pinned));
+            return Err(ApiError::new(ApiErrorKind::Conflict, action.describe(), cause)
+                .hint(format!("run `ashlar group pin {group} --to NODE`, or unpin it first")));
+        }
+        let mut sources = current.replica_nodes.clone();
+        sources.sort_by_key(|node| *node != current.owner);
+        let mut refusal = None;
+        for from in sources.into_iter().filter(|_| !current.replica_nodes.contains(&to)) {
+            let replace =
+                Action::ReplaceMember { group: group.clone(), from, to, cause: MoveCause::Locality };
+            match self.submit(replace).await {
+                Ok(_) => return self.submit(action).await,
+                Err(error) if error.kind == ApiErrorKind::Unavailable => return Err(error),
+                Err(error) => refusal = refusal.or(Some(error)),
+            }
+        }
+        match refusal {
+            Some(error) => Err(error),
+            None => self.submit(action).await,
+        }
+    }
+
     /// Returns the state of consensus without contacting other nodes.
     pub async fn cluster_status(&self) -> Result<ClusterStatus, Reason> {
         self.query(Query::Status).await
@@ -331,7 +371,7 @@ impl ControlHandle {
     ///
     /// # Errors
     ///
-    /// Refuses this node itself. Without `force`, also refuses a node that has volumes or devices; with it,
+    /// Refuses this node itself. Without `force`, also refuses a node that has data or is not drained; with it,
     /// other nodes take its place in shared groups, and its other groups stay listed as unavailable.
     pub async fn remove_node(&self, node: NodeId, force: bool) -> Result<(), ApiError> {
         let removed = self.query(|reply| Query::RemoveNode { node, force, reply }).await;

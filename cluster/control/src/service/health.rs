@@ -76,10 +76,10 @@ fn blocked_groups<'a>(state: &'a State, live: &'a Live, node: NodeId) -> impl It
 }
 
 /// Returns the health of the cluster: that of its worst group, and at best degraded while a device is
-/// unusable or a node does not answer.
+/// unusable or a node does not answer, unless that node has been replaced.
 pub(super) fn node_health(state: &State, live: &Live) -> Health {
     let storage = &live.storage;
-    let devices = || state.devices().values().filter(|device| device.is_open());
+    let devices = || state.devices().values().filter(|it| it.is_open() && !live.is_replaced(it.node));
     let lacks_devices = |node: &NodeId| {
         usable_devices(state, live, *node) == 0
             && state.usage_of(*node).log_volumes > 0
@@ -95,7 +95,7 @@ pub(super) fn node_health(state: &State, live: &Live) -> Health {
         Health::Unavailable
     } else if !storage.degraded.is_empty()
         || storage.is_incomplete
-        || !live.unknown.is_empty()
+        || live.unknown.keys().any(|node| !live.is_replaced(*node))
         || devices().any(|device| is_faulty(live, device))
         || failed_replica_nodes(state, live).next().is_some()
     {
@@ -167,6 +167,8 @@ fn replica_node_warning(state: &State, live: &Live, node: NodeId) -> String {
         "Add a storage node in another failure domain to take its place".to_owned()
     } else if record.removed {
         format!("If its data is lost for good, run `ashlar node remove --force {name}`")
+    } else if live.healing.as_ref().is_some_and(|leader| leader.lost_in_ms.contains_key(&node)) {
+        format!("The node is down; {}", live.outlook(node))
     } else {
         format!(
             "Restore the node and its devices; if it is lost for good, run `ashlar node remove --force {name}`"

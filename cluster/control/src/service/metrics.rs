@@ -14,6 +14,12 @@ struct ActionLabels {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct MoveLabels {
+    cause: &'static str,
+    outcome: &'static str,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RequestLabels {
     method: &'static str,
     status: u16,
@@ -23,6 +29,7 @@ struct RequestLabels {
 #[derive(Debug, Clone, Default)]
 pub struct ControlMetrics {
     actions: Family<ActionLabels, Counter>,
+    moves: Family<MoveLabels, Counter>,
     requests: Family<RequestLabels, Counter>,
 }
 
@@ -36,6 +43,9 @@ impl ControlMetrics {
             "Commands submitted to the control state, by action and outcome",
             actions,
         );
+        let help =
+            "Moves of replicas and owners that this node has submitted as the leader, by cause and outcome";
+        registry.register("ashlar_planned_moves", help, metrics.moves.clone());
         let requests = metrics.requests.clone();
         registry.register("ashlar_api_requests", "Requests to the API, by method and status", requests);
         metrics
@@ -44,6 +54,11 @@ impl ControlMetrics {
     pub(crate) fn count_action(&self, action: &'static str, error: Option<ApiErrorKind>) {
         let outcome = error.map_or("done", ApiErrorKind::as_str);
         self.actions.get_or_create(&ActionLabels { action, outcome }).inc();
+    }
+
+    pub(crate) fn count_move(&self, cause: &'static str, error: Option<ApiErrorKind>) {
+        let outcome = error.map_or("done", ApiErrorKind::as_str);
+        self.moves.get_or_create(&MoveLabels { cause, outcome }).inc();
     }
 
     /// Counts an API request. `method` must be from a fixed set, so that clients cannot grow the family.

@@ -9,6 +9,8 @@ mod data_plane;
 mod devices;
 mod gather;
 mod handle;
+mod healer;
+mod healing_views;
 mod health;
 pub(crate) mod machine;
 mod metrics;
@@ -32,6 +34,8 @@ pub use data_plane::{
     DataPlane, IoReport, Live, LiveController, LiveSession, LiveTarget, LocalBoxFuture, Scope,
 };
 pub use handle::{Applied, ClusterStatus, ControlHandle, MemberStatus};
+pub use healer::HealingReport;
+pub use healing_views::{explanation_view, healing_warnings, plan_view, rebuild_view};
 pub use metrics::ControlMetrics;
 pub use ownership::{NodeLease, OwnershipChanges, OwnershipFeed};
 pub use peer::decode_peer_message;

@@ -11,6 +11,7 @@ use futures_lite::FutureExt;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::healer::Healer;
 use super::machine::{member_id, node_id};
 use super::replica::{REACHABILITY_DELAY, Replica, unreachable};
 use super::startup::random_uuid;
@@ -140,15 +141,16 @@ struct PagedReply {
 pub(super) struct Peers<'a, E: Env> {
     replica: &'a Replica<E>,
     data_plane: &'a dyn DataPlane,
+    healer: &'a Healer<'a, E>,
     paged: RefCell<BTreeMap<u64, PagedReply>>,
     last_ticket: Cell<u64>,
 }
 
 impl<'a, E: Env> Peers<'a, E> {
-    pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane) -> Self {
+    pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane, healer: &'a Healer<'a, E>) -> Self {
         // A caller must not continue a reply of an earlier process.
         let last_ticket = Cell::new(replica.env().random_u64() >> 1);
-        Self { replica, data_plane, paged: RefCell::default(), last_ticket }
+        Self { replica, data_plane, healer, paged: RefCell::default(), last_ticket }
     }
 
     /// Has `node`, which may be this one, answer `request`.
@@ -281,6 +283,7 @@ impl<'a, E: Env> Peers<'a, E> {
                     Reason::new(ApiErrorKind::Unavailable, cause)
                 })?;
                 live.io.retain(|volume, _| scope.has_volume(*volume));
+                live.healing = self.healer.report();
                 Response::Live(Box::new(live))
             }
             Request::AwaitGroup { group, epoch } => {

@@ -11,23 +11,21 @@ use futures_lite::future::zip;
 
 use super::gather::gather;
 use super::handle::{Query, Queues};
-use super::machine::{member_id, node_id};
+use super::healer::Healer;
+use super::machine::member_id;
 use super::ownership::publish_lease;
 use super::peer::Peers;
 use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
-use super::startup::{recover, start_member, voter_profile};
+use super::startup::{recover, start_member};
 use super::submit::Submitter;
 use super::{ControlHandle, ControlMetrics, DataPlane, LocalBoxFuture, NodeConfig, Startup};
 use crate::store::Store;
 use ashlar_env::{Env, Slots};
-use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, SecretHash};
+use ashlar_state::{Action, ApiError, ApiErrorKind, NodeId, Reason, SecretHash, State};
 
 /// Maximum number of requests in progress, for each kind: actions, saves, queries and peers' calls.
 const CONCURRENCY_MAX: usize = 512;
-
-/// Interval at which the leader compares the nodes' roles and labels with the Raft membership.
-const PROFILE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for a removed node to leave, which includes the expiry of its lease.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -61,7 +59,7 @@ impl<E: Env> ControlPlane<E> {
         metrics: ControlMetrics,
     ) -> Result<Self, ApiError> {
         let member = start_member(&env, store.into(), &config, startup).await?;
-        let (handle, queues) = ControlHandle::new(metrics);
+        let (handle, queues) = ControlHandle::new(metrics, config.healing);
         Ok(Self { replica: Replica::new(env, member, handle), queues, config })
     }
 
@@ -104,7 +102,8 @@ impl<E: Env> ControlPlane<E> {
     ) -> Result<(), ApiError> {
         let Self { replica, queues, config } = self;
         let (to_reconciler, reports) = async_channel::bounded(CONCURRENCY_MAX);
-        let peers = Peers::new(replica, data_plane);
+        let healer = Healer::new(replica, data_plane);
+        let peers = Peers::new(replica, data_plane, &healer);
         let submitter = Submitter::new(replica, &peers, to_reconciler);
         let submit = |job| submitter.start(job).boxed_local();
         let actions = async {
@@ -135,8 +134,7 @@ impl<E: Env> ControlPlane<E> {
                 async || Some(replica.member().next_request().await),
                 |call| peers.serve(call).boxed_local(),
             );
-            zip(zip(queries, calls), self.update_profiles()).await;
-            pending().await
+            match zip(zip(queries, calls), healer.run()).await.1 {}
         };
         let halted = async {
             let halt = replica.member().halted().await;
@@ -200,15 +198,8 @@ impl<E: Env> ControlPlane<E> {
             return Err(ApiError::new(ApiErrorKind::Conflict, request, "a node cannot remove itself")
                 .hint("send the request to another node"));
         }
-        let volumes = state.usage_of(node).volumes;
-        let devices = state.devices_of(node).filter(|device| device.is_open()).count();
-        let replicas = state.stored_group_count(node);
-        if volumes + replicas + devices > 0 && !force {
-            let cause =
-                format!("it still has data (volumes: {volumes}, replicas: {replicas}, devices: {devices})");
-            return Err(ApiError::new(ApiErrorKind::InUse, request, cause).hint(
-                "delete its volumes and remove its devices first, or use --force if it is lost for good",
-            ));
+        if !force {
+            check_is_empty(&state, node).map_err(|reason| reason.into_error(&request))?;
         }
         replica.member().remove(member_id(node)).await.map_err(|error| explain(&error, &request))?;
         replica.timeout(REMOVAL_TIMEOUT, replica.handle().wait_for(has_left)).await.ok_or_else(|| {
@@ -218,28 +209,26 @@ impl<E: Env> ControlPlane<E> {
         })?;
         if force { replace().await } else { Ok(()) }
     }
+}
 
-    /// Copies the nodes' roles and labels to the Raft membership while this node is the leader, so that the
-    /// choice of voters follows them even for a node that is down.
-    async fn update_profiles(&self) {
-        let member = self.replica.member();
-        loop {
-            // A single node has no choice of voters, and should not wake up while it is idle.
-            self.replica.handle().wait_for(|| (!self.replica.handle().is_alone()).then_some(())).await;
-            self.replica.sleep(PROFILE_INTERVAL).await;
-            if member.status().leader != Some(member.id()) {
-                continue;
-            }
-            let (state, members) = (self.replica.state(), member.members());
-            for (id, current) in members.iter() {
-                let Some(node) = state.nodes().get(&node_id(id)) else { continue };
-                let profile = voter_profile(&node.profile);
-                if profile != current.profile
-                    && let Err(error) = member.set_profile(member_id(node.node_id), profile).await
-                {
-                    tracing::debug!(node = %node.name, %error, "cannot update the node's eligibility as a voter");
-                }
-            }
+/// Checks that `node` has no data. The error is [`ApiErrorKind::InUse`] if a drain would change that.
+fn check_is_empty(state: &State, node: NodeId) -> Result<(), Reason> {
+    if let Some((name, _)) = state.groups_of(node).find(|(_, group)| !group.is_shared()) {
+        return Err(Reason::new(
+            ApiErrorKind::Conflict,
+            format!("no other node has the data of group {name}"),
+        )
+        .hint("replicate or delete such groups first, or use --force if the node is lost for good"));
+    }
+    // The devices of a drained node are known to be empty, and leave with it.
+    let is_drained = state.nodes()[&node].draining;
+    let devices = state.devices_of(node).filter(|device| device.is_open() && !is_drained).count();
+    match state.stored_group_count(node) {
+        0 if devices == 0 => Ok(()),
+        replicas => {
+            let cause = format!("it is not drained (replicas: {replicas}, devices: {devices})");
+            Err(Reason::new(ApiErrorKind::InUse, cause)
+                .hint("drain it first, or use --force if it is lost for good"))
         }
     }
 }
@@ -268,7 +257,7 @@ async fn respond<T>(mut reply: oneshot::Sender<T>, work: impl Future<Output = T>
 
 /// Runs `start` for each item of `next`, up to [`CONCURRENCY_MAX`] at a time. Returns once `next` has
 /// returned `None` and all work is complete. `next` must be cancel-safe.
-async fn for_each<'a, T>(
+pub(super) async fn for_each<'a, T>(
     mut next: impl AsyncFnMut() -> Option<T>,
     mut start: impl FnMut(T) -> LocalBoxFuture<'a, ()>,
 ) {

@@ -14,8 +14,8 @@ use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
 use ashlar_state::{Action, ApiError, ApiErrorKind, Change, Name, NodeChange, NodeProfile, NodeRole};
 
-/// The labels that make up a node's failure domain when voters are chosen.
-const DOMAIN_LABELS: [&str; 2] = ["zone", "rack"];
+/// The labels that make up a node's failure domain when voters are chosen, outermost first.
+const DOMAIN_LABELS: [&str; 3] = ["site", "zone", "rack"];
 
 /// The configuration of a node, as far as the control plane needs it.
 #[derive(Clone)]

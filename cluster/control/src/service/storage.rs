@@ -146,9 +146,9 @@ pub struct LiveStorage {
     /// The space of the pool with the smallest free share.
     #[serde(default)]
     pub tightest_pool: Option<PoolSpace>,
-    /// Bytes left to rebuild or move, by group.
+    /// The progress of each group that has data to rebuild or move.
     #[serde(default)]
-    pub rebuilds: BTreeMap<GroupId, u64>,
+    pub rebuilds: BTreeMap<GroupId, Progress>,
     /// Bytes that rebuilds and moves have copied since startup.
     #[serde(default)]
     pub rebuilt_bytes: u64,

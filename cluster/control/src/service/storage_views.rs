@@ -3,7 +3,7 @@
 use super::health::group_health;
 use super::{Live, SnapshotSpace};
 use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
-use ashlar_state::{Device, Group, Name, Operation, OperationKind, Snapshot, State};
+use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State};
 
 /// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
@@ -28,6 +28,8 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
 /// Returns the view of one group.
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
     let volumes: Vec<_> = state.volumes_of(name).collect();
+    let members =
+        |role| group.members.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
     GroupView {
         name: name.to_string(),
         owner: state.node_name(group.owner),
@@ -36,6 +38,9 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         min_replicas: group.policy.min_replicas,
         failure_domain: group.failure_domain.to_string(),
         replica_nodes: group.replica_nodes.iter().map(|node| state.node_name(*node)).collect(),
+        extension_nodes: members(MemberRole::Extension),
+        draining_nodes: members(MemberRole::Draining),
+        pinned: group.pinned.map(|node| state.node_name(node)),
         lanes: group.policy.lanes,
         health: group_health(state, live, name, group),
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),

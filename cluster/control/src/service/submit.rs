@@ -17,7 +17,8 @@ use crate::api::Phase;
 use ashlar_env::Env;
 use ashlar_env::join::join;
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, NodeId, Placement, Reason, State, VolumeId,
+    Action, ApiError, ApiErrorKind, Change, Event, Group, GroupId, MoveCause, NodeId, Placement, Reason,
+    State, VolumeId,
 };
 
 /// Interval at which a submitter verifies that its intent can still complete.
@@ -134,7 +135,9 @@ impl<'a, E: Env> Submitter<'a, E> {
         self.check_phase(&action, for_startup)?;
         let is_report = action.is_report();
         let reopened = match &action {
-            Action::MoveGroup { group, .. } | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
+            Action::MoveGroup { group, .. }
+            | Action::SetGroupPolicy { group, .. }
+            | Action::ReplaceMember { group, cause: MoveCause::Locality, .. } => Some(group.clone()),
             _ => None,
         };
         let mut revocation = None;

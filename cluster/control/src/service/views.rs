@@ -10,7 +10,7 @@ use crate::api::{
     MemberState, MemberView, NamespaceView, NodeView, Phase, ScrubView, SessionView, StatusView, TargetView,
     VolumeLoadView, VolumeView,
 };
-use ashlar_state::{DeviceState, Host, Node, State, Target, Volume};
+use ashlar_state::{DeviceState, Host, Node, NodeLoad, State, Target, Volume};
 
 /// Returns the view of one volume.
 pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
@@ -184,15 +184,14 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
     let resolve =
         |addresses: &[SocketAddr]| addresses.iter().map(|address| profile.resolve(*address)).collect();
     let devices = || state.devices_of(id).filter(|device| device.is_open());
+    let load = state.node_load(id);
+    let data_bytes = load.bytes.saturating_add(load.draining_bytes);
     MemberView {
         id: node.id,
         name: node.name.to_string(),
-        state: match member {
-            _ if node.removed => MemberState::Removed,
-            None => MemberState::Unknown,
-            Some(member) if member.unreachable.is_some() => MemberState::Unreachable,
-            Some(_) => MemberState::Up,
-        },
+        state: member_state(cluster, node),
+        draining: node.draining,
+        maintenance_until_ms: node.maintenance_until_ms,
         fault: member.and_then(|member| member.unreachable.clone()),
         voter: member.is_some_and(|member| member.is_voter),
         leader: cluster.is_some_and(|cluster| cluster.leader == Some(id)),
@@ -205,8 +204,23 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
         iscsi_addresses: resolve(&profile.iscsi_addresses),
         devices: devices().count() as u64,
         device_bytes: devices().fold(0, |sum, device| device.size_bytes.saturating_add(sum)),
+        usable_bytes: load.capacity_bytes,
+        data_bytes,
+        utilization_percent: (load.capacity_bytes > 0)
+            .then(|| NodeLoad { bytes: data_bytes, ..load }.percent()),
         volumes: state.usage_of(id).volumes as u64,
+        replicas: state.stored_group_count(id) as u64,
+        owned_groups: state.stored_groups_of(id).filter(|(_, group)| group.owner == id).count() as u64,
         created_ms: node.created_ms,
+    }
+}
+
+pub(super) fn member_state(cluster: Option<&ClusterStatus>, node: &Node) -> MemberState {
+    match cluster.and_then(|cluster| cluster.members.get(&node.node_id)) {
+        _ if node.removed => MemberState::Removed,
+        None => MemberState::Unknown,
+        Some(member) if member.unreachable.is_some() => MemberState::Unreachable,
+        Some(_) => MemberState::Up,
     }
 }
 
@@ -217,14 +231,17 @@ pub fn member_views(state: &State, cluster: Option<&ClusterStatus>) -> Vec<Membe
     nodes
 }
 
-/// Returns the health summary of the cluster. `cluster` is `None` if the control task did not answer.
+/// Returns the health summary of the cluster, without the parts that need the planner. `cluster` is `None` if
+/// the control task did not answer.
 pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, phase: Phase) -> StatusView {
     let (id, name, created_ms) = match state.node() {
         Some(node) => (node.id, node.name.to_string(), node.created_ms),
         None => (uuid::Uuid::nil(), String::new(), 0),
     };
     let usage = state.total_usage();
-    let active_devices = || state.devices().values().filter(|device| device.state == DeviceState::Active);
+    let active_devices = || {
+        state.devices().values().filter(|it| it.state == DeviceState::Active && !live.is_replaced(it.node))
+    };
     StatusView {
         node: NodeView {
             id,
@@ -262,6 +279,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             reclaimable_bytes: live.storage.reclaimable_bytes,
         },
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
+        rebuild: None,
         warnings: warnings(state, live),
     }
 }

@@ -1,6 +1,7 @@
 //! Tests of the control plane in the simulator.
 
 mod cluster;
+mod healing;
 mod model;
 mod shared;
 mod single_node;

@@ -225,6 +225,9 @@ pub struct Machine {
     pub crashes: Cell<u32>,
 }
 
+/// The time after which a node that is down counts as lost.
+pub const GRACE: Duration = Duration::from_secs(120);
+
 /// Machines, and the environment of a client on a further one.
 pub struct Cluster {
     pub env: SimEnv,
@@ -281,6 +284,7 @@ impl Cluster {
         self.sim.spawn_on(machine.node, 0, |env| async move {
             let mut config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name) };
             config.member.listen = Some((machine.node.ip(0), 7071).into());
+            config.healing.grace = Some(GRACE);
             // A node that lags by a few commands needs a snapshot.
             (config.member.consensus.snapshot_interval_bytes, config.member.consensus.retained_entries) =
                 (1, 4);

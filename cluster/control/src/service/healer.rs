@@ -1,0 +1,278 @@
+//! The leader's task that repairs and balances the cluster.
+//!
+//! Once a second it runs the planner of the control state and submits its moves. It also decides which nodes may
+//! vote. Everything that it remembers may be lost with the leadership: the work itself is in the state.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_lite::FutureExt;
+use serde::{Deserialize, Serialize};
+
+use super::machine::node_id;
+use super::plane::for_each;
+use super::replica::Replica;
+use super::startup::voter_profile;
+use super::{DataPlane, HealingConfig};
+use crate::api::Phase;
+use ashlar_env::{Env, Instant};
+use ashlar_member::Profile;
+use ashlar_state::{GroupId, Move, Name, NodeId, Observations, Observer, PlannerSettings, State};
+
+/// Interval between two passes.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of moves that are being submitted. They share the queue of actions with the operators.
+const SUBMISSIONS_MAX: usize = 128;
+
+/// The delay after the first failed move of a group. It doubles with each further failure.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+/// The upper limit of that delay.
+const BACKOFF_MAX: Duration = Duration::from_secs(32);
+
+/// Maximum number of groups whose failure is remembered.
+const FAILURES_MAX: usize = 1024;
+
+/// Moves that follow each other within this time count as one rebuild.
+const LINGER: Duration = Duration::from_secs(3);
+
+/// The knowledge of the leader that is not in the state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HealingReport {
+    /// For each node that is down, the milliseconds until it counts as lost. Empty if healing is disabled.
+    pub(super) lost_in_ms: BTreeMap<NodeId, u64>,
+    /// The lost nodes that have neither data nor a vote any more.
+    pub(super) replaced: BTreeSet<NodeId>,
+    /// The bytes of all moves since replicas last were at rest.
+    pub(super) started_bytes: u64,
+    /// Milliseconds since then; `None` while they are at rest.
+    pub(super) elapsed_ms: Option<u64>,
+    /// Why the latest move of a group failed.
+    pub(super) failures: BTreeMap<Name, String>,
+}
+
+/// A period in which replicas move.
+struct Activity {
+    began: Instant,
+    last_seen: Instant,
+    started_bytes: u64,
+    /// The bytes of each moving group that `started_bytes` includes.
+    counted: BTreeMap<GroupId, u64>,
+}
+
+struct Failure {
+    cause: String,
+    delay: Duration,
+    retry_at: Instant,
+}
+
+/// The memory of one term of leadership.
+#[derive(Default)]
+struct Term {
+    number: u64,
+    observer: Observer,
+    lost_in_ms: BTreeMap<NodeId, u64>,
+    activity: Option<Activity>,
+    failures: BTreeMap<Name, Failure>,
+}
+
+pub(super) struct Healer<'a, E: Env> {
+    replica: &'a Replica<E>,
+    data_plane: &'a dyn DataPlane,
+    config: HealingConfig,
+    /// `None` unless this node is the leader.
+    term: RefCell<Option<Term>>,
+    /// The groups whose moves are being submitted. `None` stands for the moves that concern no group.
+    submitting: RefCell<BTreeSet<Option<Name>>>,
+}
+
+impl<'a, E: Env> Healer<'a, E> {
+    pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane) -> Self {
+        let (term, submitting) = Default::default();
+        Self { replica, data_plane, config: replica.handle().healing_config(), term, submitting }
+    }
+
+    pub async fn run(&self) -> Infallible {
+        let (to_submitter, moves) = async_channel::bounded(SUBMISSIONS_MAX);
+        let plan = async {
+            loop {
+                self.next_pass().await;
+                for planned in self.plan() {
+                    to_submitter.try_send(planned).expect("`submitting` bounds the queue");
+                }
+            }
+        };
+        let submit = async {
+            for_each(async || moves.recv().await.ok(), |planned| self.submit(planned).boxed_local()).await;
+            unreachable!("the sender outlives this future")
+        };
+        let voters = async {
+            loop {
+                self.next_pass().await;
+                self.update_voters().await;
+            }
+        };
+        plan.or(submit).or(voters).await
+    }
+
+    /// Returns `None` unless this node is the leader.
+    pub fn report(&self) -> Option<HealingReport> {
+        let term = self.term.borrow();
+        let term = term.as_ref().filter(|term| Some(term.number) == self.leading_term())?;
+        let (state, now) = (self.replica.state(), self.replica.env().now());
+        let voters: Vec<_> = self.replica.member().members().voters().map(node_id).collect();
+        let is_replaced = |node: &NodeId| {
+            term.lost_in_ms[node] == 0
+                && state.incarnation_of(*node).is_none()
+                && !voters.contains(node)
+                && state.stored_group_count(*node) + state.usage_of(*node).volumes == 0
+        };
+        Some(HealingReport {
+            lost_in_ms: term.lost_in_ms.clone(),
+            replaced: term.lost_in_ms.keys().copied().filter(is_replaced).collect(),
+            started_bytes: term.activity.as_ref().map_or(0, |activity| activity.started_bytes),
+            elapsed_ms: term.activity.as_ref().map(|activity| millis(now.since(activity.began))),
+            failures: term.failures.iter().map(|(group, it)| (group.clone(), it.cause.clone())).collect(),
+        })
+    }
+
+    async fn next_pass(&self) {
+        // A single node has nothing to decide, and should not wake up while it is idle.
+        let handle = self.replica.handle();
+        handle.wait_for(|| (!handle.is_alone()).then_some(())).await;
+        self.replica.sleep(INTERVAL).await;
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        let member = self.replica.member();
+        let status = member.status();
+        (status.leader == Some(member.id())).then_some(status.term)
+    }
+
+    /// Observes the cluster, and returns the moves to submit now.
+    fn plan(&self) -> Vec<Move> {
+        let (state, env) = (self.replica.state(), self.replica.env());
+        let mut term = self.term.borrow_mut();
+        let leading = self.leading_term().filter(|_| state.has_self_healing());
+        term.take_if(|term| Some(term.number) != leading);
+        let Some(number) = leading else { return Vec::new() };
+        let term = term.get_or_insert_with(|| Term { number, ..Term::default() });
+
+        let now = env.now();
+        let mut seen = term.observer.observe(&state, millis(now.since(Instant(0))), env.wall_ms());
+        let reachable = self.replica.reachable_nodes();
+        seen.excluded.extend(state.nodes().keys().filter(|node| !reachable.contains(node)));
+        term.lost_in_ms = self.lost_in_ms(&state, &seen);
+        term.track_activity(&state, now);
+        term.failures.retain(|_, failure| now < failure.retry_at.plus(BACKOFF_MAX));
+        if self.replica.handle().phase() != Phase::Ready || self.data_plane.storage().is_rolled_back() {
+            return Vec::new();
+        }
+
+        let mut moves = state.plan(&seen, &self.config.planner_settings());
+        let mut submitting = self.submitting.borrow_mut();
+        moves.retain(|planned| {
+            let failure = planned.group.as_ref().and_then(|group| term.failures.get(group));
+            failure.is_none_or(|failure| failure.retry_at <= now)
+                && submitting.len() < SUBMISSIONS_MAX
+                && submitting.insert(planned.group.clone())
+        });
+        moves
+    }
+
+    fn lost_in_ms(&self, state: &State, seen: &Observations) -> BTreeMap<NodeId, u64> {
+        let Some(grace) = self.config.grace else { return BTreeMap::new() };
+        let down = seen.down_ms.iter().filter_map(|(node, down_ms)| {
+            let maintenance = state.nodes().get(node)?.maintenance_until_ms;
+            let maintenance_ms = maintenance.map_or(0, |until_ms| until_ms.saturating_sub(seen.now_ms));
+            Some((*node, millis(grace).saturating_sub(*down_ms).max(maintenance_ms)))
+        });
+        down.collect()
+    }
+
+    async fn submit(&self, Move { action, cause, group, bytes, reason, .. }: Move) {
+        tracing::info!(cause = cause.as_str(), bytes, "{}: {reason}", action.describe());
+        let handle = self.replica.handle();
+        let result = handle.submit(action).await;
+        self.submitting.borrow_mut().remove(&group);
+        let mut term = self.term.borrow_mut();
+        let Some(group) = group else { return };
+        handle.metrics().count_move(cause.as_str(), result.as_ref().err().map(|error| error.kind));
+        let Some(term) = term.as_mut() else { return };
+        let previous = term.failures.remove(&group);
+        if let Err(error) = result
+            && term.failures.len() < FAILURES_MAX
+        {
+            let delay = previous.map_or(BACKOFF_MIN, |failure| BACKOFF_MAX.min(failure.delay * 2));
+            let retry_at = self.replica.env().now().plus(delay);
+            term.failures.insert(group, Failure { cause: error.cause, delay, retry_at });
+        }
+    }
+
+    /// Copies the nodes' roles and labels to the Raft membership, so that the choice of voters follows them even
+    /// for a node that is down. Makes lost and draining nodes ineligible while others can take their place.
+    async fn update_voters(&self) {
+        if self.leading_term().is_none() {
+            return;
+        }
+        let (state, member) = (self.replica.state(), self.replica.member());
+        let members = member.members();
+        let mut wanted = Vec::new();
+        let mut successors = 0;
+        for (id, current) in members.iter() {
+            let Some(node) = state.nodes().get(&node_id(id)) else { continue };
+            let profile = voter_profile(&node.profile);
+            let is_up = state.incarnation_of(node.node_id).is_some();
+            let lost_in_ms =
+                self.term.borrow().as_ref().and_then(|it| it.lost_in_ms.get(&node.node_id).copied());
+            // A new leader does not know for how long a node has been down, and upholds the earlier decision.
+            let is_lost = !is_up && (lost_in_ms == Some(0) || !current.profile.eligible);
+            successors += usize::from(profile.eligible && is_up && !node.draining && !current.leaving);
+            wanted.push((id, current, node, profile, is_lost || node.draining));
+        }
+        // Fewer than 3 would leave the control state on a single node.
+        let may_retire = successors >= if members.voters().count() >= 3 { 3 } else { 1 };
+        for (id, current, node, profile, is_retiring) in wanted {
+            let profile = Profile { eligible: profile.eligible && !(is_retiring && may_retire), ..profile };
+            if profile != current.profile
+                && let Err(error) = member.set_profile(id, profile).await
+            {
+                tracing::debug!(node = %node.name, %error, "cannot update the node's eligibility as a voter");
+            }
+        }
+    }
+}
+
+impl HealingConfig {
+    pub(super) fn planner_settings(self) -> PlannerSettings {
+        let (heal, grace_ms) = (self.grace.is_some(), self.grace.map_or(u64::MAX, millis));
+        PlannerSettings { heal, balance: self.rebalance, grace_ms, ..PlannerSettings::default() }
+    }
+}
+
+impl Term {
+    fn track_activity(&mut self, state: &State, now: Instant) {
+        let mut moving = state.moving_groups().map(|(_, group)| group).peekable();
+        if moving.peek().is_none() {
+            self.activity.take_if(|activity| now.since(activity.last_seen) > LINGER);
+            return self.activity.iter_mut().for_each(|activity| activity.counted.clear());
+        }
+        let new = || Activity { began: now, last_seen: now, started_bytes: 0, counted: BTreeMap::new() };
+        let activity = self.activity.get_or_insert_with(new);
+        let before = std::mem::take(&mut activity.counted);
+        for group in moving {
+            let counted = before.get(&group.id).copied().unwrap_or(0);
+            let added = group.usage.rebuild_bytes.saturating_sub(counted);
+            activity.started_bytes = activity.started_bytes.saturating_add(added);
+            activity.counted.insert(group.id, counted + added);
+        }
+        activity.last_seen = now;
+    }
+}
+
+pub(super) fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,323 @@
+//! API views of rebuild progress, plans and placement. Those that run the planner take time in proportion to the
+//! number of groups, so the control reactor must not build them.
+
+use std::collections::BTreeSet;
+
+use super::healer::millis;
+use super::health::group_health;
+use super::views::member_state;
+use super::{ClusterStatus, HealingConfig, Live};
+use crate::api::{
+    ExplanationView, Health, MoveView, NodePlanView, PlanView, PlannedChange, RebuildView, ReplicaRole,
+    ReplicaView, RiskView,
+};
+use ashlar_state::{
+    ApiErrorKind, FailureDomain, Group, MemberRole, MoveCause, Name, NodeId, OperationKind, PlannerSettings,
+    Reason, Scenario, State, Volume,
+};
+
+/// The rate of a node that estimates assume without a limit, in bytes per second.
+const UNLIMITED_BANDWIDTH_BYTES: u64 = 1 << 30;
+
+/// Returns the progress of all rebuilds and moves, or `None` if there are none. `now_ms` is the time of day.
+pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildView> {
+    let leader = live.healing.as_ref();
+    let mut groups: BTreeSet<_> = live.storage.rebuilds.keys().copied().collect();
+    let (mut causes, mut left_bytes) = (Vec::new(), 0);
+    for (_, group) in state.moving_groups() {
+        groups.insert(group.id);
+        left_bytes += bytes_left(live, group);
+        let draining = group.members.iter().filter(|member| member.role == MemberRole::Draining);
+        for member in draining {
+            causes.extend((!causes.contains(&member.cause)).then_some(member.cause));
+        }
+    }
+    let elapsed_ms = leader.and_then(|leader| leader.elapsed_ms);
+    if causes.is_empty() && elapsed_ms.is_none() {
+        return catch_up_view(state, live, now_ms);
+    }
+    // A forecast skips grace periods, so it must not start a kind of move that the cluster has not started.
+    let (heal, balance) = (causes.contains(&MoveCause::Heal), causes.contains(&MoveCause::Balance));
+    let settings = PlannerSettings { heal, balance, ..PlannerSettings::default() };
+    let planned_bytes =
+        state.forecast_with(&Scenario::Current, &settings).map_or(0, |forecast| forecast.bytes);
+    let remaining_bytes = planned_bytes.saturating_add(left_bytes);
+    let done_bytes = leader.map_or(0, |leader| leader.started_bytes.saturating_sub(left_bytes));
+    Some(RebuildView {
+        causes: causes.iter().map(|cause| cause.as_str().to_owned()).collect(),
+        groups: groups.len() as u64,
+        done_bytes,
+        total_bytes: done_bytes + remaining_bytes,
+        remaining_ms: elapsed_ms.and_then(|elapsed_ms| scale(elapsed_ms, remaining_bytes, done_bytes)),
+    })
+}
+
+/// Returns the progress of the rebuilds that move no replica, as after a node has returned.
+fn catch_up_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildView> {
+    let is_rebuild = |kind: &OperationKind| matches!(kind, OperationKind::RebuildReplicas {});
+    let running = || state.operations().values().filter(|it| it.is_running() && is_rebuild(&it.kind));
+    let elapsed_ms = now_ms.saturating_sub(running().map(|operation| operation.started_ms).min()?);
+    let progress = || running().filter_map(|operation| live.storage.operations.get(&operation.id));
+    let done_bytes: u64 = progress().map(|progress| progress.done_bytes).sum();
+    let total_bytes = done_bytes.max(progress().map(|progress| progress.total_bytes).sum());
+    Some(RebuildView {
+        causes: vec!["catch-up".to_owned()],
+        groups: live.storage.rebuilds.len() as u64,
+        done_bytes,
+        total_bytes,
+        remaining_ms: scale(elapsed_ms, total_bytes - done_bytes, done_bytes),
+    })
+}
+
+/// Returns the bytes that a group has left to copy. The owner's report is more recent than the state.
+fn bytes_left(live: &Live, group: &Group) -> u64 {
+    let reported = live.storage.rebuilds.get(&group.id);
+    reported.map_or(group.usage.rebuild_bytes, |it| it.total_bytes.saturating_sub(it.done_bytes))
+}
+
+/// Returns `value * numerator / denominator`, if that exists.
+fn scale(value: u64, numerator: u64, denominator: u64) -> Option<u64> {
+    (u128::from(value) * u128::from(numerator)).checked_div(denominator.into())?.try_into().ok()
+}
+
+/// Returns the warnings about drains, maintenance, lost nodes and the space to rebuild one.
+pub fn healing_warnings(state: &State, live: &Live, now_ms: u64) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for node in state.nodes().values().filter(|node| !node.removed) {
+        let (id, name) = (node.node_id, &node.name);
+        if live.is_replaced(id) {
+            warnings.push(format!(
+                "node {name} is lost, and no data depends on it any more. Restore it, or run `ashlar node remove {name}`"
+            ));
+        } else if node.draining && state.stored_group_count(id) == 0 {
+            warnings.push(format!(
+                "node {name} is drained. Run `ashlar node remove {name}` or `ashlar node drain {name} --cancel`"
+            ));
+        } else if node.draining
+            && let Err(reason) = state.check_drain(id)
+        {
+            warnings.push(format!("the drain of node {name} cannot complete: {}", reason.cause));
+        }
+        if let Some(until_ms) = node.maintenance_until_ms {
+            let left = duration(until_ms.saturating_sub(now_ms));
+            warnings.push(format!(
+                "node {name} is in maintenance for another {left}; end it with `ashlar node maintenance {name} --end`"
+            ));
+        }
+    }
+    if let Some((node, bytes)) = state.loss_shortfall() {
+        warnings.push(format!(
+            "the cluster could not absorb the loss of node {}: the other nodes lack {} MiB for its replicas. Add \
+             devices or a node, or delete data",
+            state.node_name(node),
+            bytes.div_ceil(1 << 20)
+        ));
+    }
+    warnings
+}
+
+/// Formats a duration coarsely, rounded up.
+pub(super) fn duration(ms: u64) -> String {
+    match ms.div_ceil(1000) {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds.div_ceil(60)),
+        seconds => format!("{} h", seconds.div_ceil(3600)),
+    }
+}
+
+/// Predicts the consequences of `scenario`, which concerns the node `name`.
+///
+/// # Errors
+///
+/// If the scenario is impossible.
+pub fn plan_view(
+    state: &State,
+    config: HealingConfig,
+    scenario: &Scenario,
+    name: &Name,
+) -> Result<PlanView, Reason> {
+    let (change, warning) = match scenario {
+        Scenario::Add { .. } => (
+            PlannedChange::Add,
+            (!config.rebalance).then_some("no data moves for balance while [placement] rebalance is false"),
+        ),
+        Scenario::Drain(_) => (PlannedChange::Drain, None),
+        Scenario::Lose(_) => (
+            PlannedChange::Lose,
+            config.grace.is_none().then_some("a lost node is not replaced while [repair] automatic is false"),
+        ),
+        Scenario::Current => return Err(Reason::new(ApiErrorKind::Invalid, "nothing changes")),
+    };
+    let mut settings = config.planner_settings();
+    settings.heal |= change == PlannedChange::Lose;
+    settings.balance |= change == PlannedChange::Add;
+    let forecast = state.forecast_with(scenario, &settings)?;
+    let name_of =
+        |node: NodeId| if forecast.added == Some(node) { name.to_string() } else { state.node_name(node) };
+    let moves = forecast.moves.iter().filter(|planned| planned.bytes > 0).filter_map(|planned| {
+        Some(MoveView {
+            group: planned.group.as_ref()?.to_string(),
+            from: planned.from.map(name_of),
+            to: planned.to.map(name_of),
+            bytes: planned.bytes,
+            reason: planned.reason.clone(),
+        })
+    });
+    let nodes = forecast.nodes.iter().map(|(node, it)| NodePlanView {
+        name: name_of(*node),
+        before_percent: it.before.percent(),
+        after_percent: it.after.percent(),
+        received_bytes: it.received_bytes,
+        sent_bytes: it.sent_bytes,
+    });
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    let busiest_bytes = nodes.iter().map(|node| node.received_bytes.max(node.sent_bytes)).max().unwrap_or(0);
+    let bandwidth_bytes = config.bandwidth_bytes.unwrap_or(UNLIMITED_BANDWIDTH_BYTES);
+    let at_risk = forecast.at_risk.iter().map(|risk| RiskView {
+        group: risk.group.to_string(),
+        replicas_left: risk.replicas_left,
+        reason: risk.reason.clone(),
+    });
+    Ok(PlanView {
+        change,
+        node: name.to_string(),
+        bytes: forecast.bytes,
+        delay_ms: config.grace.filter(|_| change == PlannedChange::Lose).map_or(0, millis),
+        duration_ms: scale(busiest_bytes, 1000, bandwidth_bytes).unwrap_or(u64::MAX),
+        bandwidth_bytes,
+        moves: moves.collect(),
+        nodes,
+        at_risk: at_risk.collect(),
+        warnings: warning.into_iter().map(str::to_owned).collect(),
+    })
+}
+
+/// Explains the placement and health of `volume`. `live` must cover all nodes.
+pub fn explanation_view(
+    state: &State,
+    live: &Live,
+    cluster: Option<&ClusterStatus>,
+    volume: &Volume,
+) -> ExplanationView {
+    let name = volume.group();
+    let group = &state.groups()[&name];
+    let health = group_health(state, live, &name, group);
+    let replicas = replica_views(state, cluster, group);
+    let mut reasons = placement_reasons(state, &name, group);
+    let fault = live.storage.unavailable.get(&group.id).map(String::as_str);
+    reasons.extend(
+        fault.or(live.volume_fault(state, volume)).map(|fault| format!("it is unavailable: {fault}")),
+    );
+    if group.is_shared() {
+        reasons.extend(group.nodes().filter_map(|node| node_reason(state, live, group, node)));
+        let intact = state.complete_replicas(group);
+        if health != Health::Unavailable {
+            reasons.push(format!(
+                "{intact} of {} replicas are complete and reachable; writes need {}",
+                group.policy.replicas, group.policy.min_replicas
+            ));
+        }
+    }
+    if let Some(bytes) = live.storage.degraded.get(&group.id).filter(|bytes| **bytes > 0) {
+        reasons.push(format!("{} MiB of its data lack a replica", bytes.div_ceil(1 << 20)));
+    }
+    if let bytes @ 1.. = bytes_left(live, group) {
+        reasons.push(format!("{} MiB are left to copy", bytes.div_ceil(1 << 20)));
+    }
+    let failure = live.healing.as_ref().and_then(|leader| leader.failures.get(&name));
+    reasons.extend(failure.map(|cause| format!("its latest move failed: {cause}")));
+    ExplanationView {
+        volume: volume.name.to_string(),
+        group: name.to_string(),
+        health,
+        owner: state.node_name(group.owner),
+        replicas,
+        reasons,
+    }
+}
+
+fn replica_views(state: &State, cluster: Option<&ClusterStatus>, group: &Group) -> Vec<ReplicaView> {
+    let primaries = (0..).zip(&group.replica_nodes).map(|(index, node)| (index, *node, ReplicaRole::Primary));
+    let others = group.members.iter().map(|member| match member.role {
+        MemberRole::Extension => (member.index, member.node, ReplicaRole::Extension),
+        MemberRole::Draining => (member.index, member.node, ReplicaRole::Draining),
+    });
+    let views = primaries.chain(others).map(|(index, node, role)| {
+        let node = &state.nodes()[&node];
+        let domain = match &group.failure_domain {
+            FailureDomain::Label(label) => node.profile.labels.get(label).cloned(),
+            FailureDomain::Device | FailureDomain::Node => None,
+        };
+        let complete = group.usage.incomplete >> index & 1 == 0;
+        ReplicaView {
+            index,
+            node: node.name.to_string(),
+            role,
+            state: member_state(cluster, node),
+            domain,
+            complete,
+        }
+    });
+    let mut views: Vec<_> = views.collect();
+    views.sort_by_key(|view| view.index);
+    views
+}
+
+/// Explains the policy and the owner of a group.
+fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
+    let (owner, replicas, domain) =
+        (state.node_name(group.owner), group.policy.replicas, &group.failure_domain);
+    if !group.is_shared() {
+        let storage = match state.has_log_volume(name) {
+            true => "its failure domain is device",
+            false => "its volumes are not log-structured",
+        };
+        return vec![format!("all its data is on node {owner}, and it has no failover, because {storage}")];
+    }
+    let policy = match state.site_masks(group).len() {
+        0 => format!("its replica count is {replicas}, with at most one replica per {domain}"),
+        sites => format!("its {replicas} replicas are spread over {sites} values of the label {domain}"),
+    };
+    let (preference, node) = match (group.pinned, group.follows) {
+        (Some(node), _) => ("it is pinned to", node),
+        (None, Some(node)) => ("its hosts' I/O arrives at", node),
+        (None, None) => {
+            return vec![policy, format!("node {owner} serves it; it is not pinned, and may move")];
+        }
+    };
+    let outcome = match node == group.owner {
+        true => "which serves it".to_owned(),
+        false => format!("and moves there when that node can take it; until then node {owner} serves it"),
+    };
+    vec![policy, format!("{preference} node {}, {outcome}", state.node_name(node))]
+}
+
+/// Explains why a node of a group gives up its data or cannot be used, if that is so.
+fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<String> {
+    let (record, name) = (&state.nodes()[&node], state.node_name(node));
+    let member = group.members.iter().find(|member| member.node == node);
+    let is_down = state.incarnation_of(node).is_none();
+    if let Some(member) = member.filter(|member| member.role == MemberRole::Draining) {
+        let cause = match member.cause {
+            MoveCause::Heal => "that node was lost",
+            MoveCause::Return => "the former node has returned",
+            MoveCause::Drain => "that node is being drained",
+            MoveCause::Full => "that node is nearly full",
+            MoveCause::Locality => "the group is wanted there",
+            MoveCause::Balance => "this evens out the utilization",
+        };
+        let to = state.node_name(group.replica_nodes[usize::from(member.index)]);
+        Some(format!("replica {} moves from node {name} to node {to}, because {cause}", member.index))
+    } else if is_down {
+        Some(format!("node {name} is down; {}", live.outlook(node)))
+    } else if record.draining {
+        Some(format!("node {name} is being drained, so its replica will move"))
+    } else if record.maintenance_until_ms.is_some() {
+        Some(format!("node {name} is in maintenance, and may be stopped"))
+    } else {
+        member.map(|member| {
+            format!("replica {} has outgrown its primary, and continues on node {name}", member.index)
+        })
+    }
+}
