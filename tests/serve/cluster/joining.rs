@@ -115,7 +115,7 @@ fn cloned_and_wiped_directories_do_not_pass_for_a_member() {
     assert_fails(&d, &format!("device add {}", dirs[2].path("disk").display()), 4, "");
     assert_eq!(d.client.group("db").unwrap().health, Health::Unavailable);
 
-    assert_fails(&a, "node remove c --yes", 4, "still has data");
+    assert_fails(&a, "node remove c --yes", 4, "no other node has");
     run(&a, "node remove c --force --yes");
     d.wait_until("the new node votes in place of the lost one", || d.client.node("d").unwrap().voter);
     assert_eq!(d.client.node("c").unwrap().state, MemberState::Removed);

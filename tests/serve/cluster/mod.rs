@@ -3,11 +3,13 @@
 mod failover;
 mod faults;
 mod gateways;
+mod healing;
 mod joining;
 mod network;
 mod operation;
 mod recovery;
 mod reshaping;
+mod testbed;
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -22,6 +24,10 @@ use crate::harness::node::{Host, Node, NodeDir, TIMEOUT, cli_ok, nqn};
 const BLOCK_BYTES: usize = 512;
 /// The NVMe status code type of path errors.
 const PATH_RELATED: u8 = 3;
+
+/// Leaves replicas and owners where a test has put them.
+const NO_AUTOMATIC_MOVES: &str =
+    "[repair]\nautomatic = false\n[placement]\nrebalance = false\nfollow_hosts = false\n";
 
 /// Returns a directory for a small node that listens for other nodes. All its ports change at each startup.
 fn member(name: &str) -> NodeDir {
@@ -40,7 +46,7 @@ fn configure_at(dir: &NodeDir, name: &str, node_keys: &str, [nvme, iscsi, api, p
     let text = format!(
         "[node]\nname = {name:?}\ndata = {:?}\n{node_keys}\n[reactors]\ncores = 1\nspin = \"0s\"\n\
          [memory]\nbuffers = \"16MiB\"\n[nvmeof]\nlisten = [{nvme:?}]\n[iscsi]\nlisten = [{iscsi:?}]\n\
-         [api]\nlisten = {api:?}\n[cluster]\nlisten = {peers:?}\n",
+         [api]\nlisten = {api:?}\n[cluster]\nlisten = {peers:?}\n{NO_AUTOMATIC_MOVES}",
         dir.data()
     );
     std::fs::write(dir.config(), text).unwrap();
@@ -145,7 +151,12 @@ fn wait_until_exported(node: &Node, target: &str) {
 /// Runs a command on the first block of `target` through `node`, retrying after path errors. Returns its data.
 fn transfer(node: &Node, target: &str, sqe: Sqe, data: Data, payload: &[u8]) -> Vec<u8> {
     wait_until_exported(node, target);
-    let (mut host, mut received) = (node.connect(target), Vec::new());
+    retry(node, &mut node.connect(target), sqe, data, payload)
+}
+
+/// Runs a command of a host that is connected to `node`, retrying after path errors. Returns its data.
+fn retry(node: &Node, host: &mut Host, sqe: Sqe, data: Data, payload: &[u8]) -> Vec<u8> {
+    let mut received = Vec::new();
     node.wait_until("the command succeeds", || {
         let status;
         (status, received) = host.call(sqe, data, payload);
