@@ -181,6 +181,11 @@ pub trait Chunk: Clone + 'static {
         false
     }
 
+    /// Returns false if the chunk is on another node. Reads prefer local chunks.
+    fn is_local(&self) -> bool {
+        true
+    }
+
     /// Returns the chunk's last known device.
     fn device(&self) -> Option<uuid::Uuid>;
 
@@ -201,7 +206,7 @@ pub trait Chunks: Clone + 'static {
     /// Returns the store's geometry and current state.
     fn info(&self) -> StoreInfo;
 
-    /// Returns false if the store is on another node. Reads prefer local stores.
+    /// Returns false if the store is on another node.
     fn is_local(&self) -> bool {
         true
     }
@@ -265,6 +270,18 @@ pub trait Chunks: Clone + 'static {
         self.create(id, epoch)
     }
 
+    /// Creates a chunk like [`Self::create_reserved`], on the node that has chunk `old`. A later listing then
+    /// cannot show `old` without its replacement.
+    fn create_beside(
+        &self,
+        id: ChunkId,
+        old: ChunkId,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
+        let _ = old;
+        self.create_reserved(id, epoch)
+    }
+
     /// Returns a handle to the chunk, if it exists.
     fn open(&self, id: ChunkId) -> Option<Self::Chunk>;
 
@@ -288,6 +305,27 @@ pub trait Chunks: Clone + 'static {
     /// # Errors
     /// [`DiskError::Gone`] if the store is unreachable. Its chunks are then unknown, not absent.
     fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let _ = key;
+        ready(Ok(Inventory::Complete))
+    }
+
+    /// Returns true if the store [spans](crate::span) nodes whose chunks must be rebuilt on its other nodes.
+    fn has_draining_members(&self) -> bool {
+        false
+    }
+
+    /// Returns true if chunk `id` is on a draining member.
+    fn is_draining(&self, id: ChunkId) -> bool {
+        let _ = id;
+        false
+    }
+
+    /// Fences the draining members under the epoch of the last [`Self::fence`], and then lists them, which
+    /// makes their chunks visible. No member becomes visible after the future is dropped.
+    ///
+    /// # Errors
+    /// The error of a member. The others are visible nevertheless.
+    fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         let _ = key;
         ready(Ok(Inventory::Complete))
     }

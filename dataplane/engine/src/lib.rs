@@ -3,7 +3,7 @@
 //! From the bottom up:
 //!
 //! * [`chunks`] is the interface of a device (or, later, another node): fixed-size append-only chunks.
-//!   [`store`] implements it on an [`ashlar_env::Disk`].
+//!   [`store`] implements it on an [`ashlar_env::Disk`], and [`span`] on the stores of several nodes.
 //! * [`segment`] replicates an append-only segment across several chunk stores. [`log`] writes records into a
 //!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
@@ -27,6 +27,7 @@ pub mod map;
 pub mod remote;
 mod salvage;
 pub mod segment;
+pub mod span;
 pub mod store;
 #[doc(hidden)]
 pub mod testing;

@@ -78,9 +78,10 @@ impl<P: Platform> SharedLanes<P> {
         let (control, inventory) = (self.control.clone(), self.inventory.clone());
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
-            engine
-                .lanes()
-                .share(lane.key, SharedLane { nodes, min_replicas, coordinator: Rc::new(coordinator) });
+            engine.lanes().share(
+                lane.key,
+                SharedLane { nodes, members: Vec::new(), min_replicas, coordinator: Rc::new(coordinator) },
+            );
         });
         declared.await?;
         Ok(group.clone())

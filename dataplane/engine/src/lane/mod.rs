@@ -55,6 +55,7 @@ use self::state::LaneState;
 pub use self::activity::Activity;
 pub use self::config::{LaneConfig, Planted};
 pub use self::error::LaneError;
+pub use self::integrity::budget::RebuildBudget;
 pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, ReferenceCounts};
 pub use self::integrity::repair::ReplicationStatus;
 pub use self::integrity::scrub::{ScrubCorruption, ScrubProgress, ScrubReport};

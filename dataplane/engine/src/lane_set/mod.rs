@@ -19,15 +19,15 @@ use uuid::Uuid;
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::{Epoch, LaneId, LaneKey, SegmentKind, SnapshotNumber};
 use crate::lane::{
-    Compression, Lane, LaneConfig, LaneError, LaneReport, Recovery, ReplicationStatus, ScrubProgress,
-    VolumeDisk, issue_epoch,
+    Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
+    ScrubProgress, VolumeDisk, issue_epoch,
 };
 use crate::log::{Coordinator, LocalCoordinator};
 use crate::remote::{AnyPool, AnyStore, PeerPools, ReadHandles, RemotePool};
 use crate::segment::REPLICAS_MAX;
 use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
-pub use shared::SharedLane;
+pub use shared::{SharedLane, SharedMember};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
@@ -534,22 +534,34 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.replication_status())).collect()
     }
 
-    /// Rebuilds missing replicas, one lane at a time. Calls `progress` with the bytes done and the total
-    /// bytes. Returns the number of replicas rebuilt.
+    /// Rebuilds like [`Self::rebuild_within`], without a limit on the bandwidth.
+    ///
+    /// # Errors
+    /// As [`Self::rebuild_within`].
+    pub async fn rebuild(&self, progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
+        self.rebuild_within(&RebuildBudget::default(), progress).await
+    }
+
+    /// Rebuilds missing replicas, one lane at a time and the most endangered first. Calls `progress` with the
+    /// bytes done and the total bytes. Returns the number of replicas rebuilt.
     ///
     /// # Errors
     /// The error of the first lane that could not be rebuilt, after all lanes have been tried.
-    pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
+    pub async fn rebuild_within(
+        &self,
+        budget: &RebuildBudget,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<u64, LaneError> {
         self.inner.pool.refresh().await;
-        let lanes: Vec<_> = self.inner.lanes.borrow().values().cloned().collect();
-        let left = |from: usize| {
-            lanes[from..].iter().map(|lane| lane.replication_status().degraded_bytes).sum::<u64>()
-        };
+        let with_status = |lane: &PoolLane<E, D>| (lane.replication_status(), lane.clone());
+        let mut lanes: Vec<_> = self.inner.lanes.borrow().values().map(with_status).collect();
+        lanes.sort_by_key(|(status, _)| (status.degraded_segments == 0, status.replicas_min));
+        let mut others: u64 = lanes.iter().map(|(status, _)| status.rebuild_bytes).sum();
         let (mut before, mut rebuilt_total, mut failed) = (0, 0, Ok(()));
-        for (at, lane) in lanes.iter().enumerate() {
-            let others = left(at + 1);
+        for (status, lane) in lanes {
+            others -= status.rebuild_bytes;
             let mut lane_done = 0;
-            let rebuilt = lane.rebuild(|done, total| {
+            let rebuilt = lane.rebuild_within(budget, |done, total| {
                 lane_done = done;
                 progress(before + done, before + total + others);
             });

@@ -1,28 +1,57 @@
-//! Shared lanes: each replica index is stored in the pool of one node.
+//! Shared lanes: each replica index is stored in the pool of one node, or [spans](crate::span) several.
 //!
 //! The owner never discards such a lane, because that would need all nodes. Each node deletes its own chunks
 //! once the deletion is committed ([`Pool::discard_shared`](crate::store::pool::Pool::discard_shared)).
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_env::{Disk, Env};
 
 use super::{LANE_REPLICAS_MAX, LaneSet, PoolLane, lane_of};
-use crate::chunks::StoreError;
+use crate::chunks::{Chunks, StoreError};
 use crate::ids::LaneKey;
 use crate::lane::{Lane, LaneConfig, LaneError, Recovery};
 use crate::log::Coordinator;
 use crate::remote::{AnyStore, PeerPools};
+use crate::span::SpanStore;
 
 /// The stores and the coordinator of a shared lane.
 #[derive(Clone)]
 pub struct SharedLane {
-    /// The node of each replica index. The local node need not be among them.
+    /// The primary node of each replica index. The local node need not be among them.
     pub nodes: Vec<u64>,
+    /// The further members of the replica indexes.
+    pub members: Vec<SharedMember>,
     /// The number of replicas below which writes wait.
     pub min_replicas: usize,
     /// The coordinator of this opening of the lane. It must issue epochs.
     pub coordinator: Rc<dyn Coordinator>,
+}
+
+/// A node that holds chunks of a replica index besides its primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SharedMember {
+    /// The node.
+    pub node: u64,
+    /// The replica index.
+    pub replica_index: u8,
+    /// True if its chunks are to be rebuilt on the other members; false if it takes new chunks too.
+    pub is_draining: bool,
+}
+
+impl SharedLane {
+    /// Returns the active nodes of a replica index, the primary first, and its draining nodes.
+    fn nodes_of(&self, replica_index: u8) -> (Vec<u64>, Vec<u64>) {
+        let nodes = |is_draining| {
+            let members = self.members.iter();
+            members
+                .filter(move |it| it.replica_index == replica_index && it.is_draining == is_draining)
+                .map(|it| it.node)
+        };
+        let primary = self.nodes[usize::from(replica_index)];
+        ([primary].into_iter().chain(nodes(false)).collect(), nodes(true).collect())
+    }
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
@@ -50,6 +79,24 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     #[must_use]
     pub fn is_shared(&self, key: LaneKey) -> bool {
         self.inner.shared.borrow().contains_key(&key)
+    }
+
+    /// Returns the space that an open shared lane occupies on each of its nodes, in bytes, as far as it is
+    /// known.
+    #[must_use]
+    pub fn member_bytes(&self, key: LaneKey) -> BTreeMap<u64, u64> {
+        let mut bytes = BTreeMap::new();
+        let Some((shared, lane)) = self.shared(key).zip(self.lane(key)) else { return bytes };
+        for (replica_index, store) in (0..shared.nodes.len() as u8).zip(lane.stores()) {
+            let counts = match store {
+                AnyStore::Span(store) => store.chunk_counts(key),
+                store => vec![store.list(Some(key)).len()],
+            };
+            let (active, draining) = shared.nodes_of(replica_index);
+            let sizes = counts.into_iter().map(|count| count as u64 * u64::from(store.info().chunk_bytes));
+            bytes.extend(active.into_iter().chain(draining).zip(sizes));
+        }
+        bytes
     }
 
     /// Checkpoints and closes a lane, if it is open.
@@ -114,9 +161,18 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             // After an error, the drain's next pass asks again.
             inner.env.spawn(async move { drop(lane.roll().await) });
         });
-        let store = |((replica_index, node), local): ((u8, &u64), _)| {
-            pools.store(*node, lane_of(key), replica_index, Rc::clone(&roll)).map_or(local, AnyStore::Peer)
+        let store = |(replica_index, local): (u8, AnyStore<E, D>)| {
+            let member = |node| {
+                let peer = pools.store(node, lane_of(key), replica_index, Rc::clone(&roll));
+                peer.map_or_else(|| local.clone(), AnyStore::Peer)
+            };
+            let (active, draining) = shared.nodes_of(replica_index);
+            if active.len() + draining.len() == 1 {
+                return member(active[0]);
+            }
+            let stores = |nodes: Vec<u64>| nodes.into_iter().map(member).collect();
+            AnyStore::Span(SpanStore::new(self.inner.env.clone(), stores(active), stores(draining)))
         };
-        Ok((0..).zip(&shared.nodes).zip(local).map(store).collect())
+        Ok((0..).zip(local).map(store).collect())
     }
 }

@@ -7,11 +7,12 @@ use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::{Disk, Env};
 use uuid::Uuid;
 
-use super::{PeerChunk, PeerStore, ReadHandles, RemoteChunk, RemotePool, RemoteStore};
+use super::{PeerChunk, PeerFuture, PeerStore, ReadHandles, RemoteChunk, RemotePool, RemoteStore};
 use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::span::SpanStore;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
 /// A local or remote pool. Clones refer to the same pool.
@@ -30,6 +31,8 @@ pub enum AnyStore<E, D> {
     Remote(RemoteStore, ReadHandles<D>),
     /// On another node.
     Peer(Rc<dyn PeerStore>),
+    /// On several nodes.
+    Span(SpanStore<Self>),
 }
 
 /// A handle to a chunk in a local or remote pool.
@@ -60,31 +63,37 @@ impl<A: Future, B: Future<Output = A::Output>, C: Future<Output = A::Output>> Ei
 }
 
 macro_rules! clones {
-    ($($kind:ident $(+ $peer:ident)?),*) => { $(
+    ($($kind:ident $(+ $peer:ident)*),*) => { $(
         impl<E, D> Clone for $kind<E, D> {
             fn clone(&self) -> Self {
                 match self {
                     Self::Local(remote) => Self::Local(remote.clone()),
                     Self::Remote(remote, read_handles) => Self::Remote(remote.clone(), read_handles.clone()),
-                    $(Self::$peer(peer) => Self::$peer(Rc::clone(peer)),)?
+                    $(Self::$peer(peer) => Self::$peer(Clone::clone(peer)),)*
                 }
             }
         }
     )* };
 }
 
-clones!(AnyPool, AnyStore + Peer, AnyChunk + Peer);
+clones!(AnyPool, AnyStore + Peer + Span, AnyChunk + Peer);
 
-/// Starts an operation on any variant and returns its future. The last expression is for another node.
+/// Starts an operation on any variant and returns its future. A store has a second expression for another node.
 macro_rules! begin {
     ($self:expr, $remote:ident => $operation:expr) => {
-        begin!($self, $remote => $operation, $operation)
+        match $self {
+            Self::Local($remote) => Either::Local($operation),
+            Self::Remote($remote, _) => Either::Remote($operation),
+            Self::Peer($remote) => Either::Peer($operation),
+        }
+        .resolve()
     };
     ($self:expr, $remote:ident => $operation:expr, $on_peer:expr) => {
         match $self {
             Self::Local($remote) => Either::Local($operation),
             Self::Remote($remote, _) => Either::Remote($operation),
             Self::Peer($remote) => Either::Peer($on_peer),
+            Self::Span($remote) => Either::Peer(Box::pin($operation) as PeerFuture<_>),
         }
         .resolve()
     };
@@ -96,8 +105,9 @@ macro_rules! make {
         match $self {
             Self::Peer($remote) => {
                 let created = $on_peer;
-                Either::Peer(async move { created.await.map(AnyChunk::Peer) })
+                Either::Peer(Box::pin(async move { created.await.map(AnyChunk::Peer) }) as PeerFuture<_>)
             }
+            Self::Span($remote) => Either::Peer(Box::pin($operation) as PeerFuture<_>),
             Self::Local($remote) => {
                 let created = $operation;
                 Either::Local(async move { created.await.map(AnyChunk::Local) })
@@ -189,11 +199,16 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
             Self::Local(store) => store.info(),
             Self::Remote(store, _) => store.info(),
             Self::Peer(store) => store.info(),
+            Self::Span(store) => store.info(),
         }
     }
 
     fn is_local(&self) -> bool {
-        !matches!(self, Self::Peer(_))
+        match self {
+            Self::Local(_) | Self::Remote(..) => true,
+            Self::Peer(_) => false,
+            Self::Span(store) => store.is_local(),
+        }
     }
 
     fn can_hold(&self, existing: usize) -> bool {
@@ -201,6 +216,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
             Self::Local(store) => store.can_hold(existing),
             Self::Remote(store, _) => store.can_hold(existing),
             Self::Peer(store) => store.is_writable(),
+            Self::Span(store) => store.can_hold(existing),
         }
     }
 
@@ -227,7 +243,10 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         match self {
             Self::Local(store) => Either::Local(store.next_gc_request(lane, gc_response)),
             Self::Remote(store, _) => Either::Remote(store.next_gc_request(lane, gc_response)),
-            Self::Peer(_) => Either::Peer(never),
+            Self::Peer(_) => Either::Peer(Box::pin(never) as PeerFuture<_>),
+            Self::Span(store) => {
+                Either::Peer(Box::pin(store.next_gc_request(lane, gc_response)) as PeerFuture<_>)
+            }
         }
         .resolve()
     }
@@ -248,8 +267,18 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         make!(self, store => store.create_reserved(id, epoch), store.create(id, epoch, true))
     }
 
+    fn create_beside(
+        &self,
+        id: ChunkId,
+        old: ChunkId,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
+        make!(self, store => store.create_beside(id, old, epoch), store.create(id, epoch, true))
+    }
+
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {
         match self {
+            Self::Span(store) => store.open(id),
             Self::Local(store) => store.open(id).map(AnyChunk::Local),
             Self::Peer(store) => store.open(id).map(AnyChunk::Peer),
             Self::Remote(store, read_handles) => {
@@ -263,6 +292,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
             Self::Local(store) => store.stat(id),
             Self::Remote(store, _) => store.stat(id),
             Self::Peer(store) => store.stat(id),
+            Self::Span(store) => store.stat(id),
         }
     }
 
@@ -270,6 +300,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         match self {
             Self::Local(store) => store.list(key),
             Self::Remote(store, _) => store.list(key),
+            Self::Span(store) => store.list(key),
             Self::Peer(store) => {
                 let mut all = store.list();
                 all.retain(|stat| key.is_none_or(|key| stat.id.lane.key == key));
@@ -279,7 +310,7 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
     }
 
     fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
-        begin!(self, store => store.delete(id, epoch))
+        begin!(self, store => store.delete(id, epoch), store.delete(id, epoch))
     }
 
     fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
@@ -288,6 +319,21 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
 
     fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
         begin!(self, store => store.refresh_listing(key), store.refresh_listing())
+    }
+
+    fn has_draining_members(&self) -> bool {
+        matches!(self, Self::Span(store) if store.has_draining_members())
+    }
+
+    fn is_draining(&self, id: ChunkId) -> bool {
+        matches!(self, Self::Span(store) if store.is_draining(id))
+    }
+
+    fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        begin!(self, store => store.list_draining(key), {
+            let _ = store;
+            Box::pin(std::future::ready(Ok(Inventory::Complete))) as PeerFuture<_>
+        })
     }
 }
 
@@ -336,6 +382,10 @@ impl<E: Env, D: Disk> Chunk for AnyChunk<E, D> {
             Self::Remote(chunk, _) => chunk.is_failing(),
             Self::Peer(chunk) => chunk.is_failing(),
         }
+    }
+
+    fn is_local(&self) -> bool {
+        !matches!(self, Self::Peer(_))
     }
 
     fn device(&self) -> Option<Uuid> {

@@ -18,7 +18,7 @@ use ashlar_env::join::join;
 
 use super::{ReplicaSet, Segments, heap_buffer, timeout_error};
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
-use crate::ids::{Epoch, SegmentId};
+use crate::ids::{Epoch, LaneKey, SegmentId};
 use crate::timeout::with_deadline;
 
 /// Reserves a range of segment numbers that starts at the given one or above.
@@ -125,7 +125,7 @@ impl<C: Chunks> Segments<C> {
             store.fence(key, fencing.epoch).await?;
             let inventory = store.refresh_listing(key).await?;
             if mode == FenceMode::Probe {
-                self.probe(store).await?;
+                probe(store, key).await?;
             }
             Ok(inventory)
         };
@@ -153,15 +153,37 @@ impl<C: Chunks> Segments<C> {
         Ok(listings)
     }
 
-    /// Reads the start of the lane's newest open chunks on `store`. Fails only if the store is unreachable.
-    async fn probe(&self, store: &C) -> Result<(), StoreError> {
-        let open = store.list(Some(self.lane().key)).into_iter().rev().filter(|stat| stat.sealed.is_none());
-        let chunks = open.filter_map(|stat| store.open(stat.id)).filter(|chunk| !chunk.is_failing());
-        let reads = chunks.take(PROBED_CHUNKS_MAX).map(|chunk| async move {
-            chunk.read(0, heap_buffer(self.align_bytes() as usize).await).await.err()
-        });
-        let unreachable = StoreError::Disk(DiskError::Gone);
-        if join(reads).await.contains(&Some(unreachable.clone())) { Err(unreachable) } else { Ok(()) }
+    /// Fences and lists the draining members of those `stores` that are in use, and adds the outcome to
+    /// `listings`. A member that fails, or has not responded when a `timer` completes, is like a missing
+    /// device: its store remains in use.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
+    pub(crate) async fn list_draining<T: Future<Output = ()>>(
+        &self,
+        stores: ReplicaSet,
+        timer: impl Fn() -> T,
+        listings: &mut Listings,
+    ) -> Result<(), StoreError> {
+        let stores = stores.and(self.with_draining_members()).without(self.absent());
+        if stores.is_empty() {
+            return Ok(());
+        }
+        let list = |at| with_deadline(timer(), self.store(at).list_draining(self.lane().key));
+        for (replica_index, listed) in stores.iter().zip(join(stores.iter().map(list)).await) {
+            listings.has_timed_out |= listed.is_none();
+            let inventory = match listed {
+                Some(Ok(inventory)) => inventory,
+                Some(Err(fenced @ StoreError::Fenced { .. })) => return Err(fenced),
+                Some(Err(_)) | None => Inventory::Partial,
+            };
+            listings.inventory = listings.inventory.max(inventory);
+            if inventory == Inventory::Partial {
+                listings.with_all_devices =
+                    listings.with_all_devices.without(ReplicaSet::single(replica_index));
+            }
+        }
+        Ok(())
     }
 
     /// Completes once a device of the owner's own node has stopped responding, unless the lane cannot
@@ -206,4 +228,15 @@ impl<C: Chunks> Segments<C> {
     fn fencing(&self) -> &Fencing {
         self.inner.fencing.get().expect("the lane is shared")
     }
+}
+
+/// Reads the start of the newest open chunks of lane `key` on `store`. Fails only if the store is unreachable.
+pub(crate) async fn probe<C: Chunks>(store: &C, key: LaneKey) -> Result<(), StoreError> {
+    let open = store.list(Some(key)).into_iter().rev().filter(|stat| stat.sealed.is_none());
+    let chunks = open.filter_map(|stat| store.open(stat.id)).filter(|chunk| !chunk.is_failing());
+    let reads = chunks.take(PROBED_CHUNKS_MAX).map(|chunk| async move {
+        chunk.read(0, heap_buffer(store.info().align_bytes as usize).await).await.err()
+    });
+    let unreachable = StoreError::Disk(DiskError::Gone);
+    if join(reads).await.contains(&Some(unreachable.clone())) { Err(unreachable) } else { Ok(()) }
 }

@@ -38,7 +38,7 @@ use crate::timeout::with_deadline;
 use availability::LagTimeout;
 use failover::ReadWatchdog;
 use fencing::Fencing;
-pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers};
+pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers, probe};
 pub use replica_set::{REPLICAS_MAX, ReplicaSet};
 pub use sites::Sites;
 pub use writer::SegmentWriter;
@@ -79,8 +79,8 @@ pub struct Segments<C: Chunks> {
 struct Inner<C: Chunks> {
     lane: LaneId,
     stores: Vec<C>,
-    /// The stores on other nodes.
-    remote: ReplicaSet,
+    /// The stores that have draining members.
+    draining: ReplicaSet,
     /// The stores of a shared lane that have failed or lagged, and have not been fenced and listed since.
     suspended: Cell<ReplicaSet>,
     /// Notified when the stores in use, or the minimum number of them, change.
@@ -149,12 +149,8 @@ impl<K: Chunk> SegmentHandles<K> {
                 && !lane.watchdog.is_unresponsive(replica.chunk.device())
                 && !lane.suspended.get().contains(replica.replica_index)
         };
-        let on = |is_remote: bool| {
-            self.replicas
-                .iter()
-                .filter(move |replica| lane.remote.contains(replica.replica_index) == is_remote)
-        };
-        let healthy = on(false).chain(on(true)).filter(is_healthy);
+        let on = |is_local| self.replicas.iter().filter(move |replica| replica.chunk.is_local() == is_local);
+        let healthy = on(true).chain(on(false)).filter(is_healthy);
         let others = self.replicas.iter().filter(|replica| !is_healthy(replica));
         healthy.chain(others).nth(nth)
     }
@@ -178,11 +174,12 @@ impl<C: Chunks> Segments<C> {
         let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
         let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
         let (next, registry) = (Cell::new(last.unwrap_or(0).saturating_add(1)), RefCell::default());
-        let remote = (0..).zip(&stores).filter(|(_, store)| !store.is_local()).map(|(at, _)| at).collect();
+        let draining =
+            (0..).zip(&stores).filter(|(_, store)| store.has_draining_members()).map(|(at, _)| at).collect();
         let inner = Inner {
             lane,
             stores,
-            remote,
+            draining,
             suspended: Cell::default(),
             changed: WaitList::default(),
             min_replicas: Cell::new(1),
@@ -309,6 +306,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs
     /// are sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
+    /// The same applies if it is on a draining member.
     #[must_use]
     pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
         let (first, alternate) =
@@ -317,7 +315,26 @@ impl<C: Chunks> Segments<C> {
         let is_complete = |id| store.stat(id).is_some_and(|stat| stat.sealed.is_some());
         let fails = |id| store.open(id).is_none_or(|chunk| chunk.is_failing());
         let is_rebuilt = is_complete(alternate) && !(fails(alternate) && is_complete(first) && !fails(first));
-        if is_rebuilt { alternate } else { first }
+        let has_moved = || {
+            let (Some(old), Some(new)) = (store.stat(alternate), store.stat(first)) else { return false };
+            let is_copy = new.sealed == old.sealed || (new.sealed.is_some() && new.epoch > old.epoch);
+            is_copy && store.is_draining(alternate) && !store.is_draining(first) && !fails(first)
+        };
+        if is_rebuilt && !has_moved() { alternate } else { first }
+    }
+
+    /// Returns the stores that have draining members.
+    pub(crate) fn with_draining_members(&self) -> ReplicaSet {
+        self.inner.draining
+    }
+
+    /// Returns the stores whose replica of the segment is on a draining member.
+    pub(crate) fn draining_replicas(&self, segment: SegmentId) -> ReplicaSet {
+        let Some(kind) = self.inner.registry.borrow().get(&segment).map(|entry| entry.kind) else {
+            return ReplicaSet::EMPTY;
+        };
+        let is_draining = |at: &u8| self.store(*at).is_draining(self.find(segment, kind, *at));
+        self.inner.draining.iter().filter(is_draining).collect()
     }
 
     /// Durably creates a segment with a chunk on each store in `replica_set`, and registers it.
@@ -491,6 +508,11 @@ impl<C: Chunks> Segments<C> {
         ids
     }
 
+    /// Returns the number of known segments.
+    pub(crate) fn count(&self) -> usize {
+        self.inner.registry.borrow().len()
+    }
+
     /// Returns true if the segment is registered.
     #[must_use]
     pub fn contains(&self, segment: SegmentId) -> bool {
@@ -534,7 +556,7 @@ impl<C: Chunks> Segments<C> {
     /// Returns the replicas of the segment like [`Self::replicas`], but those on this node first.
     pub(crate) fn nearest_replicas(&self, segment: SegmentId) -> Replicas<C::Chunk> {
         let mut replicas = self.replicas(segment);
-        replicas.sort_by_key(|replica| self.inner.remote.contains(replica.replica_index));
+        replicas.sort_by_key(|replica| !replica.chunk.is_local());
         replicas
     }
 

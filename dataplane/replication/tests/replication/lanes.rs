@@ -5,7 +5,7 @@ use std::rc::Rc;
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::Compression;
-use ashlar_engine::lane_set::{SharedLane, UnwrittenLane};
+use ashlar_engine::lane_set::{SharedLane, SharedMember, UnwrittenLane};
 use ashlar_engine::log::LocalCoordinator;
 use ashlar_env::buf::PoolPlan;
 use ashlar_env::disk::{DiskError, Durability};
@@ -29,19 +29,29 @@ struct Volume<'a> {
     cluster: &'a Cluster,
     coordinator: LocalCoordinator,
     owner: usize,
+    nodes: Vec<u64>,
+    members: Vec<SharedMember>,
     values: [u8; BLOCKS],
 }
 
 impl<'a> Volume<'a> {
     fn new(cluster: &'a Cluster) -> Self {
-        let volume =
-            Self { cluster, coordinator: LocalCoordinator::issuing(), owner: 0, values: [0; BLOCKS] };
+        Self::on(cluster, vec![0, 1, 2])
+    }
+
+    fn on(cluster: &'a Cluster, nodes: Vec<u64>) -> Self {
+        let coordinator = LocalCoordinator::issuing();
+        let volume = Self { cluster, coordinator, owner: 0, nodes, members: Vec::new(), values: [0; BLOCKS] };
         volume.share();
         volume
     }
 
     async fn create(cluster: &'a Cluster) -> Self {
-        let (volume, lanes) = (Self::new(cluster), cluster.node(0).lanes.clone());
+        Self::create_on(cluster, vec![0, 1, 2]).await
+    }
+
+    async fn create_on(cluster: &'a Cluster, nodes: Vec<u64>) -> Self {
+        let (volume, lanes) = (Self::on(cluster, nodes), cluster.node(0).lanes.clone());
         lanes
             .create_replicated_volume(KEY, NODES, VOLUME, BLOCKS as u64 * 4096, Compression::None)
             .await
@@ -50,11 +60,12 @@ impl<'a> Volume<'a> {
     }
 
     fn share(&self) {
+        let (nodes, members) = (self.nodes.clone(), self.members.clone());
         let coordinator = Rc::new(self.coordinator.clone());
         self.cluster
             .node(self.owner)
             .lanes
-            .share(KEY, SharedLane { nodes: vec![0, 1, 2], min_replicas: 2, coordinator });
+            .share(KEY, SharedLane { nodes, members, min_replicas: 2, coordinator });
     }
 
     fn disk(&self) -> impl Disk + use<> {
@@ -162,6 +173,34 @@ fn a_returning_node_receives_only_what_it_missed() {
         let (copied, stored) = (volume.rebuild().await, cluster.node(1).pool().list(None).len());
         assert!((1..=5).contains(&copied) && stored > 10, "{copied} of {stored} replicas were copied");
     });
+}
+
+#[test]
+fn a_replica_moves_to_the_new_owner() {
+    for (nodes, is_source_down) in [(vec![0], false), (vec![0, 1], false), (vec![0, 1], true)] {
+        run(1, async move |cluster| {
+            let mut volume = Volume::create_on(cluster, nodes).await;
+            volume.write(100).await;
+            cluster.set_down(0, is_source_down);
+            volume.nodes[0] = 2;
+            volume.members.push(SharedMember { node: 0, replica_index: 0, is_draining: true });
+            volume.take_over(2).await;
+            volume.write(10).await;
+            let lanes = cluster.node(2).lanes.clone();
+            let lane = lanes.lane(KEY).unwrap();
+            assert_eq!(lane.replication_status().degraded_segments > 0, is_source_down);
+            assert_eq!(lanes.member_bytes(KEY)[&0] == 0, is_source_down);
+            assert!(lane.verify_release(0).await.is_err());
+            assert!(volume.rebuild().await > 5);
+            lane.verify_release(0).await.unwrap();
+
+            cluster.set_down(0, true);
+            volume.members.clear();
+            volume.take_over(2).await;
+            volume.verify().await;
+            assert_eq!(lanes.lane(KEY).unwrap().replication_status().degraded_segments, 0);
+        });
+    }
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Detection and repair of corruption.
 
+pub(super) mod budget;
 pub(super) mod offline_check;
+mod rebuild;
 pub(super) mod repair;
 pub(super) mod scrub;
 pub(super) mod verify;

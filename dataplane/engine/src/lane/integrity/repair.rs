@@ -10,6 +10,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::rc::Rc;
 
 use ashlar_codec::crc32c;
@@ -18,6 +19,7 @@ use ashlar_env::disk::DiskError;
 use ashlar_env::spawn::yield_now;
 use ashlar_env::sync::WaitList;
 
+use super::budget::RebuildBudget;
 use crate::chunks::{Chunk, Chunks, Seal, StoreError};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
@@ -27,7 +29,7 @@ use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::segment::{REPLICAS_MAX, Replica, ReplicaSet, timeout_error};
 
-/// Size of each read and write during a rebuild, in bytes.
+/// Size of each read and write of an assembled segment, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
 
 /// The replication status of a lane.
@@ -47,7 +49,21 @@ pub struct ReplicationStatus {
     pub degraded_segments: u64,
     /// The size of the under-replicated segments, in bytes.
     pub degraded_bytes: u64,
-    /// Under-replicated segments for which a device is available now.
+    /// The stores that are absent or lack a healthy replica of some segment.
+    pub incomplete: ReplicaSet,
+    /// The lowest number of healthy replicas of any segment. Those on draining members count.
+    pub replicas_min: usize,
+    /// The space that one complete replica occupies, in bytes.
+    pub replica_bytes: u64,
+    /// The size of the live data, in bytes.
+    pub live_bytes: u64,
+    /// The size of the replicas that are missing, have failed or are on draining members, in bytes.
+    pub rebuild_bytes: u64,
+    /// The part of `rebuild_bytes` that is healthy on draining members.
+    pub moving_bytes: u64,
+    /// The stores that appear complete without their draining members: see [`Lane::verify_release`].
+    pub releasable: ReplicaSet,
+    /// The segments that the rebuild can copy now, because a device is available.
     pub rebuildable_segments: u64,
     /// Replicas rebuilt since the lane was opened.
     pub repaired: u64,
@@ -60,6 +76,8 @@ pub struct ReplicationStatus {
 pub(crate) struct Repair {
     /// Replicas that returned corrupt data or a read error, and await verification.
     suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
+    /// The replicas that are being written. A second writer would delete the chunk of the first.
+    claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
     /// Wakes the repair task.
     work: WaitList,
     repaired: Cell<u64>,
@@ -71,6 +89,39 @@ impl Repair {
     pub(crate) fn wake(&self) {
         self.work.notify();
     }
+
+    /// Returns the exclusive right to write a replica, unless another task has it.
+    fn claim(&self, segment: SegmentId, replica_index: u8) -> Option<Claim<'_>> {
+        let is_free = self.claimed.borrow_mut().insert((segment, replica_index));
+        is_free.then(|| Claim(self, (segment, replica_index)))
+    }
+}
+
+/// Releases a claimed replica when it is dropped.
+struct Claim<'a>(&'a Repair, (SegmentId, u8));
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.0.claimed.borrow_mut().remove(&self.1);
+    }
+}
+
+/// Where the contents of a rebuilt replica come from.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    /// The first replica in read order, streamed within a budget.
+    Nearest(&'a RebuildBudget),
+    /// The verified contents of the whole segment.
+    Assembled(&'a [u8]),
+}
+
+/// The result of verifying a record or batch.
+pub(super) enum Unit {
+    /// It is intact, and has this many bytes.
+    Intact(usize),
+    /// At least this many bytes are needed to tell.
+    Short(usize),
+    Corrupt,
 }
 
 /// The bytes that were read from a replica beyond those requested. A shared lane reads ahead, because each
@@ -92,46 +143,66 @@ impl ReadAhead {
 
 /// A replica to rebuild.
 #[derive(Clone, Copy, Debug)]
-struct MissingReplica {
-    segment: SegmentId,
-    kind: SegmentKind,
-    len: u32,
-    replica_index: u8,
+pub(super) struct MissingReplica {
+    pub segment: SegmentId,
+    pub kind: SegmentKind,
+    pub len: u32,
+    pub replica_index: u8,
 }
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Returns the replication status, as far as it is known without device I/O.
     #[must_use]
     pub fn replication_status(&self) -> ReplicationStatus {
-        let inner = &*self.0;
-        let wanted = inner.segments.stores().len();
-        let (repaired, unrepaired) = (inner.repair.repaired.get(), inner.repair.unrepaired.get());
+        let (inner, segments) = (&*self.0, &self.0.segments);
+        let wanted = segments.stores().len();
         let mut status = ReplicationStatus {
             wanted,
-            min_replicas: inner.segments.min_replicas(),
-            writable: inner.segments.placeable(ReplicaSet::EMPTY).len(),
-            absent: inner.segments.absent(),
-            repaired,
-            unrepaired,
+            min_replicas: segments.min_replicas(),
+            writable: segments.placeable(ReplicaSet::EMPTY).len(),
+            absent: segments.absent(),
+            incomplete: segments.absent(),
+            repaired: inner.repair.repaired.get(),
+            unrepaired: inner.repair.unrepaired.get(),
+            replicas_min: wanted,
+            replica_bytes: segments.count() as u64 * u64::from(segments.segment_bytes()),
+            live_bytes: inner.state().live_bytes(),
             ..ReplicationStatus::default()
         };
-        status.lacks_site = status.writable >= status.min_replicas && inner.segments.lacks_stores();
-        if !inner.segments.is_replicated() {
+        status.lacks_site = status.writable >= status.min_replicas && segments.lacks_stores();
+        if !inner.may_need_rebuild() {
             return status;
         }
-        for (segment, _, len) in inner.segments_with_chunks() {
-            if inner.healthy_replicas(segment).len() < wanted {
+        for (segment, has_chunks, len) in inner.segments_with_chunks() {
+            let (healthy, len) = (inner.healthy_replicas(segment), u64::from(len));
+            if healthy.len() < wanted {
                 status.degraded_segments += 1;
-                status.degraded_bytes += u64::from(len);
+                status.degraded_bytes += len;
+                status.incomplete = status.incomplete.with(segments.all().without(healthy));
+            }
+            // A lane opens without any replica of a dead segment.
+            if !segments.replica_set(segment).is_empty() || !inner.state().table.is_empty(segment) {
+                status.replicas_min = status.replicas_min.min(healthy.len());
+            }
+            if has_chunks {
+                let moving = healthy.and(segments.draining_replicas(segment)).len();
+                status.moving_bytes += len * moving as u64;
+                status.rebuild_bytes += len * (wanted - healthy.len() + moving) as u64;
             }
         }
         // Checkpoint segments are not in the segment table.
-        let is_degraded = |segment: &SegmentId| inner.healthy_replicas(*segment).len() < wanted;
-        status.degraded_segments += u64::from(inner.checkpointer.record_segments().iter().any(is_degraded));
+        let records = inner.checkpointer.record_segments().into_iter();
+        let lacking = records.map(|segment| segments.all().without(inner.healthy_replicas(segment)));
+        let lacking = lacking.fold(ReplicaSet::EMPTY, ReplicaSet::with);
+        status.degraded_segments += u64::from(!lacking.is_empty());
+        status.incomplete = status.incomplete.with(lacking);
+        status.replicas_min = status.replicas_min.min(wanted - usize::from(status.degraded_segments > 0));
         let rebuildable: BTreeSet<_> =
             inner.to_rebuild().iter().map(|to_rebuild| to_rebuild.segment).collect();
         status.rebuildable_segments =
             rebuildable.len() as u64 + u64::from(inner.has_under_replicated_stream());
+        let draining = segments.with_draining_members().iter();
+        status.releasable = draining.filter(|at| inner.is_complete_without_draining(*at)).collect();
         status
     }
 
@@ -148,7 +219,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let kept = ReplicaSet::first(count.min(segments.stores().len()));
         // A segment that is lost already does not depend on the other stores.
         let is_complete =
-            |id| segments.replica_set(id).is_empty() || inner.healthy_replicas(id).and(kept) == kept;
+            |id| segments.replica_set(id).is_empty() || inner.placed_replicas(id).and(kept) == kept;
         segments.absent().and(kept).is_empty() && segments.ids().into_iter().all(is_complete)
     }
 
@@ -208,43 +279,6 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 && !state.table.is_empty(*id)
         };
         state.table.all().filter(is_lost).count()
-    }
-
-    /// Rebuilds every missing or failed replica for which a device is available, and returns the number
-    /// rebuilt. Calls `progress` with the completed and total bytes.
-    ///
-    /// # Errors
-    /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
-    /// continues.
-    pub async fn rebuild(&self, mut progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
-        let inner = &*self.0;
-        if !inner.segments.is_replicated() {
-            return Ok(0);
-        }
-        inner.roll_degraded_streams().await?;
-        inner.reconcile_chunks(inner.segments.all()).await;
-        let to_rebuild = inner.to_rebuild();
-        let total = to_rebuild.iter().map(|to_rebuild| u64::from(to_rebuild.len)).sum();
-        let (mut done, mut rebuilt_count, mut failed) = (0, 0, Ok(()));
-        for replica in to_rebuild {
-            // Check again: the intended device may have become unresponsive.
-            let rebuilt = match inner.missing_replicas(replica.segment).contains(replica.replica_index) {
-                true => inner.rebuild_replica(replica).await,
-                false => Ok(false),
-            };
-            match rebuilt {
-                Ok(is_rebuilt) => rebuilt_count += u64::from(is_rebuilt),
-                // Continue: the remaining replicas may go to other devices.
-                Err(LaneError::Store(error)) if error.is_device_error() => failed = failed.and(Err(error)),
-                Err(error) => return Err(error),
-            }
-            done += u64::from(replica.len);
-            progress(done, total);
-            inner.check()?;
-            yield_now().await;
-        }
-        failed?;
-        Ok(rebuilt_count)
     }
 }
 
@@ -376,9 +410,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             .collect()
     }
 
+    /// Returns the stores whose replica of `segment` needs no rebuild: it is healthy, and not on a draining
+    /// member.
+    pub(super) fn placed_replicas(&self, segment: SegmentId) -> ReplicaSet {
+        self.healthy_replicas(segment).without(self.segments.draining_replicas(segment))
+    }
+
+    /// Returns false if the lane has only 1 replica, and that one stays where it is.
+    pub(super) fn may_need_rebuild(&self) -> bool {
+        self.segments.is_replicated() || !self.segments.with_draining_members().is_empty()
+    }
+
     /// Moves all open streams to segments with as many replicas as the devices allow, and checkpoints so that
     /// recovery no longer needs the degraded ones.
-    async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
+    pub(super) async fn roll_degraded_streams(&self) -> Result<(), LaneError> {
         self.add_log_replicas().await;
         if self.has_under_replicated_stream() {
             // The second checkpoint deletes the segments that the first one left behind.
@@ -394,7 +439,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         let wanted = self.segments.stores().len();
         let emptied = |(id, has_chunks, _): &(SegmentId, bool, u32)| {
-            !has_chunks && self.healthy_replicas(*id).len() < wanted
+            !has_chunks && self.placed_replicas(*id).len() < wanted
         };
         if self.segments_with_chunks().iter().any(emptied) {
             // Deleting emptied segments with a checkpoint is faster than rebuilding them.
@@ -430,37 +475,41 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns true if an open segment or a checkpoint segment has fewer replicas than the devices allow.
     fn has_under_replicated_stream(&self) -> bool {
         let placeable = self.segments.placeable(ReplicaSet::EMPTY).len();
-        self.open_segments().into_iter().any(|segment| self.healthy_replicas(segment).len() < placeable)
+        self.open_segments().into_iter().any(|segment| self.placed_replicas(segment).len() < placeable)
     }
 
-    /// Returns the missing or failed replicas for which a device is available.
-    fn to_rebuild(&self) -> Vec<MissingReplica> {
+    /// Returns the replicas to rebuild for which a device is available, the most endangered first.
+    pub(super) fn to_rebuild(&self) -> Vec<MissingReplica> {
         let mut to_rebuild = Vec::new();
         for (segment, kind, len) in self.sealed_with_chunks() {
             let missing = self.missing_replicas(segment);
-            to_rebuild.extend(missing.iter().map(|replica_index| MissingReplica {
-                segment,
-                kind,
-                len,
-                replica_index,
-            }));
+            if missing.is_empty() {
+                continue;
+            }
+            let healthy = self.healthy_replicas(segment);
+            // Each copy ranks by the number of replicas that the segment has before it. Moves add none.
+            let lacking = (healthy.len()..).zip(missing.without(healthy).iter());
+            let moving = missing.and(healthy).iter().map(|replica_index| (REPLICAS_MAX, replica_index));
+            let replica =
+                |(rank, replica_index)| (rank, MissingReplica { segment, kind, len, replica_index });
+            to_rebuild.extend(lacking.chain(moving).map(replica));
         }
-        to_rebuild
+        to_rebuild.sort_by_key(|(rank, _)| *rank);
+        to_rebuild.into_iter().map(|(_, replica)| replica).collect()
     }
 
-    /// Returns the stores on which a missing or failed replica of `segment` could be rebuilt.
-    fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
+    /// Returns the stores on which a missing, failed or draining replica of `segment` could be rebuilt.
+    pub(super) fn missing_replicas(&self, segment: SegmentId) -> ReplicaSet {
         if self.segments.replica_set(segment).is_empty() {
             return ReplicaSet::EMPTY;
         }
         let healthy = self.healthy_replicas(segment);
-        self.segments.placeable(healthy).without(healthy)
+        self.segments.placeable(healthy).without(healthy.without(self.segments.draining_replicas(segment)))
     }
 
     /// Rebuilds a replica from the other replicas and its own intact parts. Returns true if it was rebuilt.
-    async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
-        let MissingReplica { segment, kind, len, replica_index } = what;
-        let count = |counter: &Cell<u64>| counter.set(counter.get() + 1);
+    pub(super) async fn rebuild_replica(&self, what: MissingReplica) -> Result<bool, LaneError> {
+        let MissingReplica { segment, kind, len, .. } = what;
         let Some(bytes) = self.assemble(segment, kind, len, false).await else {
             if self
                 .segments
@@ -471,11 +520,22 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return Err(timeout_error().into());
             }
             if self.sealed_at(segment).is_some() {
-                count(&self.repair.unrepaired);
+                self.repair.unrepaired.update(|count| count + 1);
             }
             return Ok(false);
         };
-        let Some(seal) = self.seal_of(segment, kind) else { return Ok(false) };
+        self.replace_replica(what, Source::Assembled(&bytes)).await
+    }
+
+    /// Writes a replica from `source`, and uses it in place of the old one. Returns true if it has done so.
+    pub(super) async fn replace_replica(
+        &self,
+        what: MissingReplica,
+        source: Source<'_>,
+    ) -> Result<bool, LaneError> {
+        let MissingReplica { segment, kind, replica_index, .. } = what;
+        let Some(_claim) = self.repair.claim(segment, replica_index) else { return Ok(false) };
+        let Some(seal) = self.seal_of(what) else { return Ok(false) };
         let (first, copy) = (
             self.segments.chunk_id(segment, kind, replica_index),
             self.segments.alternate_id(segment, kind, replica_index),
@@ -487,9 +547,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             && kind == SegmentKind::Log
             && segment >= self.checkpointer.replay_start();
         let name = if old == copy || (store.stat(old).is_none() && !is_replayed) { first } else { copy };
-        let _creation = self.segments.begin_creation(segment);
-        let chunk = match self.write_replica(replica_index, name, &bytes, seal).await {
-            Ok(chunk) => chunk,
+        let seal_under = |id| store.stat(id).and_then(|stat| stat.sealed);
+        // A sealed chunk under that name is deleted first, and may be the source of the stream.
+        let needs_contents = seal_under(name).is_some() && matches!(source, Source::Nearest(_));
+        if needs_contents || (is_replayed && name == first) {
+            return Ok(false);
+        }
+        // Reads in flight may use it, and have no other replica to retry on. It is deleted with its member.
+        let keeps_old = store.is_draining(old) && seal_under(old) == Some(seal);
+        let chunk = match self.write_replica(what, name, source, seal).await {
+            Ok(Some(chunk)) => chunk,
+            Ok(None) => {
+                let _ = self.segments.with_timeout(store.delete(name, self.epoch)).await;
+                return Ok(false);
+            }
             // Another task is rebuilding the replica, or it was deleted concurrently.
             Err(StoreError::Exists | StoreError::NotFound) => return Ok(false),
             Err(StoreError::Full) => return Err(LaneError::Full),
@@ -508,8 +579,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.segments.replace(segment, Replica { replica_index, chunk });
         self.compactor.include(segment);
-        count(&self.repair.repaired);
-        if old != name {
+        self.repair.repaired.update(|count| count + 1);
+        if old != name && !keeps_old {
             // On a failed device the old chunk remains, and is recognised as stale when the device returns.
             let _ = self.segments.with_timeout(store.delete(old, self.epoch)).await;
         }
@@ -517,21 +588,24 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the seal of the segment's valid replicas.
-    fn seal_of(&self, segment: SegmentId, kind: SegmentKind) -> Option<Seal> {
+    fn seal_of(&self, MissingReplica { segment, kind, len, .. }: MissingReplica) -> Option<Seal> {
         let replica_set = self.segments.replica_set(segment);
         replica_set.iter().find_map(|replica_index| {
-            let store = self.segments.store(replica_index);
-            store.stat(self.segments.find(segment, kind, replica_index))?.sealed
+            let stat =
+                self.segments.store(replica_index).stat(self.segments.find(segment, kind, replica_index));
+            stat?.sealed.filter(|seal| seal.length == len)
         })
     }
 
+    /// Writes and seals chunk `name`. Returns `None`, and leaves it open, if `source` is not intact.
     async fn write_replica(
         &self,
-        replica_index: u8,
+        what: MissingReplica,
         name: ChunkId,
-        bytes: &[u8],
+        source: Source<'_>,
         seal: Seal,
-    ) -> Result<C::Chunk, StoreError> {
+    ) -> Result<Option<C::Chunk>, StoreError> {
+        let replica_index = what.replica_index;
         let store = self.segments.store(replica_index);
         if store.stat(name).is_some() && !self.segments.is_replica(replica_index, name) {
             // Left by an earlier attempt, or on a failed device, where it can remain without causing a
@@ -542,6 +616,16 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         let chunk = self.segments.with_timeout(store.create(name, self.epoch)).await?;
+        match source {
+            Source::Assembled(bytes) => self.append_all(&chunk, bytes).await?,
+            Source::Nearest(budget) if self.stream_replica(what, &chunk, budget).await? => {}
+            Source::Nearest(_) => return Ok(None),
+        }
+        self.segments.with_timeout(chunk.seal(self.epoch, seal)).await?;
+        Ok(Some(chunk))
+    }
+
+    async fn append_all(&self, chunk: &C::Chunk, bytes: &[u8]) -> Result<(), StoreError> {
         let align = self.segments.align_bytes() as usize;
         let mut offset = 0;
         for part in bytes.chunks(PIECE_BYTES) {
@@ -552,8 +636,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             offset += part.len() as u32;
             yield_now().await;
         }
-        self.segments.with_timeout(chunk.seal(self.epoch, seal)).await?;
-        Ok(chunk)
+        Ok(())
     }
 
     /// Reads a sealed, replicated segment, taking each record or batch from a replica in which it is intact.
@@ -630,36 +713,55 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         limit: u32,
         ahead: &mut ReadAhead,
     ) -> Option<Vec<u8>> {
-        let align = self.segments.align_bytes() as usize;
         let mut bytes = Vec::new();
-        let mut need = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
         loop {
-            if need > (limit - at) as usize {
-                return None;
+            match self.check_unit(segment, kind, at..limit, &bytes) {
+                Unit::Corrupt => return None,
+                Unit::Short(need) => {
+                    self.read_at_least((segment, replica_index), at, need, limit, &mut bytes, ahead).await?;
+                }
+                Unit::Intact(total) => {
+                    bytes.truncate(total);
+                    return Some(bytes);
+                }
             }
-            self.read_at_least((segment, replica_index), at, need, limit, &mut bytes, ahead).await?;
-            let total = match kind {
-                SegmentKind::Log => match decode_header(&bytes) {
-                    Ok(record) => record.total_bytes(),
-                    Err(RecordError::Short { need }) => need,
-                    Err(_) => return None,
-                },
-                _ => batch::peek(&bytes)?.bytes().next_multiple_of(align),
-            };
-            if total <= bytes.len() {
-                bytes.truncate(total);
-                break;
-            }
-            need = total;
         }
-        let is_valid = match kind {
-            SegmentKind::Log => decode_header(&bytes).is_ok_and(|record| {
-                let own = record.header.segment == segment && record.header.lane == self.id;
-                own && verify_payload(&record, &bytes).is_ok()
-            }),
-            _ => self.is_valid_batch(segment, at, &bytes),
+    }
+
+    /// Verifies the record or batch at the start of `bytes`, which must start at byte `within.start` of the
+    /// segment and end within that range.
+    pub(super) fn check_unit(
+        &self,
+        segment: SegmentId,
+        kind: SegmentKind,
+        within: Range<u32>,
+        bytes: &[u8],
+    ) -> Unit {
+        let header_bytes = if kind == SegmentKind::Log { FIXED_BYTES } else { HEADER_BYTES };
+        let (total, record) = match kind {
+            _ if bytes.len() < header_bytes => (header_bytes, None),
+            SegmentKind::Log => match decode_header(bytes) {
+                Ok(record) => (record.total_bytes(), Some(record)),
+                Err(RecordError::Short { need }) => (need, None),
+                Err(_) => return Unit::Corrupt,
+            },
+            _ => match batch::peek(bytes) {
+                Some(header) => (header.bytes().next_multiple_of(self.align_bytes), None),
+                None => return Unit::Corrupt,
+            },
         };
-        is_valid.then_some(bytes)
+        if total > within.len() {
+            return Unit::Corrupt;
+        }
+        let Some(bytes) = bytes.get(..total) else { return Unit::Short(total) };
+        let is_intact = match record {
+            Some(record) => {
+                let own = record.header.segment == segment && record.header.lane == self.id;
+                own && verify_payload(&record, bytes).is_ok()
+            }
+            None => kind != SegmentKind::Log && self.is_valid_batch(segment, within.start, bytes),
+        };
+        if is_intact { Unit::Intact(total) } else { Unit::Corrupt }
     }
 
     fn is_valid_batch(&self, segment: SegmentId, at: u32, bytes: &[u8]) -> bool {

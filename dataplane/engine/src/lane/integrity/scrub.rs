@@ -247,6 +247,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             // Checkpoint segments are not in the segment table.
             SegmentKind::Checkpoint => Ok(()),
         };
+        let is_corrupt = matches!(verified, Err(Stop::Corrupt));
         let found = match verified {
             Ok(()) => Vec::new(),
             Err(Stop::Gone) => return,
@@ -255,8 +256,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 Err(_) => return,
             },
         };
-        // Repair from other replicas immediately; repaired corruption is not reported.
-        let repaired = !found.is_empty() && self.repair_replica().await;
+        // Repair from other replicas immediately; repaired corruption is not reported. Dead data is repaired
+        // too, because a rebuild can copy only a segment that is intact throughout.
+        let repaired = is_corrupt && self.repair_replica().await;
         let found = if repaired { Vec::new() } else { found };
         let mut scrub = self.inner.scrub.borrow_mut();
         let replica = self.replica_index;

@@ -706,7 +706,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns the length in bytes at which a replica was sealed, or `None` if it is not sealed.
-    fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
+    pub(super) fn sealed_on(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> Option<u32> {
         let stat = self.segments.store(replica_index).stat(self.segments.find(segment, kind, replica_index));
         stat?.sealed.map(|seal| seal.length)
     }

@@ -44,8 +44,10 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence);
     let source = Rc::clone(coordinator);
     segments.set_sites(move || source.sites(lane));
-    let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
-    let listings = segments.fence(segments.all(), FenceMode::Probe, lag, fence_deadline(env, config)).await?;
+    let lag = || pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
+    let mut listings =
+        segments.fence(segments.all(), FenceMode::Probe, lag(), fence_deadline(env, config)).await?;
+    segments.list_draining(segments.all(), lag, &mut listings).await?;
     let (reachable, needed) = (segments.visible().len(), segments.min_replicas());
     if reachable < needed {
         // Recovery would exclude the other replicas from the log.
@@ -105,6 +107,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.epoch
     }
 
+    /// Returns the lane's stores, by replica index.
+    pub(crate) fn stores(&self) -> &[C] {
+        self.0.segments.stores()
+    }
+
     /// Lists the chunks on the stores of a shared lane again, so that [`Self::replication_status`] reflects
     /// the devices that other nodes have lost or regained.
     pub async fn refresh_replicas(&self) {
@@ -115,6 +122,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let present = segments.all().without(segments.absent());
         let listings = present.iter().map(|at| (at, segments.store(at).refresh_listing(self.0.id.key)));
         segments.join_stores(segments.timer(), listings).await;
+        self.0.list_draining(present).await;
         self.0.adopt_listings(present);
     }
 
@@ -133,12 +141,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let segments = segments_of(&env, stores.clone(), id, &config);
         segments.share(epoch, Box::new(|_| unreachable!("no segment is created")), false);
         let deadline = fence_deadline(&env, &config);
-        let listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {
+        let mut listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {
             Err(StoreError::Fenced { fence }) if config.log.planted.delete_with_fence_epoch => {
                 return Box::pin(Self::discard(env, stores, id, Epoch(fence), config)).await;
             }
             fenced => fenced?,
         };
+        segments.list_draining(segments.all(), || fence_deadline(&env, &config), &mut listings).await?;
         if listings.inventory == Inventory::Partial {
             // The unreachable stores may be the only ones that a newer writer has fenced.
             return Err(LaneError::Unavailable("a store of the group is unreachable".into()));
@@ -176,6 +185,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 self.log().add_replicas().await;
             }
             if has_returned {
+                self.list_draining(store).await;
                 self.reconcile_chunks(store).await;
             }
             if !self.unless_stopped(sleep(1)).await {
@@ -204,6 +214,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         true
     }
 
+    /// Makes the draining members of `stores` visible if they respond promptly.
+    pub(crate) async fn list_draining(&self, stores: ReplicaSet) {
+        let lag = || pause_tolerant_sleep(self.env.clone(), self.config.log.fence_timeout);
+        if let Err(fenced) = self.segments.list_draining(stores, lag, &mut Listings::default()).await {
+            self.fail(fenced.into());
+        }
+    }
+
     /// Adopts the valid replicas on `stores` that the lane does not use, so that they need no rebuild, and
     /// drops those of sealed segments that the stores no longer have.
     fn adopt_listings(&self, stores: ReplicaSet) {
@@ -217,12 +235,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 let (store, id) =
                     (segments.store(replica_index), segments.find(segment, kind, replica_index));
                 let (stat, used) = (store.stat(id), segments.replica_set(segment));
-                if used.contains(replica_index) {
-                    // The last handle is retained, because the chunk's device may return.
-                    if stat.is_none() && used.len() > 1 {
-                        segments.drop_replicas(segment, ReplicaSet::single(replica_index));
-                    }
-                } else if !is_replayed
+                // The last handle is retained, because the chunk's device may return.
+                if stat.is_none() && used.len() > 1 {
+                    segments.drop_replicas(segment, ReplicaSet::single(replica_index));
+                }
+                // The handle in use may be on a draining member, if an interrupted rebuild has sealed its copy.
+                if (!used.contains(replica_index) || segments.with_draining_members().contains(replica_index))
+                    && !is_replayed
                     && stat.and_then(|stat| stat.sealed).is_some_and(|seal| seal.length == length)
                     && let Some(chunk) = store.open(id).filter(|chunk| !chunk.is_failing())
                 {

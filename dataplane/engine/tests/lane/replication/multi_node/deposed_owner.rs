@@ -9,16 +9,16 @@ const TAKEOVERS: u32 = 4;
 
 /// The tasks of an owner that does not know whether it has been deposed.
 #[derive(Default)]
-struct Load {
+pub struct Load {
     /// Set once a successor has opened the lane.
-    is_deposed: Cell<bool>,
-    is_stopped: Cell<bool>,
-    tasks: Cell<u32>,
+    pub is_deposed: Cell<bool>,
+    pub is_stopped: Cell<bool>,
+    pub tasks: Cell<u32>,
 }
 
 impl Load {
     /// Spawns writers and maintenance on the owner's node. `writer` is the first of 2 unused writer numbers.
-    fn start(self: &Rc<Self>, lane: &RemoteLane, hosts: &[Host], writer: u32) {
+    pub fn start(self: &Rc<Self>, lane: &Lane<SimEnv, impl Chunks>, hosts: &[Host], writer: u32) {
         let world = &hosts[0].world;
         for (host, writer) in hosts.iter().flat_map(|host| [(host, writer), (host, writer + 1)]) {
             // The hosts of an owner may see errors. Its reads are not checked, because they need a lease.
@@ -39,11 +39,11 @@ impl Load {
         });
     }
 
-    fn repeat(
+    fn repeat<C: Chunks>(
         self: &Rc<Self>,
         world: &World,
-        lane: &RemoteLane,
-        step: impl AsyncFn(&Self, &RemoteLane) + 'static,
+        lane: &Lane<SimEnv, C>,
+        step: impl AsyncFn(&Self, &Lane<SimEnv, C>) + 'static,
     ) {
         let (load, lane) = (Rc::clone(self), lane.clone());
         self.tasks.set(self.tasks.get() + 1);
@@ -71,8 +71,8 @@ impl Cluster {
         }
     }
 
-    fn heal(&self) {
-        (0..3).for_each(|at| self.set_partitioned(at, false));
+    pub fn heal(&self) {
+        (0..self.nodes.len()).for_each(|at| self.set_partitioned(at, false));
         self.control_state.cut_off.take();
         self.control_state.is_faulty.set(false);
     }
@@ -83,7 +83,7 @@ impl Cluster {
         let (coordinator, config) = (self.coordinator(self.owner), self.world.config);
         async move {
             env.sleep_until(env.now().plus(Duration::from_millis(30))).await;
-            Lane::open_with(env, stores.into(), LANE, coordinator, config).await.map(|(lane, _)| lane)
+            Lane::open_with(env, stores, LANE, coordinator, config).await.map(|(lane, _)| lane)
         }
     }
 

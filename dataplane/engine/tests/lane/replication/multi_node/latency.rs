@@ -5,7 +5,7 @@ use super::*;
 
 /// The ways in which a store is lost.
 #[derive(Clone, Copy, Debug)]
-enum Loss {
+pub enum Loss {
     /// Its connections are reset.
     Crash,
     /// Its responses do not arrive.
@@ -14,10 +14,10 @@ enum Loss {
     HungDevice,
 }
 
-const LOSSES: [Loss; 3] = [Loss::Crash, Loss::OneWayPartition, Loss::HungDevice];
+pub const LOSSES: [Loss; 3] = [Loss::Crash, Loss::OneWayPartition, Loss::HungDevice];
 
 impl Cluster {
-    fn set_lost(&self, at: usize, loss: Loss, is_lost: bool) {
+    pub fn set_lost(&self, at: usize, loss: Loss, is_lost: bool) {
         let (control, node) = (&self.world.control, self.nodes[at]);
         match loss {
             Loss::Crash if is_lost => control.crash(node, Crash::Process),
@@ -30,7 +30,7 @@ impl Cluster {
 
     /// Overwrites and reads back `count` blocks, which takes checkpoints and compaction. Returns the longest
     /// time that an operation took.
-    async fn worst_latency(&self, lane: &RemoteLane, count: u64) -> Duration {
+    pub async fn worst_latency(&self, lane: &Lane<SimEnv, impl Chunks>, count: u64) -> Duration {
         let mut worst = Duration::ZERO;
         for nth in 0..count {
             let with = nth as u8 | 1;

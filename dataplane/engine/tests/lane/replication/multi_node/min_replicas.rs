@@ -63,7 +63,7 @@ fn minimum_changes_on_an_open_lane_and_applies_to_recovery() {
         lane.abandon().await;
 
         let open = |cluster: &Cluster| {
-            let (stores, config) = (cluster.clients().into(), cluster.world.config);
+            let (stores, config) = (cluster.clients(), cluster.world.config);
             Lane::open_with(cluster.world.env(), stores, LANE, cluster.coordinator(0), config)
         };
         assert!(matches!(open(&cluster).await, Err(LaneError::Unavailable(_))));

@@ -8,7 +8,9 @@
 mod coordinator;
 mod deposed_owner;
 mod latency;
+mod members;
 mod min_replicas;
+mod rebuild;
 mod remote_store;
 mod replica_count;
 mod sites;
@@ -51,16 +53,26 @@ const FAULT_DURATION_MAX: Duration = Duration::from_secs(5);
 /// A duration below that timeout, so that no replica is dropped.
 const SHORT: Duration = Duration::from_secs(1);
 
+/// The number of nodes, and the size of each one's disk.
+#[derive(Clone, Copy)]
+struct Size {
+    nodes: usize,
+    slots: u32,
+    slot_bytes: u32,
+}
+
+const THREE_NODES: Size = Size { nodes: 3, slots: 120, slot_bytes: 64 << 10 };
+
 struct Cluster {
     env: SimEnv,
     /// `world.node` is the node that owns the lane.
     world: World,
-    nodes: [NodeId; 3],
+    nodes: Vec<NodeId>,
     /// Index in `nodes` of the lane's owner.
     owner: usize,
     hosts: Vec<Host>,
     /// The clients of each node, until it crashes.
-    clients: RefCell<[Option<[RemoteStore; 3]>; 3]>,
+    clients: RefCell<Vec<Option<Vec<RemoteStore>>>>,
     wire: Rc<Wire>,
     control_state: Rc<ControlState>,
     info: Cell<Option<StoreInfo>>,
@@ -81,7 +93,7 @@ impl Cluster {
     }
 
     async fn format(&self) {
-        for at in 0..3 {
+        for at in 0..self.nodes.len() {
             self.format_node(at).await;
         }
     }
@@ -116,20 +128,21 @@ impl Cluster {
     }
 
     /// Returns the clients through which the lane's node reaches the stores.
-    fn clients(&self) -> [RemoteStore; 3] {
+    fn clients(&self) -> Vec<RemoteStore> {
         let (env, info) = (self.world.env(), self.info.get().expect("they are formatted"));
-        let connect =
-            || self.nodes.map(|node| RemoteStore::new(&env, &self.wire, node, node == self.world.node, info));
+        let client =
+            |node: &NodeId| RemoteStore::new(&env, &self.wire, *node, *node == self.world.node, info);
+        let connect = || self.nodes.iter().map(client).collect();
         self.clients.borrow_mut()[self.owner].get_or_insert_with(connect).clone()
     }
 
     /// Connects the lane's node to all stores, and waits until all except `offline` are up.
     async fn stores(&self, offline: Option<usize>) -> Vec<RemoteStore> {
         let stores = self.clients();
-        while (0..3).any(|at| Some(at) != offline && !stores[at].is_up()) {
+        while (0..stores.len()).any(|at| Some(at) != offline && !stores[at].is_up()) {
             self.pause(Duration::from_millis(10)).await;
         }
-        stores.into()
+        stores
     }
 
     async fn open(&self, offline: Option<usize>) -> Result<RemoteLane, LaneError> {
@@ -155,10 +168,18 @@ impl Cluster {
 
     /// Like [`Self::create`], with replicas on the first `count` nodes.
     async fn create_on(&self, count: usize) -> RemoteLane {
+        self.create_from(|stores| stores[..count].to_vec()).await
+    }
+
+    /// Like [`Self::create`], with the stores that `arrange` makes of those of all nodes.
+    async fn create_from<C: Chunks>(
+        &self,
+        arrange: impl FnOnce(&[RemoteStore]) -> Vec<C>,
+    ) -> Lane<SimEnv, C> {
         self.format().await;
-        (0..3).for_each(|at| self.start(at));
+        (0..self.nodes.len()).for_each(|at| self.start(at));
         let (env, coordinator) = (self.world.env(), self.coordinator(self.owner));
-        let stores = self.stores(None).await[..count].to_vec();
+        let stores = arrange(&self.stores(None).await);
         let created = Lane::create_with(env, stores, LANE, coordinator, self.world.config).await;
         let lane = created.expect("there is space");
         for host in &self.hosts {
@@ -198,7 +219,7 @@ impl Cluster {
     }
 
     /// Spawns writers on every volume. Returns a counter of those still running.
-    fn work(&self, lane: &RemoteLane) -> Rc<Cell<u32>> {
+    fn work(&self, lane: &Lane<SimEnv, impl Chunks>) -> Rc<Cell<u32>> {
         let busy = Rc::new(Cell::new(0));
         for host in &self.hosts {
             for writer in 0..WRITERS {
@@ -261,7 +282,7 @@ impl Cluster {
         }
     }
 
-    async fn audit(&self, lane: &RemoteLane) {
+    async fn audit(&self, lane: &Lane<SimEnv, impl Chunks>) {
         for host in &self.hosts {
             host.read_all(lane).await;
         }
@@ -272,9 +293,10 @@ impl Cluster {
     }
 
     /// Rebuilds all missing replicas. All nodes must be up.
-    async fn rebuild_all(&self, lane: &RemoteLane) {
+    async fn rebuild_all(&self, lane: &Lane<SimEnv, impl Chunks>) {
         for _ in 0..50 {
-            if lane.replication_status().degraded_segments == 0 {
+            let status = lane.replication_status();
+            if status.degraded_segments + status.rebuildable_segments == 0 {
                 return;
             }
             if lane.rebuild(|_, _| {}).await.is_ok_and(|created| created > 0) {
@@ -287,14 +309,14 @@ impl Cluster {
 
     /// Returns a random node other than `but`.
     fn random_node_except(&self, but: Option<usize>) -> usize {
-        let nodes: Vec<_> = (0..3).filter(|at| Some(*at) != but).collect();
+        let nodes: Vec<_> = (0..self.nodes.len()).filter(|at| Some(*at) != but).collect();
         nodes[self.env.random_below(nodes.len() as u64) as usize]
     }
 
-    /// Partitions a node from the other two, or heals the partition.
+    /// Partitions a node from the others, or heals the partition.
     fn set_partitioned(&self, at: usize, is_partitioned: bool) {
-        for by in [1, 2] {
-            self.world.control.set_partition(self.nodes[at], self.nodes[(at + by) % 3], is_partitioned);
+        for other in self.nodes.iter().filter(|other| **other != self.nodes[at]) {
+            self.world.control.set_partition(self.nodes[at], *other, is_partitioned);
         }
     }
 
@@ -460,7 +482,17 @@ fn script<F: Future<Output = ()> + 'static>(
     configure: impl FnOnce(&mut LaneConfig),
     body: impl FnOnce(Cluster) -> F,
 ) {
-    let result = simulate(seed, Profile::fault_free(), &mut Marks::default(), configure, body);
+    script_on(THREE_NODES, seed, configure, body);
+}
+
+/// Runs a scripted test on a cluster of `size`.
+fn script_on<F: Future<Output = ()> + 'static>(
+    size: Size,
+    seed: u64,
+    configure: impl FnOnce(&mut LaneConfig),
+    body: impl FnOnce(Cluster) -> F,
+) {
+    let result = simulate_on(size, seed, Profile::fault_free(), &mut Marks::default(), configure, body);
     result.unwrap_or_else(|failure| panic!("{failure}"));
 }
 
@@ -479,6 +511,18 @@ fn as_on_a_node(config: &mut LaneConfig) {
 /// Runs `body` on a fourth node, which is never faulty.
 fn simulate<F: Future<Output = ()> + 'static>(
     seed: u64,
+    profile: Profile,
+    marks: &mut Marks,
+    configure: impl FnOnce(&mut LaneConfig),
+    body: impl FnOnce(Cluster) -> F,
+) -> Result<u64, Failure> {
+    simulate_on(THREE_NODES, seed, profile, marks, configure, body)
+}
+
+/// Runs `body` like [`simulate`], for a cluster of `size`.
+fn simulate_on<F: Future<Output = ()> + 'static>(
+    size: Size,
+    seed: u64,
     mut profile: Profile,
     marks: &mut Marks,
     configure: impl FnOnce(&mut LaneConfig),
@@ -493,19 +537,21 @@ fn simulate<F: Future<Output = ()> + 'static>(
     let control = sim.control();
     let geometry = DiskGeometry {
         volatile_cache: rng.below(2) == 0,
-        ..DiskGeometry::of_bytes(((120 * 64) << 10) + (64 << 10))
+        ..DiskGeometry::of_bytes(u64::from(size.slots + 1) * u64::from(size.slot_bytes))
     };
     let mut config = tiny(seed);
     config.log.latency_floor = Duration::from_secs(1000);
     config.log.response_timeout = FAULT_DURATION_MAX;
     configure(&mut config);
-    let world = World::with_disks(&control, config, &[geometry; 3]);
+    let mut world = World::with_disks(&control, config, &vec![geometry; size.nodes]);
+    world.slot_bytes = size.slot_bytes;
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {
         host.first_writer.set(u32::from(host.number == 2) * 16);
         host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
-    let nodes = [world.node, control.node("second", 1), control.node("third", 1)];
+    let others = ["second", "third"].into_iter().chain(std::iter::repeat("further")).take(size.nodes - 1);
+    let nodes = [world.node].into_iter().chain(others.map(|name| control.node(name, 1))).collect();
     let chaos = control.node("chaos", 1);
     let (wire, control_state, info) = (Rc::default(), Rc::new(ControlState::new()), Cell::new(None));
     control.goal_on(chaos, 0, |env| {
@@ -515,7 +561,7 @@ fn simulate<F: Future<Output = ()> + 'static>(
             nodes,
             owner: 0,
             hosts,
-            clients: RefCell::default(),
+            clients: RefCell::new(vec![None; size.nodes]),
             wire,
             control_state,
             info,

@@ -62,6 +62,8 @@ pub struct Wire {
     pub lost_reads: RefCell<Range<u32>>,
     /// The number of reads from another node's store so far.
     pub remote_reads: Cell<u32>,
+    /// The bytes that were sent to each node in appends.
+    pub appended: RefCell<BTreeMap<NodeId, u64>>,
     /// The nodes that fence and list, but on which no operation on a chunk ever completes.
     pub hung: RefCell<BTreeSet<NodeId>>,
     /// The segments reserved on each node, and the most that a node grants unless it is forced to.
@@ -513,6 +515,8 @@ impl Chunk for RemoteChunk {
         data: &[Buf],
     ) -> impl Future<Output = Result<(), StoreError>> + 'static {
         let (id, data) = (self.id, data.to_vec());
+        let bytes: usize = data.iter().map(|buf| buf.len()).sum();
+        *self.client.0.wire.appended.borrow_mut().entry(self.client.0.node).or_default() += bytes as u64;
         // After a reconnect it is unknown which earlier appends were applied.
         let is_known = self.session == self.client.0.session.get();
         let request = is_known.then(|| {
@@ -548,6 +552,10 @@ impl Chunk for RemoteChunk {
 
     fn is_failing(&self) -> bool {
         !self.client.is_up()
+    }
+
+    fn is_local(&self) -> bool {
+        self.client.0.is_local
     }
 
     fn device(&self) -> Option<uuid::Uuid> {

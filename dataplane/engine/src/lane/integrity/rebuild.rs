@@ -1,0 +1,225 @@
+//! The rebuild: copies every replica that is missing, has failed or is on a draining member.
+//!
+//! It has no persistent state. Each call derives its work from the chunks that exist, so it resumes after any
+//! crash. A replica is streamed from the nearest healthy one in large reads, and verified before it is sealed.
+//! If that source turns out to be corrupt, `repair` assembles the segment from all replicas instead.
+
+use std::cell::{Cell, RefCell};
+use std::pin::{Pin, pin};
+
+use ashlar_env::Env;
+use ashlar_env::buf::{Buf, CLASS_BYTES, MAX_BYTES, PoolPlan};
+use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
+
+use super::budget::RebuildBudget;
+use super::repair::{MissingReplica, Source, Unit};
+use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::lane::background::Request;
+use crate::lane::{Inner, Lane, LaneError};
+use crate::segment::ReplicaSet;
+
+/// The number of replicas that one rebuild copies concurrently. Each holds 2 buffers of 1 MiB.
+const REPLICAS_IN_FLIGHT: usize = 4;
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Rebuilds like [`Self::rebuild_within`], without a limit on the bandwidth.
+    ///
+    /// # Errors
+    /// As [`Self::rebuild_within`].
+    pub async fn rebuild(&self, progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
+        self.rebuild_within(&RebuildBudget::default(), progress).await
+    }
+
+    /// Rebuilds every replica that is missing, has failed or is on a draining member, if a device is available
+    /// for it. Starts with the segments that have the fewest replicas. Calls `progress` with the completed and
+    /// total bytes, and returns the number of replicas rebuilt. The future may be dropped at any time.
+    ///
+    /// # Errors
+    /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
+    /// continues.
+    pub async fn rebuild_within(
+        &self,
+        budget: &RebuildBudget,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<u64, LaneError> {
+        let inner = &*self.0;
+        if !inner.may_need_rebuild() {
+            return Ok(0);
+        }
+        inner.list_draining(inner.segments.all()).await;
+        inner.roll_degraded_streams().await?;
+        inner.reconcile_chunks(inner.segments.all()).await;
+        let to_rebuild = inner.to_rebuild();
+        let total: u64 = to_rebuild.iter().map(|replica| u64::from(replica.len)).sum();
+        let (queue, progress) = (RefCell::new(to_rebuild.into_iter()), RefCell::new(progress));
+        let next = || queue.borrow_mut().next();
+        let (done, rebuilt_count, full) = (Cell::new(0), Cell::new(0), Cell::new(ReplicaSet::EMPTY));
+        let copy_all = async || {
+            let mut result = Ok(());
+            while let Some(replica) = next() {
+                // Check again: the intended device may have become unresponsive.
+                let wanted = inner.missing_replicas(replica.segment).without(full.get());
+                if wanted.contains(replica.replica_index) {
+                    match inner.copy_replica(replica, budget).await {
+                        Ok(is_rebuilt) => rebuilt_count.set(rebuilt_count.get() + u64::from(is_rebuilt)),
+                        Err(LaneError::Full) => {
+                            full.set(full.get().with(ReplicaSet::single(replica.replica_index)))
+                        }
+                        // Continue: the remaining replicas may go to other devices.
+                        Err(error) => result = result.and(Err(error)),
+                    }
+                }
+                done.set(done.get() + u64::from(replica.len));
+                (progress.borrow_mut())(done.get(), total);
+                inner.check()?;
+                yield_now().await;
+            }
+            result
+        };
+        join((0..REPLICAS_IN_FLIGHT).map(|_| copy_all())).await.into_iter().collect::<Result<(), _>>()?;
+        if full.get().is_empty() { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
+    }
+
+    /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they
+    /// are reachable: the other members have a valid replica of every segment, and recovery replays only log
+    /// segments that were created on them. That holds until the lane is opened again, so the caller may commit
+    /// the release of those members under the lane's present ownership.
+    ///
+    /// # Errors
+    /// [`LaneError::Unavailable`] if the rebuild is not finished, or the error of a checkpoint.
+    pub async fn verify_release(&self, replica_index: u8) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        let current = inner.log().segment();
+        self.refresh_replicas().await;
+        // Replay trusts only the replicas that a segment was closed with, not rebuilt ones.
+        let replays_older = || inner.checkpointer.replay_start() < current;
+        if inner.is_complete_without_draining(replica_index) && replays_older() {
+            inner.request(Request::Log).await?;
+        }
+        inner.check()?;
+        if inner.is_complete_without_draining(replica_index) && !replays_older() {
+            return Ok(());
+        }
+        Err(LaneError::Unavailable(format!("replica {replica_index} of the group is not complete yet")))
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns true if the active members of `replica_index` have a valid replica of every segment, including
+    /// the open ones and those with checkpoints.
+    pub(super) fn is_complete_without_draining(&self, replica_index: u8) -> bool {
+        let segments = &self.segments;
+        let is_valid = |id| {
+            let is_complete = |(kind, len)| self.sealed_on(id, kind, replica_index) == Some(len);
+            self.placed_replicas(id).contains(replica_index) && self.sealed_at(id).is_none_or(is_complete)
+        };
+        // A segment without any replica is dead or lost: the lane would not have opened without a member
+        // that may have its live data.
+        segments.all().without(segments.absent()).iter().any(|present| present == replica_index)
+            && segments.ids().into_iter().all(|id| segments.replica_set(id).is_empty() || is_valid(id))
+    }
+
+    /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
+    async fn copy_replica(&self, what: MissingReplica, budget: &RebuildBudget) -> Result<bool, LaneError> {
+        if self.replace_replica(what, Source::Nearest(budget)).await? {
+            return Ok(true);
+        }
+        if !self.missing_replicas(what.segment).contains(what.replica_index) {
+            return Ok(false);
+        }
+        self.check()?;
+        budget.acquire(&self.env, what.len).await;
+        self.rebuild_replica(what).await
+    }
+
+    /// Appends the segment's first replica in read order to `target`, reading each piece while the previous
+    /// one is written. Returns false if that replica is unreadable or corrupt, or the lane has stopped.
+    pub(super) async fn stream_replica(
+        &self,
+        what: MissingReplica,
+        target: &C::Chunk,
+        budget: &RebuildBudget,
+    ) -> Result<bool, StoreError> {
+        let (segments, MissingReplica { segment, len, .. }) = (&self.segments, what);
+        let Some(source) = segments.replica_index_of(segment, 0) else { return Ok(false) };
+        // A slow target must not hold the lane's buffers, which compaction needs.
+        let buffers = self.env.pool(PoolPlan { limits: [2; CLASS_BYTES.len()] });
+        let read = async |offset: u32| {
+            let bytes = (len - offset).min(MAX_BYTES as u32).next_multiple_of(segments.align_bytes());
+            budget.acquire(&self.env, bytes).await;
+            let read = segments.read_replica(segment, source, offset, buffers.alloc(bytes as usize).await);
+            segments.read_unless_unresponsive(segment, source, read).await?.ok()
+        };
+        let append = async |piece: Option<(u32, Buf)>| match piece {
+            Some((offset, piece)) => segments.with_timeout(target.append(self.epoch, offset, &[piece])).await,
+            None => Ok(()),
+        };
+        let mut verifier = Verifier { lane: self, what, verified: 0, partial: Vec::new() };
+        let (mut offset, mut previous) = (0, None);
+        while offset < len {
+            let (appended, piece) = join_two(append(previous.take()), read(offset)).await;
+            appended?;
+            let Some(piece) = piece.filter(|piece| verifier.verify(piece) && self.check().is_ok()) else {
+                return Ok(false);
+            };
+            let start = offset;
+            offset += piece.len() as u32;
+            previous = Some((start, piece.freeze()));
+            yield_now().await;
+        }
+        append(previous).await?;
+        Ok(verifier.verified >= len)
+    }
+}
+
+/// Runs two futures concurrently.
+async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
+    let (mut first_output, mut second_output) = (None, None);
+    {
+        let first = pin!(async { first_output = Some(first.await) });
+        let second = pin!(async { second_output = Some(second.await) });
+        let both: [Pin<&mut dyn Future<Output = ()>>; 2] = [first, second];
+        join(both).await;
+    }
+    first_output.zip(second_output).expect("both have completed")
+}
+
+/// Verifies the records or batches of a segment that is read in consecutive pieces.
+struct Verifier<'a, E: Env, C: Chunks> {
+    lane: &'a Inner<E, C>,
+    what: MissingReplica,
+    /// The length of the verified prefix, in bytes.
+    verified: u32,
+    /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
+    partial: Vec<u8>,
+}
+
+impl<E: Env, C: Chunks> Verifier<'_, E, C> {
+    /// Returns false if a record or batch that ends in `piece` is corrupt.
+    fn verify(&mut self, mut piece: &[u8]) -> bool {
+        let MissingReplica { segment, kind, len, .. } = self.what;
+        while self.verified < len {
+            let is_in_place = self.partial.is_empty();
+            let bytes = if is_in_place { piece } else { &self.partial };
+            match self.lane.check_unit(segment, kind, self.verified..len, bytes) {
+                Unit::Corrupt => return false,
+                Unit::Short(_) if piece.is_empty() => break,
+                Unit::Short(need) => {
+                    let (more, rest) = piece.split_at((need - self.partial.len()).min(piece.len()));
+                    self.partial.extend_from_slice(more);
+                    piece = rest;
+                }
+                Unit::Intact(total) => {
+                    self.verified += total as u32;
+                    if is_in_place {
+                        piece = &piece[total..];
+                    } else {
+                        self.partial.drain(..total);
+                    }
+                }
+            }
+        }
+        true
+    }
+}

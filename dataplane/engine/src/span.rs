@@ -1,0 +1,330 @@
+//! The store of a replica index that spans several nodes.
+//!
+//! The *active* members, a primary and its extensions, take new chunks, and the index is present only if all
+//! of them are reachable. A *draining* member only retains its chunks until the lane has rebuilt them on the
+//! active ones. Like a missing device, it is invisible until it has been fenced and listed, and its failure
+//! is not a failure of the index. `docs/design/replication.md` has the safety argument.
+//!
+//! Chunk handles are those of the members, so reads and appends do not pass through this store.
+
+use std::cell::Cell;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::future::Future;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::Clock;
+use ashlar_env::join::join;
+
+use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, StoreError, StoreInfo};
+use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
+use crate::segment::probe;
+use crate::timeout::with_deadline;
+
+/// The time for which a deletion waits for a draining member. Half of the lag timeout of a shared lane, so
+/// that the index does not become absent.
+const DRAINING_DELETE_TIMEOUT: Duration = Duration::from_millis(75);
+
+/// The primary is short of space when less than its slots divided by this are free. The remainder is left
+/// to lanes that have no extension.
+const SHORT_DIVISOR: u32 = 8;
+
+/// The futures are boxed because the type of a member may itself have a variant for this store.
+type Boxed<T> = Pin<Box<dyn Future<Output = T>>>;
+
+fn boxed<T>(future: impl Future<Output = T> + 'static) -> Boxed<T> {
+    Box::pin(future)
+}
+
+/// The union of the stores of one replica index of a shared lane. Clones refer to the same store.
+#[derive(Clone)]
+pub struct SpanStore<C>(Rc<Inner<C>>);
+
+struct Inner<C> {
+    /// The primary, the extensions, and then the draining members.
+    members: Vec<Member<C>>,
+    /// The epoch of the last fence that was requested.
+    epoch: Cell<Epoch>,
+    delete_timer: Box<dyn Fn() -> Boxed<()>>,
+}
+
+struct Member<C> {
+    store: C,
+    is_draining: bool,
+    /// The epoch under which a draining member was fenced and then listed.
+    listed_under: Cell<Option<Epoch>>,
+}
+
+impl<C: Chunks> Member<C> {
+    fn is_failing(&self, id: ChunkId) -> bool {
+        self.store.open(id).is_none_or(|chunk| chunk.is_failing())
+    }
+}
+
+impl<C: Chunks> SpanStore<C> {
+    /// Creates the store from its `active` members, of which the first is the primary, and its `draining`
+    /// ones.
+    ///
+    /// # Panics
+    /// If there is no active member.
+    pub fn new(clock: impl Clock + Clone + 'static, active: Vec<C>, draining: Vec<C>) -> Self {
+        assert!(!active.is_empty(), "a replica index has a primary");
+        let member = |is_draining| move |store| Member { store, is_draining, listed_under: Cell::new(None) };
+        let members = active.into_iter().map(member(false)).chain(draining.into_iter().map(member(true)));
+        let delete_timer = Box::new(move || {
+            let clock = clock.clone();
+            boxed(async move { clock.sleep_until(clock.now().plus(DRAINING_DELETE_TIMEOUT)).await })
+        });
+        Self(Rc::new(Inner { members: members.collect(), epoch: Cell::new(Epoch(0)), delete_timer }))
+    }
+
+    /// Returns the number of chunks of lane `key` on each member, in the order of [`Self::new`]. An invisible
+    /// member has none.
+    #[must_use]
+    pub fn chunk_counts(&self, key: LaneKey) -> Vec<usize> {
+        let count = |member| if self.is_visible(member) { member.store.list(Some(key)).len() } else { 0 };
+        self.0.members.iter().map(count).collect()
+    }
+
+    fn primary(&self) -> &C {
+        &self.0.members[0].store
+    }
+
+    fn active(&self) -> impl Iterator<Item = &C> {
+        self.0.members.iter().filter(|member| !member.is_draining).map(|member| &member.store)
+    }
+
+    fn is_visible(&self, member: &Member<C>) -> bool {
+        !member.is_draining || member.listed_under.get() == Some(self.0.epoch.get())
+    }
+
+    /// Returns the visible members that have chunk `id`.
+    fn holders(&self, id: ChunkId) -> impl Iterator<Item = (&Member<C>, ChunkStat)> {
+        let visible = self.0.members.iter().filter(|member| self.is_visible(member));
+        visible.filter_map(move |member| Some((member, member.store.stat(id)?)))
+    }
+
+    /// Returns the member whose chunk stands for `id`. A duplicate arises when the lane rebuilds a chunk of an
+    /// invisible member.
+    fn holder(&self, id: ChunkId) -> Option<(&Member<C>, ChunkStat)> {
+        self.holders(id).reduce(|best, other| {
+            // If the seals differ, a deposed owner has sealed the original, and the later copy is valid.
+            let differs = best.1.sealed != other.1.sealed;
+            let rank = |(member, stat): (&Member<C>, ChunkStat)| {
+                let epoch = differs.then_some(stat.epoch);
+                (stat.sealed.is_some(), epoch, !member.is_failing(id), !member.is_draining)
+            };
+            if rank(other) > rank(best) { other } else { best }
+        })
+    }
+
+    /// Creates a chunk on the primary, or on the member with the most free slots if the primary is short of
+    /// space. Tries the others if that one is full: a space reservation may be on any of them.
+    fn place(&self, id: ChunkId, epoch: Epoch, reserved: bool) -> Boxed<Result<C::Chunk, StoreError>> {
+        let mut order: Vec<C> = self.active().cloned().collect();
+        let primary = self.primary().info();
+        let first_sorted = usize::from(primary.free > primary.slots / SHORT_DIVISOR);
+        order[first_sorted..].sort_by_key(|store| Reverse(store.info().free));
+        boxed(async move {
+            for store in order {
+                let created = if reserved {
+                    store.create_reserved(id, epoch).await
+                } else {
+                    store.create(id, epoch).await
+                };
+                if !matches!(created, Err(StoreError::Full)) {
+                    return created;
+                }
+            }
+            Err(StoreError::Full)
+        })
+    }
+
+    /// Lists a draining member, after fencing it unless it is visible already.
+    async fn list_member(&self, member: &Member<C>, key: LaneKey) -> Result<Inventory, StoreError> {
+        let epoch = self.0.epoch.get();
+        if self.is_visible(member) {
+            return member.store.refresh_listing(key).await;
+        }
+        member.store.fence(key, epoch).await?;
+        let inventory = member.store.refresh_listing(key).await?;
+        // Recovery would wait for a hung device.
+        probe(&member.store, key).await?;
+        member.listed_under.set(member.listed_under.get().max(Some(epoch)));
+        Ok(inventory)
+    }
+}
+
+/// Returns the outputs of all `results`, or an error. [`StoreError::Fenced`] takes precedence.
+fn all_ok<T>(mut results: Vec<Result<T, StoreError>>) -> Result<Vec<T>, StoreError> {
+    results.sort_by_key(|result| !matches!(result, Err(StoreError::Fenced { .. })));
+    results.into_iter().collect()
+}
+
+fn least_complete(inventories: Vec<Inventory>) -> Inventory {
+    inventories.into_iter().max().unwrap_or_default()
+}
+
+impl<C: Chunks> Chunks for SpanStore<C> {
+    type Chunk = C::Chunk;
+
+    fn info(&self) -> StoreInfo {
+        self.active().skip(1).map(C::info).fold(self.primary().info(), |sum, info| StoreInfo {
+            slots: sum.slots.saturating_add(info.slots),
+            free: sum.free.saturating_add(info.free),
+            failed: sum.failed || info.failed,
+            ..sum
+        })
+    }
+
+    fn is_local(&self) -> bool {
+        self.active().any(C::is_local)
+    }
+
+    fn can_hold(&self, existing: usize) -> bool {
+        self.active().all(|store| store.can_hold(existing))
+    }
+
+    /// Divides the reservation among the active members. Any division guarantees the total, because a chunk
+    /// is created on whichever member has space. After a refusal, the caller must repeat its previous
+    /// reservation.
+    fn reserve_space(
+        &self,
+        lane: LaneId,
+        reservation: Reservation,
+        force: bool,
+    ) -> impl Future<Output = Result<(), u32>> + 'static {
+        let members: Vec<C> = self.active().cloned().collect();
+        boxed(async move {
+            let held: Vec<_> = members.iter().map(|store| store.list(Some(lane.key)).len() as u32).collect();
+            let mut granted = 0u32;
+            for (at, store) in members.iter().enumerate() {
+                let reserve = |segments, force| {
+                    store.reserve_space(lane, Reservation { segments, ..reservation }, force)
+                };
+                let is_last = at + 1 == members.len();
+                let wanted = (reservation.segments - granted).saturating_sub(held[at + 1..].iter().sum());
+                granted += match reserve(wanted, force && is_last).await {
+                    Ok(()) => wanted,
+                    Err(most) if is_last => return Err(granted.saturating_add(most)),
+                    Err(most) => reserve(most.min(wanted), true).await.map(|()| most.min(wanted))?,
+                };
+            }
+            Ok(())
+        })
+    }
+
+    fn request_gc(&self, lane: LaneId) -> impl Future<Output = bool> + 'static {
+        let members: Vec<C> = self.active().cloned().collect();
+        boxed(async move {
+            for store in members {
+                if store.request_gc(lane).await {
+                    return true;
+                }
+            }
+            false
+        })
+    }
+
+    fn next_gc_request(&self, lane: LaneId, response: GcResponse) -> impl Future<Output = ()> + 'static {
+        // A lane receives requests through the pool of its own node.
+        let local = self.0.members.iter().map(|member| &member.store).find(|store| store.is_local());
+        boxed(local.unwrap_or(self.primary()).next_gc_request(lane, response))
+    }
+
+    fn create(
+        &self,
+        id: ChunkId,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
+        self.place(id, epoch, false)
+    }
+
+    fn create_reserved(
+        &self,
+        id: ChunkId,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
+        self.place(id, epoch, true)
+    }
+
+    fn create_beside(
+        &self,
+        id: ChunkId,
+        old: ChunkId,
+        epoch: Epoch,
+    ) -> impl Future<Output = Result<C::Chunk, StoreError>> + 'static {
+        match self.holder(old) {
+            Some((member, _)) => boxed(member.store.create_reserved(id, epoch)),
+            None => self.place(id, epoch, true),
+        }
+    }
+
+    fn open(&self, id: ChunkId) -> Option<C::Chunk> {
+        self.holder(id)?.0.store.open(id)
+    }
+
+    fn stat(&self, id: ChunkId) -> Option<ChunkStat> {
+        self.holder(id).map(|(_, stat)| stat)
+    }
+
+    fn list(&self, key: Option<LaneKey>) -> Vec<ChunkStat> {
+        let visible = self.0.members.iter().filter(|member| self.is_visible(member));
+        let ids: BTreeSet<_> =
+            visible.flat_map(|member| member.store.list(key)).map(|stat| stat.id).collect();
+        ids.into_iter().filter_map(|id| self.stat(id)).collect()
+    }
+
+    /// Deletes the chunk on every visible member that has it. It may remain on a draining member.
+    fn delete(&self, id: ChunkId, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        let delete = |(member, _): (&Member<C>, _)| {
+            let deleted = boxed(member.store.delete(id, epoch));
+            if !member.is_draining {
+                return deleted;
+            }
+            let deadline = (self.0.delete_timer)();
+            boxed(async move {
+                match with_deadline(deadline, deleted).await {
+                    Some(Err(fenced @ StoreError::Fenced { .. })) => Err(fenced),
+                    _ => Ok(()),
+                }
+            })
+        };
+        let deletes: Vec<_> = self.holders(id).map(delete).collect();
+        boxed(async move {
+            let mut results = join(deletes).await;
+            results.retain(|result| *result != Err(StoreError::NotFound));
+            if results.is_empty() { Err(StoreError::NotFound) } else { all_ok(results).map(drop) }
+        })
+    }
+
+    /// Fences the active members. A new epoch hides the draining ones until [`Chunks::list_draining`].
+    fn fence(&self, key: LaneKey, epoch: Epoch) -> impl Future<Output = Result<(), StoreError>> + 'static {
+        self.0.epoch.set(epoch);
+        let fences: Vec<_> = self.active().map(|store| store.fence(key, epoch)).collect();
+        boxed(async move { all_ok(join(fences).await).map(drop) })
+    }
+
+    fn refresh_listing(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let listings: Vec<_> = self.active().map(|store| store.refresh_listing(key)).collect();
+        boxed(async move { all_ok(join(listings).await).map(least_complete) })
+    }
+
+    fn has_draining_members(&self) -> bool {
+        self.0.members.iter().any(|member| member.is_draining)
+    }
+
+    fn is_draining(&self, id: ChunkId) -> bool {
+        self.holder(id).is_some_and(|(member, _)| member.is_draining)
+    }
+
+    fn list_draining(&self, key: LaneKey) -> impl Future<Output = Result<Inventory, StoreError>> + 'static {
+        let span = self.clone();
+        boxed(async move {
+            let draining = span.0.members.iter().filter(|member| member.is_draining);
+            all_ok(join(draining.map(|member| span.list_member(member, key))).await).map(least_complete)
+        })
+    }
+}

@@ -1,0 +1,391 @@
+//! Replica indexes that span several nodes: members are replaced, added, swapped back and released.
+
+use std::collections::BTreeSet;
+
+use ashlar_engine::segment::ReplicaSet;
+use ashlar_engine::span::SpanStore;
+
+use super::deposed_owner::Load;
+use super::latency::LOSSES;
+use super::takeover::{read, write};
+use super::*;
+
+type SpanLane = Lane<SimEnv, SpanStore<RemoteStore>>;
+
+const SIX_NODES: Size = Size { nodes: 6, ..THREE_NODES };
+const CHANGES: u32 = 5;
+
+/// The nodes of a replica index. The first active one is the primary.
+#[derive(Clone, Debug)]
+struct Members {
+    active: Vec<usize>,
+    draining: Vec<usize>,
+}
+
+impl Members {
+    fn new(active: &[usize], draining: &[usize]) -> Self {
+        Self { active: active.to_vec(), draining: draining.to_vec() }
+    }
+
+    fn all(&self) -> impl Iterator<Item = usize> {
+        self.active.iter().chain(&self.draining).copied()
+    }
+}
+
+/// Returns a layout with replica index i on node i.
+fn plain(replicas: usize) -> Vec<Members> {
+    (0..replicas).map(|node| Members::new(&[node], &[])).collect()
+}
+
+impl Cluster {
+    fn spans(&self, layout: &[Members], stores: &[RemoteStore]) -> Vec<SpanStore<RemoteStore>> {
+        let of = |nodes: &[usize]| nodes.iter().map(|at| stores[*at].clone()).collect();
+        layout.iter().map(|it| SpanStore::new(self.world.env(), of(&it.active), of(&it.draining))).collect()
+    }
+
+    async fn create_spans(&self, layout: &[Members]) -> SpanLane {
+        self.create_from(|stores| self.spans(layout, stores)).await
+    }
+
+    /// Opens the lane with the nodes that the owner can reach now.
+    async fn open_spans(&self, layout: &[Members]) -> Result<SpanLane, LaneError> {
+        let (stores, coordinator) = (self.spans(layout, &self.clients()), self.coordinator(self.owner));
+        let opened = Lane::open_with(self.world.env(), stores, LANE, coordinator, self.world.config).await;
+        opened.map(|(lane, _)| lane)
+    }
+
+    /// Opens the lane once the owner's connections reflect which nodes are up.
+    async fn reopen(&self, layout: &[Members]) -> SpanLane {
+        self.clients();
+        self.sleep(FAULT_DURATION_MAX).await;
+        self.open_spans(layout).await.unwrap_or_else(|error| panic!("open with {layout:?}: {error}"))
+    }
+
+    /// Rebuilds until the draining members of `index` may be released. Returns the number of rebuilds.
+    async fn rebuild_for_release(&self, lane: &SpanLane, index: usize) -> u32 {
+        for rebuilds in 0..50 {
+            if lane.verify_release(index as u8).await.is_ok() {
+                return rebuilds;
+            }
+            let _ = lane.rebuild(|_, _| {}).await;
+            self.pause(Duration::from_millis(100)).await;
+        }
+        panic!("replica {index} does not become complete: {:?}", lane.replication_status());
+    }
+
+    /// Closes the lane without a checkpoint, and erases the draining members of `index`.
+    async fn release(&self, lane: SpanLane, layout: &mut [Members], index: usize) {
+        lane.abandon().await;
+        for node in std::mem::take(&mut layout[index].draining) {
+            self.replace_node(node).await;
+        }
+    }
+
+    /// Checks that replica `index` alone has all data, by opening the lane while the other indexes are down.
+    async fn audit_alone(&mut self, layout: &[Members], index: usize) {
+        let others = layout.iter().enumerate().filter(|(at, _)| *at != index);
+        let others: Vec<_> = others.flat_map(|(_, members)| members.all()).collect();
+        others.iter().for_each(|node| self.crash(*node));
+        self.set_owner(layout[index].active[0]);
+        let min_replicas = std::mem::replace(&mut self.world.config.log.min_replicas, 1);
+        let lane = self.reopen(layout).await;
+        self.audit(&lane).await;
+        lane.abandon().await;
+        self.world.config.log.min_replicas = min_replicas;
+        others.iter().for_each(|node| self.restart(*node));
+    }
+
+    /// Applies a random change to a random replica index.
+    fn change_members(&self, layout: &mut [Members]) {
+        let pick = |count: usize| self.env.random_below(count as u64) as usize;
+        let is_free = |node: &usize| layout.iter().flat_map(Members::all).all(|member| member != *node);
+        let free: Vec<_> = (0..self.nodes.len()).filter(is_free).collect();
+        let index = pick(layout.len());
+        let Members { active, draining } = &mut layout[index];
+        let at = pick(active.len());
+        if !draining.is_empty() && (free.is_empty() || pick(2) == 0) {
+            self.mark("a member was swapped back");
+            std::mem::swap(&mut active[at], &mut draining[0]);
+        } else if free.len() > 1 && pick(4) == 0 {
+            self.mark("an index was extended");
+            active.push(free[pick(free.len())]);
+        } else if !free.is_empty() {
+            self.mark("a member was replaced");
+            draining.push(std::mem::replace(&mut active[at], free[pick(free.len())]));
+        }
+    }
+
+    /// Changes the members, and has another node open the lane under faults. The old owner keeps writing,
+    /// compacting and rebuilding with the old members.
+    async fn depose_with_change(&mut self, old: &SpanLane, layout: &mut [Members]) -> SpanLane {
+        let (load, old_owner) = (Rc::new(Load::default()), self.owner);
+        load.start(old, &self.hosts, WRITERS);
+        self.pause(Duration::from_millis(100)).await;
+        self.set_owner(self.random_node_except(Some(old_owner)));
+        self.change_members(layout);
+        for (from, to) in [self.owner, old_owner].into_iter().flat_map(|at| (0..6).map(move |to| (at, to))) {
+            if from != to && self.env.random_below(6) == 0 {
+                self.world.control.set_partition(self.nodes[from], self.nodes[to], true);
+            }
+        }
+        if self.env.random_below(2) == 0 {
+            self.control_state.cut_off.borrow_mut().insert(old_owner);
+        }
+        let crashed = Some(self.random_node_except(Some(old_owner))).filter(|node| *node != self.owner);
+        crashed.inspect(|node| self.crash(*node));
+        self.clients();
+        self.pause(Duration::from_millis(100)).await;
+        let opened = self.open_spans(layout).await;
+        assert!(!matches!(opened, Err(LaneError::Corrupt(_))), "{:?}", opened.err());
+        if let Ok(lane) = &opened {
+            self.mark("a lane was opened under faults");
+            load.is_deposed.set(true);
+            self.tolerate(true);
+            let busy = self.work(lane);
+            let _ = lane.rebuild(|_, _| {}).await;
+            self.wait_idle(&busy).await;
+        }
+        self.heal();
+        crashed.inspect(|node| self.restart(*node));
+        let lane = match opened {
+            Ok(lane) => lane,
+            Err(_) => self.reopen(layout).await,
+        };
+        self.pause(Duration::from_millis(200)).await;
+        load.is_stopped.set(true);
+        self.wait_idle(&load.tasks).await;
+        self.crash(old_owner);
+        self.restart(old_owner);
+        self.tolerate(false);
+        self.reset_ledgers();
+        self.sleep(FAULT_DURATION_MAX).await;
+        if self.env.random_below(2) == 0 && lane.roll().await.is_ok() {
+            lane.refresh_replicas().await;
+            return lane;
+        }
+        lane.abandon().await;
+        self.reopen(layout).await
+    }
+
+    /// Crashes the owner while hosts write and the rebuild runs.
+    async fn crash_during_rebuild(&self, lane: SpanLane, layout: &[Members]) -> SpanLane {
+        let _interrupted = self.work(&lane);
+        self.world.control.spawn_on(self.world.node, 0, |_| async move {
+            let _ = lane.rebuild(|_, _| {}).await;
+        });
+        self.pause(Duration::from_millis(150)).await;
+        self.crash(self.owner);
+        self.restart(self.owner);
+        self.reset_ledgers();
+        self.reopen(layout).await
+    }
+
+    /// Rebuilds replica `index`, releases its draining members, and checks that it has all data without them.
+    async fn finish_move(&mut self, lane: SpanLane, layout: &mut [Members], index: usize) -> SpanLane {
+        let busy = self.work(&lane);
+        self.rebuild_for_release(&lane, index).await;
+        self.wait_idle(&busy).await;
+        self.release(lane, layout, index).await;
+        self.mark("a member was released");
+        self.audit_alone(layout, index).await;
+        self.reopen(layout).await
+    }
+
+    /// Checks that every index has chunks of exactly the lane's segments.
+    async fn check_no_orphans(&self, lane: &SpanLane, layout: &[Members]) {
+        self.rebuild_all(lane).await;
+        self.sleep(SHORT).await;
+        let chunk_bytes = u64::from(self.info.get().unwrap().chunk_bytes);
+        for members in layout {
+            let mut segments = BTreeSet::new();
+            for node in members.all() {
+                segments.extend(self.segments_on(node).await);
+            }
+            let bytes = segments.len() as u64 * chunk_bytes;
+            assert_eq!(bytes, lane.replication_status().replica_bytes, "{members:?} have {segments:?}");
+        }
+    }
+
+    async fn change_members_randomly(mut self, replicas: usize) {
+        let mut layout = plain(replicas);
+        let mut lane = self.create_spans(&layout).await;
+        for _ in 0..CHANGES {
+            lane = self.depose_with_change(&lane, &mut layout).await;
+            self.audit(&lane).await;
+            let index = self.env.random_below(replicas as u64) as usize;
+            lane = match self.env.random_below(3) {
+                0 => self.crash_during_rebuild(lane, &layout).await,
+                1 if !layout[index].draining.is_empty() => self.finish_move(lane, &mut layout, index).await,
+                _ => lane,
+            };
+        }
+        while let Some(index) = layout.iter().position(|members| !members.draining.is_empty()) {
+            lane = self.finish_move(lane, &mut layout, index).await;
+        }
+        self.audit(&lane).await;
+        self.check_no_orphans(&lane, &layout).await;
+        self.check_segment_numbers();
+    }
+}
+
+#[test]
+fn member_changes_lose_nothing() {
+    let seeds = crate::seeds::seeds(0..6);
+    let (_, marks) = scenario::all(seeds.clone(), |seed, marks| {
+        let configure = |config: &mut LaneConfig| {
+            as_on_a_node(config);
+            config.log.min_replicas = 1 + (seed % 2) as u8;
+            config.log.replica_wait_max = SHORT;
+        };
+        let body = |cluster: Cluster| cluster.change_members_randomly(1 + (seed / 2 % 3) as usize);
+        simulate_on(SIX_NODES, seed, Profile::fault_free(), marks, configure, body)
+    });
+    let required = [
+        "a member was replaced",
+        "a member was swapped back",
+        "a member was released",
+        "an index was extended",
+        "a lane was opened under faults",
+    ];
+    if seeds.end - seeds.start >= 6 {
+        assert_eq!(marks.missing(&required), [""; 0], "never reached");
+    }
+}
+
+#[test]
+fn a_lost_member_delays_nothing_and_is_healed_under_continuous_writes() {
+    for (loss, is_lost_before_opening) in LOSSES.into_iter().flat_map(|loss| [(loss, true), (loss, false)]) {
+        script_on(SIX_NODES, 1, as_on_a_node, move |mut cluster| async move {
+            let mut layout = plain(3);
+            let lane = cluster.create_spans(&layout).await;
+            cluster.worst_latency(&lane, 60).await;
+            lane.abandon().await;
+            layout[2] = Members::new(&[3], &[2]);
+            if is_lost_before_opening {
+                cluster.set_lost(2, loss, true);
+            }
+            let (opened, time) = cluster.timed(cluster.open_spans(&layout)).await;
+            assert!(time < SHORT, "{loss:?}: opening took {time:?}");
+            let lane = opened.unwrap();
+            if !is_lost_before_opening {
+                assert_eq!(lane.replication_status().degraded_segments, 0);
+                cluster.set_lost(2, loss, true);
+            }
+            assert!(lane.verify_release(2).await.is_err());
+            let worst = cluster.worst_latency(&lane, 100).await;
+            assert!(worst < Duration::from_millis(300), "{loss:?}: an operation took {worst:?}");
+
+            let (writer, is_stopped) = (lane.clone(), Rc::new(Cell::new(false)));
+            let stop = Rc::clone(&is_stopped);
+            cluster.world.control.spawn_on(cluster.world.node, 0, |_| async move {
+                while !stop.get() && write(&writer, 0, 9).await.is_ok() {}
+            });
+            assert!(cluster.rebuild_for_release(&lane, 2).await <= 2);
+            is_stopped.set(true);
+            let status = lane.replication_status();
+            assert_eq!((status.degraded_segments, status.rebuild_bytes, status.replicas_min), (0, 0, 3));
+            assert_eq!((status.incomplete, status.releasable), (ReplicaSet::EMPTY, ReplicaSet::single(2)));
+
+            lane.abandon().await;
+            layout[2].draining.clear();
+            [0, 1].into_iter().for_each(|node| cluster.crash(node));
+            cluster.set_owner(3);
+            cluster.world.config.log.min_replicas = 1;
+            let lane = cluster.reopen(&layout).await;
+            assert_eq!((read(&lane, 0).await, read(&lane, 39).await), (Ok(9), Ok(79)));
+        });
+    }
+}
+
+#[test]
+fn a_draining_member_that_returns_counts_again() {
+    script_on(SIX_NODES, 2, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_spans(&plain(3)).await;
+        cluster.worst_latency(&lane, 40).await;
+        lane.close().await.unwrap();
+        cluster.crash(2);
+        let lane = cluster.reopen(&[&plain(2)[..], &[Members::new(&[3], &[2])]].concat()).await;
+        let without = lane.replication_status();
+        assert_eq!((without.replicas_min, without.moving_bytes), (2, 0));
+        cluster.restart(2);
+        cluster.stores(None).await;
+        lane.refresh_replicas().await;
+        let with = lane.replication_status();
+        assert!(with.moving_bytes > with.degraded_bytes, "{with:?}");
+        assert_eq!(with.rebuild_bytes, without.rebuild_bytes);
+    });
+}
+
+#[test]
+fn the_only_replica_moves_but_never_opens_without_its_source() {
+    script_on(SIX_NODES, 3, as_on_a_node, |mut cluster| async move {
+        let lane = cluster.create_spans(&plain(1)).await;
+        cluster.wait_idle(&cluster.work(&lane)).await;
+        lane.abandon().await;
+        let mut layout = [Members::new(&[1], &[0])];
+        cluster.set_owner(1);
+        cluster.crash(0);
+        cluster.stores(Some(0)).await;
+        assert!(matches!(cluster.open_spans(&layout).await, Err(LaneError::Unavailable(_))));
+        cluster.restart(0);
+        let lane = cluster.reopen(&layout).await;
+        let status = lane.replication_status();
+        assert!(status.degraded_segments == 0 && status.moving_bytes > 0, "{status:?}");
+        assert!(status.releasable.is_empty() && lane.verify_release(0).await.is_err());
+        let lane = cluster.finish_move(lane, &mut layout, 0).await;
+        cluster.check_no_orphans(&lane, &layout).await;
+    });
+}
+
+#[test]
+fn a_lane_outgrows_every_node() {
+    const SIZE: Size = Size { slots: 60, ..SIX_NODES };
+    const BYTES: u64 = 4 << 20;
+    const PIECE_BYTES: usize = 32 << 10;
+    const _: () = assert!(BYTES > (SIZE.slots * SIZE.slot_bytes) as u64);
+    let configure = |config: &mut LaneConfig| {
+        as_on_a_node(config);
+        let default = LaneConfig::default();
+        (config.shape, config.leaves_max, config.free_share_min) = (default.shape, 1000, 8);
+        config.log.record_bytes_max = 48 << 10;
+    };
+    script_on(SIZE, 4, configure, |cluster| async move {
+        let mut layout = [Members::new(&[0, 1, 2, 3, 4], &[])];
+        let lane = cluster.create_spans(&layout).await;
+        let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), BYTES).await.unwrap();
+        let pieces = || (0..BYTES).step_by(PIECE_BYTES).zip(1..);
+        for (at, with) in pieces() {
+            lane.disk(volume, 4096).write(at, filled(PIECE_BYTES, with), Durability::Fua).await.unwrap();
+        }
+        lane.abandon().await;
+        layout[0] = Members::new(&[0, 5, 2, 3, 4], &[1]);
+        let lane = cluster.reopen(&layout).await;
+        assert!(cluster.rebuild_for_release(&lane, 0).await > 0);
+        cluster.release(lane, &mut layout, 0).await;
+        let lane = cluster.reopen(&layout).await;
+        for (at, with) in pieces() {
+            let buf = crate::harness::helpers::pool().alloc(PIECE_BYTES).await;
+            assert_eq!(
+                lane.disk(volume, 4096).read(at, buf).await.unwrap()[..],
+                filled(PIECE_BYTES, with)[..]
+            );
+        }
+        cluster.check_no_orphans(&lane, &layout).await;
+    });
+}
+
+#[test]
+fn a_reservation_is_divided_among_the_members() {
+    script_on(SIX_NODES, 5, as_on_a_node, |cluster| async move {
+        let lane = cluster.create_spans(&[Members::new(&[0], &[]), Members::new(&[1, 2], &[3])]).await;
+        let reserved =
+            |at: usize| cluster.wire.reserved.borrow().get(&cluster.nodes[at]).copied().unwrap_or(0);
+        let create = || lane.create_thick_volume(VolumeId(Uuid::from_u128(9)), 1 << 20);
+        cluster.wire.reservable.borrow_mut().extend([(cluster.nodes[1], 10), (cluster.nodes[2], 1)]);
+        assert!(matches!(create().await, Err(LaneError::ReservationRefused { .. })));
+        assert_eq!([0, 1, 2, 3].map(reserved), [0; 4]);
+        cluster.wire.reservable.borrow_mut().remove(&cluster.nodes[2]);
+        create().await.unwrap();
+        assert_eq!([1, 2, 3].map(reserved), [10, reserved(0) - 10, 0]);
+    });
+}

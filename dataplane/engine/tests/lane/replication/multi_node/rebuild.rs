@@ -1,0 +1,188 @@
+//! What a rebuild reads and writes, in which order and how fast, and repairs from other nodes.
+
+use ashlar_engine::lane::RebuildBudget;
+use ashlar_env::Buf;
+
+use super::takeover::{read, write};
+use super::*;
+use crate::harness::helpers::pool;
+
+/// Segments that take several reads.
+const LARGE_SEGMENTS: Size = Size { nodes: 3, slots: 30, slot_bytes: 4 << 20 };
+
+/// A record size of which no read is a multiple.
+const WRITE_BYTES: usize = 100 << 10;
+
+fn with_default_sizes(config: &mut LaneConfig) {
+    *config = LaneConfig::default();
+    as_on_a_node(config);
+}
+
+/// Returns data whose first sector occurs in no other write.
+fn unique(with: u8) -> Buf {
+    let mut data = pool().try_alloc(WRITE_BYTES).unwrap();
+    data.iter_mut().enumerate().for_each(|(at, byte)| *byte = (at % 251) as u8 ^ with);
+    data.freeze()
+}
+
+impl Cluster {
+    fn appended_to(&self, at: usize) -> u64 {
+        self.wire.appended.borrow()[&self.nodes[at]]
+    }
+
+    /// Flips a bit in the sector of node `at` that has the start of `data`.
+    async fn corrupt(&self, at: usize, data: &[u8]) {
+        let (env, disk) = (self.world.control.env(self.nodes[at], 0), self.world.disks[at]);
+        let image = self.world.control.image(disk);
+        let find_in = |start| {
+            let nth = image.read(start, 64 << 10).chunks(512).position(|sector| *sector == data[..512])?;
+            Some(start + nth as u64 * 512)
+        };
+        let start = (0..image.size_bytes).step_by(64 << 10).find_map(find_in).expect("it was written");
+        let mut sector = pool().alloc(512).await;
+        sector.copy_from_slice(&data[..512]);
+        sector[9] ^= 1;
+        env.open_disk(disk).write(start, sector.freeze(), Durability::Fua).await.unwrap();
+    }
+
+    /// Writes 10 MiB to volume 3, and reopens the lane with an empty store on node 2.
+    async fn lose_large_replica(&self) -> RemoteLane {
+        let lane = self.create().await;
+        assert_eq!(lane.create_volume(VolumeId(Uuid::from_u128(9)), 16 << 20).await, Ok(3));
+        for with in 1..=100 {
+            let at = u64::from(with) * WRITE_BYTES as u64;
+            lane.disk(3, 4096).write(at, unique(with), Durability::Fua).await.unwrap();
+        }
+        lane.close().await.unwrap();
+        self.replace_node(2).await;
+        self.sleep(FAULT_DURATION_MAX).await;
+        self.open(None).await.unwrap()
+    }
+}
+
+#[test]
+fn the_local_replica_is_copied_in_large_reads_within_the_budget() {
+    const BYTES_PER_SECOND: u64 = 2 << 20;
+    script_on(LARGE_SEGMENTS, 1, with_default_sizes, |cluster| async move {
+        let lane = cluster.lose_large_replica().await;
+        let (bytes, wire) = (lane.replication_status().rebuild_bytes, &cluster.wire);
+        let before = (wire.reads.get(), wire.remote_reads.get());
+        let (budget, mut last) = (RebuildBudget::new(BYTES_PER_SECOND), (0, 0));
+        let (rebuilt, time) =
+            cluster.timed(lane.rebuild_within(&budget, |done, total| last = (done, total))).await;
+        assert!(
+            bytes > 10_000_000 && last.0 == last.1 && last.0.abs_diff(bytes) < 1 << 20,
+            "{last:?} of {bytes}"
+        );
+        assert!(u64::from(wire.reads.get() - before.0) <= (bytes >> 20) + rebuilt.unwrap() + 4);
+        assert_eq!((wire.remote_reads.get(), lane.replication_status().degraded_segments), (before.1, 0));
+        let expected = Duration::from_millis(bytes * 1000 / BYTES_PER_SECOND);
+        assert!(time.abs_diff(expected) < SHORT, "{time:?} instead of {expected:?}");
+    });
+}
+
+#[test]
+fn a_corrupt_source_is_not_copied() {
+    // The first record is within a read, and the second one spans two.
+    for with in [3, 10] {
+        script_on(LARGE_SEGMENTS, 2, with_default_sizes, move |mut cluster| async move {
+            let lane = cluster.lose_large_replica().await;
+            cluster.corrupt(0, &unique(with)).await;
+            cluster.rebuild_all(&lane).await;
+            lane.close().await.unwrap();
+            [0, 1].into_iter().for_each(|node| cluster.crash(node));
+            cluster.set_owner(2);
+            cluster.world.config.log.min_replicas = 1;
+            let stores = cluster.clients();
+            cluster.sleep(SHORT).await;
+            let (env, coordinator) = (cluster.world.env(), cluster.coordinator(2));
+            let (lane, _) =
+                Lane::open_with(env, stores, LANE, coordinator, cluster.world.config).await.unwrap();
+            let (at, buf) = (u64::from(with) * WRITE_BYTES as u64, pool().alloc(WRITE_BYTES).await);
+            assert_eq!(lane.disk(3, 4096).read(at, buf).await.unwrap()[..], unique(with)[..]);
+        });
+    }
+}
+
+#[test]
+fn segments_with_the_fewest_replicas_come_first() {
+    script(3, as_on_a_node, |cluster| async move {
+        let lane = cluster.create().await;
+        let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 1 << 20).await.unwrap();
+        lane.set_min_replicas(1);
+        // Only the last segments lack 2 replicas.
+        for (node, blocks) in [(2, 0..140), (1, 140..150)] {
+            cluster.crash(node);
+            for block in blocks {
+                lane.disk(volume, 4096).write(block * 4096, filled(4096, 1), Durability::Fua).await.unwrap();
+            }
+        }
+        [1, 2].into_iter().for_each(|node| cluster.restart(node));
+        cluster.wait_for("the stores are back", || lane.replication_status().absent.is_empty()).await;
+        assert_eq!(lane.replication_status().replicas_min, 1);
+        let mut endangered = Vec::new();
+        lane.rebuild(|_, _| endangered.push(lane.replication_status().replicas_min == 1)).await.unwrap();
+        assert!(
+            endangered.len() > 20 && !endangered[endangered.len() / 2..].contains(&true),
+            "{endangered:?}"
+        );
+    });
+}
+
+#[test]
+fn a_returning_node_receives_what_was_written_meanwhile_and_its_open_segments() {
+    /// The log and its successor, map pages, checkpoints, and the checkpoints of the rebuild itself.
+    const OPEN_SEGMENTS: u64 = 5;
+    for is_reopened in [false, true] {
+        script(4, as_on_a_node, move |cluster| async move {
+            let mut lane = cluster.create().await;
+            let volume = lane.create_volume(VolumeId(Uuid::from_u128(9)), 2 << 20).await.unwrap();
+            let fill = async |lane: &RemoteLane, blocks: std::ops::Range<u64>| {
+                for block in blocks {
+                    lane.disk(volume, 4096)
+                        .write(block * 4096, filled(4096, 1), Durability::Fua)
+                        .await
+                        .unwrap();
+                }
+            };
+            fill(&lane, 0..400).await;
+            cluster.crash(2);
+            let before = cluster.appended_to(1);
+            if is_reopened {
+                lane.abandon().await;
+                lane = cluster.open(Some(2)).await.unwrap();
+            }
+            fill(&lane, 400..420).await;
+            let (written, sent) = (cluster.appended_to(1) - before, cluster.appended_to(2));
+            cluster.restart(2);
+            cluster.wait_for("the store is back", || lane.replication_status().absent.is_empty()).await;
+            cluster.rebuild_all(&lane).await;
+            let received = cluster.appended_to(2) - sent;
+            let limit = written + OPEN_SEGMENTS * u64::from(THREE_NODES.slot_bytes);
+            assert!((20 * 4096..=limit).contains(&received), "{received} bytes, with a limit of {limit}");
+            assert!(lane.replication_status().replica_bytes > 3 * limit);
+        });
+    }
+}
+
+#[test]
+fn scrub_repairs_live_and_dead_data_from_other_nodes() {
+    for (node, is_overwritten) in [(0, false), (2, false), (2, true)] {
+        script(5, as_on_a_node, move |cluster| async move {
+            let lane = cluster.create().await;
+            write(&lane, 0, 7).await.unwrap();
+            write(&lane, u64::from(!is_overwritten), 8).await.unwrap();
+            lane.roll().await.unwrap();
+            cluster.corrupt(node, &filled(4096, 7)).await;
+            // The second pass finds nothing more.
+            for _ in 0..2 {
+                lane.scrub(1 << 40).await;
+                assert_eq!(
+                    (lane.report().scrub.corruptions, lane.replication_status().repaired),
+                    (vec![], 1)
+                );
+            }
+            assert_eq!(read(&lane, 0).await, Ok(7 + u8::from(is_overwritten)));
+        });
+    }
+}
