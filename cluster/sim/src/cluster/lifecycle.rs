@@ -10,7 +10,7 @@ use ashlar_state::{Action, Compression, DiskIdentity, NewDevice, NodeRole, Snaps
 use futures_lite::future::or;
 
 use super::admin::set_replicas;
-use super::directed::{Loss, Measured, Script, Victim, run, run_with};
+use super::directed::{Loss, Measured, Script, Victim, run, run_adjusted};
 use super::probe::Probes;
 use crate::host::{Answer, Request, Tolerance};
 use crate::nodes::Planted;
@@ -286,10 +286,11 @@ pub fn check_while_degraded(test: &str, seed: u64) -> Measured {
 /// # Errors
 /// Returns the first checker failure.
 pub fn stalled_owner(test: &str, seed: u64) -> Measured {
-    let separate_roles = |index, node: &mut NodePlan| {
-        node.roles = if index == 0 { &[NodeRole::Control] } else { &[NodeRole::Storage, NodeRole::Gateway] };
+    let separate_roles = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.roles = &[NodeRole::Storage, NodeRole::Gateway]);
+        nodes[0].roles = &[NodeRole::Control];
     };
-    run_with(test, seed, 4, Planted::default(), separate_roles, async |script| {
+    run_adjusted(test, seed, 4, Planted::default(), separate_roles, async |script| {
         let (bed, group) = (&script.bed, script.tenant.name().clone());
         let (stalled, others) = (script.replicas().remove(0), [script.owner(), script.replicas().remove(1)]);
         script.fill(&script.owner(), 20).await;
