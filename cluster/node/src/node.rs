@@ -143,7 +143,7 @@ impl<P: Platform> Node<P> {
             }
         }
         self.storage.start(&state, self.settings.drop_newer).await;
-        self.shared.start();
+        self.shared.start(self.settings.config.placement);
         self.storage.recover(&state).await;
         for volume in state.local_volumes().filter(|volume| is_resident(&state, volume)) {
             match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
@@ -243,9 +243,7 @@ impl<P: Platform> Node<P> {
             Action::ReopenVolume { volume } => {
                 self.volumes.reopen_image(state, &state.volumes()[volume]).await?
             }
-            Action::MoveGroup { .. } | Action::SetGroupPolicy { .. } => {
-                self.shared.release(state, action).await?
-            }
+            _ if action.reassigned_group().is_some() => self.shared.release(state, action).await?,
             Action::FinishOperation { operation, failure: failure @ None } => {
                 *failure = self.storage.drain_failure(state, *operation).await;
             }

@@ -26,6 +26,8 @@ use crate::{BootId, CONFIRM_TIMEOUT, CONTROL, Hosts, OPERATIONS, Origin, before}
 const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 /// The least that an operation counts against [`IN_FLIGHT_BYTES_MAX`].
 const OPERATION_BYTES_MIN: usize = 16 << 10;
+/// Maximum number of nodes whose operations on one volume are counted separately. Further ones count as local.
+const COUNTED_GATEWAYS_MAX: usize = 16;
 
 type NoticeSink = Box<dyn Fn(NoticeBatch) -> Pin<Box<dyn Future<Output = ()>>>>;
 
@@ -62,6 +64,24 @@ struct Served<V> {
     is_withdrawn: Cell<bool>,
     /// The gateway and the session that last reserved the logical unit (SPC-2).
     unit_holder: Cell<Option<(NodeId, Issuer)>>,
+    /// See [`Owner::take_traffic`].
+    traffic: RefCell<Vec<(Option<NodeId>, u64)>>,
+}
+
+impl<V> Served<V> {
+    /// Counts one operation. Allocates only for more gateways than the volume has ever had.
+    fn count(&self, gateway: Option<NodeId>) {
+        let mut traffic = self.traffic.borrow_mut();
+        let is_full = traffic.len() >= COUNTED_GATEWAYS_MAX;
+        match traffic.iter_mut().find(|(node, _)| *node == gateway) {
+            Some((_, count)) => *count += 1,
+            None if is_full && gateway.is_some() => {
+                drop(traffic);
+                self.count(None);
+            }
+            None => traffic.push((gateway, 1)),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -104,8 +124,8 @@ impl<E: Env, V: Volume> Owner<E, V> {
         let unit_holder =
             self.0.find(Target { volume: id, epoch }).and_then(|it| it.unit_holder.get()).into();
         self.withdraw(id);
-        let (order, is_withdrawn) = Default::default();
-        let served = Rc::new(Served { epoch, volume, local, order, is_withdrawn, unit_holder });
+        let (order, is_withdrawn, traffic) = Default::default();
+        let served = Rc::new(Served { epoch, volume, local, order, is_withdrawn, unit_holder, traffic });
         self.0.volumes.borrow_mut().insert(id, Rc::clone(&served));
         Local { shared: Rc::clone(&self.0), served }
     }
@@ -122,6 +142,17 @@ impl<E: Env, V: Volume> Owner<E, V> {
         if let Some(served) = self.0.volumes.borrow_mut().remove(&id) {
             served.is_withdrawn.set(true);
         }
+    }
+
+    /// Returns the number of reads and writes of each volume since the last call, by gateway. `None` stands for this
+    /// node's hosts.
+    #[must_use]
+    pub fn take_traffic(&self) -> Vec<(VolumeId, Option<NodeId>, u64)> {
+        let mut taken = Vec::new();
+        for (id, served) in self.0.volumes.borrow().iter() {
+            taken.extend(served.traffic.borrow_mut().drain(..).map(|(gateway, count)| (*id, gateway, count)));
+        }
+        taken
     }
 
     /// Rejects the operations of `gateways`, and of no others. A node that does not follow the control state may
@@ -316,6 +347,9 @@ impl<E: Env, V: Volume> Shared<E, V> {
         }
         if served.is_withdrawn.get() {
             return None;
+        }
+        if matches!(operation, Operation::Read { .. } | Operation::Write { .. }) {
+            served.count(origin.map(|(node, _)| node));
         }
         let reserves_unit =
             matches!(&operation, Operation::ReserveNexus(action) if **action == NexusAction::ReserveUnit);

@@ -69,6 +69,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.degraded.retain(|id, _| owns_group(id));
     storage.unavailable.retain(|id, _| owns_group(id));
     storage.scrubs.retain(|id, _| owns_group(id));
+    storage.moving.retain(|id, _| owns_group(id));
     storage.rebuilds.retain(|id, _| owns_group(id));
     live
 }
@@ -114,6 +115,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         reclaimable_bytes,
         low_space_percent,
         tightest_pool,
+        moving,
         rebuilds,
         rebuilt_bytes,
     } = storage;
@@ -125,6 +127,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.degraded.extend(degraded);
     total.unavailable.extend(unavailable);
     total.scrubs.extend(scrubs);
+    total.moving.extend(moving);
     total.rebuilds.extend(rebuilds);
     total.rebuilt_bytes = total.rebuilt_bytes.saturating_add(rebuilt_bytes);
     for (operation, progress) in operations {

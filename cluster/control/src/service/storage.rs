@@ -116,6 +116,13 @@ pub struct Progress {
     pub total_bytes: u64,
 }
 
+impl Progress {
+    /// Returns the bytes that remain.
+    pub fn left_bytes(&self) -> u64 {
+        self.total_bytes.saturating_sub(self.done_bytes)
+    }
+}
+
 /// The runtime state of the engine. A missing entry means unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LiveStorage {
@@ -146,7 +153,10 @@ pub struct LiveStorage {
     /// The space of the pool with the smallest free share.
     #[serde(default)]
     pub tightest_pool: Option<PoolSpace>,
-    /// The progress of each group that has data to rebuild or move.
+    /// Bytes that have all their replicas, but one of them on a draining member, by group.
+    #[serde(default)]
+    pub moving: BTreeMap<GroupId, u64>,
+    /// The progress of each group whose rebuild is running or queued.
     #[serde(default)]
     pub rebuilds: BTreeMap<GroupId, Progress>,
     /// Bytes that rebuilds and moves have copied since startup.

@@ -86,8 +86,8 @@ impl<'a, E: Env> Submitter<'a, E> {
         self.replica.handle().metrics().count_action(label, result.as_ref().err().map(|error| error.kind));
         match result {
             Ok(applied) if applied.events.is_empty() => tracing::debug!(request, "nothing to change"),
-            // Every checkpoint submits one of these.
-            Ok(applied) if label == "update_lane" => {
+            // Every checkpoint submits a lane update, and usage reports may follow.
+            Ok(applied) if ["update_lane", "report_usage"].contains(&label) => {
                 tracing::debug!(request, change = applied.state.applied(), "control state changed");
             }
             Ok(applied) => tracing::info!(request, change = applied.state.applied(), "control state changed"),

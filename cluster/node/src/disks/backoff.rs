@@ -33,6 +33,11 @@ impl<K: Ord> Backoff<K> {
         true
     }
 
+    /// Forgets the keys for which `is_needed` does not hold.
+    pub fn retain(&mut self, is_needed: impl Fn(&K) -> bool) {
+        self.0.retain(|key, _| is_needed(key));
+    }
+
     /// Returns true if the disk `key` is present and an attempt is due. Absence resets its backoff, because
     /// the disk that appears next may be a different one.
     pub fn is_due_if_present(&mut self, key: K, is_present: bool, now: Instant) -> bool {

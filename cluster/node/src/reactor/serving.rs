@@ -46,6 +46,11 @@ impl<P: Platform> Reactors<P> {
         self.run_on_all(move |it| it.volumes().routing().set_isolated(is_isolated)).await;
     }
 
+    /// Returns the reads and writes of the served volumes since the last call, by gateway. `None` is this node.
+    pub async fn take_traffic(&self) -> Vec<(VolumeId, Option<ashlar_peer::NodeId>, u64)> {
+        self.run_on_all(|it| it.volumes().routing().owner().take_traffic()).await.concat()
+    }
+
     /// Runs `task` for each volume, on all reactors concurrently.
     async fn for_each_volume(
         &self,

@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use ashlar_env::Clock;
 use ashlar_env::join::join;
-use ashlar_state::{Action, ApiErrorKind, Group, Name, NodeId, Reason, State};
+use ashlar_state::{Action, ApiErrorKind, Group, MoveCause, Name, NodeId, Reason, State};
 use futures_lite::future::or;
 
+use super::task::Task;
 use super::{SharedGroups, within};
 use crate::platform::Platform;
 use crate::reactor::UnsavedReservations;
@@ -19,6 +20,11 @@ use crate::storage::CloseMode;
 
 /// Timeout for each of the two steps of closing a group. Other intents wait meanwhile.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the replacement of a failed or full owner waits for a checkpoint, which only shortens the next recovery.
+const IMPAIRED_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(2);
+
+const NOT_OPEN: &str = "the group is not open";
 
 /// The time after which a shutdown leaves its remaining groups to a failover.
 const EVACUATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -41,13 +47,16 @@ impl<P: Platform> SharedGroups<P> {
         let Some(after) = after.filter(|after| after.epoch != group.epoch && after.is_shared()) else {
             return Ok(());
         };
-        let mode = match after.policy.replicas {
-            replicas if replicas < group.policy.replicas => CloseMode::CompleteOn(replicas),
-            _ => CloseMode::Checkpoint,
-        };
-        let released = match group.is_shared() {
-            true => self.release_shared(group, mode).await,
-            false => self.release_resident(state, name).await,
+        let released = match (group.is_shared(), action) {
+            (false, _) => self.release_resident(state, name).await,
+            (true, Action::ReleaseDraining { index, .. }) => self.release_members(group, *index).await,
+            (true, Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. }) => {
+                self.release_impaired(group).await
+            }
+            (true, _) if after.policy.replicas < group.policy.replicas => {
+                self.release_shared(group, CloseMode::CompleteOn(after.policy.replicas)).await
+            }
+            (true, _) => self.release_shared(group, CloseMode::Checkpoint).await,
         };
         if released.is_err() {
             self.resume(state, action).await;
@@ -56,24 +65,49 @@ impl<P: Platform> SharedGroups<P> {
     }
 
     async fn release_shared(&self, group: &Group, mode: CloseMode) -> Result<(), Reason> {
-        let unavailable =
-            |cause| Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry");
-        let task = self.wake(group.id).ok_or_else(|| unavailable("the group is not open"))?;
-        if !task.is_open() && mode == CloseMode::Checkpoint {
-            // A recovery may hang. If it ends, the task sees the hold before it serves any host.
-            task.hold(group.epoch, mode);
-            return Ok(());
+        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        if task.is_open() {
+            let prepared = self.host.storage.shared().prepare_close(group.id, mode);
+            let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
+            prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
         }
-        let prepared = self.host.storage.shared().prepare_close(group.id, mode);
-        let prepared = within(&self.host.env, RELEASE_TIMEOUT, prepared).await;
-        prepared.ok_or_else(|| unavailable("the group did not complete a checkpoint in time"))??;
-        task.hold(group.epoch, mode);
+        self.close_and_hold(&task, group.epoch, mode).await
+    }
+
+    /// Closes a group whose checkpoint may wait for the very change that is to be committed.
+    async fn release_impaired(&self, group: &Group) -> Result<(), Reason> {
+        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let prepared = self.host.storage.shared().prepare_close(group.id, CloseMode::Checkpoint);
+        within(&self.host.env, IMPAIRED_CHECKPOINT_TIMEOUT, prepared).await;
+        self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
+    }
+
+    /// Verifies that a group no longer needs the draining members of replica `index`, and closes it.
+    async fn release_members(&self, group: &Group, index: u8) -> Result<(), Reason> {
+        let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let opening = task.opening(group.epoch).ok_or_else(|| unavailable(NOT_OPEN))?;
+        let verified = self.host.storage.shared().verify_release(group.id, index);
+        let verified = within(&self.host.env, RELEASE_TIMEOUT, verified).await;
+        verified.ok_or_else(|| unavailable("the group was not verified in time"))??;
+        // A recovery may write to the draining members again. The hold prevents any later one in this epoch.
+        if task.opening(group.epoch) != Some(opening) {
+            return Err(unavailable("the group was reopened while it was being verified"));
+        }
+        self.close_and_hold(&task, group.epoch, CloseMode::Checkpoint).await
+    }
+
+    /// Closes a group, and leaves it closed under `epoch`.
+    async fn close_and_hold(&self, task: &Task, epoch: u64, mode: CloseMode) -> Result<(), Reason> {
+        task.hold(epoch, mode);
         task.wake();
+        // A recovery may hang. If it ends, the task sees the hold before it serves any host.
+        if task.is_open() {
         let closed = within(&self.host.env, RELEASE_TIMEOUT, task.pass()).await;
         closed.ok_or_else(|| unavailable("the group did not close in time"))?;
+        }
         // Only an open group knows which replicas are complete.
         task.take_released().unwrap_or_else(|| match mode {
-            CloseMode::CompleteOn(_) => Err(unavailable("the group is not open")),
+            CloseMode::CompleteOn(_) => Err(unavailable(NOT_OPEN)),
             CloseMode::Abandon | CloseMode::Checkpoint => Ok(()),
         })
     }
@@ -142,7 +176,7 @@ impl<P: Platform> SharedGroups<P> {
         within(env, EVACUATION_TIMEOUT, or(no_quorum, moved)).await;
     }
 
-    /// Returns the other replica nodes of `group` that are up.
+    /// Returns the other primaries of `group` that are up, except those that are about to leave if there are others.
     async fn successors(&self, group: &Group) -> BTreeSet<NodeId> {
         let members =
             self.host.control.cluster_status().await.map(|status| status.members).unwrap_or_default();
@@ -151,14 +185,21 @@ impl<P: Platform> SharedGroups<P> {
             state.incarnation_of(*node).is_some()
                 && members.get(node).is_some_and(|it| it.unreachable.is_none())
         };
-        group.replica_nodes.iter().copied().filter(|node| *node != state.local_node()).filter(is_up).collect()
+        let others = group.replica_nodes.iter().copied().filter(|node| *node != state.local_node());
+        let is_staying = |node: &NodeId| {
+            state.nodes().get(node).is_some_and(|it| !it.draining && it.maintenance_until_ms.is_none())
+        };
+        let (staying, leaving): (BTreeSet<_>, _) = others.filter(is_up).partition(is_staying);
+        if staying.is_empty() { leaving } else { staying }
     }
 }
 
 /// Returns the group that `action` moves or reconfigures.
 fn group_of<'a>(state: &'a State, action: &'a Action) -> Option<(&'a Name, &'a Group)> {
-    let (Action::MoveGroup { group, .. } | Action::SetGroupPolicy { group, .. }) = action else {
-        return None;
-    };
+    let group = action.reassigned_group()?;
     Some((group, state.groups().get(group)?))
+}
+
+fn unavailable(cause: &str) -> Reason {
+    Reason::new(ApiErrorKind::Unavailable, cause).hint("see `ashlar status`, then retry")
 }

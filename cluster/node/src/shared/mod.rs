@@ -8,10 +8,12 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `task` | the task of one group: opening, serving, retrying and closing |
-//! | `handover` | planned moves, changes of the replicas, and the evacuation at shutdown |
+//! | `handover` | planned moves, changes of the replicas and members, and the evacuation at shutdown |
+//! | `locality` | following a host to the node at which its I/O arrives |
 //! | `stalls` | handing over the groups that this node cannot open |
 
 mod handover;
+mod locality;
 mod stalls;
 mod task;
 
@@ -20,6 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use ashlar_config::Placement;
 use ashlar_control::service::{ControlHandle, OwnershipChanges};
 use ashlar_env::join::join;
 use ashlar_env::sync::WaitList;
@@ -67,11 +70,14 @@ impl<P: Platform> SharedGroups<P> {
     }
 
     /// Starts to follow the lease and the control state. The devices must be open.
-    pub fn start(self: &Rc<Self>) {
+    pub fn start(self: &Rc<Self>, placement: Placement) {
         self.is_started.set(true);
         self.host.env.spawn(Rc::clone(self).follow_lease());
         self.host.env.spawn(Rc::clone(self).follow_assignments());
         self.host.env.spawn(Rc::clone(self).watch_stalls());
+        if placement.follow_hosts {
+            self.host.env.spawn(Rc::clone(self).follow_hosts(placement.follow_after));
+        }
     }
 
     /// Closes all groups for good, with a checkpoint if that takes at most 3 s.
@@ -128,8 +134,8 @@ impl<P: Platform> SharedGroups<P> {
     fn devices_changed(&self) {
         for task in self.tasks.borrow().values() {
             task.notify_replicas_changed();
-            self.host.storage.retry_rebuild();
         }
+        self.host.storage.retry_rebuild();
     }
 
     /// Copies each renewal to the data reactors. Each incarnation has its own publisher.
@@ -164,10 +170,12 @@ impl<P: Platform> SharedGroups<P> {
                 affects_paths |= is_attached(&state, id);
                 if group.replica_index(state.local_node()).is_some() {
                     self.host.storage.count_replicas(group);
+                    self.host.storage.retry_rebuild_of(group);
                 }
             }
             if all {
                 self.wake_all();
+                self.refresh_draining(&state);
                 self.host.storage.retry_rebuild();
             }
             if affects_paths {
@@ -175,6 +183,12 @@ impl<P: Platform> SharedGroups<P> {
                 self.paths_changed.notify();
             }
         }
+    }
+
+    /// Has the groups with draining members look for those that have returned, which count as redundancy again.
+    fn refresh_draining(&self, state: &State) {
+        let moving = state.owned_shared_groups().filter(|(_, group)| group.draining_indexes() != 0);
+        moving.filter_map(|(_, group)| self.wake(group.id)).for_each(|task| task.notify_replicas_changed());
     }
 
     /// Returns the groups that have a task or need one.

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::api::Phase;
-use ashlar_control::service::{ControlHandle, Storage};
+use ashlar_control::service::ControlHandle;
 use ashlar_env::sync::WaitList;
 use ashlar_env::{Clock, Instant, Spawn, units};
 use ashlar_state::{GroupId, Reason, VolumeId};
@@ -88,10 +88,7 @@ impl<P: Platform> Host<P> {
 
     /// Returns true if this node may propose to move its groups or to change their members.
     pub fn may_reassign(&self) -> bool {
-        self.control.phase() == Phase::Ready
-            && self.has_valid_lease()
-            && !self.storage.is_rolled_back()
-            && !self.control.state().is_pool_unconfirmed()
+        self.control.phase() == Phase::Ready && self.has_valid_lease() && self.storage.shared().is_state_trusted()
     }
 
     /// Returns when this node last opened a group.
@@ -151,12 +148,13 @@ impl<P: Platform> Host<P> {
     fn check_nodes(&self, id: GroupId) -> Result<(), String> {
         let state = self.control.state();
         let Some((_, group)) = state.group_by_id(id) else { return Ok(()) };
-        let down = group.replica_nodes.iter().filter(|node| state.incarnation_of(**node).is_none());
-        let down: Vec<_> = down.map(|node| state.node_name(*node)).collect();
         let (needed, total) = (usize::from(group.policy.min_replicas), group.replica_nodes.len());
-        if total - down.len() >= needed {
+        if state.live_replicas(group).count_ones() as usize >= needed {
             return Ok(());
         }
+        let nodes = (0..total).flat_map(|index| group.writable_nodes(index));
+        let down = nodes.filter(|node| state.incarnation_of(*node).is_none());
+        let down: Vec<_> = down.map(|node| state.node_name(node)).collect();
         Err(format!(
             "it needs {needed} of its {total} replica nodes, and these are down: {}. No data was lost; \
              restore a node, or lower the group's minimum with `ashlar group set --min-replicas`",
@@ -210,8 +208,10 @@ pub(super) struct Task {
     /// The result of closing the group for the hold.
     released: RefCell<Option<Result<(), Reason>>>,
     have_replicas_changed: Cell<bool>,
-    /// True from the end of a recovery until the group is closed again.
-    is_open: Cell<bool>,
+    /// The epoch of the open group, from the end of its recovery until it is closed again.
+    open_epoch: Cell<Option<u64>>,
+    /// The number of recoveries that have begun.
+    recoveries: Cell<u64>,
     attempts: Cell<Option<(Tenure, Attempts)>>,
     changed: WaitList,
 }
@@ -219,13 +219,18 @@ pub(super) struct Task {
 impl Task {
     pub fn new(id: GroupId) -> Self {
         let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
-        let (is_open, attempts) = Default::default();
-        Self { id, requested, served, hold, released, have_replicas_changed, is_open, attempts, changed }
+        let (open_epoch, recoveries, attempts) = Default::default();
+        Self { id, requested, served, hold, released, have_replicas_changed, open_epoch, recoveries, attempts, changed }
     }
 
     /// Returns false if no host can use the group. That remains so while it is held.
     pub fn is_open(&self) -> bool {
-        self.is_open.get()
+        self.open_epoch.get().is_some()
+    }
+
+    /// Returns a number that identifies the current opening of the group, if it is open under `epoch`.
+    pub fn opening(&self, epoch: u64) -> Option<u64> {
+        (self.open_epoch.get() == Some(epoch)).then(|| self.recoveries.get())
     }
 
     /// Returns the unsuccessful attempts to open the group, if it should be open and enough of its nodes are up.
@@ -310,7 +315,7 @@ impl Task {
             tracing::info!(group = %describe(host, id), epoch, ?mode, failure, "closing group");
             lanes.set_status(id, failure.map(Err));
             let closed = host.close(id, &open.volumes, mode).await;
-            self.is_open.set(false);
+            self.open_epoch.set(None);
             // A close for a shutdown, or for a hold that has timed out, proves nothing about the current hold.
             if self.hold.get() == Some(Hold { epoch, mode }) {
                 self.released.replace(Some(closed));
@@ -361,13 +366,14 @@ impl Task {
         let earlier = self.attempts.get().filter(|(of, _)| *of == tenure);
         let attempts = earlier.map_or_else(|| Attempts::new(host.env.now()), |(_, attempts)| attempts);
         self.attempts.set(Some((tenure, attempts)));
+        self.recoveries.update(|count| count + 1);
         if let Err(cause) = host.recover(self.id, tenure.epoch).await {
             self.attempts.set(Some((tenure, attempts.failed(host.env.now()))));
             host.record_outage(self.id, cause);
             return false;
         }
         self.attempts.set(None);
-        self.is_open.set(true);
+        self.open_epoch.set(Some(tenure.epoch));
         host.last_opened.set(host.env.now());
         true
     }

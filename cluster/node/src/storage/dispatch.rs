@@ -4,10 +4,12 @@
 //! dropped.
 
 use std::cell::{Ref, RefCell};
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ashlar_control::service::LocalBoxFuture;
 use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::ReactorId;
 use ashlar_env::join::join;
 use ashlar_state::GroupId;
@@ -137,6 +139,11 @@ impl<P: Platform> Dispatcher<P> {
             replies.push(self.on_engine(reactor, task.clone()));
         }
         sequentially(replies)
+    }
+
+    /// Returns the replication status of all open lanes.
+    pub async fn replication(&self) -> Result<BTreeMap<LaneKey, ReplicationStatus>, Stopped> {
+        Ok(self.on_all(async |engine| engine.lanes().replication()).await?.into_iter().flatten().collect())
     }
 
     /// Has every lane reclaim as much space as it can.

@@ -17,7 +17,8 @@
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
 //! | `operations` | drains, rebuilds and checks |
-//! | `monitor` | polling for device failures, groups to reopen and replicas to rebuild |
+//! | `monitor` | polling for device failures and groups to reopen |
+//! | `healing` | polling for replicas to rebuild, members to release and usage to report |
 //! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
 
 mod counters;
@@ -26,9 +27,9 @@ mod diff;
 mod dispatch;
 mod engine;
 mod error;
-mod exclusions;
 mod free_space;
 mod groups;
+mod healing;
 mod lane_limit;
 mod monitor;
 mod multi_lane;
@@ -71,6 +72,7 @@ use engine::SharedInventory;
 pub(crate) use engine::{DeviceDisk, Engine, EngineSetup};
 use free_space::FreeSpace;
 use groups::Groups;
+use healing::ReplicaMonitor;
 use lane_limit::LaneLimit;
 use monitor::DeviceMonitor;
 use operations::{Checker, Drainer, Rebuilder};
@@ -139,13 +141,14 @@ impl<P: Platform> NodeStorage<P> {
         );
         let warn_below_percent = settings.config.space.warn_below_percent;
         let free_space = FreeSpace::new(env.clone(), dispatcher.clone(), control.clone(), warn_below_percent);
+        let bandwidth = settings.config.repair.bandwidth.map_or(0, ashlar_config::Bytes::get);
         Rc::new(Self {
             replicas: Rc::new(StoredReplicas::new(dispatcher.clone(), rollback.clone(), control.clone())),
             volumes: LogVolumes::new(dispatcher.clone(), groups.clone(), missing.clone()),
             lane_limit: LaneLimit::new(dispatcher.clone(), missing.clone()),
             snapshots: Snapshots::new(dispatcher.clone(), groups.clone(), control.clone()),
             drainer: Rc::new(Drainer::new(env.clone(), dispatcher.clone(), control.clone())),
-            rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone())),
+            rebuilder: Rc::new(Rebuilder::new(env.clone(), dispatcher.clone(), control.clone(), bandwidth)),
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
             free_space: Rc::new(free_space),
             counters: Arc::default(),
@@ -191,6 +194,8 @@ impl<P: Platform> NodeStorage<P> {
             self.rebuilder.clone(),
         );
         env.spawn(monitor.run());
+        let (shared, rebuilder) = (self.shared.clone(), self.rebuilder.clone());
+        env.spawn(ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder).run());
         env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
         self.devices.open_all(state).await;
         if drop_newer {
@@ -209,7 +214,7 @@ impl<P: Platform> NodeStorage<P> {
         for operation in state.local_operations() {
             match operation.kind {
                 OperationKind::DrainDevice { device, .. } => self.drainer.start(device, operation.id),
-                OperationKind::RebuildReplicas {} => self.rebuilder.start(operation.id),
+                OperationKind::RebuildReplicas {} => _ = self.rebuilder.resume(),
                 OperationKind::CheckGroups { .. } => self.checker.fail_interrupted(operation.id),
             }
         }
@@ -222,7 +227,12 @@ impl<P: Platform> NodeStorage<P> {
 
     /// Lets a delayed rebuild start, because a node or a device has returned.
     pub fn retry_rebuild(&self) {
-        self.rebuilder.reset_delay();
+        self.rebuilder.reset_delays(|_| true);
+    }
+
+    /// Lets a delayed rebuild of `group` start, because its members may have changed.
+    pub fn retry_rebuild_of(&self, group: &Group) {
+        self.rebuilder.reset_delays(|key| ownership::lane_keys(group).any(|lane| lane == key));
     }
 
     /// Counts the lanes of a shared `group` that this node may store since its latest reassignment.
@@ -321,6 +331,7 @@ impl<P: Platform> NodeStorage<P> {
         let mut live = report::collect(&self.dispatcher, only.as_ref()).await;
         live.unavailable.extend(self.groups.outages(only.as_ref()));
         live.unavailable.extend(self.shared.outages(only.as_ref()));
+        self.rebuilder.report(&mut live);
         live.faults.extend(self.missing_devices.causes());
         live.backends = self.disks.backends();
         live.tightest_pool = self.free_space.last();
@@ -394,8 +405,8 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(async move { self.drainer.start(device, operation) })
     }
 
-    fn rebuild_replicas(&self, operation: u64) -> LocalBoxFuture<'_, ()> {
-        Box::pin(async move { self.rebuilder.start(operation) })
+    fn rebuild_replicas(&self, _operation: u64) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async move { _ = self.rebuilder.resume() })
     }
 
     fn check_groups(&self, operation: u64, group: Option<GroupId>) -> LocalBoxFuture<'_, ()> {

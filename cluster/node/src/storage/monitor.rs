@@ -1,5 +1,5 @@
 //! The device monitor: records failures, removals and growth of devices in the control state, and triggers
-//! the reopening of groups and the rebuilding of replicas.
+//! the reopening of groups.
 //!
 //! On an idle node it wakes the device reactor once per poll, and the other reactors only if a group is
 //! replicated or space is scarce.
@@ -21,7 +21,6 @@ use uuid::Uuid;
 use super::dispatch::{Dispatcher, call};
 use super::engine::DevicePool;
 use super::error::is_commit_failure;
-use super::exclusions::ExclusionLog;
 use super::free_space::{FreeSpace, ReplicaCounts};
 use super::operations::Rebuilder;
 use super::ownership::{self, lane_keys};
@@ -104,7 +103,8 @@ pub(super) struct DeviceMonitor<P: Platform> {
     reopen_backoff: Backoff<ReopenConditions>,
     /// Lanes that failed because the control state was unwritable, until they are open again.
     commit_failures: BTreeSet<LaneKey>,
-    exclusions: ExclusionLog,
+    /// The number of writable devices and the space generation at the last poll.
+    rebuilt_under: (usize, u64),
 }
 
 impl<P: Platform> DeviceMonitor<P> {
@@ -125,7 +125,7 @@ impl<P: Platform> DeviceMonitor<P> {
             reopened_under: ReopenConditions::default(),
             reopen_backoff: Backoff::default(),
             commit_failures: BTreeSet::new(),
-            exclusions: ExclusionLog::default(),
+            rebuilt_under: (0, 0),
         }
     }
 
@@ -153,29 +153,11 @@ impl<P: Platform> DeviceMonitor<P> {
                 seen = self.observe().await?;
             }
         }
-        self.reopen_groups(&seen).await?;
-        self.check_replicas(&seen).await
-    }
-
-    /// Logs the exclusions of replicas, and starts a rebuild if one is due.
-    async fn check_replicas(&mut self, seen: &Observation) -> Result<(), Stopped> {
-        let may_rebuild = self.rebuilder.may_start(seen.pool.writable_devices);
-        let is_needed = ownership::shared_groups(&seen.state).next().is_some()
-            || (may_rebuild
-                && ownership::log_groups(&seen.state).any(|(_, group)| group.policy.replicas > 1));
-        let mut lanes = BTreeMap::new();
-        if is_needed {
-            let reactors = self.dispatcher.on_all(async |engine| engine.lanes().replication()).await?;
-            lanes.extend(reactors.into_iter().flatten());
+        let space = (seen.pool.writable_devices, seen.pool.space_generation);
+        if std::mem::replace(&mut self.rebuilt_under, space) != space {
+            self.rebuilder.reset_delays(|_| true);
         }
-        self.exclusions.update(&self.control.state(), &lanes, self.env.now());
-        if may_rebuild
-            && self.rebuilder.has_work(&lanes)
-            && let Err(error) = self.control.submit(Action::RebuildReplicas).await
-        {
-            tracing::warn!("cannot start rebuilding replicas, will retry: {}", error.cause);
-        }
-        Ok(())
+        self.reopen_groups(&seen).await
     }
 
     /// Reads the control state and the pool, and starts the probes whose results the next poll sees.
@@ -231,9 +213,6 @@ impl<P: Platform> DeviceMonitor<P> {
             missing_devices: missing.map(|device| device.id).collect(),
             space_generation: seen.pool.space_generation,
         };
-        if conditions.space_generation != self.reopened_under.space_generation {
-            self.rebuilder.reset_delay();
-        }
         self.update_commit_failures(&seen.state).await?;
         if conditions == self.reopened_under && self.commit_failures.is_empty() {
             self.reopen_backoff = Backoff::default();

@@ -1,7 +1,8 @@
 //! Deletion of the replicas of shared groups that this node no longer stores.
 //!
 //! A tombstone orders the deletion. It misses the chunks on a missing device, and those that the owner creates
-//! before it has closed the group, so a sweep follows.
+//! before it has closed the group, so a sweep follows. A deposed owner that was paused can create chunks at any later
+//! time, so sweeps also repeat.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -13,6 +14,7 @@ use ashlar_engine::ids::{Epoch, LaneKey};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
+use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
 use super::rollback::RollbackDetector;
@@ -20,6 +22,9 @@ use crate::platform::Platform;
 
 /// The delay of a sweep, in which the owner closes a deleted group. It also limits the rate of sweeps.
 const SWEEP_DELAY: Duration = Duration::from_secs(10);
+
+/// The longest time between two sweeps. One that finds nothing does no I/O.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Deletes this node's chunks of shared groups.
 pub(super) struct StoredReplicas<P: Platform> {
@@ -57,11 +62,12 @@ impl<P: Platform> StoredReplicas<P> {
         self.requested.notify();
     }
 
-    /// Sweeps once after startup, and after each request. Never returns.
+    /// Sweeps after startup, after each request, and periodically. Never returns.
     pub async fn run_sweeps(self: Rc<Self>, clock: impl Clock) {
         loop {
             self.control.wait_for_state(|state| (state.nodes().len() > 1).then_some(())).await;
-            self.requested.wait_until(|| self.is_sweep_requested.take()).await;
+            let requested = self.requested.wait_until(|| self.is_sweep_requested.take());
+            or(requested, clock.sleep_until(clock.now().plus(SWEEP_INTERVAL))).await;
             let deleted = self.deleted.take();
             clock.sleep_until(clock.now().plus(SWEEP_DELAY)).await;
             if !self.sweep(&deleted).await {
@@ -71,16 +77,21 @@ impl<P: Platform> StoredReplicas<P> {
         }
     }
 
-    /// Deletes the stored lanes that do not belong on this node, if they are among `deleted` or are those of a
-    /// shared group. Any other may be that of a local group that is being created. Returns false after a failure.
+    /// Deletes the stored lanes that do not belong on this node, if they are among `deleted` or are known to be
+    /// shared. Any other may be that of a local group that is being created. Returns false after a failure.
     async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
+        let listing = self.dispatcher.on_pool(async |pool| {
+            let stored = pool.chunks().lane_keys();
+            let shared: BTreeSet<_> = stored.iter().copied().filter(|key| pool.chunks().is_shared(*key)).collect();
+            (stored, shared)
+        });
+        let Ok((mut stored, shared)) = listing.await else { return true };
         let is_garbage = |state: &State, key: &LaneKey| match state.group_of_lane(GroupId(key.0)) {
             Some((_, group)) => group.is_shared() && !state.stores_lane(GroupId(key.0)),
             // A request that is repeated with the same volume UUID creates a group with the same id.
-            None => deleted.contains(key) && state.next_intent(state.local_node()).is_none(),
-        };
-        let Ok(mut stored) = self.dispatcher.on_pool(async |pool| pool.chunks().lane_keys()).await else {
-            return true;
+            None => {
+                (deleted.contains(key) || shared.contains(key)) && state.next_intent(state.local_node()).is_none()
+            }
         };
         let state = self.control.state();
         stored.retain(|key| deleted.contains(key) || is_garbage(&state, key));

@@ -94,6 +94,8 @@ struct LaneStatus {
     scrub: Option<ScrubView>,
     /// The bytes that lack replicas, if any segment does.
     degraded_bytes: Option<u64>,
+    /// The bytes that have all replicas, but one of them on a draining member.
+    moving_bytes: u64,
     outage: Option<String>,
 }
 
@@ -123,6 +125,7 @@ impl LaneStatus {
             report,
             scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().now())),
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
+            moving_bytes: replication.map_or(0, |it| it.moving_bytes),
             outage: lane.and_then(outage::<P>).or(too_few),
         })
     }
@@ -154,6 +157,9 @@ impl LaneStatus {
         }
         if let Some(bytes) = self.degraded_bytes {
             *live.degraded.entry(group).or_default() += bytes;
+        }
+        if self.moving_bytes > 0 {
+            *live.moving.entry(group).or_default() += self.moving_bytes;
         }
         if let Some(cause) = self.outage {
             live.unavailable.insert(group, cause);

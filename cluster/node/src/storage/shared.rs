@@ -10,10 +10,10 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::SharedLane;
+use ashlar_engine::lane_set::{SharedLane, SharedMember};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
-use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Name, Reason, State, Volume, VolumeId};
+use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Member, MemberRole, Name, Reason, State, Volume, VolumeId};
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
@@ -74,14 +74,19 @@ impl<P: Platform> SharedLanes<P> {
         };
         self.dispatcher.set_lane_count(id, group.policy.lanes);
         let nodes: Vec<_> = group.replica_nodes.iter().map(|node| node.0).collect();
+        let member = |it: &Member| SharedMember {
+            node: it.node.0,
+            replica_index: it.index,
+            is_draining: it.role == MemberRole::Draining,
+        };
+        let members: Vec<_> = group.members.iter().map(member).collect();
         let min_replicas = group.policy.min_replicas.into();
         let (control, inventory) = (self.control.clone(), self.inventory.clone());
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
-            engine.lanes().share(
-                lane.key,
-                SharedLane { nodes, members: Vec::new(), min_replicas, coordinator: Rc::new(coordinator) },
-            );
+            engine
+                .lanes()
+                .share(lane.key, SharedLane { nodes, members, min_replicas, coordinator: Rc::new(coordinator) });
         });
         declared.await?;
         Ok(group.clone())
@@ -191,6 +196,20 @@ impl<P: Platform> SharedLanes<P> {
         if is_complete.await?.contains(&Some(false)) { Err(incomplete()) } else { Ok(()) }
     }
 
+    /// Verifies that no lane of an open group needs the draining members of replica `index`. That holds until the
+    /// group is opened again.
+    pub async fn verify_release(&self, id: GroupId, index: u8) -> Result<(), Reason> {
+        let verified = self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?;
+        let verified: Result<(), _> = verified.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
+        verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
+    }
+
+    /// Returns false while the control state may be older than the data on this node's devices. No data is moved or
+    /// released then.
+    pub fn is_state_trusted(&self) -> bool {
+        !self.groups.is_rolled_back() && !self.control.state().is_pool_unconfirmed()
+    }
+
     /// Writes the lanes of a group that were never written. Shared groups have no such lanes.
     pub async fn materialize(&self, id: GroupId) -> Result<(), Reason> {
         let results =
@@ -231,6 +250,11 @@ impl<P: Platform> SharedLanes<P> {
         };
         self.changed.notify();
         previous
+    }
+
+    /// Returns the epoch under which a group is served.
+    pub(super) fn served_epoch(&self, id: GroupId) -> Option<u64> {
+        self.status.borrow().get(&id)?.as_ref().ok().copied()
     }
 
     /// Returns why a group is not served under `epoch` or a later one.

@@ -35,7 +35,7 @@ async fn used_bytes(machine: &Machine) -> Option<u64> {
     live.await??.storage.devices.values().map(|space| space.used_bytes).sum()
 }
 
-async fn await_empty(script: &Script, machine: &Machine) {
+pub(super) async fn await_empty(script: &Script, machine: &Machine) {
     let empty = async {
         while used_bytes(machine).await != Some(0) {
             script.bed.sleep(Duration::from_millis(300)).await;

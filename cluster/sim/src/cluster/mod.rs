@@ -9,12 +9,13 @@
 //!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
-//! force rare interleavings. [`lifecycle`] covers planned changes.
+//! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes.
 
 mod admin;
 pub mod directed;
 mod history;
 pub mod lifecycle;
+pub mod members;
 mod nemesis;
 pub mod paths;
 mod plan;

@@ -5,6 +5,7 @@
 
 mod cluster;
 mod lifecycle;
+mod members;
 mod nodes;
 mod targets;
 

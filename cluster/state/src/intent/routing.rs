@@ -76,6 +76,18 @@ impl Action {
         )
     }
 
+    /// Returns the group to which the action may give a new epoch while its owner is live. If the action is an
+    /// intent, the owner closes the group first.
+    pub fn reassigned_group(&self) -> Option<&Name> {
+        match self {
+            Self::MoveGroup { group, .. }
+            | Self::ReleaseDraining { group, .. }
+            | Self::ReplaceMember { group, .. }
+            | Self::SetGroupPolicy { group, .. } => Some(group),
+            _ => None,
+        }
+    }
+
     /// Returns the UUID of the volume or device that the action creates.
     pub(crate) fn created_id(&self) -> Option<Uuid> {
         match self {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::{ChunkStore, FormatError, FormatOptions, OpenError, OpenOptions};
 use ashlar_env::{Disk, ReactorId, Spawn};
@@ -76,6 +77,13 @@ impl<P: Platform> DevicePool<P> {
     pub fn lanes_on_failed_devices(&self) -> BTreeSet<LaneKey> {
         let failed = self.stores().into_iter().filter(|store| store.failure().is_some());
         failed.flat_map(|store| self.chunks().lanes_on(store.device())).collect()
+    }
+
+    /// Returns the bytes of live data that the devices which accept chunks can hold.
+    pub fn usable_bytes(&self) -> u64 {
+        let infos = self.stores().into_iter().map(|store| store.info());
+        let infos = infos.filter(|info| self.chunks().accepts_chunks(info.device));
+        infos.map(|it| u64::from(it.slots.saturating_sub(reserve_slots(it.slots))) * u64::from(it.chunk_bytes)).sum()
     }
 
     /// Returns the capacity of the smallest fence table among the open devices.

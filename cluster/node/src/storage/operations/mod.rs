@@ -7,6 +7,7 @@
 mod check;
 mod drain;
 mod rebuild;
+mod rebuild_queue;
 
 use std::time::Duration;
 

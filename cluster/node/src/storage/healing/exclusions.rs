@@ -8,7 +8,7 @@ use ashlar_engine::lane::ReplicationStatus;
 use ashlar_env::Instant;
 use ashlar_state::{GroupId, NodeId, State};
 
-use super::ownership::{self, lane_keys};
+use crate::storage::ownership::{self, lane_keys};
 
 /// The shortest time between two reports on one group. A change within it is logged afterwards, if it lasts.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);

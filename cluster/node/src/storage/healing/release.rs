@@ -1,0 +1,51 @@
+//! Proposes the release of draining members whose data has been rebuilt.
+//!
+//! The status only suggests that an index is complete. The intent verifies it (`shared/handover.rs`).
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::segment::ReplicaSet;
+use ashlar_env::Env;
+use ashlar_state::{Action, GroupId};
+
+use super::{Singleton, Survey};
+use crate::disks::Backoff;
+
+/// Submits the releases one at a time, so that operators' requests do not queue behind many of them.
+#[derive(Default)]
+pub(super) struct Releases {
+    task: Singleton,
+    /// By group and epoch. A release that succeeds ends the epoch.
+    backoff: Backoff<(GroupId, u64)>,
+}
+
+impl Releases {
+    /// Starts to release one index of each group that looks complete, unless earlier releases are still running.
+    pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
+        if self.task.is_running() {
+            return;
+        }
+        self.backoff.retain(|(id, epoch)| survey.state.group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch));
+        let mut due = Vec::new();
+        for (name, group) in survey.served_groups().filter(|(_, group)| group.draining_indexes() != 0) {
+            let Some(lanes) = survey.lanes_of(group) else { continue };
+            let draining = ReplicaSet(group.draining_indexes());
+            if let Some(index) = lanes.iter().fold(draining, |set, lane| set.and(lane.releasable)).iter().next()
+                && self.backoff.is_due((group.id, group.epoch), env.now())
+            {
+                due.push((name.clone(), group.epoch, index));
+            }
+        }
+        if due.is_empty() {
+            return;
+        }
+        let control = control.clone();
+        self.task.spawn(env, async move {
+            for (group, epoch, index) in due {
+                if control.state().groups().get(&group).is_some_and(|group| group.epoch == epoch) {
+                    // The control plane logs the outcome.
+                    let _ = control.submit(Action::ReleaseDraining { group, index }).await;
+                }
+            }
+        });
+    }
+}

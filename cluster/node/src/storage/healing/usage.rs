@@ -1,0 +1,110 @@
+//! Reports the usage of the node's groups, and its capacity, to the control state.
+//!
+//! Each value is compared with the committed one, so a report that is lost is repeated, and an idle node sends none.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use ashlar_control::service::ControlHandle;
+use ashlar_engine::lane::ReplicationStatus;
+use ashlar_env::{Clock, Instant};
+use ashlar_state::{Action, Group, GroupUsage, MemberRole, NodeId, USAGE_REPORTS_MAX, UsageReport};
+
+use super::{Singleton, Survey};
+use crate::platform::Platform;
+use crate::reactor::Stopped;
+use crate::storage::dispatch::Dispatcher;
+use crate::storage::ownership::{self, lane_keys};
+
+/// The shortest time between two reports that change only byte counts.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Commits the significant changes in batches.
+#[derive(Default)]
+pub(super) struct UsageReporter {
+    task: Singleton,
+    last_report: Option<Instant>,
+}
+
+impl UsageReporter {
+    /// Starts a report if `survey` differs enough from the control state.
+    pub async fn report<P: Platform>(
+        &mut self,
+        env: &P::Env,
+        control: &ControlHandle,
+        dispatcher: &Dispatcher<P>,
+        survey: &Survey,
+    ) -> Result<(), Stopped> {
+        let state = &survey.state;
+        let committed = state.reported_capacity(state.local_node());
+        let has_storage = committed.is_some() || ownership::devices(state).next().is_some();
+        if self.task.is_running() || state.nodes().len() < 2 || !has_storage {
+            return Ok(());
+        }
+        let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
+        let capacity_bytes = Some(capacity_bytes).filter(|bytes| committed != Some(*bytes));
+        // The planner acts on these at once.
+        let (mut urgent, mut others) = (Vec::new(), Vec::new());
+        for (_, group) in survey.served_groups().chain(ownership::log_groups(state)) {
+            let Some(usage) = measure(dispatcher, survey, group).await? else { continue };
+            if usage.differs_from(&group.usage) {
+                let list = if usage.incomplete == group.usage.incomplete { &mut others } else { &mut urgent };
+                list.push(UsageReport { group: group.id, epoch: group.epoch, usage });
+            }
+        }
+        let is_due = self.last_report.is_none_or(|last| env.now().since(last) >= REPORT_INTERVAL);
+        if capacity_bytes.is_none() && urgent.is_empty() && (others.is_empty() || !is_due) {
+            return Ok(());
+        }
+        self.last_report = Some(env.now());
+        let groups = urgent.into_iter().chain(others).take(USAGE_REPORTS_MAX).collect();
+        let control = control.clone();
+        self.task.spawn(env, async move {
+            // The control plane logs a failure.
+            let _ = control.submit(Action::ReportUsage { capacity_bytes, groups }).await;
+        });
+        Ok(())
+    }
+}
+
+/// Returns the usage of `group`, or `None` if it is not known.
+async fn measure<P: Platform>(
+    dispatcher: &Dispatcher<P>,
+    survey: &Survey,
+    group: &Group,
+) -> Result<Option<GroupUsage>, Stopped> {
+    if !group.is_shared() {
+        // A lane that was never written has no status.
+        let written = (0..).zip(lane_keys(group)).filter(|(index, _)| !group.unwritten_lanes.contains(index));
+        let bytes: Option<u64> = written.map(|(_, key)| Some(survey.lanes.get(&key)?.live_bytes)).sum();
+        return Ok(bytes.map(|bytes| GroupUsage { bytes, ..GroupUsage::default() }));
+    }
+    let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
+    let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
+    let mut usage = GroupUsage {
+        bytes: sum(|lane| lane.live_bytes),
+        incomplete: lanes.iter().fold(0, |mask, lane| mask | lane.incomplete.0),
+        rebuild_bytes: sum(|lane| lane.rebuild_bytes),
+        ..GroupUsage::default()
+    };
+    let mut extensions = group.members.iter().filter(|member| member.role == MemberRole::Extension).peekable();
+    if extensions.peek().is_none() {
+        return Ok(Some(usage));
+    }
+    let mut stored = BTreeMap::<NodeId, u64>::new();
+    for key in lane_keys(group) {
+        let Some(reactor) = dispatcher.placement().reactor_of(key) else { return Ok(None) };
+        let members = dispatcher.on_engine(reactor, async move |engine| engine.lanes().member_bytes(key));
+        for (node, bytes) in members.await? {
+            *stored.entry(NodeId(node)).or_default() += bytes;
+        }
+    }
+    // Chunks also hold garbage, so each extension gets its share of the live bytes.
+    let stored_on = |node| u128::from(stored.get(&node).copied().unwrap_or(0));
+    for member in extensions {
+        let total: u128 = group.writable_nodes(member.index.into()).map(stored_on).sum();
+        let bytes = u128::from(usage.bytes) * stored_on(member.node) / total.max(1);
+        usage.extension_bytes.insert(member.node, bytes as u64);
+    }
+    Ok(Some(usage))
+}

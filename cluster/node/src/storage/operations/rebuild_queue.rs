@@ -1,0 +1,171 @@
+//! The order in which a node rebuilds its lanes, and the progress of each.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use ashlar_control::service::Progress;
+use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::ReplicationStatus;
+use ashlar_env::Instant;
+
+/// Maximum number of lanes that are rebuilt at a time.
+const PARALLEL_MAX: usize = 4;
+
+/// The first delay after a rebuild that failed or copied nothing. It is short, because a reset connection suffices
+/// to fail a rebuild, and one that only replaces open segments copies nothing.
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+
+/// The limit up to which that delay doubles.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// A lane that has replicas to rebuild or to move.
+struct Entry {
+    /// The fewest replicas of any segment, or `usize::MAX` if the lane only moves data.
+    replicas: usize,
+    /// Advanced by the lane's reactor.
+    done_bytes: Arc<AtomicU64>,
+    total_bytes: u64,
+    is_running: bool,
+    /// True if a rebuild has ended since the last status, which is therefore outdated.
+    awaits_status: bool,
+    not_before: Instant,
+    /// The delay after the next unsuccessful rebuild.
+    delay: Duration,
+}
+
+impl Entry {
+    fn progress(&self) -> Progress {
+        let done_bytes = self.done_bytes.load(Ordering::Relaxed);
+        Progress { done_bytes, total_bytes: self.total_bytes.max(done_bytes) }
+    }
+}
+
+/// The lanes whose rebuild has work now. It is derived from their status alone, so nothing is lost in a crash.
+#[derive(Default)]
+pub(super) struct RebuildQueue(BTreeMap<LaneKey, Entry>);
+
+impl RebuildQueue {
+    /// Replaces what is known about the node's open `lanes`.
+    pub fn update(&mut self, lanes: &BTreeMap<LaneKey, ReplicationStatus>) {
+        let has_work = |key: &LaneKey| lanes.get(key).is_some_and(|status| status.rebuildable_segments > 0);
+        self.0.retain(|key, entry| entry.is_running || has_work(key));
+        for (key, status) in lanes.iter().filter(|(key, _)| has_work(key)) {
+            let entry = self.0.entry(*key).or_insert_with(|| Entry {
+                replicas: usize::MAX,
+                done_bytes: Arc::default(),
+                total_bytes: 0,
+                is_running: false,
+                awaits_status: false,
+                not_before: Instant(0),
+                delay: RETRY_DELAY_MIN,
+            });
+            entry.replicas = if status.replicas_min < status.wanted { status.replicas_min } else { usize::MAX };
+            entry.total_bytes = entry.progress().done_bytes + status.rebuild_bytes;
+            entry.awaits_status = false;
+        }
+    }
+
+    /// Returns the lanes that should be rebuilt now: only those with the fewest replicas, so that they get all the
+    /// bandwidth. Among these, running ones continue, and short ones come first.
+    pub fn select(&self, now: Instant) -> BTreeSet<LaneKey> {
+        let due = self.0.iter().filter(|(_, it)| it.is_running || (!it.awaits_status && it.not_before <= now));
+        let fewest = due.clone().map(|(_, entry)| entry.replicas).min();
+        let mut due: Vec<_> = due.filter(|(_, entry)| Some(entry.replicas) == fewest).collect();
+        due.sort_by_cached_key(|(_, entry)| (!entry.is_running, entry.progress().left_bytes()));
+        due.into_iter().take(PARALLEL_MAX).map(|(key, _)| *key).collect()
+    }
+
+    /// Marks a selected lane as running. Returns its counter of the bytes done, unless it is running already.
+    pub fn start(&mut self, key: LaneKey) -> Option<Arc<AtomicU64>> {
+        let entry = self.0.get_mut(&key).filter(|entry| !entry.is_running)?;
+        entry.is_running = true;
+        Some(Arc::clone(&entry.done_bytes))
+    }
+
+    /// Records the end of a lane's rebuild. One that was unsuccessful delays the next.
+    pub fn end(&mut self, key: LaneKey, was_unsuccessful: bool, now: Instant) {
+        let Some(entry) = self.0.get_mut(&key) else { return };
+        (entry.is_running, entry.awaits_status) = (false, true);
+        (entry.not_before, entry.delay) = match was_unsuccessful {
+            true => (now.plus(entry.delay), (entry.delay * 2).min(RETRY_DELAY_MAX)),
+            false => (now, RETRY_DELAY_MIN),
+        };
+    }
+
+    /// Cancels the delays of the lanes for which `is_concerned` holds.
+    pub fn reset_delays(&mut self, is_concerned: impl Fn(LaneKey) -> bool) {
+        for (_, entry) in self.0.iter_mut().filter(|(key, _)| is_concerned(**key)) {
+            (entry.not_before, entry.delay) = (Instant(0), RETRY_DELAY_MIN);
+        }
+    }
+
+    /// Returns the progress of each lane since it last had no work.
+    pub fn progress(&self) -> impl Iterator<Item = (LaneKey, Progress)> {
+        self.0.iter().map(|(key, entry)| (*key, entry.progress()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the status of lanes with 3 replicas, given the key, the fewest replicas and the bytes left of each.
+    fn lanes(lanes: &[(u64, usize, u64)]) -> BTreeMap<LaneKey, ReplicationStatus> {
+        let status = |&(key, replicas_min, rebuild_bytes)| {
+            let work = ReplicationStatus { wanted: 3, rebuildable_segments: 1, ..ReplicationStatus::default() };
+            (LaneKey(key), ReplicationStatus { replicas_min, rebuild_bytes, ..work })
+        };
+        lanes.iter().map(status).collect()
+    }
+
+    fn selected(queue: &RebuildQueue, seconds: u64) -> Vec<u64> {
+        queue.select(Instant(0).plus(Duration::from_secs(seconds))).into_iter().map(|key| key.0).collect()
+    }
+
+    #[test]
+    fn endangered_lanes_preempt_all_others() {
+        let mut queue = RebuildQueue::default();
+        let mut work = vec![(1, 3, 50), (2, 3, 40), (3, 3, 30), (4, 3, 20), (5, 3, 10)];
+        queue.update(&lanes(&work));
+        assert_eq!(selected(&queue, 0), [2, 3, 4, 5]);
+        queue.start(LaneKey(1)).unwrap();
+        assert_eq!(selected(&queue, 0), [1, 3, 4, 5]);
+        work.extend([(6, 2, 1), (7, 1, 900), (8, 1, 900)]);
+        queue.update(&lanes(&work));
+        assert_eq!(selected(&queue, 0), [7, 8]);
+        queue.update(&lanes(&work[..6]));
+        assert_eq!(selected(&queue, 0), [6]);
+    }
+
+    #[test]
+    fn a_failing_lane_backs_off_and_holds_up_no_other() {
+        let (mut queue, work) = (RebuildQueue::default(), lanes(&[(1, 1, 10), (2, 2, 10)]));
+        let mut attempts = Vec::new();
+        for second in 0..130 {
+            queue.update(&work);
+            if selected(&queue, second) == [1] {
+                attempts.push(second);
+                queue.start(LaneKey(1)).unwrap();
+                queue.end(LaneKey(1), true, Instant(0).plus(Duration::from_secs(second)));
+            }
+            assert_eq!(selected(&queue, second), [2]);
+        }
+        assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 63, 123]);
+        queue.reset_delays(|key| key == LaneKey(1));
+        assert_eq!(selected(&queue, 130), [1]);
+    }
+
+    #[test]
+    fn progress_continues_across_attempts() {
+        let mut queue = RebuildQueue::default();
+        queue.update(&lanes(&[(1, 2, 100)]));
+        queue.start(LaneKey(1)).unwrap().store(30, Ordering::Relaxed);
+        queue.end(LaneKey(1), true, Instant(0));
+        queue.update(&lanes(&[(1, 2, 80)]));
+        assert_eq!(queue.progress().next().unwrap().1, Progress { done_bytes: 30, total_bytes: 110 });
+        queue.update(&lanes(&[]));
+        assert_eq!(queue.progress().count(), 0);
+    }
+}
