@@ -102,8 +102,8 @@ impl<P: Platform> SharedGroups<P> {
         task.wake();
         // A recovery may hang. If it ends, the task sees the hold before it serves any host.
         if task.is_open() {
-        let closed = within(&self.host.env, RELEASE_TIMEOUT, task.pass()).await;
-        closed.ok_or_else(|| unavailable("the group did not close in time"))?;
+            let closed = within(&self.host.env, RELEASE_TIMEOUT, task.pass()).await;
+            closed.ok_or_else(|| unavailable("the group did not close in time"))?;
         }
         // Only an open group knows which replicas are complete.
         task.take_released().unwrap_or_else(|| match mode {

@@ -62,7 +62,9 @@ impl Tracker {
         let dominant = dominant.map(|(node, _)| *node);
         if dominant != self.dominant {
             // A single window may only be a host that has yet to notice a change of its paths.
-            if self.dominant.is_some_and(|node| node != owner) && (2..self.streak_min()).contains(&self.streak) {
+            if self.dominant.is_some_and(|node| node != owner)
+                && (2..self.streak_min()).contains(&self.streak)
+            {
                 self.contested = CONTESTED_WINDOWS;
             }
             (self.dominant, self.streak) = (dominant, 0);
@@ -72,7 +74,12 @@ impl Tracker {
     }
 
     /// Returns the node that a group should follow, which is `follows` unless its I/O has changed for long enough.
-    fn verdict(&self, owner: NodeId, follows: Option<NodeId>, may_own: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    fn verdict(
+        &self,
+        owner: NodeId,
+        follows: Option<NodeId>,
+        may_own: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
         let remote = self.dominant.filter(|node| *node != owner && may_own(*node));
         if remote.is_some() && self.streak >= self.streak_min() {
             return remote;

@@ -88,7 +88,9 @@ impl<P: Platform> Host<P> {
 
     /// Returns true if this node may propose to move its groups or to change their members.
     pub fn may_reassign(&self) -> bool {
-        self.control.phase() == Phase::Ready && self.has_valid_lease() && self.storage.shared().is_state_trusted()
+        self.control.phase() == Phase::Ready
+            && self.has_valid_lease()
+            && self.storage.shared().is_state_trusted()
     }
 
     /// Returns when this node last opened a group.
@@ -220,7 +222,18 @@ impl Task {
     pub fn new(id: GroupId) -> Self {
         let (requested, served, hold, released, have_replicas_changed, changed) = Default::default();
         let (open_epoch, recoveries, attempts) = Default::default();
-        Self { id, requested, served, hold, released, have_replicas_changed, open_epoch, recoveries, attempts, changed }
+        Self {
+            id,
+            requested,
+            served,
+            hold,
+            released,
+            have_replicas_changed,
+            open_epoch,
+            recoveries,
+            attempts,
+            changed,
+        }
     }
 
     /// Returns false if no host can use the group. That remains so while it is held.

@@ -195,7 +195,10 @@ impl<P: Platform> NodeStorage<P> {
         );
         env.spawn(monitor.run());
         let (shared, rebuilder) = (self.shared.clone(), self.rebuilder.clone());
-        env.spawn(ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder).run());
+        env.spawn(
+            ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder)
+                .run(),
+        );
         env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
         self.devices.open_all(state).await;
         if drop_newer {

@@ -82,7 +82,8 @@ impl<P: Platform> StoredReplicas<P> {
     async fn sweep(&self, deleted: &BTreeSet<LaneKey>) -> bool {
         let listing = self.dispatcher.on_pool(async |pool| {
             let stored = pool.chunks().lane_keys();
-            let shared: BTreeSet<_> = stored.iter().copied().filter(|key| pool.chunks().is_shared(*key)).collect();
+            let shared: BTreeSet<_> =
+                stored.iter().copied().filter(|key| pool.chunks().is_shared(*key)).collect();
             (stored, shared)
         });
         let Ok((mut stored, shared)) = listing.await else { return true };
@@ -90,7 +91,8 @@ impl<P: Platform> StoredReplicas<P> {
             Some((_, group)) => group.is_shared() && !state.stores_lane(GroupId(key.0)),
             // A request that is repeated with the same volume UUID creates a group with the same id.
             None => {
-                (deleted.contains(key) || shared.contains(key)) && state.next_intent(state.local_node()).is_none()
+                (deleted.contains(key) || shared.contains(key))
+                    && state.next_intent(state.local_node()).is_none()
             }
         };
         let state = self.control.state();

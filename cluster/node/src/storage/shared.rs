@@ -13,7 +13,9 @@ use ashlar_engine::lane::LaneError;
 use ashlar_engine::lane_set::{SharedLane, SharedMember};
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
-use ashlar_state::{Action, ApiErrorKind, Group, GroupId, Intent, Member, MemberRole, Name, Reason, State, Volume, VolumeId};
+use ashlar_state::{
+    Action, ApiErrorKind, Group, GroupId, Intent, Member, MemberRole, Name, Reason, State, Volume, VolumeId,
+};
 use futures_lite::future::or;
 
 use super::dispatch::Dispatcher;
@@ -84,9 +86,10 @@ impl<P: Platform> SharedLanes<P> {
         let (control, inventory) = (self.control.clone(), self.inventory.clone());
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
-            engine
-                .lanes()
-                .share(lane.key, SharedLane { nodes, members, min_replicas, coordinator: Rc::new(coordinator) });
+            engine.lanes().share(
+                lane.key,
+                SharedLane { nodes, members, min_replicas, coordinator: Rc::new(coordinator) },
+            );
         });
         declared.await?;
         Ok(group.clone())
@@ -200,7 +203,8 @@ impl<P: Platform> SharedLanes<P> {
     /// group is opened again.
     pub async fn verify_release(&self, id: GroupId, index: u8) -> Result<(), Reason> {
         let verified = self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?;
-        let verified: Result<(), _> = verified.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
+        let verified: Result<(), _> =
+            verified.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
         verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
     }
 

@@ -10,11 +10,11 @@ use ashlar_sim::conformance::within;
 use ashlar_state::{Action, MoveCause, NodeId};
 
 use super::admin::set_replicas;
-use super::directed::{Measured, Script, run, run_with};
+use super::directed::{Measured, Script, run, run_adjusted};
 use super::lifecycle::await_empty;
 use crate::nodes::Planted;
 use crate::nodes::machine::Machine;
-use crate::nodes::plan::NodePlan;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 
 /// The value of `placement.follow_after`.
 const FOLLOW_AFTER: Duration = Duration::from_millis(1_200);
@@ -59,7 +59,13 @@ async fn audit_on(script: &Script, survivor: &Rc<Machine>) {
     let (group, replicas) = (script.tenant.name().clone(), None);
     let min_replicas = Some(1);
     script
-        .submit(Action::SetGroupPolicy { group, compression: None, replicas, min_replicas, failure_domain: None })
+        .submit(Action::SetGroupPolicy {
+            group,
+            compression: None,
+            replicas,
+            min_replicas,
+            failure_domain: None,
+        })
         .await;
     // Without their disks, the other nodes still vote.
     for machine in script.all_but(std::slice::from_ref(survivor)) {
@@ -75,13 +81,16 @@ async fn audit_on(script: &Script, survivor: &Rc<Machine>) {
 /// Returns the first checker failure.
 pub fn moves(test: &str, seed: u64) -> Measured {
     run(test, seed, 5, Planted::default(), async |script| {
-        let (bed, owner, replica, spares) = (&script.bed, script.owner(), script.replicas().remove(0), spares(script));
+        let (bed, owner, replica, spares) =
+            (&script.bed, script.owner(), script.replicas().remove(0), spares(script));
         script.fill(&owner, 100).await;
         let probes = script.probes(&[Rc::clone(&owner), Rc::clone(&spares[1])]).await;
         let changes = async {
             replace(script, &replica, &spares[0], MoveCause::Drain).await;
             replace(script, &owner, &spares[1], MoveCause::Locality).await;
-            script.ensure("command", script.owner().id == spares[1].id, "the new node is not the owner").await;
+            script
+                .ensure("command", script.owner().id == spares[1].id, "the new node is not the owner")
+                .await;
             let index = script.group().replica_index(node_of(&spares[0])).expect("it is a member") as u8;
             let (group, node) = (script.tenant.name().clone(), node_of(&replica));
             script.submit(Action::ExtendReplica { group, index, node }).await;
@@ -105,7 +114,8 @@ pub fn moves(test: &str, seed: u64) -> Measured {
 /// Returns the first checker failure.
 pub fn interrupted_release(test: &str, seed: u64) -> Measured {
     run(test, seed, 5, Planted::default(), async |script| {
-        let (bed, owner, lost, spare) = (&script.bed, script.owner(), script.replicas().remove(0), spares(script).remove(0));
+        let (bed, owner, lost, spare) =
+            (&script.bed, script.owner(), script.replicas().remove(0), spares(script).remove(0));
         script.fill(&owner, 100).await;
         let heal = replacement(script, node_of(&lost), &spare, MoveCause::Heal);
         lost.crash(Crash::Power);
@@ -140,8 +150,10 @@ pub fn interrupted_release(test: &str, seed: u64) -> Measured {
 /// Returns the first checker failure.
 pub fn throttled_move(test: &str, seed: u64) -> Measured {
     const BYTES_PER_SECOND: u64 = 512 << 10;
-    let throttle = |_, node: &mut NodePlan| node.config.repair.bandwidth = Some(Bytes::new(BYTES_PER_SECOND));
-    run_with(test, seed, 3, Planted::default(), throttle, async |script| {
+    let throttle = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.repair.bandwidth = Some(Bytes::new(BYTES_PER_SECOND)));
+    };
+    run_adjusted(test, seed, 3, Planted::default(), throttle, async |script| {
         let (bed, id) = (&script.bed, script.group().id);
         script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
         let (from, to) = (script.owner(), spares(script).remove(0));
@@ -187,11 +199,16 @@ async fn use_gateway(script: &Script, gateway: &Rc<Machine>, time: Duration) -> 
 /// # Errors
 /// Returns the first checker failure.
 pub fn locality(test: &str, seed: u64) -> Measured {
-    let follow_soon = |_, node: &mut NodePlan| node.config.placement.follow_after = FOLLOW_AFTER;
-    run_with(test, seed, 4, Planted::default(), follow_soon, async move |script| {
-        let host = if seed.is_multiple_of(2) { script.replicas().remove(1) } else { spares(script).remove(0) };
+    let follow_soon = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.placement.follow_after = FOLLOW_AFTER);
+    };
+    run_adjusted(test, seed, 4, Planted::default(), follow_soon, async move |script| {
+        let host =
+            if seed.is_multiple_of(2) { script.replicas().remove(1) } else { spares(script).remove(0) };
         let took = use_gateway(script, &host, 20 * FOLLOW_AFTER).await;
-        script.ensure("locality", took.is_some_and(|it| it > FOLLOW_AFTER / 2), format!("followed: {took:?}")).await;
+        script
+            .ensure("locality", took.is_some_and(|it| it > FOLLOW_AFTER / 2), format!("followed: {took:?}"))
+            .await;
         await_release(script).await;
         let other = script.replicas().remove(0);
         for _ in 0..2 {

@@ -534,46 +534,18 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.lanes.borrow().iter().map(|(key, lane)| (*key, lane.replication_status())).collect()
     }
 
-    /// Rebuilds like [`Self::rebuild_within`], without a limit on the bandwidth.
+    /// Rebuilds lane `key` like [`Lane::rebuild_within`], on the devices that the pool has now.
     ///
     /// # Errors
-    /// As [`Self::rebuild_within`].
-    pub async fn rebuild(&self, progress: impl FnMut(u64, u64)) -> Result<u64, LaneError> {
-        self.rebuild_within(&RebuildBudget::default(), progress).await
-    }
-
-    /// Rebuilds missing replicas, one lane at a time and the most endangered first. Calls `progress` with the
-    /// bytes done and the total bytes. Returns the number of replicas rebuilt.
-    ///
-    /// # Errors
-    /// The error of the first lane that could not be rebuilt, after all lanes have been tried.
-    pub async fn rebuild_within(
+    /// As [`Lane::rebuild_within`], and [`LaneError::Closed`] if the lane is not open or was never written.
+    pub async fn rebuild_lane(
         &self,
+        key: LaneKey,
         budget: &RebuildBudget,
-        mut progress: impl FnMut(u64, u64),
+        progress: impl FnMut(u64, u64),
     ) -> Result<u64, LaneError> {
         self.inner.pool.refresh().await;
-        let with_status = |lane: &PoolLane<E, D>| (lane.replication_status(), lane.clone());
-        let mut lanes: Vec<_> = self.inner.lanes.borrow().values().map(with_status).collect();
-        lanes.sort_by_key(|(status, _)| (status.degraded_segments == 0, status.replicas_min));
-        let mut others: u64 = lanes.iter().map(|(status, _)| status.rebuild_bytes).sum();
-        let (mut before, mut rebuilt_total, mut failed) = (0, 0, Ok(()));
-        for (status, lane) in lanes {
-            others -= status.rebuild_bytes;
-            let mut lane_done = 0;
-            let rebuilt = lane.rebuild_within(budget, |done, total| {
-                lane_done = done;
-                progress(before + done, before + total + others);
-            });
-            match rebuilt.await {
-                Ok(replicas) => rebuilt_total += replicas,
-                // A lane that was deleted in the meantime needs no rebuild.
-                Err(LaneError::Closed) => {}
-                Err(error) => failed = failed.and(Err(error)),
-            }
-            before += lane_done;
-        }
-        failed.map(|()| rebuilt_total)
+        self.lane(key).ok_or(LaneError::Closed)?.rebuild_within(budget, progress).await
     }
 
     /// Returns the bytes that scrub has read in the open lanes, and the amount of corruption it found.

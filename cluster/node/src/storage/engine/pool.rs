@@ -83,7 +83,9 @@ impl<P: Platform> DevicePool<P> {
     pub fn usable_bytes(&self) -> u64 {
         let infos = self.stores().into_iter().map(|store| store.info());
         let infos = infos.filter(|info| self.chunks().accepts_chunks(info.device));
-        infos.map(|it| u64::from(it.slots.saturating_sub(reserve_slots(it.slots))) * u64::from(it.chunk_bytes)).sum()
+        infos
+            .map(|it| u64::from(it.slots.saturating_sub(reserve_slots(it.slots))) * u64::from(it.chunk_bytes))
+            .sum()
     }
 
     /// Returns the capacity of the smallest fence table among the open devices.

@@ -24,12 +24,14 @@ impl Releases {
         if self.task.is_running() {
             return;
         }
-        self.backoff.retain(|(id, epoch)| survey.state.group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch));
+        self.backoff
+            .retain(|(id, epoch)| survey.state.group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch));
         let mut due = Vec::new();
         for (name, group) in survey.served_groups().filter(|(_, group)| group.draining_indexes() != 0) {
             let Some(lanes) = survey.lanes_of(group) else { continue };
             let draining = ReplicaSet(group.draining_indexes());
-            if let Some(index) = lanes.iter().fold(draining, |set, lane| set.and(lane.releasable)).iter().next()
+            if let Some(index) =
+                lanes.iter().fold(draining, |set, lane| set.and(lane.releasable)).iter().next()
                 && self.backoff.is_due((group.id, group.epoch), env.now())
             {
                 due.push((name.clone(), group.epoch, index));

@@ -87,7 +87,8 @@ async fn measure<P: Platform>(
         rebuild_bytes: sum(|lane| lane.rebuild_bytes),
         ..GroupUsage::default()
     };
-    let mut extensions = group.members.iter().filter(|member| member.role == MemberRole::Extension).peekable();
+    let mut extensions =
+        group.members.iter().filter(|member| member.role == MemberRole::Extension).peekable();
     if extensions.peek().is_none() {
         return Ok(Some(usage));
     }

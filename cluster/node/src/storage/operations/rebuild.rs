@@ -62,10 +62,16 @@ pub(in crate::storage) struct Rebuilder<P: Platform> {
 
 impl<P: Platform> Rebuilder<P> {
     /// Creates a rebuilder that copies at most `bytes_per_second`, unless that is 0.
-    pub fn new(env: P::Env, dispatcher: Rc<Dispatcher<P>>, control: ControlHandle, bytes_per_second: u64) -> Self {
+    pub fn new(
+        env: P::Env,
+        dispatcher: Rc<Dispatcher<P>>,
+        control: ControlHandle,
+        bytes_per_second: u64,
+    ) -> Self {
         let (queue, run, rebuilt_bytes, has_changed, changed) = Default::default();
         let budget = RebuildBudget::new(bytes_per_second);
-        let stall_time = STALL_TIME + Duration::from_secs(IN_FLIGHT_BYTES.checked_div(bytes_per_second).unwrap_or(0));
+        let stall_time =
+            STALL_TIME + Duration::from_secs(IN_FLIGHT_BYTES.checked_div(bytes_per_second).unwrap_or(0));
         Self { env, dispatcher, control, budget, stall_time, queue, run, rebuilt_bytes, has_changed, changed }
     }
 
@@ -94,7 +100,8 @@ impl<P: Platform> Rebuilder<P> {
         }
         if let Some(run) = &*self.run.borrow() {
             let done_bytes = live.rebuilt_bytes - run.first_byte;
-            live.operations.insert(run.operation, Progress { done_bytes, total_bytes: done_bytes + left_bytes });
+            live.operations
+                .insert(run.operation, Progress { done_bytes, total_bytes: done_bytes + left_bytes });
         }
     }
 
@@ -154,7 +161,12 @@ impl<P: Platform> Rebuilder<P> {
         !jobs.is_empty()
     }
 
-    async fn rebuild(self: Rc<Self>, key: LaneKey, done_bytes: Arc<AtomicU64>, preempted: oneshot::Receiver<()>) {
+    async fn rebuild(
+        self: Rc<Self>,
+        key: LaneKey,
+        done_bytes: Arc<AtomicU64>,
+        preempted: oneshot::Receiver<()>,
+    ) {
         let (budget, counters) = (self.budget.clone(), [done_bytes, Arc::clone(&self.rebuilt_bytes)]);
         // The lane may have left the node since the last poll, and must not be placed again.
         let reactor = self.dispatcher.placement().reactor_of(key).unwrap_or(self.dispatcher.device_reactor());

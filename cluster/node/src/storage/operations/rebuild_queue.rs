@@ -61,7 +61,8 @@ impl RebuildQueue {
                 not_before: Instant(0),
                 delay: RETRY_DELAY_MIN,
             });
-            entry.replicas = if status.replicas_min < status.wanted { status.replicas_min } else { usize::MAX };
+            entry.replicas =
+                if status.replicas_min < status.wanted { status.replicas_min } else { usize::MAX };
             entry.total_bytes = entry.progress().done_bytes + status.rebuild_bytes;
             entry.awaits_status = false;
         }
@@ -70,7 +71,8 @@ impl RebuildQueue {
     /// Returns the lanes that should be rebuilt now: only those with the fewest replicas, so that they get all the
     /// bandwidth. Among these, running ones continue, and short ones come first.
     pub fn select(&self, now: Instant) -> BTreeSet<LaneKey> {
-        let due = self.0.iter().filter(|(_, it)| it.is_running || (!it.awaits_status && it.not_before <= now));
+        let due =
+            self.0.iter().filter(|(_, it)| it.is_running || (!it.awaits_status && it.not_before <= now));
         let fewest = due.clone().map(|(_, entry)| entry.replicas).min();
         let mut due: Vec<_> = due.filter(|(_, entry)| Some(entry.replicas) == fewest).collect();
         due.sort_by_cached_key(|(_, entry)| (!entry.is_running, entry.progress().left_bytes()));
@@ -114,7 +116,8 @@ mod tests {
     /// Returns the status of lanes with 3 replicas, given the key, the fewest replicas and the bytes left of each.
     fn lanes(lanes: &[(u64, usize, u64)]) -> BTreeMap<LaneKey, ReplicationStatus> {
         let status = |&(key, replicas_min, rebuild_bytes)| {
-            let work = ReplicationStatus { wanted: 3, rebuildable_segments: 1, ..ReplicationStatus::default() };
+            let work =
+                ReplicationStatus { wanted: 3, rebuildable_segments: 1, ..ReplicationStatus::default() };
             (LaneKey(key), ReplicationStatus { replicas_min, rebuild_bytes, ..work })
         };
         lanes.iter().map(status).collect()

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::Chunks;
 use ashlar_engine::ids::{LaneId, LaneKey, SegmentId, SegmentKind};
-use ashlar_engine::lane::{Compression, LaneConfig};
+use ashlar_engine::lane::{Compression, LaneConfig, RebuildBudget};
 use ashlar_engine::lane_set::{LaneSet, UnwrittenLane};
 use ashlar_engine::log::{CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator};
 use ashlar_engine::store::pool::Pool;
@@ -248,7 +248,7 @@ fn the_first_write_succeeds_while_a_device_is_missing() {
         write(&node.restart().await, KEY).await.unwrap();
         node.world.absent.borrow_mut().clear();
         let lane_set = node.restart().await;
-        lane_set.rebuild(|_, _| {}).await.unwrap();
+        lane_set.rebuild_lane(KEY, &RebuildBudget::default(), |_, _| {}).await.unwrap();
         assert_eq!(lane_set.replication()[&KEY].degraded_segments, 0);
         drop(lane_set);
         node.world.absent.borrow_mut().insert(1);
