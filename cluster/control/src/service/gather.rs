@@ -36,7 +36,7 @@ fn responsible_nodes(state: &State, scope: &Scope) -> BTreeSet<NodeId> {
             let volumes = || volumes.iter().filter_map(|id| state.volumes().get(id));
             let owners = volumes().map(|volume| state.owner_of(volume));
             let groups = || groups.iter().filter_map(|id| Some(state.group_by_id(*id)?.1));
-            let replica_nodes = groups().flat_map(|group| group.replica_nodes.iter().copied());
+            let replica_nodes = groups().flat_map(|group| group.nodes());
             // Each gateway counts the I/O of its own hosts.
             let is_forwarded =
                 volumes().any(|it| it.backing.is_log() && !state.attachments(it.id).is_empty());

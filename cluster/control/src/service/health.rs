@@ -34,7 +34,11 @@ fn has_usable_replicas(state: &State, live: &Live, node: NodeId) -> bool {
 /// written does not notice that it has too few of them.
 fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
     let usable = match group.is_shared() {
-        true => group.replica_nodes.iter().filter(|node| has_usable_replicas(state, live, **node)).count(),
+        true => {
+            let is_usable =
+                |index: &usize| group.writable_nodes(*index).all(|it| has_usable_replicas(state, live, it));
+            (0..group.replica_nodes.len()).filter(is_usable).count()
+        }
         false if state.has_log_volume(name) => usable_devices(state, live, group.owner),
         false => return Health::Ok,
     };
@@ -135,6 +139,9 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
             let missing =
                 format!("{bytes} bytes of its data have fewer than {} replicas", group.policy.replicas);
             warnings.push(match (group.is_shared(), bytes) {
+                (true, 1..) if storage.rebuilds.contains_key(&group.id) => {
+                    format!("group {name} is degraded: {missing}. They are being rebuilt")
+                }
                 (true, 0) => format!("group {name} is degraded: a replica does not receive its writes"),
                 (true, _) => format!(
                     "group {name} is degraded: {missing}. They are rebuilt while its replica nodes have free space"
