@@ -141,7 +141,8 @@ impl<P: Platform> SharedGroups<P> {
 /// Returns true if `group` came to its owner by a planned move since `previous`, and not by its creation or by a
 /// failover. The move may be an operator's, which must not be undone at once.
 fn has_moved(previous: &State, state: &State, group: &Group) -> bool {
-    let Some((_, before)) = previous.group_by_id(group.id) else { return group.epoch > 1 };
+    // A shared group is created with epoch 2.
+    let Some((_, before)) = previous.group_by_id(group.id) else { return group.epoch > 2 };
     let incarnation = previous.incarnation_of(before.owner);
     before.owner != group.owner && incarnation.is_some() && incarnation == state.incarnation_of(before.owner)
 }
