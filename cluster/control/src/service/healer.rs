@@ -50,6 +50,8 @@ pub struct HealingReport {
     pub(super) started_bytes: u64,
     /// Milliseconds since then; `None` while they are at rest.
     pub(super) elapsed_ms: Option<u64>,
+    /// Whether a node is about to take part in balancing, as after it has joined.
+    pub(super) is_balance_due: bool,
     /// Why the latest move of a group failed.
     pub(super) failures: BTreeMap<Name, String>,
 }
@@ -75,6 +77,7 @@ struct Term {
     number: u64,
     observer: Observer,
     lost_in_ms: BTreeMap<NodeId, u64>,
+    is_balance_due: bool,
     activity: Option<Activity>,
     failures: BTreeMap<Name, Failure>,
 }
@@ -135,6 +138,7 @@ impl<'a, E: Env> Healer<'a, E> {
             replaced: term.lost_in_ms.keys().copied().filter(is_replaced).collect(),
             started_bytes: term.activity.as_ref().map_or(0, |activity| activity.started_bytes),
             elapsed_ms: term.activity.as_ref().map(|activity| millis(now.since(activity.began))),
+            is_balance_due: term.is_balance_due,
             failures: term.failures.iter().map(|(group, it)| (group.clone(), it.cause.clone())).collect(),
         })
     }
@@ -166,6 +170,8 @@ impl<'a, E: Env> Healer<'a, E> {
         let reachable = self.replica.reachable_nodes();
         seen.excluded.extend(state.nodes().keys().filter(|node| !reachable.contains(node)));
         term.lost_in_ms = self.lost_in_ms(&state, &seen);
+        let settled_ms = self.config.planner_settings().settle_ms + millis(LINGER);
+        term.is_balance_due = self.config.rebalance && seen.up_ms.values().any(|up_ms| *up_ms < settled_ms);
         term.track_activity(&state, now);
         term.failures.retain(|_, failure| now < failure.retry_at.plus(BACKOFF_MAX));
         if self.replica.handle().phase() != Phase::Ready || self.data_plane.storage().is_rolled_back() {

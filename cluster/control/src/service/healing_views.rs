@@ -33,14 +33,16 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
         }
     }
     let elapsed_ms = leader.and_then(|leader| leader.elapsed_ms);
-    if causes.is_empty() && elapsed_ms.is_none() {
+    let is_moving = !causes.is_empty() || elapsed_ms.is_some();
+    // A forecast skips grace periods, so it must not start a kind of move that the cluster has not started.
+    let heal = causes.contains(&MoveCause::Heal);
+    let balance = causes.contains(&MoveCause::Balance) || leader.is_some_and(|leader| leader.is_balance_due);
+    let settings = PlannerSettings { heal, balance, ..PlannerSettings::default() };
+    let forecast = (is_moving || balance).then(|| state.forecast_with(&Scenario::Current, &settings));
+    let planned_bytes = forecast.and_then(Result::ok).map_or(0, |forecast| forecast.bytes);
+    if !is_moving && planned_bytes == 0 {
         return catch_up_view(state, live, now_ms);
     }
-    // A forecast skips grace periods, so it must not start a kind of move that the cluster has not started.
-    let (heal, balance) = (causes.contains(&MoveCause::Heal), causes.contains(&MoveCause::Balance));
-    let settings = PlannerSettings { heal, balance, ..PlannerSettings::default() };
-    let planned_bytes =
-        state.forecast_with(&Scenario::Current, &settings).map_or(0, |forecast| forecast.bytes);
     let remaining_bytes = planned_bytes.saturating_add(left_bytes);
     let done_bytes = leader.map_or(0, |leader| leader.started_bytes.saturating_sub(left_bytes));
     Some(RebuildView {
