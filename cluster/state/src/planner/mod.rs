@@ -58,7 +58,8 @@ pub struct Observations {
     pub deviceless_ms: BTreeMap<NodeId, u64>,
     /// How long each node has had its incarnation; for ever if it is not listed.
     pub up_ms: BTreeMap<NodeId, u64>,
-    /// The time since each node gave up a group while it was up; for ever if it is not listed.
+    /// The time since each node gave up a group while it was up; for ever if it is not listed. It runs at half
+    /// the speed each time that the node again gives up a group soon after gaining one.
     pub handed_over_ms: BTreeMap<NodeId, u64>,
     /// Further nodes that must get no work, such as those that the leader cannot reach.
     pub excluded: BTreeSet<NodeId>,
@@ -79,6 +80,43 @@ struct History {
     since_ms: u64,
     owned: usize,
     handed_over_at_ms: Option<u64>,
+    /// When it last gained a group, unless it has given one up since.
+    gained_at_ms: Option<u64>,
+    /// The number of times in a row that it gave up a group within [`BOUNCE_MS`] of gaining one.
+    bounces: u32,
+}
+
+/// A node that gives up a group this soon after gaining one may be unable to open it, in milliseconds.
+const BOUNCE_MS: u64 = 60_000;
+
+/// Maximum number of times that the delay before such a node gets another group is doubled.
+const BOUNCE_DOUBLINGS_MAX: u32 = 8;
+
+impl History {
+    fn new(incarnation: Option<u64>, has_device: bool, owned: usize, now_ms: u64) -> Self {
+        let (handed_over_at_ms, gained_at_ms) = (None, None);
+        Self { incarnation, has_device, since_ms: now_ms, owned, handed_over_at_ms, gained_at_ms, bounces: 0 }
+    }
+
+    /// Records the number of groups that the node owns.
+    fn set_owned(&mut self, owned: usize, now_ms: u64) {
+        let before = std::mem::replace(&mut self.owned, owned);
+        if owned > before {
+            self.gained_at_ms = Some(now_ms);
+        } else if owned < before {
+            self.handed_over_at_ms = Some(now_ms);
+            if let Some(gained_at_ms) = self.gained_at_ms.take() {
+                let has_bounced = now_ms.saturating_sub(gained_at_ms) < BOUNCE_MS;
+                self.bounces = if has_bounced { self.bounces.saturating_add(1) } else { 0 };
+            }
+        }
+    }
+
+    /// Returns the value for [`Observations::handed_over_ms`].
+    fn handed_over_ms(&self, now_ms: u64) -> Option<u64> {
+        let doublings = self.bounces.saturating_sub(1).min(BOUNCE_DOUBLINGS_MAX);
+        Some(now_ms.saturating_sub(self.handed_over_at_ms?) >> doublings)
+    }
 }
 
 impl Observer {
@@ -90,22 +128,19 @@ impl Observer {
         for &node in state.nodes.keys() {
             let (incarnation, owned) = (state.incarnation_of(node), state.index.groups.count(&node));
             let has_device = incarnation.is_some() && state.node_load(node).capacity_bytes > 0;
-            let new =
-                History { incarnation, has_device, since_ms: monotonic_ms, owned, handed_over_at_ms: None };
+            let new = History::new(incarnation, has_device, owned, monotonic_ms);
             let history = self.nodes.entry(node).or_insert(new);
             if (history.incarnation, history.has_device) != (incarnation, has_device) {
                 *history = new;
-            } else if owned < std::mem::replace(&mut history.owned, owned) {
-                history.handed_over_at_ms = Some(monotonic_ms);
             }
+            history.set_owned(owned, monotonic_ms);
             let durations = match (incarnation, has_device) {
                 (None, _) => &mut seen.down_ms,
                 (Some(_), false) => &mut seen.deviceless_ms,
                 (Some(_), true) => &mut seen.up_ms,
             };
             durations.insert(node, monotonic_ms.saturating_sub(history.since_ms));
-            let handed_over_ms = history.handed_over_at_ms.map(|at| monotonic_ms.saturating_sub(at));
-            seen.handed_over_ms.extend(handed_over_ms.map(|elapsed| (node, elapsed)));
+            seen.handed_over_ms.extend(history.handed_over_ms(monotonic_ms).map(|elapsed| (node, elapsed)));
         }
         seen
     }
@@ -135,5 +170,22 @@ impl State {
     /// is in flight. Without work to do, takes time in proportion to the number of nodes.
     pub fn plan(&self, seen: &Observations, settings: &PlannerSettings) -> Vec<Move> {
         pass::Pass::run(self, seen, settings).moves
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_keeps_giving_up_groups_waits_ever_longer() {
+        let (mut history, mut now_ms) = (History::new(Some(1), true, 0, 0), 0);
+        let elapsed = [5_000, 5_000, 5_000, BOUNCE_MS].map(|kept_ms| {
+            history.set_owned(1, now_ms);
+            history.set_owned(0, now_ms + kept_ms);
+            now_ms += kept_ms + 16_000;
+            history.handed_over_ms(now_ms)
+        });
+        assert_eq!(elapsed, [16_000, 8_000, 4_000, 16_000].map(Some));
     }
 }
