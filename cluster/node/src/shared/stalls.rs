@@ -2,7 +2,7 @@
 //!
 //! The node cannot tell whether the cause is its own: a hung disk, a broken link, or data that nobody can reach.
 //! It therefore passes the group to the next replica node in the order of their indexes, so that each gets a turn,
-//! and waits twice as long whenever the group comes back.
+//! and waits twice as long whenever the group comes back without having been served.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -60,25 +60,34 @@ impl Attempts {
     }
 }
 
+/// This node's recent handovers of one group.
+struct Handovers {
+    count: u32,
+    last: Instant,
+    /// A later checkpoint shows that some node has served the group since.
+    checkpoint: Option<u64>,
+}
+
 impl<P: Platform> SharedGroups<P> {
     /// Hands over stalled groups. Never returns.
     pub(super) async fn watch_stalls(self: Rc<Self>) {
         let (env, control) = (&self.host.env, &self.host.control);
-        // The number of handovers of each group, and the time of the last one.
-        let mut history = BTreeMap::<GroupId, (u32, Instant)>::new();
+        let mut history = BTreeMap::<GroupId, Handovers>::new();
         loop {
-            control.wait_for_state(|state| state.owned_shared_groups().next().map(drop)).await;
+            control
+                .wait_for_state(|state| (state.stored_group_count(state.local_node()) > 0).then_some(()))
+                .await;
             env.sleep_until(env.now().plus(POLL_INTERVAL)).await;
             let (state, now) = (control.state(), env.now());
-            let is_served = |id: &GroupId| self.tasks.borrow().get(id).is_some_and(|task| task.is_open());
-            history.retain(|id, (_, last)| now.since(*last) < MEMORY && !is_served(id));
+            history
+                .retain(|id, it| now.since(it.last) < MEMORY && checkpoint_of(&state, *id) == it.checkpoint);
             if !self.host.may_reassign() {
                 continue;
             }
             let stalled = |(id, attempts): (GroupId, Attempts)| {
                 let (name, group) = state.group_by_id(id)?;
                 let size_bytes = state.volumes_of(name).fold(0, |sum, it| it.size_bytes.saturating_add(sum));
-                let handovers = history.get(&id).map_or(0, |(count, _)| *count);
+                let handovers = history.get(&id).map_or(0, |it| it.count);
                 attempts.is_stalled(now, self.host.last_opened(), size_bytes, handovers).then_some(())?;
                 Some((name, group, next_owner(&state, group)?))
             };
@@ -88,8 +97,9 @@ impl<P: Platform> SharedGroups<P> {
                 attempts.filter_map(stalled).take(HANDOVERS_MAX).collect()
             };
             for (_, group, _) in &moves {
-                let (count, last) = history.entry(group.id).or_insert((0, now));
-                (*count, *last) = (count.saturating_add(1), now);
+                let count = history.get(&group.id).map_or(0, |it| it.count).saturating_add(1);
+                let checkpoint = checkpoint_of(&state, group.id);
+                history.insert(group.id, Handovers { count, last: now, checkpoint });
             }
             join(moves.into_iter().map(|(name, _, to)| self.hand_over(&state, name, to))).await;
         }
@@ -100,6 +110,11 @@ impl<P: Platform> SharedGroups<P> {
         // The control plane logs a failure.
         let _ = self.host.control.submit(Action::MoveGroup { group: name.clone(), to }).await;
     }
+}
+
+/// Returns the number of the committed checkpoint of a group's first lane.
+fn checkpoint_of(state: &State, id: GroupId) -> Option<u64> {
+    Some(state.lanes().get(&id)?.get(&0)?.checkpoint)
 }
 
 /// Returns the first live replica node after the owner, in cyclic order.

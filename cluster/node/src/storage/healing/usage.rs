@@ -24,6 +24,8 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct UsageReporter {
     task: Singleton,
     last_report: Option<Instant>,
+    /// The capacity at the previous poll.
+    capacity_bytes: Option<u64>,
 }
 
 impl UsageReporter {
@@ -42,7 +44,9 @@ impl UsageReporter {
             return Ok(());
         }
         let capacity_bytes = dispatcher.on_pool(async |pool| pool.usable_bytes()).await?;
-        let capacity_bytes = Some(capacity_bytes).filter(|bytes| committed != Some(*bytes));
+        // A device that is being added takes chunks only a moment after its commit.
+        let is_steady = self.capacity_bytes.replace(capacity_bytes) == Some(capacity_bytes);
+        let capacity_bytes = Some(capacity_bytes).filter(|bytes| is_steady && committed != Some(*bytes));
         // The planner acts on these at once.
         let (mut urgent, mut others) = (Vec::new(), Vec::new());
         for (_, group) in survey.served_groups().chain(ownership::log_groups(state)) {
