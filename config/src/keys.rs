@@ -46,7 +46,7 @@ pub(crate) const TABLES: [Table; 14] = [
         ],
     },
     Table { path: "api", keys: &["listen", "names"] },
-    Table { path: "cluster", keys: &["listen", "advertise", "encrypt_data"] },
+    Table { path: "cluster", keys: &["listen", "advertise", "encrypt_data", "max_version"] },
     Table { path: "repair", keys: &["automatic", "grace", "bandwidth"] },
     Table { path: "placement", keys: &["rebalance", "follow_hosts", "follow_after"] },
     Table { path: "log", keys: &["format", "level"] },

@@ -146,7 +146,13 @@ fn read_cluster(section: &Section<'_, '_>) -> Cluster {
         let (ip, own_port) = value::connectable_address(value, CLUSTER_PORT, "other nodes")?;
         Ok(Some(SocketAddr::new(ip, own_port.unwrap_or(port))))
     });
-    Cluster { listen, advertise, encrypt_data: section.read("encrypt_data", true, value::boolean) }
+    let max_version = section.read("max_version", None, |value| value::number(1..=u16::MAX)(value).map(Some));
+    Cluster {
+        listen,
+        advertise,
+        max_version,
+        encrypt_data: section.read("encrypt_data", true, value::boolean),
+    }
 }
 
 fn read_repair(section: &Section<'_, '_>, default: Repair) -> Repair {

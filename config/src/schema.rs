@@ -239,11 +239,13 @@ pub struct Cluster {
     /// `encrypt_data`: whether volume data is encrypted between nodes. It is sent in the clear only between two
     /// nodes that both disable this.
     pub encrypt_data: bool,
+    /// `max_version`: the latest cluster version that the node offers. `None` is the latest of its release.
+    pub max_version: Option<u16>,
 }
 
 impl Default for Cluster {
     fn default() -> Self {
-        Self { listen: None, advertise: None, encrypt_data: true }
+        Self { listen: None, advertise: None, encrypt_data: true, max_version: None }
     }
 }
 

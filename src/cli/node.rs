@@ -232,6 +232,14 @@ fn labels(node: &MemberView) -> String {
     or_dash(node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(","))
 }
 
+/// Returns the node's release, and the latest cluster version that it supports.
+fn version(node: &MemberView) -> String {
+    match node.version.as_str() {
+        "" => "-".to_owned(),
+        release => format!("{release}/v{}", node.max_cluster_version),
+    }
+}
+
 /// Returns the node's part in the quorum.
 fn quorum(node: &MemberView) -> String {
     match (node.leader, node.voter) {
@@ -257,12 +265,15 @@ fn list_table(list: &MemberList) -> String {
             Bytes::new(node.device_bytes).rounded(),
             utilization(node),
             node.volumes.to_string(),
+            version(node),
             roles(node),
             labels(node),
         ]
     });
-    let header =
-        ["NAME", "STATE", "QUORUM", "ADDRESS", "DEVICES", "CAPACITY", "USED", "VOLUMES", "ROLES", "LABELS"];
+    let header = [
+        "NAME", "STATE", "QUORUM", "ADDRESS", "DEVICES", "CAPACITY", "USED", "VOLUMES", "VERSION", "ROLES",
+        "LABELS",
+    ];
     output::table(header, &[4, 5, 6, 7], rows.collect())
 }
 
@@ -274,7 +285,7 @@ fn show_table(node: &MemberView) -> String {
         ("Quorum", quorum(node)),
         ("Roles", roles(node)),
         ("Labels", labels(node)),
-        ("Version", or_dash(node.version.clone())),
+        ("Version", version(node)),
         ("Address", addresses(node.peer_address.as_slice())),
         ("API", addresses(node.api_address.as_slice())),
         ("NVMe/TCP", addresses(&node.nvme_addresses)),

@@ -106,7 +106,17 @@ fn table(status: &StatusView) -> String {
         let up = status.nodes.iter().filter(|node| node.state == MemberState::Up).count();
         let leader =
             status.leader.as_ref().map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
-        rows.insert(1, ("Cluster", format!("{up} of {} nodes up, {leader}", status.nodes.len())));
+        rows.insert(
+            1,
+            (
+                "Cluster",
+                format!(
+                    "{up} of {} nodes up, {leader}, version {}",
+                    status.nodes.len(),
+                    status.cluster_version
+                ),
+            ),
+        );
     }
     rows.extend(status.rebuild.as_ref().map(|rebuild| ("Rebuild", progress(rebuild))));
     rows.extend(status.scrub.map(|scrubbed| ("Scrub", scrub(scrubbed))));

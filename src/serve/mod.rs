@@ -174,6 +174,8 @@ fn control_config(config: &Config, name: &Name, api_address: SocketAddr) -> Resu
         },
         ..NodeConfig::new(name.clone())
     };
+    let (min, max) = node.versions.clone().into_inner();
+    node.versions = min..=config.cluster.max_version.map_or(max, |limit| limit.clamp(min, max));
     (node.member.listen, node.member.advertise) = (config.cluster.listen, config.cluster.advertise);
     Ok(node)
 }

@@ -34,6 +34,12 @@ pub trait StateMachine: Sized {
         Err("this cluster admits no nodes".to_owned())
     }
 
+    /// Returns the version of the rules and the encoding. A node takes a snapshot when it changes, so that a release
+    /// which lacks the new version fails to restore it, instead of misreading the log.
+    fn version(&self) -> u16 {
+        1
+    }
+
     /// Appends the encoded state to `out`.
     fn snapshot(&self, out: &mut Vec<u8>);
 

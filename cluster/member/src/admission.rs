@@ -19,6 +19,11 @@ impl<E: Env, M: Machine> ashlar_peer::Membership for Gate<E, M> {
         NodeId::new(node.0).is_some_and(|node| !self.0.with_node(|own| own.members().is_removed(node)))
     }
 
+    /// A node of an earlier version would skip the log entries that it cannot parse.
+    fn version_min(&self) -> u16 {
+        self.0.with_machine(M::version)
+    }
+
     fn join(&self, request: JoinRequest) -> JoinFuture<'_> {
         Box::pin(async move {
             let application = Application::decode(&request.details)

@@ -62,6 +62,11 @@ pub enum Halt {
          restored; remove the node from the cluster, and join it with an empty data directory"
     )]
     RolledBack,
+    /// The cluster has moved on to a version that this node does not support.
+    #[error(
+        "the cluster has a later version than this node supports; upgrade the node, or raise cluster.max_version"
+    )]
+    Outdated,
     /// The executor dropped a write.
     #[error("the thread that writes the control state has ended; restart the node")]
     StorageLost,

@@ -130,6 +130,10 @@ impl<M: Machine> StateMachine for Replicated<M> {
         self.0.add_node(&token, &NewNode { id, key, address, details, time_ms })
     }
 
+    fn version(&self) -> u16 {
+        self.0.version()
+    }
+
     fn snapshot(&self, out: &mut Vec<u8>) {
         self.0.snapshot(out);
     }

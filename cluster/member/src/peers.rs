@@ -101,6 +101,7 @@ pub(crate) struct Peers<E, M: Machine> {
     driver: Rc<Driver<E, M>>,
     endpoint: Endpoint<E>,
     id: NodeId,
+    version_max: u16,
     process: Process,
     contacts: BTreeMap<NodeId, SocketAddr>,
     peers: RefCell<BTreeMap<NodeId, Peer<E>>>,
@@ -122,6 +123,7 @@ impl<E: Env, M: Machine> Peers<E, M> {
             driver: Rc::clone(driver),
             endpoint: Endpoint::new(env.clone(), port.identity(), Rc::new(Gate(Rc::clone(driver))), config),
             id: driver.with_node(|node| node.id()),
+            version_max: *port.transport().versions.end(),
             process: Process { nonce: env.random_u64(), address },
             contacts: contacts.0.into_iter().collect(),
             peers: RefCell::default(),
@@ -298,6 +300,9 @@ impl<E: Env, M: Machine> Peers<E, M> {
             // A member refuses only the nodes whose removal it has applied.
             if failure == Some(Refusal::NotMember.into()) {
                 return Some(Halt::Removed);
+            }
+            if matches!(failure, Some(ConnectionError::Refused(Refusal::Version { min, .. })) if min > self.version_max) {
+                return Some(Halt::Outdated);
             }
             peer.contested_since.filter(|since| now.since(*since) >= DUPLICATE_AFTER).map(|_| Halt::Duplicate)
         });

@@ -1,8 +1,10 @@
 //! The handle for calls to one node, and the task that keeps it connected.
 
 use std::cell::{Cell, RefCell};
+use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::task::Poll;
 use std::time::Duration;
 
 use ashlar_env::Env;
@@ -145,7 +147,13 @@ impl<E: Env> Inner<E> {
                     self.calls.connected(&terms.windows);
                     let Terms { version, is_encrypted, .. } = terms;
                     self.set_status(Ok(ConnectionInfo { address, version, is_encrypted }));
-                    let error = connection::run(&self.shared, self.peer, link, &*self.calls).await;
+                    let outdated = poll_fn(|_| match self.shared.versions().contains(&version) {
+                        // The connection polls this again before it sends anything.
+                        true => Poll::Pending,
+                        false => Poll::Ready(ConnectionError::Protocol("an outdated protocol version")),
+                    });
+                    let error =
+                        race(outdated, connection::run(&self.shared, self.peer, link, &*self.calls)).await;
                     // A peer that accepts and then fails at once must not cause a tight loop.
                     if env.now().since(since) >= *limits.end() {
                         backoff = *limits.start();
@@ -202,8 +210,8 @@ pub(crate) async fn connect<E: Env>(
     let Shared { env, config, tls, .. } = shared;
     let allows_plaintext = encryption == Encryption::Optional;
     let purpose = Purpose::Connect { node, client, allows_plaintext };
-    let hello = Hello { versions: config.versions.clone(), purpose };
+    let hello = Hello { versions: shared.versions(), purpose };
     let (handshake, answer) = dial(env, config, to, || tls.connect(peer, env.wall_ms()), &hello).await?;
-    let terms = Terms::from_answer(answer, &config.versions, allows_plaintext)?;
+    let terms = Terms::from_answer(answer, &hello.versions, allows_plaintext)?;
     Ok((handshake.into_link(terms.is_encrypted), terms))
 }

@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -35,6 +36,12 @@ pub trait Membership: 'static {
     /// every batch of I/O and for every request. From the moment that it returns false, nothing is exchanged
     /// with the node, and its connections close within one keepalive interval.
     fn is_member(&self, node: NodeId) -> bool;
+
+    /// Returns the oldest protocol version that the cluster still admits. Must be cheap. When it rises, this node's
+    /// clients close their connections of older versions.
+    fn version_min(&self) -> u16 {
+        0
+    }
 
     /// Decides a join, typically by committing [`TokenRecord::redeem`](crate::TokenRecord::redeem). Anyone
     /// who can reach the port can cause this call. The future is dropped if the handshake times out or is
@@ -81,6 +88,12 @@ impl<E> Shared<E> {
             return Err(ConnectionError::Closed);
         }
         if self.membership.is_member(peer) { Ok(()) } else { Err(ConnectionError::NotMember(peer)) }
+    }
+
+    /// Returns the protocol versions that are both supported and admitted.
+    pub fn versions(&self) -> RangeInclusive<u16> {
+        let (min, max) = self.config.versions.clone().into_inner();
+        self.membership.version_min().clamp(min, max)..=max
     }
 
     pub fn has_bug(&self, bug: Planted) -> bool {
@@ -293,7 +306,7 @@ impl<E: Env> Endpoint<E> {
         source: SocketAddr,
     ) -> Result<(Answer, Option<Registration>), ConnectionError> {
         let shared = &*self.shared;
-        let (hello, version) = Hello::decode(&handshake.receive().await?, &shared.config.versions)?;
+        let (hello, version) = Hello::decode(&handshake.receive().await?, &shared.versions())?;
         if shared.is_closed.get() {
             return Err(Refusal::Unavailable.into());
         }

@@ -195,7 +195,7 @@ impl<M: StateMachine> Node<M> {
             self.raw.mut_store().reset(replica.index(), replica.term());
             self.journal.install(replica.index(), snapshot);
             self.barriers.log = self.journal.barrier();
-            self.compaction = Compaction { snapshot_bytes: id.size_bytes, log_bytes: 0 };
+            self.compaction = Compaction::after(id.size_bytes, replica.machine());
             self.replica = replica;
             self.events.push_back(Event::Restored);
             self.observe_members();

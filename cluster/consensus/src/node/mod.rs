@@ -133,10 +133,21 @@ struct Barriers {
     readies: VecDeque<(u64, u64)>,
 }
 
+/// The size below which encoding a snapshot takes only a few milliseconds.
+const QUICK_SNAPSHOT_BYTES_MAX: u64 = 1 << 20;
+
 struct Compaction {
     snapshot_bytes: u64,
     /// The size of the entries applied since the snapshot.
     log_bytes: u64,
+    /// The [`StateMachine::version`] of the snapshot.
+    version: u16,
+}
+
+impl Compaction {
+    fn after(snapshot_bytes: u64, machine: &impl StateMachine) -> Self {
+        Self { snapshot_bytes, log_bytes: 0, version: machine.version() }
+    }
 }
 
 impl<M: StateMachine> Node<M> {
@@ -165,12 +176,12 @@ impl<M: StateMachine> Node<M> {
             identity,
             raw,
             grantor: Grantor::new(now, replica.members(), planted),
+            compaction: Compaction::after(snapshot.len() as u64, replica.machine()),
             replica,
             leader: None,
             timer: Timer { now, next_tick: now, ticks: 0, jitter: None },
             journal: Journal::new(identity.boot, config.chunk_bytes),
             barriers: Barriers { ballot, ..Barriers::default() },
-            compaction: Compaction { snapshot_bytes: snapshot.len() as u64, log_bytes: 0 },
             proposals: Proposals::new(identity.node, identity.boot),
             reads: Reads::new(identity.boot),
             holder: Holder::default(),
@@ -630,17 +641,23 @@ impl<M: StateMachine> Node<M> {
 
     fn needs_snapshot(&self) -> bool {
         self.compaction.log_bytes > self.config.snapshot_interval_bytes.max(self.compaction.snapshot_bytes)
+            || self.has_new_version()
+    }
+
+    fn has_new_version(&self) -> bool {
+        self.compaction.version != self.replica.machine().version()
     }
 
     /// Takes a snapshot and discards old entries, if the log has grown enough.
     fn compact(&mut self, rng: &impl Rng) {
         // Encoding blocks the node, and all nodes reach the threshold together. A random delay of about 3 s
         // keeps a majority of the voters responsive.
-        if !self.needs_snapshot() || self.journal.is_saving() || rng.random_below(64) != 0 {
+        let is_urgent = self.has_new_version() && self.compaction.snapshot_bytes < QUICK_SNAPSHOT_BYTES_MAX;
+        if !self.needs_snapshot() || self.journal.is_saving() || (!is_urgent && rng.random_below(64) != 0) {
             return;
         }
         let (index, snapshot) = (self.replica.index(), self.replica.encode(self.identity.cluster));
-        self.compaction = Compaction { snapshot_bytes: snapshot.len() as u64, log_bytes: 0 };
+        self.compaction = Compaction::after(snapshot.len() as u64, self.replica.machine());
         self.journal.save(index, snapshot);
         let needed = self.leader.as_ref().and_then(Leader::oldest_transfer).unwrap_or(u64::MAX);
         self.raw.mut_store().compact(index.saturating_sub(self.config.retained_entries).min(needed));

@@ -44,3 +44,8 @@ pub use views::{
 pub use ashlar_state::{
     AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, NodeRole, QosChange, QosLimits, Role,
 };
+
+/// Returns the cluster version of a node whose responses do not state one.
+fn first_cluster_version() -> u16 {
+    1
+}

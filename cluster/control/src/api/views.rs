@@ -64,6 +64,9 @@ pub struct StatusView {
     /// Name of the node that leads the control plane; null if none is known.
     #[serde(default)]
     pub leader: Option<String>,
+    /// The version whose features the cluster uses. It rises once all nodes support the next one.
+    #[serde(default = "super::first_cluster_version")]
+    pub cluster_version: u16,
     /// All nodes, in the order of their names.
     #[serde(default)]
     pub nodes: Vec<MemberView>,

@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use ashlar_member::{Authority, Bytes, ClusterId, Committed, Input, Machine, Notice, StateMachine, Token};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Change, Cluster, Effects, Event, Name, NewNode, NodeChange, NodeId,
-    NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
+    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, Cluster, Effects, Event, Name, NewNode,
+    NodeChange, NodeId, NodeProfile, NodeRole, Placement, Proposal, PublicKey, SecretHash, SecretKey, State,
 };
 
 /// The effect of one log entry.
@@ -103,6 +103,11 @@ impl StateMachine for ControlMachine {
             }
         }
         outputs
+    }
+
+    fn version(&self) -> u16 {
+        // A joiner learns the version from its first snapshot.
+        if self.state.cluster().is_some() { self.state.cluster_version() } else { *CLUSTER_VERSIONS.start() }
     }
 
     fn snapshot(&self, out: &mut Vec<u8>) {

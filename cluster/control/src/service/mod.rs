@@ -26,6 +26,7 @@ mod storage_views;
 mod submit;
 #[cfg(test)]
 mod tests;
+mod upgrade;
 mod views;
 
 pub use ashlar_member::{DataPort, JoinToken};

@@ -19,6 +19,7 @@ use super::reconciler::Reconciler;
 use super::replica::{OUTCOME_UNKNOWN, Replica, explain};
 use super::startup::{recover, start_member};
 use super::submit::Submitter;
+use super::upgrade::raise_version;
 use super::{ControlHandle, ControlMetrics, DataPlane, LocalBoxFuture, NodeConfig, Startup};
 use crate::store::Store;
 use ashlar_env::{Env, Slots};
@@ -123,7 +124,7 @@ impl<E: Env> ControlPlane<E> {
             recover(replica, config).await?;
             let reconciler = Reconciler::new(replica, data_plane, reports);
             replica.handle().set_current();
-            match reconciler.run().await {}
+            match reconciler.run().or(raise_version(replica)).await {}
         };
         let services = async {
             let queries = for_each(

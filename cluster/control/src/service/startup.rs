@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use uuid::Uuid;
@@ -9,10 +10,13 @@ use uuid::Uuid;
 use super::machine::{ControlMachine, NodeDetails};
 use super::reconciler::{RETRY_INTERVAL, interrupted, own_intents};
 use super::replica::{ProposeError, Replica};
+use super::upgrade::check_version;
 use crate::store::{self, Store};
 use ashlar_env::{Env, Rng};
 use ashlar_member::{JoinToken, Member, Profile, Start, StartError};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Change, Name, NodeChange, NodeProfile, NodeRole};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, CLUSTER_VERSIONS, Change, Name, NodeChange, NodeProfile, NodeRole,
+};
 
 /// The labels that make up a node's failure domain when voters are chosen, outermost first.
 const DOMAIN_LABELS: [&str; 3] = ["site", "zone", "rack"];
@@ -32,6 +36,8 @@ pub struct NodeConfig {
     pub api_address: Option<SocketAddr>,
     /// The rules by which this node moves replicas while it is the leader.
     pub healing: HealingConfig,
+    /// The cluster versions that the node supports: [`CLUSTER_VERSIONS`], or fewer to hold back an upgrade.
+    pub versions: RangeInclusive<u16>,
     /// The peer address, and parameters of Raft and the transport. The profile and details are ignored.
     pub member: ashlar_member::Config,
 }
@@ -40,7 +46,16 @@ impl NodeConfig {
     /// Returns the configuration of a node that listens nowhere.
     pub fn new(name: Name) -> Self {
         let (portals, labels, healing, member) = Default::default();
-        Self { name, portals, roles: None, labels, api_address: None, healing, member }
+        Self {
+            name,
+            portals,
+            roles: None,
+            labels,
+            api_address: None,
+            healing,
+            versions: CLUSTER_VERSIONS,
+            member,
+        }
     }
 }
 
@@ -85,7 +100,9 @@ pub(super) async fn start_member<E: Env>(
         Startup::Restore(_) => "restore the control state".to_owned(),
     };
     let start = match (startup, imported) {
-        (Startup::Normal, imported) => Start::Create(ControlMachine::new(imported.unwrap_or_default())),
+        (Startup::Normal, imported) => Start::Create(ControlMachine::new(
+            imported.unwrap_or_default().limited_to(*config.versions.end()),
+        )),
         // The old file reads as empty, and would be replaced.
         (_, Some(_)) => {
             let cause = format!("{location} holds the control state of a single node of an earlier release");
@@ -101,11 +118,12 @@ pub(super) async fn start_member<E: Env>(
         NodeProfile { roles: roles.clone(), labels: config.labels.clone(), ..NodeProfile::default() };
     profile.check().map_err(|reason| reason.into_error("start the node"))?;
     let details = NodeDetails { id: random_uuid(env), name: config.name.clone(), roles };
-    let member_config = ashlar_member::Config {
+    let mut member_config = ashlar_member::Config {
         profile: voter_profile(&profile),
         details: serde_json::to_vec(&details).expect("the details have no fallible values"),
         ..config.member.clone()
     };
+    member_config.transport.versions = config.versions.clone();
     Member::start(env.clone(), executor, member_config, start).await.map_err(|error| match error {
         StartError::Storage(error) => store::to_api_error(&error, request).impact(store::NOT_MODIFIED),
         StartError::Listen(..) => {
@@ -153,6 +171,7 @@ pub(super) async fn recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -
 
 async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Result<(), ProposeError> {
     let request = "start the node";
+    check_version(&replica.state(), &config.versions).map_err(ProposeError::Rejected)?;
     if !replica.is_sole_voter() {
         // A read barrier is not enough, because a proposal of the previous process may still be in transit.
         // The first commit of this process invalidates it.
@@ -160,6 +179,7 @@ async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resul
     }
     let current = replica.read_barrier().await;
     let state = current.map_err(|reason| ProposeError::NotCommitted(reason.into_error(request)))?;
+    check_version(&state, &config.versions).map_err(ProposeError::Rejected)?;
     let submit = async |action: Action| {
         let (request, change) = (action.describe(), replica.submission(action, None));
         if replica.preview(&change).map_err(ProposeError::Rejected)?.1.is_empty() {
@@ -190,7 +210,7 @@ async fn try_recover<E: Env>(replica: &Replica<E>, config: &NodeConfig) -> Resul
         api_address: config.api_address,
         roles: config.roles.clone(),
         labels: config.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect(),
-        version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+        version: Some(NodeProfile::version_text(env!("CARGO_PKG_VERSION"), &config.versions)),
         ..NodeChange::default()
     };
     match submit(Action::UpdateNode { node: replica.id(), change }).await {

@@ -4,6 +4,7 @@ use core::net::SocketAddr;
 
 use super::health::{group_warnings, node_health};
 use super::revocation::stale_access_warning;
+use super::upgrade::version_warning;
 use super::{ClusterStatus, Live, LiveTarget};
 use crate::api::{
     AnaGroupView, AttachmentView, CapacityView, ChapMode, ControllerView, CountsView, HostView, LoadView,
@@ -197,7 +198,8 @@ pub fn member_view(state: &State, cluster: Option<&ClusterStatus>, node: &Node) 
         leader: cluster.is_some_and(|cluster| cluster.leader == Some(id)),
         roles: profile.roles.clone(),
         labels: profile.labels.iter().map(|(key, value)| (key.to_string(), value.clone())).collect(),
-        version: profile.version.clone(),
+        version: profile.release().to_owned(),
+        max_cluster_version: *profile.cluster_versions().end(),
         peer_address: profile.peer_address,
         api_address: profile.api_address.map(|address| profile.resolve(address)),
         nvme_addresses: resolve(&profile.nvme_addresses),
@@ -257,6 +259,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
             changes: state.applied(),
         },
         leader: cluster.and_then(|cluster| cluster.leader).map(|leader| state.node_name(leader)),
+        cluster_version: state.cluster_version(),
         nodes: member_views(state, cluster),
         health: node_health(state, live),
         counts: CountsView {
@@ -314,6 +317,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
         ));
     }
     warnings.extend(group_warnings(state, live));
+    warnings.extend(version_warning(state));
     for target in state.targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();
         if !target.namespaces.is_empty() && !admits_hosts {

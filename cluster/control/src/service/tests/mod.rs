@@ -5,6 +5,7 @@ mod healing;
 mod model;
 mod shared;
 mod single_node;
+mod upgrade;
 
 use std::time::Duration;
 

@@ -223,6 +223,8 @@ pub struct Machine {
     /// The error with which the last process ended.
     pub error: RefCell<Option<ApiError>>,
     pub crashes: Cell<u32>,
+    /// The latest cluster version that its next process supports.
+    pub version_max: Cell<u16>,
 }
 
 /// The time after which a node that is down counts as lost.
@@ -237,10 +239,24 @@ pub struct Cluster {
 
 /// Runs `test` against a cluster of 3 voters with one device each. A fourth machine is unused.
 pub fn simulate(seed: u64, test: impl AsyncFnOnce(Rc<Cluster>) + 'static) {
+    simulate_at(seed, *ashlar_state::CLUSTER_VERSIONS.end(), test);
+}
+
+/// Runs `test` like [`simulate`], with machines that support the cluster versions up to `version`.
+pub fn simulate_at(seed: u64, version: u16, test: impl AsyncFnOnce(Rc<Cluster>) + 'static) {
     let sim = Sim::new(seed, Profile::fault_free());
     let machine = |text| {
         let (disk, objects, process, error, crashes) = Default::default();
-        Rc::new(Machine { node: sim.node(text, 1), name: name(text), disk, objects, process, error, crashes })
+        Rc::new(Machine {
+            node: sim.node(text, 1),
+            name: name(text),
+            disk,
+            objects,
+            process,
+            error,
+            crashes,
+            version_max: version.into(),
+        })
     };
     let (machines, control) = (["a", "b", "c", "d"].map(machine).into(), sim.control());
     sim.goal_on(sim.node("client", 1), 0, |env| async move {
@@ -283,6 +299,7 @@ impl Cluster {
         }
         self.sim.spawn_on(machine.node, 0, |env| async move {
             let mut config = NodeConfig { member: ashlar_member::testing::config(), ..NodeConfig::new(name) };
+            config.versions = 1..=machine.version_max.get();
             config.member.listen = Some((machine.node.ip(0), 7071).into());
             config.healing.grace = Some(GRACE);
             // A node that lags by a few commands needs a snapshot.

@@ -1,0 +1,65 @@
+//! Rolling upgrades of a cluster of 3 nodes.
+
+use super::model::{Cluster, simulate_at};
+use super::{sleep_ms, wait_until};
+use crate::api::Phase;
+use crate::service::*;
+use ashlar_state::Action;
+use ashlar_state::testing::new_host;
+
+fn restart(cluster: &Cluster, index: usize, version_max: u16) {
+    cluster.crash(index);
+    cluster.machines[index].version_max.set(version_max);
+    cluster.start(index, Startup::Normal);
+}
+
+async fn upgrade(cluster: &Cluster, index: usize) {
+    restart(cluster, index, 2);
+    cluster.ready(index).await;
+    sleep_ms(&cluster.env, 3000).await;
+}
+
+#[test]
+fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
+    simulate_at(1, 1, async |cluster| {
+        for index in 0..2 {
+            upgrade(&cluster, index).await;
+        }
+        let control = cluster.process(0).control;
+        let state = control.state();
+        let status = status_view(&state, &control.live(&state, Scope::Summary).await, None, Phase::Ready);
+        assert!(status.cluster_version == 1 && status.warnings[0].ends_with(": c"), "{status:?}");
+        upgrade(&cluster, 2).await;
+        assert_eq!(cluster.converge().await.cluster_version(), 2);
+
+        restart(&cluster, 2, 1);
+        let error = cluster.error(2).await;
+        assert!(error.cause.contains("version"), "{error:?}");
+        cluster.start(3, Startup::Join(cluster.token(0).await));
+        let error = cluster.error(3).await;
+        assert!(error.cause.contains("no common protocol version"), "{error:?}");
+        assert_eq!(control.state().nodes().len(), 3);
+    });
+}
+
+#[test]
+fn node_that_missed_the_rise_cannot_return_with_the_old_version() {
+    simulate_at(2, 1, async |cluster| {
+        for index in [2, 1] {
+            upgrade(&cluster, index).await;
+        }
+        cluster.start(3, Startup::Join(cluster.token(0).await));
+        cluster.ready(3).await;
+        upgrade(&cluster, 3).await;
+        cluster.crash(3);
+        upgrade(&cluster, 0).await;
+        let control = cluster.process(0).control;
+        wait_until(&cluster.env, "the version has risen", || control.state().has_self_healing()).await;
+        control.submit(Action::CreateHost(new_host("h"))).await.unwrap();
+
+        cluster.machines[3].version_max.set(1);
+        cluster.start(3, Startup::Normal);
+        assert!(cluster.error(3).await.cause.contains("later version than this node supports"));
+        assert!(cluster.process(3).control.state().hosts().is_empty(), "it has received no entry");
+    });
+}
