@@ -10,6 +10,7 @@ mod operation;
 mod recovery;
 mod reshaping;
 mod testbed;
+mod upgrade;
 
 use std::process::Command;
 use std::time::{Duration, Instant};

@@ -1,0 +1,90 @@
+//! A rolling upgrade under load. `ASHLAR_PREVIOUS` names the binary of the previous release. By default, this build
+//! stands in for it, limited to the previous cluster version.
+
+use std::io::Write;
+
+use ashlar_state::CLUSTER_VERSIONS;
+
+use super::failover::{owner_of, run_eventually};
+use super::*;
+use crate::harness::node::expect_startup_error;
+
+const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+
+/// Configures a node whose addresses for hosts survive a restart, and returns the command that starts it.
+fn command(dir: &NodeDir, index: usize, is_previous: bool) -> Command {
+    let [.., high, low] = std::process::id().to_be_bytes();
+    let fixed = |port: u16| format!("127.{high}.{low}.{}:{port}", 100 + index);
+    configure_at(dir, NAMES[index], "", &[fixed(14_420), fixed(13_260), "127.0.0.1:0".into(), fixed(17_071)]);
+    let current = dir.command();
+    match std::env::var_os("ASHLAR_PREVIOUS") {
+        _ if !is_previous => current,
+        Some(binary) => {
+            let mut previous = Command::new(binary);
+            previous.args(current.get_args()).env_remove("ASHLAR_LOG");
+            previous
+        }
+        None => {
+            let mut file = std::fs::OpenOptions::new().append(true).open(dir.config()).unwrap();
+            writeln!(file, "max_version = {}", CLUSTER_VERSIONS.end() - 1).unwrap();
+            current
+        }
+    }
+}
+
+#[test]
+#[ignore = "restarts five times under load; part of the full tier"]
+fn every_node_is_upgraded_in_turn_under_load() {
+    let dirs = NAMES.map(|_| NodeDir::new());
+    let joining = |index: usize, sponsor: Option<&Node>| {
+        let mut command = command(&dirs[index], index, true);
+        command.envs(sponsor.map(|sponsor| ("ASHLAR_JOIN_TOKEN", join_token(sponsor))));
+        command
+    };
+    let mut nodes = Vec::new();
+    for index in 0..3 {
+        nodes.push(dirs[index].start_with(joining(index, nodes.first())));
+        add_device(&nodes[index], NAMES[index], &dirs[index]);
+    }
+    nodes.iter().for_each(wait_until_healthy);
+    export_replicated(&nodes[0], "db");
+    let load = start_load(&nodes.iter().collect::<Vec<_>>(), "db", 1);
+    let version = |node: &Node| node.client.status().unwrap().cluster_version;
+
+    // Node a is downgraded again, which is possible until the last node has been upgraded.
+    for (step, (index, is_previous)) in
+        [(0, false), (0, true), (0, false), (1, false), (2, false)].into_iter().enumerate()
+    {
+        assert!(nodes.iter().all(|node| version(node) == CLUSTER_VERSIONS.end() - 1));
+        nodes.remove(index).stop();
+        load.wait_for_hosts(20, TIMEOUT).unwrap();
+        nodes.insert(index, dirs[index].start_with(command(&dirs[index], index, is_previous)));
+        wait_until_rebuilt(&nodes[index], &load);
+        // Each release recovers the log that the other has written, and forwards to it.
+        for (owner, through) in [(2, 0), (index, 2)] {
+            run_eventually(&nodes[through], &format!("group move db --to {}", NAMES[owner]));
+            run_eventually(&nodes[through], &format!("snapshot create db@s{step}-{through}"));
+            load.wait_for_paths(5, TIMEOUT).unwrap();
+        }
+        wait_until_rebuilt(&nodes[index], &load);
+        load.verify_all(TIMEOUT).unwrap();
+        // A node that had skipped a log entry would count fewer.
+        nodes[0].wait_until("all nodes have applied the same changes", || {
+            let changes: Vec<_> =
+                nodes.iter().map(|node| node.client.status().unwrap().node.changes).collect();
+            changes.iter().all(|count| *count == changes[0])
+                && owner_of(&nodes[0], "db") == owner_of(&nodes[2], "db")
+        });
+    }
+    for node in &nodes {
+        node.wait_until("the cluster version has risen", || version(node) == *CLUSTER_VERSIONS.end());
+    }
+    assert_replicas_are_valid(&nodes[0], "db");
+
+    let refused = expect_startup_error(joining(3, nodes.first()), 1);
+    assert!(refused.contains("no common protocol version"), "{refused}");
+    nodes.remove(0).stop();
+    let refused = expect_startup_error(command(&dirs[0], 0, true), 1);
+    assert!(refused.contains("version"), "{refused}");
+    load.verify_all(TIMEOUT).unwrap();
+}
