@@ -15,4 +15,5 @@ mod scale;
 mod shared;
 mod snapshots;
 mod targets;
+mod version1_rules;
 mod volumes;
