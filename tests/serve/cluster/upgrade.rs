@@ -1,8 +1,6 @@
 //! A rolling upgrade under load. `ASHLAR_PREVIOUS` names the binary of the previous release. By default, this build
 //! stands in for it, limited to the previous cluster version.
 
-use std::io::Write;
-
 use ashlar_state::CLUSTER_VERSIONS;
 
 use super::failover::{owner_of, run_eventually};
@@ -17,19 +15,20 @@ fn command(dir: &NodeDir, index: usize, is_previous: bool) -> Command {
     let fixed = |port: u16| format!("127.{high}.{low}.{}:{port}", 100 + index);
     configure_at(dir, NAMES[index], "", &[fixed(14_420), fixed(13_260), "127.0.0.1:0".into(), fixed(17_071)]);
     let current = dir.command();
-    match std::env::var_os("ASHLAR_PREVIOUS") {
-        _ if !is_previous => current,
-        Some(binary) => {
-            let mut previous = Command::new(binary);
-            previous.args(current.get_args()).env_remove("ASHLAR_LOG");
-            previous
-        }
-        None => {
-            let mut file = std::fs::OpenOptions::new().append(true).open(dir.config()).unwrap();
-            writeln!(file, "max_version = {}", CLUSTER_VERSIONS.end() - 1).unwrap();
-            current
-        }
+    if !is_previous {
+        return current;
     }
+    // The previous release may not know these tables. Without them, `[cluster]` is the last one.
+    let config = std::fs::read_to_string(dir.config()).unwrap().replace(NO_AUTOMATIC_MOVES, "");
+    let Some(binary) = std::env::var_os("ASHLAR_PREVIOUS") else {
+        let limit = format!("max_version = {}\n", CLUSTER_VERSIONS.end() - 1);
+        std::fs::write(dir.config(), config + &limit).unwrap();
+        return current;
+    };
+    std::fs::write(dir.config(), config).unwrap();
+    let mut previous = Command::new(binary);
+    previous.args(current.get_args()).env_remove("ASHLAR_LOG");
+    previous
 }
 
 #[test]
