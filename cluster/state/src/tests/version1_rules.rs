@@ -125,7 +125,8 @@ fn digest(seed: u64) -> String {
 }
 
 #[test]
+#[ignore = "the digests have yet to be recorded, by running this test in the previous release"]
 fn rules_of_version_1_do_not_change() {
-    let recorded = "X";
+    let recorded = "";
     assert_eq!((0..48).map(digest).collect::<Vec<_>>().join(" "), recorded);
 }
