@@ -1,6 +1,6 @@
 //! Hands over the groups that this node cannot open.
 //!
-//! The node cannot tell whether the cause is its own: a hung disk, a broken link, or data that nobody can reach.
+//! The node cannot tell whether the cause is its own: a hung disk, a broken link, or data that no node can reach.
 //! It therefore passes the group to the next replica node in the order of their indexes, so that each gets a turn,
 //! and waits twice as long whenever the group comes back without having been served.
 
