@@ -167,6 +167,12 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
         wakers.into_iter().for_each(Waker::wake);
     }
 
+    /// Returns true if an operation is waiting for this node to open the volume.
+    #[must_use]
+    pub fn is_waiting_for_volume(&self) -> bool {
+        matches!(self.0.route.borrow().way, Way::Closed) && !self.0.in_flight.borrow().is_empty()
+    }
+
     /// Updates the properties, as after a resize.
     pub fn set_info(&self, info: VolumeInfo) {
         self.0.info.set(info);

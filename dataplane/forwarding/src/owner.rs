@@ -28,6 +28,8 @@ const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
 const OPERATION_BYTES_MIN: usize = 16 << 10;
 /// Maximum number of nodes whose operations on one volume are counted separately. Further ones count as local.
 const COUNTED_GATEWAYS_MAX: usize = 16;
+/// Maximum number of volumes in [`Owner::requested_volumes`].
+const REQUESTED_MAX: usize = 4096;
 
 type NoticeSink = Box<dyn Fn(NoticeBatch) -> Pin<Box<dyn Future<Output = ()>>>>;
 
@@ -41,6 +43,8 @@ struct Shared<E, V> {
     volumes: RefCell<BTreeMap<VolumeId, Rc<Served<V>>>>,
     /// The epoch and the reactor of each volume that another reactor of the node serves.
     elsewhere: RefCell<BTreeMap<VolumeId, (u64, u16)>>,
+    /// See [`Owner::requested_volumes`].
+    requested: RefCell<BTreeSet<VolumeId>>,
     /// See [`Owner::suspend_gateways`].
     suspended: RefCell<BTreeSet<NodeId>>,
     /// The operations that await [`Request::Decide`], by gateway and ticket.
@@ -98,6 +102,7 @@ impl<E: Env, V: Volume> Owner<E, V> {
             hosts,
             volumes: RefCell::default(),
             elsewhere: RefCell::default(),
+            requested: RefCell::default(),
             suspended: RefCell::default(),
             undecided: RefCell::default(),
             notice_sink: OnceCell::new(),
@@ -139,6 +144,7 @@ impl<E: Env, V: Volume> Owner<E, V> {
     /// Stops serving or redirecting a volume. Operations that have started continue, and no others start.
     pub fn withdraw(&self, id: VolumeId) {
         self.0.elsewhere.borrow_mut().remove(&id);
+        self.0.requested.borrow_mut().remove(&id);
         if let Some(served) = self.0.volumes.borrow_mut().remove(&id) {
             served.is_withdrawn.set(true);
         }
@@ -153,6 +159,12 @@ impl<E: Env, V: Volume> Owner<E, V> {
             taken.extend(served.traffic.borrow_mut().drain(..).map(|(gateway, count)| (*id, gateway, count)));
         }
         taken
+    }
+
+    /// Returns the volumes for which operations of gateways were rejected, and which have not been served since.
+    #[must_use]
+    pub fn requested_volumes(&self) -> Vec<VolumeId> {
+        self.0.requested.borrow().iter().copied().collect()
     }
 
     /// Rejects the operations of `gateways`, and of no others. A node that does not follow the control state may
@@ -234,6 +246,18 @@ impl<E: Env, V: Volume> Shared<E, V> {
         self.volumes.borrow().get(&target.volume).filter(|served| served.epoch == target.epoch).cloned()
     }
 
+    /// Records a rejected operation if its volume is not served.
+    fn note_request(&self, target: Target) {
+        let mut requested = self.requested.borrow_mut();
+        if requested.len() >= REQUESTED_MAX {
+            // The gateways that are still waiting ask again.
+            requested.clear();
+        }
+        if self.find(target).is_none() {
+            requested.insert(target.volume);
+        }
+    }
+
     /// Handles one request. An update takes its place before this returns, so the places of a connection's
     /// updates are in the order in which they were sent.
     fn dispatch(self: &Rc<Self>, mut call: Call) {
@@ -252,6 +276,7 @@ impl<E: Env, V: Volume> Shared<E, V> {
                 let is_admitted =
                     matches!(operation, Operation::Barrier) || !self.suspended.borrow().contains(&node);
                 let Some(served) = self.find(target).filter(|_| fits && is_admitted) else {
+                    self.note_request(target);
                     return respond(call, &Reply::Rejected);
                 };
                 self.in_flight_bytes.update(|bytes| bytes + cost);

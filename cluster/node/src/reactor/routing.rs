@@ -164,6 +164,13 @@ impl<P: Platform> Routing<P> {
         !self.paths.borrow().is_empty()
     }
 
+    /// Returns the volumes for which this reactor's hosts, or the gateways that use it, wait for this node.
+    pub fn awaited_volumes(&self) -> Vec<VolumeId> {
+        let paths = self.paths.borrow();
+        let local = paths.iter().filter(|(_, path)| path.handle.is_waiting_for_volume()).map(|(id, _)| *id);
+        local.chain(self.owner.requested_volumes()).collect()
+    }
+
     /// Creates the routed handle of a volume, or returns `None` if hosts use the volume directly.
     pub fn add_path(&self, state: &State, volume: &state::Volume) -> Option<Routed<P>> {
         let info =

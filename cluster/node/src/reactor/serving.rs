@@ -40,6 +40,11 @@ impl<P: Platform> Reactors<P> {
         join(self.ids().map(drain)).await;
     }
 
+    /// Returns the volumes that this node does not serve yet, although a host on any gateway is waiting for it.
+    pub async fn awaited_volumes(&self) -> Vec<VolumeId> {
+        self.run_on_all(|it| it.volumes().routing().awaited_volumes()).await.concat()
+    }
+
     /// Sets whether the node is cut off from its cluster. Operations on shared groups, and on those of other
     /// nodes, then fail at once.
     pub async fn set_isolated(&self, is_isolated: bool) {

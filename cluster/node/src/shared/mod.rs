@@ -8,10 +8,12 @@
 //! | Module | Responsibility |
 //! |---|---|
 //! | `task` | the task of one group: opening, serving, retrying and closing |
+//! | `admission` | the order in which groups are recovered |
 //! | `handover` | planned moves, changes of the replicas and members, and the evacuation at shutdown |
 //! | `locality` | following a host to the node at which its I/O arrives |
 //! | `stalls` | handing over the groups that this node cannot open |
 
+mod admission;
 mod handover;
 mod locality;
 mod stalls;

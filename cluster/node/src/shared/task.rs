@@ -12,15 +12,13 @@ use ashlar_env::{Clock, Instant, Spawn, units};
 use ashlar_state::{GroupId, Reason, VolumeId};
 use ashlar_volume::Lease;
 
+use super::admission::Admission;
 use super::stalls::Attempts;
 use super::within;
 use crate::platform::Platform;
 use crate::reactor::Reactors;
 use crate::storage::{CloseMode, NodeStorage};
 use crate::volumes::Volumes;
-
-/// Maximum number of groups that are being recovered at a time.
-const RECOVERIES_MAX: usize = 64;
 
 /// The delay after a failed attempt. It doubles with each further one, because each commits an epoch.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
@@ -42,8 +40,7 @@ pub(super) struct Host<P: Platform> {
     /// The number and the lease of this process's incarnation.
     lease: RefCell<Option<(u64, Lease)>>,
     is_stopping: Cell<bool>,
-    recoveries: Cell<usize>,
-    recovery_ended: WaitList,
+    admission: Rc<Admission<P>>,
     last_opened: Cell<Instant>,
 }
 
@@ -62,20 +59,10 @@ impl<P: Platform> Host<P> {
         storage: Rc<NodeStorage<P>>,
         volumes: Rc<Volumes<P>>,
     ) -> Self {
-        let (lease, is_stopping, recoveries, recovery_ended) = Default::default();
+        let (lease, is_stopping) = Default::default();
+        let admission = Admission::new(env.clone(), control.clone(), reactors.clone());
         let last_opened = Cell::new(env.now());
-        Self {
-            env,
-            control,
-            reactors,
-            storage,
-            volumes,
-            lease,
-            is_stopping,
-            recoveries,
-            recovery_ended,
-            last_opened,
-        }
+        Self { env, control, reactors, storage, volumes, lease, is_stopping, admission, last_opened }
     }
 
     pub fn set_lease(&self, lease: Option<(u64, Lease)>) {
@@ -172,12 +159,13 @@ impl<P: Platform> Host<P> {
     }
 
     async fn recover(&self, id: GroupId, epoch: u64) -> Result<(), String> {
-        self.recovery_ended.wait_until(|| self.recoveries.get() < RECOVERIES_MAX).await;
-        self.recoveries.update(|count| count + 1);
-        let opened = self.storage.shared().open(id, epoch).await;
-        self.recoveries.update(|count| count - 1);
-        self.recovery_ended.notify();
-        opened
+        let recovery = async {
+            if self.is_stopping.get() {
+                return Err("the node is shutting down".to_owned());
+            }
+            self.storage.shared().open(id, epoch).await
+        };
+        self.admission.run(id, recovery).await
     }
 }
 

@@ -15,6 +15,7 @@ mod admin;
 pub mod directed;
 mod history;
 pub mod lifecycle;
+pub mod many_groups;
 pub mod members;
 mod nemesis;
 pub mod paths;

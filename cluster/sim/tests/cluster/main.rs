@@ -5,6 +5,7 @@
 
 mod cluster;
 mod lifecycle;
+mod many_groups;
 mod members;
 mod nodes;
 mod targets;
