@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_env::buf::{Buf, BufMut};
 use ashlar_env::disk::{Disk, DiskError, DiskInfo, DiskProbe, Durability};
 use ashlar_env::units::ByteRange;
-use ashlar_env::{Clock, Rng};
+use ashlar_env::{Clock, Instant, Rng};
 use ashlar_sim::{Control, Crash, NodeId, SimDisk, SimEnv};
 
 /// Fault injection state shared by all disks of a node. Counts mutating operations, so that a fault can
@@ -51,6 +51,22 @@ pub struct DiskState {
     pub corrupt_reads: Cell<u64>,
     /// Number of reads started.
     pub reads: Cell<u64>,
+    /// Number of bytes written.
+    pub written_bytes: Cell<u64>,
+    /// The throughput that reads and writes share; 0 is unlimited.
+    pub bytes_per_second: Cell<u64>,
+    /// When the transfers that have started will be complete.
+    busy_until: Cell<Option<Instant>>,
+}
+
+/// Waits until the disk has transferred `bytes`, after the data of all earlier operations.
+async fn transfer(env: &SimEnv, disk_state: &DiskState, bytes: usize) {
+    if let Some(nanos) = (bytes as u64 * 1_000_000_000).checked_div(disk_state.bytes_per_second.get()) {
+        let start = disk_state.busy_until.get().map_or(env.now(), |until| until.max(env.now()));
+        let end = start.plus(Duration::from_nanos(nanos));
+        disk_state.busy_until.set(Some(end));
+        env.sleep_until(end).await;
+    }
 }
 
 #[derive(Clone)]
@@ -132,6 +148,7 @@ impl Disk for TestDisk {
                 Some(read) => read.await?,
                 None => return Err(DiskError::Gone),
             };
+            transfer(&env, &disk_state, data.len()).await;
             delay(&env, &disk_state).await;
             if disk_state.corrupt_one_in.get() > 0 && env.random_below(disk_state.corrupt_one_in.get()) == 0 {
                 let at = env.random_below(data.len() as u64) as usize;
@@ -151,8 +168,11 @@ impl Disk for TestDisk {
         // The disk may read the buffer until the write completes.
         let held = data.clone();
         let write = self.change(|| self.disk.write(start, data, durability));
+        let (env, disk_state) = (self.env.clone(), Rc::clone(&self.disk_state));
+        disk_state.written_bytes.update(|bytes| bytes + held.len() as u64);
         async move {
             let written = write.await;
+            transfer(&env, &disk_state, held.len()).await;
             drop(held);
             written
         }

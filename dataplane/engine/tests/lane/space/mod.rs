@@ -4,4 +4,5 @@ mod accounting;
 mod capacity;
 mod cross_lane_gc;
 mod full_file_system;
+mod headroom;
 pub mod thick;
