@@ -139,7 +139,8 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         identity: DiskIdentity::default(),
     };
     let create = Action::CreateVolume(new);
-    let result = machine.call(async move |control| control.submit_on(create, Some(owner)).await.map(drop)).await;
+    let result =
+        machine.call(async move |control| control.submit_on(create, Some(owner)).await.map(drop)).await;
     if !matches!(result, Some(Ok(()))) {
         bed.fail::<()>("command", format!("{result:?}")).await;
     }

@@ -14,10 +14,8 @@ use ashlar_env::sync::WaitList;
 use crate::chunks::{Chunks, Reservation, StoreError};
 use crate::log::LogError;
 
+use super::compaction::Victims;
 use super::{Inner, Lane, LaneError};
-
-/// Compaction starts below this many free slots, or below 1/16 of all slots on a small store.
-const FREE_SLOTS_MIN: u32 = 5;
 
 /// Back-off after a round failed for lack of space.
 const OUT_OF_SPACE_BACKOFF: Duration = Duration::from_millis(10);
@@ -251,12 +249,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Runs the background task until the lane is closed or has failed.
     async fn run(self: Rc<Self>) {
         loop {
-            self.shared.work.wait_until(|| self.is_due() || self.check().is_err()).await;
+            self.shared
+                .work
+                .wait_until(|| self.is_due() || self.wants_compaction() || self.check().is_err())
+                .await;
+            let is_futile = self.check().is_ok() && !self.is_due() && !self.has_victims().await;
             if self.check().is_err() {
                 self.scheduler.task_exited();
                 return;
             }
             let scheduler = &self.scheduler;
+            if is_futile {
+                self.mark_stalled();
+                scheduler.notify_progress();
+                continue;
+            }
             let submitted = scheduler.submitted.get();
             let (full, space) = (scheduler.wants_full_checkpoint.take(), scheduler.wants_space.take());
             let result = self.round_with_enough_stores(full, space).await;
@@ -283,10 +290,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     fn is_due(&self) -> bool {
         !self.scheduler.is_served(self.scheduler.submitted.get())
-            || self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
+            || self.shared.logged_bytes.get() >= self.budget.checkpoint_bytes()
             || self.state().has_pending_deletions()
             || self.state().needs_recount()
-            || (self.is_low_on_space() && !self.compactor.is_stalled(self.segments.next_number()))
+            // A checkpoint may reveal garbage, so it is written even if no victim is known.
+            || (self.shared.logged_bytes.get() > 0 && self.is_low_on_space() && self.wants_compaction())
             || self.is_leaf_cache_overfull()
             || self.needs_headroom()
     }
@@ -322,26 +330,28 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if full {
             self.readdress().await?;
             self.checkpoint_and_reclaim().await?;
-        } else if !space && !self.is_low_on_space() {
-            self.checkpoint_log().await?;
         }
-        if !space && !self.is_low_on_space() {
-            return Ok(());
+        let compacts = space
+            || self.is_low_on_space()
+            || (self.garbage_share_min().is_some() && self.has_victims().await);
+        if !compacts {
+            self.mark_stalled();
+            return if full { Ok(()) } else { self.checkpoint_log().await };
         }
         let before = self.compactor.reclaimed_bytes();
-        let compacted = self.compact_and_checkpoint(false).await;
+        let compacted = self.compact_and_checkpoint(if space { Victims::Best } else { Victims::Due }).await;
         if compacted == Err(LaneError::Full) {
             // A retry would fail in the same way until something changes.
-            self.compactor.mark_stalled(self.segments.next_number());
+            self.mark_stalled();
         }
         compacted?;
         if space && self.compactor.reclaimed_bytes() <= before {
             // Overwritten blocks are only fully accounted for once a full checkpoint has merged the maps.
             self.checkpoint_and_reclaim().await?;
-            self.compact_and_checkpoint(true).await?;
+            self.compact_and_checkpoint(Victims::Emptiest).await?;
         }
         if self.compactor.reclaimed_bytes() <= before {
-            self.compactor.mark_stalled(self.segments.next_number());
+            self.mark_stalled();
         }
         Ok(())
     }
@@ -358,23 +368,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Runs a compaction round, then checkpoints to delete the emptied segments.
-    async fn compact_and_checkpoint(&self, urgent: bool) -> Result<(), LaneError> {
-        let relocated = self.compact(urgent).await;
+    async fn compact_and_checkpoint(&self, choice: Victims) -> Result<(), LaneError> {
+        let relocated = self.compact(choice).await;
         // Checkpoint the completed relocations even if compaction failed later.
         let saved = self.checkpoint_log().await;
         // Throttle writers only for this part, not for the rest of the background round.
         self.throttle.end();
         saved.and(relocated.map(drop))
-    }
-
-    /// Returns true if so few slots are free that compaction is due. The threshold is low, because space held
-    /// free has no other use, but not zero, because writers consume free slots while compaction runs.
-    fn is_low_on_space(&self) -> bool {
-        let share = self.config.free_share_min;
-        share > 0
-            && self.segments.infos().any(|info| {
-                let free_min = (info.slots / 16).min(FREE_SLOTS_MIN);
-                info.free < free_min || u64::from(info.free) * 256 < u64::from(info.slots) * u64::from(share)
-            })
     }
 }

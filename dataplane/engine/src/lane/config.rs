@@ -29,8 +29,8 @@ pub struct LaneConfig {
     /// Total size of metadata deltas, in bytes, at which a full checkpoint is due; large volumes may exceed
     /// it. Recovery applies them at a few million writes per second.
     pub delta_bytes_max: usize,
-    /// Compaction starts when less than this share of a store's slots is free, in units of 1/256; 0 disables
-    /// it.
+    /// The low watermark: with less than this share of a store's slots free, in units of 1/256, compaction
+    /// takes any victim and throttles writers. 0 disables compaction.
     pub free_share_min: u32,
     /// Maximum number of segments compacted before a checkpoint frees them.
     pub victims_max: usize,
@@ -86,7 +86,7 @@ impl Default for LaneConfig {
             scratch_bytes: 32 << 20,
             batch_bytes: 1 << 20,
             delta_bytes_max: 32 << 20,
-            free_share_min: 1,
+            free_share_min: 4,
             victims_max: 8,
             slots_per_stream: 128,
             relocated_ratio_max: 2,

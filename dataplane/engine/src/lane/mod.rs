@@ -48,6 +48,7 @@ use self::integrity::scrub::Scrub;
 use self::io::Pools;
 use self::io::range_guard::RangeLocks;
 use self::io::rw_lock::RwLock;
+use self::space::budget::Budget;
 use self::space::reservation::SpaceReservation;
 use self::space::write_throttle::WriteThrottle;
 use self::state::LaneState;
@@ -65,6 +66,7 @@ pub use self::io::volume_disk::{VolumeDisk, disk_info};
 pub use self::recovery::Recovery;
 pub(crate) use self::recovery::{issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;
+pub(crate) use self::space::budget::Usage;
 pub use self::space::report::{LaneReport, MapMemory, SnapshotReport, VolumeReport};
 pub use self::state::VolumeNumber;
 pub use crate::format::compression::Compression;
@@ -90,6 +92,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     config: LaneConfig,
     /// Maximum number of map leaves cached in memory.
     leaves_max: Cell<usize>,
+    budget: Budget,
     segments: Segments<C>,
     /// Read alignment, in bytes.
     align_bytes: usize,
@@ -271,6 +274,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             env,
             epoch,
             leaves_max: Cell::new(config.leaves_max),
+            budget: Budget::new(config.checkpoint_bytes),
             config,
             segments,
             shared: Rc::new(Shared::new(state)),

@@ -4,6 +4,7 @@
 //! other reactors access their volumes by message. A volume group that spans several reactors has one lane on
 //! each.
 
+mod budget;
 mod shared;
 mod unwritten;
 
@@ -30,9 +31,6 @@ use crate::store::pool::{Added, Pool, PoolError};
 pub use shared::{SharedLane, SharedMember};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
-
-/// Minimum number of map leaves that each lane may cache, regardless of the number of lanes.
-const LEAVES_MIN: usize = 16;
 
 /// Minimum interval between the starts of two scrubs of a lane.
 const SCRUB_PERIOD: Duration = Duration::from_secs(24 * 3600);
@@ -108,6 +106,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             shared,
             peer_pools,
         });
+        inner.env.spawn(budget::run(inner.env.clone(), Rc::downgrade(&inner)));
         if config.scrub_bytes_per_second > 0 {
             inner.env.spawn(scrub(inner.env.clone(), Rc::downgrade(&inner), config.scrub_bytes_per_second));
         }
@@ -232,11 +231,10 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
                 }
             }
         };
-        inner.lanes.borrow_mut().insert(key, lane.clone());
+        self.insert(key, &lane);
         if replicas > 1 {
             inner.pool.delete_shadowed(key).await;
         }
-        self.share_cache();
         // Do this before opening the next lane, which may need the slot.
         lane.release_empty_log_segments().await;
         Ok(recovery)
@@ -397,7 +395,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
 
     fn insert(&self, key: LaneKey, lane: &PoolLane<E, D>) {
         self.inner.lanes.borrow_mut().insert(key, lane.clone());
-        self.share_cache();
+        lane.set_leaves_max(self.inner.initial_leaves());
     }
 
     /// Removes a lane from the set, and returns it unless it was never written. The caller closes it.
@@ -405,23 +403,13 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if self.unwritten_when_idle(key).await.is_some() {
             self.inner.unwritten.borrow_mut().remove(&key);
         }
-        let lane = self.inner.lanes.borrow_mut().remove(&key);
-        self.share_cache();
-        lane
+        self.inner.lanes.borrow_mut().remove(&key)
     }
 
     /// Sets the number of lanes on the node's other reactors, which share the leaf cache limit and the scrub
     /// rate.
     pub fn set_remote_lane_count(&self, count: usize) {
         self.inner.remote_lane_count.set(count);
-        self.share_cache();
-    }
-
-    /// Divides the leaf cache limit equally among the lanes.
-    fn share_cache(&self) {
-        let lanes = self.inner.lanes.borrow();
-        let each = self.inner.config.leaves_max / (lanes.len() + self.inner.remote_lane_count.get()).max(1);
-        lanes.values().for_each(|lane| lane.set_leaves_max(each.max(LEAVES_MIN)));
     }
 
     /// Deletes a volume, and its lane if it was the last volume and the lane is not shared. Succeeds if the

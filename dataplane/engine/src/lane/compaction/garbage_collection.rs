@@ -13,6 +13,7 @@
 
 use std::collections::BTreeMap;
 
+use super::watermarks::{GARBAGE_SHARE_MIN, WHOLE};
 use super::{STREAMS_MAX, Streams};
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
@@ -26,9 +27,6 @@ use crate::lane::state::segment_table::Location;
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Missing, Tree};
-
-/// Minimum reclaimable share of a victim, in units of 1/256 of a segment.
-const RECLAIMABLE_SHARE_MIN: i64 = 16;
 
 /// Lower bound on a round's victim limit when few slots are free.
 const VICTIMS_MIN: usize = 2;
@@ -51,6 +49,17 @@ const CHECKPOINT_STEPS: usize = 2;
 /// Cache of the map versions consulted so far, so that their pages are read only once per victim.
 pub(crate) type Versions = BTreeMap<(VolumeNumber, Option<SnapshotNumber>, usize), Tree>;
 
+/// How a round chooses its victims.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Victims {
+    /// By cost and benefit, among the segments with as much garbage as the watermarks require.
+    Due,
+    /// By cost and benefit, however much space is free.
+    Best,
+    /// Those that free space soonest, regardless of long-term write amplification.
+    Emptiest,
+}
+
 /// The working state of a compaction round.
 struct Relocation<C: Chunks> {
     streams: Streams<C>,
@@ -59,17 +68,32 @@ struct Relocation<C: Chunks> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Runs one compaction round and returns true if it emptied a victim. With `urgent`, chooses the victims
-    /// that free space soonest, regardless of long-term write amplification.
-    pub(crate) async fn compact(&self, urgent: bool) -> Result<bool, LaneError> {
+    /// Returns true if a round that the watermarks call for would find a victim.
+    pub(crate) async fn has_victims(&self) -> bool {
+        let victims = self.choose_victims(Victims::Due).await;
+        self.compactor.candidates.borrow_mut().extend(&victims);
+        !victims.is_empty()
+    }
+
+    /// Runs one compaction round and returns true if it emptied a victim.
+    pub(crate) async fn compact(&self, choice: Victims) -> Result<bool, LaneError> {
         assert!(!self.state().is_reclaiming_snapshots(), "compaction runs during snapshot reclamation");
         assert!(!self.state().is_checkpoint_running(), "compaction runs during a full checkpoint");
-        let victims = self.choose_victims(urgent).await;
+        let victims = self.choose_victims(choice).await;
+        if victims.len() < self.config.victims_max && !self.is_low_on_space() {
+            self.mark_stalled();
+        }
         if victims.is_empty() {
             return Ok(false);
         }
         self.compactor.are_relocations_committed.set(false);
-        self.throttle.begin(self.free_bytes(), victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
+        let gain_bytes = |victim: &SegmentId| {
+            let live_bytes = self.state().table.live_in(*victim).max(0) as u64 * GRANULE_BYTES as u64;
+            u64::from(self.segments.segment_bytes()).saturating_sub(live_bytes)
+        };
+        if let Some(budget) = self.round_budget(victims.iter().map(gain_bytes).sum()) {
+            self.throttle.begin(budget, victims.len() * VICTIM_STEPS + CHECKPOINT_STEPS);
+        }
         let streams = self.compactor.streams.take();
         let mut relocation = Relocation { streams, bytes: Vec::new() };
         let moved = self.compact_all(&victims, &mut relocation).await;
@@ -125,17 +149,17 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
     /// scores all segments, because a recent good candidate is still a good one.
-    async fn choose_victims(&self, urgent: bool) -> Vec<SegmentId> {
+    async fn choose_victims(&self, choice: Victims) -> Vec<SegmentId> {
         let is_large = self.segments.slots() as usize > SCORED_PER_YIELD;
         let known = self.compactor.candidates.take();
-        if !urgent && known.len() >= 2 * self.config.victims_max {
-            let victims = self.best_of(known, urgent, is_large).await;
+        if choice != Victims::Emptiest && known.len() >= 2 * self.config.victims_max {
+            let victims = self.best_of(known, choice, is_large).await;
             if !victims.is_empty() {
                 return victims;
             }
         }
         let all = self.state().table.all().map(|(id, _)| id).collect();
-        self.best_of(all, urgent, is_large).await
+        self.best_of(all, choice, is_large).await
     }
 
     /// Returns the best of `segments`, as many as one round compacts. With `cache_candidates`, caches the
@@ -143,12 +167,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn best_of(
         &self,
         segments: Vec<SegmentId>,
-        urgent: bool,
+        choice: Victims,
         cache_candidates: bool,
     ) -> Vec<SegmentId> {
         let mut scored = Vec::new();
         for group in segments.chunks(SCORED_PER_YIELD) {
-            self.score_victims(group, urgent, &mut scored);
+            self.score_victims(group, choice, &mut scored);
             if segments.len() > SCORED_PER_YIELD {
                 yield_now().await;
             }
@@ -164,15 +188,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         victims
     }
 
-    /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. With
-    /// `urgent`, the score is the negated number of granules that the live data would occupy after
+    /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. For
+    /// [`Victims::Emptiest`], the score is the negated number of granules that the live data would occupy after
     /// relocation.
     pub(crate) fn score_victims(
         &self,
         segments: &[SegmentId],
-        urgent: bool,
+        choice: Victims,
         scored: &mut Vec<(f64, SegmentId)>,
     ) {
+        let share_min =
+            if choice == Victims::Due { self.garbage_share_min() } else { Some(GARBAGE_SHARE_MIN) };
+        let Some(share_min) = share_min else { return };
         let state = self.state();
         let position = self.log().position().segment;
         let pages = self.checkpointer.page_stream().map(|stream| stream.segment);
@@ -189,11 +216,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
             // The size after relocation, including the overhead of batch headers and items.
             let live = (state.table.live_in(id).max(0) * batch / payload).min(capacity);
-            if (capacity - live) * 256 < capacity * RECLAIMABLE_SHARE_MIN {
+            if (capacity - live) * i64::from(WHOLE) < capacity * i64::from(share_min) {
                 continue;
             }
             let age = self.segments.next_number() - id.0;
-            scored.push((if urgent { -(live as f64) } else { cost_benefit(live, capacity, age) }, id));
+            let score =
+                if choice == Victims::Emptiest { -(live as f64) } else { cost_benefit(live, capacity, age) };
+            scored.push((score, id));
         }
     }
 

@@ -2,17 +2,20 @@
 //!
 //! `garbage_collection` chooses victims and relocates the live items that `segment_scan` finds in them.
 //! `address_rewrite` keeps the resulting address translations from growing without bound. `gc_requests` runs
-//! compaction on behalf of other lanes.
+//! compaction on behalf of other lanes. `watermarks` decides when to compact.
 
 mod address_rewrite;
 mod garbage_collection;
 mod gc_requests;
 mod segment_scan;
+mod watermarks;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
 use self::address_rewrite::Cursor;
+pub(crate) use self::garbage_collection::Victims;
+use self::watermarks::Pressure;
 use crate::chunks::Chunks;
 use crate::ids::SegmentId;
 use crate::lane::io::batch_stream::{Stream, StreamStatus};
@@ -34,8 +37,7 @@ pub(crate) struct Compactor<C: Chunks> {
     /// Net space reclaimed: bytes of deleted segments minus bytes written to streams. Counted in bytes
     /// because a round may reclaim less than a segment.
     reclaimed_bytes: Cell<i64>,
-    /// The next segment number at the time compaction last made no progress.
-    stalled_at: Cell<u32>,
+    pressure: Pressure,
     /// True if the last committed checkpoint records every relocation.
     are_relocations_committed: Cell<bool>,
     /// True if maps contain rewritten block addresses that no committed checkpoint has yet.
@@ -52,7 +54,7 @@ impl<C: Chunks> Compactor<C> {
             candidates: RefCell::default(),
             excluded: RefCell::default(),
             reclaimed_bytes: Cell::new(0),
-            stalled_at: Cell::new(0),
+            pressure: Pressure::default(),
             are_relocations_committed: Cell::new(false),
             has_uncommitted_addresses: Cell::new(false),
             readdress_cursor: Cell::default(),
@@ -82,16 +84,6 @@ impl<C: Chunks> Compactor<C> {
     /// Adds `bytes` to the net space reclaimed. A negative value records space consumed.
     pub(crate) fn add_reclaimed(&self, bytes: i64) {
         self.reclaimed_bytes.set(self.reclaimed_bytes.get() + bytes);
-    }
-
-    /// Records that a round made no progress. `next_segment` is the number of the next segment to be created.
-    pub(crate) fn mark_stalled(&self, next_segment: u32) {
-        self.stalled_at.set(next_segment);
-    }
-
-    /// Returns true if no segment has been created since a round made no progress, so that a retry is futile.
-    pub(crate) fn is_stalled(&self, next_segment: u32) -> bool {
-        self.stalled_at.get() == next_segment
     }
 
     /// Returns true if a crash would revert readdressed blocks. The log must not refer to their new

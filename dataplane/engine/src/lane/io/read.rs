@@ -143,6 +143,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return if still == Some(Err(missing)) { Err(error) } else { Ok(()) };
             }
         };
+        self.budget.note_page_load();
         let mut state = self.state();
         // Evict first: the new page must stay cached until the caller has repeated its lookup.
         state.evict_leaves(self.leaves_max.get(), EVICTION_SCAN_LEAVES);

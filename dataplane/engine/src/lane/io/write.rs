@@ -140,11 +140,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Appends the operation that `op` builds. If the log is out of space, reclaims space and retries.
     async fn append_locked(&self, op: impl Fn() -> Op) -> Result<(), LaneError> {
-        let mut stalled_rounds = 0;
+        let (mut stalled_rounds, mut has_waited) = (0, false);
         loop {
             match self.log().append(op()).await {
                 Ok(()) => {
-                    if self.shared.logged_bytes.get() >= self.config.checkpoint_bytes
+                    if has_waited {
+                        self.end_remote_gc_wait();
+                    }
+                    if self.shared.logged_bytes.get() >= self.budget.checkpoint_bytes()
                         || self.may_need_headroom()
                     {
                         self.shared.work.notify();
@@ -158,7 +161,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     self.check()?;
                 }
                 Err(LogError::Full) if Box::pin(self.segments.request_gc()).await => stalled_rounds = 0,
-                Err(LogError::Full) => return Err(LaneError::Full),
+                Err(LogError::Full) if Box::pin(self.wait_for_remote_gc()).await => has_waited = true,
+                Err(LogError::Full) => return self.check().and(Err(LaneError::Full)),
                 Err(error @ (LogError::Failed(_) | LogError::Fenced { .. } | LogError::Commit(_))) => {
                     return Err(self.fail(error.into()));
                 }

@@ -9,6 +9,7 @@ use ashlar_env::units::VolumeId;
 use crate::chunks::Chunks;
 use crate::format::compression::Compression;
 use crate::ids::{BLOCK_BYTES, Birth, GRANULE_BYTES, SnapshotNumber};
+use crate::lane::compaction::Victims;
 use crate::lane::integrity::scrub::ScrubReport;
 use crate::lane::state::map_diff::Difference;
 use crate::lane::state::{LaneState, Space, VolumeNumber, blocks_of};
@@ -129,8 +130,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 
     /// Sets the leaf cache limit to `leaves`. Dirty leaves cannot be evicted and may exceed it.
     pub fn set_leaves_max(&self, leaves: usize) {
-        self.0.leaves_max.set(leaves);
-        self.0.state().evict_leaves(leaves, usize::MAX);
+        if self.0.leaves_max.replace(leaves) > leaves {
+            self.0.state().evict_leaves(leaves, usize::MAX);
+        }
     }
 
     /// Returns the memory usage of the maps of all volumes and snapshots. Visits every node in memory.
@@ -246,7 +248,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn reclaimable_chunks(&self, chunks: u64) -> u64 {
         let segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
         let mut victims = Vec::new();
-        self.score_victims(&segments, true, &mut victims);
+        self.score_victims(&segments, Victims::Emptiest, &mut victims);
         let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
         let released = ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed);

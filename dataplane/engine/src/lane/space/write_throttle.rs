@@ -3,9 +3,8 @@
 //! can take seconds for a large map, throttle writers in the same way to bound the log that recovery must
 //! replay.
 //!
-//! A compaction round frees space only at its end, so the budget is the space that is free when the round
-//! begins, released in proportion to its progress. If writers consume more than a round reclaims, the next
-//! round starts with a smaller budget, so the two rates converge.
+//! A compaction round frees space only at its end, so its budget is released in proportion to its progress.
+//! The budget shrinks with the free space (`compaction/watermarks.rs`), so the two rates converge.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

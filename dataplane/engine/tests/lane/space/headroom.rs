@@ -72,7 +72,10 @@ impl Bench {
             free_slots_min: free_slots_min.get(),
             write_amplification: (device.written_bytes.get() - written) as f64 / (writes * 4096) as f64,
         };
-        println!("{lanes} lanes, pause {pause:?}: {writes} writes in {:?}, {phase:?}", env.now().since(start));
+        println!(
+            "{lanes} lanes, pause {pause:?}: {writes} writes in {:?}, {phase:?}",
+            env.now().since(start)
+        );
         phase
     }
 }
