@@ -139,6 +139,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.unless_stopped(self.env.sleep_until(now.plus(REMOTE_GC_POLL_INTERVAL))).await
     }
 
+    /// Delays a rebuild for a limited time while its target is far below the low watermark, so that compaction
+    /// keeps up with it and the last slots are left to hosts.
+    pub(crate) async fn wait_for_rebuild_space(&self, replica_index: u8) {
+        let deadline = self.env.now().plus(REMOTE_GC_TIMEOUT);
+        let is_short = || {
+            let info = self.segments.store(replica_index).info();
+            info.free < self.low_watermark(&info) / 2
+        };
+        // The slots that are reserved for the lane do not count as free.
+        let may_wait = self.segments.is_shared() && !self.reservation.is_active();
+        while may_wait && is_short() && self.env.now() < deadline && self.check().is_ok() {
+            self.env.sleep_until(self.env.now().plus(REMOTE_GC_POLL_INTERVAL)).await;
+        }
+    }
+
     /// Records that a write has succeeded after [`Self::wait_for_remote_gc`].
     pub(crate) fn end_remote_gc_wait(&self) {
         self.compactor.pressure.remote_gc_deadline.set(None);

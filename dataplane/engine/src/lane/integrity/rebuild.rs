@@ -58,6 +58,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let copy_all = async || {
             let mut result = Ok(());
             while let Some(replica) = next() {
+                if !full.get().contains(replica.replica_index) {
+                    inner.wait_for_rebuild_space(replica.replica_index).await;
+                }
                 // Check again: the intended device may have become unresponsive.
                 let wanted = inner.missing_replicas(replica.segment).without(full.get());
                 if wanted.contains(replica.replica_index) {
