@@ -8,7 +8,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use ashlar_perf::report::{Machine, Record, draw, legend, read_samples, suites, table};
+use ashlar_perf::report::{
+    Machine, Phase, Record, Timeline, draw, draw_timeline, legend, read_samples, suites, table,
+};
 use clap::Parser;
 
 /// Summarize benchmark samples (JSON lines): medians, ratios between targets, and spread.
@@ -24,16 +26,36 @@ struct Cli {
     /// Write the summary and a description of this machine to this JSON file.
     #[arg(long, value_name = "FILE")]
     record: Option<PathBuf>,
+    /// Summarize latency logs of ashlar-load or fio instead, by phase. Give the start of each phase, in order.
+    /// With --svg, also write each log's chart over time, and its data.
+    #[arg(long = "phase", value_name = "NAME=UNIX_MS", conflicts_with = "record")]
+    phases: Vec<Phase>,
 }
 
 fn main() -> ExitCode {
-    match report(&Cli::parse()) {
+    let cli = Cli::parse();
+    let reported = if cli.phases.is_empty() { report(&cli) } else { report_timelines(&cli) };
+    match reported {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("ashlar-report: {error}");
             ExitCode::FAILURE
         }
     }
+}
+
+fn report_timelines(cli: &Cli) -> Result<(), Box<dyn Error>> {
+    for file in &cli.measurements {
+        let log = fs::read_to_string(file).map_err(|error| error.to_string());
+        let timeline = log.and_then(|log| Timeline::new(&log, &cli.phases));
+        let timeline = timeline.map_err(|error| format!("{}: {error}", file.display()))?;
+        println!("{}", timeline.table());
+        if let (Some(folder), Some(name)) = (&cli.svg, file.file_name()) {
+            draw_timeline(&timeline, &folder.join(name).with_extension("svg"))?;
+            fs::write(folder.join(name).with_extension("csv"), timeline.csv())?;
+        }
+    }
+    Ok(())
 }
 
 fn report(cli: &Cli) -> Result<(), Box<dyn Error>> {

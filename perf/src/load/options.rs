@@ -1,6 +1,7 @@
 //! Command-line options of the load generator.
 
 use std::net::ToSocketAddrs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use ashlar_config::Bytes;
@@ -127,6 +128,10 @@ pub struct Options {
     /// Talk to `ashlar-echo` instead of a target.
     #[arg(long, conflicts_with = "verify")]
     pub raw_echo: bool,
+    /// Write a line per measured command to this file, as fio does: the time of its completion in milliseconds of
+    /// Unix time, and its latency in nanoseconds.
+    #[arg(long, value_name = "FILE")]
+    pub latency_log: Option<PathBuf>,
     /// Print one JSON object instead of the table.
     #[arg(long)]
     pub json: bool,
@@ -153,6 +158,7 @@ impl Options {
             verify: false,
             pause_us: 0,
             flood: None,
+            latency_log: None,
             ..self.clone()
         };
         if self.protocol() == Protocol::Iscsi {

@@ -3,6 +3,8 @@
 //! One thread polls all connections round-robin and never sleeps. Each receive is handled as a batch: one
 //! clock read, one new command per completion, then one send. The steady state does not allocate.
 
+use std::fs::File;
+use std::io::{BufWriter, Write};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use super::connections::{Connection, Connections, Kind, Op, setup, units};
@@ -56,6 +58,9 @@ pub enum LoadError {
     /// The process to measure does not exist.
     #[error("process {0}: {1}")]
     Target(u32, std::io::Error),
+    /// The latency log cannot be written.
+    #[error("cannot write the latency log: {0}")]
+    Log(std::io::Error),
 }
 
 /// Runs the load and returns its results.
@@ -85,7 +90,8 @@ pub fn run(options: &Options) -> Result<Report, LoadError> {
     runner.drain()?;
     runner.check_all()?;
     runner.conns.close();
-    let work = runner.work;
+    let mut work = runner.work;
+    work.log.as_mut().map_or(Ok(()), Write::flush).map_err(LoadError::Log)?;
     let measured = Measured {
         elapsed,
         read: work.read,
@@ -138,6 +144,7 @@ struct RunState<'a> {
     resume_ns: u64,
     random: Random,
     shadow: Option<Shadow>,
+    /// The Unix time of `started` in nanoseconds, which also identifies the data of this run.
     run: u64,
     sequence: u64,
     unit_bytes: u32,
@@ -146,6 +153,7 @@ struct RunState<'a> {
     repeat: Vec<Op>,
     read: LatencyRecorder,
     write: LatencyRecorder,
+    log: Option<BufWriter<File>>,
     bytes: u64,
     polls: u64,
     busy_polls: u64,
@@ -289,6 +297,7 @@ impl<'a> RunState<'a> {
                 "{units} blocks are too few to verify {in_flight} commands in flight; twice as many are needed"
             ))?;
         }
+        let log = options.latency_log.as_ref().map(File::create).transpose().map_err(LoadError::Log)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(Self {
             options,
@@ -305,6 +314,7 @@ impl<'a> RunState<'a> {
             repeat: Vec::with_capacity(in_flight as usize),
             read: LatencyRecorder::new(),
             write: LatencyRecorder::new(),
+            log: log.map(BufWriter::new),
             bytes: 0,
             polls: 0,
             busy_polls: 0,
@@ -427,6 +437,9 @@ impl<'a> RunState<'a> {
             match op.kind {
                 Kind::Read => self.read.record(latency_ns),
                 Kind::Write | Kind::Zero | Kind::Flush => self.write.record(latency_ns),
+            }
+            if let Some(log) = &mut self.log {
+                writeln!(log, "{}, {latency_ns}", (self.run + now_ns) / 1_000_000).map_err(LoadError::Log)?;
             }
             let moved = matches!(op.kind, Kind::Read | Kind::Write);
             self.bytes += u64::from(self.unit_bytes) * u64::from(moved);

@@ -11,11 +11,13 @@ mod sample;
 mod spread;
 mod suite;
 mod table;
+mod timeline;
 
 pub use machine::Machine;
-pub use plot::{PlotError, draw};
+pub use plot::{PlotError, draw, draw_timeline};
 pub use record::Record;
 pub use sample::{Counter, Sample, SampleError, read_samples};
 pub use spread::Spread;
 pub use suite::{Case, Measured, Suite, suites};
 pub use table::{legend, table};
+pub use timeline::{Phase, Timeline};

@@ -1,11 +1,12 @@
-//! Bar charts of suites: one bar per target and case, with the spread of its measurements.
+//! Bar charts of suites, with one bar per target and case, and line charts of timelines.
 
 use std::path::Path;
 
 use plotters::coord::Shift;
 use plotters::prelude::*;
 
-use super::{Spread, Suite};
+use super::timeline::Period;
+use super::{Spread, Suite, Timeline};
 
 /// Colours of the targets, in order, from the colour-blind-safe Okabe-Ito palette.
 const COLOURS: [RGBColor; 6] = [
@@ -22,6 +23,8 @@ const BAR: u32 = 14;
 /// Fraction of a row that a case's bars fill; the rest is spacing.
 const FILLED: f64 = 0.8;
 
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+
 /// A plot could not be drawn.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot draw {file}: {cause}")]
@@ -36,13 +39,29 @@ pub struct PlotError {
 /// The file cannot be written.
 pub fn draw(suite: &Suite, file: &Path) -> Result<(), PlotError> {
     let height = 110 + suite.cases.len() as u32 * (suite.targets.len() as u32 * BAR + 6);
+    render(file, height, |area| bars(suite, area))
+}
+
+/// Draws the IOPS and the latency of `timeline` into the SVG `file`.
+///
+/// # Errors
+/// The file cannot be written.
+pub fn draw_timeline(timeline: &Timeline, file: &Path) -> Result<(), PlotError> {
+    render(file, 560, |area| lines(timeline, area).map_err(|error| error.to_string()))
+}
+
+fn render(
+    file: &Path,
+    height: u32,
+    paint: impl FnOnce(&Area<'_>) -> Result<(), String>,
+) -> Result<(), PlotError> {
     let area = SVGBackend::new(file, (WIDTH, height)).into_drawing_area();
-    bars(suite, &area)
+    paint(&area)
         .and_then(|()| area.present().map_err(|error| error.to_string()))
         .map_err(|cause| PlotError { file: file.display().to_string(), cause })
 }
 
-fn bars(suite: &Suite, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), String> {
+fn bars(suite: &Suite, area: &Area<'_>) -> Result<(), String> {
     let text = |error: DrawingAreaErrorKind<_>| error.to_string();
     area.fill(&WHITE).map_err(text)?;
     let all = suite.cases.iter().flat_map(|case| case.targets.values()).map(|measured| measured.iops);
@@ -99,4 +118,52 @@ fn bars(suite: &Suite, area: &DrawingArea<SVGBackend<'_>, Shift>) -> Result<(), 
         .border_style(BLACK)
         .draw()
         .map_err(text)
+}
+
+fn lines(timeline: &Timeline, area: &Area<'_>) -> Result<(), DrawingAreaErrorKind<std::io::Error>> {
+    area.fill(&WHITE)?;
+    let (top, bottom) = area.split_vertically(270);
+    let intervals = &timeline.intervals;
+    let time = 0.0..intervals.last().map_or(1.0, |last| last.start + last.seconds);
+    let middle = |period: &Period| period.start + period.seconds / 2.0;
+    let whole = |value: &f64| format!("{value:.0}");
+    let builder = |area| {
+        let mut builder = ChartBuilder::on(area);
+        builder.margin(12).x_label_area_size(36).y_label_area_size(70);
+        builder
+    };
+
+    let iops_max = intervals.iter().map(|period| period.iops).fold(1.0, f64::max) * 1.25;
+    let mut iops = builder(&top).build_cartesian_2d(time.clone(), 0.0..iops_max)?;
+    let mut mesh = iops.configure_mesh();
+    mesh.disable_mesh().y_desc("IOPS").x_label_formatter(&whole).y_label_formatter(&whole).draw()?;
+    let points: Vec<_> = intervals.iter().map(|period| (middle(period), period.iops)).collect();
+    iops.draw_series([PathElement::new(points, COLOURS[0].stroke_width(2))])?;
+
+    let all = intervals.iter().filter_map(|period| period.latency_us);
+    let greatest = all.clone().map(|[_, p99, _]| p99).fold(1.0, f64::max);
+    let least = all.map(|[p50, ..]| p50).fold(greatest, f64::min).max(1.0);
+    let (low, high) = (least / 2.0, greatest * 4.0);
+    let mut latency = builder(&bottom).build_cartesian_2d(time, (low..high).log_scale())?;
+    let mut mesh = latency.configure_mesh();
+    mesh.disable_mesh().x_desc("seconds").y_desc("latency, us");
+    mesh.x_label_formatter(&whole).y_label_formatter(&whole).draw()?;
+    for (index, name) in ["median", "p99"].into_iter().enumerate() {
+        let style = COLOURS[index].stroke_width(2);
+        let point = |period: &Period| Some((middle(period), period.latency_us?[index]));
+        latency
+            .draw_series([PathElement::new(intervals.iter().filter_map(point).collect::<Vec<_>>(), style)])?
+            .label(name)
+            .legend(move |(x, y)| PathElement::new([(x, y), (x + 14, y)], style));
+    }
+    latency.configure_series_labels().position(SeriesLabelPosition::UpperRight).draw()?;
+
+    for (index, (name, Period { start, .. })) in timeline.phases.iter().enumerate().skip(1) {
+        iops.draw_series([PathElement::new([(*start, 0.0), (*start, iops_max)], BLACK.mix(0.4))])?;
+        latency.draw_series([PathElement::new([(*start, low), (*start, high)], BLACK.mix(0.4))])?;
+        // Two rows, because a phase may be shorter than its name.
+        let (x, y) = iops.backend_coord(&(*start, iops_max));
+        area.draw(&Text::new(name.clone(), (x + 4, y + 16 * i32::from(index % 2 == 0)), ("sans-serif", 14)))?;
+    }
+    Ok(())
 }
