@@ -9,10 +9,12 @@
 //!    nodes lose power, and as many as the groups tolerate never return. The others must serve all data.
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
-//! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes.
+//! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
+//! nodes.
 
 mod admin;
 pub mod directed;
+pub mod healing;
 mod history;
 pub mod lifecycle;
 pub mod many_groups;
@@ -77,7 +79,9 @@ fn run_plan(test: &str, seed: u64, plan: Plan, planted: Planted) -> Result<Repor
     tracing::info!(seed, ?plan);
     let profile = plan.profile;
     simulate(test, seed, &profile, plan.nodes.clone(), planted, async move |bed| {
-        Scenario::new(&bed, &plan).await.run().await;
+        let mut scenario = Scenario::new(&bed, &plan).await;
+        scenario.work_under_faults(async |_, disks| admin::run(&bed, &plan, disks).await).await;
+        scenario.audit().await;
     })
 }
 
@@ -111,12 +115,9 @@ impl<'a> Scenario<'a> {
         Self { bed, plan, disks, tenants: tenants.collect(), contest }
     }
 
-    async fn run(mut self) {
+    async fn audit(mut self) {
         let bed = self.bed;
-        self.work_under_faults().await;
-        // A slow disk would leave a replica behind again and again.
-        let faults = DiskFaults { slow: Rate::NEVER, ..self.plan.profile.disk };
-        self.disks.iter().for_each(|admin| admin.set_faults(faults));
+        self.calm_disks();
         bed.await_health().await;
         self.tenants.iter_mut().for_each(Tenant::expect_current_reads);
         bed.in_time("writing and reading after the faults", join_all(self.tenants.iter().map(Tenant::probe)))
@@ -133,7 +134,14 @@ impl<'a> Scenario<'a> {
         self.tenants.iter().for_each(|tenant| tenant.operator().verify());
     }
 
-    async fn work_under_faults(&mut self) {
+    /// Ends slow disk operations, which would leave a replica behind again and again.
+    fn calm_disks(&self) {
+        let faults = DiskFaults { slow: Rate::NEVER, ..self.plan.profile.disk };
+        self.disks.iter().for_each(|admin| admin.set_faults(faults));
+    }
+
+    /// Runs the tenants and `admin` to their end.
+    async fn work_under_faults(&mut self, admin: impl AsyncFnOnce(&Nemesis<'_>, &mut Vec<DiskAdmin>)) {
         let (bed, plan) = (self.bed, self.plan);
         let operators = self.tenants.iter().map(|tenant| Rc::clone(tenant.operator())).collect();
         let nemesis = Nemesis::new(bed, operators, plan.freezes_clocks);
@@ -144,7 +152,7 @@ impl<'a> Scenario<'a> {
                 is_idle.set(true);
             };
             let contest = join_all(self.contest.iter().map(|contest| contest.run(&is_calm)));
-            zip(zip(tenants, contest), admin::run(bed, plan, &mut self.disks)).await;
+            zip(zip(tenants, contest), admin(&nemesis, &mut self.disks)).await;
             is_done.set(true);
             std::future::pending().await
         };
@@ -178,14 +186,14 @@ impl<'a> Scenario<'a> {
         let spare_gateways = bed.with_role(NodeRole::Gateway).len() - 1;
         let losses =
             usize::from(spare_replicas.min().unwrap_or(0)).min(bed.planned_voters() / 2).min(spare_gateways);
-        let mut survivors = bed.machines.clone();
+        let mut survivors = bed.members();
         for _ in 0..losses {
             let lost = survivors.swap_remove(bed.env.random_below(survivors.len() as u64) as usize);
             if state.groups().values().any(|group| state.node_name(group.owner) == lost.name.as_str()) {
                 bed.env.marks().hit("audit: owner lost");
             }
         }
-        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        bed.members().iter().for_each(|machine| machine.crash(Crash::Power));
         join_all(survivors.iter().map(async |machine| {
             bed.sleep_below(Duration::from_millis(500)).await;
             machine.start();

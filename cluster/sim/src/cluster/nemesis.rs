@@ -14,6 +14,7 @@ use ashlar_state::State;
 use super::testbed::{Cut, SERVICE_TIMEOUT, Testbed};
 use crate::nodes::machine::Machine;
 use crate::nodes::operator::Operator;
+use crate::nodes::plan::Membership;
 
 /// The time after which a node that does not respond has lost its lease.
 const LEASE_END: Duration = Duration::from_millis(1500);
@@ -56,8 +57,8 @@ impl<'a> Nemesis<'a> {
             let mut victims = vec![];
             victims.extend(self.take_victim().await);
             let count = match kind {
-                0 => self.bed.machines.len(),
-                1 | 2 => self.bed.machines.len() / 2,
+                0 => self.bed.members().len(),
+                1 | 2 => self.bed.members().len() / 2,
                 _ => 1,
             };
             for _ in 1..count {
@@ -86,6 +87,15 @@ impl<'a> Nemesis<'a> {
         }
     }
 
+    /// Waits until no fault affects `machine`, and spares it until [`Self::release`].
+    pub async fn reserve(&self, machine: &Machine) {
+        self.bed.wait_until(|| self.taken.borrow_mut().insert(machine.id)).await;
+    }
+
+    pub fn release(&self, machine: &Machine) {
+        self.taken.borrow_mut().remove(&machine.id);
+    }
+
     fn hit(&self, mark: &str) {
         self.bed.env.marks().hit(mark);
     }
@@ -106,9 +116,26 @@ impl<'a> Nemesis<'a> {
         state.groups().values().filter(|group| state.node_name(group.owner) == machine.name.as_str()).count()
     }
 
+    /// Returns the members of the groups that have a draining member.
+    fn moving_nodes(&self) -> Vec<NodeId> {
+        let Some(state) = self.bed.state() else { return Vec::new() };
+        let nodes = state.moving_groups().flat_map(|(_, group)| group.nodes());
+        nodes.filter_map(|node| self.bed.machine_of(node)).map(|machine| machine.id).collect()
+    }
+
     /// Waits until an operator has just submitted a command, which it does while hosts are busy, or for a
     /// random time, so that faults also hit the recovery from the last one.
+    /// If the cluster's nodes change, it mostly waits for a replica to move instead.
     async fn wait_for_activity(&self) {
+        let nodes_change = self.bed.machines.iter().any(|it| it.plan.membership != Membership::Permanent);
+        if nodes_change && self.random_below(3) > 0 {
+            let moving = self.bed.wait_until(|| !self.moving_nodes().is_empty());
+            within(&self.bed.env, Duration::from_secs(8), moving).await;
+            return self
+                .bed
+                .sleep_below(Duration::from_millis([20, 2_500][self.random_below(2) as usize]))
+                .await;
+        }
         if self.random_below(3) == 0 {
             return self.bed.sleep_below(Duration::from_millis(2_500)).await;
         }
@@ -122,7 +149,8 @@ impl<'a> Nemesis<'a> {
     async fn take_victim(&self) -> Option<Rc<Machine>> {
         let leader = self.bed.leader().await;
         let mut taken = self.taken.borrow_mut();
-        let free = || self.bed.machines.iter().filter(|machine| !taken.contains(&machine.id));
+        let free =
+            || self.bed.machines.iter().filter(|machine| machine.is_member() && !taken.contains(&machine.id));
         let is_leader = |machine: &Machine| leader.as_ref().is_some_and(|leader| leader.id == machine.id);
         let preferred = match self.random_below(5) {
             0 | 1 => self.bed.choose(free().filter(|machine| self.groups_of(machine) > 0)),
@@ -132,6 +160,9 @@ impl<'a> Nemesis<'a> {
         let victim = Rc::clone(preferred.or_else(|| self.bed.choose(free()))?);
         if is_leader(&victim) {
             self.hit("nemesis: leader hit");
+        }
+        if self.moving_nodes().contains(&victim.id) {
+            self.hit("nemesis: member of a moving group hit");
         }
         taken.insert(victim.id);
         Some(victim)

@@ -125,7 +125,7 @@ impl Plan {
     }
 }
 
-fn profile(seed: u64, rng: &mut Prng) -> Profile {
+pub fn profile(seed: u64, rng: &mut Prng) -> Profile {
     let (mut profile, calm) = (Profile::swarm(seed), Profile::fault_free());
     // Each connection holds buffers for its lifetime, so a pool that is too small makes no progress.
     profile.pool = calm.pool;

@@ -11,7 +11,7 @@ use super::{Host, Initiator, Path, Protocol};
 pub enum Request {
     /// Reads one block.
     Read(u64),
-    /// Writes one block.
+    /// Writes whole blocks.
     Write(u64, Vec<u8>),
     Register,
     Reserve,

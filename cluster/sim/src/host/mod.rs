@@ -296,6 +296,10 @@ impl Host {
         blocks as usize * self.volume.block_bytes as usize
     }
 
+    fn blocks_in(&self, data: &[u8]) -> u64 {
+        data.len() as u64 / u64::from(self.volume.block_bytes)
+    }
+
     /// Returns the next command to retry, or else a new one, unless the host has issued all.
     fn next_command(&self) -> Option<Command> {
         let command = self.choose_command()?;

@@ -30,6 +30,8 @@ pub struct DiskAdmin {
     /// The behaviour of a disk without a fault.
     normal: DiskFaults,
     devices: BTreeMap<Uuid, DiskId>,
+    /// The devices whose disks are gone, and that the control state still lists.
+    lost: Vec<Uuid>,
     last_path: u32,
     /// The last health problem that the node reported.
     problem: String,
@@ -38,8 +40,12 @@ pub struct DiskAdmin {
 impl DiskAdmin {
     pub fn new(control: Control, operator: Rc<Operator>, normal: DiskFaults) -> Self {
         let (machine, env) = (Rc::clone(operator.machine()), operator.env.clone());
-        let (devices, problem) = Default::default();
-        Self { control, operator, machine, env, normal, devices, last_path: 0, problem }
+        let (devices, lost, problem) = Default::default();
+        Self { control, operator, machine, env, normal, devices, lost, last_path: 0, problem }
+    }
+
+    pub fn machine(&self) -> &Machine {
+        &self.machine
     }
 
     /// Returns what the administrator was last waiting for.
@@ -128,19 +134,31 @@ impl DiskAdmin {
 
     /// Removes a disk for good, abandons its device and adds a new one.
     async fn destroy(&mut self) {
-        let device = self.any_device();
-        let disk = self.devices.remove(&device).expect("chosen above");
-        self.machine.set_faulty_disks(1);
-        self.machine.bays.unplug(&self.control, disk);
+        self.lose_disk();
         self.pause(Duration::from_secs(3)).await;
-        self.add_device().await;
-        self.problem = format!("device {device} is not reported as missing");
-        while self.fail_if_missing(device).await.is_none() {
-            sleep(&self.env, POLL_INTERVAL).await;
-        }
-        self.operator.delete(Object::Device(device), Action::RemoveDevice { device, force: true }).await;
+        self.replace_lost_devices().await;
         self.repair().await;
         self.env.marks().hit("disks: recovered from a loss");
+    }
+
+    /// Removes a disk for good. The caller must reset the machine's count of faulty disks.
+    pub fn lose_disk(&mut self) {
+        let device = self.any_device();
+        self.machine.set_faulty_disks(1);
+        self.machine.bays.unplug(&self.control, self.devices.remove(&device).expect("chosen above"));
+        self.lost.push(device);
+    }
+
+    /// Abandons each device whose disk is gone, and adds a new one.
+    pub async fn replace_lost_devices(&mut self) {
+        while let Some(device) = self.lost.pop() {
+            self.add_device().await;
+            self.problem = format!("device {device} is not reported as missing");
+            while self.fail_if_missing(device).await.is_none() {
+                sleep(&self.env, POLL_INTERVAL).await;
+            }
+            self.operator.delete(Object::Device(device), Action::RemoveDevice { device, force: true }).await;
+        }
     }
 
     /// Marks `device` as failed if the node reports it as missing, as `ashlar device remove --force` does.

@@ -80,10 +80,13 @@ impl Bays {
 
     /// Hot-removes all disks.
     pub fn unplug_all(&self, control: &Control) {
-        let disks: Vec<_> = self.by_path.borrow().values().map(|attachment| attachment.disk).collect();
-        for disk in disks {
+        for disk in self.disks() {
             self.unplug(control, disk);
         }
+    }
+
+    pub fn disks(&self) -> Vec<DiskId> {
+        self.by_path.borrow().values().map(|attachment| attachment.disk).collect()
     }
 
     /// Returns the number of removed disks that the node still has open. A simulated disk reports its removal

@@ -137,10 +137,10 @@ fn directed_fencing() {
     assert_within(Duration::MAX, |seed| directed::fencing("directed_fencing", seed));
 }
 
-type Race = fn(&str, u64, Planted) -> Result<Report, Failure>;
+pub type Race = fn(&str, u64, Planted) -> Result<Report, Failure>;
 
 /// Asserts that correct nodes pass `race`, and that one of `checks` detects the bug that `plant` enables.
-fn assert_race_detects(test: &str, race: Race, checks: &[&str], plant: fn(&mut Planted)) {
+pub fn assert_race_detects(test: &str, race: Race, checks: &[&str], plant: fn(&mut Planted)) {
     let mut planted = Planted::default();
     crate::run_seeds(2, &[], |seed| race(test, seed, planted));
     plant(&mut planted);

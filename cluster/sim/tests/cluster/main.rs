@@ -4,6 +4,7 @@
 //! each of its coverage marks must be reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
 
 mod cluster;
+mod healing;
 mod lifecycle;
 mod many_groups;
 mod members;

@@ -114,4 +114,8 @@ pub struct Planted {
     pub unlock_early: bool,
     /// Makes a checkpoint record a log position beyond the operations that it includes.
     pub position_ahead: bool,
+    /// Reports a replica as complete without its draining members before it has been rebuilt.
+    pub release_early: bool,
+    /// Makes recovery take a draining member that does not respond for an empty one.
+    pub ignore_draining: bool,
 }

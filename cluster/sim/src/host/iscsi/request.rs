@@ -20,7 +20,9 @@ impl IscsiInitiator<'_> {
         let reserve_in = |action| (report_cdb([0x5E, action, 0], 7), Vec::new(), REPORT_BYTES.into());
         let (cdb, out, into) = match request {
             Request::Read(lba) => (cdb16(0x88, 0, *lba, 1), Vec::new(), self.host.volume.block_bytes),
-            Request::Write(lba, data) => (cdb16(0x8A, 0, *lba, 1), data.clone(), 0),
+            Request::Write(lba, data) => {
+                (cdb16(0x8A, 0, *lba, self.host.blocks_in(data) as u32), data.clone(), 0)
+            }
             Request::Register => reserve_out(6, 0, key),
             Request::Reserve => reserve_out(1, key, 0),
             Request::Release => reserve_out(2, key, 0),

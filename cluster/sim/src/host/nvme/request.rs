@@ -28,7 +28,9 @@ impl NvmeInitiator<'_> {
         };
         let (sqe, out, into) = match request {
             Request::Read(lba) => (self.ranged(io::READ, *lba, 1, 0), Vec::new(), self.host.bytes_of(1)),
-            Request::Write(lba, data) => (self.ranged(io::WRITE, *lba, 1, 0), data.clone(), 0),
+            Request::Write(lba, data) => {
+                (self.ranged(io::WRITE, *lba, self.host.blocks_in(data), 0), data.clone(), 0)
+            }
             Request::Register => action(io::RESERVATION_REGISTER, 0, &[0, key]),
             Request::Reserve => action(io::RESERVATION_ACQUIRE, WRITE_EXCLUSIVE, &[key, 0]),
             Request::Release => action(io::RESERVATION_RELEASE, WRITE_EXCLUSIVE, &[key]),

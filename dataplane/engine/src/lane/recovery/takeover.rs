@@ -47,7 +47,9 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     let lag = || pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     let mut listings =
         segments.fence(segments.all(), FenceMode::Probe, lag(), fence_deadline(env, config)).await?;
-    segments.list_draining(segments.all(), lag, &mut listings).await?;
+    let ignored = &mut Listings::default();
+    let with_draining = if config.planted.ignore_draining { ignored } else { &mut listings };
+    segments.list_draining(segments.all(), lag, with_draining).await?;
     let (reachable, needed) = (segments.visible().len(), segments.min_replicas());
     if reachable < needed {
         // Recovery would exclude the other replicas from the log.

@@ -23,6 +23,8 @@ const NONE: Planted = Planted {
     ignore_reflinks: false,
     unlock_early: false,
     position_ahead: false,
+    release_early: false,
+    ignore_draining: false,
 };
 
 /// Returns true if one of `seeds` detects the bug, and prints that seed.

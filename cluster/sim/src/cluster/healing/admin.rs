@@ -1,0 +1,322 @@
+//! Losses of nodes and devices, and changes of the cluster's nodes.
+//!
+//! The events overlap with the moves that earlier ones have caused, and with the faults of the nemesis. Data is
+//! destroyed only if every write needs 2 replicas, and only after the previous destruction has been repaired.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_env::{Clock, Rng};
+use ashlar_sim::Crash;
+use ashlar_sim::conformance::within;
+use ashlar_state::{Action, ApiErrorKind, NodeId, NodeRole, State};
+
+use super::checks::{redundancy_problem, replicas_per_domain};
+use super::plan::HealingPlan;
+use crate::cluster::nemesis::Nemesis;
+use crate::cluster::testbed::{Cut, Testbed};
+use crate::nodes::disks::DiskAdmin;
+use crate::nodes::machine::Machine;
+use crate::nodes::plan::Membership;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the administrator waits for something that other faults may prevent.
+const WAIT_MAX: Duration = Duration::from_secs(12);
+
+pub struct Admin<'a> {
+    bed: &'a Testbed,
+    plan: &'a HealingPlan,
+    nemesis: &'a Nemesis<'a>,
+    /// One for each member that has the storage role.
+    disks: &'a mut Vec<DiskAdmin>,
+    spares: Vec<Rc<Machine>>,
+}
+
+/// Removes the node of `machine`, which is no longer a member, from the cluster.
+pub async fn remove(bed: &Testbed, machine: &Machine, force: bool) {
+    machine.log(format_args!("remove; force: {force}"));
+    loop {
+        if let Some(via) = bed.any_ready() {
+            let Some(node) = via.state().and_then(|state| id_in(&state, machine)) else { return };
+            match via.call(async move |control| control.remove_node(node, force).await).await {
+                Some(Ok(())) => return,
+                Some(Err(error)) => via.log(format_args!("failed: {error}")),
+                None => {}
+            }
+        }
+        bed.sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the node of `machine`, unless that is not in the cluster.
+pub fn id_in(state: &State, machine: &Machine) -> Option<NodeId> {
+    state.find_node(&machine.name).ok().filter(|node| !node.removed).map(|node| node.node_id)
+}
+
+impl<'a> Admin<'a> {
+    pub fn new(
+        bed: &'a Testbed,
+        plan: &'a HealingPlan,
+        nemesis: &'a Nemesis<'a>,
+        disks: &'a mut Vec<DiskAdmin>,
+    ) -> Self {
+        let spares =
+            bed.machines.iter().filter(|it| it.plan.membership == Membership::Spare).cloned().collect();
+        Self { bed, plan, nemesis, disks, spares }
+    }
+
+    pub async fn run(mut self) {
+        let may_destroy = self.plan.groups().all(|group| group.min_replicas > 1);
+        for _ in 0..self.plan.cluster.admin_events {
+            self.bed.sleep_below(Duration::from_secs(4)).await;
+            match self.bed.env.random_below(14) {
+                0..3 if may_destroy => self.lose_node().await,
+                3 | 4 if may_destroy => self.lose_device().await,
+                0..8 => self.outage().await,
+                8 => self.join().await,
+                9..12 => self.drain().await,
+                12 => self.maintenance().await,
+                _ => self.pin().await,
+            }
+        }
+    }
+
+    fn hit(&self, mark: &str) {
+        self.bed.env.marks().hit(mark);
+    }
+
+    fn one_in(&self, count: u64) -> bool {
+        self.bed.env.random_below(count) == 0
+    }
+
+    /// Waits until a running node's state satisfies `condition`.
+    async fn await_state<T>(&self, condition: impl Fn(&State) -> Option<T>) -> T {
+        loop {
+            if let Some(value) = self.bed.state().and_then(|state| condition(&state)) {
+                return value;
+            }
+            self.bed.sleep(POLL_INTERVAL / 5).await;
+        }
+    }
+
+    async fn id_of(&self, machine: &Machine) -> NodeId {
+        self.await_state(|state| id_in(state, machine)).await
+    }
+
+    /// Submits `action` until it succeeds, or is refused. Returns true in the first case.
+    async fn submit(&self, action: Action) -> bool {
+        loop {
+            match self.bed.submit(action.clone()).await {
+                Some(Ok(())) => return true,
+                Some(Err(error)) if error.kind != ApiErrorKind::Unavailable => return false,
+                _ => self.bed.sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    /// Returns true if `machines` can hold all replicas and 3 votes, without the devices of `excluded`.
+    fn suffice(&self, machines: &[Rc<Machine>], excluded: Option<&Rc<Machine>>) -> bool {
+        let replicas = self.plan.groups().map(|group| group.replicas).max().expect("there is a group");
+        let mut domains = BTreeMap::<_, usize>::new();
+        for machine in machines.iter().filter(|it| excluded.is_none_or(|excluded| excluded.id != it.id)) {
+            let has_disks = !machine.is_member() || !machine.bays.disks().is_empty();
+            if machine.plan.roles.contains(&NodeRole::Storage) && has_disks {
+                *domains.entry(machine.plan.label).or_default() += 1;
+            }
+        }
+        let places = |(label, nodes): (Option<_>, usize)| match label {
+            Some(_) => nodes.min(replicas_per_domain(replicas)),
+            None => nodes,
+        };
+        domains.into_iter().map(places).sum::<usize>() >= replicas.into()
+            && machines.iter().filter(|it| it.plan.roles.contains(&NodeRole::Control)).count() >= 3
+    }
+
+    fn members_but(&self, excluded: &Machine) -> Vec<Rc<Machine>> {
+        self.bed.members().into_iter().filter(|it| it.id != excluded.id).collect()
+    }
+
+    /// Chooses a member that the cluster can do without, once the spares have joined.
+    fn any_dispensable(&self) -> Option<Rc<Machine>> {
+        self.bed.choose(self.bed.members().into_iter().filter(|machine| {
+            machine.plan.membership != Membership::Permanent
+                && self.suffice(&[self.members_but(machine), self.spares.clone()].concat(), None)
+        }))
+    }
+
+    fn any_storage_node(&self) -> Rc<Machine> {
+        self.bed.choose(self.bed.with_role(NodeRole::Storage)).expect("there is a storage node")
+    }
+
+    /// Waits until the cluster can lose any node.
+    async fn await_redundancy(&self) {
+        // A node looks at its devices once per second, so one report may predate a loss.
+        let mut good_reports = 0;
+        while good_reports < 4 {
+            self.bed.sleep(POLL_INTERVAL).await;
+            let has_votes = self.bed.voters().await.is_some_and(|all| all.iter().all(|it| it.is_member()));
+            let is_good = has_votes && redundancy_problem(self.bed).await.is_none();
+            good_reports = if is_good { good_reports + 1 } else { 0 };
+        }
+    }
+
+    async fn lose_node(&mut self) {
+        let Some(machine) = self.any_dispensable() else { return };
+        self.await_redundancy().await;
+        self.nemesis.reserve(&machine).await;
+        if self.bed.voters().await.is_some_and(|voters| voters.iter().any(|it| it.id == machine.id)) {
+            self.hit("healing: voter lost");
+        }
+        self.hit("healing: node lost");
+        machine.log("lost for good");
+        self.retire(&machine);
+        machine.crash(Crash::Power);
+        self.replenish(None).await;
+        if self.one_in(3) {
+            self.bed.sleep_below(Duration::from_secs(8)).await;
+            remove(self.bed, &machine, true).await;
+            self.hit("healing: node declared lost");
+        }
+    }
+
+    fn retire(&mut self, machine: &Machine) {
+        machine.set_member(false);
+        self.disks.retain(|admin| admin.machine().id != machine.id);
+    }
+
+    async fn lose_device(&mut self) {
+        let machine = self.any_storage_node();
+        let all = [self.bed.members(), self.spares.clone()].concat();
+        let disks = machine.bays.disks().len();
+        if disks == 0 || (disks == 1 && !self.suffice(&all, Some(&machine))) {
+            return;
+        }
+        self.await_redundancy().await;
+        self.hit("healing: device lost");
+        let admin = self.disks.iter_mut().find(|admin| admin.machine().id == machine.id);
+        admin.expect("a storage node has an administrator").lose_disk();
+        self.replenish(None).await;
+        self.await_redundancy().await;
+        machine.set_faulty_disks(0);
+    }
+
+    /// Keeps a node down or cut off until its replicas have been given to other nodes.
+    async fn outage(&self) {
+        let machine = self.any_storage_node();
+        let (node, victims) = (self.id_of(&machine).await, std::slice::from_ref(&machine));
+        self.nemesis.reserve(&machine).await;
+        let is_cut_off = self.one_in(3);
+        if is_cut_off {
+            self.bed.set_cut(victims, Some(Cut::Both));
+        } else {
+            machine.crash(Crash::Power);
+        }
+        let is_draining = |state: &State| {
+            let mut groups = state.groups().values();
+            groups.any(|group| {
+                (0..group.replica_nodes.len()).any(|it| group.draining_nodes(it).any(|it| it == node))
+            })
+        };
+        let replaced = self.await_state(|state| is_draining(state).then_some(()));
+        if within(&self.bed.env, WAIT_MAX, replaced).await.is_some() {
+            self.bed.sleep_below(Duration::from_secs(if self.one_in(2) { 1 } else { 8 })).await;
+            self.hit(match self.bed.state().is_none_or(|state| is_draining(&state)) {
+                true => "healing: returned while draining",
+                false => "healing: returned after the release",
+            });
+        }
+        if is_cut_off {
+            self.bed.set_cut(victims, None);
+        } else {
+            machine.start();
+        }
+        self.nemesis.release(&machine);
+    }
+
+    /// Lets spares join until the members other than `leaving` suffice.
+    async fn replenish(&mut self, leaving: Option<&Machine>) {
+        let bed = self.bed;
+        while !self.suffice(&leaving.map_or_else(|| bed.members(), |it| self.members_but(it)), None) {
+            bed.sleep_below(Duration::from_secs(6)).await;
+            self.join().await;
+        }
+    }
+
+    async fn join(&mut self) {
+        let Some(machine) = self.spares.pop() else { return };
+        while !machine.is_ready() {
+            let token = match self.bed.any_ready() {
+                Some(issuer) => issuer.create_join_token().await,
+                None => None,
+            };
+            let Some(token) = token else {
+                self.bed.sleep(POLL_INTERVAL).await;
+                continue;
+            };
+            machine.join(token);
+            if within(&self.bed.env, WAIT_MAX, self.bed.wait_until(|| machine.is_ready())).await.is_none() {
+                machine.crash(Crash::Process);
+            }
+        }
+        machine.set_member(true);
+        let mut admin = self.bed.disk_admin(&machine);
+        admin.add_initial_devices().await;
+        self.disks.push(admin);
+        self.hit("healing: node joined");
+    }
+
+    /// Drains a node, and then either removes it or cancels the drain.
+    async fn drain(&mut self) {
+        let Some(machine) = self.any_dispensable() else { return };
+        let node = self.id_of(&machine).await;
+        self.replenish(Some(&machine)).await;
+        if !self.submit(Action::DrainNode { node, draining: true }).await {
+            return self.hit("healing: drain refused");
+        }
+        if self.one_in(3) {
+            self.bed.sleep_below(Duration::from_secs(5)).await;
+            self.submit(Action::DrainNode { node, draining: false }).await;
+            return self.hit("healing: drain cancelled");
+        }
+        self.await_state(|state| (state.stored_group_count(node) == 0).then_some(())).await;
+        // The votes of lost nodes must have moved, too.
+        while !self.bed.voters().await.is_some_and(|voters| voters.iter().all(|it| it.is_member())) {
+            self.bed.sleep(POLL_INTERVAL).await;
+        }
+        self.nemesis.reserve(&machine).await;
+        self.retire(&machine);
+        remove(self.bed, &machine, false).await;
+        machine.crash(Crash::Process);
+        self.hit("healing: node removed");
+    }
+
+    /// Takes a node down for longer than the grace period. Its maintenance is then ended, or expires.
+    async fn maintenance(&self) {
+        let machine = self.any_storage_node();
+        let node = self.id_of(&machine).await;
+        let downtime = machine.plan.repair.grace + Duration::from_secs(2);
+        let until_ms = Some(self.bed.env.wall_ms() + 2 * downtime.as_millis() as u64);
+        if !self.submit(Action::SetMaintenance { node, until_ms }).await {
+            return self.hit("healing: maintenance refused");
+        }
+        self.bed.sleep_below(Duration::from_secs(3)).await;
+        self.nemesis.reserve(&machine).await;
+        machine.crash(Crash::Process);
+        self.bed.sleep(downtime).await;
+        machine.start();
+        self.nemesis.release(&machine);
+        if self.one_in(2) {
+            self.submit(Action::SetMaintenance { node, until_ms: None }).await;
+        }
+        self.hit("healing: maintenance");
+    }
+
+    async fn pin(&self) {
+        let node = Some(self.id_of(&self.any_storage_node()).await);
+        let group = self.await_state(|state| self.bed.choose(state.groups().keys().cloned())).await;
+        if self.submit(Action::PinGroup { group, node }).await {
+            self.hit("healing: group pinned");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Data that is written once, so that nodes fill up and rebuilds take time.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_state::{Action, NodeRole, VolumeName};
+
+use crate::cluster::testbed::Testbed;
+use crate::host::{Answer, Host, Link, Path, Request, Volume};
+use crate::nodes::operator::Object;
+use crate::nodes::tenant::Tenant;
+
+/// The offset of the ballast in its volume, beyond the blocks that other hosts use.
+const START_BYTES: u64 = 4 << 20;
+/// The size of each write.
+pub const PIECE_BYTES: u64 = 64 << 10;
+
+pub struct Ballast<'a> {
+    bed: &'a Testbed,
+    host: Host,
+    volume: Rc<Volume>,
+    pieces: u64,
+}
+
+impl<'a> Ballast<'a> {
+    /// Grows `volume`, the tenant's first, and writes `bytes` to it, with a `pause` after each piece.
+    pub async fn write(
+        bed: &'a Testbed,
+        tenant: &Tenant,
+        volume: &Rc<Volume>,
+        bytes: u64,
+        pause: Duration,
+    ) -> Self {
+        let name = VolumeName::parse(&format!("{}/v1", tenant.name())).expect("a valid name");
+        let size_bytes = START_BYTES + bytes;
+        let resize = Action::ResizeVolume { volume: name.clone(), size_bytes, allow_shrink: false };
+        tenant.operator().change(Object::Volume(name), Some(size_bytes), resize).await;
+        let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), volume).await;
+        let ballast = Self { bed, host, volume: Rc::clone(volume), pieces: bytes / PIECE_BYTES };
+        let mut link = None;
+        for piece in 0..ballast.pieces {
+            let blocks = ballast.first_block(piece)..ballast.first_block(piece + 1);
+            let write = Request::Write(blocks.start, blocks.flat_map(|lba| ballast.block(lba)).collect());
+            ballast.send(&mut link, &write).await;
+            bed.sleep(pause).await;
+        }
+        drop(link);
+        ballast
+    }
+
+    /// Reads and checks one random block of each piece.
+    pub async fn verify(&self) {
+        let mut link = None;
+        let read = async {
+            for piece in 0..self.pieces {
+                let blocks = self.first_block(piece)..self.first_block(piece + 1);
+                let lba = self.bed.choose(blocks).expect("a piece is not empty");
+                if self.send(&mut link, &Request::Read(lba)).await != Answer::Data(self.block(lba)) {
+                    return self
+                        .bed
+                        .fail("register", format!("block {lba} of the ballast has changed"))
+                        .await;
+                }
+            }
+        };
+        self.bed.in_time("reading the ballast", read).await;
+    }
+
+    fn first_block(&self, piece: u64) -> u64 {
+        (START_BYTES + piece * PIECE_BYTES) / u64::from(self.volume.block_bytes)
+    }
+
+    fn block(&self, lba: u64) -> Vec<u8> {
+        let word = (lba ^ u64::from(self.host.number()) << 32).to_le_bytes();
+        word.repeat(self.volume.block_bytes as usize / word.len())
+    }
+
+    /// Sends `request` until it succeeds. A failure is allowed only if the volume tolerates path errors.
+    async fn send<'h>(&'h self, link: &mut Option<Link<'h>>, request: &Request) -> Answer {
+        loop {
+            if link.is_none() {
+                let gateways = self.bed.with_role(NodeRole::Gateway).into_iter().filter(|it| it.is_ready());
+                if let Some(gateway) = self.bed.choose(gateways) {
+                    *link = self.host.link(Path { node: gateway.id, network: 0 }).await;
+                }
+            }
+            if let Some(connected) = link {
+                match connected.send(request).await {
+                    answer @ (Answer::Done | Answer::Data(_)) => return answer,
+                    _ if self.volume.tolerance.get().path_errors => *link = None,
+                    answer => return self.bed.fail("status", format!("the ballast: {answer:?}")).await,
+                }
+            }
+            self.bed.sleep(Duration::from_millis(100)).await;
+        }
+    }
+}

@@ -1,0 +1,172 @@
+//! The state that a cluster must reach by itself.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_control::service::Scope;
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::ChunkId;
+use ashlar_engine::store::ChunkStore;
+use ashlar_sim::Profile;
+use ashlar_state::{FailureDomain, Group, GroupId, NodeRole, State};
+
+use crate::cluster::testbed::Testbed;
+use crate::nodes::machine::Machine;
+
+/// Time limit for each goal, once the faults have stopped.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// How long no group may change before the planner counts as quiet. It waits 15 s before it balances.
+const QUIET_TIME: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns how many replicas of a group with a label as its failure domain may share a value of that label.
+pub fn replicas_per_domain(replicas: u8) -> usize {
+    if replicas == 4 { 2 } else { 1 }
+}
+
+/// Waits until `problem` returns `None`, and fails `check` if that takes too long.
+async fn await_solution(bed: &Testbed, check: &str, mut problem: impl AsyncFnMut() -> Option<String>) {
+    let deadline = bed.now().plus(TIMEOUT);
+    while let Some(problem) = problem().await {
+        if bed.now() > deadline {
+            let status = bed.problem().await;
+            return bed.fail(check, format!("{problem}; status: {status:?}")).await;
+        }
+        bed.sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Waits until all replicas and votes are where they belong.
+pub async fn await_repair(bed: &Testbed) {
+    await_solution(bed, "healing", async || repair_problem(bed).await).await;
+}
+
+/// Waits until, in addition, no group has changed its owner or its members for [`QUIET_TIME`].
+pub async fn await_quiet(bed: &Testbed) {
+    await_repair(bed).await;
+    let (mut epochs, mut since) = (BTreeMap::new(), bed.now());
+    await_solution(bed, "quiet", async || {
+        let state = bed.state().expect("the nodes are running");
+        let current: BTreeMap<_, _> =
+            state.groups().iter().map(|(name, it)| (name.clone(), it.epoch)).collect();
+        if current != epochs {
+            (epochs, since) = (current, bed.now());
+        }
+        if bed.now() < since.plus(QUIET_TIME) {
+            return Some(format!("groups keep moving, and have reached the epochs {epochs:?}"));
+        }
+        repair_problem(bed).await
+    })
+    .await;
+}
+
+/// Waits until the disks of all members hold one chunk for each replica of each segment, and no other chunk.
+pub async fn await_exact_chunks(bed: &Testbed) {
+    await_solution(bed, "chunks", async || chunk_problem(bed).await).await;
+}
+
+async fn repair_problem(bed: &Testbed) -> Option<String> {
+    let Some(state) = bed.state() else { return Some("no node is running".into()) };
+    if let Some(node) = state.nodes().values().find(|node| node.maintenance_until_ms.is_some()) {
+        return Some(format!("{} is in maintenance", node.name));
+    }
+    for (name, group) in state.groups().iter() {
+        if let Some(problem) = placement_problem(bed, &state, group) {
+            let Group { owner, replica_nodes, members, usage, .. } = group;
+            return Some(format!(
+                "group {name} {problem}: {owner}, {replica_nodes:?}, {members:?}, {usage:?}"
+            ));
+        }
+    }
+    let Some(voters) = bed.voters().await else { return Some("the voters are unknown".into()) };
+    if voters.len() < 3 || voters.iter().any(|voter| !voter.is_member()) {
+        return Some(format!("the voters are {:?}", voters.iter().map(|it| &it.name).collect::<Vec<_>>()));
+    }
+    redundancy_problem(bed).await
+}
+
+fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'static str> {
+    let usable = |node| {
+        let can_store = |it: &Rc<Machine>| it.is_member() && !it.bays.disks().is_empty();
+        bed.machine_of(node).filter(|it| can_store(it) && !state.nodes()[&node].draining)
+    };
+    if group.replica_nodes.len() != usize::from(group.policy.replicas) {
+        return Some("has the wrong number of replicas");
+    }
+    if group.draining_indexes() != 0 {
+        return Some("has a draining member");
+    }
+    if group.nodes().collect::<BTreeSet<_>>().len() < group.nodes().count() {
+        return Some("lists a node twice");
+    }
+    let mut domains = BTreeMap::<_, BTreeSet<_>>::new();
+    for node in group.nodes() {
+        let Some(machine) = usable(node) else { return Some("uses a node that is lost or draining") };
+        domains.entry(machine.plan.label).or_default().insert(group.replica_index(node));
+    }
+    if matches!(group.failure_domain, FailureDomain::Label(_))
+        && domains.values().any(|indexes| indexes.len() > replicas_per_domain(group.policy.replicas))
+    {
+        return Some("has too many replicas in one failure domain");
+    }
+    let pin = group.pinned.filter(|node| usable(*node).is_some());
+    pin.is_some_and(|node| node != group.owner).then_some("is not on the node that it is pinned to")
+}
+
+/// Returns why the loss of a node might now destroy data.
+pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
+    let Some(machine) = bed.any_ready() else { return Some("no node is ready".into()) };
+    let report = machine.call(async |control| {
+        control.read_barrier().await.ok()?;
+        let state = control.state();
+        let storage = control.live(&state, Scope::All).await.storage;
+        Some((state, storage))
+    });
+    let Some((state, storage)) = report.await.flatten() else { return Some("there is no report".into()) };
+    let is_gone = |node| bed.machine_of(node).is_none_or(|it| !it.is_member());
+    let mut groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let (name, group) = groups.find(|(_, group)| {
+        group.nodes().any(is_gone)
+            || !storage.groups.contains_key(&group.id)
+            || storage.degraded.contains_key(&group.id)
+            || storage.unavailable.contains_key(&group.id)
+    })?;
+    Some(format!("group {name} is not known to be healthy: {:?}, {:?}", group.replica_nodes, group.members))
+}
+
+/// Lists the chunks in the durable contents of the machine's disks.
+async fn chunks_on(bed: &Testbed, machine: &Machine) -> Vec<ChunkId> {
+    let mut chunks = Vec::new();
+    for disk in machine.bays.disks() {
+        let copy = bed.control.disk_from("copy", machine.plan.disk, &bed.control.image(disk));
+        bed.control.set_disk_faults(copy, Some(Profile::fault_free().disk));
+        match ChunkStore::open(bed.env.clone(), bed.env.open_disk(copy)).await {
+            Ok(store) => chunks.extend(store.list(None).iter().map(|stat| stat.id)),
+            Err(error) => bed.fail("chunks", format!("a disk of {}: {error}", machine.name)).await,
+        }
+    }
+    chunks
+}
+
+async fn chunk_problem(bed: &Testbed) -> Option<String> {
+    let state = bed.state().expect("the nodes are running");
+    let mut segments = BTreeMap::<_, (u8, Vec<_>)>::new();
+    for machine in bed.with_role(NodeRole::Storage) {
+        let node = state.find_node(&machine.name).expect("a member has a record").node_id;
+        for chunk in chunks_on(bed, &machine).await {
+            let group = state.group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
+            let Some(group) = group.filter(|it| it.replica_index(node) == Some(chunk.replica_index.into()))
+            else {
+                return Some(format!("{} has the orphan {chunk:?}", machine.name));
+            };
+            let entry = segments.entry((chunk.lane.key, chunk.segment, chunk.kind));
+            entry.or_insert((group.policy.replicas, Vec::new())).1.push(chunk.replica_index);
+        }
+    }
+    segments.into_iter().find_map(|(segment, (replicas, mut indexes))| {
+        indexes.sort_unstable();
+        let is_exact = indexes.iter().copied().eq(0..replicas);
+        (!is_exact).then(|| format!("{segment:?} has chunks of the replicas {indexes:?}, out of {replicas}"))
+    })
+}

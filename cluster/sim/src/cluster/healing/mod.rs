@@ -1,0 +1,87 @@
+//! The healing scenario: the cluster scenario with a short grace period, in a cluster whose nodes change.
+//!
+//! 1. **Safety.** Nodes and devices are lost, and nodes return late, join, drain and leave, while the tenants
+//!    and the nemesis run.
+//! 2. **Healing.** Without an operator, all groups must return to their replica counts, all obsolete chunks must
+//!    be deleted, and the planner must stop.
+//! 3. **Audit.** The operator removes the records of lost nodes and devices. The rest is as in the cluster
+//!    scenario.
+//!
+//! [`scripts`] has the directed runs.
+
+mod admin;
+mod ballast;
+mod checks;
+mod plan;
+pub mod scripts;
+
+use std::time::Duration;
+
+use ashlar_sim::conformance::join_all;
+use ashlar_sim::{Failure, Report};
+use futures_lite::future::or;
+
+use super::Scenario;
+use super::testbed::{Testbed, simulate};
+use crate::host::Tolerance;
+use crate::nodes::Planted;
+use admin::Admin;
+use ballast::Ballast;
+use plan::HealingPlan;
+pub use plan::MARKS;
+
+/// Runs one seed.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run(seed: u64) -> Result<Report, Failure> {
+    let plan = HealingPlan::random(seed);
+    tracing::info!(seed, ?plan);
+    let (profile, nodes) = (plan.cluster.profile, plan.cluster.nodes.clone());
+    simulate("healing_at_random", seed, &profile, nodes, Planted::default(), async move |bed| {
+        or(run_plan(&bed, &plan), mark_moves(&bed)).await;
+    })
+}
+
+async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
+    bed.env.marks().hit(&format!("layout: {}", plan.layout));
+    let mut scenario = Scenario::new(bed, &plan.cluster).await;
+    let ballast = join_all((1..).zip(&plan.ballast).map(async |(number, (group, bytes))| {
+        let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
+        let mut tenant = bed.tenant(&format!("ballast{number}"), *group, tolerance);
+        let volume = tenant.set_up().await;
+        Ballast::write(bed, &tenant, &volume, *bytes, Duration::ZERO).await
+    }));
+    let ballast = bed.in_time("writing the ballast", ballast).await;
+    scenario
+        .work_under_faults(async |nemesis, disks| Admin::new(bed, plan, nemesis, disks).run().await)
+        .await;
+    scenario.calm_disks();
+    checks::await_quiet(bed).await;
+    checks::await_exact_chunks(bed).await;
+    for machine in bed.machines.iter().filter(|machine| !machine.is_member()) {
+        bed.in_time("removing a lost node", admin::remove(bed, machine, false)).await;
+    }
+    for admin in &mut scenario.disks {
+        bed.in_time("replacing lost devices", admin.replace_lost_devices()).await;
+    }
+    checks::await_repair(bed).await;
+    scenario.audit().await;
+    join_all(ballast.iter().map(Ballast::verify)).await;
+}
+
+/// Records the cause of each change of a group's members as a mark. Never returns.
+async fn mark_moves(bed: &Testbed) {
+    let mut previous = Vec::new();
+    loop {
+        bed.sleep(Duration::from_millis(200)).await;
+        let Some(state) = bed.state() else { continue };
+        let groups = state.groups().values();
+        let current: Vec<_> =
+            groups.flat_map(|group| group.members.iter().map(|it| (group.id, it.node, it.cause))).collect();
+        for (.., cause) in current.iter().filter(|member| !previous.contains(*member)) {
+            bed.env.marks().hit(&format!("move: {cause:?}"));
+        }
+        previous = current;
+    }
+}

@@ -1,0 +1,164 @@
+//! The parameters of a run, derived from its seed.
+
+use std::time::Duration;
+
+use ashlar_config::{Bytes, Placement, Repair};
+use ashlar_sim::{Prng, Rate};
+use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
+
+use crate::cluster::directed::group_plan;
+use crate::cluster::plan::{Plan, profile};
+use crate::nodes::plan::Membership::{Initial, Permanent, Spare};
+use crate::nodes::plan::{GroupPlan, Membership, NodePlan};
+
+/// Coverage marks: states that a range of seeds must reach between them.
+pub const MARKS: &[&str] = &[
+    "healing: device lost",
+    "healing: drain cancelled",
+    "healing: group pinned",
+    "healing: maintenance",
+    "healing: node declared lost",
+    "healing: node joined",
+    "healing: node lost",
+    "healing: node removed",
+    "healing: returned after the release",
+    "healing: returned while draining",
+    "healing: voter lost",
+    "layout: racks",
+    "layout: separate roles",
+    "layout: sites",
+    "move: Balance",
+    "move: Drain",
+    "move: Heal",
+    "move: Locality",
+    "nemesis: member of a moving group hit",
+];
+
+const ALL: &[NodeRole] = &NodeRole::ALL;
+
+/// The nodes of a cluster, each with its roles, its value of the label, and its membership.
+struct Layout {
+    name: &'static str,
+    label: Option<&'static str>,
+    nodes: &'static [(&'static [NodeRole], u8, Membership)],
+}
+
+const LAYOUTS: [Layout; 5] = [
+    Layout {
+        name: "3 nodes",
+        label: None,
+        nodes: &[(ALL, 0, Initial), (ALL, 0, Initial), (ALL, 0, Initial), (ALL, 0, Spare), (ALL, 0, Spare)],
+    },
+    Layout {
+        name: "4 nodes",
+        label: None,
+        nodes: &[(ALL, 0, Initial), (ALL, 0, Initial), (ALL, 0, Initial), (ALL, 0, Initial), (ALL, 0, Spare)],
+    },
+    Layout {
+        name: "separate roles",
+        label: None,
+        nodes: &[
+            (&[Control], 0, Initial),
+            (&[Gateway, Control], 0, Initial),
+            (&[Gateway, Control], 0, Initial),
+            (&[Storage], 0, Initial),
+            (&[Storage], 0, Initial),
+            (&[Storage], 0, Initial),
+            (&[Storage], 0, Initial),
+            (&[Storage, Control], 0, Spare),
+        ],
+    },
+    Layout {
+        name: "racks",
+        label: Some("rack"),
+        nodes: &[
+            (ALL, 1, Initial),
+            (ALL, 1, Initial),
+            (ALL, 2, Initial),
+            (ALL, 2, Initial),
+            (ALL, 3, Initial),
+            (ALL, 3, Spare),
+        ],
+    },
+    Layout {
+        name: "sites",
+        label: Some("site"),
+        nodes: &[
+            (ALL, 1, Initial),
+            (ALL, 2, Initial),
+            (ALL, 1, Initial),
+            (ALL, 2, Initial),
+            (&[Control], 3, Initial),
+            (&[Storage], 1, Initial),
+            (&[Storage], 2, Spare),
+        ],
+    },
+];
+
+#[derive(Clone, Debug)]
+pub struct HealingPlan {
+    pub layout: &'static str,
+    pub cluster: Plan,
+    /// The groups that hold only ballast, each with its size in bytes.
+    pub ballast: Vec<(GroupPlan, u64)>,
+}
+
+impl HealingPlan {
+    pub fn random(seed: u64) -> Self {
+        let rng = &mut Prng::split(seed, "plan", 0);
+        let layout = &LAYOUTS[(seed % LAYOUTS.len() as u64) as usize];
+        let policies: &[_] = match layout.label {
+            Some("site") => &[(4, 2)],
+            // Nothing is destroyed in these runs.
+            _ if rng.hits(Rate::percent(25)) => &[(3, 1), (2, 1), (2, 1), (1, 1)],
+            _ => &[(3, 2), (3, 2), (3, 2), (2, 2)],
+        };
+        let reactors = if rng.hits(Rate::percent(30)) { 2 } else { 1 };
+        let group = |rng: &mut Prng| {
+            let (replicas, min_replicas) = policies[rng.index(policies.len())];
+            let lanes = rng.between(1, reactors) as u8;
+            GroupPlan {
+                label: layout.label,
+                steps: rng.between(8, 24),
+                ..group_plan(replicas, min_replicas, lanes)
+            }
+        };
+        let groups = vec![group(rng)];
+        let ballast = (0..rng.between(1, 3)).map(|_| (group(rng), rng.between(1, 3) << 20)).collect();
+        let repair = Repair {
+            automatic: true,
+            grace: Duration::from_secs(rng.between(2, 7)),
+            bandwidth: [None, Some(1 << 20), Some(4 << 20)][rng.index(3)].map(Bytes::new),
+        };
+        let follow_after = Duration::from_secs([2, 60][rng.index(2)]);
+        let node = |&(roles, value, membership): &(&'static [NodeRole], u8, Membership)| NodePlan {
+            roles,
+            label: layout.label.map(|label| (label, value)),
+            membership,
+            repair,
+            placement: Placement { follow_after, ..Placement::default() },
+            devices: rng.between(1, 2) as u8,
+            ..NodePlan::without_groups(rng, reactors as u16)
+        };
+        let mut nodes: Vec<_> = layout.nodes.iter().map(node).collect();
+        // Hosts with a single path need one gateway that stays.
+        let mut gateways: Vec<_> =
+            nodes.iter_mut().filter(|it| it.roles.contains(&Gateway) && it.membership == Initial).collect();
+        gateways.swap_remove(rng.index(gateways.len())).membership = Permanent;
+        let cluster = Plan {
+            nodes,
+            groups,
+            reserved_group: None,
+            faults: vec![rng.between(1, 8)],
+            admin_events: rng.between(2, 4),
+            has_disk_events: false,
+            freezes_clocks: false,
+            profile: profile(seed, rng),
+        };
+        Self { layout: layout.name, cluster, ballast }
+    }
+
+    pub fn groups(&self) -> impl Iterator<Item = &GroupPlan> {
+        self.cluster.groups.iter().chain(self.ballast.iter().map(|(group, _)| group))
+    }
+}

@@ -1,0 +1,59 @@
+//! The healing scenario, and its directed runs.
+
+use std::time::Duration;
+
+use ashlar_cluster_sim::cluster::healing::{MARKS, run, scripts};
+
+use crate::cluster::{FAILOVER_MAX, assert_race_detects, assert_within};
+
+/// The checks that notice lost data: a read returns other data, fails, or never completes.
+const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
+
+#[test]
+fn healing_at_random() {
+    crate::run_seeds(20, MARKS, run);
+}
+
+#[test]
+fn healing_replaces_a_lost_voter_and_its_replica() {
+    assert_within(FAILOVER_MAX, |seed| scripts::lost_voter("healing_replaces", seed));
+}
+
+#[test]
+fn healing_copies_little_after_a_short_outage() {
+    assert_within(Duration::MAX, |seed| scripts::short_outage("healing_copies_little", seed));
+}
+
+#[test]
+fn healing_keeps_a_pinned_group() {
+    assert_within(FAILOVER_MAX, |seed| scripts::pin("healing_keeps", seed));
+}
+
+#[test]
+fn healing_survives_either_site() {
+    assert_within(FAILOVER_MAX, |seed| scripts::site_loss("healing_survives", seed));
+}
+
+#[test]
+fn healing_spreads_a_large_volume() {
+    assert_within(FAILOVER_MAX, |seed| scripts::large_volume("healing_spreads", seed));
+}
+
+#[test]
+fn healing_relieves_a_full_node() {
+    assert_within(FAILOVER_MAX, |seed| scripts::full_node("healing_relieves", seed));
+}
+
+#[test]
+fn healing_planted_early_release_is_found() {
+    assert_race_detects("healing_planted_early", scripts::release, DATA_LOSS, |planted| {
+        planted.engine.release_early = true;
+    });
+}
+
+#[test]
+fn healing_planted_disregard_of_a_draining_member_is_found() {
+    assert_race_detects("healing_planted_disregard", scripts::unreachable_source, DATA_LOSS, |planted| {
+        planted.engine.ignore_draining = true;
+    });
+}
