@@ -61,6 +61,7 @@ pub(super) fn group_plan(replicas: u8, min_replicas: u8, lanes: u8) -> GroupPlan
         replicas,
         min_replicas,
         label: None,
+        is_thin: false,
         lanes,
         compression: Compression::None,
         any_host: true,

@@ -23,6 +23,7 @@ const SMALL_GROUP: GroupPlan = GroupPlan {
     replicas: 3,
     min_replicas: 2,
     label: None,
+    is_thin: false,
     lanes: 1,
     compression: Compression::None,
     any_host: true,

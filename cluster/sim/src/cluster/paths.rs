@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Crash, Prng, Profile};
-use ashlar_state::{Action, Compression, QosChange, SnapshotName};
+use ashlar_state::{Action, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
 use super::directed::{Measured, Script, group_plan, run};
@@ -17,7 +17,7 @@ use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::{Machine, join_cluster};
 use crate::nodes::operator::{Operator, Site};
-use crate::nodes::plan::{GroupPlan, NodePlan};
+use crate::nodes::plan::NodePlan;
 use crate::nodes::tenant::Tenant;
 
 impl Script {
@@ -179,9 +179,7 @@ pub fn joining(test: &str, seed: u64) -> Measured {
     let (rng, profile) = (&mut Prng::split(seed, "plan", 0), Profile::fault_free());
     // Nodes may differ in their reactor counts.
     let nodes = [2, 1, 3].map(|reactors| NodePlan::without_groups(rng, reactors)).into();
-    let (lanes, compression) = (1 + (seed % 2) as u8, Compression::None);
-    let plan =
-        GroupPlan { replicas: 1, min_replicas: 1, label: None, lanes, compression, any_host: true, steps: 0 };
+    let plan = group_plan(1, 1, 1 + (seed % 2) as u8);
     let measured = Rc::new(Cell::new(Duration::ZERO));
     let result = Rc::clone(&measured);
     let report = simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {

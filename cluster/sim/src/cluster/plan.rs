@@ -88,6 +88,7 @@ impl Plan {
                 replicas: storage_nodes.min(replicas),
                 min_replicas: if storage_nodes < replicas { 1 } else { min_replicas },
                 label: None,
+                is_thin: false,
                 lanes: rng.between(1, reactors_min) as u8,
                 compression: if rng.hits(Rate::percent(10)) { Compression::Lz4 } else { Compression::None },
                 any_host: rng.hits(Rate::percent(70)),

@@ -92,6 +92,8 @@ pub struct GroupPlan {
     /// The label that is the failure domain of a shared group. By default, that is the node.
     pub label: Option<&'static str>,
     pub lanes: u8,
+    /// Whether all volumes are thin.
+    pub is_thin: bool,
     pub compression: Compression,
     /// Whether the group's target admits all hosts, instead of listed ones.
     pub any_host: bool,
@@ -114,6 +116,7 @@ impl NodePlan {
             replicas: rng.between(replicas_min, 3.min(replicas_min + 1)) as u8,
             min_replicas: 1,
             label: None,
+            is_thin: false,
             lanes: rng.between(1, 2.min(reactors.into())) as u8,
             compression: if rng.hits(Rate::percent(20)) { Compression::Lz4 } else { Compression::None },
             any_host: rng.hits(Rate::percent(50)),

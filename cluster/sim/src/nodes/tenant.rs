@@ -290,7 +290,7 @@ impl Tenant {
         // With several lanes, hosts work on both sides of the first stripe boundary.
         let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
         let size_bytes = 2 * middle_bytes;
-        let thick = self.random_below(3) == 0;
+        let thick = self.random_below(3) == 0 && !self.plan.is_thin;
         // The replica count of an existing group may have changed.
         let is_first = self.volumes.is_empty();
         let domain = match self.plan.label {

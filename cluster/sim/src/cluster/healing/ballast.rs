@@ -12,6 +12,7 @@ use crate::nodes::tenant::Tenant;
 
 /// The offset of the ballast in its volume, beyond the blocks that other hosts use.
 const START_BYTES: u64 = 4 << 20;
+const VOLUME_BYTES: u64 = 32 << 20;
 /// The size of each write.
 pub const PIECE_BYTES: u64 = 64 << 10;
 
@@ -23,29 +24,29 @@ pub struct Ballast<'a> {
 }
 
 impl<'a> Ballast<'a> {
-    /// Grows `volume`, the tenant's first, and writes `bytes` to it, with a `pause` after each piece.
-    pub async fn write(
-        bed: &'a Testbed,
-        tenant: &Tenant,
-        volume: &Rc<Volume>,
-        bytes: u64,
-        pause: Duration,
-    ) -> Self {
+    /// Grows `volume`, the tenant's first, and writes `bytes` to it.
+    pub async fn write(bed: &'a Testbed, tenant: &Tenant, volume: &Rc<Volume>, bytes: u64) -> Self {
         let name = VolumeName::parse(&format!("{}/v1", tenant.name())).expect("a valid name");
-        let size_bytes = START_BYTES + bytes;
-        let resize = Action::ResizeVolume { volume: name.clone(), size_bytes, allow_shrink: false };
-        tenant.operator().change(Object::Volume(name), Some(size_bytes), resize).await;
+        let resize =
+            Action::ResizeVolume { volume: name.clone(), size_bytes: VOLUME_BYTES, allow_shrink: false };
+        tenant.operator().change(Object::Volume(name), Some(VOLUME_BYTES), resize).await;
         let host = tenant.new_host_on(bed.env.clone(), tenant.any_protocol(), volume).await;
-        let ballast = Self { bed, host, volume: Rc::clone(volume), pieces: bytes / PIECE_BYTES };
-        let mut link = None;
-        for piece in 0..ballast.pieces {
-            let blocks = ballast.first_block(piece)..ballast.first_block(piece + 1);
-            let write = Request::Write(blocks.start, blocks.flat_map(|lba| ballast.block(lba)).collect());
-            ballast.send(&mut link, &write).await;
-            bed.sleep(pause).await;
-        }
-        drop(link);
+        let mut ballast = Self { bed, host, volume: Rc::clone(volume), pieces: 0 };
+        ballast.append(bytes, Duration::ZERO).await;
         ballast
+    }
+
+    /// Writes `bytes` more, with a `pause` after each piece.
+    pub async fn append(&mut self, bytes: u64, pause: Duration) {
+        let first = self.pieces;
+        self.pieces += bytes / PIECE_BYTES;
+        let mut link = None;
+        for piece in first..self.pieces {
+            let blocks = self.first_block(piece)..self.first_block(piece + 1);
+            let write = Request::Write(blocks.start, blocks.flat_map(|lba| self.block(lba)).collect());
+            self.send(&mut link, &write).await;
+            self.bed.sleep(pause).await;
+        }
     }
 
     /// Reads and checks one random block of each piece.

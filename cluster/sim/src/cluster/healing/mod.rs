@@ -50,7 +50,7 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
         let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
         let mut tenant = bed.tenant(&format!("ballast{number}"), *group, tolerance);
         let volume = tenant.set_up().await;
-        Ballast::write(bed, &tenant, &volume, *bytes, Duration::ZERO).await
+        Ballast::write(bed, &tenant, &volume, *bytes).await
     }));
     let ballast = bed.in_time("writing the ballast", ballast).await;
     scenario

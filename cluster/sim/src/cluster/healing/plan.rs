@@ -124,7 +124,9 @@ impl HealingPlan {
             }
         };
         let groups = vec![group(rng)];
-        let ballast = (0..rng.between(1, 3)).map(|_| (group(rng), rng.between(1, 3) << 20)).collect();
+        let ballast = (0..rng.between(1, 3))
+            .map(|_| (GroupPlan { is_thin: true, ..group(rng) }, rng.between(1, 3) << 20))
+            .collect();
         let repair = Repair {
             automatic: true,
             grace: Duration::from_secs(rng.between(2, 7)),

@@ -20,8 +20,25 @@ const GRACE: Duration = Duration::from_secs(3);
 /// The number of slots of a small device, and its size in bytes.
 const SMALL_SLOTS: u64 = 96;
 const SMALL_BYTES: u64 = SMALL_SLOTS * SLOT_BYTES as u64;
-/// The pause between two writes of ballast that fills a small device by 4 % per second.
-const FILL_PAUSE: Duration = Duration::from_millis(25_000 * PIECE_BYTES / SMALL_BYTES);
+/// The pause between two writes of ballast that fills a small device by 1.25 % per second. Owners report their
+/// usage only every 5 s.
+const FILL_PAUSE: Duration = Duration::from_millis(80_000 * PIECE_BYTES / SMALL_BYTES);
+
+/// Runs `script` with a thin volume, because ballast makes it larger than some nodes.
+fn run(
+    test: &str,
+    seed: u64,
+    nodes: usize,
+    planted: Planted,
+    adjust: impl FnOnce(&mut [NodePlan], &mut GroupPlan),
+    script: impl AsyncFnOnce(&mut Script) -> Duration + 'static,
+) -> Measured {
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        group.is_thin = true;
+        adjust(nodes, group);
+    };
+    run_adjusted(test, seed, nodes, planted, adjust, script)
+}
 
 fn set_grace(nodes: &mut [NodePlan], grace: Duration) {
     for node in nodes {
@@ -34,8 +51,8 @@ fn shrink(node: &mut NodePlan) {
 }
 
 impl Script {
-    async fn ballast(&self, bytes: u64, pause: Duration) -> Ballast<'_> {
-        let write = Ballast::write(&self.bed, &self.tenant, &self.volume, bytes, pause);
+    async fn ballast(&self, bytes: u64) -> Ballast<'_> {
+        let write = Ballast::write(&self.bed, &self.tenant, &self.volume, bytes);
         self.bed.in_time("writing the ballast", write).await
     }
 
@@ -67,9 +84,9 @@ fn destroy(machine: &Machine) {
 /// Returns the first checker failure.
 pub fn lost_voter(test: &str, seed: u64) -> Measured {
     let adjust = |nodes: &mut [NodePlan], _: &mut GroupPlan| set_grace(nodes, GRACE);
-    run_adjusted(test, seed, 4, Planted::default(), adjust, async |script| {
+    run(test, seed, 4, Planted::default(), adjust, async |script| {
         let bed = &script.bed;
-        let ballast = script.ballast(2 << 20, Duration::ZERO).await;
+        let ballast = script.ballast(2 << 20).await;
         let mut victims = bed.voters().await.expect("the cluster is healthy");
         victims.retain(|voter| script.group().replica_index(script.id_of(voter)).is_some());
         victims.truncate(2);
@@ -97,9 +114,9 @@ pub fn short_outage(test: &str, seed: u64) -> Measured {
         set_grace(nodes, GRACE);
         nodes.iter_mut().for_each(|node| node.placement.rebalance = false);
     };
-    run_adjusted(test, seed, 4, Planted::default(), adjust, async |script| {
+    run(test, seed, 4, Planted::default(), adjust, async |script| {
         let (bed, owner, outsider) = (&script.bed, script.owner(), script.outsider());
-        let ballast = script.ballast(8 << 20, Duration::ZERO).await;
+        let ballast = script.ballast(8 << 20).await;
         let victim = script.replicas().remove(0);
         let written = || [&owner, &victim, &outsider].map(|machine| machine.bays.written_bytes());
         bed.await_health().await;
@@ -132,7 +149,7 @@ pub fn pin(test: &str, seed: u64) -> Measured {
     let adjust = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
         nodes.iter_mut().for_each(|node| node.placement.follow_after = FOLLOW_AFTER);
     };
-    run_adjusted(test, seed, 4, Planted::default(), adjust, async |script| {
+    run(test, seed, 4, Planted::default(), adjust, async |script| {
         let (bed, home, group) = (&script.bed, script.outsider(), script.tenant.name());
         script.fill(&script.owner(), 20).await;
         script.submit(Action::PinGroup { group: group.clone(), node: Some(script.id_of(&home)) }).await;
@@ -166,9 +183,9 @@ pub fn site_loss(test: &str, seed: u64) -> Measured {
         nodes[4].roles = &[NodeRole::Control];
         (group.replicas, group.label) = (4, Some("site"));
     };
-    run_adjusted(test, seed, 5, Planted::default(), adjust, async move |script| {
+    run(test, seed, 5, Planted::default(), adjust, async move |script| {
         let bed = &script.bed;
-        let ballast = script.ballast(1 << 20, Duration::ZERO).await;
+        let ballast = script.ballast(1 << 20).await;
         let mut gap = Duration::ZERO;
         // First the owner's site, and then the site that has taken over.
         for _ in 0..2 {
@@ -207,7 +224,7 @@ pub fn large_volume(test: &str, seed: u64) -> Measured {
         nodes.iter_mut().for_each(shrink);
         group.replicas = 2;
     };
-    run_adjusted(test, seed, 5, Planted::default(), adjust, async |script| overfill(script).await)
+    run(test, seed, 5, Planted::default(), adjust, async |script| overfill(script).await)
 }
 
 /// Writes more than the smallest replica node can hold, while a larger node is empty. No write may fail.
@@ -219,7 +236,7 @@ pub fn full_node(test: &str, seed: u64) -> Measured {
         shrink(&mut nodes[3]);
         nodes.iter_mut().for_each(|node| node.placement.rebalance = false);
     };
-    run_adjusted(test, seed, 4, Planted::default(), adjust, async |script| {
+    run(test, seed, 4, Planted::default(), adjust, async |script| {
         let (small, group) = (&script.bed.machines[3], script.tenant.name());
         for node in [Some(script.id_of(small)), None] {
             script.submit(Action::PinGroup { group: group.clone(), node }).await;
@@ -234,13 +251,11 @@ pub fn full_node(test: &str, seed: u64) -> Measured {
 async fn overfill(script: &Script) -> Duration {
     let bed = &script.bed;
     let probes = script.probes(&bed.machines[..1]).await;
-    let mut ballast = None;
-    let gap =
-        probes.during(async { ballast = Some(script.ballast(SMALL_BYTES + (1 << 20), FILL_PAUSE).await) });
-    let gap = gap.await;
+    let mut ballast = script.ballast(SMALL_BYTES / 2).await;
+    let gap = probes.during(bed.in_time("filling", ballast.append(SMALL_BYTES / 2, FILL_PAUSE))).await;
     await_quiet(bed).await;
     await_exact_chunks(bed).await;
-    ballast.expect("written above").verify().await;
+    ballast.verify().await;
     gap
 }
 
@@ -256,9 +271,9 @@ fn slow_drain(
         nodes.iter_mut().for_each(|node| node.repair.bandwidth = Some(Bytes::new(512 << 10)));
         (group.replicas, group.min_replicas) = (1, 1);
     };
-    let measured = run_adjusted(test, seed, 3, planted, adjust, async move |script| {
+    let measured = run(test, seed, 3, planted, adjust, async move |script| {
         let (bed, drained) = (&script.bed, script.owner());
-        let ballast = script.ballast(4 << 20, Duration::ZERO).await;
+        let ballast = script.ballast(4 << 20).await;
         let node = script.id_of(&drained);
         script.submit(Action::DrainNode { node, draining: true }).await;
         bed.in_time("the handover", bed.wait_until(|| script.owner().id != drained.id)).await;
