@@ -14,7 +14,7 @@ pub const USAGE_REPORTS_MAX: usize = 1024;
 pub const FULL_PERCENT: u64 = 85;
 
 /// The smallest change that is worth a log entry, in bytes.
-const CHANGE_BYTES_MIN: u64 = 4 << 20;
+const CHANGE_BYTES_MIN: u64 = 256 << 10;
 
 /// The usage of a group, as its owner last reported it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
