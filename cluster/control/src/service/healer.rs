@@ -178,14 +178,12 @@ impl<'a, E: Env> Healer<'a, E> {
             return Vec::new();
         }
 
+        let failed = term.failures.iter().filter(|(_, failure)| now < failure.retry_at);
+        seen.postponed.extend(failed.map(|(group, _)| group.clone()));
         let mut moves = state.plan(&seen, &self.config.planner_settings());
         let mut submitting = self.submitting.borrow_mut();
-        moves.retain(|planned| {
-            let failure = planned.group.as_ref().and_then(|group| term.failures.get(group));
-            failure.is_none_or(|failure| failure.retry_at <= now)
-                && submitting.len() < SUBMISSIONS_MAX
-                && submitting.insert(planned.group.clone())
-        });
+        moves
+            .retain(|planned| submitting.len() < SUBMISSIONS_MAX && submitting.insert(planned.group.clone()));
         moves
     }
 

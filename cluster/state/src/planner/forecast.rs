@@ -289,7 +289,9 @@ impl State {
         for (name, group) in self.stored_groups_of(node) {
             let is_absent =
                 |other: &NodeId| *other == node || self.nodes[other].maintenance_until_ms.is_some();
-            group.nodes().filter(is_absent).for_each(|other| drop(after.incarnations.remove(&other)));
+            for other in group.nodes().filter(is_absent) {
+                after.incarnations.remove(&other);
+            }
             let (left, needed) = (after.complete_replicas(group), group.policy.min_replicas);
             if left < needed {
                 let cause =
@@ -337,20 +339,27 @@ impl State {
         let (largest, _) = nodes.iter().max_by_key(|(_, load)| load.bytes)?;
         let lost = largest.node_id;
         let mut needs: Vec<(&FailureDomain, u8, u64)> = Vec::new();
+        // The data that each node cannot take, because it already stores the group.
+        let mut barred: BTreeMap<NodeId, u64> = BTreeMap::new();
         for (_, group) in self.stored_groups_of(lost).filter(|(_, it)| it.writable_index(lost).is_some()) {
             let (kind, bytes) =
                 ((&group.failure_domain, group.policy.replicas), self.share_bytes(group, lost));
+            for node in group.nodes() {
+                let total = barred.entry(node).or_default();
+                *total = total.saturating_add(bytes);
+            }
             match needs.iter_mut().find(|need| (need.0, need.1) == kind) {
                 Some(need) => need.2 = need.2.saturating_add(bytes),
                 None => needs.push((kind.0, kind.1, bytes)),
             }
         }
+        let barred_of = |node: NodeId| barred.get(&node).copied().unwrap_or(0);
         let free_bytes = |is_candidate: &dyn Fn(&Node) -> bool| {
             let others = nodes.iter().filter(|(node, _)| node.node_id != lost && is_candidate(node));
             let free = others.map(|(node, load)| {
                 match node.draining || self.incarnation_of(node.node_id).is_none() {
                     true => 0,
-                    false => load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes),
+                    false => load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes).min(barred_of(lost) - barred_of(node.node_id)),
                 }
             });
             free.reduce(u64::saturating_add)

@@ -63,6 +63,9 @@ pub struct Observations {
     pub handed_over_ms: BTreeMap<NodeId, u64>,
     /// Further nodes that must get no work, such as those that the leader cannot reach.
     pub excluded: BTreeSet<NodeId>,
+    /// The groups that must not move in this pass, such as those whose last move failed. Otherwise they would be
+    /// chosen again and again, in place of groups that can move.
+    pub postponed: BTreeSet<Name>,
 }
 
 /// Derives [`Observations`] from successive states. A new one knows no history, so all its durations start at 0.

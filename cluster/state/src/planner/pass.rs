@@ -234,6 +234,7 @@ impl<'a> Pass<'a> {
     pub fn may_change(&self, name: &Name) -> bool {
         self.proposed.moves.len() < MOVES_MAX
             && !self.chosen.contains(name)
+            && !self.seen.postponed.contains(name)
             && self.state.changeable_group(name).is_ok()
     }
 
