@@ -4,6 +4,7 @@ mod cluster;
 mod codec;
 mod devices;
 mod groups;
+mod healing;
 mod hosts;
 mod intents;
 mod ports;

@@ -337,6 +337,8 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         Event::NamespaceDetached { target: name, nsid, .. } => {
             target(name).is_none_or(|target| !target.namespaces.contains_key(nsid))
         }
+        Event::GroupPreferenceChanged { group } => state.groups().contains_key(group),
+        Event::UsageReported { node } => state.nodes().contains_key(node),
         Event::NodeNamed { name } => state.find_node(name).is_ok(),
         Event::ReservationSaved { volume, generation } => {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation

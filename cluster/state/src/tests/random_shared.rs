@@ -13,7 +13,7 @@ use crate::*;
 const NODES: u64 = 5;
 
 /// The owner of a group, its incarnation, and the replica nodes.
-type Tenure = (NodeId, Option<u64>, Vec<NodeId>);
+type Tenure = (NodeId, Option<u64>, Vec<NodeId>, Vec<Member>);
 
 struct Bench {
     state: State,
@@ -62,17 +62,23 @@ impl Bench {
             events.iter().any(|it| matches!(it, Event::GroupsReassigned { groups } if groups.contains(&id)))
         };
         for group in state.groups().values().filter(|group| group.is_shared()) {
-            let tenure = (group.owner, state.incarnation_of(group.owner), group.replica_nodes.clone());
+            let tenure = (
+                group.owner,
+                state.incarnation_of(group.owner),
+                group.replica_nodes.clone(),
+                group.members.clone(),
+            );
             assert_eq!(*self.tenures.entry((group.id, group.epoch)).or_insert(tenure.clone()), tenure);
             let earlier = before.group_by_id(group.id).map(|(_, group)| group.epoch);
             assert!(earlier <= Some(group.epoch) && (earlier == Some(group.epoch) || is_named(group.id)));
             let has_candidate = group.replica_nodes.iter().any(|node| state.incarnation_of(*node).is_some());
             assert_eq!(state.has_live_owner(group), has_candidate);
-            let members =
-                group.replica_nodes.iter().map(|node| &state.nodes()[node]).filter(|it| !it.removed);
-            let domains: Vec<_> = members.map(|node| group.failure_domain.of(node).unwrap()).collect();
-            assert_eq!(domains.iter().collect::<BTreeSet<_>>().len(), domains.len());
-            self.chunks.extend(group.replica_nodes.iter().map(|node| (*node, group.id)));
+            let mut domains = BTreeMap::new();
+            for node in group.nodes().map(|node| &state.nodes()[&node]).filter(|it| !it.removed) {
+                let Some(index) = group.writable_index(node.node_id) else { continue };
+                assert_eq!(*domains.entry(group.failure_domain.of(node).unwrap()).or_insert(index), index);
+            }
+            self.chunks.extend(group.nodes().map(|node| (node, group.id)));
         }
         for intent in state.intents().values() {
             assert!(
@@ -116,7 +122,8 @@ impl Bench {
         let count = Some(self.pick(5) as u8).filter(|count| (1..=3).contains(count));
         let domain = ["node", "node", "rack", "device"][self.pick(4) as usize].parse().ok();
         let group = name(&group);
-        match self.pick(16) {
+        let (other, index) = (NodeId(1 + self.pick(NODES)), self.pick(3) as u8);
+        match self.pick(23) {
             0..=3 => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 replicas: count.filter(|_| self.pick(3) == 0),
@@ -140,6 +147,12 @@ impl Bench {
                 let labels = [(name("rack"), Some(self.pick(4).to_string()))].into();
                 Action::UpdateNode { node, change: NodeChange { labels, ..NodeChange::default() } }
             }
+            15..=18 => {
+                let cause = [MoveCause::Heal, MoveCause::Locality, MoveCause::Balance][usize::from(index)];
+                Action::ReplaceMember { group, from: other, to: node, cause }
+            }
+            19 => Action::ExtendReplica { group, index, node },
+            20 | 21 => Action::ReleaseDraining { group, index },
             _ => Action::ReplaceNode { node },
         }
     }
@@ -186,7 +199,7 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
         let (prepared, chunks, tenures) = Default::default();
         let mut bench =
             Bench { state: storage_cluster_of(NODES), rng, last_number: 0, prepared, chunks, tenures, seen };
-        (0..600).for_each(|_| bench.step());
+        (0..800).for_each(|_| bench.step());
         while (1..=NODES).any(|node| bench.work(NodeId(node))) {}
         for node in bench.state.nodes().values().filter(|node| !node.removed).map(|node| node.node_id) {
             let stored: BTreeSet<_> =
@@ -204,6 +217,9 @@ fn each_epoch_has_one_owner_and_nodes_end_up_with_exactly_their_replicas() {
         "move_group",
         "set_group_policy",
         "replace_node",
+        "replace_member",
+        "extend_replica",
+        "release_draining",
         "interrupted intent",
     ] {
         assert!(seen.contains(situation), "{situation}");

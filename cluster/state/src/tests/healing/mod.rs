@@ -1,0 +1,4 @@
+//! Tests of the members of groups, and of the planner.
+
+mod members;
+mod planner;

@@ -1,0 +1,369 @@
+//! The planner, driven through the replicated rules by owners that rebuild at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use crate::testing::*;
+use crate::*;
+
+pub const GIB: u64 = 1 << 30;
+
+/// A cluster, and all moves that the planner has made in it.
+pub struct World {
+    pub state: State,
+    seen: Observations,
+    moves: Vec<Move>,
+}
+
+impl World {
+    /// Returns a cluster with one node for each capacity, in GiB.
+    pub fn of(capacities: &[u64]) -> Self {
+        let mut world =
+            Self { state: cluster_of(capacities.len() as u64), seen: Default::default(), moves: vec![] };
+        for (node, gib) in (1..).map(NodeId).zip(capacities) {
+            world.state.begin_incarnation(node, 1);
+            world.add_device(node, *gib);
+        }
+        world
+    }
+
+    fn add_device(&mut self, node: NodeId, gib: u64) {
+        if gib > 0 {
+            let device = NewDevice { size_bytes: Some(gib * GIB), ..device_on(node, "/d") };
+            perform(&mut self.state, node, Action::AddDevice(device));
+            self.report_capacity(node, gib * GIB);
+        }
+    }
+
+    fn report_capacity(&mut self, node: NodeId, bytes: u64) {
+        perform(&mut self.state, node, Action::ReportUsage { capacity_bytes: Some(bytes), groups: vec![] });
+    }
+
+    /// Gives the nodes, in order, the values of the label `site`.
+    pub fn label(&mut self, sites: &str) {
+        for (node, site) in (1..).map(NodeId).zip(sites.chars()) {
+            let labels = [(name("site"), Some(site.to_string()))].into();
+            self.run(Action::UpdateNode { node, change: NodeChange { labels, ..NodeChange::default() } });
+        }
+    }
+
+    pub fn run(&mut self, action: Action) -> Vec<Event> {
+        let node = *self.state.incarnations.keys().next().unwrap();
+        perform(&mut self.state, node, action)
+    }
+
+    pub fn group(&self, text: &str) -> &Group {
+        &self.state.groups()[&name(text)]
+    }
+
+    /// Creates a group through `node`, and fills it with `bytes`.
+    pub fn create(&mut self, node: NodeId, text: &str, (domain, replicas): (&str, u8), bytes: u64) {
+        let size_bytes = Some(bytes.next_multiple_of(1 << 20).max(1 << 20));
+        let new = NewVolume { replicas: Some(replicas), size_bytes, ..volume_in_domain(text, domain) };
+        perform(&mut self.state, node, Action::CreateVolume(new));
+        self.report(text, GroupUsage { bytes, ..GroupUsage::default() });
+    }
+
+    fn fill(&mut self, policy: (&str, u8), sizes: impl IntoIterator<Item = u64>) {
+        let nodes: Vec<_> = self.state.storage_nodes().map(|node| node.node_id).collect();
+        for (number, bytes) in sizes.into_iter().enumerate() {
+            self.create(nodes[number % nodes.len()], &format!("g{number}"), policy, bytes);
+        }
+    }
+
+    pub fn report(&mut self, text: &str, usage: GroupUsage) -> Vec<Event> {
+        let Group { id, epoch, owner, .. } = *self.group(text);
+        let groups = vec![UsageReport { group: id, epoch, usage }];
+        perform(&mut self.state, owner, Action::ReportUsage { capacity_bytes: None, groups })
+    }
+
+    pub fn stop(&mut self, node: NodeId, down_ms: u64) {
+        self.state.end_incarnation(node);
+        self.seen.down_ms.insert(node, down_ms);
+    }
+
+    fn plan(&self) -> Vec<Move> {
+        self.state.plan(&self.seen, &PlannerSettings::default())
+    }
+
+    /// Submits the moves of one pass, none of which may be refused or be repeated while it is queued.
+    fn step(&mut self) -> Vec<Move> {
+        let (moves, leader) = (self.plan(), *self.state.incarnations.keys().next().unwrap());
+        for step in &moves {
+            submit(&mut self.state, leader, step.action.clone())
+                .unwrap_or_else(|e| panic!("{step:?}: {e:?}"));
+        }
+        assert!(self.plan().iter().all(|again| moves.iter().all(|step| step.action != again.action)));
+        let events = finish_all(&mut self.state);
+        assert!(
+            !events.iter().any(|it| matches!(it, Event::IntentEnded { error: Some(_), .. })),
+            "{events:?}"
+        );
+        for group in self.state.groups().values() {
+            group.check_domains(|node| &self.state.nodes()[&node]).unwrap();
+        }
+        self.moves.extend(moves.clone());
+        moves
+    }
+
+    /// Runs the planner to its end, and returns the bytes that were moved.
+    fn settle(&mut self) -> u64 {
+        let start = self.moves.len();
+        for _ in 0..2000 {
+            if self.step().is_empty() && !self.state.complete_rebuilds() {
+                assert_eq!(self.state.check(), Ok(()));
+                return self.moves[start..].iter().map(|step| step.bytes).sum();
+            }
+        }
+        panic!("the planner does not terminate: {:?}", self.moves.last());
+    }
+
+    fn spread(&self) -> u64 {
+        let working = self.state.incarnations.keys().map(|node| self.state.node_load(*node));
+        let percents: Vec<_> = working.filter(|it| it.capacity_bytes > 0).map(|it| it.percent()).collect();
+        percents.iter().max().unwrap() - percents.iter().min().unwrap()
+    }
+
+    /// Returns the data that is above the mean utilisation, in bytes.
+    fn imbalance(&self) -> u64 {
+        let loads: Vec<_> = self.state.nodes().keys().map(|node| self.state.node_load(*node)).collect();
+        let (bytes, capacity): (u64, u64) =
+            (loads.iter().map(|it| it.bytes).sum(), loads.iter().map(|it| it.capacity_bytes).sum());
+        loads
+            .iter()
+            .map(|it| it.bytes.saturating_sub(it.capacity_bytes / GIB * bytes / (capacity / GIB)))
+            .sum()
+    }
+}
+
+const THREE: (&str, u8) = ("node", 3);
+const GRACE_MS: u64 = 600_000;
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn unequal_nodes_heal_grow_and_shrink(
+        mut capacities in prop::collection::vec(400..600_u64, 7),
+        sizes in prop::collection::vec(GIB..12 * GIB, 50),
+    ) {
+        let (new, added_gib) = (NodeId(7), std::mem::take(&mut capacities[6]));
+        let mut world = World::of(&capacities);
+        world.fill(THREE, sizes);
+        world.settle();
+
+        let lost_bytes = world.state.node_load(N2).bytes;
+        let forecast = world.state.forecast(&Scenario::Lose(N2)).unwrap();
+        world.stop(N2, GRACE_MS);
+        let moved = world.settle();
+        prop_assert_eq!((world.state.stored_group_count(N2), forecast.bytes), (0, moved));
+        prop_assert!(forecast.at_risk.is_empty() && moved <= lost_bytes * 5 / 4, "{moved} for {lost_bytes}");
+
+        world.add_device(new, added_gib);
+        let (imbalance, start) = (world.imbalance(), world.moves.len());
+        let moved = world.settle();
+        prop_assert!(world.spread() <= 10, "{}", world.spread());
+        prop_assert!(moved <= imbalance * 5 / 4, "{moved} for {imbalance}");
+        prop_assert!(world.state.groups_of(new).count() >= 5, "ownership follows");
+        let mut left = BTreeSet::new();
+        for step in &world.moves[start..] {
+            if let Action::ReplaceMember { group, from, to, .. } = &step.action {
+                left.insert((group, from));
+                prop_assert!(!left.contains(&(group, to)), "{step:?} undoes a move");
+            }
+        }
+
+        world.state.check_drain(N3).unwrap();
+        world.run(Action::DrainNode { node: N3, draining: true });
+        world.settle();
+        world.state.check_removal(N3).unwrap();
+        world.state.remove_node(N3, TIME_MS);
+        prop_assert!(!world.state.nodes().contains_key(&N3) && world.state.check().is_ok());
+        prop_assert!(world.spread() <= 10, "{}", world.spread());
+    }
+
+    /// Sizes are arbitrary, so the cluster may be full or impossible to balance.
+    #[test]
+    fn planner_terminates_and_keeps_domains_in_any_cluster(
+        capacities in prop::collection::vec(20..400_u64, 8),
+        groups in prop::collection::vec((0..60 * GIB, 0..5_usize, 1..=16_u64), 1..20),
+        (lost, drained) in (1..=8_u64, 1..=8_u64),
+    ) {
+        let mut world = World::of(&capacities);
+        world.label("aaabbbcc");
+        for (number, (bytes, policy, pin)) in groups.into_iter().enumerate() {
+            let (text, policy) = (format!("g{number}"), [THREE, ("node", 1), ("site", 2), ("site", 3), ("site", 4)][policy]);
+            world.create(N1, &text, policy, bytes);
+            world.run(Action::PinGroup { group: name(&text), node: Some(NodeId(pin)).filter(|_| pin <= 8) });
+        }
+        world.settle();
+        world.stop(NodeId(lost), GRACE_MS);
+        world.run(Action::DrainNode { node: NodeId(drained), draining: true });
+        world.settle();
+    }
+}
+
+#[test]
+fn healing_waits_for_the_grace_period_unless_no_redundancy_is_left() {
+    let mut world = World::of(&[100; 5]);
+    world.create(N1, "db", THREE, GIB);
+    world.stop(N2, GRACE_MS - 1);
+    assert_eq!(world.plan(), []);
+    world.stop(N3, 5000);
+    let moves = world.step();
+    assert_eq!(
+        (moves.len(), moves[0].cause, moves[0].reason.as_str()),
+        (1, MoveCause::Heal, "node n2 is down")
+    );
+    world.step();
+    assert_eq!(world.group("db").replica_nodes, [N1, NodeId(4), NodeId(5)]);
+}
+
+#[test]
+fn most_endangered_groups_heal_first_within_the_limit_of_moves() {
+    let mut world = World::of(&[100, 100, 100, 0]);
+    world.fill(THREE, [GIB; 9]);
+    world.report("g7", GroupUsage { bytes: GIB, incomplete: 1, ..GroupUsage::default() });
+    world.add_device(NodeId(4), 100);
+    world.stop(N3, GRACE_MS);
+    let postponed = Observations { postponed: [name("g7")].into(), ..world.seen.clone() };
+    assert_eq!(world.state.plan(&postponed, &PlannerSettings::default())[3].group, Some(name("g3")));
+    let heals =
+        |world: &mut World| Vec::from_iter(world.step().into_iter().filter(|it| it.cause == MoveCause::Heal));
+    let moves = heals(&mut world);
+    assert_eq!((moves.len(), &moves[0].group), (4, &Some(name("g7"))));
+    assert_eq!(heals(&mut world), []);
+}
+
+#[test]
+fn returning_node_gets_its_replica_back_only_if_little_was_rebuilt() {
+    for (rebuild_bytes, primary) in [(7 * GIB, N2), (3 * GIB, NodeId(4))] {
+        let mut world = World::of(&[1000; 4]);
+        world.create(N1, "db", THREE, 10 * GIB);
+        world.stop(N2, GRACE_MS);
+        world.step();
+        world.report("db", GroupUsage { bytes: 10 * GIB, rebuild_bytes, ..GroupUsage::default() });
+        world.state.begin_incarnation(N2, 2);
+        assert_eq!(world.settle(), 0);
+        assert_eq!((world.group("db").replica_nodes[1], &world.group("db").members), (primary, &vec![]));
+    }
+}
+
+#[test]
+fn node_in_maintenance_hands_over_and_is_healed_only_after_the_expiry() {
+    let mut world = World::of(&[100; 4]);
+    world.create(N1, "db", THREE, GIB);
+    world.state.check_maintenance(N1).unwrap();
+    world.run(Action::SetMaintenance { node: N1, until_ms: Some(1000) });
+    assert!(world.state.check_maintenance(N2).unwrap_err().cause.contains("group db would have 1"));
+    world.create(N1, "new", THREE, GIB);
+    assert_eq!(world.group("new").replica_index(N1), None);
+    world.settle();
+    assert_ne!(world.group("db").owner, N1);
+    world.stop(N1, GRACE_MS);
+    assert_eq!(world.settle(), 0);
+    world.seen.now_ms = 1000;
+    assert_eq!((world.settle(), world.state.stored_group_count(N1)), (GIB, 0));
+}
+
+#[test]
+fn loss_of_a_site_is_not_healed_into_the_other() {
+    let mut world = World::of(&[100; 7]);
+    world.label("aaaabbb");
+    world.create(N1, "db", ("site", 4), GIB);
+    assert_eq!(world.state.site_masks(world.group("db")), [0b0101, 0b1010]);
+    world.stop(NodeId(5), GRACE_MS);
+    assert_eq!((world.settle(), world.group("db").replica_nodes[1]), (GIB, NodeId(7)));
+    world.stop(NodeId(6), GRACE_MS);
+    world.stop(NodeId(7), GRACE_MS);
+    assert_eq!((world.settle(), world.state.live_replicas(world.group("db"))), (0, 0b0101));
+}
+
+#[test]
+fn replica_larger_than_any_node_is_extended_and_healed() {
+    let mut world = World::of(&[100; 10]);
+    world.create(N1, "db", ("node", 2), 220 * GIB);
+    assert_eq!(world.settle(), 0);
+    for index in 0..2 {
+        assert_eq!(world.group("db").writable_nodes(index).count(), 3);
+    }
+    // A node that is larger than any spare is replaced by several.
+    let mut world = World::of(&[300, 300, 0, 0, 0]);
+    world.create(N1, "db", ("node", 2), 200 * GIB);
+    (3..=5).for_each(|node| world.add_device(NodeId(node), 100));
+    world.stop(N2, GRACE_MS);
+    assert_eq!((world.settle(), world.group("db").writable_nodes(1).count()), (200 * GIB, 3));
+    assert!((3..=5).all(|node| !world.state.node_load(NodeId(node)).is_full()));
+}
+
+#[test]
+fn node_that_lost_devices_is_relieved_and_one_without_any_is_healed() {
+    let mut world = World::of(&[100; 5]);
+    world.fill(THREE, [5 * GIB; 15]);
+    world.report_capacity(N1, 30 * GIB);
+    world.create(N1, "new", THREE, 0);
+    assert_eq!(world.group("new").replica_index(N1), None);
+    assert_eq!(world.step()[0].cause, MoveCause::Full);
+    world.settle();
+    assert!(!world.state.node_load(N1).is_full());
+    perform(&mut world.state, N1, Action::FailDevice { device: device_on(N1, "/d").id, cause: "EIO".into() });
+    world.seen.deviceless_ms.insert(N1, 5000);
+    world.settle();
+    assert_eq!(world.state.stored_group_count(N1), 0);
+}
+
+#[test]
+fn group_moves_to_its_preferred_node_unless_that_has_just_handed_over() {
+    let (mut world, node) = (World::of(&[100; 4]), NodeId(4));
+    world.create(N1, "db", THREE, GIB);
+    perform(&mut world.state, N1, Action::FollowHost { group: name("db"), node: Some(node) });
+    assert_eq!((world.settle(), world.group("db").owner), (GIB, node));
+    let mut observer = Observer::default();
+    observer.observe(&world.state, 0, 0);
+    world.run(Action::PinGroup { group: name("db"), node: Some(node) });
+    world.run(Action::MoveGroup { group: name("db"), to: N2 });
+    for (monotonic_ms, owner) in [(60_000, N2), (74_999, N2), (75_000, node)] {
+        world.seen = observer.observe(&world.state, monotonic_ms, 0);
+        world.settle();
+        assert_eq!(world.group("db").owner, owner);
+    }
+}
+
+#[test]
+fn drain_that_would_strand_data_is_refused() {
+    let refusal = |world: &World| world.state.check_drain(N1).unwrap_err().cause;
+    let mut world = World::of(&[100, 100, 100, 0]);
+    world.create(N1, "db", THREE, 50 * GIB);
+    assert!(refusal(&world).contains("group db cannot be moved: no further node"));
+    assert_eq!(world.state.loss_shortfall(), None, "no amount of space would help");
+    world.add_device(NodeId(4), 20);
+    assert!(refusal(&world).contains("enough free space"));
+    assert_eq!(world.state.loss_shortfall().map(|(_, bytes)| bytes), Some(33 * GIB));
+    perform(&mut world.state, N1, Action::CreateVolume(new_volume("memory")));
+    assert!(refusal(&world).contains("all data of group memory"));
+    assert_eq!(world.state.check_removal(N2).unwrap_err().kind, ApiErrorKind::InUse);
+}
+
+#[test]
+fn forecast_of_a_new_node_matches_the_moves() {
+    let mut world = World::of(&[100, 100, 100, 0]);
+    world.fill(THREE, [2 * GIB; 25]);
+    let forecast =
+        world.state.forecast(&Scenario::Add { capacity_bytes: 100 * GIB, labels: BTreeMap::new() });
+    let forecast = forecast.unwrap();
+    world.add_device(NodeId(4), 100);
+    assert_eq!(world.settle(), forecast.bytes);
+    assert_eq!(forecast.nodes[&forecast.added.unwrap()].after, world.state.node_load(NodeId(4)));
+    assert!(world.spread() <= 8 && forecast.bytes <= 38 * GIB);
+}
+
+#[test]
+fn cost_of_an_idle_pass_does_not_depend_on_the_groups() {
+    let cost = |groups: usize| {
+        let mut world = World::of(&[1000; 4]);
+        world.fill(THREE, vec![GIB; groups]);
+        allocation_counter::measure(|| assert_eq!(world.plan(), [])).count_total
+    };
+    assert!(cost(400) <= 2 * cost(8));
+}
