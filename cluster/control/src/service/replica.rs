@@ -236,11 +236,9 @@ impl<E: Env> Replica<E> {
 
     /// Wraps `action` for a proposal. `node` is the node that the operator chose for a new object.
     pub fn submission(&self, action: Action, node: Option<NodeId>) -> Change {
-        Change::submit(
-            &self.state(),
-            action,
-            Placement { node, reachable: self.reachable_nodes(), spread: true },
-        )
+        // Reports are frequent and place nothing, so their size must not grow with the cluster.
+        let reachable = if action.is_report() { BTreeSet::new() } else { self.reachable_nodes() };
+        Change::submit(&self.state(), action, Placement { node, reachable, spread: true })
     }
 
     /// Returns the effect that `change` would have on the local state.
