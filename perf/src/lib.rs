@@ -7,12 +7,14 @@
 //! * [`load`]: workload generation, data verification and results.
 //! * [`echo`]: a minimal server that returns NVMe/TCP-shaped responses.
 //! * [`report`]: aggregation of measurements.
+//! * [`scale`]: the control plane of a large cluster, in one process.
 //!
-//! The binaries are `ashlar-load`, `ashlar-gap`, `ashlar-echo` and `ashlar-report`. `perf/compare` runs them
-//! against Ashlar and its peers in turn; `scripts/bench` runs all benchmarks.
+//! The binaries are `ashlar-load`, `ashlar-gap`, `ashlar-echo`, `ashlar-report` and `ashlar-scale`.
+//! `perf/compare` runs them against Ashlar and its peers in turn; `scripts/bench` runs all benchmarks.
 
 pub mod client;
 pub mod echo;
 pub mod iscsi;
 pub mod load;
 pub mod report;
+pub mod scale;

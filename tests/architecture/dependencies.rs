@@ -119,7 +119,16 @@ const TABLE: &[Row] = &[
     ),
     row(
         "ashlar-perf",
-        &["ashlar-codec", "ashlar-config", "ashlar-env", "ashlar-nvmeof", "ashlar-iscsi", "ashlar-volume"],
+        &[
+            "ashlar-codec",
+            "ashlar-config",
+            "ashlar-consensus",
+            "ashlar-env",
+            "ashlar-nvmeof",
+            "ashlar-iscsi",
+            "ashlar-state",
+            "ashlar-volume",
+        ],
         // Benches measure the engine on a real reactor.
         &["ashlar-sim", "ashlar-engine", "ashlar-runtime"],
         false,
