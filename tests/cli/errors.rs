@@ -127,7 +127,7 @@ fn usage_errors() {
         "volume create db --size 0.3KiB",
         "volume create db --size 16EiB",
         "volume create db --size 1G --block-size 1000",
-        "volume create db --size 1G --replicas 4",
+        "volume create db --size 1G --replicas 5",
         "volume create db --size 1G --compress zip",
         "volume create db --size 1G --memory --thick",
         "volume create db --size 1G --image disk.raw",

@@ -379,7 +379,7 @@ fn replica_count_requires_as_many_devices() {
     wait_for_devices(&node, 1);
     let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "2"]);
     assert!(code == 4 && output.contains("2 requested, 1 available"), "{output}");
-    let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "4"]);
+    let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB", "--replicas", "5"]);
     assert_eq!(code, 2, "{output}");
     let (code, output) = node.cli(&["volume", "create", "db", "--size", "1GiB"]);
     assert_eq!(code, 0, "{output}");

@@ -30,7 +30,7 @@ pub struct CreateVolumeRequest {
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
-    /// Replica count of the volume's group, 1 to 3. By default that of the existing group; otherwise one per
+    /// Replica count of the volume's group, 1 to 4. By default that of the existing group; otherwise one per
     /// failure domain up to 3, or 1 if the failure domain is `device`. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
