@@ -354,12 +354,16 @@ impl State {
             }
         }
         let barred_of = |node: NodeId| barred.get(&node).copied().unwrap_or(0);
+        let usable_bytes = |node: NodeId, load: &NodeLoad| {
+            let free_bytes = load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes);
+            free_bytes.min(barred_of(lost) - barred_of(node))
+        };
         let free_bytes = |is_candidate: &dyn Fn(&Node) -> bool| {
             let others = nodes.iter().filter(|(node, _)| node.node_id != lost && is_candidate(node));
             let free = others.map(|(node, load)| {
                 match node.draining || self.incarnation_of(node.node_id).is_none() {
                     true => 0,
-                    false => load.bytes_at(FULL_PERCENT).saturating_sub(load.bytes).min(barred_of(lost) - barred_of(node.node_id)),
+                    false => usable_bytes(node.node_id, load),
                 }
             });
             free.reduce(u64::saturating_add)
