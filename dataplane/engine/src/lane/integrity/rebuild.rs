@@ -32,8 +32,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     }
 
     /// Rebuilds every replica that is missing, has failed or is on a draining member, if a device is available
-    /// for it. Starts with the segments that have the fewest replicas. Calls `progress` with the completed and
-    /// total bytes, and returns the number of replicas rebuilt. The future may be dropped at any time.
+    /// for it. Starts with the segments that have the fewest replicas. Calls `progress` with the bytes copied
+    /// and their expected total, which shrinks when a replica is skipped. Returns the number of replicas rebuilt.
+    /// The future may be dropped at any time.
     ///
     /// # Errors
     /// [`LaneError::Full`], or any error from a store. Completed replicas are kept, and the next call
@@ -51,30 +52,38 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.roll_degraded_streams().await?;
         inner.reconcile_chunks(inner.segments.all()).await;
         let to_rebuild = inner.to_rebuild();
-        let total: u64 = to_rebuild.iter().map(|replica| u64::from(replica.len)).sum();
+        let total: Cell<u64> = Cell::new(to_rebuild.iter().map(|replica| u64::from(replica.len)).sum());
         let (queue, progress) = (RefCell::new(to_rebuild.into_iter()), RefCell::new(progress));
         let next = || queue.borrow_mut().next();
-        let (done, rebuilt_count, full) = (Cell::new(0), Cell::new(0), Cell::new(ReplicaSet::EMPTY));
+        let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(ReplicaSet::EMPTY));
         let copy_all = async || {
-            let mut result = Ok(());
+            let mut result: Result<(), LaneError> = Ok(());
             while let Some(replica) = next() {
                 if !full.get().contains(replica.replica_index) {
                     inner.wait_for_rebuild_space(replica.replica_index).await;
                 }
                 // Check again: the intended device may have become unresponsive.
                 let wanted = inner.missing_replicas(replica.segment).without(full.get());
-                if wanted.contains(replica.replica_index) {
-                    match inner.copy_replica(replica, budget).await {
-                        Ok(is_rebuilt) => rebuilt_count.set(rebuilt_count.get() + u64::from(is_rebuilt)),
-                        Err(LaneError::Full) => {
-                            full.set(full.get().with(ReplicaSet::single(replica.replica_index)))
-                        }
-                        // Continue: the remaining replicas may go to other devices.
-                        Err(error) => result = result.and(Err(error)),
-                    }
+                let copied = match wanted.contains(replica.replica_index) {
+                    true => inner.copy_replica(replica, budget).await,
+                    false => Ok(false),
+                };
+                let bytes = u64::from(replica.len);
+                if copied == Ok(true) {
+                    rebuilt_count.set(rebuilt_count.get() + 1);
+                    done.set(done.get() + bytes);
+                } else {
+                    total.set(total.get() - bytes);
                 }
-                done.set(done.get() + u64::from(replica.len));
-                (progress.borrow_mut())(done.get(), total);
+                // Continue after an error: the remaining replicas may go to other devices.
+                match copied {
+                    Ok(_) => {}
+                    Err(LaneError::Full) => {
+                        full.set(full.get().with(ReplicaSet::single(replica.replica_index)))
+                    }
+                    Err(error) => result = result.and(Err(error)),
+                }
+                (progress.borrow_mut())(done.get(), total.get());
                 inner.check()?;
                 yield_now().await;
             }
