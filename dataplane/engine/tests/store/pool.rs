@@ -400,6 +400,24 @@ fn failed_device_is_skipped_and_can_be_drained_and_removed() {
     sim.run().unwrap_or_else(|failure| panic!("{failure}"));
 }
 
+#[test]
+fn discard_continues_past_a_failed_device() {
+    let sim = Sim::new(3, Profile::fault_free());
+    let bench = Bench::new(&sim, &[geometry(), geometry()]);
+    sim.goal_on(bench.node, 0, |env| async move {
+        drop(bench.format(&env).await);
+        let (pool, _) = bench.pool_on_failing(&env, 8, false).await;
+        for segment in 1..7 {
+            let _ = write(&env, &pool, chunk_id(segment, 0), 512, Some(512)).await;
+        }
+        let (failed, working) = (&pool.stores()[0], &pool.stores()[1]);
+        assert!(failed.info().failed && failed.list(None)[0].id < working.list(None)[0].id);
+        assert!(pool.discard(chunk_id(1, 0).lane).await.is_err());
+        assert_eq!(working.list(None), []);
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
 /// The failed device may hold an open, empty chunk, which recovery could not distinguish from the written
 /// chunk with the same id.
 #[test]

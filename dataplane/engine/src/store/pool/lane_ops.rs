@@ -27,12 +27,15 @@ impl<E: Env, D: Disk> Pool<E, D> {
     /// # Errors
     /// The first error from a store. The next call deletes the remainder.
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
-        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
+        let (mut timeouts, mut result) = (DeviceTimeouts::new(&self.inner.env), Ok(()));
+        // Continue after an error: an open chunk that remains on a working device would block its drain.
         for stat in self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane) {
             if let Some(chunk) = self.open(stat.id) {
-                timeouts.wait(chunk.device(), self.discard_chunk(&stat)).await.transpose()?;
+                let deleted = timeouts.wait(chunk.device(), self.discard_chunk(&stat)).await;
+                result = result.and(deleted.unwrap_or(Ok(())));
             }
         }
+        result?;
         for store in self.stores() {
             match timeouts.wait(store.device(), store.forget_fence(lane.key)).await {
                 None | Some(Ok(_) | Err(StoreError::NotFound)) => {}
