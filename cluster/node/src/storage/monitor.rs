@@ -28,6 +28,9 @@ use crate::disks::{Backoff, POLL_INTERVAL};
 use crate::platform::Platform;
 use crate::reactor::{Reactor, Stopped};
 
+/// The number of polls after which a node of a cluster reads from each of its devices.
+const POLLS_PER_PROBE: u64 = 10;
+
 /// The status of a device in the pool.
 struct DeviceStatus {
     size_bytes: u64,
@@ -131,8 +134,13 @@ impl<P: Platform> DeviceMonitor<P> {
 
     /// Polls until the data reactors stop.
     pub async fn run(mut self) {
-        loop {
+        for polls in 1_u64.. {
             self.env.sleep_until(self.env.now().plus(POLL_INTERVAL)).await;
+            // Other nodes can take over the data of a lost device, but only once it is known to be lost. Until
+            // then, the planner also counts an empty one as free space.
+            if polls.is_multiple_of(POLLS_PER_PROBE) && self.control.state().nodes().len() > 1 {
+                let _ = self.dispatcher.on_pool(async |pool| pool.start_probes()).await;
+            }
             if self.poll().await.is_err() {
                 return;
             }

@@ -44,6 +44,7 @@ pub(crate) struct Device<D> {
     durability: Durability,
     failed: RefCell<Option<String>>,
     gone: Cell<bool>,
+    is_probing: Cell<bool>,
     pages: BufPool,
 }
 
@@ -53,7 +54,8 @@ impl<D: Disk> Device<D> {
         let durability = if info.volatile_cache { Durability::Fua } else { Durability::Cached };
         let failed = info.read_only.then(|| DiskError::ReadOnly.to_string());
         let pages = env.pool(PoolPlan { limits: [PAGES, 0, 0, 0, 0] });
-        Self { disk, durability, failed: RefCell::new(failed), gone: Cell::new(false), pages }
+        let (gone, is_probing) = Default::default();
+        Self { disk, durability, failed: RefCell::new(failed), gone, is_probing, pages }
     }
 
     pub fn is_failed(&self) -> bool {
@@ -115,6 +117,17 @@ impl<D: Disk> Device<D> {
             self.fail(&error);
             error.into()
         })
+    }
+
+    /// Reads the first page to find out whether the device was hot-removed, unless such a read is in flight.
+    pub async fn probe(&self) {
+        if self.is_failed() || self.is_probing.replace(true) {
+            return;
+        }
+        if let Err(error @ DiskError::Gone) = self.disk.read(0, self.page().await).await {
+            self.fail(&error);
+        }
+        self.is_probing.set(false);
     }
 
     /// Allocates a zeroed page.

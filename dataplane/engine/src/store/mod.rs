@@ -200,6 +200,12 @@ impl<E: Env, D: Disk> ChunkStore<E, D> {
         self.inner.device.is_gone()
     }
 
+    /// Reads from the device, so that [`Self::is_gone`] reflects a removal even if the store is idle.
+    pub fn probe(&self) -> impl Future<Output = ()> + 'static {
+        let inner = Rc::clone(&self.inner);
+        self.inner.detacher.run(async move { inner.device.probe().await })
+    }
+
     /// Returns the lost slots; see the module documentation.
     #[must_use]
     pub fn lost(&self) -> Vec<u32> {

@@ -259,6 +259,11 @@ impl<P: Platform> DevicePool<P> {
         }
     }
 
+    /// Starts a read from every device, which reveals the removal of an idle one.
+    pub fn start_probes(&self) {
+        self.stores().iter().for_each(|store| self.env.spawn(store.probe()));
+    }
+
     fn refresh(&self, store: Store<P>, size_bytes_min: u64) -> impl Future<Output = ()> + use<P> {
         let (lanes, backing) = (self.lanes.clone(), Rc::clone(&self.backing));
         async move {
