@@ -3,6 +3,7 @@
 
 use std::future::pending;
 use std::rc::Rc;
+use std::time::Duration;
 
 use ashlar_env::Env;
 
@@ -20,6 +21,12 @@ const BACKOFF_MAX: u32 = 32;
 
 /// The time, in retry intervals, for which a store must have worked to reset that interval.
 const STABLE_INTERVALS: u32 = 100;
+
+/// Minimum interval between two sweeps of a store that is in use.
+const SWEEP_INTERVAL_MIN: Duration = Duration::from_secs(60);
+
+/// The share of that interval for each segment, which bounds the cost of listing a large lane.
+const SWEEP_INTERVAL_PER_SEGMENT: Duration = Duration::from_millis(20);
 
 /// The result of a takeover.
 #[derive(Clone, Copy)]
@@ -44,12 +51,15 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
     segments.share(epoch, reserve_from(coordinator, lane, epoch), config.log.planted.list_before_fence);
     let source = Rc::clone(coordinator);
     segments.set_sites(move || source.sites(lane));
-    let lag = || pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
+    let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
     let mut listings =
-        segments.fence(segments.all(), FenceMode::Probe, lag(), fence_deadline(env, config)).await?;
-    let ignored = &mut Listings::default();
-    let with_draining = if config.planted.ignore_draining { ignored } else { &mut listings };
-    segments.list_draining(segments.all(), lag, with_draining).await?;
+        segments.fence(segments.all(), FenceMode::Probe, lag, fence_deadline(env, config)).await?;
+    // A lane with 1 replica cannot do without its draining members.
+    let timeout =
+        if segments.is_replicated() { config.log.fence_timeout } else { config.log.response_timeout };
+    segments
+        .list_draining(segments.all(), || pause_tolerant_sleep(env.clone(), timeout), &mut listings)
+        .await?;
     let (reachable, needed) = (segments.visible().len(), segments.min_replicas());
     if reachable < needed {
         // Recovery would exclude the other replicas from the log.
@@ -173,7 +183,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let sleep = |intervals: u32| self.env.sleep_until(self.env.now().plus(interval * intervals));
         let is_unused = || self.log().replica_set().without(segments.absent()).and(store).is_empty();
         let (mut backoff, mut last_attempt) = (1, self.env.now());
-        while self.unless_stopped(segments.wait_until(is_unused)).await {
+        while self.unless_stopped(self.sweep_until(replica_index, is_unused)).await {
             if self.env.now().since(last_attempt) > interval * STABLE_INTERVALS {
                 backoff = 1;
             }
@@ -194,6 +204,23 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return;
             }
             (backoff, last_attempt) = ((backoff * 2).min(BACKOFF_MAX), self.env.now());
+        }
+    }
+
+    /// Deletes the unneeded chunks of a store at intervals, until `condition` holds. A create or a delete whose
+    /// connection is lost can leave a chunk behind, although the store never becomes absent.
+    async fn sweep_until(&self, replica_index: u8, condition: impl Fn() -> bool) {
+        let segments = &self.segments;
+        loop {
+            let interval = SWEEP_INTERVAL_MIN.max(SWEEP_INTERVAL_PER_SEGMENT * segments.count() as u32);
+            let due = self.env.sleep_until(self.env.now().plus(interval));
+            if with_deadline(due, segments.wait_until(&condition)).await.is_some() {
+                return;
+            }
+            if segments.with_timeout(segments.store(replica_index).refresh_listing(self.id.key)).await.is_ok()
+            {
+                self.reconcile_chunks(ReplicaSet::single(replica_index)).await;
+            }
         }
     }
 

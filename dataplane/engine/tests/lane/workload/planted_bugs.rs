@@ -24,7 +24,6 @@ const NONE: Planted = Planted {
     unlock_early: false,
     position_ahead: false,
     release_early: false,
-    ignore_draining: false,
 };
 
 /// Returns true if one of `seeds` detects the bug, and prints that seed.

@@ -206,3 +206,19 @@ fn rebuild_deletes_an_unsealed_chunk_next_to_a_complete_replica() {
         assert_eq!(read(&lane, 0).await, Ok(1));
     });
 }
+
+#[test]
+fn idle_lane_deletes_the_chunk_of_a_create_whose_response_was_lost() {
+    script(1, as_on_a_node, |cluster| async move {
+        let lane = cluster.create().await;
+        write(&lane, 0, 1).await.unwrap();
+        let store = cluster.stores(None).await.remove(1);
+        let needed = store.list(None);
+        let orphan = ChunkId { segment: SegmentId(1 << 20), kind: SegmentKind::Checkpoint, ..needed[0].id };
+        store.create(orphan, lane.epoch()).await.unwrap();
+        cluster.sleep(Duration::from_secs(61)).await;
+        store.refresh_listing(LANE.key).await.unwrap();
+        assert!(store.stat(orphan).is_none());
+        assert_eq!((read(&lane, 0).await, lane.replication_status().degraded_segments), (Ok(1), 0));
+    });
+}
