@@ -58,7 +58,9 @@ impl<E: Env, C: Chunks, S: Sink> Shared<E, C, S> {
             state.current.replica_set().and(state.broken)
         };
         self.segments.suspend(broken);
-        match self.create_on_healthy().await {
+        // The sites may have changed since the wait ended for lack of replicas.
+        let next = if self.healthy_appends_done() { self.create_on_healthy().await } else { None };
+        match next {
             Some((next, broken)) => self.continue_without(next, broken).await,
             None if self.state.borrow().failed.is_some() => {}
             None => {
