@@ -272,7 +272,7 @@ pub trait Chunks: Clone + 'static {
 
     /// Creates a chunk like [`Self::create_reserved`], on the node that has chunk `old`. A later listing then
     /// cannot show `old` without its replacement.
-    fn create_beside(
+    fn create_colocated(
         &self,
         id: ChunkId,
         old: ChunkId,

@@ -250,7 +250,7 @@ impl<C: Chunks> Chunks for SpanStore<C> {
         self.place(id, epoch, true)
     }
 
-    fn create_beside(
+    fn create_colocated(
         &self,
         id: ChunkId,
         old: ChunkId,

@@ -267,13 +267,13 @@ impl<E: Env, D: Disk> Chunks for AnyStore<E, D> {
         make!(self, store => store.create_reserved(id, epoch), store.create(id, epoch, true))
     }
 
-    fn create_beside(
+    fn create_colocated(
         &self,
         id: ChunkId,
         old: ChunkId,
         epoch: Epoch,
     ) -> impl Future<Output = Result<Self::Chunk, StoreError>> + 'static {
-        make!(self, store => store.create_beside(id, old, epoch), store.create(id, epoch, true))
+        make!(self, store => store.create_colocated(id, old, epoch), store.create(id, epoch, true))
     }
 
     fn open(&self, id: ChunkId) -> Option<Self::Chunk> {

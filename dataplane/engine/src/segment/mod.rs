@@ -305,8 +305,8 @@ impl<C: Chunks> Segments<C> {
     }
 
     /// Returns the chunk ID under which store `replica_index` holds its replica, if it has one. If both IDs
-    /// are sealed the alternate wins, unless its device has failed: the primary ID may then have been reused.
-    /// The same applies if it is on a draining member.
+    /// are sealed the alternate wins, unless it is on a failed device or a draining member: the primary ID may
+    /// then have been reused.
     #[must_use]
     pub fn find(&self, segment: SegmentId, kind: SegmentKind, replica_index: u8) -> ChunkId {
         let (first, alternate) =
@@ -508,9 +508,9 @@ impl<C: Chunks> Segments<C> {
         ids
     }
 
-    /// Returns the number of known segments.
+    /// Returns the number of segments that have a replica.
     pub(crate) fn count(&self) -> usize {
-        self.inner.registry.borrow().len()
+        self.inner.registry.borrow().values().filter(|entry| !entry.replicas.is_empty()).count()
     }
 
     /// Returns true if the segment is registered.

@@ -202,7 +202,7 @@ impl<C: Chunks> Recovery<'_, C> {
         let old = self.segments.chunk_id(visited.segment, SegmentKind::Log, replica_index);
         self.delete(replica_index, id).await?;
         // Use the reserve: a full lane can free space only after it has been opened.
-        let target = self.bounded(store.create_beside(id, old, self.epoch)).await.map_err(fail)?;
+        let target = self.bounded(store.create_colocated(id, old, self.epoch)).await.map_err(fail)?;
         let pool = BufPool::on_heap(PoolPlan { limits: [0, 0, 0, 1, 1] });
         let part_bytes = if self.segments.is_shared() { MAX_BYTES } else { COPY_BYTES_MAX };
         let mut offset = 0;
