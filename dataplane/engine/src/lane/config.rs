@@ -32,6 +32,9 @@ pub struct LaneConfig {
     /// The low watermark: with less than this share of a store's slots free, in units of 1/256, compaction
     /// takes any victim and throttles writers. 0 disables compaction.
     pub free_share_min: u32,
+    /// The bytes that throttled writers may log at once. Occasional writers never notice the throttle. It must be
+    /// small against the size of a segment.
+    pub burst_bytes: u64,
     /// Maximum number of segments compacted before a checkpoint frees them.
     pub victims_max: usize,
     /// Compaction uses one additional age-separated relocation stream per this many slots.
@@ -86,7 +89,8 @@ impl Default for LaneConfig {
             scratch_bytes: 32 << 20,
             batch_bytes: 1 << 20,
             delta_bytes_max: 32 << 20,
-            free_share_min: 4,
+            free_share_min: 8,
+            burst_bytes: 256 << 10,
             victims_max: 8,
             slots_per_stream: 128,
             relocated_ratio_max: 2,
@@ -116,6 +120,4 @@ pub struct Planted {
     pub position_ahead: bool,
     /// Reports a replica as complete without its draining members before it has been rebuilt.
     pub release_early: bool,
-    /// Makes recovery take a draining member that does not respond for an empty one.
-    pub ignore_draining: bool,
 }

@@ -68,7 +68,10 @@ pub(super) async fn run<E: Env, D: Disk>(env: E, lane_set: Weak<Inner<E, D>>) {
 fn divide_cache(budget: usize, usage: &[Usage]) -> Vec<usize> {
     let is_busy = |usage: &Usage| usage.has_loaded_pages || usage.has_written;
     let demands = |idle_eighths: usize| -> Vec<usize> {
-        let demand = |usage: &Usage| usage.leaves * if is_busy(usage) { 16 } else { idle_eighths } / 8;
+        let demand = |usage: &Usage| match is_busy(usage) {
+            true => 2 * usage.leaves.max(LEAVES_MIN),
+            false => usage.leaves * idle_eighths / 8,
+        };
         usage.iter().map(demand).collect()
     };
     let mut limits = demands(8);

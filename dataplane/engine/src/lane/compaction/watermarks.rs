@@ -45,7 +45,7 @@ const REMOTE_GC_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// After such a wait has been in vain, writes fail without one for this long.
 const REMOTE_GC_PAUSE: Duration = Duration::from_secs(10);
 
-/// What a lane remembers about its attempts to free space.
+/// The outcome of a lane's recent attempts to free space.
 #[derive(Default)]
 pub(super) struct Pressure {
     /// The next segment number, and the required share of garbage, when compaction last ran out of victims.
@@ -119,7 +119,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let low = u64::from(self.low_watermark(&info));
             let free = u64::from(info.free);
             match free < low {
-                true => Some((gain_bytes * free / low).max(gain_bytes / 2)),
+                true => Some((gain_bytes * free / low).max(gain_bytes / 4)),
                 false => (info.free < UNTHROTTLED_SLOTS_MIN).then_some(u64::MAX),
             }
         };

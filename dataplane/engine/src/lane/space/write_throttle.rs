@@ -11,13 +11,10 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Poll, Waker};
 
-/// Burst allowance at the start of a round, and the minimum increment of the budget, in bytes. Occasional
-/// writers never notice the throttle.
-const BURST_BYTES: u64 = 256 << 10;
-
 /// The write throttle of a lane.
-#[derive(Default)]
 pub struct WriteThrottle {
+    /// The allowance at the start of a round, and the minimum increment of the budget.
+    burst_bytes: u64,
     /// Total bytes that writers have logged or have asked to log.
     logged: Cell<u64>,
     /// The value of `logged` up to which writers may proceed; `None` outside a round.
@@ -31,6 +28,11 @@ pub struct WriteThrottle {
 }
 
 impl WriteThrottle {
+    pub fn new(burst_bytes: u64) -> Self {
+        let (logged, bound, begun, steps, waiting) = Default::default();
+        Self { burst_bytes, logged, bound, begun, steps, waiting }
+    }
+
     /// Waits until `bytes` more may be logged. Writers are admitted in FIFO order.
     pub async fn acquire(&self, bytes: u64) {
         let at = self.logged.get();
@@ -50,7 +52,7 @@ impl WriteThrottle {
         let from = self.logged.get();
         self.begun.set((from, free));
         self.steps.set((0, steps as u64));
-        self.bound.set(Some(from.saturating_add(BURST_BYTES)));
+        self.bound.set(Some(from.saturating_add(self.burst_bytes)));
         self.wake();
     }
 
@@ -81,9 +83,9 @@ impl WriteThrottle {
         let ((from, free), (done, all)) = (self.begun.get(), self.steps.get());
         let (done, all) = (done * of as u64 + part as u64, all * of as u64);
         let more = u128::from(free) * u128::from(done.min(all)) / u128::from(all.max(1));
-        let bound = from.saturating_add(BURST_BYTES).saturating_add(more as u64);
+        let bound = from.saturating_add(self.burst_bytes).saturating_add(more as u64);
         // Release writers in bursts: released one by one, each would get a short log record of its own.
-        if done >= all || bound >= before.saturating_add(BURST_BYTES) {
+        if done >= all || bound >= before.saturating_add(self.burst_bytes) {
             self.bound.set(Some(bound));
             self.wake();
         }
@@ -114,9 +116,11 @@ mod tests {
 
     use super::*;
 
+    const BURST_BYTES: u64 = 256 << 10;
+
     #[test]
     fn the_budget_follows_the_progress_of_the_round() {
-        let throttle = WriteThrottle::default();
+        let throttle = WriteThrottle::new(BURST_BYTES);
         let mut cx = Context::from_waker(Waker::noop());
         assert!(
             pin!(throttle.acquire(1 << 40)).as_mut().poll(&mut cx).is_ready(),
@@ -145,7 +149,7 @@ mod tests {
 
     #[test]
     fn an_unlimited_budget_never_throttles() {
-        let throttle = WriteThrottle::default();
+        let throttle = WriteThrottle::new(BURST_BYTES);
         let mut cx = Context::from_waker(Waker::noop());
         assert!(pin!(throttle.acquire(1 << 20)).as_mut().poll(&mut cx).is_ready());
         throttle.begin_checkpoint(u64::MAX, 1);
@@ -156,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_budget_is_capped_by_its_round() {
-        let throttle = WriteThrottle::default();
+        let throttle = WriteThrottle::new(BURST_BYTES);
         let mut cx = Context::from_waker(Waker::noop());
         assert!(throttle.begin_checkpoint(4 << 20, 2), "no round is active");
         assert!(pin!(throttle.acquire(BURST_BYTES)).as_mut().poll(&mut cx).is_ready());
