@@ -20,7 +20,7 @@ const CHANGE_BYTES_MIN: u64 = 256 << 10;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GroupUsage {
-    /// The live data of one replica, in bytes.
+    /// The space that one replica needs after compaction, in bytes.
     pub bytes: u64,
     /// Bit mask of the replica indexes that lack data. Chunks on a reachable draining member are not lacking.
     #[serde(skip_serializing_if = "is_default")]

@@ -80,13 +80,13 @@ async fn measure<P: Platform>(
     if !group.is_shared() {
         // A lane that was never written has no status.
         let written = (0..).zip(lane_keys(group)).filter(|(index, _)| !group.unwritten_lanes.contains(index));
-        let bytes: Option<u64> = written.map(|(_, key)| Some(survey.lanes.get(&key)?.live_bytes)).sum();
+        let bytes: Option<u64> = written.map(|(_, key)| Some(survey.lanes.get(&key)?.compacted_bytes)).sum();
         return Ok(bytes.map(|bytes| GroupUsage { bytes, ..GroupUsage::default() }));
     }
     let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
     let mut usage = GroupUsage {
-        bytes: sum(|lane| lane.live_bytes),
+        bytes: sum(|lane| lane.compacted_bytes),
         incomplete: lanes.iter().fold(0, |mask, lane| mask | lane.incomplete.0),
         rebuild_bytes: sum(|lane| lane.rebuild_bytes),
         ..GroupUsage::default()
@@ -104,7 +104,7 @@ async fn measure<P: Platform>(
             *stored.entry(NodeId(node)).or_default() += bytes;
         }
     }
-    // Chunks also hold garbage, so each extension gets its share of the live bytes.
+    // Chunks also hold garbage, so each extension gets its share of the compacted size.
     let stored_on = |node| u128::from(stored.get(&node).copied().unwrap_or(0));
     for member in extensions {
         let total: u128 = group.writable_nodes(member.index.into()).map(stored_on).sum();

@@ -55,8 +55,8 @@ pub struct ReplicationStatus {
     pub replicas_min: usize,
     /// The space that one complete replica occupies, in bytes.
     pub replica_bytes: u64,
-    /// The size of the live data, in bytes.
-    pub live_bytes: u64,
+    /// The part of `replica_bytes` that compaction cannot free: live data, metadata and open segments.
+    pub compacted_bytes: u64,
     /// The size of the replicas that are missing, have failed or are on draining members, in bytes.
     pub rebuild_bytes: u64,
     /// The part of `rebuild_bytes` that is healthy on draining members.
@@ -78,6 +78,8 @@ pub(crate) struct Repair {
     suspects: RefCell<BTreeSet<(SegmentId, u8)>>,
     /// The replicas that are being written. A second writer would delete the chunk of the first.
     claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
+    /// True once a rebuild has checkpointed, so that a segment without any replica is lost and not obsolete.
+    has_dropped_obsolete: Cell<bool>,
     /// Wakes the repair task.
     work: WaitList,
     repaired: Cell<u64>,
@@ -166,7 +168,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             unrepaired: inner.repair.unrepaired.get(),
             replicas_min: wanted,
             replica_bytes: segments.count() as u64 * u64::from(segments.segment_bytes()),
-            live_bytes: inner.state().live_bytes(),
+            compacted_bytes: (segments.count() as u64).saturating_sub(inner.reclaimable_segments())
+                * u64::from(segments.segment_bytes()),
             ..ReplicationStatus::default()
         };
         status.lacks_site = status.writable >= status.min_replicas && segments.lacks_stores();
@@ -199,8 +202,8 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         status.replicas_min = status.replicas_min.min(wanted - usize::from(status.degraded_segments > 0));
         let rebuildable: BTreeSet<_> =
             inner.to_rebuild().iter().map(|to_rebuild| to_rebuild.segment).collect();
-        status.rebuildable_segments =
-            rebuildable.len() as u64 + u64::from(inner.has_under_replicated_stream());
+        status.rebuildable_segments = rebuildable.len() as u64
+            + u64::from(inner.has_under_replicated_stream() || inner.has_obsolete_degraded_segment());
         let draining = segments.with_draining_members().iter();
         status.releasable = draining.filter(|at| inner.is_complete_without_draining(*at)).collect();
         status
@@ -437,15 +440,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             // past it.
             self.request(Request::Log).await?;
         }
-        let wanted = self.segments.stores().len();
-        let emptied = |(id, has_chunks, _): &(SegmentId, bool, u32)| {
-            !has_chunks && self.placed_replicas(*id).len() < wanted
-        };
-        if self.segments_with_chunks().iter().any(emptied) {
+        if self.has_obsolete_degraded_segment() {
             // Deleting emptied segments with a checkpoint is faster than rebuilding them.
             self.request(Request::Checkpoint).await?;
+            self.repair.has_dropped_obsolete.set(true);
         }
         Ok(())
+    }
+
+    /// Returns true if a checkpoint would drop a segment that lacks replicas: compaction has emptied it, or the
+    /// previous writer deleted it after its last full checkpoint.
+    fn has_obsolete_degraded_segment(&self) -> bool {
+        self.segments_with_chunks().iter().any(|(id, has_chunks, _)| match has_chunks {
+            true => self.segments.replica_set(*id).is_empty() && !self.repair.has_dropped_obsolete.get(),
+            false => self.placed_replicas(*id).len() < self.segments.stores().len(),
+        })
     }
 
     /// Tries to continue the log with as many replicas as the devices allow.
@@ -535,6 +544,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<bool, LaneError> {
         let MissingReplica { segment, kind, replica_index, .. } = what;
         let Some(_claim) = self.repair.claim(segment, replica_index) else { return Ok(false) };
+        let _creation = self.segments.begin_creation(segment);
         let Some(seal) = self.seal_of(what) else { return Ok(false) };
         let (first, copy) = (
             self.segments.chunk_id(segment, kind, replica_index),
@@ -558,7 +568,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let chunk = match self.write_replica(what, name, source, seal).await {
             Ok(Some(chunk)) => chunk,
             Ok(None) => {
-                let _ = self.segments.with_timeout(store.delete(name, self.epoch)).await;
+                // A draining member may have returned with a valid chunk of that name, which would be deleted too.
+                if seal_under(name).is_none() {
+                    let _ = self.segments.with_timeout(store.delete(name, self.epoch)).await;
+                }
                 return Ok(false);
             }
             // Another task is rebuilding the replica, or it was deleted concurrently.

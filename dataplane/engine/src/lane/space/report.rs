@@ -243,15 +243,21 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns how many of the lane's `chunks` compaction can release. Open segments do not count however
-    /// empty they are, nor do slots that would only return to the lane's own reservation.
-    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
+    /// Returns by how many segments compaction can shrink the lane. Open segments do not count however empty
+    /// they are.
+    pub(crate) fn reclaimable_segments(&self) -> u64 {
         let segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
         let mut victims = Vec::new();
         self.score_victims(&segments, Victims::Emptiest, &mut victims);
         let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;
         let needed = live_bytes.div_ceil(self.segments.segment_bytes().into());
-        let released = ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed);
+        ((victims.len() + self.state().dead.len()) as u64).saturating_sub(needed)
+    }
+
+    /// Returns how many of the lane's `chunks` compaction can release. Slots that would only return to the
+    /// lane's own reservation do not count.
+    fn reclaimable_chunks(&self, chunks: u64) -> u64 {
+        let released = self.reclaimable_segments();
         let reserved = u64::from(self.reservation.segments()) * self.segments.stores().len() as u64;
         (released * self.log().replica_set().len() as u64).min(chunks.saturating_sub(reserved))
     }

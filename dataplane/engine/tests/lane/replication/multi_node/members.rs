@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use ashlar_engine::lane::RebuildBudget;
 use ashlar_engine::segment::ReplicaSet;
 use ashlar_engine::span::SpanStore;
+use ashlar_env::join::join;
 
 use super::deposed_owner::Load;
 use super::latency::LOSSES;
@@ -56,8 +58,7 @@ impl Cluster {
 
     /// Opens the lane once the owner's connections reflect which nodes are up.
     async fn reopen(&self, layout: &[Members]) -> SpanLane {
-        self.clients();
-        self.sleep(FAULT_DURATION_MAX).await;
+        self.notice_crashes().await;
         self.open_spans(layout).await.unwrap_or_else(|error| panic!("open with {layout:?}: {error}"))
     }
 
@@ -317,6 +318,39 @@ fn a_draining_member_that_returns_counts_again() {
 }
 
 #[test]
+fn a_failed_copy_spares_the_chunk_of_a_draining_member_that_has_returned() {
+    script_on(SIX_NODES, 2, as_on_a_node, |mut cluster| async move {
+        let lane = cluster.create_spans(&[Members::new(&[1], &[]), Members::new(&[2], &[])]).await;
+        cluster.worst_latency(&lane, 40).await;
+        lane.roll().await.unwrap();
+        lane.close().await.unwrap();
+        cluster.crash(2);
+        cluster.world.config.log.min_replicas = 1;
+        let lane = cluster.reopen(&[Members::new(&[1], &[]), Members::new(&[3], &[2])]).await;
+        // The copies create their chunks, and then wait for the budget while their source is replaced.
+        let steps = [true, false].map(async |is_rebuild| {
+            if is_rebuild {
+                let _ = lane.rebuild_within(&RebuildBudget::new(4096), |_, _| {}).await;
+                return BTreeSet::new();
+            }
+            cluster.sleep(SHORT).await;
+            cluster.restart(2);
+            let store = cluster.stores(None).await.remove(2);
+            store.refresh_listing(LANE.key).await.unwrap();
+            let sealed = store.list(None).into_iter().filter(|stat| stat.sealed.is_some());
+            let before = sealed.map(|stat| stat.id.segment).collect();
+            lane.refresh_replicas().await;
+            cluster.crash(1);
+            before
+        });
+        let before = join(steps).await.remove(1);
+        cluster.restart(1);
+        let after = cluster.segments_on(2).await;
+        assert!(!before.is_empty() && after.is_superset(&before), "{before:?} became {after:?}");
+    });
+}
+
+#[test]
 fn the_only_replica_moves_but_never_opens_without_its_source() {
     script_on(SIX_NODES, 3, as_on_a_node, |mut cluster| async move {
         let lane = cluster.create_spans(&plain(1)).await;
@@ -329,6 +363,7 @@ fn the_only_replica_moves_but_never_opens_without_its_source() {
         assert!(matches!(cluster.open_spans(&layout).await, Err(LaneError::Unavailable(_))));
         cluster.restart(0);
         let lane = cluster.reopen(&layout).await;
+        cluster.audit(&lane).await;
         let status = lane.replication_status();
         assert!(status.degraded_segments == 0 && status.moving_bytes > 0, "{status:?}");
         assert!(status.releasable.is_empty() && lane.verify_release(0).await.is_err());
