@@ -294,8 +294,9 @@ fn first_writes_to_a_full_pool_fail_without_using_the_gc_reserve() {
         assert!(lane_set.reports().values().all(|report| report.reclaimable_bytes == 0));
 
         assert_eq!(write(&lane_set, KEY).await, Err(DiskError::NoSpace));
+        let first_written = all[written.iter().position(Result::is_ok).unwrap()];
         for volume in [1, 2] {
-            lane_set.delete_volume(all[0], id(volume)).await.unwrap();
+            lane_set.delete_volume(first_written, id(volume)).await.unwrap();
         }
         write(&lane_set, KEY).await.unwrap();
     });

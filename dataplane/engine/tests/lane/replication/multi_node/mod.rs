@@ -203,6 +203,17 @@ impl Cluster {
         self.env.sleep_until(self.env.now().plus(time)).await;
     }
 
+    /// Lets the owner notice the connections that crashes have broken, and reconnect. After a power loss, an idle
+    /// connection fails only when it is used, and these clients send no heartbeats.
+    async fn notice_crashes(&self) {
+        let stores = self.clients();
+        self.sleep(FAULT_DURATION_MAX).await;
+        for store in stores {
+            let _ = store.refresh_listing(LANE.key).await;
+        }
+        self.sleep(SHORT).await;
+    }
+
     /// Waits until `condition` holds.
     async fn wait_for(&self, what: &str, condition: impl Fn() -> bool) {
         let end = self.env.now().plus(Duration::from_secs(60));
@@ -294,7 +305,8 @@ impl Cluster {
 
     /// Rebuilds all missing replicas. All nodes must be up.
     async fn rebuild_all(&self, lane: &Lane<SimEnv, impl Chunks>) {
-        for _ in 0..50 {
+        // A store is retried after up to 3.2 s, and the first attempt may only discover a stale connection.
+        for _ in 0..150 {
             let status = lane.replication_status();
             if status.degraded_segments + status.rebuildable_segments == 0 {
                 return;

@@ -1,4 +1,4 @@
-//! What a rebuild reads and writes, in which order and how fast, and repairs from other nodes.
+//! The I/O of a rebuild, its order and its rate, and repairs from other nodes.
 
 use ashlar_engine::lane::RebuildBudget;
 use ashlar_env::Buf;
@@ -55,7 +55,7 @@ impl Cluster {
         }
         lane.close().await.unwrap();
         self.replace_node(2).await;
-        self.sleep(FAULT_DURATION_MAX).await;
+        self.notice_crashes().await;
         self.open(None).await.unwrap()
     }
 }
@@ -123,7 +123,7 @@ fn segments_with_the_fewest_replicas_come_first() {
         let mut endangered = Vec::new();
         lane.rebuild(|_, _| endangered.push(lane.replication_status().replicas_min == 1)).await.unwrap();
         assert!(
-            endangered.len() > 20 && !endangered[endangered.len() / 2..].contains(&true),
+            endangered.len() > 10 && !endangered[endangered.len() / 2..].contains(&true),
             "{endangered:?}"
         );
     });

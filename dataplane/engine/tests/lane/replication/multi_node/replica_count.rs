@@ -46,12 +46,7 @@ impl Cluster {
             if self.env.random_below(2) == 0 {
                 self.crash_during_open(count).await;
             }
-            // Let the owner notice the connections that the crashes have broken. After a power loss, an idle one
-            // fails only when it is used, and these clients send no heartbeats.
-            self.sleep(FAULT_DURATION_MAX).await;
-            for store in self.clients() {
-                let _ = store.refresh_listing(LANE.key).await;
-            }
+            self.notice_crashes().await;
             lane = match self.open_on(count, None).await {
                 Ok(lane) => lane,
                 Err(error) => return self.fail(format!("open with {count} stores: {error}")),
