@@ -82,7 +82,7 @@ impl History {
         let action = match kind {
             0 => return drop(self.state.remove_node(node, TIME_MS)),
             1..=6 => return drop(self.state.end_incarnation(node)),
-            7..=29 if self.state.incarnation_of(node).is_none() => {
+            7..=29 if self.state.incarnation_of(node).is_none() && self.state.check_member(node).is_ok() => {
                 return drop(self.state.begin_incarnation(node, self.counter));
             }
             7..=109 => {
@@ -125,8 +125,13 @@ fn digest(seed: u64) -> String {
 }
 
 #[test]
-#[ignore = "the digests have yet to be recorded, by running this test in the previous release"]
 fn rules_of_version_1_do_not_change() {
-    let recorded = "";
+    // Recorded by running this test in the last build without cluster version 2.
+    let recorded = "3842e02a de213041 e898d588 21465a1b 4004410e 17a9d137 7fed20d4 2de861c5 \
+        3329a163 27414cfc 1d4ecb21 fbf3f717 f010048d 71bdeba4 93422249 16655057 \
+        663e72fe ea9dcc72 8992fe1f 5bf79300 dc78897a 6b7d9732 87d9b393 1cd0b827 \
+        d03dcfb9 00c9d645 a875e91f 71cc41eb f17626b3 cce241e1 d1a2c860 f495c23e \
+        cbc039cb 4658b92a afd08851 ac943dc8 87a2da95 0f81dc4b 076528ca 023dc261 \
+        0c602df9 ce0014dc aeb06e11 a0160076 67dede95 3239d73d 9adbbc59 d053136e";
     assert_eq!((0..48).map(digest).collect::<Vec<_>>().join(" "), recorded);
 }

@@ -188,7 +188,7 @@ fn removed_node_is_replaced_and_cannot_return() {
         cluster.crash(2);
         cluster.start(3, Startup::Join(cluster.token(0).await));
         cluster.ready(3).await;
-        assert_eq!(control.remove_node(lost, false).await.unwrap_err().kind, ApiErrorKind::InUse);
+        assert_eq!(control.remove_node(lost, false).await.unwrap_err().kind, ApiErrorKind::Conflict);
         control.remove_node(lost, true).await.unwrap();
         let members = control.cluster_status().await.unwrap().members;
         assert!(members.len() == 3 && members.values().all(|member| member.is_voter), "{members:?}");

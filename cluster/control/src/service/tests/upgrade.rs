@@ -32,13 +32,13 @@ fn version_rises_with_the_last_node_and_then_keeps_older_ones_out() {
         upgrade(&cluster, 2).await;
         assert_eq!(cluster.converge().await.cluster_version(), 2);
 
-        restart(&cluster, 2, 1);
-        let error = cluster.error(2).await;
-        assert!(error.cause.contains("version"), "{error:?}");
         cluster.start(3, Startup::Join(cluster.token(0).await));
         let error = cluster.error(3).await;
         assert!(error.cause.contains("no common protocol version"), "{error:?}");
         assert_eq!(control.state().nodes().len(), 3);
+        restart(&cluster, 2, 1);
+        let error = cluster.error(2).await;
+        assert!(error.cause.contains("version"), "{error:?}");
     });
 }
 
