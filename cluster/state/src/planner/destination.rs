@@ -43,7 +43,7 @@ pub(super) enum Search {
 }
 
 /// How much fuller a destination may be than a better one that is busy. More would have to be balanced later.
-const DETOUR_LEVEL: u64 = 4 * POINT;
+const EXCESS_LEVEL_MAX: u64 = 4 * POINT;
 
 impl<'a> Pass<'a> {
     /// Returns a request to replace the member `from` of `group`.
@@ -100,7 +100,7 @@ impl<'a> Pass<'a> {
             }
             result = Search::Busy;
             if cause != MoveCause::Heal {
-                level_max = level_max.min(view.level() + DETOUR_LEVEL);
+                level_max = level_max.min(view.level() + EXCESS_LEVEL_MAX);
             }
         }
         if !has_domain {

@@ -33,7 +33,7 @@ pub enum Scenario {
     Lose(NodeId),
 }
 
-/// What the planner would do in a [`Scenario`], if no data were written and the nodes that are down stayed down.
+/// The moves that the planner would make in a [`Scenario`], if no data were written and the nodes that are down stayed down.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Forecast {
     /// The new moves, in order.

@@ -55,7 +55,8 @@ impl<'a> Pass<'a> {
     /// Returns whether all replicas of a node that is not working must be healed, or only those of groups without
     /// redundancy; or `None` if none may be healed yet.
     fn is_lost(&self, node: NodeId) -> Option<bool> {
-        let (record, settings) = (&self.state.nodes[&node], self.settings);
+        // The destination of a queued move may have left the cluster.
+        let (record, settings) = (self.state.nodes.get(&node)?, self.settings);
         let is_up = self.state.incarnation_of(node).is_some();
         let durations = if is_up { &self.seen.deviceless_ms } else { &self.seen.down_ms };
         let elapsed_ms = durations.get(&node).copied().unwrap_or(0);

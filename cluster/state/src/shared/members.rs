@@ -238,6 +238,11 @@ impl State {
         let Some(index) = group.writable_index(from).filter(|_| from != to) else {
             return Err(conflict(format!("node {} has no replica to hand over", self.node_name(from))));
         };
+        // After the loss of a quorum, an empty replica must not be the reason that a stale one is served.
+        if self.is_removed(from) && self.live_replicas(group).count_ones() < group.policy.min_replicas.into()
+        {
+            return Err(conflict(format!("fewer than {} of its replicas are up", group.policy.min_replicas)));
+        }
         self.check_newcomer(group, index, to)?;
         let (bytes, mut after) = (self.share_bytes(group, from), group.clone());
         let returned_bytes = group.member(to).map_or(0, |member| member.bytes);

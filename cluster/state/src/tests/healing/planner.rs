@@ -221,6 +221,31 @@ fn healing_waits_for_the_grace_period_unless_no_redundancy_is_left() {
 }
 
 #[test]
+fn removed_nodes_are_not_replaced_while_the_remaining_replica_may_be_stale() {
+    let mut world = World::of(&[100; 5]);
+    world.create(N1, "db", THREE, GIB);
+    for node in [N2, N3] {
+        world.stop(node, GRACE_MS);
+        world.state.remove_node(node, 0);
+    }
+    world.settle();
+    assert_eq!(world.group("db").replica_nodes, [N1, N2, N3]);
+}
+
+#[test]
+fn destination_of_a_queued_move_may_leave_the_cluster() {
+    let (mut world, to) = (World::of(&[100; 4]), NodeId(4));
+    world.create(N1, "db", THREE, GIB);
+    world.run(Action::DrainNode { node: N2, draining: true });
+    let [step] = &world.plan()[..] else { panic!("{:?}", world.plan()) };
+    submit(&mut world.state, N1, step.action.clone()).unwrap();
+    submit(&mut world.state, N1, Action::DrainNode { node: to, draining: true }).unwrap();
+    world.state.remove_node(to, 0);
+    assert!(!world.state.nodes().contains_key(&to) && world.state.has_intents(&name("db")));
+    assert_eq!(world.plan(), []);
+}
+
+#[test]
 fn most_endangered_groups_heal_first_within_the_limit_of_moves() {
     let mut world = World::of(&[100, 100, 100, 0]);
     world.fill(THREE, [GIB; 9]);
