@@ -93,10 +93,9 @@ pub(super) fn run_adjusted(
     let reactors = rng.between(1, 2);
     let mut nodes: Vec<_> = (0..nodes).map(|_| NodePlan::without_groups(rng, reactors as u16)).collect();
     // A checkpoint needs a quorum, which some scripts deny the owner.
-    for (index, node) in nodes.iter_mut().enumerate() {
+    for node in &mut nodes {
         (node.lanes.checkpoint_bytes, node.lanes.checkpoint_bytes_max) = (32 << 20, 32 << 20);
         node.lanes.free_share_min = 1;
-        adjust(index, node);
     }
     let lanes = rng.between(1, reactors) as u8;
     let mut plan = group_plan(3, 2, lanes);

@@ -97,7 +97,8 @@ pub fn moves(test: &str, seed: u64) -> Measured {
         };
         let gap = probes.during(changes).await;
         bed.await_health().await;
-        bed.sleep(Duration::from_secs(7)).await;
+        // The owner commits recovery metadata once more, about 10 s after it has opened the group.
+        bed.sleep(Duration::from_secs(17)).await;
         let applied = || bed.state().map(|state| state.applied());
         let before = applied();
         bed.sleep(Duration::from_secs(7)).await;
@@ -150,14 +151,15 @@ pub fn interrupted_release(test: &str, seed: u64) -> Measured {
 /// Returns the first checker failure.
 pub fn throttled_move(test: &str, seed: u64) -> Measured {
     const BYTES_PER_SECOND: u64 = 512 << 10;
-    let throttle = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+    let throttle = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        group.is_thin = true;
         nodes.iter_mut().for_each(|node| node.repair.bandwidth = Some(Bytes::new(BYTES_PER_SECOND)));
     };
     run_adjusted(test, seed, 3, Planted::default(), throttle, async |script| {
         let (bed, id) = (&script.bed, script.group().id);
         script.submit(set_replicas(script.tenant.name(), 1, 1)).await;
         let (from, to) = (script.owner(), spares(script).remove(0));
-        script.fill(&from, 500).await;
+        let ballast = script.ballast(3 << 20).await;
         await_empty(script, &to).await;
         script.submit(replacement(script, node_of(&from), &to, MoveCause::Balance)).await;
         let (began, mut has_progress) = (bed.now(), false);
@@ -176,6 +178,7 @@ pub fn throttled_move(test: &str, seed: u64) -> Measured {
         let message = format!("{bytes} bytes in {took:?}; progress: {has_progress}");
         script.ensure("budget", is_paced && has_progress, message).await;
         await_empty(script, &from).await;
+        ballast.verify().await;
         script.audit().await;
         Duration::ZERO
     })

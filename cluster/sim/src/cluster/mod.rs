@@ -171,8 +171,10 @@ impl<'a> Scenario<'a> {
                 self.tenants.iter().flat_map(|tenant| tenant.operator().pending()).collect();
             let disks: Vec<_> = self.disks.iter().map(DiskAdmin::problem).collect();
             let status = bed.problem().await;
-            let message =
-                format!("work remains; commands: {commands:?}; disks: {disks:?}; status: {status:?}");
+            let who = if is_idle.get() { "the administrator or the contest" } else { "the tenants" };
+            let message = format!(
+                "work of {who} remains; commands: {commands:?}; disks: {disks:?}; status: {status:?}"
+            );
             bed.fail::<()>("liveness", message).await;
         }
     }

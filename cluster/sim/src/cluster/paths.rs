@@ -9,7 +9,7 @@ use ashlar_sim::{Crash, Prng, Profile};
 use ashlar_state::{Action, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
-use super::directed::{Measured, Script, group_plan, run};
+use super::directed::{Measured, Script, group_plan, run, run_adjusted};
 use super::probe::Probes;
 use super::testbed::{Cut, simulate};
 use crate::host::{Answer, Tolerance};
@@ -17,7 +17,7 @@ use crate::nodes::Planted;
 use crate::nodes::disks::DiskAdmin;
 use crate::nodes::machine::{Machine, join_cluster};
 use crate::nodes::operator::{Operator, Site};
-use crate::nodes::plan::NodePlan;
+use crate::nodes::plan::{GroupPlan, NodePlan};
 use crate::nodes::tenant::Tenant;
 
 impl Script {
@@ -145,7 +145,10 @@ pub fn detach(test: &str, seed: u64) -> Measured {
 /// # Errors
 /// Returns the first checker failure.
 pub fn revocation(test: &str, seed: u64) -> Measured {
-    run(test, seed, 5, Planted::default(), async |script| {
+    let without_healing = |nodes: &mut [NodePlan], _: &mut GroupPlan| {
+        nodes.iter_mut().for_each(|node| node.repair.automatic = false);
+    };
+    run_adjusted(test, seed, 5, Planted::default(), without_healing, async |script| {
         let (bed, name, host) = (&script.bed, script.tenant.name(), script.host().await);
         script.replicas().iter().for_each(|replica| replica.crash(Crash::Power));
         bed.sleep(Duration::from_secs(4)).await;

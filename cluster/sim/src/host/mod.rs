@@ -256,6 +256,8 @@ impl Host {
                 paths.retain(|path| Some(*path) != failed);
             }
         }
+        // A search that has run into a dead node would do so again.
+        let seeks_optimized = self.multipath.follows_path_states && self.failed_connects.get() == 0;
         loop {
             let path = paths[self.random_below(paths.len() as u64) as usize];
             self.current.set(Some((path, self.env.true_time())));
@@ -264,7 +266,7 @@ impl Host {
             self.failed_connects.update(|count| if connection.is_none() { count + 1 } else { 0 });
             let connection = connection?;
             paths.retain(|other| other.node != path.node);
-            if !self.multipath.follows_path_states || paths.is_empty() {
+            if !seeks_optimized || paths.is_empty() {
                 return Some(connection);
             }
             if initiator.is_optimized(&connection).await == Some(true) {

@@ -41,6 +41,10 @@ pub async fn remove(bed: &Testbed, machine: &Machine, force: bool) {
             let Some(node) = via.state().and_then(|state| id_in(&state, machine)) else { return };
             match via.call(async move |control| control.remove_node(node, force).await).await {
                 Some(Ok(())) => return,
+                // Like the CLI.
+                Some(Err(error)) if error.kind == ApiErrorKind::InUse => {
+                    bed.submit(Action::DrainNode { node, draining: true }).await;
+                }
                 Some(Err(error)) => via.log(format_args!("failed: {error}")),
                 None => {}
             }
@@ -173,7 +177,8 @@ impl<'a> Admin<'a> {
         self.retire(&machine);
         machine.crash(Crash::Power);
         self.replenish(None).await;
-        if self.one_in(3) {
+        // After a forced removal, a group that is below its minimum waits for the operator to lower that.
+        if self.one_in(3) && self.plan.groups().all(|group| group.replicas > group.min_replicas) {
             self.bed.sleep_below(Duration::from_secs(8)).await;
             remove(self.bed, &machine, true).await;
             self.hit("healing: node declared lost");
@@ -197,6 +202,7 @@ impl<'a> Admin<'a> {
         let admin = self.disks.iter_mut().find(|admin| admin.machine().id == machine.id);
         admin.expect("a storage node has an administrator").lose_disk();
         self.replenish(None).await;
+        self.bed.wait_until(|| machine.bays.stale_handles() == 0).await;
         self.await_redundancy().await;
         machine.set_faulty_disks(0);
     }

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use ashlar_control::service::Scope;
 use ashlar_engine::chunks::Chunks;
-use ashlar_engine::ids::ChunkId;
+use ashlar_engine::ids::{ChunkId, SegmentKind};
+use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_engine::store::ChunkStore;
 use ashlar_sim::Profile;
 use ashlar_state::{FailureDomain, Group, GroupId, NodeRole, State};
@@ -156,17 +157,24 @@ async fn chunk_problem(bed: &Testbed) -> Option<String> {
         let node = state.find_node(&machine.name).expect("a member has a record").node_id;
         for chunk in chunks_on(bed, &machine).await {
             let group = state.group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
-            let Some(group) = group.filter(|it| it.replica_index(node) == Some(chunk.replica_index.into()))
-            else {
+            // A rebuilt replica may have its alternate name.
+            let index = chunk.replica_index % REPLICAS_MAX as u8;
+            let Some(group) = group.filter(|it| it.replica_index(node) == Some(index.into())) else {
                 return Some(format!("{} has the orphan {chunk:?}", machine.name));
             };
             let entry = segments.entry((chunk.lane.key, chunk.segment, chunk.kind));
-            entry.or_insert((group.policy.replicas, Vec::new())).1.push(chunk.replica_index);
+            entry.or_insert((group.policy.replicas, Vec::new())).1.push(index);
         }
     }
+    let logs = segments.keys().filter(|(.., kind)| *kind == SegmentKind::Log);
+    let preallocated: BTreeMap<_, _> = logs.map(|segment| (segment.0, *segment)).collect();
     segments.into_iter().find_map(|(segment, (replicas, mut indexes))| {
         indexes.sort_unstable();
-        let is_exact = indexes.iter().copied().eq(0..replicas);
+        // The log replaces its empty next segment only when it needs it.
+        let is_exact = match preallocated.get(&segment.0) == Some(&segment) {
+            true => indexes.is_sorted_by(|one, other| one < other),
+            false => indexes.iter().copied().eq(0..replicas),
+        };
         (!is_exact).then(|| format!("{segment:?} has chunks of the replicas {indexes:?}, out of {replicas}"))
     })
 }

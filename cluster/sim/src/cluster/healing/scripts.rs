@@ -51,7 +51,7 @@ fn shrink(node: &mut NodePlan) {
 }
 
 impl Script {
-    async fn ballast(&self, bytes: u64) -> Ballast<'_> {
+    pub(in crate::cluster) async fn ballast(&self, bytes: u64) -> Ballast<'_> {
         let write = Ballast::write(&self.bed, &self.tenant, &self.volume, bytes);
         self.bed.in_time("writing the ballast", write).await
     }
@@ -251,8 +251,8 @@ pub fn full_node(test: &str, seed: u64) -> Measured {
 async fn overfill(script: &Script) -> Duration {
     let bed = &script.bed;
     let probes = script.probes(&bed.machines[..1]).await;
-    let mut ballast = script.ballast(SMALL_BYTES / 2).await;
-    let gap = probes.during(bed.in_time("filling", ballast.append(SMALL_BYTES / 2, FILL_PAUSE))).await;
+    let mut ballast = script.ballast(SMALL_BYTES * 3 / 8).await;
+    let gap = probes.during(bed.in_time("filling", ballast.append(SMALL_BYTES * 5 / 8, FILL_PAUSE))).await;
     await_quiet(bed).await;
     await_exact_chunks(bed).await;
     ballast.verify().await;
@@ -299,8 +299,8 @@ pub fn release(test: &str, seed: u64, planted: Planted) -> Result<Report, Failur
 ///
 /// # Errors
 /// Returns the first checker failure.
-pub fn unreachable_source(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
-    slow_drain(test, seed, planted, async |script, drained| {
+pub fn unreachable_source(test: &str, seed: u64) -> Result<Report, Failure> {
+    slow_drain(test, seed, Planted::default(), async |script, drained| {
         let (bed, owner) = (&script.bed, script.owner());
         bed.sleep(Duration::from_secs(1)).await;
         bed.sleep_below(Duration::from_secs(4)).await;
