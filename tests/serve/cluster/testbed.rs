@@ -223,7 +223,9 @@ fn assert_no_orphans(nodes: &[(String, NodeDir)]) {
             let segment = line.split_whitespace().nth(2).unwrap();
             let lane = GroupId(u64::from_str_radix(segment.split('/').next().unwrap(), 16).unwrap());
             let index =
-                line.split(", ").find_map(|part| part.strip_prefix("replica ")?.parse().ok()).unwrap();
+                line.split(", ").find_map(|part| part.strip_prefix("replica ")?.parse::<usize>().ok());
+            // A rebuilt replica may have its alternate name.
+            let index = index.unwrap() % usize::from(ashlar_state::REPLICAS_MAX);
             let expected = state.group_of_lane(lane).and_then(|(_, group)| group.replica_index(node));
             assert_eq!(expected, Some(index), "an orphan on node {name}: {line}");
             assert!(segments.entry(segment.to_owned()).or_default().insert(index), "a duplicate: {line}");
