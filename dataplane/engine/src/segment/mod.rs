@@ -519,6 +519,11 @@ impl<C: Chunks> Segments<C> {
         self.inner.registry.borrow().contains_key(&segment)
     }
 
+    /// Returns the kind of a registered segment.
+    pub(crate) fn kind(&self, segment: SegmentId) -> Option<SegmentKind> {
+        self.inner.registry.borrow().get(&segment).map(|entry| entry.kind)
+    }
+
     /// Keeps the chunks of `segment` from counting as garbage until the result is dropped.
     pub(crate) fn begin_creation(&self, segment: SegmentId) -> Creation<'_> {
         self.inner.creating.borrow_mut().push(segment);

@@ -15,6 +15,7 @@ use ashlar_env::spawn::yield_now;
 use super::budget::RebuildBudget;
 use super::repair::{MissingReplica, Source, Unit};
 use crate::chunks::{Chunk, Chunks, StoreError};
+use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::segment::ReplicaSet;
@@ -129,10 +130,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let is_complete = |(kind, len)| self.sealed_on(id, kind, replica_index) == Some(len);
             self.placed_replicas(id).contains(replica_index) && self.sealed_at(id).is_none_or(is_complete)
         };
+        // The log's next segment is empty and on active members. It is never rebuilt, and an idle log keeps it.
+        let current = self.log().segment();
+        let is_preallocated = |id| id > current && segments.kind(id) == Some(SegmentKind::Log);
         // A segment without any replica is dead or lost: the lane would not have opened without a member
         // that may have its live data.
+        let is_needed = |id: &SegmentId| !segments.replica_set(*id).is_empty() && !is_preallocated(*id);
         segments.all().without(segments.absent()).iter().any(|present| present == replica_index)
-            && segments.ids().into_iter().all(|id| segments.replica_set(id).is_empty() || is_valid(id))
+            && segments.ids().into_iter().filter(is_needed).all(is_valid)
     }
 
     /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
