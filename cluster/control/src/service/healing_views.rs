@@ -12,8 +12,8 @@ use crate::api::{
     ReplicaView, RiskView,
 };
 use ashlar_state::{
-    ApiErrorKind, FailureDomain, Group, MemberRole, MoveCause, Name, NodeId, OperationKind, PlannerSettings,
-    Reason, Scenario, State, Volume,
+    Action, ApiErrorKind, FailureDomain, Group, MemberRole, MoveCause, Name, NodeId, OperationKind,
+    PlannerSettings, Reason, Scenario, State, Volume,
 };
 
 /// The rate of a node that estimates assume without a limit, in bytes per second.
@@ -156,7 +156,8 @@ pub fn plan_view(
     let forecast = state.forecast_with(scenario, &settings)?;
     let name_of =
         |node: NodeId| if forecast.added == Some(node) { name.to_string() } else { state.node_name(node) };
-    let moves = forecast.moves.iter().filter(|planned| planned.bytes > 0).filter_map(|planned| {
+    let copies = |it: &Action| matches!(it, Action::ReplaceMember { .. } | Action::ExtendReplica { .. });
+    let moves = forecast.moves.iter().filter(|planned| copies(&planned.action)).filter_map(|planned| {
         Some(MoveView {
             group: planned.group.as_ref()?.to_string(),
             from: planned.from.map(name_of),
