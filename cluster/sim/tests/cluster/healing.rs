@@ -14,11 +14,11 @@ fn healing_at_random() {
     crate::run_seeds(20, MARKS, run);
 }
 
-/// Two left a checkpoint chunk behind. In three, a node without groups missed the loss of a device. In the last,
-/// a preallocated log segment on a lost device blocked a release.
+/// Two left a checkpoint chunk behind. In three, a node without groups missed the loss of a device. In one, a
+/// preallocated log segment on a lost device blocked a release. In the last, a checkpoint followed a failed seal.
 #[test]
 fn healing_seeds_that_have_failed() {
-    for seed in [0x3e8, 0x7d1, 0x413, 0x7de, 0x7f2, 0x4e5e] {
+    for seed in [0x3e8, 0x7d1, 0x413, 0x7de, 0x7f2, 0x4e5e, 0x75bd] {
         run(seed).unwrap_or_else(|failure| panic!("{failure}"));
     }
 }

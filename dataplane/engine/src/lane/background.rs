@@ -370,8 +370,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Runs a compaction round, then checkpoints to delete the emptied segments.
     async fn compact_and_checkpoint(&self, choice: Victims) -> Result<(), LaneError> {
         let relocated = self.compact(choice).await;
-        // Checkpoint the completed relocations even if compaction failed later.
-        let saved = self.checkpoint_log().await;
+        let saved = match &relocated {
+            // The durable length of a target is unknown now, so recovery must start from an earlier checkpoint.
+            Err(LaneError::Store(error)) if *error != StoreError::NoDevice => Ok(()),
+            // Checkpoint the completed relocations even if compaction failed later.
+            _ => self.checkpoint_log().await,
+        };
         // Throttle writers only for this part, not for the rest of the background round.
         self.throttle.end();
         saved.and(relocated.map(drop))
