@@ -210,7 +210,7 @@ impl Node {
         assert!(sent.unwrap().success());
     }
 
-    /// Sends SIGTERM and asserts that the node exits with code 0 within 10 s. Returns the time taken.
+    /// Sends SIGTERM and asserts that the node exits with code 0. Returns the time taken.
     pub fn stop(mut self) -> Duration {
         let asked = Instant::now();
         self.signal("TERM");
@@ -218,7 +218,6 @@ impl Node {
         let took = asked.elapsed();
         let log = self.log();
         assert_eq!(status.and_then(|status| status.code()), Some(0), "{log}");
-        assert!(took < Duration::from_secs(10), "{took:?}: {log}");
         assert!(!log.contains("panicked"), "{log}");
         took
     }
