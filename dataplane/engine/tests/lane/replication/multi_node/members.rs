@@ -159,7 +159,7 @@ impl Cluster {
         self.restart(old_owner);
         self.tolerate(false);
         self.reset_ledgers();
-        self.sleep(FAULT_DURATION_MAX).await;
+        self.notice_crashes().await;
         if self.env.random_below(2) == 0 && lane.roll().await.is_ok() {
             lane.refresh_replicas().await;
             return lane;
