@@ -58,7 +58,7 @@ pub(super) fn version_warning(state: &State) -> Option<String> {
     let names: Vec<_> = behind.map(|node| node.name.as_str()).collect();
     (!names.is_empty()).then(|| {
         format!(
-            "the cluster stays at version {version}, without self-healing, until all nodes support version {next}. \
+            "the cluster stays at version {version} until all nodes support version {next}. \
              Upgrade these, or raise their cluster.max_version: {}",
             names.join(", ")
         )

@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | 1 | 5 | replication, failover and forwarding |
 //! | 2 | 6 | self-healing and rebalancing |
+//! | 3 | 7 | erasure coding, clones in any group, deduplication |
 //!
 //! A release skips a log entry that it cannot parse. The members therefore agree only if a rule gives the result
 //! of the cluster's version, and if the state has no field of a later one.
@@ -14,7 +15,7 @@ use crate::machine::apply::Outcome;
 use crate::{Action, ApiErrorKind, Event, Map, NewVolume, Node, NodeProfile, Reason, State};
 
 /// The cluster versions that this release supports.
-pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=2;
+pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=3;
 /// The format version of a state at cluster version 1. The two rise together.
 pub(crate) const FORMAT_OF_VERSION_1: u32 = 5;
 /// Separates the release from the range of cluster versions in [`NodeProfile::version`]. Version 1 has no field
@@ -31,17 +32,22 @@ const VERSION_1_ACTIONS: &str = "\
     rename_volume reopen_device reopen_volume replace_node resize_volume restore_snapshot revoke_token \
     set_ana_state set_any_host set_chap set_group_policy set_host_limits set_host_names set_listen \
     set_portals set_reservation set_volume_limits stop_check update_lane update_node";
+/// The labels of the actions that cluster version 2 has added.
+const VERSION_2_ACTIONS: &str = "\
+    drain_node extend_replica follow_host pin_group release_draining replace_member report_usage \
+    set_maintenance";
 
 impl Action {
     /// Returns the lowest cluster version at which the action may be applied.
     fn cluster_version(&self) -> u16 {
-        let is_old = || VERSION_1_ACTIONS.split(' ').any(|label| label == self.label());
+        let is_in = |labels: &str| labels.split(' ').any(|label| label == self.label());
         match self {
             Self::CreateVolume(NewVolume { replicas: Some(4), .. })
             | Self::SetGroupPolicy { replicas: Some(4), .. } => 2,
             Self::RaiseClusterVersion { .. } => 1,
-            _ if is_old() => 1,
-            _ => 2,
+            _ if is_in(VERSION_1_ACTIONS) => 1,
+            _ if is_in(VERSION_2_ACTIONS) => 2,
+            _ => 3,
         }
     }
 }
@@ -76,6 +82,11 @@ impl State {
     /// Returns true if every member can heal and move replicas.
     pub fn has_self_healing(&self) -> bool {
         self.cluster_version() >= 2
+    }
+
+    /// Returns true if every member supports erasure coding, clones in any group and deduplication.
+    pub fn has_data_reduction(&self) -> bool {
+        self.cluster_version() >= 3
     }
 
     /// Returns the state at an earlier cluster `version`. It must not have used the features of a later one.
@@ -139,7 +150,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::testing::*;
-    use crate::{FORMAT_VERSION, NodeChange, NodeId};
+    use crate::{NodeChange, NodeId};
 
     fn record(state: &mut State, node: NodeId, version: &str) {
         let change = NodeChange { version: Some(version.to_owned()), ..NodeChange::default() };
@@ -163,7 +174,7 @@ mod tests {
         state.remove_node(N3, TIME_MS);
         assert!(submit(&mut state, N1, Action::RaiseClusterVersion { to: 3 }).is_err());
         perform(&mut state, N1, raise);
-        assert_eq!((state.format_version, state.nodes()[&N1].profile.release()), (FORMAT_VERSION, "0.2.0"));
+        assert_eq!((state.format_version, state.nodes()[&N1].profile.release()), (6, "0.2.0"));
         assert!(State::decode(&state.encode()).unwrap().has_self_healing());
     }
 
