@@ -22,7 +22,9 @@ use crate::segment::ReplicaSet;
 pub const HEADER_BYTES: usize = 32;
 
 const MAGIC: [u8; 8] = *b"ASHLchk\n";
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
+/// The version of records that have their volume and snapshot lists in parts, and need nothing newer.
+const VERSION_WITHOUT_LISTS: u32 = 7;
 /// The version of records that contain their volume and snapshot lists inline.
 const VERSION_WITH_LISTS: u32 = 6;
 /// The last version without parts.
@@ -40,6 +42,7 @@ const LOST_AT: usize = 30;
 const OPEN: u32 = u32::MAX;
 const RESTORING: u8 = 1 << 1;
 const PART: u8 = 1 << 2;
+const LISTS_IN_PARTS: u8 = 1 << 3;
 /// Encoded size of a volume, in bytes.
 pub const VOLUME_BYTES: usize = 69;
 /// Encoded size of a snapshot excluding its volumes, in bytes.
@@ -139,6 +142,8 @@ pub struct VolumeRecord {
     pub mapped: i64,
     /// Granules that the mapped blocks occupy.
     pub stored: i64,
+    /// Mapped blocks whose data is in the block store of the dedup domain.
+    pub deduplicated: i64,
     /// The root of the block map.
     pub root: Root,
 }
@@ -167,6 +172,8 @@ pub struct SnapshotVolumeRecord {
     pub mapped: i64,
     /// Granules that the mapped blocks occupy.
     pub stored: i64,
+    /// Mapped blocks whose data is in the block store of the dedup domain.
+    pub deduplicated: i64,
     /// The root of the block map.
     pub root: Root,
 }
@@ -236,8 +243,14 @@ impl Checkpoint {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Writer(Vec::with_capacity(256 + self.segments.len() * 32 + self.delta.len()));
         let bit = |is_set, bit| if is_set { bit } else { 0 };
-        let flags = bit(self.restoring, RESTORING) | bit(self.is_part, PART);
-        let version = if self.lists_in_parts { VERSION } else { VERSION_WITH_LISTS };
+        let version = match (self.needs_version_8(), self.lists_in_parts) {
+            (true, _) => VERSION,
+            (false, true) => VERSION_WITHOUT_LISTS,
+            (false, false) => VERSION_WITH_LISTS,
+        };
+        let flags = bit(self.restoring, RESTORING)
+            | bit(self.is_part, PART)
+            | bit(self.lists_in_parts && version == VERSION, LISTS_IN_PARTS);
         out.bytes(&MAGIC).u32(version).u32(0).u64(self.sequence).u32(0);
         out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
         out.u64(self.lane.key.0).u32(u32::from(self.lane.index)).u32(self.segment.0).u64(self.epoch.0);
@@ -303,12 +316,38 @@ impl Checkpoint {
                 out.u32(removed_segments.0)
             });
         out.u32(self.delta.len() as u32).bytes(&self.delta);
+        if version == VERSION {
+            out.u32(self.deduplicated_counts().count() as u32);
+            self.deduplicated_counts().fold(&mut out, |out, count| out.u64(count as u64));
+        }
         let mut bytes = out.0;
         let len = bytes.len() as u32;
         bytes[12..16].copy_from_slice(&len.to_le_bytes());
         let crc = crc32c(&bytes);
         bytes[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
         bytes
+    }
+
+    /// Returns true if the record has contents that earlier versions cannot express.
+    fn needs_version_8(&self) -> bool {
+        self.deduplicated_counts().any(|count| count != 0)
+    }
+
+    /// Returns the number of deduplicated blocks of each volume, and then of each volume in each snapshot.
+    pub fn deduplicated_counts(&self) -> impl Iterator<Item = i64> {
+        let members = self.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
+        self.volumes.iter().map(|volume| volume.deduplicated).chain(members.map(|member| member.deduplicated))
+    }
+
+    /// Reads the list of [`Self::deduplicated_counts`].
+    fn read_deduplicated_counts(&mut self, fields: &mut Reader<'_>) -> Option<()> {
+        fields.count(8).filter(|count| *count == self.deduplicated_counts().count())?;
+        let volumes = self.volumes.iter_mut().map(|volume| &mut volume.deduplicated);
+        let members = self.snapshots.iter_mut().flat_map(|snapshot| &mut snapshot.volumes);
+        for count in volumes.chain(members.map(|member| &mut member.deduplicated)) {
+            *count = fields.u64()? as i64;
+        }
+        Some(())
     }
 
     /// Returns the record length in bytes from the first [`HEADER_BYTES`] of `bytes`, or `None` if they are
@@ -372,6 +411,10 @@ impl Checkpoint {
             let (delta, rest) = fields.0.split_at(len);
             (record.delta, fields.0) = (delta.into(), rest);
         }
+        if version > VERSION_WITHOUT_LISTS {
+            record.lists_in_parts = bytes[FLAGS_AT] & LISTS_IN_PARTS != 0;
+            record.read_deduplicated_counts(&mut fields)?;
+        }
         fields.is_empty().then_some(record)
     }
 
@@ -382,7 +425,7 @@ impl Checkpoint {
             lane,
             segment: SegmentId(fields.u32()?),
             is_part: false,
-            lists_in_parts: version > VERSION_WITH_LISTS,
+            lists_in_parts: version == VERSION_WITHOUT_LISTS,
             has_duplicate: false,
             lost: 0,
             sequence,
@@ -449,7 +492,16 @@ fn volume(fields: &mut Reader<'_>) -> Option<VolumeRecord> {
     let size_bytes = fields.u64()?;
     let origin = Some((SnapshotNumber(fields.u32()?), fields.u32()?)).filter(|(_, of)| *of != 0);
     let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
-    Some(VolumeRecord { number, id, size_bytes, origin, mapped, stored, root: root(fields)? })
+    Some(VolumeRecord {
+        number,
+        id,
+        size_bytes,
+        origin,
+        mapped,
+        stored,
+        deduplicated: 0,
+        root: root(fields)?,
+    })
 }
 
 fn snapshot(fields: &mut Reader<'_>) -> Option<SnapshotRecord> {
@@ -462,7 +514,15 @@ fn member(fields: &mut Reader<'_>) -> Option<SnapshotVolumeRecord> {
     let (volume, size_bytes) = (fields.u32()?, fields.u64()?);
     let origin = Some((SnapshotNumber(fields.u32()?), fields.u32()?)).filter(|(_, of)| *of != 0);
     let (mapped, stored) = (fields.u64()? as i64, fields.u64()? as i64);
-    Some(SnapshotVolumeRecord { volume, size_bytes, origin, mapped, stored, root: root(fields)? })
+    Some(SnapshotVolumeRecord {
+        volume,
+        size_bytes,
+        origin,
+        mapped,
+        stored,
+        deduplicated: 0,
+        root: root(fields)?,
+    })
 }
 
 fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
@@ -506,6 +566,7 @@ pub(crate) mod tests {
             origin: Some((SnapshotNumber(1), 2)),
             mapped: 4,
             stored: 256,
+            deduplicated: 0,
             root,
         };
         Checkpoint {
@@ -539,6 +600,7 @@ pub(crate) mod tests {
                     origin: None,
                     mapped: 5,
                     stored: 320,
+                    deduplicated: 0,
                     root,
                 },
                 VolumeRecord {
@@ -548,6 +610,7 @@ pub(crate) mod tests {
                     origin: Some((SnapshotNumber(1), 1)),
                     mapped: 0,
                     stored: 0,
+                    deduplicated: 0,
                     root: Root { level: 0, page: Entry::EMPTY },
                 },
             ],
@@ -594,6 +657,11 @@ pub(crate) mod tests {
     fn encoding_round_trips_and_detects_every_changed_byte() {
         let apart = Checkpoint { lists_in_parts: true, ..sample() };
         assert_eq!(Checkpoint::decode(&apart.encode()), Some(apart));
+        for lists_in_parts in [false, true] {
+            let mut record = Checkpoint { lists_in_parts, ..sample() };
+            (record.volumes[1].deduplicated, record.snapshots[0].volumes[0].deduplicated) = (2, 3);
+            assert_eq!(Checkpoint::decode(&record.encode()), Some(record));
+        }
         let record = sample();
         let mut bytes = record.encode();
         assert_eq!(Checkpoint::decode(&bytes), Some(record.clone()));

@@ -11,6 +11,11 @@ const POSITION_BITS: u32 = 18;
 const GRANULE_BITS: u32 = 8;
 /// Flag for an entry that shares another block's data (a reflink copy).
 const REFLINK: u32 = 1 << (POSITION_BITS + GRANULE_BITS);
+/// Flag for an entry that refers to a block of the dedup domain's block store.
+const DEDUPLICATED: u32 = REFLINK << 2;
+
+/// Exclusive upper bound on the numbers of the blocks in a block store.
+pub const STORE_BLOCK_END: u64 = 1 << 48;
 
 /// A virtual address: a segment, and a position in it in granules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,16 +66,44 @@ impl Entry {
         Self { segment: address.segment.0, location, crc, birth }
     }
 
+    /// Creates an entry for block `store_block` of the dedup domain's block store. `crc` is the checksum of the
+    /// uncompressed block. Such an entry occupies no granules in its own lane.
+    ///
+    /// # Panics
+    /// If `store_block` is not below [`STORE_BLOCK_END`].
+    #[must_use]
+    pub const fn deduplicated(store_block: u64, crc: u32, birth: Birth) -> Self {
+        assert!(store_block < STORE_BLOCK_END, "the block is outside the block store");
+        let (high, low) = (store_block >> POSITION_BITS, store_block as u32 & (CHUNK_GRANULES_MAX - 1));
+        Self { segment: high as u32 + 1, location: low | DEDUPLICATED, crc, birth }
+    }
+
+    /// Returns the block of the block store to which a deduplicated entry refers.
+    #[must_use]
+    pub const fn store_block(self) -> Option<u64> {
+        if self.location & DEDUPLICATED == 0 || self.segment == 0 {
+            return None;
+        }
+        Some((self.segment as u64 - 1) << POSITION_BITS | (self.location & (CHUNK_GRANULES_MAX - 1)) as u64)
+    }
+
+    /// Returns true if the entry refers to data in the lane's own segments.
+    #[must_use]
+    pub const fn is_local(self) -> bool {
+        !self.is_empty() && self.store_block().is_none()
+    }
+
     /// Returns true if the entry refers to no data.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.segment == 0
     }
 
-    /// Returns the virtual address of the stored bytes.
+    /// Returns the virtual address of the stored bytes. Its segment is 0 unless the entry [`Self::is_local`].
     #[must_use]
     pub const fn address(self) -> Address {
-        Address { segment: SegmentId(self.segment), position: self.location & (CHUNK_GRANULES_MAX - 1) }
+        let segment = SegmentId(if self.is_local() { self.segment } else { 0 });
+        Address { segment, position: self.location & (CHUNK_GRANULES_MAX - 1) }
     }
 
     /// Returns the stored size, in granules.
@@ -137,6 +170,10 @@ impl Entry {
         if entry.segment == 0 {
             return (entry == Self::EMPTY).then_some(entry);
         }
+        if let Some(block) = entry.store_block() {
+            return (block < STORE_BLOCK_END && entry == Self::deduplicated(block, entry.crc, entry.birth))
+                .then_some(entry);
+        }
         let flags = entry.location >> (POSITION_BITS + GRANULE_BITS);
         (flags <= 1 && entry.granules() != 0).then_some(entry)
     }
@@ -165,6 +202,14 @@ mod tests {
             prop_assert_eq!(Entry::decode(&copy.encode()), Some(copy));
             prop_assert_eq!((copy.address(), copy.granules(), copy.crc()), (entry.address(), granules, crc));
             prop_assert_eq!((copy.is_reflink(), entry.is_reflink(), copy.birth()), (true, false, other));
+        }
+
+        #[test]
+        fn a_deduplicated_entry_has_no_local_data(block in 0..STORE_BLOCK_END, crc: u32, birth: u32) {
+            let entry = Entry::deduplicated(block, crc, Birth(birth));
+            prop_assert_eq!(Entry::decode(&entry.encode()), Some(entry));
+            prop_assert_eq!((entry.store_block(), entry.is_empty(), entry.is_local()), (Some(block), false, false));
+            prop_assert_eq!((entry.address().segment, entry.granules()), (SegmentId(0), 0));
         }
 
         #[test]

@@ -176,9 +176,11 @@ fn delta_bytes() -> Vec<u8> {
 fn checkpoint() -> Checkpoint {
     let root = Root { level: 1, page: entry(8) };
     let (size_bytes, origin, mapped, stored) = (1 << 30, Some((SnapshotNumber(1), 2)), 5, 320);
-    let held = SnapshotVolumeRecord { volume: VOLUME, size_bytes, origin, mapped, stored, root };
+    let held =
+        SnapshotVolumeRecord { volume: VOLUME, size_bytes, origin, mapped, stored, deduplicated: 0, root };
     let id = VolumeId(Uuid::from_u128(8));
-    let volume = VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, root };
+    let volume =
+        VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, deduplicated: 0, root };
     let segment = |id, kind, hosts, sealed| SegmentRecord {
         id,
         kind,

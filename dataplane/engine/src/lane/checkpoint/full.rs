@@ -255,11 +255,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let state = self.state();
         let member = |snapshot: SnapshotNumber, (volume, size_bytes, tree): &(VolumeNumber, u64, Tree)| {
             let member = state.snapshots.get(&snapshot).and_then(|snapshot| snapshot.volumes.get(volume));
-            let (mapped, stored) = at_barrier(member.map(|member| member.space));
+            let (mapped, stored, deduplicated) = at_barrier(member.map(|member| member.space));
             // The snapshot cannot have been reclaimed since the barrier: the same task does both.
             let origin = member.and_then(|member| member.origin);
             let (volume, size_bytes) = (*volume, *size_bytes);
-            SnapshotVolumeRecord { volume, size_bytes, origin, mapped, stored, root: root_of(tree) }
+            SnapshotVolumeRecord {
+                volume,
+                size_bytes,
+                origin,
+                mapped,
+                stored,
+                deduplicated,
+                root: root_of(tree),
+            }
         };
         let snapshots = frozen.snapshots.iter().map(|snapshot| SnapshotRecord {
             number: snapshot.number,
@@ -267,10 +275,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             volumes: snapshot.volumes.iter().map(|volume| member(snapshot.number, volume)).collect(),
         });
         let volumes = frozen.volumes.iter().map(|volume| {
-            let (mapped, stored) = at_barrier(state.volumes.get(&volume.number).map(|volume| volume.space));
+            let (mapped, stored, deduplicated) =
+                at_barrier(state.volumes.get(&volume.number).map(|volume| volume.space));
             let (number, id, size_bytes) = (volume.number, volume.id, volume.size_bytes);
             let (origin, root) = (volume.origin, root_of(&volume.tree));
-            VolumeRecord { number, id, size_bytes, origin, mapped, stored, root }
+            VolumeRecord { number, id, size_bytes, origin, mapped, stored, deduplicated, root }
         });
         let discarded = frozen.discarded.iter().map(|(volume, floor, birth, tree)| DiscardedVersionRecord {
             volume: *volume,
@@ -333,8 +342,9 @@ fn root_of(tree: &Tree) -> Root {
     Root { level: tree.level() as u8, page }
 }
 
-fn at_barrier(space: Option<Space>) -> (i64, i64) {
-    space.map_or((0, 0), |space| (space.mapped.at_barrier(), space.stored.at_barrier()))
+fn at_barrier(space: Option<Space>) -> (i64, i64, i64) {
+    let space = space.unwrap_or_default();
+    (space.mapped.at_barrier(), space.stored.at_barrier(), space.deduplicated.at_barrier())
 }
 
 /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data

@@ -165,7 +165,10 @@ pub(super) fn check_numbers(record: &Checkpoint, epoch: Epoch) -> Result<(), Lan
     let volumes = record.volumes.iter().flat_map(|volume| [volume.mapped, volume.stored]);
     let member = record.snapshots.iter().flat_map(|snapshot| &snapshot.volumes);
     let member = member.flat_map(|member| [member.mapped, member.stored]);
-    let mut counts = volumes.chain(member).chain(record.segments.iter().map(|segment| segment.live));
+    let mut counts = volumes
+        .chain(member)
+        .chain(record.deduplicated_counts())
+        .chain(record.segments.iter().map(|segment| segment.live));
     let what = if last > NUMBER_MAX {
         format!("number {last}")
     } else if epoch.0 >= 1 << 31 || record.sequence >= 1 << 63 {

@@ -46,6 +46,8 @@ pub struct Space {
     pub mapped: Counter,
     /// Granules that the mapped blocks occupy.
     pub stored: Counter,
+    /// Mapped blocks whose data is in the block store of the dedup domain.
+    pub deduplicated: Counter,
     /// Changes of generations up to this one are ignored: they belong to a version that a restore discarded.
     /// The restore reset the counters, but the entries those changes replaced may only be discovered later.
     since: Generation,
@@ -226,16 +228,14 @@ impl Accounting<'_> {
 impl MapAccounting for Accounting<'_> {
     fn replaced(&mut self, old: Entry, new: Entry, generation: Generation) {
         let before_barrier = self.is_before_barrier(generation);
-        let mapped = i64::from(!new.is_empty()) - i64::from(!old.is_empty());
-        let stored = i64::from(new.granules()) - i64::from(old.granules());
         if let Some(space) = &mut self.space {
-            space.add(mapped, stored, generation, before_barrier);
+            space.replace(old, new, generation, before_barrier);
         }
         for snapshot in self.snapshots.values_mut().rev().take_while(|snapshot| !snapshot.is_checkpointed) {
             if snapshot.generation >= generation
                 && let Some(member) = snapshot.volumes.get_mut(&self.number)
             {
-                member.space.add(mapped, stored, generation, before_barrier);
+                member.space.replace(old, new, generation, before_barrier);
             }
         }
         if self.thick.is_some() {
@@ -747,6 +747,7 @@ impl From<&VolumeRecord> for Space {
         Self {
             mapped: Counter::new(record.mapped),
             stored: Counter::new(record.stored),
+            deduplicated: Counter::new(record.deduplicated),
             since: Generation::LOADED,
         }
     }
@@ -757,6 +758,7 @@ impl From<&SnapshotVolumeRecord> for Space {
         Self {
             mapped: Counter::new(record.mapped),
             stored: Counter::new(record.stored),
+            deduplicated: Counter::new(record.deduplicated),
             since: Generation::LOADED,
         }
     }
@@ -764,10 +766,12 @@ impl From<&SnapshotVolumeRecord> for Space {
 
 impl Space {
     /// Accounts for a change made in `generation`, unless it belongs to a version that a restore discarded.
-    fn add(&mut self, mapped: i64, stored: i64, generation: Generation, before_barrier: bool) {
+    fn replace(&mut self, old: Entry, new: Entry, generation: Generation, before_barrier: bool) {
         if generation > self.since {
-            self.mapped.add(mapped, before_barrier);
-            self.stored.add(stored, before_barrier);
+            let change = |count: fn(Entry) -> i64| count(new) - count(old);
+            self.mapped.add(change(|entry| (!entry.is_empty()).into()), before_barrier);
+            self.stored.add(change(|entry| entry.granules().into()), before_barrier);
+            self.deduplicated.add(change(|entry| entry.store_block().is_some().into()), before_barrier);
         }
     }
 
@@ -775,6 +779,7 @@ impl Space {
     pub const fn fold(&mut self) {
         self.mapped.fold();
         self.stored.fold();
+        self.deduplicated.fold();
     }
 }
 

@@ -407,6 +407,7 @@ fn checkpoint() -> Checkpoint {
         origin: Some((SnapshotNumber(43), 44)),
         mapped: 45,
         stored: 46,
+        deduplicated: 0,
         root: root(4, 47).0,
     };
     let volume = VolumeRecord {
@@ -416,6 +417,7 @@ fn checkpoint() -> Checkpoint {
         origin: Some((SnapshotNumber(33), 34)),
         mapped: 35,
         stored: 36,
+        deduplicated: 0,
         root: root(3, 37).0,
     };
     let segment = |id, targets, sealed, birth, live| {
@@ -571,8 +573,10 @@ fn finished(mut bytes: Vec<u8>, version: u128) -> Vec<u8> {
 fn exactly_the_documented_checkpoint_versions_are_decoded() {
     let (document, full) = (Document::load(), checkpoint());
     let versions = document.versions("checkpoint");
+    let mut newest = full.clone();
+    newest.snapshots[0].volumes[0].deduplicated = 84;
     for version in versions.clone() {
-        let mut bytes = document.as_of("checkpoint", version, &full.encode());
+        let mut bytes = document.as_of("checkpoint", version, &newest.encode());
         if version < 6 {
             // Older versions store one byte, the number of relocation targets plus 1, before the targets.
             let targets = packed(&[(1, 1), (2, 4), (62, 4), (63, 4)]);
@@ -583,6 +587,9 @@ fn exactly_the_documented_checkpoint_versions_are_decoded() {
             bytes.splice(at..at + 5, [3]);
         }
         let mut expected = Checkpoint { lists_in_parts: version == 7, ..full.clone() };
+        if version == 8 {
+            expected = newest.clone();
+        }
         if version < 6 {
             (expected.parts, expected.removed_segments) = (Vec::new(), Vec::new());
         }
@@ -600,5 +607,9 @@ fn exactly_the_documented_checkpoint_versions_are_decoded() {
     let is_newer = |version| Checkpoint::is_newer(&finished(full.encode(), version));
     assert!(!is_newer(*versions.end()) && is_newer(versions.end() + 1));
     let multipart = Checkpoint { lists_in_parts: true, ..full };
-    assert_eq!(read("checkpoint", &multipart.encode()).wide("version"), *versions.end());
+    assert_eq!(read("checkpoint", &multipart.encode()).wide("version"), 7);
+    let multipart = read("checkpoint", &Checkpoint { lists_in_parts: true, ..newest }.encode());
+    assert_eq!((multipart.wide("version"), multipart.get("flags")), (*versions.end(), 2 | 4 | 8));
+    let counts = multipart.list("deduplicated").iter().map(|count| count.get("blocks"));
+    assert_eq!(counts.collect::<Vec<_>>(), [0, 84]);
 }
