@@ -8,6 +8,7 @@
 //!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
+//! * [`dedup`] stores the blocks that several lanes have in common only once.
 //! * [`remote`] lets lanes run on reactors other than the one that has the pool.
 //! * [`lane_set`] manages the lanes of one reactor over a local or remote pool of devices.
 //! * [`format`](mod@format) defines the on-disk structures.
@@ -18,6 +19,7 @@
 
 pub mod chunks;
 pub mod debug;
+pub mod dedup;
 pub mod format;
 pub mod ids;
 pub mod lane;

@@ -10,6 +10,7 @@ use ashlar_engine::format::batch::{self, ITEM_BYTES, ItemKind};
 use ashlar_engine::format::checkpoint::{self, Checkpoint};
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta::{self, DeltaEvent};
+use ashlar_engine::format::extent_header::ExtentHeader;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{self, Extent, decode_header, encode_header};
 use ashlar_engine::format::relocation_index;
@@ -32,6 +33,10 @@ const FANOUT: usize = 512;
 /// that byte's highest bit is set.
 pub fn segment_format(data: &[u8]) {
     let Some((&which, rest)) = data.split_first() else { return };
+    // The blocks of a block store, and the messages about them, need no checksum or context.
+    ashlar_engine::dedup::message::fuzz(rest);
+    let header = ExtentHeader::decode(1, rest);
+    assert_eq!(ExtentHeader::decode(1, &header.encode()), header);
     let kind = SegmentKind::from_code(which % 4 + 1).expect("there are four");
     let mut bytes = rest.to_vec();
     bytes.resize(rest.len().next_multiple_of(ALIGN), 0);

@@ -79,6 +79,9 @@ fn entry(entry: Entry) -> String {
     if entry.is_empty() {
         return "empty".into();
     }
+    if let Some(block) = entry.store_block() {
+        return format!("block {block} of the block store, CRC {:08x}, birth {}", entry.crc(), entry.birth());
+    }
     let address = entry.address();
     format!(
         "segment {} byte {}, {} bytes, CRC {:08x}, birth {}{}",

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
-use crate::format::map_entry::ENTRY_BYTES;
+use crate::format::map_entry::{ENTRY_BYTES, STORE_BLOCK_END};
 use crate::format::record::is_range;
 use crate::format::wire::{Reader, Writer};
 use crate::ids::{BLOCK_GRANULES, CHUNK_GRANULES_MAX, SnapshotNumber};
@@ -84,7 +84,28 @@ pub enum Control {
     /// Code 13: all lanes of the group are about to be restored to their latest snapshot. Logged by the first
     /// lane, which is restored last, so that recovery can resume the restore ([`crate::lane::multi_lane`]).
     RestoreIntent,
+    /// Code 20: maps blocks to blocks of the dedup domain's block store.
+    Deduplicate {
+        /// The volume's number.
+        volume: u32,
+        /// The blocks and their new contents.
+        references: Rc<[StoreReference]>,
+    },
 }
+
+/// A block of a volume whose data is in the block store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoreReference {
+    /// The block of the volume.
+    pub block: u64,
+    /// The block of the store.
+    pub store_block: u64,
+    /// The CRC32C of the uncompressed data.
+    pub crc: u32,
+}
+
+/// Encoded size of a [`StoreReference`], in bytes.
+const REFERENCE_BYTES: usize = 20;
 
 impl Control {
     /// Encodes the operation.
@@ -109,6 +130,10 @@ impl Control {
             Self::Restore { number } => out.u8(7).u32(number.0),
             Self::Compress { method } => {
                 out.u8(if method.is_newer_than_lz4() { 12 } else { 8 }).u8(method.code())
+            }
+            Self::Deduplicate { volume, ref references } => {
+                out.u8(20).u32(volume).u32(references.len() as u32);
+                references.iter().fold(&mut out, |out, it| out.u64(it.block).u64(it.store_block).u32(it.crc))
             }
             Self::Noop => out.u8(10),
             Self::RestoreIntent => out.u8(13),
@@ -149,15 +174,24 @@ impl Control {
             }
             10 => Self::Noop,
             13 => Self::RestoreIntent,
+            20 => {
+                let (volume, count) = (fields.u32()?, fields.count(REFERENCE_BYTES)?);
+                let references = (0..count).map(|_| {
+                    let (block, store_block, crc) = (fields.u64()?, fields.u64()?, fields.u32()?);
+                    let is_valid = is_range(block, 1) && store_block < STORE_BLOCK_END;
+                    is_valid.then_some(StoreReference { block, store_block, crc })
+                });
+                Self::Deduplicate { volume, references: references.collect::<Option<_>>()? }
+            }
             _ => return None,
         })
     }
 }
 
-/// Returns true if `entry` is valid for a data block. Only map pages can be larger than a block.
+/// Returns true if `entry` is valid for a reflinked block. Only map pages can be larger than a block.
 fn is_block(entry: &Entry) -> bool {
     let end = entry.address().position + u32::from(entry.granules());
-    entry.granules() <= BLOCK_GRANULES && end <= CHUNK_GRANULES_MAX
+    entry.store_block().is_none() && entry.granules() <= BLOCK_GRANULES && end <= CHUNK_GRANULES_MAX
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ mod checkpoint_parts;
 pub mod compression;
 pub mod control;
 pub mod delta;
+pub mod extent_header;
 pub mod map_entry;
 pub mod map_page;
 pub mod record;

@@ -147,6 +147,25 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.request(Request::Space).await
     }
 
+    /// Does the background work now: reclaims deleted snapshots and volumes, and compacts until that gains nothing.
+    ///
+    /// # Errors
+    /// Any error from a checkpoint.
+    pub async fn optimize(&self) -> Result<(), LaneError> {
+        let inner = &*self.0;
+        inner.request(Request::Checkpoint).await?;
+        // Hosts may produce garbage as fast as it is reclaimed.
+        let rounds_max = inner.state().table.all().count();
+        for _ in 0..rounds_max {
+            let before = inner.compactor.reclaimed_bytes();
+            inner.request(Request::Space).await?;
+            if inner.compactor.reclaimed_bytes() <= before {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Does most of the work of [`Self::close`] and of the next recovery while hosts keep writing: saves the
     /// maps, and seals the open map and relocation segments, which a recovery would have to verify.
     pub async fn prepare_close(&self) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use crate::dedup::DedupConfig;
 use crate::log::LogConfig;
 use crate::map::Shape;
 
@@ -50,6 +51,8 @@ pub struct LaneConfig {
     /// Maximum number of reflinked blocks; beyond it, copies fall back to copying data. Each takes about 64
     /// bytes of memory and 13 bytes in every checkpoint, which must fit in a segment.
     pub shared_blocks_max: usize,
+    /// The limits of the lane's block store, if it has one.
+    pub dedup: DedupConfig,
     /// Deliberate bugs that the tests must detect.
     #[doc(hidden)]
     pub planted: Planted,
@@ -97,6 +100,7 @@ impl Default for LaneConfig {
             table_bytes_max: 4 << 20,
             scrub_bytes_per_second: 0,
             shared_blocks_max: 256 << 10,
+            dedup: DedupConfig::default(),
             planted: Planted::default(),
         }
     }
@@ -114,6 +118,12 @@ pub struct Planted {
     pub skip_checksums: bool,
     /// Makes compaction treat blocks that only reflinks reference as dead.
     pub ignore_reflinks: bool,
+    /// Lets a collection free the blocks that the block store has granted since its start.
+    pub ignore_grants: bool,
+    /// Reports a lane's references without waiting for the writes that already have grants.
+    pub ignore_pending_grants: bool,
+    /// Makes background deduplication replace blocks that have been overwritten since it read them.
+    pub replace_blindly: bool,
     /// Releases the range lock of a dropped operation while its log records are still in flight.
     pub unlock_early: bool,
     /// Makes a checkpoint record a log position beyond the operations that it includes.

@@ -4,6 +4,7 @@
 //! * `io`: reads, writes, reflink copies and compression.
 //! * `checkpoint`, `recovery`: saving the state, and loading it after a restart or crash.
 //! * `compaction`: garbage collection.
+//! * `dedup`: deduplication, as a member of a domain or as its block store.
 //! * `volumes`: creating, resizing and deleting volumes.
 //! * `snapshot`: snapshots, clones, restores, and the reclamation of deleted versions.
 //! * `space`: space reservation, write throttling and usage reports.
@@ -15,6 +16,7 @@ mod background;
 mod checkpoint;
 mod compaction;
 mod config;
+mod dedup;
 mod error;
 mod integrity;
 mod io;
@@ -43,11 +45,11 @@ use self::activity::ActivityCounters;
 use self::background::Scheduler;
 use self::checkpoint::Checkpointer;
 use self::compaction::Compactor;
+use self::dedup::Dedup;
 use self::integrity::repair::Repair;
 use self::integrity::scrub::Scrub;
 use self::io::Pools;
 use self::io::range_guard::RangeLocks;
-use self::io::rw_lock::RwLock;
 use self::space::budget::Budget;
 use self::space::reservation::SpaceReservation;
 use self::space::write_throttle::WriteThrottle;
@@ -61,6 +63,7 @@ pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, R
 pub use self::integrity::repair::ReplicationStatus;
 pub use self::integrity::scrub::{ScrubCorruption, ScrubProgress, ScrubReport};
 pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
+pub(crate) use self::io::rw_lock::RwLock;
 pub(crate) use self::io::volume_disk::disk_error;
 pub use self::io::volume_disk::{VolumeDisk, disk_info};
 pub use self::recovery::Recovery;
@@ -73,6 +76,9 @@ pub use crate::format::compression::Compression;
 
 /// Replay cost charged per log operation in addition to its data, in bytes.
 const OPERATION_BYTES: u64 = 512;
+
+/// Replay cost charged per reference to the block store, in bytes.
+const REFERENCE_BYTES: u64 = 128;
 
 /// A handle to a lane. Clones refer to the same lane.
 pub struct Lane<E: Env, C: Chunks>(Rc<Inner<E, C>>);
@@ -102,6 +108,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     scheduler: Scheduler,
     checkpointer: Checkpointer<C>,
     compactor: Compactor<C>,
+    dedup: Dedup<E, C>,
     reservation: SpaceReservation,
     throttle: WriteThrottle,
     repair: Repair,
@@ -120,6 +127,8 @@ pub(crate) struct Shared {
     delta: RefCell<DeltaBuilder>,
     /// Bytes logged since the last checkpoint barrier.
     logged_bytes: Cell<u64>,
+    /// The number of applied operations, other than no-ops.
+    changes: Cell<u64>,
     /// The first unrecoverable error. Once it is set, the lane rejects writes.
     failed: RefCell<Option<LaneError>>,
     /// Wakes the checkpoint timer after each applied operation.
@@ -190,6 +199,7 @@ impl Shared {
             state: RefCell::new(state),
             delta: RefCell::default(),
             logged_bytes: Cell::new(0),
+            changes: Cell::new(0),
             failed: RefCell::default(),
             log_advanced: WaitList::default(),
             work: WaitList::default(),
@@ -203,6 +213,11 @@ impl Shared {
             _ => 0,
         };
         self.logged_bytes.set(self.logged_bytes.get() + data_bytes + OPERATION_BYTES);
+        let control = if let Applied::Control(bytes) = op.op { Control::decode(bytes) } else { None };
+        self.changes.set(self.changes.get() + u64::from(control != Some(Control::Noop)));
+        if let Some(Control::Deduplicate { references, .. }) = &control {
+            self.logged_bytes.set(self.logged_bytes.get() + references.len() as u64 * REFERENCE_BYTES);
+        }
         match op.op {
             Applied::Data { volume, first, checksums, place } => {
                 let birth = state.birth;
@@ -218,10 +233,7 @@ impl Shared {
             Applied::Zero { volume, first, count } | Applied::Unmap { volume, first, count } => {
                 state.clear(volume, first, u64::from(count))
             }
-            Applied::Control(bytes) => match Control::decode(bytes) {
-                Some(control) => state.apply_control(&control),
-                None => Ok(()),
-            },
+            Applied::Control(_) => control.map_or(Ok(()), |control| state.apply_control(&control)),
         }
     }
 }
@@ -283,6 +295,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             scheduler: Scheduler::default(),
             checkpointer,
             compactor: Compactor::new(),
+            dedup: Dedup::default(),
             reservation: SpaceReservation::default(),
             repair: Repair::default(),
             scrub: RefCell::default(),

@@ -1,12 +1,12 @@
 //! The task that looks after all lanes of a reactor together, once per second. It divides the map cache and the
-//! unsaved log among them by use, and has idle lanes compact when their stores fill up.
+//! unsaved log among them by use, has idle lanes compact when their stores fill up, and starts block stores.
 
 use std::rc::Weak;
 use std::time::Duration;
 
 use ashlar_env::{Disk, Env};
 
-use super::{Inner, PoolLane};
+use super::{Inner, LaneSet, PoolLane};
 use crate::lane::{Lane, Usage};
 
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -52,7 +52,7 @@ pub(super) async fn run<E: Env, D: Disk>(env: E, lane_set: Weak<Inner<E, D>>) {
         let Some(inner) = lane_set.upgrade() else { return };
         let mut lanes: Vec<_> = inner.lanes.borrow().values().cloned().collect();
         inner.divide_budgets(&lanes);
-        drop(inner);
+        LaneSet { inner }.start_block_stores();
         // One lane at a time, because each round needs a slot and a buffer of its size before it frees any.
         let (deadline, count) = (env.now().plus(INTERVAL), lanes.len().max(1));
         lanes.rotate_left(first % count);

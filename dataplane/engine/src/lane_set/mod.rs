@@ -5,6 +5,7 @@
 //! each.
 
 mod budget;
+mod dedup;
 mod shared;
 mod unwritten;
 
@@ -18,6 +19,7 @@ use ashlar_env::{Disk, Env, Instant};
 use uuid::Uuid;
 
 use crate::chunks::{Chunks, StoreError};
+use crate::dedup::Domains;
 use crate::ids::{Epoch, LaneId, LaneKey, SegmentKind, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
@@ -73,6 +75,7 @@ struct Inner<E: Env, D: Disk> {
     /// The lanes that are declared shared, whether or not they are open.
     shared: RefCell<BTreeMap<LaneKey, SharedLane>>,
     peer_pools: RefCell<Option<Rc<dyn PeerPools>>>,
+    domains: RefCell<Option<Rc<dyn Domains>>>,
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
@@ -94,7 +97,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let coordinator: Rc<dyn Coordinator> = Rc::new(LocalCoordinator::default());
         let coordinator = RefCell::new(coordinator);
         let (lanes, unwritten, remote_lane_count) = (RefCell::default(), RefCell::default(), Cell::new(0));
-        let (shared, peer_pools) = Default::default();
+        let (shared, peer_pools, domains) = Default::default();
         let inner = Rc::new(Inner {
             env,
             pool,
@@ -105,6 +108,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             remote_lane_count,
             shared,
             peer_pools,
+            domains,
         });
         inner.env.spawn(budget::run(inner.env.clone(), Rc::downgrade(&inner)));
         if config.scrub_bytes_per_second > 0 {
@@ -396,6 +400,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
     fn insert(&self, key: LaneKey, lane: &PoolLane<E, D>) {
         self.inner.lanes.borrow_mut().insert(key, lane.clone());
         lane.set_leaves_max(self.inner.initial_leaves());
+        self.inner.domains.borrow().iter().for_each(|domains| lane.set_domains(Rc::clone(domains)));
     }
 
     /// Removes a lane from the set, and returns it unless it was never written. The caller closes it.

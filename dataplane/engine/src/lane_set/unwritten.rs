@@ -67,6 +67,7 @@ impl Unwritten {
             size_bytes,
             mapped_bytes: 0,
             stored_bytes: 0,
+            deduplicated_bytes: 0,
             origin: None,
             may_share: false,
             thick: false,

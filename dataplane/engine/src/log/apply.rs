@@ -191,7 +191,7 @@ fn take_seal_waiters<K>(state: &mut State<K>) -> WaitList {
 /// Calls `report` for `op`, whose payload starts at byte `at` of `segment`. Data with holes yields one call
 /// per run of blocks. Returns the stored payload length in bytes.
 fn each_applied(op: &Op, segment: SegmentId, at: u32, mut report: impl FnMut(Applied<'_>)) -> usize {
-    match op {
+    let data_bytes = match op {
         Op::Data { volume, first, checksums, .. } => {
             let (volume, mut end) = (*volume, at as usize);
             for (first, checksums) in runs(*first, checksums) {
@@ -212,9 +212,8 @@ fn each_applied(op: &Op, segment: SegmentId, at: u32, mut report: impl FnMut(App
             report(Applied::Unmap { volume, first, count });
             0
         }
-        Op::Control(bytes) => {
-            report(Applied::Control(bytes));
-            bytes.len().next_multiple_of(GRANULE_BYTES)
-        }
-    }
+        Op::Control(_) => 0,
+    };
+    op.control().into_iter().for_each(|bytes| report(Applied::Control(bytes)));
+    data_bytes + op.control_bytes()
 }

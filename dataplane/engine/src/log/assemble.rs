@@ -67,13 +67,12 @@ impl Assembler {
         self.pad(self.align);
         for (at, queued) in ops.iter().enumerate() {
             let Item::Op(op) = &queued.item else { continue };
-            match op {
-                Op::Data { payload, .. } => self.push(payload, self.zero_copy_bytes[at]),
-                Op::Control(bytes) => {
-                    self.copy(bytes);
-                    self.pad(GRANULE_BYTES);
-                }
-                Op::Zero { .. } | Op::Unmap { .. } => {}
+            if let Op::Data { payload, .. } = op {
+                self.push(payload, self.zero_copy_bytes[at]);
+            }
+            if let Some(bytes) = op.control() {
+                self.copy(bytes);
+                self.pad(GRANULE_BYTES);
             }
         }
         self.pad(self.align);
@@ -88,8 +87,8 @@ impl Assembler {
         let mut at = 0;
         for queued in ops {
             let mut zero_copy_bytes = 0;
-            match &queued.item {
-                Item::Op(Op::Data { payload, .. }) => {
+            if let Item::Op(op) = &queued.item {
+                if let Op::Data { payload, .. } = op {
                     let aligned = at % self.align == 0 && payload.as_ptr().addr().is_multiple_of(self.align);
                     if aligned && payload.len() >= self.zero_copy_bytes_min.max(self.align) {
                         zero_copy_bytes = payload.len() - payload.len() % self.align;
@@ -99,12 +98,8 @@ impl Assembler {
                     run += payload.len() - zero_copy_bytes;
                     at += payload.len();
                 }
-                Item::Op(Op::Control(bytes)) => {
-                    let stored = bytes.len().next_multiple_of(GRANULE_BYTES);
-                    run += stored;
-                    at += stored;
-                }
-                Item::Op(Op::Zero { .. } | Op::Unmap { .. }) | Item::Roll => {}
+                run += op.control_bytes();
+                at += op.control_bytes();
             }
             self.zero_copy_bytes.push(zero_copy_bytes);
         }

@@ -1,10 +1,12 @@
 //! The operations that the log accepts, and the notifications and errors that it returns.
 
+use std::sync::Arc;
+
 use ashlar_env::Buf;
 use smallvec::SmallVec;
 
 use crate::chunks::StoreError;
-use crate::ids::SegmentId;
+use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::segment::{ReplicaError, ReplicaSet};
 
 use crate::format::record::{BlockChecksum, DATA_BLOCKS_MAX, PAYLOAD_BYTES_MAX, is_range, stored_bytes};
@@ -22,6 +24,8 @@ pub enum Op {
         payload: Buf,
         /// one checksum per block; a hole ([`BlockChecksum::HOLE`]) has no bytes in the payload
         checksums: SmallVec<[BlockChecksum; 4]>,
+        /// a control operation that follows in the same record, and is therefore atomic with the blocks
+        control: Option<Arc<[u8]>>,
     },
     /// Blocks of zeros.
     Zero {
@@ -49,11 +53,12 @@ impl Op {
     /// Returns true if the operation's lengths are consistent and within limits.
     pub(super) fn is_valid(&self) -> bool {
         match self {
-            Self::Data { first, payload, checksums, .. } => {
+            Self::Data { first, payload, checksums, control, .. } => {
                 is_range(*first, checksums.len() as u64)
                     && checksums.len() <= DATA_BLOCKS_MAX
                     && checksums.iter().all(|checksum| checksum.granules <= 64)
-                    && !checksums.iter().all(BlockChecksum::is_hole)
+                    && (control.is_some() || !checksums.iter().all(BlockChecksum::is_hole))
+                    && payload.len() + self.control_bytes() <= PAYLOAD_BYTES_MAX
                     && payload.len() == stored_bytes(checksums)
             }
             Self::Zero { first, count, .. } | Self::Unmap { first, count, .. } => {
@@ -61,6 +66,20 @@ impl Op {
             }
             Self::Control(bytes) => bytes.len() <= PAYLOAD_BYTES_MAX,
         }
+    }
+
+    /// Returns the control operation that this is, or that follows its data.
+    pub(super) fn control(&self) -> Option<&[u8]> {
+        match self {
+            Self::Data { control, .. } => control.as_deref(),
+            Self::Control(bytes) => Some(bytes),
+            Self::Zero { .. } | Self::Unmap { .. } => None,
+        }
+    }
+
+    /// Returns the bytes that [`Self::control`] takes in a record's payload.
+    pub(super) fn control_bytes(&self) -> usize {
+        self.control().map_or(0, |bytes| bytes.len().next_multiple_of(GRANULE_BYTES))
     }
 
     /// Returns true if the operation consumes space and must be rejected when the pool is full.

@@ -10,7 +10,6 @@ use ashlar_env::slots::{SlotId, Slots};
 use smallvec::SmallVec;
 
 use crate::chunks::Chunks;
-use crate::ids::GRANULE_BYTES;
 
 use super::assemble::RecordBuffers;
 use super::op::{LogError, Op, Sink, runs};
@@ -51,19 +50,15 @@ impl Size {
     const EMPTY: Self = Self { header: FIXED_BYTES, payload: 0 };
 
     fn plus(self, op: &Op) -> Self {
-        let payload = match op {
-            Op::Data { payload, .. } => payload.len(),
-            Op::Control(bytes) => bytes.len().next_multiple_of(GRANULE_BYTES),
-            Op::Zero { .. } | Op::Unmap { .. } => 0,
-        };
-        let header = match op {
-            Op::Data { checksums, .. } => {
+        let (header, data_bytes) = match op {
+            Op::Data { checksums, payload, control, .. } => {
                 let data = checksums.iter().filter(|checksum| !checksum.is_hole()).count();
-                runs(0, checksums).count() * EXTENT_BYTES + data * CHECKSUM_BYTES
+                let extents = runs(0, checksums).count() + usize::from(control.is_some());
+                (extents * EXTENT_BYTES + data * CHECKSUM_BYTES, payload.len())
             }
-            _ => EXTENT_BYTES,
+            _ => (EXTENT_BYTES, 0),
         };
-        Self { header: self.header + header, payload: self.payload + payload }
+        Self { header: self.header + header, payload: self.payload + data_bytes + op.control_bytes() }
     }
 
     fn total(self, align: u32) -> usize {
@@ -316,13 +311,12 @@ fn extents(op: &Op) -> impl Iterator<Item = Extent<'_>> {
         Op::Data { volume, first, checksums, .. } => ((*volume, *first, &checksums[..]), None),
         &Op::Zero { volume, first, count } => (NO_DATA, Some(Extent::Zero { volume, first, count })),
         &Op::Unmap { volume, first, count } => (NO_DATA, Some(Extent::Unmap { volume, first, count })),
-        Op::Control(bytes) => {
-            (NO_DATA, Some(Extent::Control { bytes: bytes.len() as u32, crc: crc32c(bytes) }))
-        }
+        Op::Control(_) => (NO_DATA, None),
     };
+    let control = op.control().map(|bytes| Extent::Control { bytes: bytes.len() as u32, crc: crc32c(bytes) });
     let runs = runs(first, checksums).map(move |(first, run)| match run[0].is_hole() {
         true => Extent::Zero { volume, first, count: run.len() as u32 },
         false => Extent::Data { volume, first, checksums: run },
     });
-    runs.chain(other)
+    runs.chain(other).chain(control)
 }

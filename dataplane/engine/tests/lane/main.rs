@@ -2,6 +2,7 @@
 //! snapshots are immutable, and the lane's own check passes whenever it is idle.
 
 mod debug;
+mod dedup;
 mod devices;
 #[path = "../common/epochs.rs"]
 mod epochs;

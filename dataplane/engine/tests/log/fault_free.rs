@@ -62,7 +62,7 @@ fn data(first: u64, blocks: usize, fill: u8) -> Op {
     let payload = buf(blocks * 4096, fill).freeze();
     let checksums: SmallVec<[BlockChecksum; 4]> =
         payload.chunks(4096).map(|block| BlockChecksum { crc: crc32c(block), granules: 64 }).collect();
-    Op::Data { volume: 1, first, payload, checksums }
+    Op::Data { volume: 1, first, payload, checksums, control: None }
 }
 
 fn control(text: &str) -> Op {
@@ -197,7 +197,13 @@ fn invalid_operation_does_not_fail_the_log() {
         let media = media(1, 8);
         let segments = segments(&env, &media);
         let log = create(&env, &segments, &Seen::default()).await;
-        let torn = Op::Data { volume: 1, first: 1, payload: buf(64, 1).freeze(), checksums: SmallVec::new() };
+        let torn = Op::Data {
+            volume: 1,
+            first: 1,
+            payload: buf(64, 1).freeze(),
+            checksums: SmallVec::new(),
+            control: None,
+        };
         assert_eq!(log.append(torn).await, Err(LogError::Invalid));
         assert_eq!(log.append(data(1, 256, 1)).await, Err(LogError::Invalid), "a segment is a MiB here");
         assert_eq!(log.append(Op::Zero { volume: 0, first: 0, count: 0 }).await, Err(LogError::Invalid));

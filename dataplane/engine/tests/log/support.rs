@@ -56,7 +56,7 @@ pub fn operation(id: u64, kind: u64, blocks_max: u64, draw: &mut impl FnMut(u64)
                 checksums.push(BlockChecksum { crc: crc32c(&payload[at..end]), granules });
                 at = end;
             }
-            Op::Data { volume: 1, first: id, payload: payload.freeze(), checksums }
+            Op::Data { volume: 1, first: id, payload: payload.freeze(), checksums, control: None }
         }
     }
 }

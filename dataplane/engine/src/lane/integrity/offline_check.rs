@@ -35,8 +35,8 @@ const CHECKPOINTS_MAX: usize = 4;
 /// The references to a stored block: (originals, reflinks).
 pub type ReferenceCounts = (i64, i64);
 
-/// A number of blocks, and the granules that they occupy.
-pub type Usage = (i64, i64);
+/// A number of blocks, the granules that they occupy, and how many of them are deduplicated.
+pub type Usage = (i64, i64, i64);
 
 /// The findings of a consistency check.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -175,10 +175,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         for version in inner.versions() {
             let recorded = inner.state().space_of(version.volume, version.snapshot);
             let empty = Tree::at_level(version.tree.shape(), 0, Entry::EMPTY);
-            let (mut found, mut hasher) = ((0, 0), FxHasher::default());
+            let (mut found, mut hasher) = ((0, 0, 0), FxHasher::default());
             let on_difference = |difference| match difference {
                 Difference::Block { block, this } if !this.is_empty() => {
-                    found = (found.0 + 1, found.1 + i64::from(this.granules()));
+                    let deduplicated = i64::from(!this.is_local());
+                    found = (found.0 + 1, found.1 + i64::from(this.granules()), found.2 + deduplicated);
                     (block, this.granules(), this.crc(), this.birth()).hash(&mut hasher);
                 }
                 _ => {}
@@ -199,7 +200,7 @@ impl LaneState {
             Some(number) => self.snapshots.get(&number)?.volumes.get(&volume)?.space,
             None => self.volumes.get(&volume)?.space,
         };
-        Some((space.mapped.now(), space.stored.now()))
+        Some((space.mapped.now(), space.stored.now(), space.deduplicated.now()))
     }
 }
 
@@ -259,7 +260,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 report.pages += 1;
                 count(page);
             }
-            Difference::Block { block, this } if !this.is_empty() => {
+            Difference::Block { block, this } if this.is_local() => {
                 blocks.push((block, this));
                 count(this);
             }

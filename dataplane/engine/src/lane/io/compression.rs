@@ -72,8 +72,7 @@ impl Compressor {
     pub fn add(&mut self, method: Compression, data: &[u8], zstd: &mut Zstd) {
         for block in data.chunks_exact(BLOCK_BYTES) {
             if is_zero(block) {
-                self.checksums.push(BlockChecksum::HOLE);
-                self.is_smaller = true;
+                self.skip();
                 continue;
             }
             let output = &mut self.out[self.end..self.end + BLOCK_BYTES];
@@ -91,6 +90,12 @@ impl Compressor {
             self.checksums.push(BlockChecksum { crc: crc32c(stored), granules: granules as u8 });
             self.end += stored.len();
         }
+    }
+
+    /// Appends a hole in place of a block that is stored elsewhere.
+    pub fn skip(&mut self) {
+        self.checksums.push(BlockChecksum::HOLE);
+        self.is_smaller = true;
     }
 
     /// Returns the used part of the buffer and the block checksums. Returns `None` if no block was zero or

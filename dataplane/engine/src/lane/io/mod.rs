@@ -3,7 +3,7 @@
 mod allocation_query;
 pub(super) mod batch_stream;
 mod buffer_pools;
-mod compression;
+pub(super) mod compression;
 mod leak_check;
 mod object_pools;
 pub(super) mod range_guard;

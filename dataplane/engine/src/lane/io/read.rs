@@ -44,7 +44,7 @@ enum Fault {
 
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Fills `buf`, whose length is a multiple of the block size, from `volume` starting at block `first`.
-    pub(super) async fn read_blocks(
+    pub(crate) async fn read_blocks(
         &self,
         volume: VolumeNumber,
         first: u64,
@@ -56,7 +56,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let replica = attempts % self.segments.all().len().max(1);
             let (returned, fault) = self.fetch(&entries, buf, replica).await;
             buf = returned;
-            let Some(fault) = fault else { return Ok(buf) };
+            let Some(fault) = fault else {
+                if entries.iter().all(|entry| entry.store_block().is_none()) {
+                    return Ok(buf);
+                }
+                match Box::pin(self.read_deduplicated(&entries, &mut buf)).await {
+                    // The store frees a block once it has been overwritten here.
+                    Err(LaneError::Corrupt(_))
+                        if *self.lookup(volume, first, entries.len()).await? != *entries =>
+                    {
+                        continue;
+                    }
+                    read => return read.map(|()| buf),
+                }
+            };
             self.suspect_all(&entries, replica);
             attempts += 1;
             let replicas_tried = attempts >= self.attempts_to_confirm(&fault);
@@ -67,6 +80,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 return Err(self.fault_error(&fault, volume, first));
             }
         }
+    }
+
+    /// Reads the blocks of `entries`, which must be local, whichever version has them. Returns `None` if that fails.
+    pub(crate) async fn read_entries(&self, entries: &[Entry]) -> Option<BufMut> {
+        let mut buf = self.pools.buffers.copies.alloc(entries.len() * BLOCK_BYTES).await;
+        for replica in 0..=self.segments.all().len() {
+            match self.fetch(entries, buf, replica).await {
+                (filled, None) => return Some(filled),
+                (returned, Some(_)) => buf = returned,
+            }
+        }
+        None
     }
 
     /// Returns the number of failed attempts that establishes corruption. The replica order may change
@@ -90,7 +115,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     fn was_relocated(&self, entries: &[Entry]) -> bool {
         let state = self.state();
         let here = |entry: &&Entry| {
-            entry.is_empty() || state.table.resolve(entry.address()) == Some(entry.address())
+            !entry.is_local() || state.table.resolve(entry.address()) == Some(entry.address())
         };
         entries.iter().filter(here).count() != entries.len()
     }
@@ -321,13 +346,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.config.planted.skip_checksums
     }
 
-    /// Groups the mapped `entries` into physically contiguous runs. Returns `None` if an address does not
+    /// Groups the local `entries` into physically contiguous runs. Returns `None` if an address does not
     /// resolve.
     fn contiguous_runs(&self, entries: &[Entry]) -> Option<PooledVec<Run>> {
         let state = self.state();
         let mut runs = self.pools.runs.take();
         for (at, entry) in entries.iter().enumerate() {
-            if entry.is_empty() {
+            if !entry.is_local() {
                 continue;
             }
             let location = state.table.resolve(entry.address())?;

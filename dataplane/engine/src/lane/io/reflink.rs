@@ -119,8 +119,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
         }
         let thick = self.state().is_thick(piece.from) || self.state().is_thick(piece.to);
-        // A readdressed block's new address is not yet durable, so the log must not refer to it.
+        // A readdressed block's new address is not yet durable, so the log must not refer to it. A reference to
+        // the block store needs a grant.
         if thick
+            || entries.iter().any(|entry| entry.store_block().is_some())
             || self.compactor.has_uncommitted_addresses()
             || self.state().table.reflinks.len() + entries.len() > self.config.shared_blocks_max
         {

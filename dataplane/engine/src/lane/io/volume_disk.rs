@@ -120,7 +120,7 @@ const fn blocks(start: u64, end: u64) -> (u64, u64) {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Converts the error of an operation like [`disk_error`]. Once a shared lane has failed, hosts get a
     /// path error instead of a fault, because its next owner can serve them.
-    fn host_error(&self, error: LaneError) -> DiskError {
+    pub(crate) fn host_error(&self, error: LaneError) -> DiskError {
         let has_stopped = self.shared.failed.borrow().as_ref().is_some_and(|failure| {
             failure.is_fenced() || (self.segments.is_shared() && !matches!(failure, LaneError::Corrupt(_)))
         });

@@ -24,8 +24,8 @@ const STALLED_ROUNDS_MAX: u32 = 2;
 /// The limit on GC rounds without progress for a lane that has a space reservation.
 const STALLED_ROUNDS_MAX_RESERVED: u32 = 16;
 
-/// Bytes compressed between yields.
-const COMPRESSED_BYTES_PER_YIELD: usize = 64 << 10;
+/// Blocks compressed between yields.
+const COMPRESSED_BLOCKS_PER_YIELD: u64 = 16;
 
 /// Minimum run of zero blocks for which an uncompressed write is split into data and holes. Splitting copies
 /// the data once, and reading the range back takes several device reads; in return the holes are never
@@ -55,21 +55,30 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if zeros == count {
             return self.append_locked(|| Op::Zero { volume, first, count: count as u32 }).await;
         }
+        let duplicates = self.find_duplicates(volume, first, &data).await;
+        let references = duplicates.as_ref().map_or(&[][..], |duplicates| &duplicates.references);
         let compression = self.state().compression;
-        let should_compress = compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN;
-        let data_bytes = if should_compress { (count - zeros) * BLOCK_BYTES } else { data.len() };
+        let should_compress =
+            compression != Compression::None || longest_zero_run >= HOLE_BLOCKS_MIN || !references.is_empty();
+        let omitted = if should_compress { zeros + references.len() } else { 0 };
+        let data_bytes = (count - omitted) * BLOCK_BYTES;
         self.throttle.acquire(data_bytes as u64 + OPERATION_BYTES).await;
         let _thin = self.admit_bytes(volume, data_bytes as u64).await?;
         let compressed = if !should_compress {
             None
         } else {
-            let mut compressor = Compressor::new(self.pools.buffers.compressed.alloc(data_bytes).await);
-            for (nth, piece) in data.chunks(COMPRESSED_BYTES_PER_YIELD).enumerate() {
-                if nth > 0 {
+            let mut compressor =
+                Compressor::new(self.pools.buffers.compressed.alloc(data_bytes.max(1)).await);
+            let mut references = references.iter().peekable();
+            for (nth, block) in (0_u64..).zip(data.chunks_exact(BLOCK_BYTES)) {
+                if nth > 0 && nth.is_multiple_of(COMPRESSED_BLOCKS_PER_YIELD) {
                     // Compressing 1 MiB takes milliseconds, so let other tasks run.
                     yield_now().await;
                 }
-                compressor.add(compression, piece, &mut self.pools.zstd.borrow_mut());
+                match references.next_if(|reference| reference.block == first + nth) {
+                    Some(_) => compressor.skip(),
+                    None => compressor.add(compression, block, &mut self.pools.zstd.borrow_mut()),
+                }
             }
             compressor.finish()
         };
@@ -77,11 +86,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let checksums = checksums_of(&data);
             (data, checksums)
         });
+        let control = (!references.is_empty())
+            .then(|| Control::Deduplicate { volume, references: references.into() }.encode().into());
         self.append_locked(|| Op::Data {
             volume,
             first,
             payload: payload.clone(),
             checksums: checksums.clone(),
+            control: control.clone(),
         })
         .await
     }

@@ -108,7 +108,9 @@ impl LaneState {
                 // Cloning an already reclaimed snapshot is a no-op, as it was originally.
                 self.snapshots.get(&snapshot).map_or(Ok(()), |member| check_saved(snapshot, member))
             }
-            Control::Resize { volume, .. } | Control::Delete { volume } => self.check_volume(volume),
+            Control::Resize { volume, .. }
+            | Control::Delete { volume }
+            | Control::Deduplicate { volume, .. } => self.check_volume(volume),
             Control::Snapshot { number } => {
                 let is_next = (self.birth..=Birth(NUMBER_MAX)).contains(&number.birth());
                 check(is_next || self.is_out_of_order(number), || {

@@ -30,6 +30,8 @@ pub struct VolumeReport {
     pub mapped_bytes: u64,
     /// Bytes stored after compression. Blocks shared with snapshots and clones are counted for each of them.
     pub stored_bytes: u64,
+    /// The part of `mapped_bytes` that is in the block store of the dedup domain.
+    pub deduplicated_bytes: u64,
     /// For a clone, the source snapshot and the source volume in it.
     pub origin: Option<(SnapshotNumber, VolumeNumber)>,
     /// True if the volume may share blocks with snapshots, its origin or reflinks.
@@ -169,6 +171,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 size_bytes,
                 mapped_bytes,
                 stored_bytes,
+                deduplicated_bytes: volume.space.deduplicated.now().max(0) as u64 * BLOCK_BYTES as u64,
                 origin,
                 may_share,
                 thick: volume.thick.is_some(),

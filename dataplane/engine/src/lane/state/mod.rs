@@ -452,6 +452,13 @@ impl LaneState {
             Control::RestoreIntent => self.restoring = true,
             Control::Compress { method } => self.compression = method,
             Control::Reflink { volume, first, ref entries } => self.copy(volume, first, entries)?,
+            Control::Deduplicate { volume, ref references } => {
+                for run in references.chunk_by(|one, next| one.block + 1 == next.block) {
+                    let entries =
+                        run.iter().map(|it| Entry::deduplicated(it.store_block, it.crc, self.birth));
+                    self.write(volume, run[0].block, &entries.collect::<Vec<_>>())?;
+                }
+            }
             Control::Noop => {}
         }
         Ok(())
@@ -773,6 +780,12 @@ impl Space {
             self.stored.add(change(|entry| entry.granules().into()), before_barrier);
             self.deduplicated.add(change(|entry| entry.store_block().is_some().into()), before_barrier);
         }
+    }
+
+    /// Returns the generation of the volume's last restore.
+    #[must_use]
+    pub const fn restored_in(&self) -> Generation {
+        self.since
     }
 
     /// Folds the changes made after the checkpoint barrier into the counters' base values.

@@ -208,7 +208,7 @@ impl Table {
     pub fn defer_release(&self, released: &mut Released, entry: Entry) {
         if self.reflinks.contains(entry.address()) {
             released.reflinks.push(entry);
-        } else {
+        } else if entry.is_local() {
             *released.granules.entry(entry.address().segment).or_default() += i64::from(entry.granules());
         }
     }
@@ -224,7 +224,7 @@ impl Table {
     }
 
     fn change(&mut self, entry: Entry, by: i64, before_barrier: bool) {
-        if !entry.is_empty() {
+        if entry.is_local() {
             self.count(entry.address().segment, by, before_barrier);
         }
     }

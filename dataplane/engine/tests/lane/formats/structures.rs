@@ -8,7 +8,7 @@ use ashlar_engine::format::checkpoint::{
     Checkpoint, DiscardedVersionRecord, ReflinkRecord, Root, SegmentRecord, SnapshotRecord,
     SnapshotVolumeRecord, VolumeRecord,
 };
-use ashlar_engine::format::control::Control;
+use ashlar_engine::format::control::{Control, StoreReference};
 use ashlar_engine::format::delta::{self, DeltaEvent};
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{Extent, Header, encode_header};
@@ -210,9 +210,22 @@ fn control_operations() {
         (create(true), created),
         (Control::Compress { method: Compression::Zstd }, vec![("method", 2)]),
         (Control::RestoreIntent, Vec::new()),
+        (
+            Control::Deduplicate {
+                volume: 1,
+                references: [StoreReference { block: 2, store_block: 3, crc: 4 }].into(),
+            },
+            vec![
+                ("volume", 1),
+                ("references 0 block", 2),
+                ("references 0 store block", 3),
+                ("references 0 crc", 4),
+            ],
+        ),
     ];
-    assert_eq!(document.codes("Control operation"), (1..=all.len() as u8).collect::<Vec<_>>());
-    for ((control, expected), code) in all.into_iter().zip(1..) {
+    let codes = document.codes("Control operation");
+    assert_eq!(codes.len(), all.len());
+    for ((control, expected), code) in all.into_iter().zip(codes) {
         let bytes = control.encode();
         let mut rest = &bytes[..];
         let (found, values) = document.read_code("Control operation", &mut rest).expect("it has a row");

@@ -17,6 +17,9 @@ const BUGS: [(&str, Planted, Range<u64>); 5] = [
 ];
 
 const NONE: Planted = Planted {
+    ignore_grants: false,
+    ignore_pending_grants: false,
+    replace_blindly: false,
     delete_early: false,
     ignore_snapshots: false,
     skip_checksums: false,

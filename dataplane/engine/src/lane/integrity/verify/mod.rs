@@ -335,7 +335,7 @@ impl CountCheck {
             }
             Visit::Leaf { first, this, other } => {
                 let differing = (first..).zip(this.iter().zip(other));
-                let differing = differing.filter(|(_, (this, other))| this != other && !this.is_empty());
+                let differing = differing.filter(|(_, (this, other))| this != other && this.is_local());
                 items.extend(differing.map(|(first, (&entry, _))| Reference {
                     entry,
                     first,

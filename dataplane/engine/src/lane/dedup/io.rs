@@ -1,0 +1,184 @@
+//! Inline deduplication of writes, and reads of deduplicated blocks.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use ashlar_codec::crc32c;
+use ashlar_env::disk::DiskError;
+use ashlar_env::join::join;
+use ashlar_env::memcpy::{self, CopyPath};
+use ashlar_env::{Env, Instant};
+
+use super::references::GrantGuard;
+use crate::chunks::{Chunks, StoreError};
+use crate::dedup::message::{Reply, Request, Verdict};
+use crate::dedup::{CallError, Caller, fingerprints_of};
+use crate::format::control::StoreReference;
+use crate::ids::{BLOCK_BYTES, LaneKey};
+use crate::lane::io::compression::is_zero;
+use crate::lane::state::VolumeNumber;
+use crate::lane::{Inner, LaneError};
+use crate::map::Entry;
+
+/// The longest time that a write waits for the store.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// After a lookup has failed, writes make none for this long, and for twice as long after each further failure.
+const FAILURE_PAUSE: Duration = Duration::from_millis(250);
+const FAILURE_DOUBLINGS_MAX: u32 = 5;
+
+/// After n lookups in a row have found nothing, n / `MISSES_PER_SKIP` writes make none, up to `SKIPS_MAX`.
+const MISSES_PER_SKIP: u32 = 4;
+const SKIPS_MAX: u32 = 15;
+
+/// Maximum number of concurrent calls of one read.
+const READ_CALLS_MAX: usize = 16;
+
+/// Decides which writes look for duplicates. Unique data and an unavailable store must cost little, and the
+/// background scan finds what is skipped.
+#[derive(Default)]
+pub(super) struct Backoff {
+    misses: Cell<u32>,
+    skips_left: Cell<u32>,
+    failures: Cell<u32>,
+    paused_until: Cell<Option<Instant>>,
+}
+
+impl Backoff {
+    /// Returns true if the next write should make a lookup.
+    fn admit(&self, now: Instant) -> bool {
+        let skips = self.skips_left.replace(self.skips_left.get().saturating_sub(1));
+        skips == 0 && self.paused_until.get().is_none_or(|until| now >= until)
+    }
+
+    fn answered(&self, has_hits: bool) {
+        self.failures.set(0);
+        self.misses.set(if has_hits { 0 } else { self.misses.get().saturating_add(1) });
+        self.skips_left.set((self.misses.get() / MISSES_PER_SKIP).min(SKIPS_MAX));
+    }
+
+    fn failed(&self, now: Instant) {
+        // Concurrent lookups fail together, and count once.
+        if self.paused_until.get().is_none_or(|until| now >= until) {
+            let failures = self.failures.replace((self.failures.get() + 1).min(FAILURE_DOUBLINGS_MAX));
+            self.paused_until.set(Some(now.plus(FAILURE_PAUSE * (1 << failures))));
+        }
+    }
+}
+
+/// The blocks of a write that the store has. Must be held until the write has been logged.
+pub(crate) struct Duplicates<'a> {
+    /// In ascending order; never empty.
+    pub references: Vec<StoreReference>,
+    _grant: GrantGuard<'a>,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns the blocks of `data`, a write to `volume` at block `first`, that references can replace.
+    pub(crate) async fn find_duplicates(
+        &self,
+        volume: VolumeNumber,
+        first: u64,
+        data: &[u8],
+    ) -> Option<Duplicates<'_>> {
+        let (caller, store) = self.sharing_store()?;
+        // The space of a thick volume is reserved anyway, and its data must not depend on the store's.
+        if self.state().is_thick(volume) || !self.dedup.backoff.admit(self.env.now()) {
+            return None;
+        }
+        // Boxed so that it does not enlarge the writes of other groups.
+        Box::pin(self.look_up(caller, store, first, data)).await
+    }
+
+    async fn look_up(
+        &self,
+        caller: &Caller<E>,
+        store: LaneKey,
+        first: u64,
+        data: &[u8],
+    ) -> Option<Duplicates<'_>> {
+        let request = Request::Lookup { lane: self.id.key, fingerprints: fingerprints_of(store, data).await };
+        let grant = self.dedup.grants.begin();
+        let Ok(Reply::Verdicts(verdicts)) = caller.call_once(store, &request, LOOKUP_TIMEOUT).await else {
+            self.dedup.backoff.failed(self.env.now());
+            return None;
+        };
+        let mut references = Vec::new();
+        for ((block, bytes), verdict) in (first..).zip(data.chunks_exact(BLOCK_BYTES)).zip(verdicts) {
+            if let Verdict::Stored(store_block) = verdict
+                && !is_zero(bytes)
+            {
+                references.push(StoreReference { block, store_block, crc: crc32c(bytes) });
+            }
+        }
+        self.dedup.backoff.answered(!references.is_empty());
+        (!references.is_empty()).then_some(Duplicates { references, _grant: grant })
+    }
+
+    /// Reads the blocks of `out` whose `entries` are deduplicated from the store, and verifies them.
+    ///
+    /// # Errors
+    /// [`LaneError::Corrupt`] if the store has other data. That also happens if the entries are out of date.
+    pub(crate) async fn read_deduplicated(
+        &self,
+        entries: &[Entry],
+        mut out: &mut [u8],
+    ) -> Result<(), LaneError> {
+        let is_run = |entry: &Entry, next: &Entry| entry.store_block().map(|it| it + 1) == next.store_block();
+        let mut reads = Vec::new();
+        for run in entries.chunk_by(is_run) {
+            let blocks = out.split_off_mut(..run.len() * BLOCK_BYTES).expect("each entry has a block");
+            reads.extend(run[0].store_block().map(|first| self.read_run(first, run, blocks)));
+            if reads.len() == READ_CALLS_MAX {
+                join(std::mem::take(&mut reads)).await.into_iter().collect::<Result<(), _>>()?;
+            }
+        }
+        join(reads).await.into_iter().collect()
+    }
+
+    async fn read_run(&self, first: u64, entries: &[Entry], out: &mut [u8]) -> Result<(), LaneError> {
+        // A path error, which hosts retry.
+        let unavailable = || LaneError::Store(StoreError::Disk(DiskError::Gone));
+        let caller = self.dedup.caller.get().ok_or_else(unavailable)?;
+        let store = caller.domains.membership(self.id.key).ok_or_else(unavailable)?.store;
+        let request = Request::Read { first, count: entries.len() as u32 };
+        let data = match caller.call_raw(store, &request, self.config.log.replica_wait_max).await {
+            Ok(data) => data,
+            Err(CallError::Unavailable) => return Err(unavailable()),
+            Err(CallError::Failed(why)) => return Err(LaneError::Corrupt(format!("block store: {why}"))),
+        };
+        let is_valid = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
+        if data.len() != out.len() || !entries.iter().zip(data.chunks_exact(BLOCK_BYTES)).all(is_valid) {
+            return Err(LaneError::Corrupt(format!("block store, near block {first}: checksum mismatch")));
+        }
+        memcpy::copy(CopyPath::LogRead, out, &data);
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unique_data_makes_few_lookups_and_a_hit_resumes_them() {
+        let (backoff, now) = (Backoff::default(), Instant::default());
+        let lookups =
+            |has_hits| (0..1600).filter(|_| backoff.admit(now)).map(|_| backoff.answered(has_hits)).count();
+        assert!(lookups(false) < 150);
+        assert_eq!(lookups(false), 100);
+        assert!(lookups(true) >= 1600 - SKIPS_MAX as usize);
+    }
+
+    #[test]
+    fn failures_pause_lookups_for_ever_longer() {
+        let (backoff, mut now) = (Backoff::default(), Instant::default());
+        for millis in [250, 500, 1000, 2000, 4000, 8000, 8000] {
+            backoff.failed(now);
+            backoff.failed(now);
+            assert!(!backoff.admit(now.plus(Duration::from_millis(millis - 1))));
+            now = now.plus(Duration::from_millis(millis));
+            assert!(backoff.admit(now));
+        }
+    }
+}
