@@ -103,8 +103,8 @@ impl<P: Platform> GroupMember for Member<P> {
         self.call(async move |lane| GroupMember::check_restore(lane, number).await).await
     }
 
-    async fn begin_restore(&self) -> Result<(), LaneError> {
-        self.call(async |lane| GroupMember::begin_restore(lane).await).await
+    async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.call(async move |lane| GroupMember::begin_restore(lane, number).await).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {

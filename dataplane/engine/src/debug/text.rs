@@ -10,6 +10,7 @@ use crate::format::batch::{Item, ItemKind};
 use crate::format::checkpoint::{Checkpoint, Root, SegmentRecord};
 use crate::format::control::Control;
 use crate::format::delta::{self, DeltaEvent};
+use crate::format::lineage::Lineage;
 use crate::format::map_page;
 use crate::format::record::{BlockChecksum, Extent, Record, verify_payload};
 use crate::format::relocation_index;
@@ -77,7 +78,7 @@ pub(super) fn content(content: &Content) -> String {
 
 fn entry(entry: Entry) -> String {
     if entry.is_empty() {
-        return "empty".into();
+        return if entry.is_inherited() { "inherited" } else { "empty" }.into();
     }
     if let Some(block) = entry.store_block() {
         return format!("block {block} of the block store, CRC {:08x}, birth {}", entry.crc(), entry.birth());
@@ -343,6 +344,15 @@ pub(super) fn put_lists(out: &mut String, state: &Checkpoint) {
             put_version(out, held.origin, (held.mapped, held.stored), held.root);
         }
     }
+    let Lineage { bases, branch_points, restore_target, retained } = &state.lineage;
+    bases
+        .iter()
+        .for_each(|volume| line(out, 1, format!("volume {volume} is a base of clones in other lanes")));
+    retained.iter().for_each(|number| line(out, 1, format!("snapshot {number} is retained")));
+    for (number, birth) in branch_points {
+        line(out, 1, format!("snapshot {number} was restored at birth {birth}"));
+    }
+    restore_target.iter().for_each(|number| line(out, 1, format!("snapshot {number} is being restored")));
     for version in &state.discarded {
         let (volume, floor, birth) = (version.volume, version.floor, version.birth);
         let root = root_text(version.root);

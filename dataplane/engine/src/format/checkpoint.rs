@@ -12,6 +12,7 @@ use ashlar_codec::{crc32c, crc32c_append};
 use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
+use crate::format::lineage::Lineage;
 use crate::format::wire::{Reader, Writer};
 use crate::ids::{Birth, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::log::Position;
@@ -43,6 +44,8 @@ const OPEN: u32 = u32::MAX;
 const RESTORING: u8 = 1 << 1;
 const PART: u8 = 1 << 2;
 const LISTS_IN_PARTS: u8 = 1 << 3;
+/// The record ends with a [`Lineage`].
+const LINEAGE: u8 = 1 << 5;
 /// Encoded size of a volume, in bytes.
 pub const VOLUME_BYTES: usize = 69;
 /// Encoded size of a snapshot excluding its volumes, in bytes.
@@ -116,6 +119,8 @@ pub struct Checkpoint {
     pub removed_segments: Vec<SegmentId>,
     /// The metadata delta: the operations logged since the previous checkpoint.
     pub delta: Vec<u8>,
+    /// Branches, base volumes and retained snapshots.
+    pub lineage: Lineage,
 }
 
 /// The root of a map.
@@ -250,6 +255,7 @@ impl Checkpoint {
         };
         let flags = bit(self.restoring, RESTORING)
             | bit(self.is_part, PART)
+            | bit(!self.lineage.is_empty(), LINEAGE)
             | bit(self.lists_in_parts && version == VERSION, LISTS_IN_PARTS);
         out.bytes(&MAGIC).u32(version).u32(0).u64(self.sequence).u32(0);
         out.u8(u8::from(self.has_duplicate)).u8(flags).bytes(&self.lost.to_le_bytes());
@@ -320,6 +326,9 @@ impl Checkpoint {
             out.u32(self.deduplicated_counts().count() as u32);
             self.deduplicated_counts().fold(&mut out, |out, count| out.u64(count as u64));
         }
+        if flags & LINEAGE != 0 {
+            self.lineage.encode(&mut out);
+        }
         let mut bytes = out.0;
         let len = bytes.len() as u32;
         bytes[12..16].copy_from_slice(&len.to_le_bytes());
@@ -330,7 +339,7 @@ impl Checkpoint {
 
     /// Returns true if the record has contents that earlier versions cannot express.
     fn needs_version_8(&self) -> bool {
-        self.deduplicated_counts().any(|count| count != 0)
+        self.deduplicated_counts().any(|count| count != 0) || !self.lineage.is_empty()
     }
 
     /// Returns the number of deduplicated blocks of each volume, and then of each volume in each snapshot.
@@ -414,6 +423,9 @@ impl Checkpoint {
         if version > VERSION_WITHOUT_LISTS {
             record.lists_in_parts = bytes[FLAGS_AT] & LISTS_IN_PARTS != 0;
             record.read_deduplicated_counts(&mut fields)?;
+            if bytes[FLAGS_AT] & LINEAGE != 0 {
+                record.lineage = Lineage::decode(&mut fields)?;
+            }
         }
         fields.is_empty().then_some(record)
     }
@@ -455,6 +467,7 @@ impl Checkpoint {
             parts: Vec::new(),
             removed_segments: Vec::new(),
             delta: Vec::new(),
+            lineage: Lineage::default(),
         })
     }
 }
@@ -650,6 +663,7 @@ pub(crate) mod tests {
             parts: vec![(SegmentId(4), 0), (SegmentId(5), 0)],
             removed_segments: vec![SegmentId(2)],
             delta: vec![2, 1, 0, 0, 0, 0, 2, 0, 0],
+            lineage: Lineage::default(),
         }
     }
 
@@ -672,6 +686,21 @@ pub(crate) mod tests {
         }
         bytes.extend_from_slice(&[0; 99]);
         assert_eq!(Checkpoint::decode(&bytes), Some(record));
+    }
+
+    #[test]
+    fn a_lineage_round_trips_in_version_8() {
+        let lineage = Lineage {
+            bases: [2].into(),
+            branch_points: [(SnapshotNumber(1), Birth(3))].into(),
+            restore_target: Some(SnapshotNumber(2)),
+            retained: [SnapshotNumber(1)].into(),
+        };
+        for lists_in_parts in [false, true] {
+            let record = Checkpoint { lists_in_parts, lineage: lineage.clone(), ..sample() };
+            assert_eq!(record.encode()[8], 8);
+            assert_eq!(Checkpoint::decode(&record.encode()), Some(record));
+        }
     }
 
     #[test]
@@ -698,6 +727,7 @@ pub(crate) mod tests {
         fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
             let _ = Checkpoint::decode(&bytes);
             let _ = Checkpoint::fields(&mut Reader(&bytes), 1, VERSION);
+            let _ = Lineage::decode(&mut Reader(&bytes));
         }
     }
 }

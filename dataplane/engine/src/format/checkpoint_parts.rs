@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use crate::format::checkpoint::{
     Checkpoint, SNAPSHOT_VOLUME_BYTES, SegmentRecord, SnapshotRecord, VOLUME_BYTES,
 };
+use crate::format::lineage::Lineage;
 
 impl Checkpoint {
     /// Splits off the parts to write before this record: all of the segment table except its last `bytes_max`
@@ -52,6 +53,7 @@ impl Checkpoint {
             parts: Vec::new(),
             removed_segments: Vec::new(),
             delta: Vec::new(),
+            lineage: Lineage::default(),
             ..*self
         }
     }

@@ -36,6 +36,22 @@ pub enum Control {
         snapshot: SnapshotNumber,
         /// The source volume in that snapshot.
         of: u32,
+        /// True for a base volume, which later snapshots do not contain. The code is then 15.
+        is_base: bool,
+    },
+    /// Code 14: creates a thin volume whose blocks are all inherited from a parent in another lane.
+    CreateInherited {
+        /// The volume's number in the lane.
+        volume: u32,
+        /// The volume's UUID.
+        id: VolumeId,
+        /// Size in bytes.
+        size_bytes: u64,
+    },
+    /// Code 17: records that a clone no longer shares anything with its source snapshot.
+    Detach {
+        /// The clone's number.
+        volume: u32,
     },
     /// Code 3: resizes a volume.
     Resize {
@@ -54,12 +70,17 @@ pub enum Control {
         /// The snapshot's number, which equals the birth of the last writes before it.
         number: SnapshotNumber,
     },
-    /// Code 6: deletes a snapshot.
+    /// Code 6: deletes a snapshot, unless it has clones.
     DeleteSnapshot {
         /// The snapshot's number.
         number: SnapshotNumber,
     },
-    /// Code 7: rolls the volumes back to the latest snapshot.
+    /// Code 16: deletes a snapshot, and retains its blocks while it has clones.
+    RetireSnapshot {
+        /// The snapshot's number.
+        number: SnapshotNumber,
+    },
+    /// Code 7: rolls the volumes back to a snapshot.
     Restore {
         /// The snapshot's number.
         number: SnapshotNumber,
@@ -84,6 +105,11 @@ pub enum Control {
     /// Code 13: all lanes of the group are about to be restored to their latest snapshot. Logged by the first
     /// lane, which is restored last, so that recovery can resume the restore ([`crate::lane::multi_lane`]).
     RestoreIntent,
+    /// Code 18: like [`Self::RestoreIntent`], for a snapshot that is not the latest.
+    RestoreIntentFor {
+        /// The snapshot's number.
+        number: SnapshotNumber,
+    },
     /// Code 20: maps blocks to blocks of the dedup domain's block store.
     Deduplicate {
         /// The volume's number.
@@ -120,9 +146,18 @@ impl Control {
             Self::Create { volume, id, size_bytes, thick } => {
                 out.u8(if thick { 11 } else { 1 }).u32(volume).bytes(id.0.as_bytes()).u64(size_bytes)
             }
-            Self::Clone { volume, id, snapshot, of } => {
-                out.u8(2).u32(volume).bytes(id.0.as_bytes()).u32(snapshot.0).u32(of)
+            Self::Clone { volume, id, snapshot, of, is_base } => out
+                .u8(if is_base { 15 } else { 2 })
+                .u32(volume)
+                .bytes(id.0.as_bytes())
+                .u32(snapshot.0)
+                .u32(of),
+            Self::CreateInherited { volume, id, size_bytes } => {
+                out.u8(14).u32(volume).bytes(id.0.as_bytes()).u64(size_bytes)
             }
+            Self::RetireSnapshot { number } => out.u8(16).u32(number.0),
+            Self::Detach { volume } => out.u8(17).u32(volume),
+            Self::RestoreIntentFor { number } => out.u8(18).u32(number.0),
             Self::Resize { volume, size_bytes } => out.u8(3).u32(volume).u64(size_bytes),
             Self::Delete { volume } => out.u8(4).u32(volume),
             Self::Snapshot { number } => out.u8(5).u32(number.0),
@@ -154,12 +189,21 @@ impl Control {
                 size_bytes: fields.u64()?,
                 thick: code == 11,
             },
-            2 => Self::Clone {
+            code @ (2 | 15) => Self::Clone {
                 volume: fields.u32()?,
                 id: id(&mut fields)?,
                 snapshot: SnapshotNumber(fields.u32()?),
                 of: fields.u32()?,
+                is_base: code == 15,
             },
+            14 => Self::CreateInherited {
+                volume: fields.u32()?,
+                id: id(&mut fields)?,
+                size_bytes: fields.u64()?,
+            },
+            16 => Self::RetireSnapshot { number: SnapshotNumber(fields.u32()?) },
+            17 => Self::Detach { volume: fields.u32()? },
+            18 => Self::RestoreIntentFor { number: SnapshotNumber(fields.u32()?) },
             3 => Self::Resize { volume: fields.u32()?, size_bytes: fields.u64()? },
             4 => Self::Delete { volume: fields.u32()? },
             5 => Self::Snapshot { number: SnapshotNumber(fields.u32()?) },
@@ -191,7 +235,8 @@ impl Control {
 /// Returns true if `entry` is valid for a reflinked block. Only map pages can be larger than a block.
 fn is_block(entry: &Entry) -> bool {
     let end = entry.address().position + u32::from(entry.granules());
-    entry.store_block().is_none() && entry.granules() <= BLOCK_GRANULES && end <= CHUNK_GRANULES_MAX
+    let is_stored = entry.store_block().is_none() && !entry.is_inherited();
+    is_stored && entry.granules() <= BLOCK_GRANULES && end <= CHUNK_GRANULES_MAX
 }
 
 #[cfg(test)]
@@ -208,7 +253,12 @@ mod tests {
         for control in [
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: false },
             Control::Create { volume: 1, id, size_bytes: 1 << 40, thick: true },
-            Control::Clone { volume: 2, id, snapshot: SnapshotNumber(3), of: 1 },
+            Control::Clone { volume: 2, id, snapshot: SnapshotNumber(3), of: 1, is_base: false },
+            Control::Clone { volume: 2, id, snapshot: SnapshotNumber(3), of: 1, is_base: true },
+            Control::CreateInherited { volume: 1, id, size_bytes: 1 << 40 },
+            Control::RetireSnapshot { number: SnapshotNumber(4) },
+            Control::Detach { volume: 2 },
+            Control::RestoreIntentFor { number: SnapshotNumber(4) },
             Control::Resize { volume: 1, size_bytes: 4096 },
             Control::Delete { volume: 9 },
             Control::Snapshot { number: SnapshotNumber(4) },

@@ -11,6 +11,8 @@ const POSITION_BITS: u32 = 18;
 const GRANULE_BITS: u32 = 8;
 /// Flag for an entry that shares another block's data (a reflink copy).
 const REFLINK: u32 = 1 << (POSITION_BITS + GRANULE_BITS);
+/// Flag for a hole that shows the volume's parent.
+const INHERITED: u32 = REFLINK << 1;
 /// Flag for an entry that refers to a block of the dedup domain's block store.
 const DEDUPLICATED: u32 = REFLINK << 2;
 
@@ -43,6 +45,10 @@ pub struct Entry {
 impl Entry {
     /// A block that was never written or is unmapped. Reads as zeros.
     pub const EMPTY: Self = Self { segment: 0, location: 0, crc: 0, birth: Birth::NONE };
+
+    /// A block, or a subtree, that has the contents of the volume's parent in another lane. It is a kind of
+    /// hole, because it takes no space in this lane.
+    pub const INHERITED: Self = Self { segment: 0, location: INHERITED, crc: 0, birth: Birth::NONE };
 
     /// Marks a node that needs no page. Never stored.
     pub(crate) const VACANT: Self = Self { segment: u32::MAX, location: 0, crc: 0, birth: Birth::NONE };
@@ -99,6 +105,18 @@ impl Entry {
         self.segment == 0
     }
 
+    /// Returns true for [`Self::INHERITED`].
+    #[must_use]
+    pub const fn is_inherited(self) -> bool {
+        self.segment == 0 && self.location == INHERITED
+    }
+
+    /// Returns true if the entry is a hole that reads as zeros.
+    #[must_use]
+    pub const fn is_zero(self) -> bool {
+        self.is_empty() && !self.is_inherited()
+    }
+
     /// Returns the virtual address of the stored bytes. Its segment is 0 unless the entry [`Self::is_local`].
     #[must_use]
     pub const fn address(self) -> Address {
@@ -151,7 +169,7 @@ impl Entry {
     #[must_use]
     #[inline]
     pub const fn encode(self) -> [u8; ENTRY_BYTES] {
-        if self.is_empty() {
+        if self.is_zero() {
             return [0; ENTRY_BYTES];
         }
         let (low, high) = (
@@ -168,7 +186,7 @@ impl Entry {
         let word = |at: usize| u32::from_le_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]]);
         let entry = Self { segment: word(0), location: word(4), crc: word(8), birth: Birth(word(12)) };
         if entry.segment == 0 {
-            return (entry == Self::EMPTY).then_some(entry);
+            return (entry == Self::EMPTY || entry == Self::INHERITED).then_some(entry);
         }
         if let Some(block) = entry.store_block() {
             return (block < STORE_BLOCK_END && entry == Self::deduplicated(block, entry.crc, entry.birth))

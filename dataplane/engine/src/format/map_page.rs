@@ -1,8 +1,8 @@
 //! The on-disk format of a map page: the entries of one node, in dense or sparse form. `FORMATS.md` specifies
 //! both.
 //!
-//! A page contains no checksum; that is in the entry that refers to it. The sparse form stores only non-empty
-//! entries, which keeps the map of a sparse volume small.
+//! A page contains no checksum; that is in the entry that refers to it. The sparse form stores only the
+//! entries that differ from its default, which keeps the map of a sparse volume or of a clone small.
 
 use crate::ids::GRANULE_BYTES;
 
@@ -12,6 +12,7 @@ use crate::map::Shape;
 const HEADER_BYTES: usize = 8;
 const FORM_DENSE: u16 = 0;
 const FORM_SPARSE: u16 = 1;
+const FORM_SPARSE_INHERITED: u16 = 2;
 
 /// Returns the maximum size in bytes of a page with `fanout` entries, rounded up to granules.
 #[must_use]
@@ -36,13 +37,19 @@ fn append(entries: impl Iterator<Item = Entry>, count: usize, out: &mut Vec<u8>)
 pub fn encode(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut Vec<u8>) -> usize {
     let start = out.len();
     let fanout = entries.len();
-    let used = entries.clone().filter(|entry| !entry.is_empty()).count();
+    let zeros = entries.clone().filter(|entry| entry.is_zero()).count();
+    let inherited = entries.clone().filter(|entry| entry.is_inherited()).count();
+    let (form, is_default): (_, fn(Entry) -> bool) = match inherited > zeros {
+        true => (FORM_SPARSE_INHERITED, Entry::is_inherited),
+        false => (FORM_SPARSE, Entry::is_zero),
+    };
+    let used = fanout - zeros.max(inherited);
     let all = HEADER_BYTES + fanout * ENTRY_BYTES;
     if sparse_bytes(used) < all {
         out.extend_from_slice(&(used as u16).to_le_bytes());
-        out.extend_from_slice(&FORM_SPARSE.to_le_bytes());
+        out.extend_from_slice(&form.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
-        let filled = || entries.clone().enumerate().filter(|(_, entry)| !entry.is_empty());
+        let filled = || entries.clone().enumerate().filter(|(_, entry)| !is_default(*entry));
         for (at, _) in filled() {
             out.extend_from_slice(&(at as u16).to_le_bytes());
         }
@@ -68,14 +75,15 @@ pub fn decode(bytes: &[u8], fanout: usize) -> Option<Box<[Entry]>> {
     if header[4..] != [0; 4] || count > fanout {
         return None;
     }
-    let mut entries = vec![Entry::EMPTY; fanout].into_boxed_slice();
+    let default = if form == FORM_SPARSE_INHERITED { Entry::INHERITED } else { Entry::EMPTY };
+    let mut entries = vec![default; fanout].into_boxed_slice();
     match form {
         FORM_DENSE if count == fanout => {
             for (entry, bytes) in entries.iter_mut().zip(body.get(..fanout * ENTRY_BYTES)?.as_chunks().0) {
                 *entry = Entry::decode(bytes)?;
             }
         }
-        FORM_SPARSE => {
+        FORM_SPARSE | FORM_SPARSE_INHERITED => {
             let (indexes, rest) = body.split_at_checked((count * 2).next_multiple_of(ENTRY_BYTES))?;
             let stored = rest.get(..count * ENTRY_BYTES)?.as_chunks().0;
             let mut next = 0;
@@ -85,7 +93,7 @@ pub fn decode(bytes: &[u8], fanout: usize) -> Option<Box<[Entry]>> {
                     return None;
                 }
                 next = at + 1;
-                entries[at] = Entry::decode(bytes).filter(|entry| !entry.is_empty())?;
+                entries[at] = Entry::decode(bytes).filter(|entry| *entry != default)?;
             }
         }
         _ => return None,
@@ -111,10 +119,11 @@ mod tests {
 
     fn entries(fanout: usize) -> impl Strategy<Value = Vec<Entry>> {
         let some = (1u32.., 0u32..1 << 18, 1u8..=64, any::<u32>(), any::<u32>());
-        let entry = proptest::option::of(some).prop_map(|some| match some {
+        let entry = (proptest::option::of(some), any::<bool>()).prop_map(|(some, is_inherited)| match some {
             Some((segment, position, granules, crc, birth)) => {
                 Entry::new(Address { segment: SegmentId(segment), position }, granules, crc, Birth(birth))
             }
+            None if is_inherited => Entry::INHERITED,
             None => Entry::EMPTY,
         });
         proptest::collection::vec(entry, fanout)
@@ -141,9 +150,11 @@ mod tests {
 
     #[test]
     fn sparse_pages_are_small() {
-        let mut entries = vec![Entry::EMPTY; 512];
-        entries[17] = Entry::new(Address { segment: SegmentId(1), position: 5 }, 64, 9, Birth(1));
-        let mut out = Vec::new();
-        assert_eq!(encode(entries.iter().copied(), &mut out), 64);
+        for default in [Entry::EMPTY, Entry::INHERITED] {
+            let mut entries = vec![default; 512];
+            entries[17] = Entry::new(Address { segment: SegmentId(1), position: 5 }, 64, 9, Birth(1));
+            let mut out = Vec::new();
+            assert_eq!(encode(entries.iter().copied(), &mut out), 64);
+        }
     }
 }

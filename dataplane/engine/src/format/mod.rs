@@ -7,6 +7,7 @@ pub mod compression;
 pub mod control;
 pub mod delta;
 pub mod extent_header;
+pub mod lineage;
 pub mod map_entry;
 pub mod map_page;
 pub mod record;

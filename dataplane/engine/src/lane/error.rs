@@ -63,7 +63,8 @@ impl LaneError {
 
     /// Returns true if the error means that the requested data is missing or corrupt. Other data remains
     /// usable.
-    pub(super) const fn is_data_error(&self) -> bool {
+    #[must_use]
+    pub const fn is_data_error(&self) -> bool {
         matches!(
             self,
             Self::Corrupt(_) | Self::Store(StoreError::NotFound | StoreError::Disk(DiskError::Medium(_)))

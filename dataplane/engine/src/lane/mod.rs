@@ -49,6 +49,7 @@ use self::dedup::Dedup;
 use self::integrity::repair::Repair;
 use self::integrity::scrub::Scrub;
 use self::io::Pools;
+use self::io::parent::Parents;
 use self::io::range_guard::RangeLocks;
 use self::space::budget::Budget;
 use self::space::reservation::SpaceReservation;
@@ -63,6 +64,7 @@ pub use self::integrity::offline_check::{CheckReport, CorruptBlock, MapReport, R
 pub use self::integrity::repair::ReplicationStatus;
 pub use self::integrity::scrub::{ScrubCorruption, ScrubProgress, ScrubReport};
 pub use self::integrity::verify::{Corruption, CorruptionLocation, VerifyReport};
+pub use self::io::parent::{Parent, ParentReply};
 pub(crate) use self::io::rw_lock::RwLock;
 pub(crate) use self::io::volume_disk::disk_error;
 pub use self::io::volume_disk::{VolumeDisk, disk_info};
@@ -114,6 +116,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     repair: Repair,
     scrub: RefCell<Scrub>,
     pools: Pools,
+    parents: Parents,
     range_locks: RangeLocks,
     /// Held in shared mode by writers, and exclusively by restores and some snapshots.
     write_lock: RwLock,
@@ -299,6 +302,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             reservation: SpaceReservation::default(),
             repair: Repair::default(),
             scrub: RefCell::default(),
+            parents: Parents::default(),
             range_locks: RangeLocks::default(),
             write_lock: RwLock::default(),
             activity: ActivityCounters::default(),

@@ -23,6 +23,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.check_created(volume)
     }
 
+    /// Creates a thin volume of `size_bytes` bytes that has the contents of its parent, and returns its number.
+    /// [`Self::set_parent`] must precede its use. Costs one log record, regardless of the size.
+    ///
+    /// # Errors
+    /// As for [`Self::create_volume`].
+    pub async fn create_inherited(&self, id: VolumeId, size_bytes: u64) -> Result<VolumeNumber, LaneError> {
+        let volume = self.allocate_volume_number(id)?;
+        self.0.log_control(Control::CreateInherited { volume, id, size_bytes }).await?;
+        self.check_created(volume)
+    }
+
     /// Returns `volume`, or [`LaneError::Exists`] if a concurrent request with the same UUID won the race.
     pub(super) fn check_created(&self, volume: VolumeNumber) -> Result<VolumeNumber, LaneError> {
         if self.0.state().volumes.contains_key(&volume) { Ok(volume) } else { Err(LaneError::Exists) }
@@ -108,6 +119,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             return Err(LaneError::NoVolume);
         }
         inner.log_control(Control::Delete { volume }).await?;
+        inner.parents.remove(volume);
         inner.shared.work.notify();
         Ok(())
     }

@@ -292,11 +292,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             return unwritten.add(id, size_bytes);
         }
         let lane = self.lane_for_volume(key, replicas, compression).await?;
-        let created = lane.create_volume(id, size_bytes).await;
-        if created.is_err() && !self.is_shared(key) && lane.report().volumes.is_empty() {
-            self.delete(key).await?;
-        }
-        created.map(|_| ())
+        self.end_creation(key, &lane, lane.create_volume(id, size_bytes).await).await
     }
 
     /// Creates an empty thick volume, and its lane with `replicas` replicas if necessary. If the space cannot
@@ -318,10 +314,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             self.reclaim_space(Some(key)).await;
             created = lane.create_thick_volume(id, size_bytes).await;
         }
-        if created.is_err() && !self.is_shared(key) && lane.report().volumes.is_empty() {
-            self.delete(key).await?;
-        }
-        created.map(|_| ())
+        self.end_creation(key, &lane, created).await
     }
 
     /// Has all lanes other than `except` reclaim as much space as they can.
@@ -495,6 +488,35 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         Some(lane.disk(lane.number_of(id)?, block_bytes))
     }
 
+    /// Creates a volume that inherits all its blocks, and its lane with `replicas` replicas if necessary.
+    ///
+    /// # Errors
+    /// As [`Self::create_replicated_volume`].
+    pub async fn create_inherited_volume(
+        &self,
+        key: LaneKey,
+        replicas: usize,
+        id: VolumeId,
+        size_bytes: u64,
+        compression: Compression,
+    ) -> Result<(), LaneError> {
+        let lane = self.lane_for_volume(key, replicas, compression).await?;
+        self.end_creation(key, &lane, lane.create_inherited(id, size_bytes).await).await
+    }
+
+    /// Returns the result of a volume's creation, after deleting a lane that it has left without volumes.
+    async fn end_creation<T>(
+        &self,
+        key: LaneKey,
+        lane: &PoolLane<E, D>,
+        created: Result<T, LaneError>,
+    ) -> Result<(), LaneError> {
+        if created.is_err() && !self.is_shared(key) && lane.report().volumes.is_empty() {
+            self.delete(key).await?;
+        }
+        created.map(drop)
+    }
+
     /// Creates volume `to` as a clone of volume `from` in `snapshot`.
     ///
     /// # Errors
@@ -509,6 +531,21 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         let lane = self.lane(key).ok_or(LaneError::Closed)?;
         let of = lane.number_of(from).ok_or(LaneError::NoVolume)?;
         lane.clone_volume(to, snapshot, of).await.map(|_| ())
+    }
+
+    /// Creates volume `to` as a base of volume `from` in `snapshot`.
+    ///
+    /// # Errors
+    /// See [`Lane::create_base`].
+    pub async fn create_base(
+        &self,
+        key: LaneKey,
+        snapshot: SnapshotNumber,
+        from: VolumeId,
+        to: VolumeId,
+    ) -> Result<(), LaneError> {
+        let lane = self.lane(key).ok_or(LaneError::Closed)?;
+        lane.create_base(to, snapshot, lane.number_of(from).ok_or(LaneError::NoVolume)?).await.map(drop)
     }
 
     /// Checkpoints and closes all lanes, so that the next startup has no log to replay.

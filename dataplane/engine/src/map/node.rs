@@ -21,6 +21,8 @@ pub enum Slot {
     /// An empty subtree.
     #[default]
     Empty,
+    /// A subtree in which every block is [`Entry::INHERITED`].
+    Inherited,
     /// A page on disk that is not in memory.
     Stored(Entry),
     /// A node in memory.
@@ -28,10 +30,14 @@ pub enum Slot {
 }
 
 impl Slot {
-    /// Returns a slot for the page at `entry`, or an empty slot if `entry` is empty.
+    /// Returns a slot for the page at `entry`, or for the subtree without pages that an empty `entry` denotes.
     #[must_use]
     pub fn from_entry(entry: Entry) -> Self {
-        if entry.is_empty() { Self::Empty } else { Self::Stored(entry) }
+        match entry {
+            Entry::INHERITED => Self::Inherited,
+            _ if entry.is_empty() => Self::Empty,
+            _ => Self::Stored(entry),
+        }
     }
 
     /// Returns the page that holds the slot's contents, or `None` for a dirty node.
@@ -39,6 +45,7 @@ impl Slot {
     pub fn saved(&self) -> Option<Entry> {
         match self {
             Self::Empty => Some(Entry::EMPTY),
+            Self::Inherited => Some(Entry::INHERITED),
             Self::Stored(entry) => Some(*entry),
             Self::Loaded(node) => node.saved(),
         }
@@ -88,8 +95,8 @@ pub struct Leaf {
 /// The version that a leaf's changes apply to.
 #[derive(Clone)]
 pub enum Base {
-    /// An empty leaf.
-    Empty,
+    /// A leaf without data, whose entries are all this hole.
+    Hole(Entry),
     /// A page on disk.
     Stored(Entry),
     /// A page on disk, and its cached entries.
@@ -236,7 +243,7 @@ impl Leaf {
     /// Creates a fully merged leaf from `entries`.
     #[must_use]
     pub fn merged(entries: Box<[Entry]>) -> Self {
-        Self { full: Some(entries), changes: Changes::default(), base: Base::Empty }
+        Self { full: Some(entries), changes: Changes::default(), base: Base::Hole(Entry::EMPTY) }
     }
 
     fn fork(&self, this: &Rc<Node>) -> Self {
@@ -261,7 +268,7 @@ impl Leaf {
             return Ok(entry);
         }
         match &self.base {
-            Base::Empty => Ok(Entry::EMPTY),
+            Base::Hole(hole) => Ok(*hole),
             Base::Stored(page) => Err(*page),
             Base::Cached(_, entries) => Ok(entries[at]),
             Base::Earlier(node) => node.leaf().borrow().find(at),
@@ -274,7 +281,7 @@ impl Leaf {
         match (&self.full, &self.base) {
             (Some(entries), _) | (None, Base::Cached(_, entries)) => size_of_val(&**entries),
             (None, Base::Earlier(node)) => node.leaf().borrow().entry_array_bytes(),
-            (None, Base::Empty | Base::Stored(_)) => 0,
+            (None, Base::Hole(_) | Base::Stored(_)) => 0,
         }
     }
 

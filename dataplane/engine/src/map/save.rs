@@ -79,5 +79,5 @@ pub fn encode(node: &Node, out: &mut Vec<u8>) -> usize {
 }
 
 fn encode_entries(entries: impl ExactSizeIterator<Item = Entry> + Clone, out: &mut Vec<u8>) -> usize {
-    if entries.clone().all(Entry::is_empty) { 0 } else { map_page::encode(entries, out) }
+    if entries.clone().all(Entry::is_zero) { 0 } else { map_page::encode(entries, out) }
 }

@@ -114,6 +114,14 @@ impl Tree {
         Self { shape, level, root: Slot::from_entry(root) }
     }
 
+    /// Creates a map whose first `blocks` blocks are inherited. It has at most one node per level, at the end of
+    /// those blocks.
+    #[must_use]
+    pub fn inherited(shape: Shape, blocks: u64, birth: Birth, generation: Generation) -> Self {
+        let level = shape.root_level(blocks);
+        Self { shape, level, root: inherited_prefix(shape, level, blocks, birth, generation) }
+    }
+
     /// Returns the level of the root.
     #[must_use]
     pub fn level(&self) -> u32 {
@@ -146,7 +154,7 @@ impl Tree {
             if matches!(old, Slot::Empty) {
                 continue;
             }
-            let mut children = empty_children(self.shape);
+            let mut children = children_like(&Slot::Empty, self.shape);
             children[0] = old;
             let mut node = Rc::new(Node::changed(Entry::EMPTY, Body::Inner(RefCell::new(children))));
             Node::make_mut(&mut node, birth, generation);
@@ -166,6 +174,7 @@ impl Tree {
     fn find_below(&self, slot: &Slot, level: u32, block: u64) -> Result<Entry, Missing> {
         match slot {
             Slot::Empty => Ok(Entry::EMPTY),
+            Slot::Inherited => Ok(Entry::INHERITED),
             Slot::Stored(page) => Err(Missing { level, block, page: *page }),
             Slot::Loaded(node) if level > 0 => {
                 self.find_below(&node.children().borrow()[self.shape.index(level, block)], level - 1, block)
@@ -254,6 +263,11 @@ impl Tree {
             slot = &mut children.get_mut()[shape.index(level, block)];
             level -= 1;
         }
+        if matches!(slot, Slot::Inherited) && filled == 0 && entries.len() == shape.fanout() {
+            // Unmapping a whole clone would otherwise take a node per leaf.
+            *slot = Slot::Empty;
+            return Ok(added_bytes as u64);
+        }
         added_bytes += new_page_bytes(slot, shape);
         if let Some(page) = slot.saved().filter(|page| !page.is_empty() && accounting.should_evict(*page)) {
             *slot = Slot::Stored(page);
@@ -278,38 +292,36 @@ impl Tree {
         Ok(added_bytes as u64)
     }
 
-    /// Returns whether `block` is mapped, and the end of the run of blocks known to have the same state. The
-    /// run is the single block, or the rest of an empty subtree.
+    /// Returns the entry of `block`, and the end of the run of blocks known to have that entry. The run is the
+    /// single block, or the rest of an empty or inherited subtree.
     ///
     /// # Errors
     /// As for [`Self::find`].
-    pub fn extent(&self, block: u64) -> Result<(bool, u64), Missing> {
-        match self.empty_subtree_end(block) {
-            end if end > block => Ok((false, end)),
-            _ => Ok((!self.find(block)?.is_empty(), block + 1)),
-        }
+    pub fn extent(&self, block: u64) -> Result<(Entry, u64), Missing> {
+        self.hole_at(block).map_or_else(|| Ok((self.find(block)?, block + 1)), Ok)
     }
 
     /// Returns the end of the empty subtree that contains `block`, or `block` itself if there is none.
     #[must_use]
     pub fn empty_subtree_end(&self, block: u64) -> u64 {
-        let Some(level) = self.empty_level(block) else { return block };
-        let span = self.shape.span(level);
-        (block - block % span).saturating_add(span)
+        self.hole_at(block).filter(|(hole, _)| hole.is_zero()).map_or(block, |(_, end)| end)
     }
 
     /// Returns true if `block` is in an empty subtree.
     fn is_empty_at(&self, block: u64) -> bool {
-        self.empty_level(block).is_some()
+        self.empty_subtree_end(block) > block
     }
 
-    /// Returns the level of the empty subtree that contains `block`, if there is one.
-    fn empty_level(&self, block: u64) -> Option<u32> {
+    /// Returns the entry and the end of the empty or inherited subtree that contains `block`, if there is one.
+    fn hole_at(&self, block: u64) -> Option<(Entry, u64)> {
         let mut level = self.level;
         let mut slot = self.root.clone();
         loop {
             match slot {
-                Slot::Empty => return Some(level),
+                Slot::Empty | Slot::Inherited => {
+                    let span = self.shape.span(level);
+                    return Some((slot.saved()?, (block - block % span).saturating_add(span)));
+                }
                 Slot::Stored(_) => return None,
                 Slot::Loaded(_) if level == 0 => return None,
                 Slot::Loaded(node) => {
@@ -358,7 +370,7 @@ impl Tree {
         let mut slot = self.root.clone();
         loop {
             match slot {
-                Slot::Empty => return Ok(Entry::EMPTY),
+                Slot::Empty | Slot::Inherited => return Ok(Entry::EMPTY),
                 Slot::Stored(page) if at == level => return Ok(page),
                 Slot::Stored(page) => return Err(Missing { level: at, block, page }),
                 Slot::Loaded(node) if at == level => return Ok(node.saved().unwrap_or(node.latest())),
@@ -415,8 +427,31 @@ impl Tree {
 #[error("not a valid map page")]
 pub struct NotAPage;
 
-fn empty_children(shape: Shape) -> Box<[Slot]> {
-    (0..shape.fanout()).map(|_| Slot::Empty).collect()
+/// Returns the children of `hole`, an empty or inherited subtree.
+fn children_like(hole: &Slot, shape: Shape) -> Box<[Slot]> {
+    vec![hole.clone(); shape.fanout()].into()
+}
+
+/// Returns a subtree at `level` whose first `blocks` blocks are inherited, and whose others are empty.
+fn inherited_prefix(shape: Shape, level: u32, blocks: u64, birth: Birth, generation: Generation) -> Slot {
+    if blocks == 0 {
+        return Slot::Empty;
+    }
+    if blocks >= shape.span(level) {
+        return Slot::Inherited;
+    }
+    let indexes = 0..shape.fanout() as u64;
+    let body = if level == 0 {
+        let entries = indexes.map(|at| if at < blocks { Entry::INHERITED } else { Entry::EMPTY });
+        Body::Leaf(RefCell::new(Leaf::merged(entries.collect())))
+    } else {
+        let left = |at: u64| blocks.saturating_sub(at.saturating_mul(shape.span(level - 1)));
+        let children = indexes.map(|at| inherited_prefix(shape, level - 1, left(at), birth, generation));
+        Body::Inner(RefCell::new(children.collect()))
+    };
+    let mut node = Rc::new(Node::changed(Entry::EMPTY, body));
+    Node::make_mut(&mut node, birth, generation);
+    Slot::Loaded(node)
 }
 
 fn load(missing: Missing, entries: Box<[Entry]>, accounting: &mut impl MapAccounting) -> Node {
@@ -468,14 +503,14 @@ fn make_inner_mut(
     birth: Birth,
     generation: Generation,
 ) -> Result<&mut Node, Entry> {
-    if matches!(slot, Slot::Empty) {
-        let body = Body::Inner(RefCell::new(empty_children(shape)));
+    if matches!(slot, Slot::Empty | Slot::Inherited) {
+        let body = Body::Inner(RefCell::new(children_like(slot, shape)));
         *slot = Slot::Loaded(Rc::new(Node::changed(Entry::EMPTY, body)));
     }
     match slot {
         Slot::Loaded(node) => Ok(Node::make_mut(node, birth, generation)),
         Slot::Stored(page) => Err(*page),
-        Slot::Empty => unreachable!("filled above"),
+        Slot::Empty | Slot::Inherited => unreachable!("filled above"),
     }
 }
 
@@ -483,7 +518,7 @@ fn make_inner_mut(
 /// written anyway.
 fn new_page_bytes(slot: &Slot, shape: Shape) -> usize {
     let before = match slot {
-        Slot::Empty => Entry::EMPTY,
+        Slot::Empty | Slot::Inherited => Entry::EMPTY,
         Slot::Stored(page) => *page,
         Slot::Loaded(node) if !node.is_dirty() => node.latest(),
         Slot::Loaded(node) if Rc::strong_count(node) == 1 => return 0,
@@ -496,7 +531,8 @@ fn new_page_bytes(slot: &Slot, shape: Shape) -> usize {
 
 fn make_leaf_mut(slot: &mut Slot, birth: Birth, generation: Generation) -> &mut Node {
     let (page, base) = match slot {
-        Slot::Empty => (Entry::EMPTY, Base::Empty),
+        Slot::Empty => (Entry::EMPTY, Base::Hole(Entry::EMPTY)),
+        Slot::Inherited => (Entry::EMPTY, Base::Hole(Entry::INHERITED)),
         Slot::Stored(page) => (*page, Base::Stored(*page)),
         Slot::Loaded(node) => return Node::make_mut(node, birth, generation),
     };
@@ -520,7 +556,7 @@ fn change(
     generation: Generation,
     accounting: &mut impl MapAccounting,
 ) {
-    let has_empty_base = matches!(leaf.base, Base::Empty);
+    let has_empty_base = matches!(leaf.base, Base::Hole(_));
     let mut account = |old: Entry, new: Entry| {
         if has_empty_base {
             accounting.replaced(old, new, generation);
@@ -543,7 +579,7 @@ fn merge_in_memory(
     accounting: &mut impl MapAccounting,
 ) {
     let below = match &leaf.base {
-        Base::Empty => Some(vec![Entry::EMPTY; shape.fanout()].into_boxed_slice()),
+        Base::Hole(hole) => Some(vec![*hole; shape.fanout()].into_boxed_slice()),
         Base::Stored(_) => None,
         Base::Cached(_, entries) => Some(entries.clone()),
         Base::Earlier(node) => node.leaf().borrow().full.clone(),
@@ -559,7 +595,7 @@ fn merge_over(
     generation: Generation,
     accounting: &mut impl MapAccounting,
 ) {
-    let counted = matches!(leaf.base, Base::Empty);
+    let counted = matches!(leaf.base, Base::Hole(_));
     for (at, new) in leaf.changes.all() {
         let old = std::mem::replace(&mut entries[at], new);
         if !counted {
@@ -587,7 +623,7 @@ fn merge(
             None => return,
         },
         Base::Cached(_, cached) => cached.clone(),
-        Base::Empty => vec![Entry::EMPTY; fanout].into_boxed_slice(),
+        Base::Hole(hole) => vec![*hole; fanout].into_boxed_slice(),
         Base::Earlier(earlier) => {
             merge(earlier, fanout, lowest, accounting);
             match &earlier.leaf().borrow().full {
@@ -628,7 +664,7 @@ fn lowest_page(node: &Rc<Node>) -> Option<Entry> {
         return None;
     }
     match &leaf.base {
-        Base::Empty | Base::Cached(..) => None,
+        Base::Hole(_) | Base::Cached(..) => None,
         Base::Stored(page) => Some(*page),
         Base::Earlier(earlier) => lowest_page(earlier),
     }

@@ -9,6 +9,7 @@ use ashlar_engine::format::checkpoint::{
 };
 use ashlar_engine::format::control::Control;
 use ashlar_engine::format::delta;
+use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
@@ -97,7 +98,7 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
     let id = VolumeId(Uuid::from_u128(8));
     let all = [
         Control::Create { volume: VOLUME, id, size_bytes: 1 << 30, thick: true },
-        Control::Clone { volume: 5, id, snapshot: SnapshotNumber(1), of: VOLUME },
+        Control::Clone { volume: 5, id, snapshot: SnapshotNumber(1), of: VOLUME, is_base: false },
         Control::Resize { volume: VOLUME, size_bytes: 1 << 31 },
         Control::Delete { volume: 5 },
         Control::Snapshot { number: SnapshotNumber(2) },
@@ -107,6 +108,10 @@ fn controls() -> Vec<(Extent<'static>, Vec<u8>)> {
         Control::Reflink { volume: VOLUME, first: 9, entries: [entry(64), Entry::EMPTY].into() },
         Control::Noop,
         Control::RestoreIntent,
+        Control::CreateInherited { volume: 6, id, size_bytes: 1 << 20 },
+        Control::RetireSnapshot { number: SnapshotNumber(1) },
+        Control::Detach { volume: 5 },
+        Control::RestoreIntentFor { number: SnapshotNumber(1) },
     ];
     let extent = |control: Control| {
         let bytes = control.encode();
@@ -214,6 +219,7 @@ fn checkpoint() -> Checkpoint {
         fanout_bits: 9,
         volumes: vec![volume],
         snapshots: vec![SnapshotRecord { number: SnapshotNumber(1), deleted: false, volumes: vec![held] }],
+        lineage: Lineage { bases: [VOLUME].into(), ..Lineage::default() },
         discarded: vec![DiscardedVersionRecord { volume: 3, floor: Birth(0), birth: Birth(1), root }],
         segments: vec![
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),

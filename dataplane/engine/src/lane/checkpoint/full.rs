@@ -19,6 +19,7 @@ use crate::format::checkpoint::{
     VolumeRecord,
 };
 use crate::format::compression::Compression;
+use crate::format::lineage::Lineage;
 use crate::ids::{Birth, GRANULE_BYTES, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::checkpoint::interim::Interim;
 use crate::lane::io::batch_stream::Stream;
@@ -52,6 +53,7 @@ struct Frozen {
     position: Position,
     birth: Birth,
     restoring: bool,
+    lineage: Lineage,
     compression: Compression,
     next_volume: VolumeNumber,
     volumes: Vec<FrozenVolume>,
@@ -146,6 +148,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             position,
             birth: state.birth,
             restoring: state.restoring,
+            lineage: state.lineage.clone(),
             compression: state.compression,
             next_volume: state.next_volume,
             volumes: volumes.collect(),
@@ -316,6 +319,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             parts: Vec::new(),
             removed_segments: Vec::new(),
             delta: Vec::new(),
+            lineage: frozen.lineage.clone(),
         }
     }
 

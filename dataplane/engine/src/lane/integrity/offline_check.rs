@@ -85,6 +85,9 @@ struct Version {
     name: String,
     tree: Tree,
     before: Tree,
+    /// Blocks and pages up to this birth are verified with an earlier version, even if the predecessor, which may
+    /// be on another branch, lacks them.
+    floor: Birth,
 }
 
 /// The references found in all versions.
@@ -231,6 +234,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         let mut versions = Vec::new();
+        let mut floors: FxHashMap<VolumeNumber, Birth> = FxHashMap::default();
         let mut add = |volume: VolumeNumber, snapshot: Option<SnapshotNumber>, tree: &Tree| {
             let empty = || Tree::at_level(state.shape, 0, Entry::EMPTY);
             let before = last.insert(volume, tree.clone()).unwrap_or_else(empty);
@@ -238,7 +242,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 Some(snapshot) => format!("volume {volume} in snapshot {snapshot}"),
                 None => format!("volume {volume}"),
             };
-            versions.push(Version { volume, snapshot, name, tree: tree.clone(), before });
+            let floor = floors.insert(volume, snapshot.map_or(Birth::MAX, SnapshotNumber::birth));
+            let floor = floor.filter(|_| state.has_branches()).unwrap_or(Birth::NONE);
+            versions.push(Version { volume, snapshot, name, tree: tree.clone(), before, floor });
         };
         for (number, snapshot) in &state.snapshots {
             for (volume, member) in &snapshot.volumes {
@@ -253,20 +259,20 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     async fn check_version(&self, version: &Version, report: &mut CheckReport, counts: &mut References) {
         let mut blocks = Vec::new();
-        let Version { volume, name, tree, before, snapshot } = version;
+        let Version { volume, name, tree, before, snapshot, floor } = version;
         let mut count = |entry: Entry| counts.add(entry, &self.state());
         let on_difference = |difference| match difference {
             Difference::Page(page) => {
                 report.pages += 1;
                 count(page);
             }
-            Difference::Block { block, this } if this.is_local() => {
+            Difference::Block { block, this } if this.is_local() && this.birth() > *floor => {
                 blocks.push((block, this));
                 count(this);
             }
             Difference::Block { .. } => {}
         };
-        let walked = self.walk(*volume, tree, before, Birth::NONE, on_difference).await;
+        let walked = self.walk(*volume, tree, before, *floor, on_difference).await;
         if let Err(error) = walked {
             report.is_partial = true;
             report.corruptions.push(format!("{name}: part of the map is unreadable: {error}"));

@@ -6,6 +6,7 @@ mod buffer_pools;
 pub(super) mod compression;
 mod leak_check;
 mod object_pools;
+pub(super) mod parent;
 pub(super) mod range_guard;
 mod read;
 mod read_failover;
@@ -20,7 +21,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use ashlar_env::Env;
-use ashlar_env::buf::BufPool;
+use ashlar_env::buf::{BufMut, BufPool};
 
 use self::batch_stream::batch_pool;
 use self::buffer_pools::Buffers;
@@ -59,6 +60,11 @@ impl Pools {
             entries: Rc::default(),
             runs: Rc::default(),
         }
+    }
+
+    /// Allocates `len` bytes that a task may hold across a read and a write.
+    pub(crate) async fn alloc_for_copy(&self, len: usize) -> BufMut {
+        self.buffers.copies.alloc(len).await
     }
 
     /// Returns the pool for device I/O. A task that holds one of its buffers must wait for nothing else.

@@ -57,6 +57,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let (returned, fault) = self.fetch(&entries, buf, replica).await;
             buf = returned;
             let Some(fault) = fault else {
+                if entries.iter().any(|entry| entry.is_inherited()) {
+                    Box::pin(self.read_inherited(volume, first, &entries, &mut buf)).await?;
+                }
                 if entries.iter().all(|entry| entry.store_block().is_none()) {
                     return Ok(buf);
                 }
@@ -282,7 +285,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return self.fetch_into(entries, run, buf, replica).await;
         }
         for (entry, block) in entries.iter().zip(buf.chunks_exact_mut(BLOCK_BYTES)) {
-            if entry.is_empty() {
+            if entry.is_zero() {
                 block.fill(0);
             }
         }

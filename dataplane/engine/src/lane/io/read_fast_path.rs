@@ -64,7 +64,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut contiguous = None::<(Address, PooledVec<u32>)>;
         for (block, out) in (first..).zip(out.as_chunks_mut::<BLOCK_BYTES>().0) {
             let entry = tree.find(block).ok()?;
-            if entry.is_empty() && contiguous.is_none() {
+            if entry.is_zero() && contiguous.is_none() {
                 out.fill(0);
                 continue;
             }

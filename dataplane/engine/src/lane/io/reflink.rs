@@ -7,7 +7,7 @@
 //! references. `state::reflink_counts` has the reference counts.
 //!
 //! Partial blocks, and ranges whose source and destination are aligned differently within a block, are copied
-//! as data. So is everything once the limit on reflinked blocks is reached.
+//! as data. So are inherited blocks, and everything once the limit on reflinked blocks is reached.
 
 use std::rc::Rc;
 
@@ -115,14 +115,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         self.check_bounds(piece.from, piece.start, len)?;
         self.check_bounds(piece.to, piece.at, len)?;
         let entries = self.lookup(piece.from, source, blocks as usize).await?;
-        if entries.iter().all(|entry| entry.is_empty()) {
+        if entries.iter().all(|entry| entry.is_zero()) {
             return self.clear_blocks(piece.to, target, target + blocks, Clear::Unmap).await;
         }
         let thick = self.state().is_thick(piece.from) || self.state().is_thick(piece.to);
         // A readdressed block's new address is not yet durable, so the log must not refer to it. A reference to
         // the block store needs a grant.
         if thick
-            || entries.iter().any(|entry| entry.store_block().is_some())
+            || entries.iter().any(|entry| entry.store_block().is_some() || entry.is_inherited())
             || self.compactor.has_uncommitted_addresses()
             || self.state().table.reflinks.len() + entries.len() > self.config.shared_blocks_max
         {
@@ -154,7 +154,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns the size of one data copy in bytes, which fits in a log record even with a partial block at
     /// each end.
-    fn data_bytes(&self) -> u64 {
+    pub(crate) fn data_bytes(&self) -> u64 {
         let half = (self.config.log.record_bytes_max / 2) as u64;
         (half.min(DATA_BYTES_MAX) & !(BLOCK_BYTES as u64 - 1)).max(BLOCK_BYTES as u64)
     }

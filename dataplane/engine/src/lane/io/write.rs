@@ -44,7 +44,7 @@ pub(crate) enum Clear {
 impl<E: Env, C: Chunks> Inner<E, C> {
     /// Atomically writes whole blocks starting at `first`, and returns once they are durable. The caller must
     /// hold the guard from [`Self::admit_write`].
-    pub(super) async fn write_blocks(
+    pub(crate) async fn write_blocks(
         &self,
         volume: VolumeNumber,
         first: u64,
@@ -100,7 +100,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Deallocates the blocks `first..end`, which then read as zeros. The caller must hold the guard from
     /// [`Self::admit_write`].
-    pub(super) async fn clear_blocks(
+    pub(crate) async fn clear_blocks(
         &self,
         volume: VolumeNumber,
         mut first: u64,

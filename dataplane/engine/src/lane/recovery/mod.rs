@@ -470,6 +470,7 @@ fn state_from_checkpoint(record: &Checkpoint, shape: Shape) -> LaneState {
     for (volume, origin) in volumes.chain(member.map(|member| (member.volume, member.origin))) {
         state.origins.extend(origin.map(|(snapshot, _)| (volume, snapshot)));
     }
+    state.load_lineage(&record.lineage);
     record.reflinks.iter().for_each(|block| state.table.reflinks.restore(*block));
     state.reclaimer = Reclaimer::load(shape, &record.discarded);
     state
@@ -741,7 +742,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Control::Clone { .. } => Some(0),
             Control::Restore { .. } => Some(1),
             Control::Delete { .. } => Some(2),
-            Control::DeleteSnapshot { .. } => Some(3),
+            Control::DeleteSnapshot { .. } | Control::RetireSnapshot { .. } => Some(3),
             Control::Reflink { .. } => Some(4),
             _ => None,
         };

@@ -101,7 +101,9 @@ impl LaneState {
 
     fn check_control(&self, control: &Control) -> Checked {
         match *control {
-            Control::Create { volume, .. } => self.check_new_volume(volume),
+            Control::Create { volume, .. } | Control::CreateInherited { volume, .. } => {
+                self.check_new_volume(volume)
+            }
             Control::Clone { volume, snapshot, .. } => {
                 self.check_new_volume(volume)?;
                 self.check_snapshot(snapshot)?;
@@ -110,6 +112,7 @@ impl LaneState {
             }
             Control::Resize { volume, .. }
             | Control::Delete { volume }
+            | Control::Detach { volume }
             | Control::Deduplicate { volume, .. } => self.check_volume(volume),
             Control::Snapshot { number } => {
                 let is_next = (self.birth..=Birth(NUMBER_MAX)).contains(&number.birth());
@@ -117,7 +120,9 @@ impl LaneState {
                     format!("snapshot {number} is out of order and has no successor")
                 })
             }
-            Control::DeleteSnapshot { number } => self.check_snapshot(number),
+            Control::DeleteSnapshot { number }
+            | Control::RetireSnapshot { number }
+            | Control::RestoreIntentFor { number } => self.check_snapshot(number),
             Control::Restore { number } => {
                 let member = self.snapshots.get(&number);
                 let member = member.ok_or_else(|| format!("restore of nonexistent snapshot {number}"))?;
@@ -222,7 +227,13 @@ mod tests {
 
     fn clone(volume: VolumeNumber, snapshot: u32) -> DeltaEvent {
         let id = VolumeId(uuid::Uuid::from_u128(volume.into()));
-        DeltaEvent::Control(Control::Clone { volume, id, snapshot: SnapshotNumber(snapshot), of: 1 })
+        DeltaEvent::Control(Control::Clone {
+            volume,
+            id,
+            snapshot: SnapshotNumber(snapshot),
+            of: 1,
+            is_base: false,
+        })
     }
 
     fn data(volume: VolumeNumber, first: u64, segment: u32) -> DeltaEvent {

@@ -143,6 +143,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         released.merge(reclamation.released);
         state.release_all(&released);
         state.reclaimer.reclaimed_uncommitted = state.reclaimer.reclaimed_uncommitted.max(Some(number));
+        state.prune_branch_points();
         state.request_recount();
         Ok(())
     }
@@ -214,7 +215,7 @@ impl LaneState {
     /// Returns true while a deleted snapshot or volume awaits reclamation or is being reclaimed.
     #[must_use]
     pub fn has_pending_deletions(&self) -> bool {
-        !self.reclaimer.discarded.is_empty() || self.snapshots.values().any(Snapshot::is_deleted)
+        !self.reclaimer.discarded.is_empty() || self.snapshots.values().any(Snapshot::is_released)
     }
 
     /// Returns true while a batch of snapshots is being reclaimed. Reclamation reads map pages that are no
@@ -320,7 +321,7 @@ impl LaneState {
 
     /// Returns a deleted snapshot later than `number` that a recovery would still find.
     pub(super) fn deletion_in_progress_after(&self, number: SnapshotNumber) -> Option<SnapshotNumber> {
-        let deleted = self.snapshots.range(number.next()..).find(|(_, snapshot)| snapshot.is_deleted());
+        let deleted = self.snapshots.range(number.next()..).find(|(_, snapshot)| snapshot.is_released());
         let uncommitted = self.reclaimer.reclaimed_uncommitted.filter(|later| *later > number);
         deleted.map(|(later, _)| *later).or(uncommitted)
     }

@@ -1,6 +1,8 @@
 //! Snapshots, clones and restores, and the reclamation of deleted snapshots and volumes.
 
 pub(super) mod deletion;
+mod flatten;
 pub mod multi_lane;
 mod operations;
 mod restore;
+mod retention;

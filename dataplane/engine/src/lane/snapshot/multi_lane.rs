@@ -49,8 +49,8 @@ pub trait GroupMember {
     /// Checks that a paused lane can be restored to snapshot `number`.
     fn check_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
-    /// Logs the intent to restore all lanes. Called on the first lane, while it is paused.
-    fn begin_restore(&self) -> impl Future<Output = Result<(), LaneError>>;
+    /// Logs the intent to restore all lanes to snapshot `number`. Called on the first lane, while it is paused.
+    fn begin_restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
 
     /// Restores a paused lane to snapshot `number`.
     fn restore(&self, number: SnapshotNumber) -> impl Future<Output = Result<(), LaneError>>;
@@ -126,7 +126,7 @@ async fn try_snapshot<M: GroupMember>(lanes: &[M]) -> Result<SnapshotNumber, Lan
     taken.map(|_| number)
 }
 
-/// Restores all lanes to snapshot `number`, which must be the latest.
+/// Restores all lanes to snapshot `number`.
 ///
 /// # Errors
 /// [`RestoreError`], which says whether any lane may have changed.
@@ -145,7 +145,7 @@ pub async fn restore<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Res
 async fn restore_paused<M: GroupMember>(lanes: &[M], number: SnapshotNumber) -> Result<(), LaneError> {
     let (first, others) = lanes.split_first().expect("a group has lanes");
     // The intent may be durable even if this fails.
-    first.begin_restore().await?;
+    first.begin_restore(number).await?;
     all(others, |lane| lane.restore(number)).await?;
     first.restore(number).await
 }
@@ -196,8 +196,10 @@ impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
         Self::check_restore(self, number)
     }
 
-    async fn begin_restore(&self) -> Result<(), LaneError> {
-        self.0.log_control_locked(Control::RestoreIntent).await
+    async fn begin_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        let is_latest = self.0.state().snapshots.range(number.next()..).next().is_none();
+        let intent = if is_latest { Control::RestoreIntent } else { Control::RestoreIntentFor { number } };
+        self.0.log_control_locked(intent).await
     }
 
     async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
@@ -208,6 +210,6 @@ impl<E: Env, C: Chunks> GroupMember for Lane<E, C> {
         let state = self.0.state();
         let live = state.snapshots.iter().rev().filter(|(_, snapshot)| !snapshot.is_deleted());
         let latest = live.map(|(number, _)| *number).next();
-        Ok(latest.filter(|_| state.restoring))
+        Ok(state.lineage.restore_target.or(latest).filter(|_| state.restoring))
     }
 }

@@ -92,6 +92,17 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(())
     }
 
+    /// Deletes a snapshot even if it has clones. Its space is reclaimed once they are deleted or flattened.
+    ///
+    /// # Errors
+    /// [`LaneError::NoSnapshot`], or any error from the log.
+    pub async fn retire_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
+        self.check_snapshot(number)?;
+        self.0.log_control(Control::RetireSnapshot { number }).await?;
+        self.0.shared.work.notify();
+        Ok(())
+    }
+
     pub(super) fn check_snapshot(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         let state = self.0.state();
         let found = state.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted());
@@ -132,11 +143,35 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         number: SnapshotNumber,
         of: VolumeNumber,
     ) -> Result<VolumeNumber, LaneError> {
+        self.create_clone(id, number, of, false).await
+    }
+
+    /// Creates a base volume: a clone that clones in other lanes read as their [`Parent`](crate::lane::Parent).
+    /// Later snapshots do not contain it, so it must never be written.
+    ///
+    /// # Errors
+    /// As for [`Self::clone_volume`].
+    pub async fn create_base(
+        &self,
+        id: VolumeId,
+        number: SnapshotNumber,
+        of: VolumeNumber,
+    ) -> Result<VolumeNumber, LaneError> {
+        self.create_clone(id, number, of, true).await
+    }
+
+    async fn create_clone(
+        &self,
+        id: VolumeId,
+        number: SnapshotNumber,
+        of: VolumeNumber,
+        is_base: bool,
+    ) -> Result<VolumeNumber, LaneError> {
         let inner = &*self.0;
         self.persist_snapshot(number).await?;
         self.check_version_readable(of, number).await?;
         let volume = self.allocate_volume_number(id)?;
-        inner.log_control(Control::Clone { volume, id, snapshot: number, of }).await?;
+        inner.log_control(Control::Clone { volume, id, snapshot: number, of, is_base }).await?;
         // The snapshot may have been deleted concurrently.
         self.check_created(volume).or_else(|exists| self.check_snapshot(number).and(Err(exists)))?;
         inner.load_inner_pages(volume).await?;

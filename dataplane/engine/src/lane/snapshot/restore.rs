@@ -1,4 +1,4 @@
-//! Restores: rolling all volumes of a lane back to its latest snapshot.
+//! Restores: rolling all volumes of a lane back to one of its snapshots.
 
 use ashlar_env::Env;
 
@@ -9,11 +9,10 @@ use crate::lane::background::Request;
 use crate::lane::{Lane, LaneError};
 
 impl<E: Env, C: Chunks> Lane<E, C> {
-    /// Rolls all volumes back to snapshot `number`, which must be the latest. Writes block during the
-    /// rollback.
+    /// Rolls all volumes back to snapshot `number`. Later snapshots stay. Writes block during the rollback.
     ///
     /// # Errors
-    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] if a later snapshot exists, or any error from the log.
+    /// [`LaneError::NoSnapshot`], [`LaneError::InUse`] if a later snapshot is being reclaimed, or any error from the log.
     pub async fn restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.prepare_restore(number).await?;
         // The exclusive lock also excludes new snapshots.
@@ -51,19 +50,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         Ok(())
     }
 
-    /// Checks that no later snapshot than `number` exists, in memory or in the last committed checkpoint.
-    /// Reclamation and compaction rely on snapshots forming one line of descent.
+    /// Checks that no later snapshot than `number` awaits reclamation, in memory or in the last committed
+    /// checkpoint. After a crash it would be compared with the restored volumes, which do not descend from it.
     pub(super) fn check_restore(&self, number: SnapshotNumber) -> Result<(), LaneError> {
         self.check_snapshot(number)?;
         let deleted = self.0.state().deletion_in_progress_after(number);
-        if let Some(later) = deleted {
-            return Err(LaneError::InUse(format!(
-                "the later snapshot {later} is still being deleted; try again"
-            )));
-        }
-        let later = self.0.state().snapshots.range(number.next()..).map(|(number, _)| *number).next();
-        later.map_or(Ok(()), |later| {
-            Err(LaneError::InUse(format!("the later snapshot {later} exists; delete it first")))
+        deleted.map_or(Ok(()), |later| {
+            Err(LaneError::InUse(format!("the later snapshot {later} is still being deleted; try again")))
         })
     }
 

@@ -271,7 +271,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let state = self.state();
             let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
             let member = state.snapshots.iter().rev().filter_map(|(number, snapshot)| {
-                let member = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_deleted())?;
+                let member = snapshot.volumes.get(&volume).filter(|_| !snapshot.is_released())?;
                 Some((*number, member.tree.clone()))
             });
             let origin = found.origin.and_then(|(number, of)| {

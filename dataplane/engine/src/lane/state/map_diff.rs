@@ -67,6 +67,15 @@ pub(crate) struct UnreadableNode {
     pub error: LaneError,
 }
 
+/// The subtrees without pages that a walk enters.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Holes {
+    /// None, which suffices to find all data.
+    None,
+    /// The inherited ones, unless both versions inherit them.
+    Inherited,
+}
+
 struct Step {
     level: u32,
     first: u64,
@@ -125,7 +134,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if ranges.len() > ranges_max { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let end = self
-            .walk_from(start, volume, this, other, Birth::NONE, visit)
+            .walk_with(start, volume, (this, other), Birth::NONE, Holes::Inherited, visit)
             .await
             .map_err(|unreadable| unreadable.error)?;
         Ok((ranges, end))
@@ -141,6 +150,19 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         this: &Tree,
         other: &Tree,
         floor: Birth,
+        visit: impl FnMut(Visit<'_>) -> ControlFlow<()>,
+    ) -> Result<Option<u64>, UnreadableNode> {
+        self.walk_with(from, volume, (this, other), floor, Holes::None, visit).await
+    }
+
+    /// Walks like [`Self::walk_from`], and also visits the leaves of the given `holes`.
+    pub(crate) async fn walk_with(
+        &self,
+        from: u64,
+        volume: VolumeNumber,
+        (this, other): (&Tree, &Tree),
+        floor: Birth,
+        holes: Holes,
         mut visit: impl FnMut(Visit<'_>) -> ControlFlow<()>,
     ) -> Result<Option<u64>, UnreadableNode> {
         let level = this.level().max(other.level());
@@ -152,7 +174,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let shape = this.shape();
         let end_of = |step: &Step| step.first.saturating_add(shape.span(step.level));
         let differs = |step: &Step| {
-            end_of(step) > from && !is_same_slot(&step.this, &step.other) && is_after(&step.this, floor)
+            end_of(step) > from
+                && !is_same_slot(&step.this, &step.other)
+                && is_after(&step.this, floor, holes)
         };
         let root = Step { level, first: 0, this: root(this), other: root(other) };
         let mut steps: Vec<_> = Some(root).filter(differs).into_iter().collect();
@@ -216,7 +240,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Loads the children of an inner node.
     async fn children(&self, slot: &Slot, fanout: usize) -> Result<Vec<Slot>, LaneError> {
         match slot {
-            Slot::Empty => Ok(vec![Slot::Empty; fanout]),
+            Slot::Empty | Slot::Inherited => Ok(vec![slot.clone(); fanout]),
             Slot::Loaded(node) => Ok(node.children().borrow().to_vec()),
             Slot::Stored(page) => {
                 let entries = self.read_node(*page, fanout).await?;
@@ -236,6 +260,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let fanout = tree.shape().fanout();
         match slot {
             Slot::Empty => Ok(vec![Entry::EMPTY; fanout]),
+            Slot::Inherited => Ok(vec![Entry::INHERITED; fanout]),
             Slot::Stored(page) => Ok(self.read_node(*page, fanout).await?.into_vec()),
             Slot::Loaded(node) => {
                 let leaf = Unsaved { first, node: Rc::clone(node) };
@@ -255,9 +280,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 /// `this`.
 pub(crate) fn differing(first: u64, this: &[Entry], other: &[Entry]) -> impl Iterator<Item = (u64, Entry)> {
     let pairs = (first..).zip(this.iter().zip(other));
-    let differs = |(_, (this, other)): &(u64, (&Entry, &Entry))| {
-        this != other && !(this.is_empty() && other.is_empty())
-    };
+    let differs =
+        |(_, (this, other)): &(u64, (&Entry, &Entry))| this != other && !(this.is_zero() && other.is_zero());
     pairs.filter(differs).map(|(block, (this, _))| (block, *this))
 }
 
@@ -279,9 +303,10 @@ fn is_same_slot(this: &Slot, other: &Slot) -> bool {
     }
 }
 
-/// Returns true if the subtree contains anything born after `floor`.
-fn is_after(slot: &Slot, floor: Birth) -> bool {
+/// Returns true if the subtree contains anything born after `floor`, or is one of `holes`.
+fn is_after(slot: &Slot, floor: Birth, holes: Holes) -> bool {
     match slot {
+        Slot::Inherited => holes == Holes::Inherited,
         Slot::Empty => false,
         Slot::Stored(page) => page.birth() > floor,
         Slot::Loaded(node) => node.birth() > floor,

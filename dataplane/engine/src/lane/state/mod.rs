@@ -13,6 +13,7 @@ use ashlar_env::units::VolumeId;
 use crate::format::checkpoint::{Root, SnapshotRecord, SnapshotVolumeRecord, VolumeRecord};
 use crate::format::compression::Compression;
 use crate::format::control::Control;
+use crate::format::lineage::Lineage;
 use crate::ids::{BLOCK_BYTES, Birth, Generation, SegmentId, SegmentKind, SnapshotNumber};
 use crate::lane::snapshot::deletion::{Reclaimer, Reclamation};
 use crate::lane::space::reservation::Thick;
@@ -50,7 +51,7 @@ pub struct Space {
     pub deduplicated: Counter,
     /// Changes of generations up to this one are ignored: they belong to a version that a restore discarded.
     /// The restore reset the counters, but the entries those changes replaced may only be discovered later.
-    since: Generation,
+    pub since: Generation,
 }
 
 /// A volume's state within a snapshot.
@@ -83,6 +84,8 @@ pub struct Snapshot {
 pub enum SnapshotPhase {
     /// Not deleted.
     Live,
+    /// Deleted, but other versions still need it: see [`LaneState::release_retained`].
+    Retained,
     /// Deleted, and queued for the next reclamation batch. Space accounting and compaction treat it as live.
     Deleted,
     /// Part of the current reclamation batch.
@@ -96,12 +99,18 @@ impl Snapshot {
         !matches!(self.phase, SnapshotPhase::Live)
     }
 
+    /// Returns true if the snapshot is deleted and no other version needs it.
+    #[must_use]
+    pub const fn is_released(&self) -> bool {
+        !matches!(self.phase, SnapshotPhase::Live | SnapshotPhase::Retained)
+    }
+
     /// Returns the state of the snapshot's reclamation, if that has begun.
     #[must_use]
     pub const fn reclamation(&self) -> Option<&Reclamation> {
         match &self.phase {
             SnapshotPhase::Reclaiming(reclamation) => Some(reclamation),
-            SnapshotPhase::Live | SnapshotPhase::Deleted => None,
+            SnapshotPhase::Live | SnapshotPhase::Retained | SnapshotPhase::Deleted => None,
         }
     }
 }
@@ -118,9 +127,11 @@ pub struct LaneState {
     pub reclaimer: Reclaimer,
     /// The segment table.
     pub table: Table,
-    /// The origin snapshot of each clone, including deleted clones. A clone does not own blocks with a birth
-    /// up to its origin.
+    /// The origin snapshot of each clone, including deleted and flattened clones. A clone does not own blocks
+    /// with a birth up to its origin.
     pub origins: BTreeMap<VolumeNumber, SnapshotNumber>,
+    /// Branches, base volumes and retained snapshots.
+    pub lineage: Lineage,
     /// The birth assigned to new writes; greater than every snapshot number.
     pub birth: Birth,
     /// The lowest snapshot number not yet assigned.
@@ -278,6 +289,7 @@ impl LaneState {
             reclaimer: Reclaimer::default(),
             table: Table::default(),
             origins: BTreeMap::new(),
+            lineage: Lineage::default(),
             birth: Birth::FIRST,
             next_snapshot: Birth::FIRST.first_snapshot(),
             dirty_map_bytes: 0,
@@ -378,6 +390,7 @@ impl LaneState {
         block: u64,
         entries: impl ExactSizeIterator<Item = Entry> + Clone,
     ) -> Result<(), Missing> {
+        let floor = self.origin_floor(number);
         let evictable_before = self.is_leaf_cache_over_limit.then_some(self.durable_before());
         let Self { volumes, snapshots, table, leaves, generation, barrier, birth, dirty_map_bytes, .. } =
             self;
@@ -390,7 +403,7 @@ impl LaneState {
         let entries = entries.take((beyond - block) as usize);
         let mut accounting = Accounting {
             number,
-            floor: volume.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()),
+            floor,
             barrier: *barrier,
             table,
             space: Some(&mut volume.space),
@@ -413,7 +426,9 @@ impl LaneState {
     pub fn apply_control(&mut self, control: &Control) -> Result<(), Missing> {
         match *control {
             // Two concurrent requests used the same UUID; the first one wins.
-            Control::Create { volume, id, .. } | Control::Clone { volume, id, .. }
+            Control::Create { volume, id, .. }
+            | Control::CreateInherited { volume, id, .. }
+            | Control::Clone { volume, id, .. }
                 if self.number_of(id).is_some() =>
             {
                 self.next_volume = self.next_volume.max(volume + 1);
@@ -424,7 +439,21 @@ impl LaneState {
                 let thick = thick.then_some(Thick::NONE_EXCLUSIVE);
                 self.add(volume, Volume { id, size_bytes, tree, origin, space, thick });
             }
-            Control::Clone { volume, id, snapshot, of } => self.clone_volume(volume, id, snapshot, of),
+            Control::CreateInherited { volume, id, size_bytes } => {
+                let tree = Tree::inherited(self.shape, blocks_of(size_bytes), self.birth, self.generation);
+                self.add(
+                    volume,
+                    Volume { id, size_bytes, tree, origin: None, space: Space::default(), thick: None },
+                );
+            }
+            Control::Clone { volume, id, snapshot, of, is_base } => {
+                self.clone_volume(volume, id, snapshot, of);
+                self.lineage.bases.extend((is_base && self.volumes.contains_key(&volume)).then_some(volume));
+            }
+            Control::Detach { volume } => {
+                self.volumes.get_mut(&volume).into_iter().for_each(|volume| volume.origin = None);
+                self.release_retained();
+            }
             Control::Resize { volume, size_bytes } => {
                 let (birth, generation) = (self.birth, self.generation);
                 if let Some(volume) = self.volumes.get_mut(&volume) {
@@ -435,21 +464,23 @@ impl LaneState {
             Control::Delete { volume } => {
                 if let Some(removed) = self.volumes.remove(&volume) {
                     self.discard(volume, removed);
+                    self.lineage.bases.remove(&volume);
+                    self.release_retained();
                 }
             }
             Control::Snapshot { number } => self.snapshot(number),
             // A clone was created after the deletion was validated, and it depends on the snapshot.
             Control::DeleteSnapshot { number } if self.has_clones(number) => {}
-            Control::DeleteSnapshot { number } => {
-                if let Some(snapshot) = self.snapshots.get_mut(&number).filter(|found| !found.is_deleted()) {
-                    snapshot.phase = SnapshotPhase::Deleted;
-                }
-            }
+            Control::DeleteSnapshot { number } | Control::RetireSnapshot { number } => self.retire(number),
             Control::Restore { number } => {
-                self.restoring = false;
+                (self.restoring, self.lineage.restore_target) = (false, None);
                 self.restore(number);
+                self.note_restore(number);
             }
             Control::RestoreIntent => self.restoring = true,
+            Control::RestoreIntentFor { number } => {
+                (self.restoring, self.lineage.restore_target) = (true, Some(number));
+            }
             Control::Compress { method } => self.compression = method,
             Control::Reflink { volume, first, ref entries } => self.copy(volume, first, entries)?,
             Control::Deduplicate { volume, ref references } => {
@@ -528,7 +559,8 @@ impl LaneState {
             tree: volume.tree.clone(),
             space: volume.space,
         };
-        let volumes = self.volumes.iter().map(|(number, volume)| (*number, member(volume))).collect();
+        let volumes = self.volumes.iter().filter(|(number, _)| !self.lineage.bases.contains(number));
+        let volumes = volumes.map(|(number, volume)| (*number, member(volume))).collect();
         let snapshot = Snapshot {
             volumes,
             generation: self.generation,
@@ -553,12 +585,12 @@ impl LaneState {
             .filter(|(number, _)| self.volumes.contains_key(number))
             .map(|(number, member)| {
                 let space = Space { since: self.generation, ..member.space };
-                (*number, member.size_bytes, unshared_tree(shape, member), space)
+                (*number, member.size_bytes, unshared_tree(shape, member), member.origin, space)
             })
             .collect();
-        for (number, size_bytes, tree, space) in restored {
+        for (number, size_bytes, tree, origin, space) in restored {
             let before = self.volumes.remove(&number).expect("only existing volumes are restored");
-            let (id, origin) = (before.id, before.origin);
+            let id = before.id;
             let thick = before.thick.map(|_| Thick::none_exclusive_after(self.generation));
             self.discard(number, before);
             self.volumes.insert(number, Volume { id, size_bytes, tree, origin, space, thick });
@@ -568,11 +600,12 @@ impl LaneState {
 
     /// Installs a page that the map of volume `number` was missing. Returns false if the page is invalid.
     pub fn install(&mut self, number: VolumeNumber, missing: Missing, bytes: &[u8]) -> bool {
+        let floor = self.origin_floor(number);
         let Self { volumes, snapshots, table, leaves, barrier, .. } = self;
         let Some(volume) = volumes.get_mut(&number) else { return true };
         let mut accounting = Accounting {
             number,
-            floor: volume.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth()),
+            floor,
             barrier: *barrier,
             table,
             space: Some(&mut volume.space),
@@ -587,9 +620,9 @@ impl LaneState {
     /// Returns the space accounting for a temporarily loaded version of volume `number`, whose leaves are not
     /// queued for eviction. The volume may already be deleted.
     pub fn accounting_for(&mut self, number: VolumeNumber) -> Accounting<'_> {
+        let floor = self.origin_floor(number);
         let Self { volumes, snapshots, table, barrier, .. } = self;
         let volume = volumes.get_mut(&number);
-        let floor = self.origins.get(&number).map_or(Birth::NONE, |origin| origin.birth());
         let (space, thick) = match volume {
             Some(volume) => (Some(&mut volume.space), volume.thick.as_mut()),
             None => (None, None),
@@ -729,17 +762,6 @@ impl LaneState {
         for snapshot in self.snapshots.values_mut() {
             snapshot.volumes.values_mut().for_each(|member| member.space.fold());
         }
-    }
-
-    /// Returns true if a clone depends on snapshot `number`.
-    #[must_use]
-    pub fn has_clones(&self, number: SnapshotNumber) -> bool {
-        let depends =
-            |origin: Option<(SnapshotNumber, _)>| origin.is_some_and(|(snapshot, _)| snapshot == number);
-        let live = self.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
-        let mut member = live.flat_map(|snapshot| snapshot.volumes.values());
-        self.volumes.values().any(|volume| depends(volume.origin))
-            || member.any(|member| depends(member.origin))
     }
 }
 

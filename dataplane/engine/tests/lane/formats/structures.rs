@@ -10,6 +10,7 @@ use ashlar_engine::format::checkpoint::{
 };
 use ashlar_engine::format::control::{Control, StoreReference};
 use ashlar_engine::format::delta::{self, DeltaEvent};
+use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
@@ -198,7 +199,10 @@ fn control_operations() {
     let cloned = vec![("volume", 1), ("id", uuid(DEVICE)), ("snapshot", 3), ("source volume", 4)];
     let all = [
         (create(false), created.clone()),
-        (Control::Clone { volume: 1, id, snapshot: SnapshotNumber(3), of: 4 }, cloned),
+        (
+            Control::Clone { volume: 1, id, snapshot: SnapshotNumber(3), of: 4, is_base: false },
+            cloned.clone(),
+        ),
         (Control::Resize { volume: 1, size_bytes: 2 }, vec![("volume", 1), ("size", 2)]),
         (Control::Delete { volume: 1 }, vec![("volume", 1)]),
         (Control::Snapshot { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
@@ -207,9 +211,14 @@ fn control_operations() {
         (Control::Compress { method: Compression::Lz4 }, vec![("method", 1)]),
         (Control::Reflink { volume: 1, first: 2, entries: [entry].into() }, copied),
         (Control::Noop, Vec::new()),
-        (create(true), created),
+        (create(true), created.clone()),
         (Control::Compress { method: Compression::Zstd }, vec![("method", 2)]),
         (Control::RestoreIntent, Vec::new()),
+        (Control::CreateInherited { volume: 1, id, size_bytes: 2 }, created),
+        (Control::Clone { volume: 1, id, snapshot: SnapshotNumber(3), of: 4, is_base: true }, cloned),
+        (Control::RetireSnapshot { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
+        (Control::Detach { volume: 1 }, vec![("volume", 1)]),
+        (Control::RestoreIntentFor { number: SnapshotNumber(2) }, vec![("snapshot", 2)]),
         (
             Control::Deduplicate {
                 volume: 1,
@@ -233,7 +242,7 @@ fn control_operations() {
         assert_fields(&values, &expected);
     }
     // No other codes are defined.
-    assert!((14..=u8::MAX).all(|code| Control::decode(&[&[code][..], &[0; 99]].concat()).is_none()));
+    assert!((19..=u8::MAX).all(|code| Control::decode(&[&[code][..], &[0; 99]].concat()).is_none()));
 }
 
 /// Concatenates little-endian integers, each given with its size in bytes.
@@ -484,6 +493,7 @@ fn checkpoint() -> Checkpoint {
         parts: vec![(SegmentId(79), 80)],
         removed_segments: vec![SegmentId(81)],
         delta: vec![82, 83],
+        lineage: Lineage::default(),
     }
 }
 
@@ -569,6 +579,28 @@ fn checkpoint_with_every_field() {
         ("delta 1 byte", 83),
     ];
     assert_fields(&read("checkpoint", &bytes), &expected);
+}
+
+#[test]
+fn lineage_follows_the_checkpoint() {
+    let lineage = Lineage {
+        bases: [1].into(),
+        retained: [SnapshotNumber(2)].into(),
+        branch_points: [(SnapshotNumber(3), Birth(4))].into(),
+        restore_target: Some(SnapshotNumber(5)),
+    };
+    let bytes = Checkpoint { lineage, lists_in_parts: true, ..checkpoint() }.encode();
+    let mut rest = &bytes[..];
+    let header = Document::load().read("checkpoint", &mut rest).expect("it is a checkpoint");
+    assert_eq!((header.get("version"), header.get("flags")), (8, 2 | 4 | 8 | 32));
+    let expected = [
+        ("bases 0 volume", 1),
+        ("retained 0 snapshot", 2),
+        ("branch points 0 snapshot", 3),
+        ("branch points 0 birth", 4),
+        ("restore target", 5),
+    ];
+    assert_fields(&read("lineage", rest), &expected);
 }
 
 /// Sets the version, length and checksum fields of an encoded checkpoint.

@@ -107,6 +107,14 @@ impl Admin {
 
     /// Performs one random administrative operation.
     pub async fn act(&self, lane: &SimLane, env: &SimEnv) {
+        if self.world.branches {
+            match env.random_below(6) {
+                0 | 1 => self.snapshot(lane).await,
+                2 => self.restore(lane).await,
+                3 => self.flatten(lane, env).await,
+                _ => {}
+            }
+        }
         let choices = if self.model.borrow().mirror.is_some() { 20 } else { 16 };
         match env.random_below(choices) {
             0..4 => self.snapshot(lane).await,
@@ -210,7 +218,11 @@ impl Admin {
 
     async fn delete_snapshot(&self, lane: &SimLane, number: u32) {
         self.model.borrow_mut().pending = Pending::DeleteSnapshot(number);
-        match lane.delete_snapshot(SnapshotNumber(number)).await {
+        let deleted = match self.world.branches {
+            true => lane.retire_snapshot(SnapshotNumber(number)).await,
+            false => lane.delete_snapshot(SnapshotNumber(number)).await,
+        };
+        match deleted {
             Err(LaneError::InUse(_)) => self.mark("a snapshot with a clone was not deleted"),
             result => {
                 if self.expect_ok("snapshot deletion", result).is_some() {
@@ -270,14 +282,28 @@ impl Admin {
         host.release();
     }
 
-    /// Restores the latest snapshot among those whose volume contents are all known.
+    /// Flattens the newest volume that has a host, while that writes.
+    async fn flatten(&self, lane: &SimLane, env: &SimEnv) {
+        self.clone_host(lane, env).await;
+        let Some(host) = self.hosts().into_iter().skip(2).next_back() else { return };
+        if self.expect_ok("flatten", lane.flatten(host.number).await).is_some() {
+            self.mark("a clone was flattened");
+        }
+    }
+
+    /// Restores the latest snapshot, or any if the world has branches, provided that its contents are all known.
     async fn restore(&self, lane: &SimLane) {
         let hosts = self.hosts();
         let latest = {
             let model = self.model.borrow();
+            let older = match model.snapshots.len() as u64 {
+                count @ 1.. if self.world.branches => self.world.env().random_below(count) as usize,
+                _ => 0,
+            };
             model
                 .snapshots
-                .last()
+                .iter()
+                .nth_back(older)
                 .filter(|snapshot| snapshot.is_complete)
                 .map(|snapshot| (snapshot.number, snapshot.volumes.clone()))
         };

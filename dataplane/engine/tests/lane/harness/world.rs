@@ -163,6 +163,8 @@ pub struct World {
     pub may_be_unreadable: bool,
     /// True if the lane is verified concurrently with its writers.
     pub verifies: bool,
+    /// True if the administrator restores any snapshot, deletes those with clones, and flattens.
+    pub branches: bool,
     /// Counter for allocating writer ids.
     pub next_writer: Rc<Cell<u32>>,
     /// The reactor that runs lanes and hosts.
@@ -194,6 +196,7 @@ impl World {
             slot_bytes: 64 << 10,
             may_be_unreadable: false,
             verifies: false,
+            branches: false,
             next_writer: Rc::default(),
             reactor: LANE_REACTOR.get(),
             remotes: Rc::default(),

@@ -89,7 +89,6 @@ fn a_restore_waits_for_the_deletion_of_later_snapshots() {
         write(&lane, volume, 0, 4096, 0xb).await;
         let second = lane.snapshot().await.unwrap();
         lane.persist_snapshot(second).await.unwrap();
-        assert!(matches!(lane.restore(first).await, Err(LaneError::InUse(_))));
         lane.delete_snapshot(second).await.unwrap();
         lane.restore(first).await.unwrap();
         drop(lane);

@@ -127,6 +127,10 @@ fn restore(injected: Option<(u64, InjectedFault)>) -> Outcome {
         for lane in &lanes {
             write(lane, 1, 0, 512, 2).await;
         }
+        // Recovery must not mistake a later snapshot for the one that is being restored.
+        if injected.is_none_or(|(k, _)| k % 3 > 0) {
+            multi_lane::snapshot(&lanes).await.expect("there is space");
+        }
         world.fault_schedule.issued.set(0);
         world.fault_schedule.injected.set(injected);
         let result = Rc::new(RefCell::new(None));
@@ -209,10 +213,11 @@ fn rejected_restore_changes_nothing_and_writes_continue() {
     simulate(3, async |world: World, _| {
         let lanes = create(&world).await;
         let number = multi_lane::snapshot(&lanes).await.expect("there is space");
-        // One lane has a later snapshot.
+        // One lane has another snapshot instead.
         let later = lanes[1].snapshot().await.expect("there is space");
+        lanes[1].delete_snapshot(number).await.expect("it has no clones");
         let rejected = multi_lane::restore(&lanes, number).await;
-        assert!(matches!(rejected, Err(RestoreError::NotStarted(LaneError::InUse(_)))), "{rejected:?}");
+        assert!(matches!(rejected, Err(RestoreError::NotStarted(LaneError::NoSnapshot))), "{rejected:?}");
         for lane in &lanes {
             write(lane, 1, 0, 512, 7).await;
         }

@@ -264,6 +264,8 @@ pub enum Operations {
     Basic,
     /// Adds copies, resizes concurrent with writes, and partial-block writes that are cancelled in flight.
     All,
+    /// Also restores older snapshots, deletes snapshots that have clones, and flattens.
+    Branches,
 }
 
 /// Options for a run.
@@ -314,13 +316,14 @@ pub fn run(
     let mut world = World::new(&control, config, geometry);
     world.slot_bytes = slot_bytes;
     world.verifies = verifies;
+    world.branches = operations == Operations::Branches;
     let chaos = control.node("chaos", 1);
     let mut hosts = vec![Host::new(&world, 1, 512, 8 * 40), Host::new(&world, 2, 4096, 60)];
     let drops = if rng.below(3) == 0 { 6 } else { 0 };
     for host in &mut hosts {
         host.first_writer.set(u32::from(host.number == 2) * 16);
         host.io_bytes_max = if small_slots { 8 << 10 } else { 32 << 10 };
-        host.cancel_one_in = if host.block == 4096 || operations == Operations::All { drops } else { 0 };
+        host.cancel_one_in = if host.block == 4096 || operations != Operations::Basic { drops } else { 0 };
         host.tolerance.set(Tolerance { full: true, ..Tolerance::default() });
     }
     world.next_writer.set(32);
@@ -334,8 +337,8 @@ pub fn run(
         may_fill: true,
         may_fail: false,
         snapshots_max,
-        resizes: operations == Operations::All,
-        mirror: (operations == Operations::All).then(|| Mirror {
+        resizes: operations != Operations::Basic,
+        mirror: (operations != Operations::Basic).then(|| Mirror {
             number: 3,
             bytes: vec![0; 100 << 10],
             pending: None,

@@ -33,9 +33,11 @@ pub(super) struct CountCheck {
 type Versions = (Vec<VolumeNumber>, Vec<SnapshotNumber>);
 
 impl LaneState {
-    /// Returns the existing versions, or `None` if a deletion is pending or a block is reflinked.
+    /// Returns the existing versions, or `None` if a deletion is pending, or if the traversal would find some
+    /// blocks twice because of reflinks or branches.
     fn steady_versions(&self) -> Option<Versions> {
-        let is_steady = !self.has_pending_deletions() && self.table.reflinks.len() == 0;
+        let is_steady =
+            !self.has_pending_deletions() && self.table.reflinks.len() == 0 && !self.has_branches();
         is_steady.then(|| (self.volumes.keys().copied().collect(), self.snapshots.keys().copied().collect()))
     }
 }

@@ -198,7 +198,7 @@ impl LaneState {
     fn tree_of(&self, version: Version) -> Option<&Tree> {
         match version.snapshot {
             Some(number) => {
-                let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted())?;
+                let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_released())?;
                 Some(&snapshot.volumes.get(&version.volume)?.tree)
             }
             None => Some(&self.volumes.get(&version.volume)?.tree),

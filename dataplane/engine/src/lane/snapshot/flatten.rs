@@ -1,0 +1,201 @@
+//! Flattening: gives a clone its own copy of the blocks that it shares with its origin or inherits from its
+//! parent.
+//!
+//! The copies are ordinary writes, so there is no state to recover: a second attempt finds fewer shared blocks.
+//! Snapshots of the clone are immutable, and continue to depend on the origin or parent.
+
+use std::ops::ControlFlow;
+use std::rc::Rc;
+
+use ashlar_env::Env;
+use ashlar_env::buf::Buf;
+use ashlar_env::spawn::yield_now;
+use ashlar_env::units::ByteRange;
+
+use crate::chunks::Chunks;
+use crate::format::control::Control;
+use crate::ids::{BLOCK_BYTES, BLOCK_SHIFT, Birth, Generation};
+use crate::lane::io::range_guard::RangeGuard;
+use crate::lane::io::write::Clear;
+use crate::lane::state::map_diff::{Holes, Visit};
+use crate::lane::state::{VolumeNumber, blocks_of};
+use crate::lane::{Inner, Lane, LaneError};
+use crate::map::{Entry, Tree};
+
+/// Maximum number of blocks that one step unmaps because the parent has no data there.
+const HOLE_BLOCKS_MAX: u64 = 1 << 16;
+
+/// Map lookups between yields.
+const LOOKUPS_PER_YIELD: usize = 4096;
+
+/// One pass over a volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Pass {
+    volume: VolumeNumber,
+    /// Blocks with a birth up to this value belong to the origin.
+    floor: Birth,
+    /// Identifies the last restore. The next one invalidates the pass.
+    since: Generation,
+}
+
+impl Pass {
+    fn is_shared(self, entry: Entry) -> bool {
+        entry.is_inherited() || (!entry.is_empty() && entry.birth() <= self.floor)
+    }
+}
+
+impl<E: Env, C: Chunks> Lane<E, C> {
+    /// Copies all blocks that the current version of `volume` shares with its origin or inherits, while hosts
+    /// use it. The future can safely be dropped.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from a read or a write. The blocks copied so far stay.
+    pub async fn flatten(&self, volume: VolumeNumber) -> Result<(), LaneError> {
+        let inner = &self.0;
+        loop {
+            let pass = inner.begin_pass(volume)?;
+            let mut block = 0;
+            while let Some(first) = inner.next_shared(pass, block).await? {
+                block = match inner.flatten_from(pass, first).await {
+                    // The volume has shrunk.
+                    Err(LaneError::OutOfRange) => first,
+                    next => next?,
+                };
+            }
+            let _admitted = inner.admit_write().await?;
+            if inner.begin_pass(volume)? != pass {
+                continue;
+            }
+            if pass.floor != Birth::NONE {
+                inner.log_control_locked(Control::Detach { volume }).await?;
+                inner.shared.work.notify();
+            }
+            return Ok(());
+        }
+    }
+
+    /// Returns true if neither `volume` nor any of its snapshots has an origin or an inherited block. That is
+    /// permanent, because every later version derives from one of these. Reads up to all of their maps.
+    ///
+    /// # Errors
+    /// [`LaneError::NoVolume`], or any error from reading the maps, which may be caused by concurrent changes.
+    pub async fn is_independent(&self, volume: VolumeNumber) -> Result<bool, LaneError> {
+        let (versions, mut before) = {
+            let state = self.0.state();
+            let head = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+            let live = state.snapshots.values().filter(|snapshot| !snapshot.is_deleted());
+            let members = live.filter_map(|snapshot| snapshot.volumes.get(&volume));
+            let all =
+                members.map(|it| (it.origin, it.tree.clone())).chain([(head.origin, head.tree.clone())]);
+            (all.collect::<Vec<_>>(), Tree::at_level(state.shape, 0, Entry::EMPTY))
+        };
+        for (origin, tree) in versions {
+            let visit = |visited: Visit<'_>| match visited {
+                Visit::Leaf { this, .. } if this.iter().any(|it| it.is_inherited()) => ControlFlow::Break(()),
+                _ => ControlFlow::Continue(()),
+            };
+            let found = self.0.walk_with(0, volume, (&tree, &before), Birth::NONE, Holes::Inherited, visit);
+            if origin.is_some() || found.await.map_err(|unreadable| unreadable.error)?.is_some() {
+                return Ok(false);
+            }
+            before = tree;
+        }
+        Ok(true)
+    }
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    fn begin_pass(&self, volume: VolumeNumber) -> Result<Pass, LaneError> {
+        self.check()?;
+        let state = self.state();
+        let found = state.volumes.get(&volume).ok_or(LaneError::NoVolume)?;
+        let floor = found.origin.map_or(Birth::NONE, |(snapshot, _)| snapshot.birth());
+        Ok(Pass { volume, floor, since: found.space.since })
+    }
+
+    fn blocks_in(&self, volume: VolumeNumber) -> u64 {
+        self.state().volumes.get(&volume).map_or(0, |found| blocks_of(found.size_bytes))
+    }
+
+    /// Returns the first shared block from `block` on. Returns `None` if there is none, or after a restore.
+    async fn next_shared(&self, pass: Pass, mut block: u64) -> Result<Option<u64>, LaneError> {
+        loop {
+            for _ in 0..LOOKUPS_PER_YIELD {
+                if block >= self.blocks_in(pass.volume) || self.begin_pass(pass.volume)? != pass {
+                    return Ok(None);
+                }
+                match self.extent(pass.volume, block).await? {
+                    (entry, _) if pass.is_shared(entry) => return Ok(Some(block)),
+                    (_, end) => block = end,
+                }
+            }
+            yield_now().await;
+        }
+    }
+
+    /// Flattens some blocks starting at `first`, and returns their end.
+    async fn flatten_from(self: &Rc<Self>, pass: Pass, first: u64) -> Result<u64, LaneError> {
+        let left = self.blocks_in(pass.volume).saturating_sub(first);
+        let count = left.min(self.data_bytes() >> BLOCK_SHIFT);
+        if count == 0 {
+            return Ok(first);
+        }
+        // A block that is still shared under the lock has been shared all along. Reading it can thus precede the
+        // lock, and hosts do not wait for an unreachable parent.
+        let buf = self.pools.alloc_for_copy(count as usize * BLOCK_BYTES).await;
+        let data = self.read_blocks(pass.volume, first, buf).await?.freeze();
+        let (mut end, mut data) = (first + count, Some(data));
+        if data.take_if(|data| data.iter().all(|byte| *byte == 0)).is_some() {
+            end = self.hole_end(pass.volume, end, first + left.min(HOLE_BLOCKS_MAX)).await?;
+        }
+        let guard = RangeGuard::lock(self, pass.volume, (first, end), true).await;
+        let replaced = self.replace_shared(pass, first, end, data).await;
+        guard.end(replaced).map(|()| end)
+    }
+
+    /// Returns the end of the unallocated blocks that start at `first`, up to `limit`.
+    async fn hole_end(&self, volume: VolumeNumber, first: u64, limit: u64) -> Result<u64, LaneError> {
+        if first >= limit {
+            return Ok(first);
+        }
+        let range = ByteRange { start: first << BLOCK_SHIFT, len: (limit - first) << BLOCK_SHIFT };
+        let extents = self.extents(volume, range).await?;
+        Ok(extents.first().filter(|it| !it.allocated).map_or(first, |it| it.range.end() >> BLOCK_SHIFT))
+    }
+
+    /// Overwrites the shared blocks among `first..end` with their part of `data`, or unmaps them if there is
+    /// none. The caller must hold an exclusive range lock.
+    async fn replace_shared(
+        &self,
+        pass: Pass,
+        first: u64,
+        end: u64,
+        data: Option<Buf>,
+    ) -> Result<(), LaneError> {
+        let _admitted = self.admit_write().await?;
+        if self.begin_pass(pass.volume)? != pass {
+            return Ok(());
+        }
+        let end = end.min(self.blocks_in(pass.volume));
+        let mut runs = Vec::<(u64, u64)>::new();
+        let mut block = first;
+        while block < end {
+            let (entry, next) = self.extent(pass.volume, block).await?;
+            match runs.last_mut() {
+                _ if !pass.is_shared(entry) => {}
+                Some((_, run_end)) if *run_end == block => *run_end = next.min(end),
+                _ => runs.push((block, next.min(end))),
+            }
+            block = next;
+        }
+        let replace = async |(start, end): (u64, u64)| match &data {
+            None => self.clear_blocks(pass.volume, start, end, Clear::Unmap).await,
+            Some(data) => {
+                let bytes = |blocks: u64| blocks as usize * BLOCK_BYTES;
+                self.write_blocks(pass.volume, start, data.slice(bytes(start - first), bytes(end - start)))
+                    .await
+            }
+        };
+        ashlar_env::join::join(runs.into_iter().map(|run| replace(run))).await.into_iter().collect()
+    }
+}
