@@ -120,6 +120,7 @@ fn requests() -> Seeds {
             lazy: false,
             force: false,
             identity: Default::default(),
+            parent: None,
         })
     };
     let cut = |text: &str, id: u64| Action::CreateSnapshot {
@@ -154,6 +155,7 @@ fn requests() -> Seeds {
             lazy: false,
             force: false,
             identity: Default::default(),
+            parent: None,
         }),
         Action::CreateTarget(NewTarget {
             id: uuid(3),
@@ -182,6 +184,7 @@ fn requests() -> Seeds {
             id: serde_json::from_value(json!(uuid(7))).expect("an id"),
             from: "vm@a/boot".parse().expect("a name"),
             name: serde_json::from_value(json!("vm/test")).expect("a name"),
+            is_base: false,
         }),
         Action::RestoreSnapshot { snapshot: "vm@b".parse().expect("a name"), force: false },
         Action::SetGroupPolicy {

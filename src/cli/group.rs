@@ -21,6 +21,13 @@ pub(crate) enum GroupCommand {
     },
     /// Change a group's compression or replication, while hosts use it
     Set(Set),
+    /// Rename a group with all its volumes and snapshots; attached hosts do not notice
+    Rename {
+        /// The group
+        group: String,
+        /// The new name
+        to: String,
+    },
     /// Make another node the owner of a group; returns when that node serves it
     ///
     /// If the node has no replica, one moves there in the background. Unless the group is pinned, the cluster may
@@ -92,6 +99,11 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
                 let replicas = format!("replicas of {}: {}", group.name, replication(group));
                 let lines = [compress.map(|_| compression), changes_replication.then_some(replicas)];
                 lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
+            })
+        }
+        GroupCommand::Rename { group, to } => {
+            output::show(global.output, &client.rename_group(&group, &to)?, |_| {
+                format!("renamed {group} to {to}")
             })
         }
         GroupCommand::Move { group, to } => {
@@ -166,7 +178,11 @@ fn show_table(group: &GroupView) -> String {
         ("Lanes", group.lanes.to_string()),
     ];
     rows.extend(group.pinned.clone().map(|node| ("Pinned to", node)));
-    for (name, nodes) in [("Extended on", &group.extension_nodes), ("Moving off", &group.draining_nodes)] {
+    for (name, nodes) in [
+        ("Extended on", &group.extension_nodes),
+        ("Moving off", &group.draining_nodes),
+        ("Clones", &group.clones),
+    ] {
         rows.extend((!nodes.is_empty()).then(|| (name, nodes.join(", "))));
     }
     rows.extend(space_rows(&group.space));

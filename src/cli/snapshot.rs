@@ -31,7 +31,7 @@ pub(crate) enum SnapshotCommand {
     },
     /// List the extents that changed since a snapshot, or between two snapshots
     Diff(Diff),
-    /// Restore a group's volumes to its latest snapshot; all later writes are lost
+    /// Restore a group's volumes to a snapshot; writes that no snapshot contains are lost
     Restore(Restore),
     /// Delete a snapshot; the volumes are unchanged
     #[command(visible_alias = "rm")]
@@ -85,7 +85,7 @@ impl Restore {
         let snapshot = client.snapshot(&self.snapshot)?;
         let volumes: Vec<&str> = snapshot.volumes.iter().map(|member| member.volume.as_str()).collect();
         let action = format!(
-            "All writes to {} since the snapshot ({}) will be lost.",
+            "{} will return to the snapshot ({}); writes that no snapshot contains will be lost.",
             volumes.join(", "),
             time_ago(snapshot.created_ms)
         );
@@ -103,6 +103,9 @@ fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     output::confirm(global.yes, &format!("Snapshot {name} will be deleted; its volumes are not affected."))?;
     client.delete_snapshot(name)?;
     output::show(global.output, &snapshot, |snapshot| match snapshot.exclusive_bytes {
+        _ if !snapshot.clones.is_empty() => {
+            format!("deleted {name}; its data stays until its clones are deleted or flattened")
+        }
         Some(bytes) => format!("deleted {name}; {} will be reclaimed", Bytes::new(bytes).rounded()),
         None => format!("deleted {name}"),
     })

@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use ashlar_config::Bytes;
 use ashlar_control::api::{
-    Backing, Compression, CreateVolumeRequest, ReopenVolumeRequest, UpdateVolumeRequest, VolumeList,
-    VolumeView,
+    Backing, CloneVolumeRequest, Compression, CreateVolumeRequest, Flatten, ReopenVolumeRequest,
+    UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_state::round_up_to_block;
 use clap::{ArgGroup, Args, Subcommand};
@@ -24,11 +24,28 @@ pub(crate) enum VolumeCommand {
     #[command(override_usage = "ashlar volume create [OPTIONS] <NAME> <--size <SIZE>|--image <PATH>>")]
     Create(Create),
     /// Create a copy-on-write clone of a volume in a snapshot
+    ///
+    /// A clone in another group has that group's owner, snapshots and restores. The snapshot and its volume can be
+    /// deleted while clones exist; the blocks that these share stay.
     Clone {
         /// The source: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
         from: String,
-        /// The new volume's name; it is put into the snapshot's group
+        /// The new volume: GROUP/NAME with any new or existing group, or NAME in the snapshot's group
         name: String,
+        /// Number of replicas of a new group; by default one per storage node, up to 3
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
+        replicas: Option<u8>,
+        /// The node that serves a new group at first
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Make a clone independent of its origin, by copying the shared blocks in the background
+    Flatten {
+        /// The volume
+        volume: String,
+        /// Wait until the blocks are copied
+        #[arg(long)]
+        watch: bool,
     },
     /// List all volumes
     #[command(visible_alias = "ls")]
@@ -168,10 +185,12 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
                 format!("created {}{}", describe(volume), rounding_note(volume))
             })
         }
-        VolumeCommand::Clone { from, name } => {
-            let clone = client.clone_volume(&from, &name)?;
+        VolumeCommand::Clone { from, name, replicas, node } => {
+            let clone =
+                client.create_clone(&CloneVolumeRequest { from: from.clone(), name, replicas, node })?;
             output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe(clone)))
         }
+        VolumeCommand::Flatten { volume, watch } => flatten(&volume, watch, global),
         VolumeCommand::List => output::show(global.output, &client.volumes()?, list_table),
         VolumeCommand::Show { volume } => output::show(global.output, &client.volume(&volume)?, show_table),
         VolumeCommand::Resize(resize) => resize.run(global),
@@ -287,6 +306,33 @@ fn reopen(name: &str, image: Option<&Path>, global: &Global) -> Result<(), CliEr
     output::show(global.output, &volume, |volume| format!("reopened {}", describe(volume)))
 }
 
+fn flatten(name: &str, watch: bool, global: &Global) -> Result<(), CliError> {
+    let client = global.client();
+    let mut volume = client.flatten_volume(name)?;
+    while watch && volume.flatten == Some(Flatten::Copying) {
+        std::thread::sleep(super::operation::POLL_INTERVAL);
+        volume = client.volume(name)?;
+    }
+    if let Some(Flatten::Failed { cause }) = &volume.flatten {
+        let summary = format!("cannot flatten volume {name}: {cause}");
+        return Err(CliError::new(Exit::Failed, summary, "the volume is intact; remove the cause and retry"));
+    }
+    output::show(global.output, &volume, |volume| match &volume.flatten {
+        Some(flatten) => format!("flattening {name}: {}", flatten_text(flatten)),
+        None => format!("{name} is independent"),
+    })
+}
+
+fn flatten_text(flatten: &Flatten) -> String {
+    match flatten {
+        Flatten::Copying => "copying the shared blocks".to_owned(),
+        Flatten::AwaitingSnapshots => {
+            "copied; its earlier snapshots depend on the origin until they are deleted".to_owned()
+        }
+        Flatten::Failed { cause } => format!("failed: {cause}"),
+    }
+}
+
 fn delete(name: &str, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     let volume = client.volume(name)?;
@@ -390,6 +436,7 @@ fn show_table(volume: &VolumeView) -> String {
         ("Created", time_ago(volume.created_ms)),
         ("UUID", volume.id.to_string()),
     ];
+    rows.extend(volume.flatten.as_ref().map(|flatten| ("Flatten", flatten_text(flatten))));
     if volume.backend.is_some() {
         rows.push(("Backend", device::backend_details(volume.backend, volume.fallback_reason.as_deref())));
     }

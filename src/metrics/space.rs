@@ -92,7 +92,11 @@ impl Space {
             node: NodeSpace::of(state, live),
             devices: state.local_devices().map(|device| device_view(state, live, device)).collect(),
             groups: groups.collect(),
-            volumes: state.local_volumes().map(|volume| volume_view(state, live, volume)).collect(),
+            volumes: state
+                .local_volumes()
+                .filter(|it| !it.is_base())
+                .map(|volume| volume_view(state, live, volume))
+                .collect(),
         }
     }
 }

@@ -236,7 +236,7 @@ fn api_errors() {
         "volume delete db --yes",
         "volume delete logs --yes",
         "snapshot create logs@monday",
-        "snapshot restore logs@monday --yes",
+        "group rename logs db",
         "target create vm",
         "target attach vm logs --nsid 1",
         "target delete vm --yes",

@@ -150,7 +150,7 @@ fn snapshots_are_created_shown_and_deleted() {
 fn restore_warns_of_data_loss() {
     let one = || (200, snapshot("vm@a"));
     let (_, stderr, requests) = run_with(&["snapshot", "restore", "vm@a"], vec![one()], 2);
-    assert!(stderr.contains("All writes to vm/boot, vm/data since "), "{stderr}");
+    assert!(stderr.contains("vm/boot, vm/data will return to the snapshot "), "{stderr}");
     assert!(stderr.contains("nothing was changed") && requests.len() == 1, "{stderr}");
     let confirmed = ["snapshot", "restore", "vm@a", "--force", "--yes"];
     let (stdout, _, requests) = run_with(&confirmed, vec![one(), one()], 0);

@@ -16,9 +16,10 @@ use ashlar_control::api::{
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
     DeviceList, DeviceView, DiffView, ErrorBody, ExplanationView, GroupList, GroupView, HostList, HostView,
     JoinTokenView, LoadView, MaintenanceRequest, MemberList, MemberView, MoveGroupRequest, OperationList,
-    OperationView, PinGroupRequest, PlanView, PlannedChange, ReopenVolumeRequest, RestoreSnapshotRequest,
-    SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest,
-    UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
+    OperationView, PinGroupRequest, PlanView, PlannedChange, RenameGroupRequest, ReopenVolumeRequest,
+    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
+    TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
+    UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_state::{ApiError, ApiErrorKind};
 
@@ -215,8 +216,23 @@ impl Client {
 
     /// `POST /v1/clones`
     pub fn clone_volume(&self, from: &str, name: &str) -> Reply<VolumeView> {
-        let request = CloneVolumeRequest { from: from.into(), name: name.into() };
-        self.send(Method::POST, "/v1/clones", &request)
+        self.create_clone(&CloneVolumeRequest { from: from.into(), name: name.into(), ..Default::default() })
+    }
+
+    /// `POST /v1/clones`, with options.
+    pub fn create_clone(&self, request: &CloneVolumeRequest) -> Reply<VolumeView> {
+        self.send(Method::POST, "/v1/clones", request)
+    }
+
+    /// `POST /v1/volumes/{name}/flatten`
+    pub fn flatten_volume(&self, name: &str) -> Reply<VolumeView> {
+        self.send(Method::POST, &format!("/v1/volumes/{}/flatten", segment(name)), &serde_json::json!({}))
+    }
+
+    /// `POST /v1/groups/{name}/rename`
+    pub fn rename_group(&self, name: &str, to: &str) -> Reply<GroupView> {
+        let request = RenameGroupRequest { to: to.to_owned() };
+        self.send(Method::POST, &format!("/v1/groups/{}/rename", segment(name)), &request)
     }
 
     /// `GET /v1/groups`

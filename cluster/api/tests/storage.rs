@@ -218,12 +218,12 @@ fn snapshots_from_creation_to_deletion() {
     assert_eq!(known, [("db@x", None), ("vm@a", Some(1)), ("vm@b", Some(1))]);
     server.engine().slow.clear();
 
-    expect_error(client.restore_snapshot("vm@a", false), 4, "newer snapshots exist: vm@b");
     let larger = UpdateVolumeRequest { size_bytes: Some(2 << 20), ..Default::default() };
     client.update_volume("vm/data", &larger).unwrap();
     assert_eq!(client.restore_snapshot("vm@b", false).unwrap().name, "vm@b");
     assert_eq!(client.volume("vm/data").unwrap().size_bytes, 1 << 20);
-    assert_eq!(server.engine().restored, [21]);
+    client.restore_snapshot("vm@a", false).unwrap();
+    assert_eq!(server.engine().restored, [21, 7]);
 
     let server = server.restart();
     let client = server.client();
@@ -248,7 +248,7 @@ fn preparing_a_clone_does_not_block_other_requests() {
 }
 
 #[test]
-fn clones_pin_their_snapshot() {
+fn clones_outlive_their_snapshot() {
     let (server, client) = start();
     for name in ["vm/boot", "vm/data", "db"] {
         client.create_volume(&log(name)).unwrap();
@@ -260,15 +260,28 @@ fn clones_pin_their_snapshot() {
     assert_eq!(client.clone_volume("db@a", "db/test").unwrap().name, "db/test");
     assert_eq!(client.snapshot("vm@a").unwrap().clones, ["vm/test"]);
     expect_error(client.clone_volume("vm@a", "x"), 2, "contains 2 volumes");
-    expect_error(client.clone_volume("vm@a/boot", "other/x"), 4, "must be in group vm");
     expect_error(client.clone_volume("vm/boot", "x"), 2, "GROUP@SNAPSHOT/VOLUME");
     expect_error(client.clone_volume("vm@a/boot", "x y"), 2, "' '");
-    expect_error(client.delete_snapshot("vm@a"), 4, "it has clones: vm/test");
-    client.delete_volume("vm/test").unwrap();
+    for name in ["other/x", "third/x"] {
+        assert_eq!(client.clone_volume("vm@a/boot", name).unwrap().origin.as_deref(), Some("vm@a"));
+    }
+    assert_eq!(client.snapshot("vm@a").unwrap().clones, ["other/x", "third/x", "vm/test"]);
+    assert_eq!(client.volumes().unwrap().volumes.len(), 7);
+    assert_eq!(server.engine().volumes.len(), 8, "both clones share one base");
+
     client.delete_snapshot("vm@a").unwrap();
     expect_error(client.delete_snapshot("vm@a"), 3, "no snapshot vm@a");
     assert_eq!(server.engine().snapshots.len(), 1);
-    assert_eq!(server.engine().volumes.len(), 4);
+    assert_eq!(client.volume("other/x").unwrap().origin.as_deref(), Some("vm@a (deleted)"));
+    assert_eq!(client.flatten_volume("other/x").unwrap().flatten, Some(Flatten::Copying));
+    assert_eq!(client.flatten_volume("vm/data").unwrap().flatten, None);
+
+    // The name of a group that only holds the data of clones is free.
+    for name in ["vm/boot", "vm/data", "vm/test"] {
+        client.delete_volume(name).unwrap();
+    }
+    assert_eq!(client.rename_group("other", "vm").unwrap().volumes, ["vm/x"]);
+    expect_error(client.rename_group("third", "vm"), 4, "exists");
 }
 
 #[test]

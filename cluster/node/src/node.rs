@@ -145,7 +145,11 @@ impl<P: Platform> Node<P> {
         self.storage.start(&state, self.settings.drop_newer).await;
         self.shared.start(self.settings.config.placement);
         self.storage.recover(&state).await;
-        for volume in state.local_volumes().filter(|volume| is_resident(&state, volume)) {
+        let mut resident: Vec<_> =
+            state.local_volumes().filter(|volume| is_resident(&state, volume)).collect();
+        // Opening a clone may complete its resize, which reads the base.
+        resident.sort_by_key(|volume| !volume.is_base());
+        for volume in resident {
             match rejected.get(&volume.id.0).filter(|_| volume.failure.is_none()) {
                 Some(cause) => {
                     tracing::error!(volume = %volume.name, "cannot open volume: {cause}");

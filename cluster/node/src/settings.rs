@@ -38,6 +38,8 @@ pub struct Settings {
 pub struct Planted {
     /// An owner releases results without a valid lease.
     pub skip_lease_check: bool,
+    /// Releases the parent of a flattened clone although its snapshots still inherit from it.
+    pub release_pin_early: bool,
     /// A session counts as confirmed without a round trip to its host.
     pub skip_confirmation: bool,
     /// Startup deletes the lanes that the local control state does not list, although that may lag.

@@ -70,6 +70,10 @@ pub(crate) struct Index {
     pub log_volumes: MultiMap<NodeId, VolumeId>,
     /// The number of log-structured volumes of each group that has any.
     pub log_volume_counts: Map<GroupId, usize>,
+    pub bases: MultiMap<NodeId, VolumeId>,
+    /// The volumes that inherit from each base.
+    pub children: MultiMap<VolumeId, VolumeId>,
+    pub flattening: MultiMap<NodeId, VolumeId>,
     pub images: MultiMap<NodeId, VolumeId>,
     /// Images that are not displaced, by node and [`disk_key`].
     pub image_paths: MultiMap<(NodeId, String), VolumeId>,
@@ -150,6 +154,19 @@ impl Index {
         if !volume.limits.is_none() {
             self.limited_volumes.set(id, present);
         }
+        if let Some(parent) = volume.parent {
+            self.children.set(parent, id, present);
+        }
+        if volume.flatten.is_some() {
+            self.flattening.set(node, id, present);
+        }
+        // A base cannot grow, and has no data of its own.
+        let size_bytes = if volume.is_base() {
+            self.bases.set(node, id, present);
+            0
+        } else {
+            size_bytes
+        };
         let mut usage = Usage { volumes: 1, provisioned_bytes: size_bytes, ..Usage::default() };
         match &volume.backing {
             Backing::Image { path } => {

@@ -10,6 +10,7 @@ use super::export::chap::Chap;
 use super::export::port::ScsiPortIds;
 use super::names::object::{Iqn, Name, Nqn, VolumeName};
 use super::qos::QosLimits;
+use super::storage::clone::Flatten;
 use super::storage::group::GroupId;
 use super::storage::location::DiskIdentity;
 use super::storage::snapshot::Origin;
@@ -179,9 +180,18 @@ pub struct Volume {
     /// Saved reservation state, once a host has registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reservation: Option<Reservation>,
-    /// The source, if the volume is a clone.
+    /// The source, if the volume is a clone of a snapshot of its own group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
+    /// The base from which the volume or one of its snapshots may inherit blocks. This pins the base.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<VolumeId>,
+    /// The name of its origin snapshot, if the volume is a [base](Volume::is_base).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub base_of: Option<Name>,
+    /// The progress of a request to flatten the clone, until it is independent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flatten: Option<Flatten>,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

@@ -42,6 +42,7 @@ pub fn new_volume(text: &str) -> NewVolume {
         lazy: false,
         force: false,
         identity: Default::default(),
+        parent: None,
     }
 }
 

@@ -1,6 +1,6 @@
 //! The gateway's side: a volume that sends every operation to the owner, whichever node that is.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::future::{Future, poll_fn};
 use std::rc::Rc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use ashlar_env::reservation::NexusAction;
 use ashlar_env::sync::{PooledDetacher, WaitList};
 use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
-use ashlar_env::{Env, Instant, Volume, VolumeError};
+use ashlar_env::{BufPool, Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Client, Outgoing, ReplySpace, ServiceId};
 use ashlar_volume::check::check;
 use ashlar_volume::{OperationFuture, Start};
@@ -58,6 +58,8 @@ struct Shared<E, L> {
     in_flight: RefCell<BTreeMap<u64, InFlight>>,
     next_id: Cell<u64>,
     futures: PooledDetacher,
+    /// Replaces the reactor's pool for the data of reads.
+    read_pool: OnceCell<BufPool>,
 }
 
 /// The bytes that a volume's unanswered requests occupy.
@@ -132,7 +134,14 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
             in_flight,
             next_id,
             futures,
+            read_pool: OnceCell::new(),
         }))
+    }
+
+    /// Receives the data of reads into `pool`, for callers that hold buffers of the reactor's pool while they
+    /// wait. Later calls have no effect.
+    pub fn set_read_pool(&self, pool: BufPool) {
+        self.0.read_pool.get_or_init(|| pool);
     }
 
     /// Redirects all operations. With a higher epoch that includes those in flight.
@@ -400,7 +409,8 @@ impl<E: Env, L: Volume> Execution<E, L> {
         let env = &self.shared.env;
         let space = match operation {
             Operation::Read { range } => {
-                let pool = env.buffers().for_owner(self.issuer.owner);
+                let pool =
+                    self.shared.read_pool.get().unwrap_or_else(|| env.buffers()).for_owner(self.issuer.owner);
                 ReplySpace::Buffer(pool.alloc(self.bytes(range.blocks())).await)
             }
             Operation::Allocation { .. } | Operation::Reserve(_) | Operation::ReserveNexus(_) => {

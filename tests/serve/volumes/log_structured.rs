@@ -94,10 +94,8 @@ fn snapshots_clones_and_restores_have_the_expected_data() {
     for (lba, fill) in [(2, 0xB0), (4, 0xA0), (6, 0xB0)] {
         host.assert_has(1, lba, fill);
     }
-    assert_rejected(&node, &["snapshot", "delete", "vm@a", "--yes"], "it has clones: vm/test");
     assert_rejected(&node, &["volume", "delete", "vm/boot", "--yes"], "attached");
     cli_ok(&node, &["snapshot", "create", "vm@b"]);
-    assert_rejected(&node, &["snapshot", "restore", "vm@a", "--yes"], "newer snapshots exist: vm@b");
     host.put(1, 0, 0xD0);
     host.put(clone, 0, 0xD1);
     assert_rejected(&node, &["snapshot", "restore", "vm@b", "--yes"], "attached to target t");

@@ -63,11 +63,13 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("PATCH", "/v1/volumes/{name}", OPERATOR),
     ("DELETE", "/v1/volumes/{name}", OPERATOR),
     ("POST", "/v1/volumes/{name}/reopen", OPERATOR),
+    ("POST", "/v1/volumes/{name}/flatten", OPERATOR),
     ("GET", "/v1/volumes/{name}/explanation", VIEWER),
     ("POST", "/v1/clones", OPERATOR),
     ("GET", "/v1/groups", VIEWER),
     ("GET", "/v1/groups/{name}", VIEWER),
     ("PATCH", "/v1/groups/{name}", OPERATOR),
+    ("POST", "/v1/groups/{name}/rename", OPERATOR),
     ("POST", "/v1/groups/{name}/move", OPERATOR),
     ("PUT", "/v1/groups/{name}/pin", OPERATOR),
     ("DELETE", "/v1/groups/{name}/pin", OPERATOR),
@@ -152,6 +154,7 @@ impl RequestBody for api::CreateTargetRequest {}
 impl RequestBody for api::CreateTokenRequest {}
 impl RequestBody for api::MaintenanceRequest {}
 impl RequestBody for api::PinGroupRequest {}
+impl RequestBody for api::RenameGroupRequest {}
 impl RequestBody for api::RestoreSnapshotRequest {}
 impl RequestBody for api::UpdateGroupRequest {}
 impl RequestBody for api::MoveGroupRequest {}

@@ -10,7 +10,8 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::{optional, parse, report};
 use ashlar_control::api::{
-    ErrorBody, GroupList, GroupView, MoveGroupRequest, PinGroupRequest, UpdateGroupRequest,
+    ErrorBody, GroupList, GroupView, MoveGroupRequest, PinGroupRequest, RenameGroupRequest,
+    UpdateGroupRequest,
 };
 use ashlar_control::service::{ControlHandle, Scope, group_view};
 use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, Name};
@@ -19,6 +20,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(show, update))
+        .routes(routes!(rename))
         .routes(routes!(move_group))
         .routes(routes!(pin, unpin))
 }
@@ -32,8 +34,8 @@ async fn list(State(control): State<ControlHandle>) -> Json<GroupList> {
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
     // A shared group has no volume while it is being created.
-    let groups = state.groups().iter().map(|(name, group)| group_view(&state, &live, name, group));
-    let groups = groups.filter(|group| !group.volumes.is_empty());
+    let groups = state.groups().iter().filter(|(name, _)| state.volumes_of(name).next().is_some());
+    let groups = groups.map(|(name, group)| group_view(&state, &live, name, group));
     Json(GroupList { groups: groups.collect() })
 }
 
@@ -90,6 +92,27 @@ async fn update(
     };
     control.submit(action).await?;
     view(&control, &group, &what).await
+}
+
+/// Rename a group with all its volumes and snapshots
+#[utoipa::path(
+    post, path = "/v1/groups/{name}/rename", operation_id = "rename_group",
+    tag = "groups", request_body = RenameGroupRequest,
+    params(("name" = String, Path, description = "Name of the group")),
+    responses(
+        (status = 200, body = GroupView), (status = 400, body = ErrorBody), (status = 404, body = ErrorBody),
+        (status = 409, body = ErrorBody)
+    )
+)]
+async fn rename(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+    ApiJson(RenameGroupRequest { to }): ApiJson<RenameGroupRequest>,
+) -> Result<Json<GroupView>, HttpError> {
+    let what = format!("rename group {name} to {to}");
+    let (group, to) = (parse(Name::parse(&name), &what)?, parse(Name::parse(&to), &what)?);
+    control.submit(Action::RenameGroup { group, to: to.clone() }).await?;
+    view(&control, &to, &what).await
 }
 
 /// Make another node the owner of a group

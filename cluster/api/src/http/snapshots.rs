@@ -13,6 +13,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
+use super::cluster::named_node;
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use super::{optional, parse, report};
@@ -24,7 +25,7 @@ use ashlar_control::service::{
     Applied, ControlHandle, DiffQuery, Scope, SnapshotSpace, snapshot_view, volume_view,
 };
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Group, Name, NewClone, Snapshot, SnapshotName, SnapshotVolumeName,
+    Action, ApiError, ApiErrorKind, Group, Name, NewVolume, Snapshot, SnapshotName, SnapshotVolumeName,
     VolumeId, VolumeName,
 };
 
@@ -141,7 +142,9 @@ async fn create(
     Ok((StatusCode::CREATED, view(&control, &applied.state, &name, &what).await?))
 }
 
-/// Delete a snapshot that has no clones
+/// Delete a snapshot
+///
+/// The blocks that clones share stay until these are deleted or flattened.
 #[utoipa::path(
     delete, path = "/v1/snapshots/{name}", operation_id = "delete_snapshot",
     tag = "snapshots",
@@ -168,7 +171,7 @@ fn engine_ids(
     Ok((state.groups()[&name.group].id, found.1.id))
 }
 
-/// Restore a group's volumes to its latest snapshot
+/// Restore a group's volumes to one of its snapshots
 #[utoipa::path(
     post, path = "/v1/snapshots/{name}/restore", operation_id = "restore_snapshot",
     tag = "snapshots", request_body = RestoreSnapshotRequest,
@@ -269,7 +272,7 @@ async fn diff(
     }))
 }
 
-/// Clone a volume from a snapshot
+/// Clone a volume from a snapshot into any group
 #[utoipa::path(
     post, path = "/v1/clones", operation_id = "clone_volume",
     tag = "snapshots", request_body = CloneVolumeRequest,
@@ -290,12 +293,14 @@ async fn clone(
     } else {
         parse(VolumeName::parse(&format!("{}/{name}", from.snapshot.group)), &what)?
     };
-    // Outside the command queue, because it may take minutes.
-    let (group, snapshot) = engine_ids(&control, &from.snapshot, &what)?;
-    let prepared = control.persist_snapshot(group, snapshot).await;
-    prepared.map_err(|reason| reason.into_error(&what))?;
+    let node = named_node(&control, request.node.as_deref(), &what)?;
+    if name.group() == from.snapshot.group && (node.is_some() || request.replicas.is_some()) {
+        let cause = "a clone in the snapshot's group has that group's node and replicas";
+        return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("name it GROUP/NAME").into());
+    }
     let id = VolumeId(Uuid::new_v4());
-    let Applied { state, .. } = control.submit(Action::CloneVolume(NewClone { id, from, name })).await?;
+    let new = NewVolume { replicas: request.replicas, ..NewVolume::thin(id, name) };
+    let Applied { state, .. } = control.clone_volume(from, new, node).await?;
     let live = report(&control, &state, Scope::volume(id)).await;
     let volume = state.volumes().get(&id).expect("the command's resulting state contains the volume");
     Ok((StatusCode::CREATED, Json(volume_view(&state, &live, volume))))

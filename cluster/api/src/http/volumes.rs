@@ -25,6 +25,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(list, create))
         .routes(routes!(show, update, delete))
         .routes(routes!(reopen))
+        .routes(routes!(flatten))
 }
 
 async fn view(
@@ -51,7 +52,7 @@ fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -
 async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
-    let by_name = state.volume_names().values().map(|id| &state.volumes()[id]);
+    let by_name = state.volume_names().values().map(|id| &state.volumes()[id]).filter(|it| !it.is_base());
     Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
 }
 
@@ -110,6 +111,7 @@ async fn create(
         limits: request.limits,
         force: request.force,
         identity: ashlar_state::DiskIdentity::default(),
+        parent: None,
     };
     let id = new.id;
     let applied = control.submit_on(Action::CreateVolume(new), node).await?;
@@ -179,6 +181,26 @@ async fn reopen(
         located.map_err(|error| ApiError { request: format!("reopen volume {name}"), ..error })?;
     }
     let applied = control.submit(Action::ReopenVolume { volume: id }).await?;
+    view(&control, &applied, id).await
+}
+
+/// Start to make a clone independent of its origin
+///
+/// The volume's `flatten` field shows the progress. Nothing happens to a volume that is not a clone.
+#[utoipa::path(
+    post, path = "/v1/volumes/{name}/flatten", operation_id = "flatten_volume",
+    tag = "volumes",
+    params(("name" = String, Path, description = "Name of the volume, with `/` encoded as `%2F`")),
+    responses((status = 200, body = VolumeView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn flatten(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<Json<VolumeView>, HttpError> {
+    let what = format!("flatten volume {name}");
+    let volume = parse(VolumeName::parse(&name), &what)?;
+    let applied = control.submit(Action::FlattenVolume { volume: volume.clone() }).await?;
+    let id = applied.state.find_volume(&volume).map_err(|reason| reason.into_error(what))?.id;
     view(&control, &applied, id).await
 }
 

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use ashlar_control::api::{DeviceSpaceView, ExtentView, SpaceView};
 use ashlar_control::service::{
-    Diff, DiffQuery, LiveStorage, LocalBoxFuture, LogVolume, Progress, SnapshotSpace, Storage,
+    Diff, DiffQuery, LiveStorage, LocalBoxFuture, LogClone, LogVolume, Progress, SnapshotSpace, Storage,
 };
-use ashlar_state::{ApiErrorKind, GroupId, NewDevice, Policy, Reason, State, VolumeId};
+use ashlar_state::{ApiErrorKind, GroupId, NewDevice, Origin, Policy, Reason, State, VolumeId};
 use uuid::Uuid;
 
 /// The fake engine's state.
@@ -145,10 +145,7 @@ impl Storage for FakeStorage {
 
     fn clone_volume(
         &self,
-        group: GroupId,
-        snapshot: u64,
-        from: VolumeId,
-        to: VolumeId,
+        LogClone { group, origin: Origin { snapshot, volume: from }, volume: to, .. }: LogClone,
     ) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.act(move |engine| {
             assert!(

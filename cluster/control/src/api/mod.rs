@@ -31,8 +31,8 @@ pub use scrub::ScrubView;
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
     DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationState,
-    OperationView, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView, SnapshotVolumeView,
-    SpaceView, UpdateGroupRequest,
+    OperationView, RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
+    SnapshotVolumeView, SpaceView, UpdateGroupRequest,
 };
 pub use tokens::{CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView};
 pub use views::{
@@ -42,7 +42,8 @@ pub use views::{
 };
 
 pub use ashlar_state::{
-    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, NodeRole, QosChange, QosLimits, Role,
+    AnaState, ApiError, ApiErrorKind, Backing, Compression, DeviceState, Flatten, NodeRole, QosChange,
+    QosLimits, Role,
 };
 
 /// Returns the cluster version of a node whose responses do not state one.

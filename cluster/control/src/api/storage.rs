@@ -156,6 +156,14 @@ pub struct MoveGroupRequest {
     pub to: String,
 }
 
+/// A new name for a group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RenameGroupRequest {
+    /// The new name.
+    pub to: String,
+}
+
 fn one() -> u8 {
     1
 }
@@ -203,6 +211,10 @@ pub struct GroupView {
     pub size_bytes: u64,
     /// Number of its snapshots.
     pub snapshots: u64,
+    /// The volumes that share blocks of this group as clones in other groups. While there are any, the group
+    /// outlives its own volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clones: Vec<String>,
     /// Space of the group, snapshots included.
     #[serde(default)]
     pub space: SpaceView,
@@ -236,13 +248,20 @@ pub struct RestoreSnapshotRequest {
 }
 
 /// A volume to clone from a snapshot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CloneVolumeRequest {
     /// `group@snapshot/volume`, or `group@snapshot` where the snapshot holds one volume.
     pub from: String,
-    /// Name of the clone: `group/name` with the snapshot's group, or just `name`, which implies that group.
+    /// Name of the clone: `group/name` with any group, or just `name`, which implies the snapshot's group.
     pub name: String,
+    /// Replica count of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u8>,
+    /// Name of the node that serves the clone at first, as for a new volume. Not for a clone in the snapshot's
+    /// group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 /// A snapshot of a group.

@@ -34,7 +34,7 @@ impl Phase {
 }
 
 /// Whether data is accessible and fully replicated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
     /// All data is accessible and has all its replicas.
@@ -185,9 +185,12 @@ pub struct VolumeView {
     pub read_only: bool,
     /// When it was created, in milliseconds since 1970 UTC.
     pub created_ms: u64,
-    /// The snapshot it was cloned from, `group@snapshot`; absent if it is not a clone.
+    /// The snapshot it was cloned from, `group@snapshot`; absent if it is not a clone, or has been flattened.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<String>,
+    /// The progress of flattening; absent unless that was requested and the volume still depends on its origin.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub flatten: Option<ashlar_state::Flatten>,
     /// Number of snapshots that hold it.
     #[serde(default)]
     pub snapshots: u64,

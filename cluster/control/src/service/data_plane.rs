@@ -99,6 +99,18 @@ impl Scope {
         }
     }
 
+    /// Adds the bases that its volumes inherit from, and their groups, on which the health of a clone depends.
+    pub(super) fn with_ancestors(mut self, state: &State) -> Self {
+        if let Self::Objects { volumes, groups } = &mut self {
+            let listed = volumes.iter().filter_map(|id| state.volumes().get(id));
+            for base in listed.flat_map(|volume| state.ancestors_of(volume)).collect::<Vec<_>>() {
+                volumes.push(base.id);
+                groups.push(state.groups()[&base.group()].id);
+            }
+        }
+        self
+    }
+
     /// Returns the part of the scope that `node` owns.
     pub(super) fn restricted_to(mut self, state: &State, node: NodeId) -> Self {
         if let Self::Objects { volumes, groups } = &mut self {
@@ -193,6 +205,14 @@ impl Live {
         let group = &state.groups()[&volume.group()];
         let reported = self.faults.get(&volume.id).or_else(|| self.unknown.get(&group.owner));
         reported.map(String::as_str).or_else(|| (!state.has_live_owner(group)).then_some(NO_OWNER))
+    }
+
+    /// Returns the reason why the blocks that `volume` inherits cannot be read, or are not known to be readable.
+    pub(super) fn parent_fault(&self, state: &State, volume: &Volume) -> Option<String> {
+        state.ancestors_of(volume).find_map(|base| {
+            let (name, cause) = (base.group(), self.volume_fault(state, base)?);
+            Some(format!("the blocks that it shares with group {name} are unavailable: {cause}"))
+        })
     }
 
     /// Returns the reason why `device` is not usable, or is not known to be.

@@ -51,8 +51,14 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
     }
 }
 
-/// Returns the health of one group.
+/// Returns the health of one group, which is no better than that of the groups that its clones inherit from.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
+    let bases = state.volumes_of(name).flat_map(|volume| state.ancestors_of(volume));
+    let parents = bases.map(Volume::group).map(|name| own_health(state, live, &name, &state.groups()[&name]));
+    parents.fold(own_health(state, live, name, group), Health::max)
+}
+
+fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
     if live.storage.unavailable.contains_key(&group.id)
         || state.volumes_of(name).any(|volume| is_down(state, live, volume))
     {

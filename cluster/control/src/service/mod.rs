@@ -5,6 +5,7 @@
 //! design.
 
 mod check;
+mod clones;
 mod data_plane;
 mod devices;
 mod gather;
@@ -43,7 +44,8 @@ pub use peer::decode_peer_message;
 pub use plane::ControlPlane;
 pub use startup::{HealingConfig, NodeConfig, Startup};
 pub use storage::{
-    Diff, DiffQuery, DiskContents, LiveStorage, LogVolume, PoolSpace, Progress, SnapshotSpace, Storage,
+    Diff, DiffQuery, DiskContents, LiveStorage, LogClone, LogVolume, PoolSpace, Progress, SnapshotSpace,
+    Storage,
 };
 pub use storage_views::{device_view, group_view, operation_view, snapshot_view};
 pub use views::{host_view, load_view, member_view, member_views, status_view, target_view, volume_view};

@@ -377,6 +377,7 @@ pub(super) fn is_for_data_plane(event: &Event) -> bool {
             | Event::TombstonesCleared { .. }
             | Event::ReservationSaved { .. }
             | Event::LaneUpdated { .. }
+            | Event::FlattenChanged { .. }
             | Event::ListingConfirmed
             | Event::GroupPreferenceChanged { .. }
             | Event::UsageReported { .. }

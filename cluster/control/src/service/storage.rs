@@ -32,7 +32,7 @@ use super::{CheckedGroup, LocalBoxFuture};
 use crate::api::{DeviceSpaceView, ExtentView, ScrubView, SelectedBackend, SpaceView};
 use ashlar_state::{
     Action, ApiError, ApiErrorKind, DiskIdentity, Event, GroupId, NewClone, NewDevice, NewVolume,
-    OperationKind, Policy, Reason, State, StateGeneration, Tombstone, Volume, VolumeId,
+    OperationKind, Origin, Policy, Reason, State, StateGeneration, Tombstone, Volume, VolumeId,
 };
 
 /// A log-structured volume to be created.
@@ -61,6 +61,21 @@ pub struct LogVolume {
     pub block_size_bytes: u32,
     /// Whether its whole size is reserved at once. Fails with [`ApiErrorKind::NoSpace`] if it does not fit.
     pub thick: bool,
+    /// Whether it starts with the contents of its [`Volume::parent`] instead of zeros.
+    pub is_inherited: bool,
+}
+
+/// A clone to be created in the group of its snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogClone {
+    /// The group.
+    pub group: GroupId,
+    /// The source.
+    pub origin: Origin,
+    /// UUID.
+    pub volume: VolumeId,
+    /// Whether it is a [base](Volume::is_base), which later snapshots must not contain.
+    pub is_base: bool,
 }
 
 /// A request for one page of the difference between two versions of a volume.
@@ -324,17 +339,11 @@ pub trait Storage {
         self.persist_snapshot(group, snapshot)
     }
 
-    /// Durably restores the contents and sizes of the volumes in the group's latest snapshot.
+    /// Durably restores the contents and sizes of the volumes in a snapshot.
     fn restore_snapshot(&self, group: GroupId, snapshot: u64) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
-    /// Durably creates the volume `to` as a clone of `from` in `snapshot`.
-    fn clone_volume(
-        &self,
-        group: GroupId,
-        snapshot: u64,
-        from: VolumeId,
-        to: VolumeId,
-    ) -> LocalBoxFuture<'_, Result<(), Reason>>;
+    /// Durably creates a clone.
+    fn clone_volume(&self, new: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>>;
 
     /// Returns the extents in which two versions of a volume differ. May be called at any time.
     fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>>;
@@ -380,7 +389,7 @@ pub(super) async fn prepare(
             let clone = &after.volumes()[&new.id];
             let origin = clone.origin.expect("a clone has an origin");
             let group = after.groups()[&clone.group()].id;
-            storage.clone_volume(group, origin.snapshot, origin.volume, new.id).await
+            storage.clone_volume(LogClone { group, origin, volume: new.id, is_base: new.is_base }).await
         }
         _ => Ok(()),
     };
@@ -407,6 +416,7 @@ fn log_volume(after: &State, id: VolumeId) -> Option<LogVolume> {
         size_bytes: volume.size_bytes,
         block_size_bytes: volume.block_size_bytes,
         thick,
+        is_inherited: volume.parent.is_some(),
     })
 }
 

@@ -27,7 +27,8 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
 
 /// Returns the view of one group.
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
-    let volumes: Vec<_> = state.volumes_of(name).collect();
+    let volumes: Vec<_> = state.visible_volumes_of(name).collect();
+    let clones = state.volumes_of(name).flat_map(|base| state.children_of(base.id));
     let members =
         |role| group.members.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
     GroupView {
@@ -46,6 +47,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
         snapshots: group.snapshots.len() as u64,
+        clones: clones.map(|clone| clone.name.to_string()).collect(),
         space: live.storage.groups.get(&group.id).copied().unwrap_or_default(),
         scrub: live.storage.scrubs.get(&group.id).copied(),
     }

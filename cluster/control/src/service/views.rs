@@ -29,10 +29,8 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         backing: volume.backing.clone(),
         read_only: volume.read_only,
         created_ms: volume.created_ms,
-        origin: volume.origin.map(|origin| {
-            let (name, snapshot) = (volume.group(), &group.snapshots[&origin.snapshot]);
-            format!("{name}@{}", snapshot.name)
-        }),
+        origin: state.source_of(volume),
+        flatten: volume.flatten.clone(),
         snapshots: group.snapshots_of(volume.id).count() as u64,
         space: live.storage.volumes.get(&volume.id).copied().unwrap_or_default(),
         limits: volume.limits,
@@ -43,7 +41,10 @@ pub fn volume_view(state: &State, live: &Live, volume: &Volume) -> VolumeView {
         backend: selected.map(|selected| selected.backend),
         fallback_reason: selected.and_then(|selected| selected.fallback_reason.clone()),
         io: live.io_of(volume.id).map(|io| io.counters),
-        fault: live.volume_fault(state, volume).map(str::to_owned),
+        fault: live
+            .volume_fault(state, volume)
+            .map(str::to_owned)
+            .or_else(|| live.parent_fault(state, volume)),
     }
 }
 
@@ -166,7 +167,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
 /// Returns the node's cumulative load counters.
 #[must_use]
 pub fn load_view(state: &State, live: &Live) -> LoadView {
-    let served = state.volumes().values().filter_map(|volume| {
+    let served = state.volumes().values().filter(|volume| !volume.is_base()).filter_map(|volume| {
         let io = live.io_of(volume.id)?;
         Some(VolumeLoadView {
             name: volume.name.to_string(),
@@ -263,7 +264,7 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
         nodes: member_views(state, cluster),
         health: node_health(state, live),
         counts: CountsView {
-            volumes: state.volumes().len() as u64,
+            volumes: state.visible_volume_count() as u64,
             snapshots: usage.snapshots as u64,
             devices: state.devices().values().filter(|device| device.is_open()).count() as u64,
             targets: state.targets().len() as u64,

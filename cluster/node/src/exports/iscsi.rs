@@ -225,6 +225,7 @@ mod tests {
             lazy: false,
             force: false,
             identity: Default::default(),
+            parent: None,
         })
     }
 

@@ -4,6 +4,7 @@ mod calls;
 pub(crate) mod disk;
 mod hosts;
 mod message;
+mod parents;
 mod peers;
 mod port_groups;
 mod rejection_log;
@@ -106,6 +107,7 @@ impl Common {
 
 /// One data reactor's part of the node. Other reactors reach it through [`Reactors`].
 pub(crate) struct Reactor<P: Platform> {
+    this: std::rc::Weak<Self>,
     env: P::Env,
     nvme: NvmeServer<P>,
     iscsi: IscsiServer<P>,
@@ -187,7 +189,8 @@ impl<P: Platform> Reactor<P> {
             async move { _ = published.await }
         });
         let engine = Engine::new(env, mesh, &peers, engine);
-        let reactor = Rc::new(Self {
+        let reactor = Rc::new_cyclic(|this| Self {
+            this: this.clone(),
             env: env.clone(),
             nvme,
             iscsi,

@@ -24,6 +24,7 @@ use ashlar_volume::{
 
 use super::Peers;
 use super::disk::NodeDisk;
+use super::parents::{BasePools, End};
 use super::reservations::{ControlReservationStore, ReservationStores, restore};
 use super::routing::{Context, Published, Routed, Routing};
 use crate::platform::{DiskAccess, MeshMessage, OpenDisk, Platform};
@@ -47,6 +48,9 @@ pub(super) type BareVolume<P> = AnyVolume<
 pub(super) type ExportedVolume<P> =
     Watched<Limited<<P as DiskAccess>::Env, Switch<OneOf<BareVolume<P>, Routed<P>>>>>;
 
+/// A base volume as its clones read it.
+pub(super) type BaseVolume<P> = OneOf<BareVolume<P>, Routed<P>>;
+
 pub(super) type VolumeExchange<P> = Exchange<<P as Platform>::Mesh, MeshMessage<P>, Published<P>>;
 
 /// The home reactor and the geometry of a volume, or of one lane's part of a striped volume.
@@ -63,6 +67,10 @@ pub(crate) struct VolumeSpec {
     pub reservations: SharedReservations,
     /// The epoch of its group, if that is shared.
     pub shared_epoch: Option<u64>,
+    /// The base from which it may inherit blocks.
+    pub parent: Option<VolumeId>,
+    /// The number of its ancestors, if it is a base itself.
+    pub base_depth: Option<usize>,
 }
 
 impl VolumeSpec {
@@ -70,8 +78,8 @@ impl VolumeSpec {
     ///
     /// # Errors
     /// The cause, if its saved reservations cannot be decoded.
-    pub fn of(volume: &ashlar_state::Volume, group: &ashlar_state::Group) -> Result<Self, String> {
-        let id = VolumeId(volume.id.0);
+    pub fn of(state: &State, volume: &ashlar_state::Volume) -> Result<Self, String> {
+        let (id, group) = (VolumeId(volume.id.0), &state.groups()[&volume.group()]);
         Ok(Self {
             id,
             block_size: BlockSize::new(volume.block_size_bytes).unwrap_or(BlockSize::B4096),
@@ -82,6 +90,8 @@ impl VolumeSpec {
                 restore(volume.reservation.as_ref(), group.is_shared())?,
             ),
             shared_epoch: group.is_shared().then_some(group.epoch),
+            parent: volume.parent.map(|base| VolumeId(base.0)),
+            base_depth: volume.is_base().then(|| state.ancestors_of(volume).count()),
         })
     }
 }
@@ -111,6 +121,9 @@ pub(crate) struct VolumeTable<P: Platform> {
     /// The detached volumes that had a routed handle. The targets have their counters until they are deleted.
     detached: RefCell<BTreeSet<VolumeId>>,
     routing: Routing<P>,
+    /// The routed handles of the bases that this reactor's clones have read.
+    bases: RefCell<BTreeMap<VolumeId, Routed<P>>>,
+    base_pools: BasePools,
     /// The disks of the pass-through volumes whose home is this reactor.
     images: RefCell<BTreeMap<VolumeId, Replaceable<P::Disk>>>,
     reservations: ReservationStores<P::Env>,
@@ -152,6 +165,8 @@ impl<P: Platform> VolumeTable<P> {
             exported: RefCell::default(),
             detached: RefCell::default(),
             routing,
+            bases: RefCell::default(),
+            base_pools: BasePools::default(),
             images: RefCell::default(),
             reservations: ReservationStores::new(env.clone(), control),
             throttle,
@@ -184,7 +199,10 @@ impl<P: Platform> VolumeTable<P> {
         };
         let volume = PassThrough::new(self.env.clone(), disk, settings, self.reservations.open(spec));
         let volume = volume.map_err(|error| error.to_string())?;
-        volume.share(&self.fair_share);
+        match spec.base_depth {
+            Some(depth) => volume.set_read_pool(self.base_pools.get(&self.env, depth, End::Owner)),
+            None => volume.share(&self.fair_share),
+        }
         volume.join_reflink_group(&self.reflink_group);
         Ok(self.publish(AnyVolume::PassThrough(volume)))
     }
@@ -308,7 +326,25 @@ impl<P: Platform> VolumeTable<P> {
     pub(super) fn update(&self, state: &State) -> Vec<VolumeId> {
         self.routing.update(state);
         let is_deleted = |id: &VolumeId| !state.volumes().contains_key(&ashlar_state::VolumeId(id.0));
+        for (id, _) in self.bases.borrow_mut().extract_if(.., |id, _| is_deleted(id)) {
+            self.routing.remove_path(id);
+        }
         self.detached.borrow_mut().extract_if(.., is_deleted).collect()
+    }
+
+    /// Returns the handle through which clones read a base, unless that is deleted or not open on a single node.
+    pub(super) fn base(&self, id: VolumeId) -> Option<BaseVolume<P>> {
+        if let Some(routed) = self.bases.borrow().get(&id) {
+            return Some(OneOf::Second(routed.clone()));
+        }
+        let state = self.control.state();
+        let base = state.volumes().get(&ashlar_state::VolumeId(id.0))?;
+        let Some(routed) = self.routing.add_path(&state, base) else {
+            return self.bare(id).map(OneOf::First);
+        };
+        routed.set_read_pool(self.base_pools.get(&self.env, state.ancestors_of(base).count(), End::Gateway));
+        self.bases.borrow_mut().insert(id, routed.clone());
+        Some(OneOf::Second(routed))
     }
 
     /// Closes a volume. Operations in flight complete normally. Returns false if hosts still have a path to it.

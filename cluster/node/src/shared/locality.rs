@@ -130,7 +130,10 @@ impl<P: Platform> SharedGroups<P> {
             return groups;
         }
         for (volume, gateway, count) in self.host.reactors.take_traffic().await {
-            let Some(volume) = state.volumes().get(&VolumeId(volume.0)) else { continue };
+            // The reads of clones must not draw a group away from its own host.
+            let Some(volume) = state.volumes().get(&VolumeId(volume.0)).filter(|it| !it.is_base()) else {
+                continue;
+            };
             let node = gateway.map_or(state.local_node(), |node| NodeId(node.0));
             *groups.entry(state.groups()[&volume.group()].id).or_default().entry(node).or_default() += count;
         }

@@ -16,11 +16,13 @@
 //! | `rollback` | detection of a control state that was restored from a backup |
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
+//! | `clones` | flattening clones, and deleting unused bases |
 //! | `operations` | drains, rebuilds and checks |
 //! | `monitor` | polling for device failures and groups to reopen |
 //! | `healing` | polling for replicas to rebuild, members to release and usage to report |
 //! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
 
+mod clones;
 mod counters;
 mod devices;
 mod diff;
@@ -49,8 +51,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::{
-    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, LiveStorage, LocalBoxFuture, LogVolume,
-    Scope, SnapshotSpace, Storage,
+    CheckedGroup, ControlHandle, Diff, DiffQuery, DiskContents, LiveStorage, LocalBoxFuture, LogClone,
+    LogVolume, Scope, SnapshotSpace, Storage,
 };
 use ashlar_env::units::VolumeId as EngineVolumeId;
 use ashlar_env::{ReactorId, Spawn};
@@ -63,7 +65,8 @@ use uuid::Uuid;
 use crate::disks::Disks;
 use crate::platform::Platform;
 use crate::reactor::{Part, Reactors, VolumeSpec};
-use crate::settings::Settings;
+use crate::settings::{Planted, Settings};
+use clones::CloneMonitor;
 pub use counters::EngineCounters;
 use devices::{Devices, MissingDevices};
 use dispatch::Dispatcher;
@@ -103,6 +106,7 @@ pub(crate) struct NodeStorage<P: Platform> {
     checker: Rc<Checker<P>>,
     free_space: Rc<FreeSpace<P>>,
     counters: Arc<EngineCounters>,
+    planted: Planted,
 }
 
 impl<P: Platform> NodeStorage<P> {
@@ -152,6 +156,7 @@ impl<P: Platform> NodeStorage<P> {
             checker: Rc::new(Checker::new(env.clone(), dispatcher.clone(), control.clone())),
             free_space: Rc::new(free_space),
             counters: Arc::default(),
+            planted: settings.planted,
             missing_devices: missing,
             env,
             control,
@@ -199,6 +204,14 @@ impl<P: Platform> NodeStorage<P> {
             ReplicaMonitor::new(env.clone(), dispatcher.clone(), self.control.clone(), shared, rebuilder)
                 .run(),
         );
+        let clones = CloneMonitor::new(
+            env.clone(),
+            dispatcher.clone(),
+            self.control.clone(),
+            self.shared.clone(),
+            self.planted,
+        );
+        env.spawn(clones.run());
         env.spawn(counters::sample(env.clone(), dispatcher.clone(), self.counters()));
         self.devices.open_all(state).await;
         if drop_newer {
@@ -253,9 +266,10 @@ impl<P: Platform> NodeStorage<P> {
     ///
     /// # Errors
     /// The cause, for the operator.
-    pub async fn open_volume(&self, volume: &Volume, group: &Group) -> Result<Vec<Part>, String> {
+    pub async fn open_volume(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
+        let group = &state.groups()[&volume.group()];
         let may_resize = !self.rollback.is_rolled_back() && !self.shared.is_size_outdated(volume, group);
-        self.volumes.open(group.id, VolumeSpec::of(volume, group)?, may_resize).await
+        self.volumes.open(group.id, VolumeSpec::of(state, volume)?, may_resize).await
     }
 
     /// Grows a log-structured volume to `size_bytes`, if it is smaller.
@@ -474,14 +488,8 @@ impl<P: Platform> Storage for NodeStorage<P> {
         Box::pin(self.snapshots.restore(group, snapshot))
     }
 
-    fn clone_volume(
-        &self,
-        group: GroupId,
-        snapshot: u64,
-        from: VolumeId,
-        to: VolumeId,
-    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
-        Box::pin(self.volumes.create_clone(group, snapshot, EngineVolumeId(from.0), EngineVolumeId(to.0)))
+    fn clone_volume(&self, new: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {
+        Box::pin(self.volumes.create_clone(new))
     }
 
     fn diff(&self, query: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {

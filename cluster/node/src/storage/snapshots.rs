@@ -46,9 +46,10 @@ impl<P: Platform> Snapshots<P> {
 
     /// Deletes a snapshot from the lanes that have it.
     pub async fn delete(&self, group: GroupId, snapshot: u64) {
+        let may_retain = self.control.state().has_data_reduction();
         let deleted = self.dispatcher.on_group(group, async move |engine, lane| {
             let Some(lane) = engine.lanes().lane(lane.key) else { return Ok(()) };
-            match lane.delete_snapshot(snapshot_number(snapshot)).await {
+            match delete_from::<P>(&lane, snapshot_number(snapshot), may_retain).await {
                 Err(LaneError::NoSnapshot) => Ok(()),
                 result => result,
             }
@@ -136,6 +137,16 @@ impl<P: Platform> Snapshots<P> {
         });
         results.await?.into_iter().collect::<Result<(), _>>().map_err(reason)
     }
+}
+
+/// Deletes a snapshot that the control state does not list. Only the formats of cluster version 3 allow the engine
+/// to retain it for its clones.
+pub(super) async fn delete_from<P: Platform>(
+    lane: &Lane<P>,
+    number: SnapshotNumber,
+    may_retain: bool,
+) -> Result<(), LaneError> {
+    if may_retain { lane.retire_snapshot(number).await } else { lane.delete_snapshot(number).await }
 }
 
 async fn lane_space<P: Platform>(

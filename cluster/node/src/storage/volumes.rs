@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ashlar_control::service::LogVolume;
+use ashlar_control::service::{LogClone, LogVolume};
 use ashlar_engine::chunks::StoreError;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
@@ -71,16 +71,16 @@ impl<P: Platform> LogVolumes<P> {
         self.undo_if_partial(new.group, VolumeId(new.volume.0), results.await?).await
     }
 
-    /// Creates volume `to` from the contents of volume `from` in `snapshot`.
-    pub async fn create_clone(
-        &self,
-        group: GroupId,
-        snapshot: u64,
-        from: VolumeId,
-        to: VolumeId,
-    ) -> Result<(), Reason> {
+    /// Creates a clone within the group of its snapshot.
+    pub async fn create_clone(&self, new: LogClone) -> Result<(), Reason> {
+        let (group, to) = (new.group, VolumeId(new.volume.0));
+        let (snapshot, from) = (snapshot_number(new.origin.snapshot), VolumeId(new.origin.volume.0));
         let results = self.dispatcher.on_group(group, async move |engine, lane| {
-            engine.lanes().clone_volume(lane.key, snapshot_number(snapshot), from, to).await.map_err(reason)
+            let lanes = engine.lanes();
+            match new.is_base {
+                true => lanes.create_base(lane.key, snapshot, from, to).await.map_err(reason),
+                false => lanes.clone_volume(lane.key, snapshot, from, to).await.map_err(reason),
+            }
         });
         self.undo_if_partial(group, to, results.await?).await
     }
@@ -141,7 +141,8 @@ impl<P: Platform> LogVolumes<P> {
             // All parts share the volume's reservations.
             let part =
                 VolumeSpec { id: lane.part_id(volume), size_bytes: lane.part_bytes(spec.size_bytes), ..spec };
-            let disk = reactor.engine().served().open(lane.key, volume, &part, may_resize).await?;
+            let parent = spec.parent.map(|base| reactor.parent(base, lane.stripes, lane.index));
+            let disk = reactor.engine().served().open(lane.key, volume, &part, parent, may_resize).await?;
             reactor.open_log(&part, disk).map(|info| (lane.key, info))
         });
         let results = results.await?;
@@ -199,6 +200,8 @@ async fn create_part<P: Platform>(
     }
     let created = if new.thick {
         lanes.create_thick_volume(lane.key, replicas, id, size_bytes, compression).await
+    } else if new.is_inherited {
+        lanes.create_inherited_volume(lane.key, replicas, id, size_bytes, compression).await
     } else {
         lanes.create_replicated_volume(lane.key, replicas, id, size_bytes, compression).await
     };

@@ -164,14 +164,13 @@ impl<P: Platform> Volumes<P> {
 
     /// Opens `volume` on its home reactors.
     async fn open_parts(&self, state: &State, volume: &Volume) -> Result<Vec<Part>, String> {
-        let group = &state.groups()[&volume.group()];
         let (home, info) = match &volume.backing {
             Backing::Log { .. } => {
-                return self.storage.open_volume(volume, group).await;
+                return self.storage.open_volume(state, volume).await;
             }
             Backing::Null => {
                 let (home, VolumeSpec { id, block_size, size_bytes, .. }) =
-                    (self.next_home(), VolumeSpec::of(volume, group)?);
+                    (self.next_home(), VolumeSpec::of(state, volume)?);
                 (
                     home,
                     self.reactors
@@ -180,14 +179,14 @@ impl<P: Platform> Volumes<P> {
                 )
             }
             Backing::Memory => {
-                let (home, spec) = (self.next_home(), VolumeSpec::of(volume, group)?);
+                let (home, spec) = (self.next_home(), VolumeSpec::of(state, volume)?);
                 // The node may have less memory than when the volume was created.
                 self.check_memory(spec.id, spec.size_bytes).map_err(|reason| reason.cause)?;
                 (home, self.reactors.run(home, move |it| it.volumes().open_memory(&spec)).await??)
             }
             Backing::Image { path } => {
                 let (disk, spec) =
-                    (self.images.open(state, volume, path).await?, VolumeSpec::of(volume, group)?);
+                    (self.images.open(state, volume, path).await?, VolumeSpec::of(state, volume)?);
                 // One reactor drives an NVMe controller, and its other namespaces may be pool devices.
                 let is_vfio = disk.backend().backend == DeviceBackend::Vfio;
                 let home = if is_vfio { self.storage.device_reactor() } else { self.next_home() };

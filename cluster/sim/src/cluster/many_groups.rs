@@ -137,6 +137,7 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         lazy: true,
         force: false,
         identity: DiskIdentity::default(),
+        parent: None,
     };
     let create = Action::CreateVolume(new);
     let result =

@@ -314,6 +314,7 @@ impl Tenant {
             lazy: true,
             force: false,
             identity: DiskIdentity::default(),
+            parent: None,
         };
         self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CreateVolume(new)).await;
         self.env().marks().hit(if thick { "tenant: thick volume" } else { "tenant: thin volume" });
@@ -419,7 +420,7 @@ impl Tenant {
         let (source, size_bytes) = (Rc::clone(&image.source), image.size_bytes);
         let short_name = volume.as_str().rsplit('/').next().expect("there is a last part");
         let from = SnapshotVolumeName::parse(&format!("{snapshot}/{short_name}")).expect("a valid name");
-        let new = NewClone { id: VolumeId(self.operator.new_id()), from, name: name.clone() };
+        let new = NewClone { id: VolumeId(self.operator.new_id()), from, name: name.clone(), is_base: false };
         self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CloneVolume(new)).await;
         let checker = source.checker().for_clone(&image.contents);
         let model = self.attach(&name, source.block_bytes, checker, image.extents.clone()).await;

@@ -12,7 +12,7 @@
 use std::ops::RangeInclusive;
 
 use crate::machine::apply::Outcome;
-use crate::{Action, ApiErrorKind, Event, Map, NewVolume, Node, NodeProfile, Reason, State};
+use crate::{Action, ApiErrorKind, Event, Map, NewClone, NewVolume, Node, NodeProfile, Reason, State};
 
 /// The cluster versions that this release supports.
 pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=3;
@@ -42,6 +42,8 @@ impl Action {
     fn cluster_version(&self) -> u16 {
         let is_in = |labels: &str| labels.split(' ').any(|label| label == self.label());
         match self {
+            Self::CreateVolume(NewVolume { parent: Some(_), .. })
+            | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,
             Self::CreateVolume(NewVolume { replicas: Some(4), .. })
             | Self::SetGroupPolicy { replicas: Some(4), .. } => 2,
             Self::RaiseClusterVersion { .. } => 1,

@@ -113,6 +113,7 @@ impl State {
             Action::AttachVolume { .. }
                 | Action::DeleteSnapshot { .. }
                 | Action::DeleteVolume { .. }
+                | Action::RenameGroup { .. }
                 | Action::RenameVolume { .. }
         );
         let is_busy = || self.group_of_action(action).is_some_and(|group| self.has_intents(&group));

@@ -107,6 +107,7 @@ impl State {
             Action::CreateVolume(NewVolume { name: volume, .. })
             | Action::AttachVolume { volume, .. }
             | Action::DeleteVolume { volume }
+            | Action::FlattenVolume { volume }
             | Action::RenameVolume { volume, .. }
             | Action::ResizeVolume { volume, .. }
             | Action::SetVolumeLimits { volume, .. } => Some(volume.group()),
@@ -120,6 +121,7 @@ impl State {
             | Action::MoveGroup { group, .. }
             | Action::PinGroup { group, .. }
             | Action::ReleaseDraining { group, .. }
+            | Action::RenameGroup { group, .. }
             | Action::ReplaceMember { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::LoseVolume { volume, .. }

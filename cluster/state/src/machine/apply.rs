@@ -89,6 +89,9 @@ impl State {
             Action::SetHostNames { host, nqn, iqn } => self.set_host_names(host, nqn.as_ref(), iqn.as_ref()),
             Action::ReopenDevice { device, clear_failure } => self.reopen_device(*device, *clear_failure),
             Action::ReopenVolume { volume } => self.reopen_volume(*volume),
+            Action::FlattenVolume { volume } => self.flatten_volume(volume),
+            Action::FinishFlatten { volume, pending } => Ok(self.finish_flatten(*volume, pending.as_ref())),
+            Action::RenameGroup { group, to } => self.rename_group(group, to),
             Action::RenameNode { name } => self.rename_node(name),
             Action::RenameVolume { volume, to } => self.rename_volume(volume, to),
             Action::ResizeVolume { volume, size_bytes, allow_shrink } => {

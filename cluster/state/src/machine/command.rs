@@ -12,6 +12,7 @@ use crate::model::{AnaState, Backing, VolumeId};
 use crate::names::object::{Iqn, Name, Nqn, VolumeName};
 use crate::names::snapshot::{SnapshotName, SnapshotVolumeName};
 use crate::qos::{QosChange, QosLimits};
+use crate::storage::clone::Flatten;
 use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
@@ -73,6 +74,9 @@ pub struct NewVolume {
     /// in the logged commands of earlier releases, whose groups are all on the devices.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lazy: bool,
+    /// The base whose contents the volume inherits, which makes it a clone in any group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<VolumeId>,
     /// Whether to serve an image that does not look like a raw disk. Used only by the node.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub force: bool,
@@ -81,7 +85,31 @@ pub struct NewVolume {
     pub identity: DiskIdentity,
 }
 
-/// A volume to be cloned from a snapshot.
+impl NewVolume {
+    /// Returns a thin log-structured volume with default options and without a size.
+    pub fn thin(id: VolumeId, name: VolumeName) -> Self {
+        Self {
+            id,
+            name,
+            backing: Backing::Log { thick: false },
+            size_bytes: None,
+            block_size_bytes: None,
+            read_only: false,
+            compression: None,
+            replicas: None,
+            min_replicas: None,
+            failure_domain: None,
+            lanes: None,
+            limits: QosLimits::default(),
+            lazy: false,
+            parent: None,
+            force: false,
+            identity: DiskIdentity::default(),
+        }
+    }
+}
+
+/// A volume to be cloned within the group of its snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewClone {
@@ -91,6 +119,9 @@ pub struct NewClone {
     pub from: SnapshotVolumeName,
     /// Name; in the group of the snapshot.
     pub name: VolumeName,
+    /// Whether the clone is the [base](crate::Volume::is_base) of its source. Nothing happens if that has one.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub is_base: bool,
 }
 
 /// A disk to be added.
@@ -213,7 +244,7 @@ pub enum Action {
         /// The host.
         host: Name,
     },
-    /// Delete a snapshot that has no clones.
+    /// Delete a snapshot. Before cluster version 3, it must have no clones.
     DeleteSnapshot {
         /// The snapshot.
         snapshot: SnapshotName,
@@ -406,6 +437,25 @@ pub enum Action {
         /// Its iSCSI initiator name.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         iqn: Option<Iqn>,
+    },
+    /// Start to make a clone independent of its source.
+    FlattenVolume {
+        /// The volume.
+        volume: VolumeName,
+    },
+    /// Record the outcome of flattening a volume. Submitted by its owner.
+    FinishFlatten {
+        /// The volume.
+        volume: VolumeId,
+        /// What is left to do. `None` if no version of the volume depends on its source any more.
+        pending: Option<Flatten>,
+    },
+    /// Rename a group with all its volumes.
+    RenameGroup {
+        /// The group.
+        group: Name,
+        /// Its new name.
+        to: Name,
     },
     /// Rename the node.
     RenameNode {
@@ -643,6 +693,9 @@ impl Action {
             Action::RemoveDevice { device, .. } => format!("remove device {device}"),
             Action::ReopenDevice { device, .. } => format!("bring device {device} back online"),
             Action::ReopenVolume { volume } => format!("reopen volume {volume}"),
+            Action::FlattenVolume { volume } => format!("flatten volume {volume}"),
+            Action::FinishFlatten { volume, .. } => format!("record the flattening of volume {volume}"),
+            Action::RenameGroup { group, to } => format!("rename group {group} to {to}"),
             Action::RenameNode { name } => format!("rename the node to {name}"),
             Action::RenameVolume { volume, to } => format!("rename volume {volume} to {to}"),
             Action::ResizeVolume { volume, size_bytes, .. } => {
@@ -730,6 +783,9 @@ impl Action {
             Action::RemoveDevice { .. } => "remove_device",
             Action::ReopenDevice { .. } => "reopen_device",
             Action::ReopenVolume { .. } => "reopen_volume",
+            Action::FlattenVolume { .. } => "flatten_volume",
+            Action::FinishFlatten { .. } => "finish_flatten",
+            Action::RenameGroup { .. } => "rename_group",
             Action::RenameNode { .. } => "rename_node",
             Action::RenameVolume { .. } => "rename_volume",
             Action::ResizeVolume { .. } => "resize_volume",

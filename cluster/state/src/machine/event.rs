@@ -122,6 +122,11 @@ pub enum Event {
         /// The group.
         group: Name,
     },
+    /// The flattening of a volume was requested, has progressed or is complete.
+    FlattenChanged {
+        /// The volume.
+        volume: VolumeId,
+    },
     /// A node reported its capacity or the usage of its groups.
     UsageReported {
         /// The node.

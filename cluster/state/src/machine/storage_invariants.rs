@@ -39,7 +39,7 @@ impl State {
         ensure(self.lane_writers.keys().copied().all(is_shared), || {
             "an epoch was issued for a lane of no shared group".into()
         })?;
-        self.check_origins()
+        self.check_clones()
     }
 
     fn check_devices(&self) -> Result<(), String> {
@@ -120,18 +120,6 @@ impl State {
                 format!("volume {} is not a log-structured volume of the group", volume.name)
             })?;
             check_geometry(*size_bytes, volume.block_size_bytes).map_err(|reason| reason.cause)?;
-        }
-        Ok(())
-    }
-
-    fn check_origins(&self) -> Result<(), String> {
-        for volume in self.volumes.values() {
-            let Some(origin) = volume.origin else { continue };
-            let snapshot = self.groups[&volume.group()].snapshots.get(&origin.snapshot);
-            let held = snapshot.is_some_and(|snapshot| snapshot.volumes.contains_key(&origin.volume));
-            ensure(held && volume.backing.is_log(), || {
-                format!("volume {} is a clone whose origin does not exist", volume.name)
-            })?;
         }
         Ok(())
     }

@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::snapshot::Snapshot;
-use crate::machine::apply::not_found;
+use crate::machine::apply::{Outcome, not_found};
 use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
 use crate::shared::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId, Reason, State, Volume,
+    ApiErrorKind, Backing, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId, Reason, State,
+    Volume,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -435,16 +436,44 @@ impl State {
         }
     }
 
-    /// Renames the group whose only volume is `volume`.
-    pub(crate) fn rename_group(&mut self, from: &Name, to: &Name, volume: VolumeId) {
+    /// Renames a group with its volumes.
+    pub(crate) fn rename_group(&mut self, from: &Name, to: &Name) -> Outcome {
+        let is_shared = self.find_group(from)?.is_shared();
+        if from == to {
+            return Ok(Vec::new());
+        }
+        if self.groups.contains_key(to) || self.has_intents(to) {
+            return Err(Reason::new(ApiErrorKind::Exists, format!("group {to} already exists"))
+                .hint("choose another name"));
+        }
+        if is_shared {
+            self.check_created(from)?;
+        }
+        let ids: Vec<_> = self.volumes_of(from).map(|volume| volume.id).collect();
+        let renamed =
+            |id: &VolumeId| Event::VolumeRenamed { volume: *id, from: self.volumes[id].name.clone() };
+        let mut events: Vec<_> = ids.iter().map(renamed).collect();
+        if is_shared {
+            // They could otherwise create an unreplicated group of the former name.
+            events.extend(self.fail_waiting_intents(from, "its group was renamed"));
+        }
+        let volumes: Vec<_> = ids.into_iter().map(|id| self.remove_volume(id)).collect();
         let group = self.remove_group(from);
         self.insert_group(to.clone(), group);
-        for target in self.index.attachments.get(&volume).cloned().unwrap_or_default().keys() {
-            let target = self.target_mut(target);
-            if let Some(ana) = target.ana.remove(from) {
-                target.ana.insert(to.clone(), ana);
+        for volume in volumes {
+            for target in self.index.attachments.get(&volume.id).cloned().unwrap_or_default().keys() {
+                let target = self.target_mut(target);
+                if let Some(ana) = target.ana.remove(from) {
+                    target.ana.insert(to.clone(), ana);
+                }
             }
+            let name = format!("{to}{}", &volume.name.as_str()[from.as_str().len()..]);
+            self.insert_volume(Volume {
+                name: VolumeName::parse(&name).expect("both parts are valid"),
+                ..volume
+            });
         }
+        Ok(events)
     }
 }
 

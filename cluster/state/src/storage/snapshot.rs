@@ -30,8 +30,8 @@ pub struct Snapshot {
     pub volumes: BTreeMap<VolumeId, u64>,
 }
 
-/// The source of a clone: a volume in a snapshot of the same group. The snapshot cannot be deleted while the
-/// clone exists.
+/// The source of a clone: a volume in a snapshot of the same group. If the snapshot is deleted, the engine
+/// retains its blocks for as long as the clone needs them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Origin {
@@ -54,7 +54,7 @@ impl Group {
 }
 
 /// Formats up to 5 names for a message, followed by the count of the rest.
-fn list_names(names: Vec<String>) -> String {
+pub(super) fn list_names(names: Vec<String>) -> String {
     const SHOWN_MAX: usize = 5;
     let shown = names.iter().take(SHOWN_MAX).cloned().collect::<Vec<_>>().join(", ");
     match names.len().saturating_sub(SHOWN_MAX) {
@@ -106,11 +106,13 @@ impl State {
         Ok((snapshot, volume))
     }
 
-    /// Returns the clones of a snapshot of `group`, ordered by name.
+    /// Returns the clones of a snapshot of `group`, in any group.
     pub fn clones_of<'a>(&'a self, group: &'a Name, snapshot: u64) -> impl Iterator<Item = &'a Volume> {
         let is_clone =
             move |volume: &&Volume| volume.origin.is_some_and(|origin| origin.snapshot == snapshot);
-        self.volumes_of(group).filter(is_clone)
+        let clones = self.volumes_of(group).filter(is_clone);
+        let all = clones.flat_map(|clone| std::iter::once(clone).chain(self.children_of(clone.id)));
+        all.filter(|clone| !clone.is_base())
     }
 
     pub(crate) fn create_snapshot(&mut self, name: &SnapshotName, id: Option<u64>, time_ms: u64) -> Outcome {
@@ -134,6 +136,9 @@ impl State {
             .hint("put pass-through, memory and null volumes in a separate group"));
         }
         self.check_created(&name.group)?;
+        if self.visible_volumes_of(&name.group).next().is_none() {
+            return Err(Reason::new(ApiErrorKind::Conflict, "all volumes of the group have been deleted"));
+        }
         let last = group.snapshots.last_key_value().map_or(0, |(last, _)| *last);
         let Some(id) = id.filter(|id| *id > last) else {
             return Err(Reason::new(
@@ -145,7 +150,8 @@ impl State {
             let cause = format!("the engine assigned the snapshot number {id}, which is pending deletion");
             return Err(Reason::new(ApiErrorKind::Failed, cause));
         }
-        let volumes = self.volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
+        let volumes =
+            self.visible_volumes_of(&name.group).map(|volume| (volume.id, volume.size_bytes)).collect();
         let snapshot = Snapshot { id, name: name.snapshot.clone(), created_ms: time_ms, volumes };
         self.update_group(&name.group, |group| group.snapshots.insert(id, snapshot));
         Ok(vec![Event::SnapshotCreated { group: name.group.clone(), snapshot: id }])
@@ -154,8 +160,9 @@ impl State {
     pub(crate) fn delete_snapshot(&mut self, name: &SnapshotName) -> Outcome {
         let (group, snapshot) = self.find_snapshot(name)?;
         let (group_id, id) = (group.id, snapshot.id);
+        let clones = (!self.has_data_reduction()).then(|| self.clones_of(&name.group, id));
         let clones: Vec<String> =
-            self.clones_of(&name.group, id).map(|volume| volume.name.to_string()).collect();
+            clones.into_iter().flatten().map(|volume| volume.name.to_string()).collect();
         if let Some(first) = clones.first() {
             let hint = format!("delete the clones first: ashlar volume delete {first}");
             return Err(
@@ -173,6 +180,7 @@ impl State {
             .snapshots
             .range(id..)
             .skip(1)
+            .take_while(|_| !self.has_data_reduction())
             .map(|(_, later)| format!("{}@{}", name.group, later.name))
             .collect();
         if !later.is_empty() {
@@ -214,6 +222,9 @@ impl State {
             )
             .hint(format!("name it {group}/{}", name_in_group(&new.name))));
         }
+        if new.is_base && self.base_of(&new.from).is_some() {
+            return Ok(Vec::new());
+        }
         self.check_new(new.id, &new.name)?;
         let clone = Volume {
             id: new.id,
@@ -222,10 +233,13 @@ impl State {
             block_size_bytes: source.block_size_bytes,
             // The origin's reservation covers the shared blocks, but not the clone's own writes.
             backing: Backing::Log { thick: false },
-            read_only: false,
+            read_only: new.is_base,
             created_ms: time_ms,
             reservation: None,
             origin: Some(Origin { snapshot: snapshot.id, volume: source.id }),
+            parent: source.parent,
+            base_of: new.is_base.then(|| snapshot.name.clone()),
+            flatten: None,
             limits: QosLimits::default(),
             failure: None,
             identity: crate::DiskIdentity::default(),

@@ -2,6 +2,7 @@
 
 use super::device::{is_absolute, truncate_failure};
 use super::group::{Group, Policy, check_stripes};
+use super::snapshot::name_in_group;
 use crate::machine::apply::{Outcome, not_found};
 use crate::model::{
     Backing, IMAGE_PATH_BYTES_MAX, RESERVATION_BYTES_MAX, Reservation, VOLUME_BYTES_MAX, VOLUMES_MAX, Volume,
@@ -66,8 +67,9 @@ pub(crate) fn check_backing(backing: &Backing) -> Result<(), Reason> {
 impl State {
     /// Looks up a volume by name. The error tells the operator how to find an existing one.
     pub fn find_volume(&self, name: &VolumeName) -> Result<&Volume, Reason> {
-        self.volume(name).ok_or_else(|| {
-            not_found("volume", name.as_str(), self.index.volume_names.keys().map(VolumeName::as_str))
+        self.volume(name).filter(|volume| !volume.is_base()).ok_or_else(|| {
+            let visible = self.index.volume_names.iter().filter(|(_, id)| !self.volumes[*id].is_base());
+            not_found("volume", name.as_str(), visible.map(|(name, _)| name.as_str()))
         })
     }
 
@@ -112,6 +114,7 @@ impl State {
         check_geometry(size_bytes, block_size_bytes)?;
         self.check_policy(new)?;
         check_limits(&new.limits)?;
+        self.check_parent(new)?;
 
         let policy = Policy {
             compression: new.compression.unwrap_or_default(),
@@ -119,7 +122,7 @@ impl State {
             lanes: new.lanes.unwrap_or(Policy::default().lanes),
             ..Policy::default()
         };
-        let lazy = new.lazy && new.backing == Backing::Log { thick: false };
+        let lazy = new.lazy && new.backing == Backing::Log { thick: false } && new.parent.is_none();
         self.join_group(new.name.group(), new.id, policy, lazy);
         self.insert_volume(Volume {
             id: new.id,
@@ -131,6 +134,9 @@ impl State {
             created_ms: time_ms,
             reservation: None,
             origin: None,
+            parent: new.parent,
+            base_of: None,
+            flatten: None,
             limits: new.limits,
             failure: None,
             identity: new.identity.clone(),
@@ -205,7 +211,7 @@ impl State {
         }
         let (group, group_to) = (name.group(), to.group());
         if group != group_to {
-            if self.volumes_of(&group).nth(1).is_some() {
+            if self.visible_volumes_of(&group).nth(1).is_some() {
                 return Err(Reason::new(
                     ApiErrorKind::Conflict,
                     format!("group {group} has other volumes, and a volume cannot leave its group"),
@@ -220,21 +226,24 @@ impl State {
                 .hint("choose another name"));
             }
         }
-        let mut events = vec![Event::VolumeRenamed { volume: id, from: name.clone() }];
-        if group != group_to && self.groups[&group].is_shared() {
-            // They could otherwise create an unreplicated group of the former name.
-            events.extend(self.fail_waiting_intents(&group, "its group was renamed"));
+        let is_base_name = |base: &Volume| base.is_base() && name_in_group(&base.name) == name_in_group(to);
+        if self.volumes_of(&group).any(is_base_name) {
+            return Err(
+                Reason::new(ApiErrorKind::Exists, "that name is reserved").hint("choose another name")
+            );
         }
-        let volume = self.remove_volume(id);
-        if group != group_to {
-            self.rename_group(&group, &group_to, id);
-        }
-        self.insert_volume(Volume { name: to.clone(), ..volume });
+        let events = match group == group_to {
+            true => vec![Event::VolumeRenamed { volume: id, from: name.clone() }],
+            false => self.rename_group(&group, &group_to)?,
+        };
+        self.update_volume(id, |volume| volume.name = to.clone());
         Ok(events)
     }
 
     pub(crate) fn delete_volume(&mut self, name: &VolumeName) -> Outcome {
-        let id = self.find_volume(name)?.id;
+        let volume = self.volume(name).map_or_else(|| self.find_volume(name), Ok)?;
+        let id = volume.id;
+        self.check_unused_base(volume)?;
         if let Some((target, _)) = self.attachments(id).first() {
             return Err(Reason::new(ApiErrorKind::InUse, format!("it is attached to target {target}"))
                 .hint(format!("ashlar target detach {target} {name}")));
@@ -255,6 +264,7 @@ impl State {
             // The engine drops its lanes, and creates them with the next log-structured volume.
             self.groups.get_mut(&group).expect("a volume's group exists").unwritten_lanes.clear();
         }
+        events.extend(self.hide_group_if_deleted(&group));
         Ok(events)
     }
 

@@ -33,6 +33,7 @@ fn sample() -> State {
                 id: VolumeId(id_of("vm/test")),
                 from: "vm@a".parse().unwrap(),
                 name: volume_name("vm/test"),
+                is_base: false,
             }),
             Action::DrainDevice { device: id_of("/dev/nvme1n1") },
         ],
@@ -148,6 +149,7 @@ fn commands_round_trip() {
             id: VolumeId(id_of("c")),
             from: "db@a/db".parse().unwrap(),
             name: volume_name("db/c"),
+            is_base: false,
         }),
         Action::SetGroupPolicy {
             group: name("db"),

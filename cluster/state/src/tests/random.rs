@@ -61,6 +61,7 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 lazy: size_bytes != Some(512),
                 force: false,
                 identity: Default::default(),
+                parent: None,
             })
         },
     )
@@ -139,8 +140,7 @@ fn storage_actions() -> impl Strategy<Value = Action> {
             Action::CloneVolume(NewClone {
                 id: VolumeId(id),
                 from: SnapshotVolumeName { snapshot, volume },
-                name,
-            })
+                name, is_base: false })
         }),
         1 => (groups(), prop::option::of(compressions()))
             .prop_map(|(group, compression)| set_compression(group.as_str(), compression)),
@@ -344,7 +344,9 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             state.volumes()[volume].reservation.as_ref().unwrap().generation == *generation
         }
         Event::TargetDeleted { target: name, .. } => target(name).is_none(),
-        Event::VolumeCreated { volume } => state.volumes().contains_key(volume),
+        Event::VolumeCreated { volume } | Event::FlattenChanged { volume } => {
+            state.volumes().contains_key(volume)
+        }
         Event::VolumeDeleted { volume, .. } => !state.volumes().contains_key(&volume.id),
         Event::VolumeLost { volume } => {
             matches!(state.volumes()[volume].backing, Backing::Image { .. })

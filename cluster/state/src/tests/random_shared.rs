@@ -123,7 +123,7 @@ impl Bench {
         let domain = ["node", "node", "rack", "device"][self.pick(4) as usize].parse().ok();
         let group = name(&group);
         let (other, index) = (NodeId(1 + self.pick(NODES)), self.pick(3) as u8);
-        match self.pick(23) {
+        match self.pick(32) {
             0..=3 => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 replicas: count.filter(|_| self.pick(3) == 0),
@@ -153,7 +153,33 @@ impl Bench {
             }
             19 => Action::ExtendReplica { group, index, node },
             20 | 21 => Action::ReleaseDraining { group, index },
+            23 => Action::CreateSnapshot { snapshot, id: None },
+            24 | 25 => {
+                let id = VolumeId(Uuid::from_u128(self.number().into()));
+                Action::CloneVolume(NewClone::base(id, SnapshotVolumeName { snapshot, volume: None }))
+            }
+            26..=31 => self.action_with_base(volume, group),
             _ => Action::ReplaceNode { node },
+        }
+    }
+
+    /// Returns an action that pins, unpins or deletes a random base, or renames `group`.
+    fn action_with_base(&mut self, volume: VolumeName, group: Name) -> Action {
+        let bases: Vec<_> = self.state.volumes().values().filter(|it| it.is_base()).cloned().collect();
+        let base = bases.get(self.pick(bases.len().max(1) as u64) as usize);
+        match (self.pick(6), base, self.state.volume(&volume).cloned()) {
+            (0 | 1, Some(base), _) => Action::CreateVolume(NewVolume {
+                id: VolumeId(Uuid::from_u128(self.number().into())),
+                parent: Some(base.id),
+                block_size_bytes: Some(base.block_size_bytes),
+                ..log_volume(volume.as_str())
+            }),
+            (2, Some(base), _) => Action::DeleteVolume { volume: base.name.clone() },
+            (3, _, Some(it)) if it.flatten.is_some() => {
+                Action::FinishFlatten { volume: it.id, pending: None }
+            }
+            (4, ..) => Action::RenameGroup { group, to: name(&format!("g{}", self.pick(3))) },
+            _ => Action::FlattenVolume { volume },
         }
     }
 

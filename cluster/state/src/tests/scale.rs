@@ -32,8 +32,12 @@ fn costs(mut state: State) -> Vec<(&'static str, u64)> {
     let (target, host, volume) = (|| name("t"), || name("h"), || volume_name("db"));
     let (snapshot, id) = (|| snapshot_name("db@a"), VolumeId(id_of("db")));
     let change = QosChange { iops_max: Some(100), ..QosChange::default() };
-    let clone =
-        NewClone { id: VolumeId(id_of("c")), from: "db@a".parse().unwrap(), name: volume_name("db/c") };
+    let clone = NewClone {
+        id: VolumeId(id_of("c")),
+        from: "db@a".parse().unwrap(),
+        name: volume_name("db/c"),
+        is_base: false,
+    };
     let group = GroupId::from_first_volume(id);
     let actions = [
         Action::AddDevice(new_device("/e")),

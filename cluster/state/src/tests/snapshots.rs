@@ -20,6 +20,7 @@ fn clone(from: &str, to: &str) -> Action {
         id: VolumeId(id_of(to)),
         from: from.parse().unwrap(),
         name: volume_name(to),
+        is_base: false,
     })
 }
 
@@ -160,8 +161,8 @@ fn volume_in_a_snapshot_cannot_be_deleted() {
 }
 
 #[test]
-fn only_the_latest_snapshot_is_restored() {
-    let mut state = volumes();
+fn only_the_latest_snapshot_is_restored_before_version_3() {
+    let mut state = volumes().limited_to(2);
     run(&mut state, [create_snapshot("vm@a", 1), resize("vm/data", 2 << 20), resize("vm/boot", 4 << 20)]);
     run(&mut state, [Action::CreateVolume(log_volume("vm/later")), resize("vm/later", 8 << 20)]);
     let events = run(&mut state, [restore("vm@a", false)]);
@@ -206,8 +207,8 @@ fn restoring_attached_volumes_requires_force() {
 }
 
 #[test]
-fn clone_stays_in_its_group_and_pins_its_snapshot() {
-    let mut state = volumes();
+fn clone_stays_in_its_group_and_pins_its_snapshot_before_version_3() {
+    let mut state = volumes().limited_to(2);
     run(&mut state, [create_snapshot("vm@a", 1), resize("vm/boot", 4 << 20)]);
     let events = run(&mut state, [clone("vm@a/boot", "vm/test")]);
     assert_eq!(events, [Event::VolumeCreated { volume: id("vm/test") }]);
@@ -254,9 +255,105 @@ fn volume_name_is_optional_in_a_single_volume_snapshot() {
     assert_fails(&mut state, clone("prod@b/one", "prod/x"), ApiErrorKind::NotFound, "no such volume", "uno");
 }
 
+fn create_base(from: &str, base: &str) -> Action {
+    Action::CloneVolume(NewClone::base(id(base), from.parse().unwrap()))
+}
+
+fn inherit(base: &str, to: &str) -> Action {
+    Action::CreateVolume(NewVolume { parent: Some(id(base)), block_size_bytes: Some(512), ..log_volume(to) })
+}
+
+fn delete_base(state: &State, base: &str) -> Action {
+    Action::DeleteVolume { volume: state.volumes()[&id(base)].name.clone() }
+}
+
+#[test]
+fn any_snapshot_is_restored_and_deleted() {
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("db@a", 1), resize("db", 2 << 20), create_snapshot("db@b", 2)]);
+    for (snapshot, size_bytes) in [("db@a", 1 << 20), ("db@b", 2 << 20)] {
+        run(&mut state, [restore(snapshot, false)]);
+        assert_eq!(state.volumes()[&id("db")].size_bytes, size_bytes);
+    }
+    run(
+        &mut state,
+        [clone("db@a", "db/copy"), delete_snapshot("db@a"), delete_snapshot("db@b"), delete("db")],
+    );
+    assert_eq!(state.source_of(&state.volumes()[&id("db/copy")]).unwrap(), "a deleted snapshot of db");
+}
+
+#[test]
+fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
+    use ApiErrorKind::*;
+    let mut state = volumes();
+    run(&mut state, [create_snapshot("db@a", 1), create_base("db@a", "base")]);
+    assert_eq!(run(&mut state, [create_base("db@a", "second")]), []);
+    let deletion = delete_base(&state, "base");
+    assert_fails(&mut state, deletion, InUse, "together with its snapshot", "");
+    run(&mut state, [inherit("base", "one"), inherit("base", "vm/two"), create_snapshot("db@b", 2)]);
+    assert_eq!(state.find_snapshot(&snapshot_name("db@b")).unwrap().1.volumes.len(), 1);
+    assert_eq!((state.clones_of(&name("db"), 1).count(), state.visible_volume_count()), (2, 5));
+    assert!(state.find_volume(&state.volumes()[&id("base")].name).is_err());
+
+    run(&mut state, [delete_snapshot("db@a"), delete_snapshot("db@b"), delete("db")]);
+    assert_fails(&mut state, inherit("base", "late"), NotFound, "has been deleted", "");
+    let hidden = state.volumes()[&id("base")].group();
+    assert!(hidden.as_str().starts_with("deleted-") && state.find_group(&name("db")).is_err());
+    assert_eq!(state.source_of(&state.volumes()[&id("one")]), Some(format!("{hidden}@a (deleted)")));
+    assert_eq!(State::decode(&state.encode()).unwrap(), state);
+
+    // A clone within the group of a clone inherits from the same base.
+    run(&mut state, [delete("vm/two"), create_snapshot("one@a", 1), clone("one@a", "one/copy")]);
+    for volume in ["one", "one/copy"] {
+        let deletion = delete_base(&state, "base");
+        assert_fails(&mut state, deletion, InUse, "one/copy", "flatten");
+        let finish = |pending| Action::FinishFlatten { volume: id(volume), pending };
+        assert_eq!(run(&mut state, [finish(None)]), [], "nobody has asked for it");
+        run(&mut state, [Action::FlattenVolume { volume: volume_name(volume) }]);
+        run(&mut state, [finish(Some(Flatten::AwaitingSnapshots))]);
+        assert_eq!((state.unused_bases().count(), state.flattening_volumes().count()), (0, 1));
+        run(&mut state, [finish(None)]);
+    }
+    assert_eq!(state.unused_bases().count(), 1);
+    let deletion = delete_base(&state, "base");
+    run(&mut state, [deletion]);
+    assert!(state.find_group(&hidden).is_err());
+}
+
+#[test]
+fn chains_of_clones_are_limited() {
+    let (mut state, mut source) = (volumes(), "db".to_owned());
+    for depth in 1..=ANCESTORS_MAX + 1 {
+        let (snapshot, base) = (format!("{source}@a"), format!("base{depth}"));
+        run(&mut state, [create_snapshot(&snapshot, 1), create_base(&snapshot, &base)]);
+        source = format!("clone{depth}");
+        if depth <= ANCESTORS_MAX {
+            run(&mut state, [inherit(&base, &source)]);
+        } else {
+            assert_fails(&mut state, inherit(&base, &source), ApiErrorKind::Limit, "chain of 16", "flatten");
+        }
+    }
+    assert_eq!(state.check(), Ok(()));
+}
+
+#[test]
+fn a_group_is_renamed_with_its_volumes_snapshots_and_bases() {
+    let mut state = volumes();
+    let rename = |from: &str, to: &str| Action::RenameGroup { group: name(from), to: name(to) };
+    run(
+        &mut state,
+        [create_snapshot("vm@a", 1), create_base("vm@a/boot", "base"), inherit("base", "db/copy")],
+    );
+    assert_fails(&mut state, rename("vm", "db"), ApiErrorKind::Exists, "group db already exists", "");
+    run(&mut state, [rename("vm", "template"), rename("db", "prod"), restore("template@a", false)]);
+    let names = ["vm/boot", "db", "db/copy"].map(|volume| state.volumes()[&id(volume)].name.as_str());
+    assert_eq!(names, ["template/boot", "prod", "prod/copy"]);
+    assert_eq!(state.source_of(&state.volumes()[&id("db/copy")]).unwrap(), "template@a");
+}
+
 #[test]
 fn decode_rejects_inconsistent_snapshots() {
-    let mut state = volumes();
+    let mut state = volumes().limited_to(2);
     run(&mut state, [create_snapshot("vm@a", 1), clone("vm@a/boot", "vm/test")]);
     let text = String::from_utf8(state.encode()).unwrap();
     for (from, to, cause) in [

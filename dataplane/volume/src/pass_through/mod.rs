@@ -140,6 +140,8 @@ pub(crate) struct Inner<E, D, S> {
     detacher: PooledDetacher,
     /// Membership in the reactor's fair-share scheduler, if enabled.
     member: OnceCell<Member>,
+    /// Replaces the reactor's pool for aligned reads.
+    read_pool: OnceCell<BufPool>,
     /// The volumes from which this one can reflink.
     reflink_group: OnceCell<ReflinkGroup<E, D, S>>,
     /// Serializes resizes.
@@ -197,6 +199,7 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
             scratch: settings.scratch,
             detacher: PooledDetacher::default(),
             member: OnceCell::new(),
+            read_pool: OnceCell::new(),
             reflink_group: OnceCell::new(),
             resizing: RangeLock::default(),
         };
@@ -213,6 +216,12 @@ impl<E: Env, D: Disk, S: ReservationStore> PassThrough<E, D, S> {
     /// Adds the volume to its reactor's fair-share scheduler. Later calls have no effect.
     pub fn share(&self, shares: &FairShare) {
         self.inner.member.get_or_init(|| shares.join());
+    }
+
+    /// Makes aligned reads allocate from `pool`, for callers that hold buffers of the reactor's pool while they
+    /// wait. Later calls have no effect.
+    pub fn set_read_pool(&self, pool: BufPool) {
+        self.inner.read_pool.get_or_init(|| pool);
     }
 
     /// Returns the current reservation state.
@@ -347,7 +356,7 @@ impl<E: Env, D: Disk, S: ReservationStore> Inner<E, D, S> {
                 if let Some(data) = self.peek(issuer, range) {
                     return Ok(Outcome::Data(data));
                 }
-                let pool = self.env.buffers();
+                let pool = self.read_pool.get().unwrap_or_else(|| self.env.buffers());
                 let len = self.byte_len(range) as usize;
                 let buf = match pool.try_alloc_for(issuer.owner, len) {
                     Some(buf) => buf,

@@ -182,10 +182,7 @@ impl Storage for Model {
     }
     fn clone_volume(
         &self,
-        group: GroupId,
-        _: u64,
-        _: VolumeId,
-        to: VolumeId,
+        LogClone { group, volume: to, .. }: LogClone,
     ) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.io(move |objects| {
             objects.volumes.insert((group, to));

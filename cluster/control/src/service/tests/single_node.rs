@@ -147,13 +147,7 @@ impl Storage for Recorder {
     fn restore_snapshot(&self, _: GroupId, _: u64) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.answer("restore_snapshot", ())
     }
-    fn clone_volume(
-        &self,
-        _: GroupId,
-        _: u64,
-        _: VolumeId,
-        _: VolumeId,
-    ) -> LocalBoxFuture<'_, Result<(), Reason>> {
+    fn clone_volume(&self, _: LogClone) -> LocalBoxFuture<'_, Result<(), Reason>> {
         self.answer("clone_volume", ())
     }
     fn diff(&self, _: DiffQuery) -> LocalBoxFuture<'_, Result<Diff, Reason>> {
@@ -348,6 +342,7 @@ fn engine_actions() -> Vec<(Action, &'static str, Option<&'static str>)> {
         id: VolumeId(id_of("db/clone")),
         from: "db@a".parse().unwrap(),
         name: volume_name("db/clone"),
+        is_base: false,
     };
     vec![
         (Action::AddDevice(new_device("/d1")), "add_device", Some("close_device")),

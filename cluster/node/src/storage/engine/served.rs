@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
 use ashlar_engine::ids::LaneKey;
+use ashlar_engine::lane::Parent;
 use ashlar_env::Disk;
 use ashlar_env::units::VolumeId;
 
@@ -25,6 +26,7 @@ struct Entry<P: Platform> {
     lane: LaneKey,
     volume: VolumeId,
     block_bytes: u32,
+    parent: Option<Rc<dyn Parent>>,
     disk: Weak<RefCell<LogDisk<P>>>,
 }
 
@@ -33,7 +35,7 @@ impl<P: Platform> ServedDisks<P> {
         Self { lanes, disks: RefCell::default() }
     }
 
-    /// Returns the disk of `volume` in `lane`, to be served as `spec`. A volume of a different size is
+    /// Returns the disk of `volume` in `lane`, to be served as `spec` over its `parent`. A volume of a different size is
     /// resized if `may_resize`.
     ///
     /// # Errors
@@ -43,11 +45,13 @@ impl<P: Platform> ServedDisks<P> {
         lane: LaneKey,
         volume: VolumeId,
         spec: &VolumeSpec,
+        parent: Option<Rc<dyn Parent>>,
         may_resize: bool,
     ) -> Result<NodeDisk<P>, String> {
-        let block_bytes = spec.block_size.bytes();
+        let mut entry =
+            Entry { lane, volume, block_bytes: spec.block_size.bytes(), parent, disk: Weak::new() };
         let current = self
-            .current_disk(lane, volume, block_bytes)
+            .current_disk(&entry)
             .ok_or("its group is offline; no data was changed. See the node's log for the cause")?;
         let shared = Rc::new(RefCell::new(current));
         let disk = NodeDisk::Log(Rc::clone(&shared));
@@ -61,7 +65,7 @@ impl<P: Platform> ServedDisks<P> {
             }
             disk.resize(expected_bytes).await.map_err(|error| error.to_string())?;
         }
-        let entry = Entry { lane, volume, block_bytes, disk: Rc::downgrade(&shared) };
+        entry.disk = Rc::downgrade(&shared);
         self.disks.borrow_mut().insert(spec.id, entry);
         Ok(disk)
     }
@@ -70,14 +74,19 @@ impl<P: Platform> ServedDisks<P> {
     pub fn rebind(&self) {
         self.disks.borrow_mut().retain(|_, entry| {
             let Some(disk) = entry.disk.upgrade() else { return false };
-            if let Some(current) = self.current_disk(entry.lane, entry.volume, entry.block_bytes) {
+            if let Some(current) = self.current_disk(entry) {
                 *disk.borrow_mut() = current;
             }
             true
         });
     }
 
-    fn current_disk(&self, lane: LaneKey, volume: VolumeId, block_bytes: u32) -> Option<LogDisk<P>> {
+    /// Returns the disk of `entry` in the current opening of its lane, which also receives the parent.
+    fn current_disk(&self, entry: &Entry<P>) -> Option<LogDisk<P>> {
+        let Entry { lane, volume, block_bytes, .. } = *entry;
+        if let Some((parent, open)) = entry.parent.as_ref().zip(self.lanes.lane(lane)) {
+            open.set_parent(open.number_of(volume)?, Rc::clone(parent));
+        }
         let unwritten = self.lanes.unwritten_disk(lane, volume, block_bytes).map(LogDisk::Unwritten);
         unwritten.or_else(|| self.lanes.disk(lane, volume, block_bytes).map(LogDisk::Lane))
     }

@@ -1,0 +1,62 @@
+//! The steps that create a clone.
+
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, Backing, NewClone, NewVolume, NodeId, SnapshotVolumeName, VolumeId,
+};
+use uuid::Uuid;
+
+use super::{Applied, ControlHandle};
+
+impl ControlHandle {
+    /// Creates the volume `new` as a clone of `from`, in any group. Its backing store and geometry are those of the
+    /// source; its other options, and `node`, apply to its group as in any creation.
+    ///
+    /// The first clone in another group also creates the base of `from`, which lasts as long as the snapshot even
+    /// if the clone then fails.
+    pub async fn clone_volume(
+        &self,
+        from: SnapshotVolumeName,
+        new: NewVolume,
+        node: Option<NodeId>,
+    ) -> Result<Applied, ApiError> {
+        let request = format!("clone {from} to volume {}", new.name);
+        let cloned = self.clone_in_steps(from, new, node, &request).await;
+        cloned.map_err(|error| ApiError { request, ..error })
+    }
+
+    async fn clone_in_steps(
+        &self,
+        from: SnapshotVolumeName,
+        new: NewVolume,
+        node: Option<NodeId>,
+        request: &str,
+    ) -> Result<Applied, ApiError> {
+        let (mut state, group) = (self.state(), &from.snapshot.group);
+        let (snapshot, _) = state.find_in_snapshot(&from).map_err(|reason| reason.into_error(request))?;
+        let is_local = new.name.group() == *group;
+        if is_local || state.base_of(&from).is_none() {
+            // Outside the command queue, because it may take minutes.
+            let persisted = self.persist_snapshot(state.groups()[group].id, snapshot.id).await;
+            persisted.map_err(|reason| reason.into_error(request))?;
+            if is_local {
+                let clone = NewClone { id: new.id, from, name: new.name, is_base: false };
+                return self.submit(Action::CloneVolume(clone)).await;
+            }
+            let id = VolumeId(Uuid::new_v5(&new.id.0, b"base"));
+            state = self.submit(Action::CloneVolume(NewClone::base(id, from.clone()))).await?.state;
+        }
+        let deleted = || ApiError::new(ApiErrorKind::NotFound, request, "the snapshot has been deleted");
+        let base = state.base_of(&from).ok_or_else(deleted)?;
+        let inherited = state.groups()[group].policy.compression;
+        let is_new_group = !state.groups().contains_key(&new.name.group());
+        let clone = NewVolume {
+            backing: Backing::Log { thick: false },
+            size_bytes: Some(base.size_bytes),
+            block_size_bytes: Some(base.block_size_bytes),
+            compression: new.compression.or(is_new_group.then_some(inherited)),
+            parent: Some(base.id),
+            ..new
+        };
+        self.submit_on(Action::CreateVolume(clone), node).await
+    }
+}
