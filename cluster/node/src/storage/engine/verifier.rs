@@ -8,6 +8,7 @@ use std::time::Duration;
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{LaneError, VerifyReport};
 use ashlar_env::Clock;
+use ashlar_state::{State, VolumeId};
 use futures_lite::future::or;
 
 use super::{Lanes, ProgressTable};
@@ -56,9 +57,16 @@ impl<P: Platform> Verifier<P> {
 
     /// Verifies the open lanes in `only`, or all open lanes. Returns those that were verified completely.
     ///
+    /// A volume that has no parent in `state` must not inherit any block, now or later.
+    ///
     /// # Errors
     /// The check was cancelled, or a lane failed.
-    pub async fn run(&self, operation: u64, only: Option<&[LaneKey]>) -> Result<Vec<LaneKey>, String> {
+    pub async fn run(
+        &self,
+        operation: u64,
+        only: Option<&[LaneKey]>,
+        state: &State,
+    ) -> Result<Vec<LaneKey>, String> {
         let check = self.checks.borrow().get(&operation).cloned().unwrap_or_default();
         let (mut verified, mut done_bytes) = (Vec::new(), 0);
         for key in self.select(only) {
@@ -89,6 +97,8 @@ impl<P: Platform> Verifier<P> {
             if or(verify, track_progress).await? {
                 verified.push(key);
             }
+            let has_no_parent = |id| state.volumes().get(&VolumeId(id)).is_some_and(|it| it.parent.is_none());
+            report.borrow_mut().check_parents(|volume| has_no_parent(volume.0));
             done_bytes += report.borrow().bytes;
             self.progress.advance(operation, done_bytes);
         }

@@ -80,10 +80,10 @@ impl<P: Platform> Checker<P> {
     }
 
     async fn run(&self, operation: u64, group: Option<GroupId>) -> Result<(), Stopped> {
-        let (before, only) = (self.targets(group), self.lanes_of(group));
+        let (before, only, state) = (self.targets(group), self.lanes_of(group), self.control.state());
         let results = self
             .dispatcher
-            .on_all(async move |engine| engine.verifier().run(operation, only.as_deref()).await);
+            .on_all(async move |engine| engine.verifier().run(operation, only.as_deref(), &state).await);
         let verified: Result<Vec<_>, String> = results.await?.into_iter().collect();
         self.dispatcher.on_all(async move |engine| engine.progress().remove(operation)).await?;
         let failure = match verified {

@@ -28,7 +28,7 @@ use crate::map::{Entry, Tree};
 
 use self::counts::CountCheck;
 use crate::lane::background::Request;
-use crate::lane::state::map_diff::Visit;
+use crate::lane::state::map_diff::{Holes, Visit};
 use crate::lane::state::{LaneState, VolumeNumber};
 use crate::lane::{Inner, Lane, LaneError};
 
@@ -97,9 +97,18 @@ pub struct VerifyReport {
     pub counted: u64,
     /// Segments with a wrong live count: (segment, granules recorded, granules found).
     pub miscounted: Vec<(SegmentId, i64, i64)>,
+    /// The first inherited block of each volume that has one, in any of its versions. The lane cannot tell if it
+    /// is lost; see [`Self::check_parents`].
+    pub inherited: Vec<Corruption>,
 }
 
 impl VerifyReport {
+    /// Reports the inherited blocks of the volumes that have no parent as corruption.
+    pub fn check_parents(&mut self, has_no_parent: impl Fn(VolumeId) -> bool) {
+        self.corruptions
+            .extend(self.inherited.extract_if(.., |found| found.volume.is_some_and(&has_no_parent)));
+    }
+
     /// Returns true if all counts are correct and every corruption found has been repaired.
     #[must_use]
     pub fn is_valid(&self) -> bool {
@@ -265,9 +274,22 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
                 state.tree_of(version).map(|tree| (tree.clone(), before.unwrap_or_else(empty)))
             };
             let Some((this, before)) = trees else { return Ok(false) };
-            let mut items = Vec::new();
-            let visit = |visited: Visit<'_>| self.counted.visit(visited, from, &mut items);
-            let walked = self.inner.walk_from(from, version.volume, &this, &before, Birth::NONE, visit).await;
+            let (mut items, mut inherited, holes) = (Vec::new(), None, self.holes_to_visit(version));
+            let visit = |visited: Visit<'_>| {
+                if let (Holes::Inherited, Visit::Leaf { first, this, .. }) = (holes, &visited) {
+                    inherited =
+                        (*first..).zip(*this).find(|(_, it)| it.is_inherited()).map(|(block, _)| block);
+                }
+                self.counted.visit(visited, from, &mut items)?;
+                if inherited.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            };
+            let trees = (&this, &before);
+            let walked = self.inner.walk_with(from, version.volume, trees, Birth::NONE, holes, visit).await;
+            self.report.borrow_mut().inherited.extend(inherited.map(|block| Corruption {
+                blocks: block..=block,
+                what: "it is inherited from an origin that has been released".into(),
+                ..self.inner.corruption_of(version)
+            }));
             // Drop the references, so that writers need not preserve these versions.
             drop((this, before));
             let next = match walked {
@@ -310,6 +332,16 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Pass<'_, E, C> {
+    /// Returns the holes to search in `version`. One inherited block shows that its volume needs a parent, unless
+    /// it is in a snapshot that is only retained for other volumes.
+    fn holes_to_visit(&self, version: Version) -> Holes {
+        let state = self.inner.state();
+        let is_retained =
+            version.snapshot.and_then(|it| state.snapshots.get(&it)).is_some_and(|it| it.is_deleted());
+        let is_known = self.report.borrow().inherited.last().is_some_and(|it| it.number == version.volume);
+        if is_retained || is_known { Holes::None } else { Holes::Inherited }
+    }
+
     /// Waits before a retry, to let an unreadable item be relocated or become readable.
     async fn wait_before_retry(&self) -> Result<(), LaneError> {
         if self.inner.state().volatile_from.is_some() {

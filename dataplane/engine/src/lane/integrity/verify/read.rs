@@ -366,7 +366,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns a corruption record for `version`, with the details left at their defaults.
-    fn corruption_of(&self, Version { volume, snapshot }: Version) -> Corruption {
+    pub(super) fn corruption_of(&self, Version { volume, snapshot }: Version) -> Corruption {
         Corruption {
             volume: self.state().volumes.get(&volume).map(|volume| volume.id),
             number: volume,
