@@ -45,7 +45,10 @@ pub async fn run(bed: &Testbed, plan: &Plan, disks: &mut [DiskAdmin]) {
         }
         match bed.submit(action).await {
             Some(Ok(())) => bed.env.marks().hit(mark),
-            result if plan.faults.is_empty() => bed.env.fail("command", format!("{result:?}")),
+            // A tenant with clones deletes groups.
+            result if plan.faults.is_empty() && !plan.has_clones => {
+                bed.env.fail("command", format!("{result:?}"))
+            }
             _ => bed.env.marks().hit("admin: command failed"),
         }
     }

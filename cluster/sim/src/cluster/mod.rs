@@ -10,9 +10,10 @@
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
-//! nodes.
+//! nodes. [`clones`] adds clones in any group.
 
 mod admin;
+pub mod clones;
 pub mod directed;
 pub mod healing;
 mod history;
@@ -108,6 +109,7 @@ impl<'a> Scenario<'a> {
         };
         let tenants =
             (1..).zip(&plan.groups).map(|(index, it)| bed.tenant(&format!("g{index}"), *it, tolerance));
+        let tenants = tenants.map(|tenant| if plan.has_clones { tenant.with_clones() } else { tenant });
         let contest = match plan.reserved_group {
             Some(group) => Some(bed.in_time("creating a group", Contest::new(bed, group, tolerance)).await),
             None => None,
@@ -124,6 +126,9 @@ impl<'a> Scenario<'a> {
             .await;
         bed.in_time("reading the snapshots", join_all(self.tenants.iter_mut().map(Tenant::audit_snapshots)))
             .await;
+        if self.plan.has_clones {
+            self.audit_clones().await;
+        }
         bed.in_time("the integrity check", self.disks[0].check()).await;
         bed.await_health().await;
         self.cold_start_with_losses().await;

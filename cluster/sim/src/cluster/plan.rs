@@ -68,6 +68,8 @@ pub struct Plan {
     pub has_disk_events: bool,
     /// Whether clocks stop, which the leases do not tolerate.
     pub freezes_clocks: bool,
+    /// Whether the tenants use clones in any group, flatten them, and restore snapshots.
+    pub has_clones: bool,
     pub profile: Profile,
 }
 
@@ -116,8 +118,15 @@ impl Plan {
             admin_events: rng.below(4),
             has_disk_events: rng.hits(Rate::percent(30)),
             freezes_clocks: false,
+            has_clones: false,
             profile: profile(seed, rng),
         }
+    }
+
+    /// Returns the plan with one tenant that uses clones. It needs more steps to build up its groups.
+    pub fn with_clones(self) -> Self {
+        let groups = vec![GroupPlan { steps: self.groups[0].steps + 6, ..self.groups[0] }];
+        Self { groups, reserved_group: None, has_clones: true, ..self }
     }
 
     /// Returns the plan without any fault.

@@ -9,7 +9,8 @@ use ashlar_env::Rng;
 use ashlar_sim::SimEnv;
 use ashlar_sim::conformance::sleep;
 use ashlar_state::{
-    Action, ApiErrorKind, Name, NewClone, NewVolume, SnapshotName, State, VolumeId, VolumeName,
+    Action, ApiErrorKind, Name, NewClone, NewVolume, SnapshotName, SnapshotVolumeName, State, VolumeId,
+    VolumeName,
 };
 use uuid::Uuid;
 
@@ -37,7 +38,8 @@ type Catalog = BTreeMap<Object, u64>;
 fn catalog_of(state: &State) -> Catalog {
     let mut catalog = Catalog::new();
     catalog.extend(state.devices().keys().map(|id| (Object::Device(*id), 0)));
-    catalog.extend(state.volumes().values().map(|it| (Object::Volume(it.name.clone()), it.size_bytes)));
+    let volumes = state.volumes().values().filter(|volume| !volume.is_base());
+    catalog.extend(volumes.map(|it| (Object::Volume(it.name.clone()), it.size_bytes)));
     catalog.extend(state.hosts().keys().map(|name| (Object::Host(name.clone()), 0)));
     for (name, group) in state.groups().iter() {
         for snapshot in group.snapshots.values() {
@@ -135,19 +137,52 @@ impl Operator {
     }
 
     /// Submits `action`, which gives `object` the `value`, until it has taken effect.
+    pub async fn change(&self, object: Object, value: Option<u64>, action: Action) {
+        let is_done = |state: &State| catalog_of(state).get(&object).copied() == value;
+        self.submit(vec![(object.clone(), value)], action, None, is_done).await;
+    }
+
+    /// Creates the volume `new` as a clone of `from`, which has `size_bytes`, in any group.
+    pub async fn clone_volume(&self, from: SnapshotVolumeName, new: NewVolume, size_bytes: u64) {
+        let name = new.name.clone();
+        let effects = vec![(Object::Volume(name.clone()), Some(size_bytes))];
+        self.submit(effects, Action::CreateVolume(new), Some(from), |state| state.volume(&name).is_some())
+            .await;
+    }
+
+    /// Submits `action`, which is idempotent, until it is acknowledged.
+    pub async fn repeat(&self, effects: Vec<(Object, Option<u64>)>, action: Action) {
+        self.submit(effects, action, None, |_| false).await;
+    }
+
+    /// Submits `action` until it is acknowledged or `is_done`. With a `source`, the volume that it creates is a clone.
     ///
     /// The node may refuse only while it is starting, stopping or without a quorum, or while one of its disks is faulty.
-    pub async fn change(&self, object: Object, value: Option<u64>, mut action: Action) {
-        self.changed.borrow_mut().insert(object.clone());
-        self.pending.borrow_mut().insert(object.clone(), value);
+    async fn submit(
+        &self,
+        effects: Vec<(Object, Option<u64>)>,
+        mut action: Action,
+        source: Option<SnapshotVolumeName>,
+        is_done: impl Fn(&State) -> bool,
+    ) {
+        self.changed.borrow_mut().extend(effects.iter().map(|(object, _)| object.clone()));
+        self.pending.borrow_mut().extend(effects.iter().cloned());
         let mut pause = Duration::from_millis(10);
         let machine = loop {
             let (machine, submitted, is_shared) = (self.machine(), action.clone(), self.is_shared());
             self.commands.increment();
             machine.log(action.describe());
-            let generation = self.fault_generation();
+            let (generation, source) = (self.fault_generation(), source.clone());
             let reply = machine.call(async move |control| {
-                control.submit_on(submitted, (!is_shared).then(|| control.state().local_node())).await
+                let node = (!is_shared).then(|| control.state().local_node());
+                match (submitted, source) {
+                    (Action::CreateVolume(new), Some(from)) => {
+                        // As for any request to the API.
+                        control.read_barrier().await.map_err(|reason| reason.into_error("clone"))?;
+                        control.clone_volume(from, new, node).await
+                    }
+                    (action, _) => control.submit_on(action, node).await,
+                }
             });
             let mut error = match reply.await {
                 Some(Ok(_)) => break machine,
@@ -161,7 +196,7 @@ impl Operator {
                 && machine.call(async |control| control.read_barrier().await.is_ok()).await != Some(true)
             {
                 error = None;
-            } else if machine.state().is_some_and(|state| catalog_of(&state).get(&object).copied() == value) {
+            } else if machine.state().is_some_and(|state| is_done(&state)) {
                 self.env.marks().hit("operator: unacknowledged command took effect");
                 break machine;
             }
@@ -193,11 +228,13 @@ impl Operator {
             }
         };
         self.env.marks().hit(&format!("operator: {}", action.label()));
-        self.pending.borrow_mut().remove(&object);
-        match value {
-            Some(value) => self.expected.borrow_mut().insert(object, value),
-            None => self.expected.borrow_mut().remove(&object),
-        };
+        for (object, value) in effects {
+            self.pending.borrow_mut().remove(&object);
+            match value {
+                Some(value) => self.expected.borrow_mut().insert(object, value),
+                None => self.expected.borrow_mut().remove(&object),
+            };
+        }
         self.verify_on(machine);
     }
 

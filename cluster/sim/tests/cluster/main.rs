@@ -3,6 +3,7 @@
 //! `ASHLAR_FIRST_SEED` and `ASHLAR_SEEDS` select the seeds. With at least a scenario's default number of seeds,
 //! each of its coverage marks must be reached. `ASHLAR_LOG=info` prints the faults and the nodes' logs.
 
+mod clones;
 mod cluster;
 mod healing;
 mod lifecycle;

@@ -35,10 +35,23 @@ pub use plan::MARKS;
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run(seed: u64) -> Result<Report, Failure> {
-    let plan = HealingPlan::random(seed);
+    simulate_plan("healing_at_random", seed, HealingPlan::random(seed))
+}
+
+/// Runs one seed with clones in any group.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run_with_clones(seed: u64) -> Result<Report, Failure> {
+    let mut plan = HealingPlan::random(seed);
+    plan.cluster.has_clones = true;
+    simulate_plan("clones_during_healing", seed, plan)
+}
+
+fn simulate_plan(test: &str, seed: u64, plan: HealingPlan) -> Result<Report, Failure> {
     tracing::info!(seed, ?plan);
     let (profile, nodes) = (plan.cluster.profile, plan.cluster.nodes.clone());
-    simulate("healing_at_random", seed, &profile, nodes, Planted::default(), async move |bed| {
+    simulate(test, seed, &profile, nodes, Planted::default(), async move |bed| {
         or(run_plan(&bed, &plan), mark_moves(&bed)).await;
     })
 }

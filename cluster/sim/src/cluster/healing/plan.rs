@@ -155,6 +155,7 @@ impl HealingPlan {
             admin_events: rng.between(2, 4),
             has_disk_events: false,
             freezes_clocks: false,
+            has_clones: false,
             profile: profile(seed, rng),
         };
         Self { layout: layout.name, cluster, ballast }

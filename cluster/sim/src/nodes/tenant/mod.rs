@@ -1,5 +1,7 @@
 //! A tenant: one volume group with its target, and the hosts that use it. The tenant changes the group while
-//! its hosts issue I/O.
+//! its hosts issue I/O. With [`Tenant::with_clones`], it also has the groups of its clones.
+
+mod clones;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +16,8 @@ use ashlar_sim::check::Value;
 use ashlar_sim::check::volume::{SnapshotTicket, VolumeChecker};
 use ashlar_sim::conformance::{Signal, sleep, within};
 use ashlar_state::{
-    Action, Backing, DiskIdentity, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume,
-    NodeRole, Nqn, QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    Action, Backing, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, NodeRole, Nqn,
+    QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
 };
 
 use super::operator::{Object, Operator};
@@ -64,7 +66,8 @@ pub struct Tenant {
     clients: Rc<Clients>,
     plan: GroupPlan,
     tolerance: Tolerance,
-    /// The name of both the group and the target.
+    has_clones: bool,
+    /// The name of both the first group and the target.
     name: Name,
     /// Numbers the volumes and snapshots. A volume's number is its namespace ID.
     last_number: u32,
@@ -87,6 +90,7 @@ impl Tenant {
             clients,
             plan,
             tolerance,
+            has_clones: false,
             name: Name::parse(name).expect("a valid name"),
             last_number: 0,
             volumes: BTreeMap::new(),
@@ -121,8 +125,14 @@ impl Tenant {
         self.set_up().await;
         for _ in 0..self.plan.steps {
             self.start_hosts().await;
+            if self.has_clones {
+                self.change_clones().await;
+                continue;
+            }
             match self.random_below(12) {
-                0..4 if self.snapshots.len() < SNAPSHOTS_MAX => self.create_snapshot().await,
+                0..4 if self.snapshots.len() < SNAPSHOTS_MAX => {
+                    drop(self.create_snapshot(self.name.clone()).await)
+                }
                 0..4 => self.delete_snapshot().await,
                 4..7 if self.volumes.len() < VOLUMES_MAX => self.clone_any().await,
                 7 if self.volumes.len() < VOLUMES_MAX => drop(self.create_volume().await),
@@ -131,6 +141,10 @@ impl Tenant {
                 _ => self.grow_volume().await,
             }
         }
+        self.await_hosts().await;
+    }
+
+    async fn await_hosts(&self) {
         for host in self.hosts.take() {
             host.wait().await;
         }
@@ -154,7 +168,8 @@ impl Tenant {
     /// Reads and checks all blocks of all snapshots, through new clones.
     pub async fn audit_snapshots(&mut self) {
         for (snapshot, volume) in self.images() {
-            self.clone_volume(snapshot, volume).await;
+            let group = if self.has_clones { self.any_group() } else { self.name.clone() };
+            self.clone_volume(&snapshot, &volume, &group).await;
         }
     }
 
@@ -178,9 +193,9 @@ impl Tenant {
             .collect()
     }
 
-    fn new_volume_name(&mut self) -> VolumeName {
+    fn new_volume_name(&mut self, group: &Name) -> VolumeName {
         self.last_number += 1;
-        VolumeName::parse(&format!("{}/v{}", self.name, self.last_number)).expect("a valid name")
+        VolumeName::parse(&format!("{group}/v{}", self.last_number)).expect("a valid name")
     }
 
     async fn create_target(&self) {
@@ -284,37 +299,38 @@ impl Tenant {
         }
     }
 
-    async fn create_volume(&mut self) -> Rc<Volume> {
-        let name = self.new_volume_name();
-        let block_bytes: u32 = if self.random_below(2) == 0 { 512 } else { 4096 };
-        // With several lanes, hosts work on both sides of the first stripe boundary.
-        let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
-        let size_bytes = 2 * middle_bytes;
-        let thick = self.random_below(3) == 0 && !self.plan.is_thin;
+    /// Returns the request for a thin volume, with the planned policy if its group is new.
+    fn new_volume(&self, name: &VolumeName) -> NewVolume {
         // The replica count of an existing group may have changed.
-        let is_first = self.volumes.is_empty();
+        let is_first = self.volumes.keys().all(|other| other.group() != name.group());
         let domain = match self.plan.label {
             Some(label) => FailureDomain::parse(label).expect("a valid name"),
             None if self.operator.is_shared() => FailureDomain::Node,
             None => FailureDomain::Device,
         };
-        let new = NewVolume {
-            id: VolumeId(self.operator.new_id()),
-            name: name.clone(),
-            backing: Backing::Log { thick },
-            size_bytes: Some(size_bytes),
-            block_size_bytes: Some(block_bytes),
-            read_only: false,
+        NewVolume {
             compression: Some(self.plan.compression),
             replicas: is_first.then_some(self.plan.replicas),
             min_replicas: is_first.then_some(self.plan.min_replicas),
             failure_domain: is_first.then_some(domain),
+            ..NewVolume::thin(VolumeId(self.operator.new_id()), name.clone())
+        }
+    }
+
+    async fn create_volume(&mut self) -> Rc<Volume> {
+        let name = self.new_volume_name(&self.name.clone());
+        let block_bytes: u32 = if self.random_below(2) == 0 { 512 } else { 4096 };
+        // With several lanes, hosts work on both sides of the first stripe boundary.
+        let middle_bytes = if self.plan.lanes > 1 { STRIPE_BYTES } else { 64 << 10 };
+        let size_bytes = 2 * middle_bytes;
+        let thick = self.random_below(3) == 0 && !self.plan.is_thin;
+        let new = NewVolume {
+            backing: Backing::Log { thick },
+            size_bytes: Some(size_bytes),
+            block_size_bytes: Some(block_bytes),
             lanes: Some(self.plan.lanes),
-            limits: QosLimits::default(),
             lazy: true,
-            force: false,
-            identity: DiskIdentity::default(),
-            parent: None,
+            ..self.new_volume(&name)
         };
         self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CreateVolume(new)).await;
         self.env().marks().hit(if thick { "tenant: thick volume" } else { "tenant: thin volume" });
@@ -351,7 +367,7 @@ impl Tenant {
         model.tolerance.set(self.tolerance);
         // The other replicas of a shared group may be on nodes that are down.
         let replicas = if self.operator.is_shared() { 1 } else { self.plan.replicas };
-        machines.iter().for_each(|machine| machine.register(Rc::clone(&model), self.name.clone(), replicas));
+        machines.iter().for_each(|machine| machine.register(Rc::clone(&model), name.group(), replicas));
         model
     }
 
@@ -372,61 +388,101 @@ impl Tenant {
         let is_free = |name: &&VolumeName| self.snapshots.values().all(|images| !images.contains_key(*name));
         let name = self.choose(self.volumes.keys().filter(is_free)).cloned();
         let Some(name) = name.filter(|_| self.volumes.len() > 1) else { return };
-        self.volumes.remove(&name).expect("chosen above").model.retire();
-        let detach = Action::DetachVolume { target: self.name.clone(), volume: name.clone() };
-        self.operator.delete(Object::Namespace(self.name.clone(), name.clone()), detach).await;
+        self.remove_volume(name).await;
+    }
+
+    async fn remove_volume(&mut self, name: VolumeName) {
+        self.detach(&name).await;
         self.operator.delete(Object::Volume(name.clone()), Action::DeleteVolume { volume: name }).await;
     }
 
-    async fn create_snapshot(&mut self) {
+    /// Detaches a volume from the target, and returns its retired model.
+    async fn detach(&mut self, name: &VolumeName) -> TenantVolume {
+        let volume = self.volumes.remove(name).expect("the volume is attached");
+        volume.model.retire();
+        let detach = Action::DetachVolume { target: self.name.clone(), volume: name.clone() };
+        self.operator.delete(Object::Namespace(self.name.clone(), name.clone()), detach).await;
+        volume
+    }
+
+    async fn create_snapshot(&mut self, group: Name) -> SnapshotName {
         self.last_number += 1;
-        let snapshot =
-            SnapshotName::parse(&format!("{}@s{}", self.name, self.last_number)).expect("a valid name");
+        let snapshot = SnapshotName::parse(&format!("{group}@s{}", self.last_number)).expect("a valid name");
         let begin = |volume: &TenantVolume| {
             let (source, extents) = (Rc::clone(&volume.model), volume.model.extents().clone());
             let ticket = Some(source.checker().begin_snapshot(extents.iter().cloned().flatten()));
             Image { source, size_bytes: volume.size_bytes, extents, ticket, contents: Vec::new() }
         };
-        let mut images: BTreeMap<_, _> =
-            self.volumes.iter().map(|(name, it)| (name.clone(), begin(it))).collect();
+        let members = self.volumes.iter().filter(|(name, _)| name.group() == group);
+        let mut images: BTreeMap<_, _> = members.map(|(name, it)| (name.clone(), begin(it))).collect();
         let create = Action::CreateSnapshot { snapshot: snapshot.clone(), id: None };
         self.operator.create(Object::Snapshot(snapshot.clone()), create).await;
         for image in images.values_mut() {
             image.source.checker().end_snapshot(image.ticket.as_mut().expect("set above"));
         }
-        self.snapshots.insert(snapshot, images);
+        self.snapshots.insert(snapshot.clone(), images);
+        snapshot
     }
 
-    /// Deletes a snapshot that has no clones.
+    /// Deletes a snapshot. Only a tenant [with clones](Self::with_clones) deletes one that has clones.
     async fn delete_snapshot(&mut self) {
-        let is_free =
-            |name: &&SnapshotName| self.volumes.values().all(|it| it.origin.as_ref() != Some(*name));
+        let is_free = |name: &&SnapshotName| self.has_clones || !self.is_origin(name);
         let Some(snapshot) = self.choose(self.snapshots.keys().filter(is_free)).cloned() else { return };
+        self.remove_snapshot(snapshot).await;
+    }
+
+    async fn remove_snapshot(&mut self, snapshot: SnapshotName) {
+        ashlar_sim::sometimes!(self.env().marks(), self.is_origin(&snapshot), "clones: origin deleted");
         self.snapshots.remove(&snapshot);
         self.operator.delete(Object::Snapshot(snapshot.clone()), Action::DeleteSnapshot { snapshot }).await;
     }
 
+    fn is_origin(&self, snapshot: &SnapshotName) -> bool {
+        self.volumes.values().any(|volume| volume.origin.as_ref() == Some(snapshot))
+    }
+
     async fn clone_any(&mut self) {
         match self.choose(self.images()) {
-            Some((snapshot, volume)) => self.clone_volume(snapshot, volume).await,
-            None => self.create_snapshot().await,
+            Some((snapshot, volume)) => drop(self.clone_volume(&snapshot, &volume, &snapshot.group).await),
+            None => drop(self.create_snapshot(self.name.clone()).await),
         }
     }
 
-    /// Clones `volume` from `snapshot`, and checks the contents of the clone.
-    async fn clone_volume(&mut self, snapshot: SnapshotName, volume: VolumeName) {
-        let name = self.new_volume_name();
-        let image = &self.snapshots[&snapshot][&volume];
-        let (source, size_bytes) = (Rc::clone(&image.source), image.size_bytes);
+    /// Clones `volume` from `snapshot` into `group`, and checks the contents of the clone.
+    async fn clone_volume(
+        &mut self,
+        snapshot: &SnapshotName,
+        volume: &VolumeName,
+        group: &Name,
+    ) -> VolumeName {
+        let (name, size_bytes) = (self.new_volume_name(group), self.snapshots[snapshot][volume].size_bytes);
         let short_name = volume.as_str().rsplit('/').next().expect("there is a last part");
         let from = SnapshotVolumeName::parse(&format!("{snapshot}/{short_name}")).expect("a valid name");
-        let new = NewClone { id: VolumeId(self.operator.new_id()), from, name: name.clone(), is_base: false };
-        self.operator.change(Object::Volume(name.clone()), Some(size_bytes), Action::CloneVolume(new)).await;
+        if *group == snapshot.group {
+            let id = VolumeId(self.operator.new_id());
+            let clone = Action::CloneVolume(NewClone { id, from, name: name.clone(), is_base: false });
+            self.operator.change(Object::Volume(name.clone()), Some(size_bytes), clone).await;
+        } else {
+            self.clone_into_other_group(from, &name, size_bytes).await;
+        }
+        let model = self.attach_image(&name, snapshot, volume).await;
+        self.volumes.insert(name.clone(), TenantVolume { model, size_bytes, origin: Some(snapshot.clone()) });
+        name
+    }
+
+    /// Attaches volume `name`, checks that it equals `volume` in `snapshot`, and returns its model.
+    async fn attach_image(
+        &mut self,
+        name: &VolumeName,
+        snapshot: &SnapshotName,
+        volume: &VolumeName,
+    ) -> Rc<Volume> {
+        let image = &self.snapshots[snapshot][volume];
+        let source = Rc::clone(&image.source);
         let checker = source.checker().for_clone(&image.contents);
-        let model = self.attach(&name, source.block_bytes, checker, image.extents.clone()).await;
+        let model = self.attach(name, source.block_bytes, checker, image.extents.clone()).await;
         let reader = self.new_host(&model).await;
-        let image =
-            self.snapshots.get_mut(&snapshot).and_then(|it| it.get_mut(&volume)).expect("found above");
+        let image = self.snapshots.get_mut(snapshot).and_then(|it| it.get_mut(volume)).expect("found above");
         if let Some(ticket) = image.ticket.take() {
             let data = reader.dump().await;
             match source.checker().check_snapshot(ticket, &data) {
@@ -439,6 +495,6 @@ impl Tenant {
             reader.audit().await;
             self.env().marks().hit("tenant: snapshot checked again");
         }
-        self.volumes.insert(name, TenantVolume { model, size_bytes, origin: Some(snapshot) });
+        model
     }
 }
