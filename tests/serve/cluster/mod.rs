@@ -1,5 +1,6 @@
 //! Clusters of several processes: joining, requests through any node, failures and recovery.
 
+mod clones;
 mod failover;
 mod faults;
 mod gateways;

@@ -1,5 +1,6 @@
 //! Volume features: snapshots, thin provisioning, striping and QoS.
 
+mod clones;
 mod log_structured;
 mod orchestrators;
 mod qos;

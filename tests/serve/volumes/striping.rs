@@ -14,14 +14,14 @@ const STRIPE: u64 = 2 * MIB / BLOCK as u64;
 
 /// Fills one transfer's worth of blocks starting at `lba`. The transfer may span two lanes.
 #[track_caller]
-fn fill(host: &mut Host, nsid: u32, lba: u64, with: u8) {
+pub(super) fn fill(host: &mut Host, nsid: u32, lba: u64, with: u8) {
     let (blocks, data) = (TRANSFER_BYTES as u32 / BLOCK, vec![with; TRANSFER_BYTES]);
     let write = io::write(nsid, lba, blocks, false);
     assert_eq!(host.call(write, Data::ToController(data.len() as u32), &data).0, Status::SUCCESS);
 }
 
 #[track_caller]
-fn assert_filled(host: &mut Host, nsid: u32, lba: u64, with: u8) {
+pub(super) fn assert_filled(host: &mut Host, nsid: u32, lba: u64, with: u8) {
     let read = io::read(nsid, lba, TRANSFER_BYTES as u32 / BLOCK);
     let (status, data) = host.call(read, Data::FromController(TRANSFER_BYTES as u32), &[]);
     assert_eq!(status, Status::SUCCESS);
@@ -29,7 +29,7 @@ fn assert_filled(host: &mut Host, nsid: u32, lba: u64, with: u8) {
 }
 
 /// Returns the start LBAs of the transfers: one inside each stripe and one across each stripe boundary.
-fn test_lbas() -> impl Iterator<Item = u64> {
+pub(super) fn test_lbas() -> impl Iterator<Item = u64> {
     (0..7).flat_map(|stripe| [stripe * STRIPE + 100, (stripe + 1) * STRIPE - 5])
 }
 
