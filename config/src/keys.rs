@@ -16,7 +16,7 @@ pub(crate) struct Table {
 pub(crate) const TABLES: [Table; 14] = [
     Table { path: "node", keys: &["name", "data", "labels", "roles"] },
     Table { path: "reactors", keys: &["cores", "numa_node", "spin"] },
-    Table { path: "memory", keys: &["buffers", "map_cache"] },
+    Table { path: "memory", keys: &["buffers", "map_cache", "dedup_index"] },
     Table { path: "scrub", keys: &["rate"] },
     Table { path: "space", keys: &["warn_below"] },
     Table { path: "nvmeof", keys: &["listen", "discovery", "advertise", "referrals", "limits"] },

@@ -95,6 +95,7 @@ fn read_tables<'a>(root: &DeTable<'a>, errors: &Errors<'a>) -> Config {
         memory: Memory {
             buffers: memory.read("buffers", default.memory.buffers, value::memory),
             map_cache: memory.read("map_cache", default.memory.map_cache, value::memory),
+            dedup_index: memory.read("dedup_index", default.memory.dedup_index, value::memory),
         },
         devices: device::read_all(root, errors),
         scrub: Scrub { rate: scrub.read("rate", default.scrub.rate, value::rate) },

@@ -118,6 +118,8 @@ pub struct Memory {
     pub buffers: Option<Bytes>,
     /// `map_cache`: memory for the map leaves of log-structured volumes, divided evenly between the groups.
     pub map_cache: Option<Bytes>,
+    /// `dedup_index`: memory for the index of each dedup domain whose block store the node serves.
+    pub dedup_index: Option<Bytes>,
 }
 
 impl Memory {

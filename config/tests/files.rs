@@ -132,7 +132,7 @@ fn near_toml() -> impl Strategy<Value = String> {
         Just("[iscsi.limits]".to_owned()),
         Just("[[nvmeof]]".to_owned()),
         Just("[[device]]".to_owned()),
-        "(path|file|size|pci|backend|device|name|cores|spin|buffers|map_cache|rate|warn_below|listen|advertise|referrals|limits|labels|level|max_transfer) = (\\[\\]|\\{\\}|[0-9]{1,24}|\"[^\"\\\\\n]{0,12}\"|1979-05-27|true|[0-9].[0-9])",
+        "(path|file|size|pci|backend|device|name|cores|spin|buffers|map_cache|dedup_index|rate|warn_below|listen|advertise|referrals|limits|labels|level|max_transfer) = (\\[\\]|\\{\\}|[0-9]{1,24}|\"[^\"\\\\\n]{0,12}\"|1979-05-27|true|[0-9].[0-9])",
         "(nvmeof|iscsi|node|log|api)\\.(listen|name|level|limits\\.io_queues) = .{0,12}",
         ".{0,20}",
     ];

@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args, Subcommand};
 
 use super::error::CliError;
 use super::output::{bytes_or_dash, fields, or_dash, scrub, space_rows};
-use super::{Global, output};
+use super::{Global, operation, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
@@ -19,7 +19,7 @@ pub(crate) enum GroupCommand {
         /// The group
         group: String,
     },
-    /// Change a group's compression or replication, while hosts use it
+    /// Change a group's compression, replication or dedup domain, while hosts use it
     Set(Set),
     /// Rename a group with all its volumes and snapshots; attached hosts do not notice
     Rename {
@@ -39,6 +39,16 @@ pub(crate) enum GroupCommand {
         #[arg(long, value_name = "NODE")]
         to: String,
     },
+    /// Deduplicate, compact and encode a group now, instead of in the background
+    ///
+    /// The other groups of its dedup domain take part in the deduplication. Host I/O continues, but is slower.
+    Optimize {
+        /// The group
+        group: String,
+        /// Wait until the operation ends; fails if the operation fails
+        #[arg(long)]
+        watch: bool,
+    },
     /// Keep a group on one node whenever that node is up
     Pin {
         /// The group
@@ -57,7 +67,7 @@ pub(crate) enum GroupCommand {
 #[derive(Args, Debug)]
 #[command(group(
     ArgGroup::new("change").required(true).multiple(true)
-        .args(["compress", "replicas", "min_replicas", "failure_domain"])
+        .args(["compress", "replicas", "min_replicas", "failure_domain", "dedup"])
 ))]
 pub(crate) struct Set {
     /// The group
@@ -74,6 +84,9 @@ pub(crate) struct Set {
     /// The unit of failure that no two replicas have in common: node, or a node label such as rack
     #[arg(long, value_name = "DOMAIN")]
     failure_domain: Option<String>,
+    /// Join this dedup domain; existing data is deduplicated in the background. A group cannot leave its domain
+    #[arg(long, value_name = "DOMAIN")]
+    dedup: Option<String>,
 }
 
 /// Returns the parser for compression algorithm names.
@@ -89,15 +102,17 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
     match command {
         GroupCommand::List => output::show(global.output, &client.groups()?, list_table),
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
-        GroupCommand::Set(Set { group, compress, replicas, min_replicas, failure_domain }) => {
+        GroupCommand::Set(Set { group, compress, replicas, min_replicas, failure_domain, dedup }) => {
             let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();
             let request =
-                UpdateGroupRequest { compression: compress, replicas, min_replicas, failure_domain };
+                UpdateGroupRequest { compression: compress, replicas, min_replicas, failure_domain, dedup };
             let group = client.update_group(&group, &request)?;
             output::show(global.output, &group, |group| {
                 let compression = format!("compression of {}: {}", group.name, group.compression.as_str());
                 let replicas = format!("replicas of {}: {}", group.name, replication(group));
-                let lines = [compress.map(|_| compression), changes_replication.then_some(replicas)];
+                let domain =
+                    request.dedup.as_ref().map(|domain| format!("dedup domain of {}: {domain}", group.name));
+                let lines = [compress.map(|_| compression), changes_replication.then_some(replicas), domain];
                 lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
             })
         }
@@ -109,6 +124,18 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
         GroupCommand::Move { group, to } => {
             let group = client.move_group(&group, &to)?;
             output::show(global.output, &group, |group| format!("owner of {}: {}", group.name, group.owner))
+        }
+        GroupCommand::Optimize { group, watch } => {
+            let started = client.optimize_group(&group)?;
+            if watch {
+                return operation::watch(started.id, global);
+            }
+            output::show(global.output, &started, |started| {
+                let id = started.id;
+                format!(
+                    "operation {id} is optimizing {group}; follow it with: ashlar operation show {id} --watch"
+                )
+            })
         }
         GroupCommand::Pin { group, to } => {
             output::show(global.output, &client.pin_group(&group, to.as_deref())?, pin_summary)
@@ -177,6 +204,8 @@ fn show_table(group: &GroupView) -> String {
         ("Health", group.health.as_str().to_owned()),
         ("Lanes", group.lanes.to_string()),
     ];
+    let role = if group.is_block_store { "Block store of" } else { "Dedup domain" };
+    rows.extend(group.dedup.clone().map(|domain| (role, domain)));
     rows.extend(group.pinned.clone().map(|node| ("Pinned to", node)));
     for (name, nodes) in [
         ("Extended on", &group.extension_nodes),

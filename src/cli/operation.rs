@@ -29,7 +29,7 @@ pub(crate) enum OperationCommand {
         #[arg(long)]
         watch: bool,
     },
-    /// Stop a running operation; only checks can be stopped
+    /// Stop a running operation; only checks and optimizations can be stopped
     Stop {
         /// The operation's ID
         operation: u64,

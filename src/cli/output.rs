@@ -125,16 +125,47 @@ pub(crate) fn space_rows(space: &SpaceView) -> Vec<(&'static str, String)> {
     if *space == SpaceView::default() {
         return Vec::new();
     }
-    let saved =
-        space.compression_saved_bytes.map(|bytes| format!("{} by compression", Bytes::new(bytes).rounded()));
-    vec![
+    let mut rows = vec![
         ("Logical", bytes_or_dash(space.logical_bytes)),
         ("Stored", bytes_or_dash(space.stored_bytes)),
         ("Shared", bytes_or_dash(space.shared_bytes)),
-        ("Saved", or_dash(saved.unwrap_or_default())),
-        ("Physical", bytes_or_dash(space.physical_bytes)),
-        ("Reserved", bytes_or_dash(space.reserved_bytes)),
-    ]
+        ("Saved", or_dash(savings(space).join(", "))),
+    ];
+    let of_groups = [("Overhead", space.overhead_bytes), ("Redundancy", space.redundancy_bytes)];
+    rows.extend(of_groups.into_iter().filter_map(|(name, bytes)| Some((name, Bytes::new(bytes?).rounded()))));
+    rows.push(("Physical", bytes_or_dash(space.physical_bytes)));
+    rows.push(("Reserved", bytes_or_dash(space.reserved_bytes)));
+    rows
+}
+
+/// Describes the savings by compression, and those by deduplication and clones if there are any.
+fn savings(space: &SpaceView) -> Vec<String> {
+    let nonzero = |bytes: Option<u64>| bytes.filter(|bytes| *bytes > 0);
+    let all = [
+        (nonzero(space.deduplicated_bytes), "deduplication"),
+        (space.compression_saved_bytes, "compression"),
+        (nonzero(space.clone_saved_bytes), "clones"),
+    ];
+    all.into_iter()
+        .filter_map(|(bytes, by)| Some(format!("{} by {by}", Bytes::new(bytes?).rounded())))
+        .collect()
+}
+
+/// Formats how the logical space of a dedup domain or of the cluster leads to its physical space.
+pub(crate) fn space_equation(space: &SpaceView) -> String {
+    let mut text = format!("{} logical", bytes_or_dash(space.logical_bytes));
+    let terms = [
+        ('-', space.deduplicated_bytes, "deduplicated"),
+        ('-', space.compression_saved_bytes, "compressed"),
+        ('-', space.clone_saved_bytes, "cloned"),
+        ('+', space.overhead_bytes, "overhead"),
+        ('+', space.redundancy_bytes, "redundancy"),
+    ];
+    for (sign, bytes, name) in terms {
+        let Some(bytes) = bytes else { return "unknown".to_owned() };
+        text.extend((bytes > 0).then(|| format!(" {sign} {} {name}", Bytes::new(bytes).rounded())));
+    }
+    format!("{text} = {} physical", bytes_or_dash(space.physical_bytes))
 }
 
 /// Formats scrub progress, the age of the last pass and the corruption count.

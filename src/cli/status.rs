@@ -102,6 +102,14 @@ fn table(status: &StatusView) -> String {
             ),
         ),
     ];
+    let capacity_row = rows.iter().position(|(name, _)| *name == "Capacity").expect("it is listed above");
+    let space =
+        (status.space.physical_bytes != Some(0)).then(|| ("Space", output::space_equation(&status.space)));
+    let domains = status.dedup_domains.iter().map(|domain| {
+        let groups = count(domain.groups, "group");
+        ("Dedup", format!("{}, {groups}: {}", domain.name, output::space_equation(&domain.space)))
+    });
+    rows.splice(capacity_row + 1..capacity_row + 1, space.into_iter().chain(domains));
     if status.nodes.len() > 1 {
         let up = status.nodes.iter().filter(|node| node.state == MemberState::Up).count();
         let leader =

@@ -133,6 +133,10 @@ pub(crate) struct Create {
     /// default that of the existing group, otherwise 1. Fixed by the group's first volume
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=16))]
     lanes: Option<u8>,
+    /// Store blocks only once among all groups of this dedup domain, which is created with its first group; by
+    /// default the domain of the existing group, otherwise none
+    #[arg(long, value_name = "DOMAIN", conflicts_with = "backing")]
+    dedup: Option<String>,
     /// The node that serves the volume at first; by default the owner of its group. A new group goes to the
     /// node that --api names, or to another one if that node lacks the storage role or enough devices
     #[arg(long)]
@@ -239,6 +243,7 @@ impl Create {
             min_replicas: self.min_replicas,
             failure_domain: self.failure_domain,
             lanes: self.lanes,
+            dedup: self.dedup,
             limits: self.limits.limits(),
             force: self.force,
             node: self.node,

@@ -94,7 +94,7 @@ impl Space {
             groups: groups.collect(),
             volumes: state
                 .local_volumes()
-                .filter(|it| !it.is_base())
+                .filter(|it| state.is_listed(it))
                 .map(|volume| volume_view(state, live, volume))
                 .collect(),
         }
@@ -121,7 +121,7 @@ const DEVICES: [Row<DeviceView>; 4] = [
     ("ashlar_device_free", "Space on the device available for host writes", |device| device.space.free_bytes),
 ];
 
-const GROUPS: [Row<GroupView>; 6] = [
+const GROUPS: [Row<GroupView>; 10] = [
     ("ashlar_group_logical", "Mapped data in the group's volumes, before compression", |group| {
         group.space.logical_bytes
     }),
@@ -134,6 +134,20 @@ const GROUPS: [Row<GroupView>; 6] = [
     ("ashlar_group_compression_saved", "Space saved by compression in the group's volumes", |group| {
         group.space.compression_saved_bytes
     }),
+    ("ashlar_group_deduplicated", "Mapped data of the group that is in its domain's block store", |group| {
+        group.space.deduplicated_bytes
+    }),
+    ("ashlar_group_clone_saved", "Space saved by clones and offloaded copies within the group", |group| {
+        group.space.clone_saved_bytes
+    }),
+    (
+        "ashlar_group_overhead",
+        "One copy of the group's snapshots, metadata, garbage and unfilled slots",
+        |group| group.space.overhead_bytes,
+    ),
+    ("ashlar_group_redundancy", "Device space of the group's further replicas and parity", |group| {
+        group.space.redundancy_bytes
+    }),
     ("ashlar_group_physical", "Device space used by the group, including reclaimable space", |group| {
         group.space.physical_bytes
     }),
@@ -142,7 +156,7 @@ const GROUPS: [Row<GroupView>; 6] = [
     }),
 ];
 
-const VOLUMES: [Row<VolumeView>; 7] = [
+const VOLUMES: [Row<VolumeView>; 8] = [
     ("ashlar_volume_size", "Provisioned size of the volume", |volume| Some(volume.size_bytes)),
     ("ashlar_volume_logical", "Mapped data in the volume, before compression", |volume| {
         volume.space.logical_bytes
@@ -158,6 +172,11 @@ const VOLUMES: [Row<VolumeView>; 7] = [
     ("ashlar_volume_compression_saved", "Space saved by compression in the volume", |volume| {
         volume.space.compression_saved_bytes
     }),
+    (
+        "ashlar_volume_deduplicated",
+        "Mapped data of the volume that is in its domain's block store",
+        |volume| volume.space.deduplicated_bytes,
+    ),
     ("ashlar_volume_physical", "Data exclusive to the volume, summed over all replicas", |volume| {
         volume.space.physical_bytes
     }),
@@ -188,6 +207,21 @@ fn encode<V>(
     Ok(())
 }
 
+/// Encodes the dedup domain of each group that has one, by which queries sum the groups' figures.
+fn encode_domains(encoder: &mut DescriptorEncoder<'_>, groups: &[(String, GroupView)]) -> Result<(), Error> {
+    let (one, help) =
+        (ConstGauge::new(1_u64), "1 for each group of a dedup domain, as a member or as its store");
+    let mut metrics =
+        encoder.encode_descriptor("ashlar_group_dedup_domain", help, None, one.metric_type())?;
+    for (id, group) in groups {
+        let Some(domain) = &group.dedup else { continue };
+        let role = if group.is_block_store { "store" } else { "member" };
+        let labels = [("group", group.name.as_str()), ("id", id), ("domain", domain), ("role", role)];
+        one.encode(metrics.encode_family(&labels)?)?;
+    }
+    Ok(())
+}
+
 impl Collector for SpaceMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
         let sample = self.0.lock().expect("no panic while held");
@@ -200,6 +234,7 @@ impl Collector for SpaceMetrics {
         }
         let devices = devices.iter().map(|view| (view.path.as_str(), view.id.to_string(), view));
         encode(&mut encoder, "device", &DEVICES, &devices.collect::<Vec<_>>())?;
+        encode_domains(&mut encoder, groups)?;
         let groups = groups.iter().map(|(id, view)| (view.name.as_str(), id.clone(), view));
         encode(&mut encoder, "group", &GROUPS, &groups.collect::<Vec<_>>())?;
         let volumes = volumes.iter().map(|view| (view.name.as_str(), view.id.to_string(), view));

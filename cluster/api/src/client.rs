@@ -256,6 +256,11 @@ impl Client {
         self.send(Method::POST, &format!("/v1/groups/{}/move", segment(name)), &request)
     }
 
+    /// `POST /v1/groups/{name}/optimize`: returns the operation.
+    pub fn optimize_group(&self, name: &str) -> Reply<OperationView> {
+        self.call(Method::POST, &format!("/v1/groups/{}/optimize", segment(name)))
+    }
+
     /// `PUT /v1/groups/{name}/pin`; without `node`, to the present owner.
     pub fn pin_group(&self, name: &str, node: Option<&str>) -> Reply<GroupView> {
         let request = PinGroupRequest { node: node.map(str::to_owned) };

@@ -26,6 +26,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         min_replicas: None,
         failure_domain: None,
         lanes: None,
+        dedup: None,
         limits: QosLimits::default(),
         force: false,
         node: None,

@@ -21,6 +21,7 @@ fn log(name: &str) -> CreateVolumeRequest {
         min_replicas: None,
         failure_domain: None,
         lanes: None,
+        dedup: None,
         limits: QosLimits::default(),
         force: false,
         node: None,

@@ -492,6 +492,8 @@ fn affects_targets(state: &State, event: &Event) -> bool {
         | Event::SnapshotCreated { .. }
         | Event::SnapshotDeleted { .. }
         | Event::GroupPolicyChanged { .. }
+        | Event::DedupDomainJoined { .. }
+        | Event::OptimizationStarted { .. }
         | Event::LaneUpdated { .. }
         | Event::ReservationSaved { .. }
         | Event::DiskLocated { .. } => false,

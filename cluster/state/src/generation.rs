@@ -46,9 +46,9 @@ impl State {
 
     fn group_with_new_data(&self, event: &Event) -> Option<&Group> {
         match event {
-            Event::SnapshotCreated { group, .. } | Event::SnapshotRestored { group, .. } => {
-                self.groups.get(group)
-            }
+            Event::DedupDomainJoined { group }
+            | Event::SnapshotCreated { group, .. }
+            | Event::SnapshotRestored { group, .. } => self.groups.get(group),
             Event::VolumeCreated { volume } | Event::VolumeResized { volume, .. } => {
                 self.groups.get(&self.volumes.get(volume).filter(|volume| volume.backing.is_log())?.group())
             }

@@ -13,8 +13,8 @@ use crate::map::{Map, MultiMap, Numbers, Set};
 use crate::shared::usage::saturate;
 use crate::storage::device::disk_key;
 use crate::{
-    ApiToken, Backing, Device, DeviceState, Group, GroupId, Host, Intent, Name, NodeId, SecretHash, State,
-    Target, Tombstone, Volume, VolumeId, VolumeName,
+    ApiToken, Backing, DedupRole, Device, DeviceState, Group, GroupId, Host, Intent, Name, NodeId,
+    SecretHash, State, Target, Tombstone, Volume, VolumeId, VolumeName,
 };
 
 /// Totals over the volumes and groups that a node owns.
@@ -96,6 +96,10 @@ pub(crate) struct Index {
     pub moving_groups: Set<Name>,
     /// The groups whose owner is not the preferred one.
     pub displaced_groups: Set<Name>,
+    /// The member groups of each dedup domain.
+    pub dedup_members: MultiMap<Name, Name>,
+    /// The block store of each dedup domain.
+    pub block_stores: Map<Name, Name>,
     pub abandoned_nodes: Set<NodeId>,
     pub devices: MultiMap<NodeId, Uuid>,
     /// Namespace ids by volume and target.
@@ -149,7 +153,9 @@ impl Index {
     }
 
     fn volume(&mut self, volume: &Volume, group: &Group, present: bool) {
-        let (id, node, size_bytes) = (volume.id, group.owner, u128::from(volume.size_bytes));
+        // The size of a block store says nothing about its data.
+        let size_bytes = if group.is_block_store() { 0 } else { u128::from(volume.size_bytes) };
+        let (id, node) = (volume.id, group.owner);
         self.volume_names.set(volume.name.clone(), id, present);
         if !volume.limits.is_none() {
             self.limited_volumes.set(id, present);
@@ -209,6 +215,11 @@ impl Index {
         self.groups.set(group.owner, name.clone(), present);
         for node in group.nodes() {
             self.rerank(node, |it| it.stored_groups.set(node, name.clone(), present));
+        }
+        match &group.dedup {
+            Some(DedupRole::Member(domain)) => self.dedup_members.set(domain.clone(), name.clone(), present),
+            Some(DedupRole::Store(domain)) => self.block_stores.set(domain.clone(), name.clone(), present),
+            None => {}
         }
         self.group_details(name, group, present);
     }

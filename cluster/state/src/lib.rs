@@ -80,6 +80,7 @@ pub use shared::domain::FailureDomain;
 pub use shared::members::{MEMBERS_MAX, Member, MemberRole, MoveCause};
 pub use shared::usage::{FULL_PERCENT, GroupUsage, NodeLoad, USAGE_REPORTS_MAX, UsageReport};
 pub use storage::clone::{ANCESTORS_MAX, Flatten};
+pub use storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
 pub use storage::device::{
     DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk,
 };

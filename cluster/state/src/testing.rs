@@ -38,6 +38,7 @@ pub fn new_volume(text: &str) -> NewVolume {
         min_replicas: None,
         failure_domain: None,
         lanes: None,
+        dedup: None,
         limits: QosLimits::default(),
         lazy: false,
         force: false,

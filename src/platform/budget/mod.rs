@@ -9,6 +9,7 @@ mod tests;
 
 use ashlar_api::http;
 use ashlar_config::{Bytes, Config, Cores, Memory, Spin};
+use ashlar_engine::dedup::DedupConfig;
 use ashlar_engine::lane::LaneConfig;
 use ashlar_env::buf::PoolPlan;
 use ashlar_node::TargetLimits;
@@ -79,6 +80,8 @@ pub(crate) struct Budget {
     pub buffer_bytes: u64,
     /// Size of the cache of map leaves, in bytes.
     pub map_cache_bytes: u64,
+    /// Memory for the index of one dedup domain.
+    dedup_index_bytes: u64,
     /// Fixed size of each socket buffer in bytes; `None` leaves it to the kernel.
     pub socket_buffer_bytes: Option<u32>,
     /// Kernel threads per reactor's io_uring; `None` leaves it to the kernel.
@@ -149,7 +152,7 @@ impl MemoryPlan {
         let mut buffers = (limit.bytes / 8).max(limit.hugepage_bytes / 2).min(Memory::AUTO_BUFFERS_MAX.get());
         let mut map_cache = (limit.bytes / 16).min(Memory::AUTO_MAP_CACHE_MAX.get());
         loop {
-            let Memory { buffers: set_buffers, map_cache: set_map_cache } = config.memory;
+            let Memory { buffers: set_buffers, map_cache: set_map_cache, .. } = config.memory;
             let plan = Self {
                 limit,
                 reactors,
@@ -333,6 +336,7 @@ impl Budget {
             reactors: reactors as usize,
             buffer_bytes: memory.buffer_bytes,
             map_cache_bytes: memory.map_cache_bytes,
+            dedup_index_bytes: config.memory.dedup_index.map_or(memory.map_cache_bytes / 4, Bytes::get),
             socket_buffer_bytes,
             ring_workers_max: resources.threads.and_then(|threads| workers(threads).try_into().ok()),
             api_connections: files.api_connections as usize,
@@ -354,6 +358,7 @@ impl Budget {
             leaves_max: at_most(usize::MAX, self.map_cache_bytes / LEAF_BYTES),
             scratch_bytes: at_most(default.scratch_bytes, self.buffer_bytes / 4),
             delta_bytes_max: at_most(default.delta_bytes_max, self.map_cache_bytes / 2),
+            dedup: DedupConfig { index_bytes: at_most(usize::MAX, self.dedup_index_bytes), ..default.dedup },
             ..default
         }
     }

@@ -246,6 +246,7 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
         min_replicas: None,
         failure_domain: None,
         lanes: None,
+        dedup: None,
         limits: QosLimits::default(),
         lazy: false,
         force: false,

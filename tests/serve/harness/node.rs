@@ -317,6 +317,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         min_replicas: None,
         failure_domain: None,
         lanes: None,
+        dedup: None,
         limits: QosLimits::default(),
         force: false,
         node: None,

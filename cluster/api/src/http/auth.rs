@@ -71,6 +71,7 @@ const POLICY: &[(&str, &str, Access)] = &[
     ("PATCH", "/v1/groups/{name}", OPERATOR),
     ("POST", "/v1/groups/{name}/rename", OPERATOR),
     ("POST", "/v1/groups/{name}/move", OPERATOR),
+    ("POST", "/v1/groups/{name}/optimize", OPERATOR),
     ("PUT", "/v1/groups/{name}/pin", OPERATOR),
     ("DELETE", "/v1/groups/{name}/pin", OPERATOR),
     ("GET", "/v1/snapshots", VIEWER),

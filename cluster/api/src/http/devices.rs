@@ -171,7 +171,7 @@ async fn show_operation(
     Ok(Json(operation_view(&live, operation)))
 }
 
-/// Cancel an operation (only checks can be cancelled)
+/// Cancel an operation (only checks and optimizations can be cancelled)
 #[utoipa::path(
     delete, path = "/v1/operations/{number}", tag = "operations",
     params(("number" = u64, Path, description = "Number of the operation")),

@@ -2,6 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
+use axum::http::StatusCode;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -10,11 +11,11 @@ use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::{optional, parse, report};
 use ashlar_control::api::{
-    ErrorBody, GroupList, GroupView, MoveGroupRequest, PinGroupRequest, RenameGroupRequest,
+    ErrorBody, GroupList, GroupView, MoveGroupRequest, OperationView, PinGroupRequest, RenameGroupRequest,
     UpdateGroupRequest,
 };
-use ashlar_control::service::{ControlHandle, Scope, group_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, Name};
+use ashlar_control::service::{ControlHandle, Scope, group_view, operation_view};
+use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, Name, Operation, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -22,6 +23,7 @@ pub fn routes() -> OpenApiRouter<ControlHandle> {
         .routes(routes!(show, update))
         .routes(routes!(rename))
         .routes(routes!(move_group))
+        .routes(routes!(optimize))
         .routes(routes!(pin, unpin))
 }
 
@@ -43,7 +45,9 @@ async fn view(control: &ControlHandle, name: &Name, what: &str) -> Result<Json<G
     let state = control.state();
     let group = state.find_group(name).map_err(|reason| reason.into_error(what))?;
     let volumes = state.volumes_of(name).map(|volume| volume.id).collect();
-    let scope = Scope::Objects { volumes, groups: vec![group.id] };
+    let groups =
+        [group.id].into_iter().chain(state.block_store_of(name).map(|(_, store)| store.id)).collect();
+    let scope = Scope::Objects { volumes, groups };
     let live = report(control, &state, scope).await;
     Ok(Json(group_view(&state, &live, name, group)))
 }
@@ -63,7 +67,7 @@ async fn show(
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
 
-/// Change a group's compression or replication
+/// Change a group's compression, replication or dedup domain
 #[utoipa::path(
     patch, path = "/v1/groups/{name}", operation_id = "update_group",
     tag = "groups", request_body = UpdateGroupRequest,
@@ -83,6 +87,9 @@ async fn update(
     if request == UpdateGroupRequest::default() {
         return Err(ApiError::new(ApiErrorKind::Invalid, what, "the request changes nothing").into());
     }
+    let domain = optional(request.dedup.as_deref(), Name::parse, &what)?;
+    let changes_policy =
+        UpdateGroupRequest { dedup: None, ..request.clone() } != UpdateGroupRequest::default();
     let action = Action::SetGroupPolicy {
         group: group.clone(),
         compression: request.compression,
@@ -90,7 +97,13 @@ async fn update(
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
     };
-    control.submit(action).await?;
+    if changes_policy {
+        control.submit(action).await?;
+    }
+    // Last, because it cannot be undone.
+    if let Some(domain) = domain {
+        control.submit(Action::JoinDedupDomain { group: group.clone(), domain }).await?;
+    }
     view(&control, &group, &what).await
 }
 
@@ -113,6 +126,28 @@ async fn rename(
     let (group, to) = (parse(Name::parse(&name), &what)?, parse(Name::parse(&to), &what)?);
     control.submit(Action::RenameGroup { group, to: to.clone() }).await?;
     view(&control, &to, &what).await
+}
+
+/// Deduplicate, compact and encode a group now, instead of in the background
+///
+/// Returns the operation. The other groups of its dedup domain take part in the deduplication.
+#[utoipa::path(
+    post, path = "/v1/groups/{name}/optimize", operation_id = "optimize_group", tag = "groups",
+    params(("name" = String, Path, description = "Name of the group")),
+    responses((status = 202, body = OperationView), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn optimize(
+    State(control): State<ControlHandle>,
+    ApiPath(name): ApiPath<String>,
+) -> Result<(StatusCode, Json<OperationView>), HttpError> {
+    let name = parse(Name::parse(&name), &format!("optimize group {name}"))?;
+    let applied = control.submit(Action::OptimizeGroup { group: name.clone() }).await?;
+    let live = report(&control, &applied.state, Scope::NONE).await;
+    let is_this =
+        |it: &&Operation| matches!(&it.kind, OperationKind::OptimizeGroup { group, .. } if *group == name);
+    let operation = applied.state.operations().values().rev().find(is_this);
+    let operation = operation.expect("the command's resulting state contains the operation");
+    Ok((StatusCode::ACCEPTED, Json(operation_view(&live, operation))))
 }
 
 /// Make another node the owner of a group

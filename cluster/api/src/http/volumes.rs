@@ -16,8 +16,8 @@ use ashlar_control::api::{
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, FailureDomain, NewVolume, Reason, VolumeId, VolumeName,
-    round_up_to_block,
+    Action, ApiError, ApiErrorKind, Backing, DedupRole, FailureDomain, Name, NewVolume, Reason, VolumeId,
+    VolumeName, round_up_to_block,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
@@ -52,7 +52,8 @@ fn report_rounding(Json(view): Json<VolumeView>, requested_bytes: Option<u64>) -
 async fn list(State(control): State<ControlHandle>) -> Json<VolumeList> {
     let state = control.state();
     let live = report(&control, &state, Scope::All).await;
-    let by_name = state.volume_names().values().map(|id| &state.volumes()[id]).filter(|it| !it.is_base());
+    let by_name =
+        state.volume_names().values().map(|id| &state.volumes()[id]).filter(|it| state.is_listed(it));
     Json(VolumeList { volumes: by_name.map(|volume| volume_view(&state, &live, volume)).collect() })
 }
 
@@ -108,6 +109,7 @@ async fn create(
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
         lanes: request.lanes,
+        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Member),
         limits: request.limits,
         force: request.force,
         identity: ashlar_state::DiskIdentity::default(),

@@ -9,6 +9,7 @@ mod healing;
 mod load;
 mod requests;
 mod scrub;
+mod space;
 mod storage;
 mod tokens;
 mod views;
@@ -28,11 +29,12 @@ pub use requests::{
     UpdateVolumeRequest,
 };
 pub use scrub::ScrubView;
+pub use space::{DedupDomainView, SpaceView};
 pub use storage::{
     AddDeviceRequest, CloneVolumeRequest, CreateSnapshotRequest, DeviceBackend, DeviceList, DeviceSpaceView,
     DeviceView, DiffView, ExtentView, GroupList, GroupView, MoveGroupRequest, OperationList, OperationState,
     OperationView, RenameGroupRequest, RestoreSnapshotRequest, SelectedBackend, SnapshotList, SnapshotView,
-    SnapshotVolumeView, SpaceView, UpdateGroupRequest,
+    SnapshotVolumeView, UpdateGroupRequest,
 };
 pub use tokens::{CreateTokenRequest, CreatedTokenView, MalformedToken, TokenList, TokenSecret, TokenView};
 pub use views::{

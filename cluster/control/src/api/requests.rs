@@ -47,6 +47,10 @@ pub struct CreateVolumeRequest {
     /// group, otherwise 1. Log-structured volumes only. Fixed when the group is created.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lanes: Option<u8>,
+    /// The dedup domain of the volume's group, which stores identical blocks once; by default that of the existing
+    /// group, otherwise none. It is created with its first group. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<String>,
     /// QoS limits, shared by all hosts; unlimited by default.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,

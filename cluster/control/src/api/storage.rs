@@ -4,27 +4,8 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use uuid::Uuid;
 
-use super::ScrubView;
+use super::{ScrubView, SpaceView};
 use ashlar_state::{Compression, DeviceState, Operation};
-
-/// Space usage in bytes. A field is null if unknown, as for pass-through volumes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
-pub struct SpaceView {
-    /// Data written and not deallocated, as seen by hosts.
-    pub logical_bytes: Option<u64>,
-    /// Stored size of that data after compression, excluding shared data.
-    pub stored_bytes: Option<u64>,
-    /// Stored data that snapshots or clones also reference.
-    pub shared_bytes: Option<u64>,
-    /// Space saved by compression.
-    pub compression_saved_bytes: Option<u64>,
-    /// Device space used. For a group: all replicas, including headers and space that compaction has not yet
-    /// reclaimed. For a volume: all replicas of its exclusive data.
-    pub physical_bytes: Option<u64>,
-    /// Space reserved exclusively for thick volumes, in addition to their exclusive stored data.
-    pub reserved_bytes: Option<u64>,
-}
 
 /// Space usage of a device in bytes. A field is null if unknown.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -146,6 +127,9 @@ pub struct UpdateGroupRequest {
     /// The failure domain: `node`, or the name of a node label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure_domain: Option<String>,
+    /// The dedup domain to join. A group cannot leave its domain.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<String>,
 }
 
 /// A planned change of a group's owner.
@@ -203,6 +187,12 @@ pub struct GroupView {
     /// Number of reactors that its log-structured volumes are striped over.
     #[serde(default = "one")]
     pub lanes: u8,
+    /// Its dedup domain; null if it has none.
+    #[serde(default)]
+    pub dedup: Option<String>,
+    /// Whether it stores the shared blocks of its dedup domain. Such a group has no volumes for hosts.
+    #[serde(default)]
+    pub is_block_store: bool,
     /// Whether its data is accessible and fully replicated.
     pub health: super::Health,
     /// Names of its volumes.

@@ -77,6 +77,12 @@ pub struct StatusView {
     pub counts: CountsView,
     /// Sum over all volumes.
     pub capacity: CapacityView,
+    /// Space of all log-structured volumes, with their snapshots.
+    #[serde(default)]
+    pub space: SpaceView,
+    /// The dedup domains, in the order of their names.
+    #[serde(default)]
+    pub dedup_domains: Vec<super::DedupDomainView>,
     /// Scrub progress over all groups; absent if scrubbing is disabled or there is nothing to scrub.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub: Option<ScrubView>,

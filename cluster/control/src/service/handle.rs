@@ -497,11 +497,14 @@ impl ControlHandle {
         Ok(Some(groups))
     }
 
-    /// Cancels a check. It ends once each of its nodes has stopped, or at once if one is unreachable.
+    /// Cancels a check or an optimization. A check ends once each of its nodes has stopped, or at once if one is
+    /// unreachable.
     pub async fn stop_check(&self, operation: u64) -> Result<(), ApiError> {
         let state = self.state();
-        let mut have_all_stopped = true;
-        for node in state.operations().get(&operation).iter().flat_map(|operation| &operation.pending) {
+        let check = state.operations().get(&operation);
+        let check = check.filter(|it| matches!(it.kind, ashlar_state::OperationKind::CheckGroups { .. }));
+        let mut have_all_stopped = check.is_some();
+        for node in check.iter().flat_map(|check| &check.pending) {
             have_all_stopped &= self.ask(*node, Request::StopCheck { operation }).await.is_ok();
         }
         if !have_all_stopped {

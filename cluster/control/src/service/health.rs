@@ -51,11 +51,16 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
     }
 }
 
-/// Returns the health of one group, which is no better than that of the groups that its clones inherit from.
+/// Returns the health of one group, which is no better than that of the groups that its clones inherit from, and
+/// of the block stores of all these.
 pub(super) fn group_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {
+    let with_store = |name: &Name, group: &Group| {
+        let store = state.block_store_of(name).map(|(name, store)| own_health(state, live, name, store));
+        store.into_iter().fold(own_health(state, live, name, group), Health::max)
+    };
     let bases = state.volumes_of(name).flat_map(|volume| state.ancestors_of(volume));
-    let parents = bases.map(Volume::group).map(|name| own_health(state, live, &name, &state.groups()[&name]));
-    parents.fold(own_health(state, live, name, group), Health::max)
+    let parents = bases.map(Volume::group).map(|name| with_store(&name, &state.groups()[&name]));
+    parents.fold(with_store(name, group), Health::max)
 }
 
 fn own_health(state: &State, live: &Live, name: &Name, group: &Group) -> Health {

@@ -7,6 +7,7 @@
 mod check;
 mod clones;
 mod data_plane;
+mod dedup;
 mod devices;
 mod gather;
 mod handle;

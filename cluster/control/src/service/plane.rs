@@ -9,6 +9,7 @@ use futures_channel::oneshot;
 use futures_lite::FutureExt;
 use futures_lite::future::zip;
 
+use super::dedup::maintain_block_stores;
 use super::gather::gather;
 use super::handle::{Query, Queues};
 use super::healer::Healer;
@@ -124,7 +125,11 @@ impl<E: Env> ControlPlane<E> {
             recover(replica, config).await?;
             let reconciler = Reconciler::new(replica, data_plane, reports);
             replica.handle().set_current();
-            match reconciler.run().or(raise_version(replica)).await {}
+            match reconciler
+                .run()
+                .or(raise_version(replica))
+                .or(maintain_block_stores(replica, data_plane))
+                .await {}
         };
         let services = async {
             let queries = for_each(

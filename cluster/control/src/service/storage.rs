@@ -525,6 +525,7 @@ pub(super) async fn resync(storage: &dyn Storage, before: &State, state: &State)
         events.push(match &new.kind {
             OperationKind::DrainDevice { device, .. } => Event::DeviceDraining { device: *device, operation },
             OperationKind::RebuildReplicas {} => Event::RebuildStarted { operation },
+            OperationKind::OptimizeGroup { .. } => Event::OptimizationStarted { operation },
             OperationKind::CheckGroups { group } => {
                 // If the group was renamed or deleted, checking all groups still ends the operation.
                 let group = group.as_ref().and_then(|name| state.groups().get(name));

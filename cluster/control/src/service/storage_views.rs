@@ -27,7 +27,7 @@ pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
 
 /// Returns the view of one group.
 pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> GroupView {
-    let volumes: Vec<_> = state.visible_volumes_of(name).collect();
+    let volumes: Vec<_> = state.volumes_of(name).filter(|it| state.is_listed(it)).collect();
     let clones = state.volumes_of(name).flat_map(|base| state.children_of(base.id));
     let members =
         |role| group.members.iter().filter(|it| it.role == role).map(|it| state.node_name(it.node)).collect();
@@ -43,6 +43,8 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         draining_nodes: members(MemberRole::Draining),
         pinned: group.pinned.map(|node| state.node_name(node)),
         lanes: group.policy.lanes,
+        dedup: group.dedup.as_ref().map(|role| role.domain().to_string()),
+        is_block_store: group.is_block_store(),
         health: group_health(state, live, name, group),
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
@@ -86,6 +88,7 @@ pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
         OperationKind::RebuildReplicas {} => "rebuild missing replicas".to_owned(),
         OperationKind::CheckGroups { group: Some(group) } => format!("verify group {group}"),
         OperationKind::CheckGroups { group: None } => "verify all groups".to_owned(),
+        OperationKind::OptimizeGroup { group, .. } => format!("optimize group {group}"),
     };
     let progress = live.storage.operations.get(&operation.id);
     OperationView {

@@ -2,6 +2,7 @@
 
 use core::net::SocketAddr;
 
+use super::dedup::{cluster_space, dedup_warnings, domain_views};
 use super::health::{group_warnings, node_health};
 use super::revocation::stale_access_warning;
 use super::upgrade::version_warning;
@@ -167,7 +168,7 @@ pub fn host_view(state: &State, live: &Live, host: &Host) -> HostView {
 /// Returns the node's cumulative load counters.
 #[must_use]
 pub fn load_view(state: &State, live: &Live) -> LoadView {
-    let served = state.volumes().values().filter(|volume| !volume.is_base()).filter_map(|volume| {
+    let served = state.volumes().values().filter(|volume| state.is_listed(volume)).filter_map(|volume| {
         let io = live.io_of(volume.id)?;
         Some(VolumeLoadView {
             name: volume.name.to_string(),
@@ -282,6 +283,8 @@ pub fn status_view(state: &State, live: &Live, cluster: Option<&ClusterStatus>, 
                 .sum(),
             reclaimable_bytes: live.storage.reclaimable_bytes,
         },
+        space: cluster_space(state, live),
+        dedup_domains: domain_views(state, live),
         scrub: live.storage.scrubs.values().copied().reduce(ScrubView::with_group),
         rebuild: None,
         warnings: warnings(state, live),
@@ -318,6 +321,7 @@ fn warnings(state: &State, live: &Live) -> Vec<String> {
         ));
     }
     warnings.extend(group_warnings(state, live));
+    warnings.extend(dedup_warnings(state));
     warnings.extend(version_warning(state));
     for target in state.targets().values() {
         let admits_hosts = live.open_to_all || target.access.any_host || !target.access.hosts.is_empty();

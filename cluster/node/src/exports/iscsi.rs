@@ -221,6 +221,7 @@ mod tests {
             min_replicas: None,
             failure_domain: None,
             lanes: None,
+            dedup: None,
             limits: state::QosLimits::default(),
             lazy: false,
             force: false,

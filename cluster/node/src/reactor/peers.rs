@@ -18,6 +18,7 @@ use ashlar_state::{NodeId, State};
 use super::routing::has_peers;
 use super::{Reactor, Reactors};
 use crate::platform::Platform;
+use crate::storage::lane_call_service;
 
 /// The delays before a client reconnects. I/O may be waiting for a node that has just returned.
 const BACKOFF: std::ops::RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_millis(200);
@@ -27,7 +28,7 @@ const RECEIVE_POOL_BYTES: usize = 64 << 20;
 
 /// Returns the services that every data reactor offers.
 fn services(encryption: Encryption) -> Vec<Service> {
-    let mut services = vec![ashlar_replication::service(encryption)];
+    let mut services = vec![ashlar_replication::service(encryption), lane_call_service(encryption)];
     services.extend(ashlar_forwarding::services(encryption));
     services
 }

@@ -86,7 +86,10 @@ impl<P: Platform> SharedGroups<P> {
             }
             let stalled = |(id, attempts): (GroupId, Attempts)| {
                 let (name, group) = state.group_by_id(id)?;
-                let size_bytes = state.volumes_of(name).fold(0, |sum, it| it.size_bytes.saturating_add(sum));
+                let size_bytes = match state.groups().get(name).filter(|group| group.is_block_store()) {
+                    Some(store) => store.usage.bytes,
+                    None => state.volumes_of(name).fold(0, |sum, it| it.size_bytes.saturating_add(sum)),
+                };
                 let handovers = history.get(&id).map_or(0, |it| it.count);
                 attempts.is_stalled(now, self.host.last_opened(), size_bytes, handovers).then_some(())?;
                 Some((name, group, next_owner(&state, group)?))

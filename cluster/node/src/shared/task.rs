@@ -122,6 +122,7 @@ impl<P: Platform> Host<P> {
         if mode != CloseMode::Abandon {
             drain().await;
         }
+        self.storage.shared().serve_calls(id, None);
         let closed = self.storage.shared().close(id, mode).await;
         if mode == CloseMode::Abandon {
             // If the group is reopened under the same epoch, it must load the reservations that these save.
@@ -352,6 +353,7 @@ impl Task {
         let Some(open) = opening.as_mut().filter(|open| self.close_mode(host, open).is_none()) else {
             return false;
         };
+        lanes.serve_calls(id, Some(&open.lease));
         let has_all_volumes = open.update_volumes(host, id).await;
         open.is_clean = open.is_clean || lanes.clean_up(id).await;
         lanes.set_status(id, Some(Ok(open.tenure.epoch)));

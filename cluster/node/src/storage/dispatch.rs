@@ -14,7 +14,7 @@ use ashlar_env::ReactorId;
 use ashlar_env::join::join;
 use ashlar_state::GroupId;
 
-use super::engine::{DevicePool, Engine};
+use super::engine::{DevicePool, Engine, LaneDirectory};
 use super::placement::{GroupLane, LanePlacement};
 use crate::platform::Platform;
 use crate::reactor::{Reactor, Reactors, Stopped};
@@ -39,15 +39,25 @@ pub(super) fn call<P: Platform, T: Send + 'static>(
 pub(super) struct Dispatcher<P: Platform> {
     reactors: Reactors<P>,
     placement: RefCell<LanePlacement>,
+    directory: LaneDirectory,
 }
 
 impl<P: Platform> Dispatcher<P> {
     pub fn new(reactors: Reactors<P>) -> Self {
-        Self { placement: RefCell::new(LanePlacement::new(reactors.count())), reactors }
+        Self {
+            placement: RefCell::new(LanePlacement::new(reactors.count())),
+            reactors,
+            directory: LaneDirectory::default(),
+        }
     }
 
     pub fn reactors(&self) -> &Reactors<P> {
         &self.reactors
+    }
+
+    /// Returns the data reactors' view of the lanes.
+    pub fn directory(&self) -> &LaneDirectory {
+        &self.directory
     }
 
     /// Returns the reactor that has the pool.
@@ -62,7 +72,12 @@ impl<P: Platform> Dispatcher<P> {
 
     /// Returns the reactor of a lane, and assigns one first if necessary.
     pub fn place(&self, key: LaneKey) -> ReactorId {
-        self.placement.borrow_mut().place(key)
+        let mut placement = self.placement.borrow_mut();
+        placement.reactor_of(key).unwrap_or_else(|| {
+            let reactor = placement.place(key);
+            self.directory.set_reactor(key, Some(reactor));
+            reactor
+        })
     }
 
     /// Records the lane count of a group. Must precede the first call for its lanes.
@@ -73,6 +88,7 @@ impl<P: Platform> Dispatcher<P> {
     /// Removes a lane that is not open from the placement.
     pub fn remove_lane(&self, key: LaneKey) {
         self.placement.borrow_mut().remove(key);
+        self.directory.set_reactor(key, None);
     }
 
     /// Runs `task` on the engine of `reactor`.

@@ -17,7 +17,7 @@
 //! | `volumes`, `lane_limit` | creating, opening, growing and deleting volumes |
 //! | `snapshots`, `multi_lane`, `diff` | snapshots, restores and changed-block queries |
 //! | `clones` | flattening clones, and deleting unused bases |
-//! | `operations` | drains, rebuilds and checks |
+//! | `operations` | drains, rebuilds, checks and optimizations |
 //! | `monitor` | polling for device failures and groups to reopen |
 //! | `healing` | polling for replicas to rebuild, members to release and usage to report |
 //! | `report`, `warnings`, `free_space`, `counters` | status and metrics |
@@ -72,13 +72,13 @@ use devices::{Devices, MissingDevices};
 use dispatch::Dispatcher;
 pub use engine::DeviceMessage;
 use engine::SharedInventory;
-pub(crate) use engine::{DeviceDisk, Engine, EngineSetup};
+pub(crate) use engine::{DeviceDisk, Engine, EngineSetup, lane_call_service};
 use free_space::FreeSpace;
 use groups::Groups;
 use healing::ReplicaMonitor;
 use lane_limit::LaneLimit;
 use monitor::DeviceMonitor;
-use operations::{Checker, Drainer, Rebuilder};
+use operations::{Checker, Drainer, Optimizer, Rebuilder};
 use replicas::StoredReplicas;
 use rollback::RollbackDetector;
 pub(crate) use shared::{CloseMode, SharedLanes};
@@ -121,8 +121,7 @@ impl<P: Platform> NodeStorage<P> {
         let env = platform.env().clone();
         let dispatcher = Rc::new(Dispatcher::new(reactors));
         let (missing, inventory) = (MissingDevices::default(), SharedInventory::default());
-        let engine_setup =
-            EngineSetup::new(dispatcher.device_reactor(), settings, control.clone(), inventory.clone());
+        let engine_setup = EngineSetup::new(&dispatcher, settings, control.clone(), inventory.clone());
         let rollback = Rc::new(RollbackDetector::new(env.clone(), dispatcher.clone(), control.clone()));
         let groups = Groups::new(
             dispatcher.clone(),
@@ -221,6 +220,7 @@ impl<P: Platform> NodeStorage<P> {
         self.groups.publish_inventory(state).await;
         env.spawn(self.replicas.clone().run_sweeps(env.clone()));
         env.spawn(self.free_space.clone().watch_cluster());
+        env.spawn(Optimizer::new(env.clone(), dispatcher.clone(), self.control.clone()).run());
     }
 
     /// Recovers the groups of `state` that never leave this node, and resumes its operations. A group that
@@ -232,6 +232,7 @@ impl<P: Platform> NodeStorage<P> {
                 OperationKind::DrainDevice { device, .. } => self.drainer.start(device, operation.id),
                 OperationKind::RebuildReplicas {} => _ = self.rebuilder.resume(),
                 OperationKind::CheckGroups { .. } => self.checker.fail_interrupted(operation.id),
+                OperationKind::OptimizeGroup { .. } => {}
             }
         }
     }

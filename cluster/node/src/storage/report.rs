@@ -141,12 +141,21 @@ impl LaneStatus {
         let sum = |field: fn(&VolumeReport) -> u64| lane.volumes.iter().map(field).sum::<u64>();
         let (logical_bytes, stored_bytes) =
             (sum(|volume| volume.mapped_bytes), sum(|volume| volume.stored_bytes));
+        let deduplicated_bytes = sum(|volume| volume.deduplicated_bytes).min(logical_bytes);
+        // The counters are inexact between checkpoints. Each term is capped so that they still add up.
+        let compressed_bytes = stored_bytes.min(logical_bytes - deduplicated_bytes);
+        let one_copy_bytes = lane.physical_bytes - lane.redundancy_bytes;
+        let data_bytes = compressed_bytes.min(lane.live_bytes).min(one_copy_bytes);
         let space = SpaceView {
             logical_bytes: Some(logical_bytes),
+            deduplicated_bytes: Some(deduplicated_bytes),
             stored_bytes: Some(exclusive_bytes.unwrap_or(stored_bytes)),
             // All live data that no volume holds exclusively: shared blocks, snapshots and map pages.
             shared_bytes: exclusive_bytes.map(|exclusive| lane.live_bytes.saturating_sub(exclusive)),
-            compression_saved_bytes: Some(logical_bytes.saturating_sub(stored_bytes)),
+            compression_saved_bytes: Some(logical_bytes - deduplicated_bytes - compressed_bytes),
+            clone_saved_bytes: Some(compressed_bytes - data_bytes),
+            overhead_bytes: Some(one_copy_bytes - data_bytes),
+            redundancy_bytes: Some(lane.redundancy_bytes),
             physical_bytes: Some(lane.physical_bytes),
             reserved_bytes: Some(sum(|volume| volume.reserved_bytes)),
         };
@@ -183,28 +192,21 @@ fn volume_space(volume: &VolumeReport, shared_bytes: Option<u64>, replicas: u8) 
     let exclusive_bytes = volume.stored_bytes - shared_bytes.unwrap_or(0);
     SpaceView {
         logical_bytes: Some(volume.mapped_bytes),
+        deduplicated_bytes: Some(volume.deduplicated_bytes),
         stored_bytes: Some(exclusive_bytes),
         shared_bytes,
-        compression_saved_bytes: Some(volume.mapped_bytes.saturating_sub(volume.stored_bytes)),
+        compression_saved_bytes: Some(
+            volume.mapped_bytes.saturating_sub(volume.deduplicated_bytes + volume.stored_bytes),
+        ),
         physical_bytes: shared_bytes.map(|_| exclusive_bytes * u64::from(replicas)),
         reserved_bytes: Some(volume.reserved_bytes),
+        ..SpaceView::default()
     }
 }
 
-/// Adds one lane's share to the space of `key`. A figure that is unknown in any lane is unknown in the sum.
+/// Adds one lane's share to the space of `key`.
 fn add_space<K: Ord>(totals: &mut BTreeMap<K, SpaceView>, key: K, part: SpaceView) {
-    let sum = |a: Option<u64>, b: Option<u64>| a.zip(b).map(|(a, b)| a + b);
-    let add = |total: &mut SpaceView| {
-        *total = SpaceView {
-            logical_bytes: sum(total.logical_bytes, part.logical_bytes),
-            stored_bytes: sum(total.stored_bytes, part.stored_bytes),
-            shared_bytes: sum(total.shared_bytes, part.shared_bytes),
-            compression_saved_bytes: sum(total.compression_saved_bytes, part.compression_saved_bytes),
-            physical_bytes: sum(total.physical_bytes, part.physical_bytes),
-            reserved_bytes: sum(total.reserved_bytes, part.reserved_bytes),
-        }
-    };
-    totals.entry(key).and_modify(add).or_insert(part);
+    totals.entry(key).and_modify(|total| *total = total.plus(part)).or_insert(part);
 }
 
 /// Converts a lane's scrub progress. `now` is the time of the lane's reactor.

@@ -88,6 +88,7 @@ impl<P: Platform> RollbackDetector<P> {
         let Some(recorded) = self.recorded().await else { return false };
         let generation = self.control.state().generation();
         let was_rolled_back = self.is_rolled_back.replace(recorded.current > generation.current);
+        self.dispatcher.directory().set_rolled_back(self.is_rolled_back());
         if !self.is_rolled_back() {
             // The devices are behind if they were missing, or after a crash that followed a commit.
             self.record(generation).await;
@@ -150,6 +151,7 @@ impl<P: Platform> RollbackDetector<P> {
 
     /// Makes the control state count as rolled back, also after a restart.
     async fn retain_unlisted(&self) {
+        self.dispatcher.directory().set_rolled_back(true);
         if !self.has_unlisted_data.replace(true) {
             tracing::error!("{ROLLBACK_WARNING}");
             self.before_generation_change().await;

@@ -126,6 +126,13 @@ impl<P: Platform> SharedLanes<P> {
         Ok(())
     }
 
+    /// Lets the lanes of a group answer the calls of other lanes under `lease`, or makes them stop that.
+    pub fn serve_calls(&self, id: GroupId, lease: Option<&ashlar_volume::Lease>) {
+        for lane in self.dispatcher.placement().lanes(id) {
+            self.dispatcher.directory().set_lease(lane.key, lease.cloned());
+        }
+    }
+
     /// Waits for the recoveries that have begun. They assume that no device leaves the pool unannounced.
     pub(super) async fn wait_for_recoveries(&self) {
         let next = self.recovery_count.get();

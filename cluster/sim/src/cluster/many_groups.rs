@@ -133,6 +133,7 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         min_replicas: None,
         failure_domain: Some(FailureDomain::Node),
         lanes: Some(1),
+        dedup: None,
         limits: QosLimits::default(),
         lazy: true,
         force: false,

@@ -42,7 +42,7 @@ impl Action {
     fn cluster_version(&self) -> u16 {
         let is_in = |labels: &str| labels.split(' ').any(|label| label == self.label());
         match self {
-            Self::CreateVolume(NewVolume { parent: Some(_), .. })
+            Self::CreateVolume(NewVolume { parent: Some(_), .. } | NewVolume { dedup: Some(_), .. })
             | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,
             Self::CreateVolume(NewVolume { replicas: Some(4), .. })
             | Self::SetGroupPolicy { replicas: Some(4), .. } => 2,

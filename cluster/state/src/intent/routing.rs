@@ -118,6 +118,7 @@ impl State {
             Action::CheckGroups { group } => group.clone(),
             Action::ExtendReplica { group, .. }
             | Action::FollowHost { group, .. }
+            | Action::JoinDedupDomain { group, .. }
             | Action::MoveGroup { group, .. }
             | Action::PinGroup { group, .. }
             | Action::ReleaseDraining { group, .. }

@@ -42,6 +42,7 @@ impl State {
     }
 
     pub(crate) fn dispatch(&mut self, action: &Action, time_ms: u64) -> Outcome {
+        self.protect_block_store(action)?;
         match action {
             Action::AddDevice(new) => self.add_device(new, time_ms),
             Action::AllowHost { target, host } => self.allow_host(target, host),
@@ -81,6 +82,8 @@ impl State {
             Action::StopCheck { operation } => self.stop_check(*operation, time_ms),
             Action::UpdateLane { group, lane, update } => self.update_lane(*group, *lane, update),
             Action::SetPortals { listen } => self.set_portals(listen),
+            Action::OptimizeGroup { group } => self.start_optimization(group, time_ms),
+            Action::JoinDedupDomain { group, domain } => self.join_dedup_domain(group, domain),
             Action::RebuildReplicas => self.rebuild_replicas(time_ms),
             Action::RemoveDevice { device, force } => self.remove_device(*device, *force),
             Action::GrowDevice { device, size_bytes } => self.grow_device(*device, *size_bytes),

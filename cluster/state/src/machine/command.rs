@@ -13,6 +13,7 @@ use crate::names::object::{Iqn, Name, Nqn, VolumeName};
 use crate::names::snapshot::{SnapshotName, SnapshotVolumeName};
 use crate::qos::{QosChange, QosLimits};
 use crate::storage::clone::Flatten;
+use crate::storage::dedup::DedupRole;
 use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
@@ -67,6 +68,10 @@ pub struct NewVolume {
     /// Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lanes: Option<u8>,
+    /// The part of the group in a dedup domain; by default that of the existing group, otherwise none.
+    /// Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<DedupRole>,
     /// QoS limits, shared by all hosts.
     #[serde(default, skip_serializing_if = "QosLimits::is_none")]
     pub limits: QosLimits,
@@ -100,6 +105,7 @@ impl NewVolume {
             min_replicas: None,
             failure_domain: None,
             lanes: None,
+            dedup: None,
             limits: QosLimits::default(),
             lazy: false,
             parent: None,
@@ -415,6 +421,18 @@ pub enum Action {
         /// The group; `None` for all.
         group: Option<Name>,
     },
+    /// Start to do a group's background work at once: deduplication, compaction and erasure coding.
+    OptimizeGroup {
+        /// The group.
+        group: Name,
+    },
+    /// Make a group a member of a dedup domain, for good.
+    JoinDedupDomain {
+        /// The group.
+        group: Name,
+        /// The domain, which need not exist.
+        domain: Name,
+    },
     /// Start rebuilding missing replicas. Submitted by the node.
     #[serde(rename = "rebuild_copies")]
     RebuildReplicas,
@@ -655,6 +673,10 @@ impl Action {
             Action::CheckGroups { group: Some(group) } => format!("verify group {group}"),
             Action::CheckGroups { group: None } => "verify all groups".to_owned(),
             Action::CloneVolume(new) => format!("clone {} to volume {}", new.from, new.name),
+            Action::OptimizeGroup { group } => format!("optimize group {group}"),
+            Action::JoinDedupDomain { group, domain } => {
+                format!("add group {group} to dedup domain {domain}")
+            }
             Action::CreateHost(new) => format!("add host {}", new.name),
             Action::CreateSnapshot { snapshot, .. } => format!("create snapshot {snapshot}"),
             Action::CreateTarget(new) => format!("create target {}", new.name),
@@ -749,6 +771,8 @@ impl Action {
             Action::ClearChap { .. } => "clear_chap",
             Action::CheckGroups { .. } => "check_groups",
             Action::CloneVolume(_) => "clone_volume",
+            Action::OptimizeGroup { .. } => "optimize_group",
+            Action::JoinDedupDomain { .. } => "join_dedup_domain",
             Action::CreateHost(_) => "create_host",
             Action::CreateSnapshot { .. } => "create_snapshot",
             Action::CreateTarget(_) => "create_target",

@@ -107,6 +107,16 @@ pub enum Event {
         /// The rebuild operation.
         operation: u64,
     },
+    /// A group must be optimized.
+    OptimizationStarted {
+        /// The operation.
+        operation: u64,
+    },
+    /// A group became a member of a dedup domain.
+    DedupDomainJoined {
+        /// The group.
+        group: Name,
+    },
     /// The discovery log may have changed for at least one host.
     DiscoveryChanged {
         /// The new generation counter of the discovery log.

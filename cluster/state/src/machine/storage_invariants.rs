@@ -13,6 +13,7 @@ impl State {
     pub(crate) fn check_storage(&self) -> Result<(), String> {
         self.check_devices()?;
         self.check_operations()?;
+        self.check_block_stores()?;
         let mut ids = BTreeSet::new();
         for (name, group) in &self.groups {
             ensure(group.id.0 != 0, || format!("group {name} has no id"))?;

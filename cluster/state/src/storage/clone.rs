@@ -55,9 +55,10 @@ impl State {
         self.volumes_of(group).filter(|volume| !volume.is_base())
     }
 
-    /// Returns the number of volumes in the cluster that are not bases.
+    /// Returns the number of volumes in the cluster that are [listed](State::is_listed).
     pub fn visible_volume_count(&self) -> usize {
-        self.volumes.len() - self.index.bases.keys().map(|node| self.index.bases.count(node)).sum::<usize>()
+        let bases: usize = self.index.bases.keys().map(|node| self.index.bases.count(node)).sum();
+        self.volumes.len() - bases - self.index.block_stores.len()
     }
 
     /// Returns the base of `from`, if it has one.

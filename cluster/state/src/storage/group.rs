@@ -6,6 +6,7 @@ use ashlar_env::stripes::{PARTS_MAX, STRIPE_BYTES};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::dedup::DedupRole;
 use super::snapshot::Snapshot;
 use crate::machine::apply::{Outcome, not_found};
 use crate::model::VolumeId;
@@ -187,6 +188,9 @@ pub struct Group {
     /// Storage policy.
     #[serde(default)]
     pub policy: Policy,
+    /// Its part in a dedup domain. It never changes once it is set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<DedupRole>,
     /// Snapshots by the sequence number that the engine assigned. Later snapshots have larger numbers.
     #[serde(default, skip_serializing_if = "Map::is_empty")]
     pub snapshots: Map<u64, Snapshot>,
@@ -276,6 +280,7 @@ impl State {
     pub(crate) fn check_policy(&self, new: &NewVolume) -> Result<(), Reason> {
         self.check_replicas(new)?;
         self.check_lanes(new)?;
+        self.check_dedup_role(new)?;
         let Some(compression) = new.compression else { return Ok(()) };
         if !new.backing.is_log() {
             return Err(Reason::new(ApiErrorKind::Invalid, "only log-structured volumes can be compressed")
@@ -400,6 +405,7 @@ impl State {
             follows: None,
             usage: GroupUsage::default(),
             policy,
+            dedup: None,
             snapshots: Map::default(),
             unwritten_lanes: BTreeSet::new(),
             is_unconfirmed: false,

@@ -1,6 +1,7 @@
 //! Rules for stored data: devices, groups, volumes, snapshots and the operations on them.
 
 pub(super) mod clone;
+pub(super) mod dedup;
 pub(super) mod device;
 pub(super) mod group;
 pub(super) mod lane;

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::device::truncate_failure;
 use crate::machine::apply::Outcome;
-use crate::{ApiErrorKind, Event, Name, NodeId, Reason, State};
+use crate::{ApiErrorKind, Event, GroupId, Name, NodeId, Reason, State};
 
 /// Maximum number of ended operations that are retained.
 pub const OPERATIONS_ENDED_MAX: usize = 100;
@@ -31,6 +31,13 @@ pub enum OperationKind {
         /// The group's name at the start of the check; `None` for all groups.
         group: Option<Name>,
     },
+    /// Deduplicates, compacts and encodes a group.
+    OptimizeGroup {
+        /// The group's name at the start, for display.
+        group: Name,
+        /// The group.
+        id: GroupId,
+    },
 }
 
 impl OperationKind {
@@ -38,13 +45,13 @@ impl OperationKind {
     pub fn drained_device(&self) -> Option<Uuid> {
         match self {
             Self::DrainDevice { device, .. } => Some(*device),
-            Self::RebuildReplicas {} | Self::CheckGroups { .. } => None,
+            Self::RebuildReplicas {} | Self::CheckGroups { .. } | Self::OptimizeGroup { .. } => None,
         }
     }
 
     /// Returns true if the operation can be cancelled at any time.
     pub fn is_cancellable(&self) -> bool {
-        matches!(self, Self::CheckGroups { .. })
+        matches!(self, Self::CheckGroups { .. } | Self::OptimizeGroup { .. })
     }
 }
 
@@ -201,7 +208,9 @@ impl State {
     pub(crate) fn check_covering(&self, node: NodeId, group: &Name) -> Option<&Operation> {
         let covers = |operation: &&Operation| match &operation.kind {
             OperationKind::CheckGroups { group: only } => only.as_ref().is_none_or(|only| only == group),
-            OperationKind::DrainDevice { .. } | OperationKind::RebuildReplicas {} => false,
+            OperationKind::DrainDevice { .. }
+            | OperationKind::RebuildReplicas {}
+            | OperationKind::OptimizeGroup { .. } => false,
         };
         self.operations.values().filter(|it| it.pending.contains(&node)).find(covers)
     }
@@ -209,14 +218,19 @@ impl State {
     pub(crate) fn stop_check(&mut self, id: u64, time_ms: u64) -> Outcome {
         let operation = self.find_operation(id)?;
         if !operation.kind.is_cancellable() {
-            return Err(Reason::new(ApiErrorKind::Conflict, "only a check can be stopped"));
+            return Err(Reason::new(
+                ApiErrorKind::Conflict,
+                "only a check or an optimization can be stopped",
+            ));
         }
         if !operation.is_running() {
             return Ok(Vec::new());
         }
         let operation = self.operations.get_mut(&id).expect("found above");
         operation.pending.clear();
-        operation.failure.get_or_insert_with(|| "it was stopped before all nodes had reported".to_owned());
+        let is_check = matches!(operation.kind, OperationKind::CheckGroups { .. });
+        let cause = if is_check { "it was stopped before all nodes had reported" } else { "it was stopped" };
+        operation.failure.get_or_insert_with(|| cause.to_owned());
         Ok(self.end_operation(id, time_ms))
     }
 

@@ -124,6 +124,7 @@ impl State {
         };
         let lazy = new.lazy && new.backing == Backing::Log { thick: false } && new.parent.is_none();
         self.join_group(new.name.group(), new.id, policy, lazy);
+        self.assume_dedup_role(new);
         self.insert_volume(Volume {
             id: new.id,
             name: new.name.clone(),

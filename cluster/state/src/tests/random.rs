@@ -57,6 +57,7 @@ fn new_volumes() -> impl Strategy<Value = Action> {
                 compression,
                 replicas,
                 lanes,
+                dedup: None,
                 limits: QosLimits::default(),
                 lazy: size_bytes != Some(512),
                 force: false,
@@ -205,6 +206,8 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
             Action::CreateToken(NewToken { id, name, role: Role::Viewer, hash: SecretHash::of(id.as_bytes()), node })
         }),
         1 => host_names().prop_map(|token| Action::RevokeToken { token }),
+        1 => groups().prop_map(|group| Action::OptimizeGroup { group }),
+        1 => (groups(), groups()).prop_map(|(group, domain)| Action::JoinDedupDomain { group, domain }),
         2 => (1..3_u64).prop_map(|operation| Action::StopCheck { operation }),
     ]
 }
@@ -308,6 +311,8 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
             }
             _ => false,
         },
+        Event::OptimizationStarted { operation } => state.operations()[operation].is_running(),
+        Event::DedupDomainJoined { group } => state.groups()[group].dedup.is_some(),
         Event::RebuildStarted { operation } => {
             state.operations()[operation].kind == OperationKind::RebuildReplicas {}
         }

@@ -146,10 +146,23 @@ pub enum Reply {
     },
 }
 
+// The longest lists of verdicts and of references fit in `Request::reply_bytes_max`.
+const _: () = assert!(BLOCKS_MAX * 8 < BLOCK_BYTES - 8 && LIST_MAX * 12 < MAX_BYTES - 8);
+
 const UNIQUE: u64 = u64::MAX;
 const DUPLICATE: u64 = u64::MAX - 1;
 
 impl Request {
+    /// Returns the size of the longest possible reply, in bytes.
+    #[must_use]
+    pub const fn reply_bytes_max(&self) -> usize {
+        match self {
+            Self::Read { count, .. } => *count as usize * BLOCK_BYTES,
+            Self::References { .. } => MAX_BYTES,
+            _ => BLOCK_BYTES,
+        }
+    }
+
     /// Encodes the request.
     #[must_use]
     pub fn encode(&self) -> Buf {

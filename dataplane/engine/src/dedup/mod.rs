@@ -41,11 +41,14 @@ pub struct DedupConfig {
     pub index_bytes: usize,
     /// The minimum time between two background rounds.
     pub interval: Duration,
+    /// Moves unique blocks to the store too, so that tests whose blocks are all distinct exercise it.
+    #[doc(hidden)]
+    pub shares_unique_blocks: bool,
 }
 
 impl Default for DedupConfig {
     fn default() -> Self {
-        Self { index_bytes: 64 << 20, interval: Duration::from_secs(60) }
+        Self { index_bytes: 64 << 20, interval: Duration::from_secs(60), shares_unique_blocks: false }
     }
 }
 
@@ -92,7 +95,7 @@ pub trait Domains: 'static {
 
     /// Passes `request` to [`crate::lane::Lane::serve`] of `lane`, wherever that is open. A reply is returned
     /// only if no other owner had opened the lane when the reply was complete. The future may be dropped.
-    fn call(&self, lane: LaneKey, request: Buf) -> Call;
+    fn call(&self, lane: LaneKey, request: Buf, reply_bytes_max: usize) -> Call;
 }
 
 /// Makes calls with deadlines and retries.
@@ -110,7 +113,7 @@ impl<E: Clock + Clone> Caller<E> {
         request: &Request,
         timeout: Duration,
     ) -> Result<Reply, CallError> {
-        let call = self.domains.call(lane, request.encode());
+        let call = self.domains.call(lane, request.encode(), request.reply_bytes_max());
         let reply = with_deadline(pause_tolerant_sleep(self.env.clone(), timeout), call).await;
         Reply::decode(&reply.ok_or(CallError::Unavailable)??).ok_or_else(CallError::invalid)
     }
@@ -122,10 +125,10 @@ impl<E: Clock + Clone> Caller<E> {
         request: &Request,
         timeout: Duration,
     ) -> Result<Buf, CallError> {
-        let request = request.encode();
+        let (request, reply_bytes_max) = (request.encode(), request.reply_bytes_max());
         let attempts = async {
             loop {
-                match self.domains.call(lane, request.clone()).await {
+                match self.domains.call(lane, request.clone(), reply_bytes_max).await {
                     Err(CallError::Unavailable) => {
                         self.env.sleep_until(self.env.now().plus(RETRY_INTERVAL)).await
                     }

@@ -40,7 +40,7 @@ const LOAD_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Rounds<E, D> {
     caller: Caller<E>,
     store: BlockStore<D>,
-    interval: Duration,
+    config: DedupConfig,
     candidates: RefCell<Candidates>,
     /// The number of requests for a round, and the lanes that the pending ones want scanned again.
     requested: Cell<u64>,
@@ -76,7 +76,7 @@ impl<E: Env, D: Disk> Rounds<E, D> {
         Self {
             store,
             caller,
-            interval: config.interval,
+            config,
             candidates: RefCell::new(Candidates::new(config.index_bytes / 2)),
             requested: Cell::new(0),
             rescan: RefCell::default(),
@@ -111,6 +111,9 @@ impl<E: Env, D: Disk> Rounds<E, D> {
         let fingerprints: Vec<_> = blocks.iter().map(|block| block.fingerprint).collect();
         let mut verdicts = self.lookup(lane, &fingerprints).await?;
         self.candidates.borrow_mut().offer(lane, blocks, &mut verdicts);
+        let unique =
+            verdicts.iter_mut().filter(|it| **it == Verdict::Unique && self.config.shares_unique_blocks);
+        unique.for_each(|verdict| *verdict = Verdict::Duplicate);
         Ok(verdicts)
     }
 
@@ -154,7 +157,7 @@ impl<E: Env, D: Disk> Rounds<E, D> {
         }
         let (mut history, mut full_scan): (_, Instant) = (History::default(), env.now());
         loop {
-            self.pause(self.interval).await;
+            self.pause(self.config.interval).await;
             if env.now().since(full_scan) >= FULL_SCAN_PERIOD {
                 (history, full_scan) = (History::default(), env.now());
                 self.candidates.borrow_mut().clear();
@@ -277,7 +280,9 @@ impl<E: Env, D: Disk> Rounds<E, D> {
 
     /// Has the members release the blocks that references have replaced, and the store those that it has freed.
     async fn optimize(&self, history: &mut History) -> Result<(), CallError> {
-        let optimize = |lane| self.caller.domains.call(lane, Request::Optimize.encode());
+        let optimize = |lane| {
+            self.caller.domains.call(lane, Request::Optimize.encode(), Request::Optimize.reply_bytes_max())
+        };
         for (lane, scanned) in history.members.iter_mut().filter(|(_, scanned)| scanned.has_garbage) {
             optimize(*lane).await?;
             scanned.has_garbage = false;

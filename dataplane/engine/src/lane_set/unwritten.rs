@@ -78,6 +78,7 @@ impl Unwritten {
             snapshots: Vec::new(),
             live_bytes: 0,
             physical_bytes: 0,
+            redundancy_bytes: 0,
             reclaimable_bytes: 0,
             replicas: spec.replicas as u8,
             reserved_segments: 0,

@@ -4,6 +4,7 @@ mod backing;
 mod coordinator;
 mod drivers;
 mod exclusive_space;
+mod lane_calls;
 mod peers;
 mod pool;
 mod served;
@@ -12,7 +13,6 @@ mod verifier;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,14 +27,18 @@ use ashlar_env::{Mesh, ReactorId};
 use ashlar_replication::{Clients, RelayMessage};
 use uuid::Uuid;
 
+use super::dispatch::Dispatcher;
 use crate::counters::StorageCounters;
 use crate::platform::{DiskAccess, OpenDisk, Platform};
-use crate::reactor::Peers;
+use crate::reactor::{Peers, Reactors};
 use crate::settings::Settings;
 pub(super) use coordinator::{ControlCoordinator, SharedInventory};
 pub use drivers::DeviceMessage;
 use drivers::{Drivers, PoolDisk};
 use exclusive_space::ExclusiveSpace;
+use lane_calls::LaneCalls;
+pub(super) use lane_calls::LaneDirectory;
+pub(crate) use lane_calls::lane_call_service;
 use peers::{ChunkService, ControlCluster};
 pub(super) use pool::{DevicePool, FENCES_MIN};
 use served::ServedDisks;
@@ -61,18 +65,26 @@ pub(crate) struct EngineSetup<P: Platform> {
     warn_below_percent: u8,
     control: ControlHandle,
     inventory: SharedInventory,
-    platform: PhantomData<fn() -> P>,
+    directory: LaneDirectory,
+    reactors: Reactors<P>,
 }
 
 impl<P: Platform> Clone for EngineSetup<P> {
     fn clone(&self) -> Self {
-        Self { control: self.control.clone(), inventory: self.inventory.clone(), ..*self }
+        let (control, inventory) = (self.control.clone(), self.inventory.clone());
+        Self {
+            control,
+            inventory,
+            directory: self.directory.clone(),
+            reactors: self.reactors.clone(),
+            ..*self
+        }
     }
 }
 
 impl<P: Platform> EngineSetup<P> {
     pub(super) fn new(
-        device_reactor: ReactorId,
+        dispatcher: &Dispatcher<P>,
         settings: &Settings,
         control: ControlHandle,
         inventory: SharedInventory,
@@ -84,13 +96,14 @@ impl<P: Platform> EngineSetup<P> {
         let (slot_bytes, warn_below_percent) =
             (settings.slot_bytes, settings.config.space.warn_below_percent);
         Self {
-            device_reactor,
+            device_reactor: dispatcher.device_reactor(),
             config,
             slot_bytes,
             warn_below_percent,
             control,
             inventory,
-            platform: PhantomData,
+            directory: dispatcher.directory().clone(),
+            reactors: dispatcher.reactors().clone(),
         }
     }
 }
@@ -105,6 +118,7 @@ pub(crate) struct Engine<P: Platform> {
     chunk_service: Option<ChunkService>,
     counters: Arc<StorageCounters>,
     clients: Rc<Clients<P::Env>>,
+    lane_calls: LaneCalls<P>,
     is_scrub_enabled: bool,
     served: ServedDisks<P>,
     progress: ProgressTable,
@@ -124,7 +138,14 @@ impl<P: Platform> Engine<P> {
     /// Creates the engine of the calling reactor.
     pub fn new(env: &P::Env, mesh: &P::Mesh, peers: &Rc<Peers<P::Env>>, setup: EngineSetup<P>) -> Rc<Self> {
         let EngineSetup {
-            device_reactor, config, slot_bytes, warn_below_percent, control, inventory, ..
+            device_reactor,
+            config,
+            slot_bytes,
+            warn_below_percent,
+            control,
+            inventory,
+            directory,
+            reactors,
         } = setup;
         let counters = Arc::<StorageCounters>::default();
         let drivers = Rc::new(Drivers::new(env, mesh, Arc::clone(&counters)));
@@ -157,6 +178,8 @@ impl<P: Platform> Engine<P> {
         let cluster = ControlCluster::new(control.clone(), Rc::clone(peers));
         let clients = Rc::new(Clients::new(env.clone(), slot_bytes - SLOT_HEADERS_BYTES, cluster));
         lanes.set_peer_pools(clients.clone());
+        let lane_calls = LaneCalls::start(env, mesh.local_id(), reactors, control.clone(), directory, peers);
+        lanes.set_domains(Rc::new(lane_calls.clone()));
         lanes.set_coordinator(Rc::new(ControlCoordinator::new(env.clone(), control, inventory)));
         let progress = ProgressTable::default();
         Rc::new(Self {
@@ -166,6 +189,7 @@ impl<P: Platform> Engine<P> {
             chunk_service,
             counters,
             clients,
+            lane_calls,
             is_scrub_enabled: config.scrub_bytes_per_second > 0,
             served: ServedDisks::new(lanes.clone()),
             verifier: Verifier::new(env.clone(), lanes.clone(), progress.clone()),
@@ -201,6 +225,7 @@ impl<P: Platform> Engine<P> {
     /// Fails the requests to nodes whose incarnation has ended. Must follow every change of the control state.
     pub fn update_liveness(&self) {
         self.clients.update_liveness();
+        self.lane_calls.refresh_state();
     }
 
     pub(super) fn env(&self) -> &P::Env {
@@ -209,6 +234,10 @@ impl<P: Platform> Engine<P> {
 
     pub(super) fn lanes(&self) -> &Lanes<P> {
         &self.lanes
+    }
+
+    pub(super) fn lane_calls(&self) -> &LaneCalls<P> {
+        &self.lane_calls
     }
 
     /// Returns the devices, if this reactor has the pool.

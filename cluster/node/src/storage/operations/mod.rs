@@ -2,10 +2,11 @@
 //! [`Action::FinishOperation`] at its end.
 //!
 //! An operation that a shutdown interrupts stays in the control state as running. The next startup resumes a
-//! drain or a rebuild, and fails a check.
+//! drain, a rebuild or an optimization, and fails a check.
 
 mod check;
 mod drain;
+mod optimize;
 mod rebuild;
 mod rebuild_queue;
 
@@ -19,6 +20,7 @@ use ashlar_state::Action;
 use super::error::is_transient;
 pub(super) use check::Checker;
 pub(super) use drain::Drainer;
+pub(super) use optimize::Optimizer;
 pub(super) use rebuild::Rebuilder;
 
 /// Interval between attempts to record the end of an operation.

@@ -171,10 +171,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 type Visited = (Vec<(u64, u32)>, Option<u64>);
 
 impl LaneState {
-    /// Returns the map of `volume`, or of its version in `snapshot`, unless that has been deleted.
+    /// Returns the map of `volume`, or of its version in `snapshot`, unless that has been deleted and released.
     fn version(&self, volume: VolumeNumber, snapshot: Option<SnapshotNumber>) -> Option<Tree> {
         let Some(number) = snapshot else { return Some(self.volumes.get(&volume)?.tree.clone()) };
-        let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_deleted())?;
+        let snapshot = self.snapshots.get(&number).filter(|snapshot| !snapshot.is_released())?;
         Some(snapshot.volumes.get(&volume)?.tree.clone())
     }
 

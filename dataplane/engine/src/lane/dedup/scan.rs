@@ -152,7 +152,7 @@ impl LaneState {
     /// Returns the highest birth up to which `volume` shares its blocks with a snapshot or its origin.
     fn snapshot_floor(&self, volume: VolumeNumber) -> Birth {
         let mut snapshots = self.snapshots.iter().rev();
-        let latest = snapshots.find(|(_, it)| !it.is_deleted() && it.volumes.contains_key(&volume));
+        let latest = snapshots.find(|(_, it)| !it.is_released() && it.volumes.contains_key(&volume));
         let origin = self.origins.get(&volume);
         latest.map(|(number, _)| number).max(origin).map_or(Birth::NONE, |number| number.birth())
     }

@@ -68,6 +68,8 @@ pub struct LaneReport {
     pub live_bytes: u64,
     /// Bytes that the lane's segments occupy on devices, over all replicas.
     pub physical_bytes: u64,
+    /// The part of `physical_bytes` beyond one copy of each segment.
+    pub redundancy_bytes: u64,
     /// The part of `physical_bytes` that compaction can release for other lanes.
     pub reclaimable_bytes: u64,
     /// The configured number of replicas.
@@ -153,7 +155,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// block overwritten since the last checkpoint may be counted twice until the next one.
     #[must_use]
     pub fn report(&self) -> LaneReport {
-        let chunks = self.0.segments.list().len() as u64;
+        let listed = self.0.segments.list();
+        let chunks = listed.len() as u64;
+        let segments = listed.iter().map(|(_, stat)| stat.id.segment).collect::<BTreeSet<_>>().len() as u64;
         let reclaimable_chunks = self.0.reclaimable_chunks(chunks);
         let state = self.0.state();
         let volumes = state.volumes.iter().map(|(&number, volume)| {
@@ -197,6 +201,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             snapshots: snapshots.collect(),
             live_bytes: state.table.live().max(0) as u64 * GRANULE_BYTES as u64,
             physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
+            redundancy_bytes: (chunks - segments) * u64::from(self.0.segments.segment_bytes()),
             reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
             replicas: self.0.segments.stores().len() as u8,
             reserved_segments: self.0.reservation.segments(),

@@ -204,13 +204,14 @@ impl Domains for Link {
         Some((1..=self.0.upgrade()?.members).map(LaneKey).collect())
     }
 
-    fn call(&self, key: LaneKey, request: Buf) -> Call {
+    fn call(&self, key: LaneKey, request: Buf, reply_bytes_max: usize) -> Call {
         let domain = self.0.upgrade();
         Box::pin(async move {
             let domain = domain.ok_or(CallError::Unavailable)?;
             domain.transmit(key).await?;
             let lane = domain.lanes.borrow().get(&key).cloned().ok_or(CallError::Unavailable)?;
             let reply = lane.serve(&request).await;
+            assert!(reply.iter().all(|reply| reply.len() <= reply_bytes_max));
             domain.transmit(key).await.and(reply)
         })
     }

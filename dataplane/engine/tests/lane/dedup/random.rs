@@ -215,6 +215,7 @@ fn run(seed: u64, planted: Planted) -> Result<u64, Failure> {
     let dedup = DedupConfig {
         index_bytes: [1 << 10, 1 << 20][seed as usize % 2],
         interval: Duration::from_millis(20),
+        ..DedupConfig::default()
     };
     let config = LaneConfig { dedup, planted, ..tiny(seed) };
     let mut world = World::new(&control, config, DiskGeometry::of_bytes(12 << 20));

@@ -1,0 +1,101 @@
+//! Dedup domains: the leader's task that maintains their block stores, and the space totals of domains and of
+//! the cluster.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use super::replica::Replica;
+use super::{DataPlane, Live};
+use crate::api::{DedupDomainView, Phase, SpaceView};
+use ashlar_env::Env;
+use ashlar_state::{Action, Group, Name, State, VolumeId};
+
+/// The pause after a pass, and its upper limit while changes keep failing.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(16);
+
+/// Creates, strengthens and deletes block stores while this node is the leader.
+pub(super) async fn maintain_block_stores<E: Env>(
+    replica: &Replica<E>,
+    data_plane: &dyn DataPlane,
+) -> Infallible {
+    let (handle, env) = (replica.handle(), replica.env());
+    let new_id = || {
+        let bytes = (u128::from(env.random_u64()) << 64 | u128::from(env.random_u64())).to_le_bytes();
+        VolumeId(uuid::Builder::from_random_bytes(bytes).into_uuid())
+    };
+    let mut pause = PAUSE_MIN;
+    loop {
+        let state = handle.wait_for_state(|state| state.has_dedup_domains().then(|| state.clone())).await;
+        let changes = state.block_store_changes(new_id);
+        if changes.is_empty() {
+            let differs = |new: &State| {
+                !new.groups().is_clone_of(state.groups())
+                    || !new.volumes().is_clone_of(state.volumes())
+                    || new.lists_all_groups() != state.lists_all_groups()
+            };
+            handle.wait_for_state(|new| differs(new).then_some(())).await;
+        }
+        let is_leader = replica.member().status().leader == Some(replica.member().id());
+        let mut has_failed = false;
+        if is_leader && handle.phase() == Phase::Ready && !data_plane.storage().is_rolled_back() {
+            for (action, node) in changes {
+                has_failed |= !submit(replica, action, node).await;
+            }
+        }
+        pause = if has_failed { PAUSE_MAX.min(2 * pause) } else { PAUSE_MIN };
+        replica.sleep(pause).await;
+    }
+}
+
+async fn submit<E: Env>(replica: &Replica<E>, action: Action, node: Option<ashlar_state::NodeId>) -> bool {
+    let request = action.describe();
+    let result = replica.handle().submit_on(action, node).await;
+    match &result {
+        Ok(_) => tracing::info!("changed the block store of a dedup domain: {request}"),
+        Err(error) => tracing::warn!("cannot {request} for a dedup domain, will retry: {}", error.cause),
+    }
+    result.is_ok()
+}
+
+/// Returns a warning for each domain whose store keeps a member from being deduplicated.
+pub(super) fn dedup_warnings(state: &State) -> impl Iterator<Item = String> {
+    state.dedup_domains().into_iter().filter_map(|domain| {
+        let (name, store) = state.block_store(domain)?;
+        let (member, _) =
+            state.dedup_members(domain).find(|(_, member)| !store.is_as_redundant_as(member))?;
+        Some(format!(
+            "group {member} is not deduplicated while {name}, which stores the shared blocks of its domain, \
+             tolerates fewer failures than it does; see `ashlar group show {name}`"
+        ))
+    })
+}
+
+/// Returns the views of all domains, in the order of their names.
+pub(super) fn domain_views(state: &State, live: &Live) -> Vec<DedupDomainView> {
+    let view = |domain: &Name| DedupDomainView {
+        name: domain.to_string(),
+        groups: state.dedup_members(domain).count() as u64,
+        store: state.block_store(domain).map(|(name, _)| name.to_string()),
+        space: domain_space(state, live, domain),
+    };
+    state.dedup_domains().into_iter().map(view).collect()
+}
+
+fn space_of(live: &Live, group: &Group) -> SpaceView {
+    live.storage.groups.get(&group.id).copied().unwrap_or_default()
+}
+
+fn domain_space(state: &State, live: &Live, domain: &Name) -> SpaceView {
+    let members = state.dedup_members(domain).map(|(_, group)| space_of(live, group));
+    let members = members.fold(SpaceView::ZERO, SpaceView::plus);
+    state.block_store(domain).map_or(members, |(_, store)| members.with_block_store(space_of(live, store)))
+}
+
+/// Returns the space of all groups with log-structured volumes.
+pub(super) fn cluster_space(state: &State, live: &Live) -> SpaceView {
+    let others =
+        state.groups().iter().filter(|(name, group)| group.dedup.is_none() && state.has_log_volume(name));
+    let domains = state.dedup_domains().into_iter().map(|domain| domain_space(state, live, domain));
+    others.map(|(_, group)| space_of(live, group)).chain(domains).fold(SpaceView::ZERO, SpaceView::plus)
+}
