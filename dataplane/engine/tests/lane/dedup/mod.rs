@@ -12,6 +12,7 @@ use ashlar_engine::dedup::message::Request;
 use ashlar_engine::dedup::{Call, CallError, Domains, Membership};
 use ashlar_engine::format::extent_header::EXTENT_BLOCKS;
 use ashlar_engine::ids::{LaneId, LaneKey};
+use ashlar_engine::lane::VerifyReport;
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::units::{ByteRange, VolumeId};
 use ashlar_env::{Buf, Clock, Rng};
@@ -159,6 +160,12 @@ impl Domain {
         let lane = self.lane(member);
         lane.optimize().await.unwrap();
         lane.report().volumes[0].deduplicated_bytes / BLOCK as u64
+    }
+
+    async fn verify(&self, member: u64) -> VerifyReport {
+        let report = RefCell::default();
+        self.lane(member).verify(u64::MAX, &report).await.unwrap();
+        report.into_inner()
     }
 
     /// Checks the data and all counters of every lane.

@@ -181,11 +181,15 @@ fn without_the_store_writes_continue_and_reads_of_its_blocks_fail() {
 }
 
 #[test]
-fn wrong_data_in_the_store_is_not_returned() {
+fn wrong_data_in_the_store_is_not_returned_and_verification_finds_it() {
     run(1 << 20, |domain| async move {
         share_image(&domain).await;
+        let report = domain.verify(1).await;
+        assert!(report.is_valid() && report.blocks == IMAGE, "{report:?}");
         write(&domain.lane(STORE.0), 1, 1, &[99]).await.unwrap();
         assert!(matches!(read(&domain.lane(1), 1, 0, 8).await, Err(DiskError::Medium(_))));
+        let corruptions = domain.verify(1).await.corruptions;
+        assert_eq!(corruptions.iter().map(|it| it.blocks.clone()).collect::<Vec<_>>(), [0..=0]);
     });
 }
 

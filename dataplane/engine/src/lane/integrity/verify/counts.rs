@@ -70,7 +70,7 @@ impl CountCheck {
             self.abort();
         }
         if self.before.is_some() {
-            for item in items.iter().filter(|item| item.saved) {
+            for item in items.iter().filter(|item| item.saved && item.entry.store_block().is_none()) {
                 *self.found.entry(item.entry.address().segment).or_default() +=
                     i64::from(item.entry.granules());
             }

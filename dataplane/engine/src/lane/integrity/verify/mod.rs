@@ -11,6 +11,7 @@
 //! [`Lane::check`] verifies an idle lane and checks all counts.
 
 mod counts;
+mod deduplicated;
 mod read;
 
 use std::cell::RefCell;
@@ -367,7 +368,8 @@ impl CountCheck {
             }
             Visit::Leaf { first, this, other } => {
                 let differing = (first..).zip(this.iter().zip(other));
-                let differing = differing.filter(|(_, (this, other))| this != other && this.is_local());
+                let has_data = |entry: &Entry| entry.is_local() || entry.store_block().is_some();
+                let differing = differing.filter(|(_, (this, other))| this != other && has_data(this));
                 items.extend(differing.map(|(first, (&entry, _))| Reference {
                     entry,
                     first,

@@ -85,6 +85,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         for (at, replica_index) in suspects {
             self.recheck(version, items[at], replica_index).await?;
         }
+        self.verify_deduplicated(version, items).await?;
         let mut report = self.report.borrow_mut();
         let pages = items.iter().filter(|item| item.level.is_some()).count() as u64;
         report.pages += pages;
@@ -97,7 +98,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     fn pieces(&self, version: Version, items: &[Reference]) -> (Vec<Piece>, Vec<usize>) {
         let state = self.inner.state();
         let (mut locations, mut lost) = (Vec::with_capacity(items.len()), Vec::new());
-        for (at, item) in items.iter().enumerate() {
+        for (at, item) in items.iter().enumerate().filter(|(_, item)| item.entry.store_block().is_none()) {
             // Skip pages that a checkpoint is still writing, and a snapshot's dirty pages, which it will
             // save.
             let is_coming = state.volatile_from.is_some_and(|from| item.entry.address() >= from);
@@ -128,7 +129,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
     }
 
     /// Accounts for `bytes` read since `began`, and sleeps as the duty cycle and the rate limit require.
-    async fn throttle(&mut self, began: ashlar_env::Instant, bytes: u64) {
+    pub(super) async fn throttle(&mut self, began: ashlar_env::Instant, bytes: u64) {
         self.report.borrow_mut().bytes += bytes;
         let env = &self.inner.env;
         let took = env.now().since(began);
@@ -294,7 +295,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         }
     }
 
-    fn record(&self, corruption: Corruption) {
+    pub(super) fn record(&self, corruption: Corruption) {
         if let Some(place) = corruption.location.filter(|_| !corruption.repaired) {
             self.inner.record_corruption(ScrubCorruption {
                 volume: corruption.volume,
@@ -346,7 +347,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 
     /// Returns true if `version` still references `items`. An existing snapshot always does.
-    async fn still_references(&self, version: Version, item: Reference) -> Result<bool, LaneError> {
+    pub(super) async fn still_references(
+        &self,
+        version: Version,
+        item: Reference,
+    ) -> Result<bool, LaneError> {
         let Version { volume, snapshot } = version;
         let page = {
             let state = self.state();
