@@ -1,6 +1,7 @@
 //! Clusters of several processes: joining, requests through any node, failures and recovery.
 
 mod clones;
+mod dedup;
 mod failover;
 mod faults;
 mod gateways;
