@@ -58,6 +58,10 @@ fn change_replicas(bed: &Testbed, name: &Name, group: &Group) -> Option<(Action,
     let most = REPLICAS_MAX.min(bed.with_role(NodeRole::Storage).len() as u8);
     // The owner must remain a replica node.
     let least = group.policy.min_replicas.max(group.replica_index(group.owner)? as u8 + 1);
+    // The leader adapts a block store to its domain.
+    if group.is_block_store() {
+        return None;
+    }
     let replicas = bed.choose((least..=most).filter(|count| *count != group.policy.replicas))?;
     let mark =
         if replicas > group.policy.replicas { "admin: replicas raised" } else { "admin: replicas lowered" };

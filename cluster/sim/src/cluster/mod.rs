@@ -10,10 +10,11 @@
 //!
 //! [`directed`] has scripted runs that measure how long a fault interrupts I/O, and [`races`] has others that
 //! force rare interleavings. [`lifecycle`] and [`members`] cover planned changes, and [`healing`] changes of the
-//! nodes. [`clones`] adds clones in any group.
+//! nodes. [`clones`] adds clones in any group, and [`dedup`] a dedup domain.
 
 mod admin;
 pub mod clones;
+pub mod dedup;
 pub mod directed;
 pub mod healing;
 mod history;
@@ -110,6 +111,7 @@ impl<'a> Scenario<'a> {
         let tenants =
             (1..).zip(&plan.groups).map(|(index, it)| bed.tenant(&format!("g{index}"), *it, tolerance));
         let tenants = tenants.map(|tenant| if plan.has_clones { tenant.with_clones() } else { tenant });
+        let tenants = tenants.map(|tenant| if plan.has_dedup { tenant.with_dedup() } else { tenant });
         let contest = match plan.reserved_group {
             Some(group) => Some(bed.in_time("creating a group", Contest::new(bed, group, tolerance)).await),
             None => None,
@@ -128,6 +130,9 @@ impl<'a> Scenario<'a> {
             .await;
         if self.plan.has_clones {
             self.audit_clones().await;
+        }
+        if self.plan.has_dedup {
+            self.audit_dedup().await;
         }
         bed.in_time("the integrity check", self.disks[0].check()).await;
         bed.await_health().await;
@@ -157,7 +162,8 @@ impl<'a> Scenario<'a> {
                 is_idle.set(true);
             };
             let contest = join_all(self.contest.iter().map(|contest| contest.run(&is_calm)));
-            zip(zip(tenants, contest), admin(&nemesis, &mut self.disks)).await;
+            let admin = zip(admin(&nemesis, &mut self.disks), dedup::optimize_at_random(bed, plan));
+            zip(zip(tenants, contest), admin).await;
             is_done.set(true);
             std::future::pending().await
         };

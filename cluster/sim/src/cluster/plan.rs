@@ -1,5 +1,8 @@
 //! The parameters of a run, derived from its seed.
 
+use std::time::Duration;
+
+use ashlar_engine::dedup::DedupConfig;
 use ashlar_sim::{Prng, Profile, Rate};
 use ashlar_state::Compression;
 use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
@@ -70,6 +73,8 @@ pub struct Plan {
     pub freezes_clocks: bool,
     /// Whether the tenants use clones in any group, flatten them, and restore snapshots.
     pub has_clones: bool,
+    /// Whether the groups of the tenants are in one dedup domain.
+    pub has_dedup: bool,
     pub profile: Profile,
 }
 
@@ -119,6 +124,7 @@ impl Plan {
             has_disk_events: rng.hits(Rate::percent(30)),
             freezes_clocks: false,
             has_clones: false,
+            has_dedup: false,
             profile: profile(seed, rng),
         }
     }
@@ -127,6 +133,18 @@ impl Plan {
     pub fn with_clones(self) -> Self {
         let groups = vec![GroupPlan { steps: self.groups[0].steps + 6, ..self.groups[0] }];
         Self { groups, reserved_group: None, has_clones: true, ..self }
+    }
+
+    /// Returns the plan with the tenants in a dedup domain, whose block store takes all their blocks.
+    pub fn with_dedup(mut self, seed: u64) -> Self {
+        let rng = &mut Prng::split(seed, "dedup", 0);
+        let dedup = DedupConfig {
+            index_bytes: [1 << 10, 1 << 20][rng.index(2)],
+            interval: Duration::from_millis([50, 300, 2_000][rng.index(3)]),
+            shares_unique_blocks: true,
+        };
+        self.nodes.iter_mut().for_each(|node| node.lanes.dedup = dedup);
+        Self { has_dedup: true, ..self }
     }
 
     /// Returns the plan without any fault.

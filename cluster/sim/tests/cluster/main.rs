@@ -5,6 +5,7 @@
 
 mod clones;
 mod cluster;
+mod dedup;
 mod healing;
 mod lifecycle;
 mod many_groups;

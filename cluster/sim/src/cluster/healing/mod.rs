@@ -48,6 +48,16 @@ pub fn run_with_clones(seed: u64) -> Result<Report, Failure> {
     simulate_plan("clones_during_healing", seed, plan)
 }
 
+/// Runs one seed with a dedup domain.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run_with_dedup(seed: u64) -> Result<Report, Failure> {
+    let mut plan = HealingPlan::random(seed);
+    plan.cluster = plan.cluster.with_dedup(seed);
+    simulate_plan("dedup_during_healing", seed, plan)
+}
+
 fn simulate_plan(test: &str, seed: u64, plan: HealingPlan) -> Result<Report, Failure> {
     tracing::info!(seed, ?plan);
     let (profile, nodes) = (plan.cluster.profile, plan.cluster.nodes.clone());

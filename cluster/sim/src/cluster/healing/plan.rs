@@ -156,6 +156,7 @@ impl HealingPlan {
             has_disk_events: false,
             freezes_clocks: false,
             has_clones: false,
+            has_dedup: false,
             profile: profile(seed, rng),
         };
         Self { layout: layout.name, cluster, ballast }

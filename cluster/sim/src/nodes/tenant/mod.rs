@@ -16,8 +16,8 @@ use ashlar_sim::check::Value;
 use ashlar_sim::check::volume::{SnapshotTicket, VolumeChecker};
 use ashlar_sim::conformance::{Signal, sleep, within};
 use ashlar_state::{
-    Action, Backing, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, NodeRole, Nqn,
-    QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
+    Action, Backing, DedupRole, FailureDomain, Iqn, Name, NewClone, NewHost, NewTarget, NewVolume, NodeRole,
+    Nqn, QosLimits, SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
 };
 
 use super::operator::{Object, Operator};
@@ -67,6 +67,7 @@ pub struct Tenant {
     plan: GroupPlan,
     tolerance: Tolerance,
     has_clones: bool,
+    dedup: Option<DedupRole>,
     /// The name of both the first group and the target.
     name: Name,
     /// Numbers the volumes and snapshots. A volume's number is its namespace ID.
@@ -91,12 +92,19 @@ impl Tenant {
             plan,
             tolerance,
             has_clones: false,
+            dedup: None,
             name: Name::parse(name).expect("a valid name"),
             last_number: 0,
             volumes: BTreeMap::new(),
             snapshots: BTreeMap::new(),
             hosts: RefCell::default(),
         }
+    }
+
+    /// Puts the groups of the tenant in the dedup domain that all such tenants share.
+    #[must_use]
+    pub fn with_dedup(self) -> Self {
+        Self { dedup: Some(DedupRole::Member(Name::parse("all").expect("a valid name"))), ..self }
     }
 
     /// Returns the name of the group.
@@ -313,6 +321,7 @@ impl Tenant {
             replicas: is_first.then_some(self.plan.replicas),
             min_replicas: is_first.then_some(self.plan.min_replicas),
             failure_domain: is_first.then_some(domain),
+            dedup: self.dedup.clone(),
             ..NewVolume::thin(VolumeId(self.operator.new_id()), name.clone())
         }
     }

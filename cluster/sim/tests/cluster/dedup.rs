@@ -1,0 +1,18 @@
+//! The cluster and healing scenarios with a dedup domain.
+
+use ashlar_cluster_sim::cluster::{dedup, healing};
+
+#[test]
+fn dedup_under_random_faults() {
+    crate::run_seeds(6, dedup::MARKS, dedup::run);
+}
+
+#[test]
+fn dedup_without_faults() {
+    crate::run_seeds(2, &[], dedup::run_without_faults);
+}
+
+#[test]
+fn dedup_during_healing() {
+    crate::run_seeds(1, &[], healing::run_with_dedup);
+}
