@@ -62,6 +62,23 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Waits for an answer of the parent, if `volume` inherits one of the blocks `first..end`.
+    ///
+    /// A write that must read them calls this before it is admitted. It would otherwise delay the next barrier, and
+    /// with it all writes of the lane, for as long as the parent is unreachable.
+    pub(super) async fn await_parent(
+        &self,
+        volume: VolumeNumber,
+        (first, end): (u64, u64),
+    ) -> Result<(), LaneError> {
+        let Ok(parent) = self.parents.get(volume) else { return Ok(()) };
+        let found =
+            self.lookup(volume, first, (end - first) as usize).await?.iter().position(|it| it.is_inherited());
+        let Some(index) = found else { return Ok(()) };
+        let range = ByteRange { start: (first + index as u64) << BLOCK_SHIFT, len: BLOCK_BYTES as u64 };
+        parent.read(range).await.map(drop).map_err(parent_error)
+    }
+
     /// Fills the blocks of `out` whose `entries` are inherited. `first` is the number of the first block.
     pub(super) async fn read_inherited(
         &self,

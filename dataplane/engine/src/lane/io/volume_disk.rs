@@ -182,9 +182,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Writes at most [`MAX_BYTES`] bytes of blocks. The caller must hold their range lock.
     async fn write_locked(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
+        let is_aligned = is_block_aligned(start, data.len());
+        if !is_aligned {
+            Box::pin(self.await_parent(volume, blocks(start, start + data.len() as u64))).await?;
+        }
         let _admitted = self.admit_write().await?;
         self.check_bounds(volume, start, data.len() as u64)?;
-        if is_block_aligned(start, data.len()) {
+        if is_aligned {
             return self.write_blocks(volume, start >> BLOCK_SHIFT, data).await;
         }
         // Boxed because this future is large and rare; it would otherwise enlarge that of every whole-block
@@ -244,6 +248,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         end: u64,
         how: Clear,
     ) -> Result<(), LaneError> {
+        if whole_blocks(start, end) != (start, end) {
+            self.await_parent(volume, blocks(start, end)).await?;
+        }
         let _admitted = self.admit_write().await?;
         self.check_bounds(volume, start, end - start)?;
         self.clear_locked(volume, start, end, how).await

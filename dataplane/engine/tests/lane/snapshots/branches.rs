@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use ashlar_engine::lane::{LaneError, Parent, ParentReply, VolumeNumber};
 use ashlar_env::disk::{Disk, DiskError, DiskExtent, Durability};
 use ashlar_env::units::ByteRange;
 use ashlar_env::{Buf, Clock, Rng};
+use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim, SimEnv};
 
 use crate::harness::helpers::{filled, id, pool, read, run, write};
@@ -285,6 +287,38 @@ fn inherited_blocks_fail_without_their_parent_and_others_do_not() {
         assert_eq!(disk.read(8192, pool().try_alloc(4096).unwrap()).await.err(), Some(DiskError::Gone));
         assert_eq!(disk.write(8192, filled(512, 1), Durability::Fua).await, Err(DiskError::Gone));
         assert!(lane.flatten(volume).await.is_err());
+    });
+}
+
+/// A parent that never answers.
+struct Silent;
+
+impl Parent for Silent {
+    fn read(&self, _: ByteRange) -> ParentReply<Buf> {
+        Box::pin(std::future::pending())
+    }
+
+    fn allocation(&self, _: ByteRange) -> ParentReply<Vec<DiskExtent>> {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[test]
+fn writes_that_wait_for_the_parent_delay_no_others() {
+    run(|world| async move {
+        let lane = world.create(&world.format().await).await;
+        let volume = lane.create_inherited(id(1), BYTES as u64).await.unwrap();
+        lane.set_parent(volume, Rc::new(Silent));
+        let (disk, env, second) = (lane.disk(volume, 512), world.env(), Duration::from_secs(1));
+        let source = [ByteRange { start: 8192, len: 4096 }];
+        let mut partial = pin!(disk.write(512, filled(512, 1), Durability::Fua));
+        let mut zeroes = pin!(disk.write_zeroes(ByteRange { start: 4096, len: 512 }, true, Durability::Fua));
+        let mut copy = pin!(lane.copy(volume, &source, volume, 3 * 4096));
+        assert_eq!(within(&env, second, &mut partial).await, None);
+        assert_eq!(within(&env, second, &mut zeroes).await, None);
+        assert_eq!(within(&env, second, &mut copy).await, None);
+        within(&env, second, lane.snapshot()).await.expect("the snapshot does not wait").unwrap();
+        within(&env, second, write(&lane, volume, 4 * 4096, 4096, 7)).await.expect("the write does not wait");
     });
 }
 
