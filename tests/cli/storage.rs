@@ -142,6 +142,10 @@ fn snapshots_are_created_shown_and_deleted() {
     assert!(stderr.contains("--yes") && requests.len() == 1, "{stderr}");
     let confirmed = ["snapshot", "rm", "vm@a", "-y"];
     let (stdout, _, requests) = run_with(&confirmed, vec![one(), (204, Value::Null)], 0);
+    assert_eq!(stdout, "deleted vm@a; its data stays until its clones are deleted or flattened\n");
+    let mut without_clones = snapshot("vm@a");
+    without_clones["clones"] = json!([]);
+    let (stdout, _, _) = run_with(&confirmed, vec![(200, without_clones), (204, Value::Null)], 0);
     assert_eq!(stdout, "deleted vm@a; 1 MiB will be reclaimed\n");
     assert_eq!(requests[1].0, "DELETE /v1/snapshots/vm%40a");
 }

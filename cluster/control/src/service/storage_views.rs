@@ -3,7 +3,7 @@
 use super::health::group_health;
 use super::{Live, SnapshotSpace};
 use crate::api::{DeviceView, GroupView, OperationState, OperationView, SnapshotView, SnapshotVolumeView};
-use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State};
+use ashlar_state::{Device, Group, MemberRole, Name, Operation, OperationKind, Snapshot, State, Volume};
 
 /// Returns the view of one device.
 pub fn device_view(state: &State, live: &Live, device: &Device) -> DeviceView {
@@ -49,7 +49,7 @@ pub fn group_view(state: &State, live: &Live, name: &Name, group: &Group) -> Gro
         volumes: volumes.iter().map(|volume| volume.name.to_string()).collect(),
         size_bytes: volumes.iter().fold(0, |sum, volume| volume.size_bytes.saturating_add(sum)),
         snapshots: group.snapshots.len() as u64,
-        clones: clones.map(|clone| clone.name.to_string()).collect(),
+        clones: sorted_names(clones),
         space: live.storage.groups.get(&group.id).copied().unwrap_or_default(),
         scrub: live.storage.scrubs.get(&group.id).copied(),
     }
@@ -75,7 +75,7 @@ pub fn snapshot_view(
         id: snapshot.id,
         created_ms: snapshot.created_ms,
         volumes,
-        clones: state.clones_of(name, snapshot.id).map(|volume| volume.name.to_string()).collect(),
+        clones: sorted_names(state.clones_of(name, snapshot.id)),
         exclusive_bytes: space.map(|space| space.exclusive_bytes),
         shared_bytes: space.map(|space| space.shared_bytes),
     }
@@ -101,4 +101,10 @@ pub fn operation_view(live: &Live, operation: &Operation) -> OperationView {
         total_bytes: progress.map(|progress| progress.total_bytes),
         failure: operation.failure.clone(),
     }
+}
+
+fn sorted_names<'a>(volumes: impl Iterator<Item = &'a Volume>) -> Vec<String> {
+    let mut names: Vec<_> = volumes.map(|volume| volume.name.to_string()).collect();
+    names.sort_unstable();
+    names
 }
