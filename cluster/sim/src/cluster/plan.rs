@@ -129,9 +129,11 @@ impl Plan {
         }
     }
 
-    /// Returns the plan with one tenant that uses clones. It needs more steps to build up its groups.
+    /// Returns the plan with one tenant that uses clones. It needs more steps to build up its groups, and
+    /// its first group has as many lanes as possible.
     pub fn with_clones(self) -> Self {
-        let groups = vec![GroupPlan { steps: self.groups[0].steps + 6, ..self.groups[0] }];
+        let lanes = self.nodes.iter().map(|node| node.reactors as u8).min().unwrap_or(1);
+        let groups = vec![GroupPlan { steps: self.groups[0].steps + 6, lanes, ..self.groups[0] }];
         Self { groups, reserved_group: None, has_clones: true, ..self }
     }
 

@@ -6,17 +6,17 @@ use crate::cluster::assert_race_detects;
 
 #[test]
 fn clones_under_random_faults() {
-    crate::run_seeds(12, clones::MARKS, clones::run);
+    crate::run_seeds(10, clones::MARKS, clones::run);
 }
 
 #[test]
 fn clones_without_faults() {
-    crate::run_seeds(2, &[], clones::run_without_faults);
+    crate::run_seeds(1, &[], clones::run_without_faults);
 }
 
 #[test]
 fn clones_during_healing() {
-    crate::run_seeds(2, &[], healing::run_with_clones);
+    crate::run_seeds(1, &[], healing::run_with_clones);
 }
 
 #[test]

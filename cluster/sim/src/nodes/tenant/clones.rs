@@ -36,7 +36,12 @@ impl Tenant {
             }
             6..10 => self.delete_snapshot().await,
             10 => self.delete_group(&snapshot.group).await,
-            11 | 12 => self.restore(&snapshot).await,
+            11 | 12 => {
+                if self.snapshots.len() < SNAPSHOTS_MAX && self.random_below(3) > 0 {
+                    self.create_snapshot(snapshot.group.clone()).await;
+                }
+                self.restore(&snapshot).await;
+            }
             13 | 14 => {
                 let clones = self.volumes.iter().filter(|(_, volume)| volume.origin.is_some());
                 if let Some((name, _)) = self.choose(clones) {
