@@ -219,7 +219,11 @@ fn checkpoint() -> Checkpoint {
         fanout_bits: 9,
         volumes: vec![volume],
         snapshots: vec![SnapshotRecord { number: SnapshotNumber(1), deleted: false, volumes: vec![held] }],
-        lineage: Lineage { bases: [VOLUME].into(), ..Lineage::default() },
+        lineage: Lineage {
+            bases: [VOLUME].into(),
+            branch_points: [(SnapshotNumber(1), Birth(2))].into(),
+            ..Lineage::default()
+        },
         discarded: vec![DiscardedVersionRecord { volume: 3, floor: Birth(0), birth: Birth(1), root }],
         segments: vec![
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
