@@ -465,7 +465,7 @@ pub enum Action {
     FinishFlatten {
         /// The volume.
         volume: VolumeId,
-        /// What is left to do. `None` if no version of the volume depends on its source any more.
+        /// The remaining work. `None` if no version of the volume depends on its source any more.
         pending: Option<Flatten>,
     },
     /// Rename a group with all its volumes.

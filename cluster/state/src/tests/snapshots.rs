@@ -308,7 +308,7 @@ fn a_base_outlives_its_snapshot_and_its_group_until_its_last_clone_is_gone() {
         let deletion = delete_base(&state, "base");
         assert_fails(&mut state, deletion, InUse, "one/copy", "flatten");
         let finish = |pending| Action::FinishFlatten { volume: id(volume), pending };
-        assert_eq!(run(&mut state, [finish(None)]), [], "nobody has asked for it");
+        assert_eq!(run(&mut state, [finish(None)]), [], "it was not requested");
         run(&mut state, [Action::FlattenVolume { volume: volume_name(volume) }]);
         run(&mut state, [finish(Some(Flatten::AwaitingSnapshots))]);
         assert_eq!((state.unused_bases().count(), state.flattening_volumes().count()), (0, 1));
