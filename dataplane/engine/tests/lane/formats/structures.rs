@@ -242,7 +242,9 @@ fn control_operations() {
         assert_fields(&values, &expected);
     }
     // No other codes are defined.
-    assert!((19..=u8::MAX).all(|code| Control::decode(&[&[code][..], &[0; 99]].concat()).is_none()));
+    let defined = document.codes("Control operation");
+    let mut undefined = (1..=u8::MAX).filter(|code| !defined.contains(code));
+    assert!(undefined.all(|code| Control::decode(&[&[code][..], &[0; 99]].concat()).is_none()));
 }
 
 /// Concatenates little-endian integers, each given with its size in bytes.
