@@ -46,11 +46,12 @@ const fn row(
 const TABLE: &[Row] = &[
     row("ashlar-env", &[], &[], true),
     row("ashlar-codec", &[], &[], true),
+    row("ashlar-erasure", &[], &[], true),
     row("ashlar-nvme", &["ashlar-env"], &["ashlar-nvme"], true),
     row("ashlar-sim", &["ashlar-env"], &[], true),
     row("ashlar-runtime", &["ashlar-codec", "ashlar-env", "ashlar-nvme"], &["ashlar-sim"], false),
     row("ashlar-volume", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
-    row("ashlar-engine", &["ashlar-env", "ashlar-codec"], &["ashlar-sim"], true),
+    row("ashlar-engine", &["ashlar-env", "ashlar-codec", "ashlar-erasure"], &["ashlar-sim"], true),
     // TLS draws its own random numbers, but they change no message size and no decision.
     row("ashlar-peer", &["ashlar-env", "ashlar-codec"], &["ashlar-peer", "ashlar-sim"], true),
     row("ashlar-forwarding", &["ashlar-env", "ashlar-peer", "ashlar-volume"], &["ashlar-sim"], true),
@@ -130,7 +131,7 @@ const TABLE: &[Row] = &[
             "ashlar-volume",
         ],
         // Benches measure the engine on a real reactor.
-        &["ashlar-sim", "ashlar-engine", "ashlar-runtime"],
+        &["ashlar-sim", "ashlar-engine", "ashlar-erasure", "ashlar-runtime"],
         false,
     ),
     row(
@@ -209,11 +210,11 @@ fn check_one(package: &Package, all: &[Package]) -> Vec<Violation> {
     found
 }
 
-/// Checks that a crate inherits the workspace lints, including `unsafe_code = "forbid"`. Only the crate that
-/// makes system calls is exempt.
+/// Checks that a crate inherits the workspace lints, including `unsafe_code = "forbid"`. Only the crates that
+/// make system calls and that call ISA-L are exempt.
 pub fn check_lints(package: &Package) -> Vec<Violation> {
     let inherits = package.text.contains("[lints]\nworkspace = true");
-    if inherits || package.name == "ashlar-runtime" {
+    if inherits || ["ashlar-runtime", "ashlar-erasure"].contains(&package.name.as_str()) {
         return Vec::new();
     }
     vec![Violation::new(&package.manifest, 0, "the lints of the workspace are not inherited")]

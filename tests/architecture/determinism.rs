@@ -16,6 +16,7 @@ const DETERMINISTIC: &[&str] = &[
     "dataplane/codec/src/",
     "dataplane/engine/src/",
     "dataplane/env/src/",
+    "dataplane/erasure/src/",
     "dataplane/forwarding/src/",
     "dataplane/peer/src/",
     "dataplane/replication/src/",

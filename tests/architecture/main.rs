@@ -75,7 +75,7 @@ fn host_data_copies_are_counted() {
 }
 
 #[test]
-fn unsafe_code_is_in_the_runtime_only() {
+fn unsafe_code_is_confined_to_two_crates() {
     let workspace = Workspace::load();
     let sources = workspace.sources().filter(|source| !text::may_be_unsafe(&source.path));
     assert_no_violations(sources.flat_map(|source| text::check_unsafe(&source.path, &source.text)).collect());

@@ -12,9 +12,8 @@ const FILES_MAX: usize = 25;
 /// Files exempt from the length limit, each with the reason.
 const LENGTH_EXEMPTIONS: [(&str, &str); 0] = [];
 
-/// Directories that may use `unsafe`, because they make system calls. The FFI leaf modules of
-/// `dataplane/codec` will be added.
-const UNSAFE: [&str; 1] = ["dataplane/runtime/"];
+/// Directories that may use `unsafe`, because they make system calls or call ISA-L.
+const UNSAFE: [&str; 2] = ["dataplane/runtime/", "dataplane/erasure/"];
 
 pub fn may_be_unsafe(path: &str) -> bool {
     UNSAFE.iter().any(|folder| path.starts_with(folder))
@@ -23,7 +22,9 @@ pub fn may_be_unsafe(path: &str) -> bool {
 pub fn check_unsafe(path: &str, text: &str) -> Vec<Violation> {
     let code = scan(text).code;
     let found = words(&code, "unsafe").map(|at| line_of(text, at));
-    found.map(|line| Violation::new(path, line, "`unsafe` outside dataplane/runtime")).collect()
+    found
+        .map(|line| Violation::new(path, line, "`unsafe` outside dataplane/runtime and dataplane/erasure"))
+        .collect()
 }
 
 pub fn check_ascii(path: &str, text: &str) -> Vec<Violation> {
