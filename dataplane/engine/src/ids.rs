@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::segment::REPLICAS_MAX;
+
 /// The unit of mapping and checksum, in bytes.
 pub const BLOCK_BYTES: usize = 4096;
 
@@ -35,9 +37,18 @@ impl fmt::Debug for LaneKey {
 pub struct LaneId {
     /// The lane's key.
     pub key: LaneKey,
-    /// Distinguishes lanes that share a key, and therefore a fence. Always 0 in a node, where each lane has
-    /// its own key.
+    /// Distinguishes lanes that share a key, and therefore a fence. In a node, where each lane has its own key,
+    /// it is 0 except in [`Self::shards`].
     pub index: u16,
+}
+
+impl LaneId {
+    /// Returns the ID under which the lane's shards are stored. It keeps them out of the listings and the space
+    /// reservation of a replica in the same pool.
+    #[must_use]
+    pub const fn shards(self) -> Self {
+        Self { key: self.key, index: self.index | 1 }
+    }
 }
 
 /// A segment's number in its lane, from 1; never reused. At 16 MiB each, 32 bits last for 64 PiB of writes.
@@ -139,6 +150,8 @@ pub enum SegmentKind {
     Relocated = 3,
     /// Checkpoints.
     Checkpoint = 4,
+    /// A data or parity shard of a stripe. The segment table has no segment of this kind.
+    Shard = 5,
 }
 
 impl SegmentKind {
@@ -150,6 +163,7 @@ impl SegmentKind {
             2 => Some(Self::Map),
             3 => Some(Self::Relocated),
             4 => Some(Self::Checkpoint),
+            5 => Some(Self::Shard),
             _ => None,
         }
     }
@@ -165,6 +179,40 @@ pub struct ChunkId {
     pub segment: SegmentId,
     /// The segment's kind.
     pub kind: SegmentKind,
-    /// The replica index.
+    /// The replica or shard index. A rebuilt chunk may have an alternate value: see [`Self::position`].
     pub replica_index: u8,
+}
+
+/// The difference between the alternate and the primary index of a shard.
+const SHARD_NAMES: u8 = 32;
+
+impl ChunkId {
+    /// Returns the primary or the alternate ID of shard `index` of a stripe. `lane` is a [`LaneId::shards`].
+    #[must_use]
+    pub const fn shard(lane: LaneId, stripe: SegmentId, index: u8, is_alternate: bool) -> Self {
+        let replica_index = if is_alternate { index + SHARD_NAMES } else { index };
+        Self { lane, segment: stripe, kind: SegmentKind::Shard, replica_index }
+    }
+
+    /// Returns the replica or shard index, which the primary and the alternate ID have in common.
+    #[must_use]
+    pub const fn position(self) -> u8 {
+        self.replica_index % self.positions()
+    }
+
+    /// Returns the replica index of the store that lists the chunk. A store for shards has index 0.
+    #[must_use]
+    pub const fn store_index(self) -> u8 {
+        if matches!(self.kind, SegmentKind::Shard) { 0 } else { self.position() }
+    }
+
+    /// Returns true if [`Self::replica_index`] is a primary or an alternate index.
+    #[must_use]
+    pub const fn is_valid(self) -> bool {
+        self.replica_index < 2 * self.positions()
+    }
+
+    const fn positions(self) -> u8 {
+        if matches!(self.kind, SegmentKind::Shard) { SHARD_NAMES } else { REPLICAS_MAX as u8 }
+    }
 }

@@ -6,6 +6,7 @@
 //!   [`store`] implements it on an [`ashlar_env::Disk`], and [`span`] on the stores of several nodes.
 //! * [`segment`] replicates an append-only segment across several chunk stores. [`log`] writes records into a
 //!   chain of segments, acknowledges them in order, and recovers the end of the chain after a crash.
+//! * [`stripe`] stores sealed segments with an erasure code instead of replicas.
 //! * [`map`] is the copy-on-write tree from a volume's block numbers to the addresses of their data.
 //! * [`lane`] combines them: volume reads and writes, checkpoints, recovery, snapshots and compaction.
 //! * [`dedup`] stores the blocks that several lanes have in common only once.
@@ -31,6 +32,7 @@ mod salvage;
 pub mod segment;
 pub mod span;
 pub mod store;
+pub mod stripe;
 #[doc(hidden)]
 pub mod testing;
 mod timeout;

@@ -12,7 +12,6 @@ use std::rc::Rc;
 use ashlar_engine::chunks::{ChunkStat, Inventory, Reservation, Seal, StoreError, StoreInfo};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId};
 use ashlar_engine::remote::{PeerChunk, PeerFuture, PeerStore};
-use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_env::sync::{Call, WaitList};
 use ashlar_env::{Buf, BufMut, Env};
 use smallvec::SmallVec;
@@ -143,7 +142,7 @@ impl<E: Env> Store<E> {
             };
             let payload: &[u8] = payload.first().map_or(&[], |buf| buf);
             let mut listed = decode_page(payload, store.lane, after, last).ok_or(GONE)?;
-            listed.retain(|state| state.stat.id.replica_index % REPLICAS_MAX as u8 == store.replica_index);
+            listed.retain(|state| state.stat.id.store_index() == store.replica_index);
             let range = (
                 after.map_or(Bound::Unbounded, Bound::Excluded),
                 last.map_or(Bound::Unbounded, Bound::Included),

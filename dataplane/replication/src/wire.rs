@@ -4,7 +4,6 @@
 
 use ashlar_engine::chunks::{ChunkStat, Inventory, Seal, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
-use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_env::disk::DiskError;
 use ashlar_peer::ARGS_BYTES_MAX;
 use smallvec::SmallVec;
@@ -297,9 +296,9 @@ impl Wire for ChunkId {
             lane: Wire::take(input)?,
             segment: Wire::take(input)?,
             kind: SegmentKind::from_code(u8::take(input)?)?,
-            // Each replica has a primary and an alternate index.
-            replica_index: u8::take(input).filter(|index| usize::from(*index) < 2 * REPLICAS_MAX)?,
+            replica_index: u8::take(input)?,
         })
+        .filter(|id| id.is_valid())
     }
 }
 

@@ -88,7 +88,13 @@ impl<P: Platform> SharedLanes<P> {
             let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
             engine.lanes().share(
                 lane.key,
-                SharedLane { nodes, members, min_replicas, coordinator: Rc::new(coordinator) },
+                SharedLane {
+                    nodes,
+                    members,
+                    shards: Vec::new(),
+                    min_replicas,
+                    coordinator: Rc::new(coordinator),
+                },
             );
         });
         declared.await?;

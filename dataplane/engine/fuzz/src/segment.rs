@@ -44,7 +44,7 @@ pub fn segment_format(data: &[u8]) {
         match kind {
             SegmentKind::Log => reseal_record(&mut bytes),
             SegmentKind::Map | SegmentKind::Relocated => reseal_batch(&mut bytes),
-            SegmentKind::Checkpoint => reseal_checkpoint(&mut bytes),
+            SegmentKind::Checkpoint | SegmentKind::Shard => reseal_checkpoint(&mut bytes),
         }
     }
     let id = ChunkId { lane: LANE, segment: SEGMENT, kind, replica_index: 0 };
@@ -57,7 +57,7 @@ pub fn segment_format(data: &[u8]) {
     match kind {
         SegmentKind::Log => log(&bytes),
         SegmentKind::Map | SegmentKind::Relocated => batches(&bytes),
-        SegmentKind::Checkpoint => checkpoint(&bytes),
+        SegmentKind::Checkpoint | SegmentKind::Shard => checkpoint(&bytes),
     }
 }
 

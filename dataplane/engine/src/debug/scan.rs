@@ -51,6 +51,8 @@ pub fn scan(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> ScanRes
         SegmentKind::Log => log(id, is_sealed, align, bytes),
         SegmentKind::Map | SegmentKind::Relocated => batches(id, is_sealed, align, bytes),
         SegmentKind::Checkpoint => checkpoints(id, is_sealed, align, bytes),
+        // Its checksum is in the lane's checkpoint.
+        SegmentKind::Shard => ScanResult::default(),
     }
 }
 

@@ -51,6 +51,7 @@ fn kind(kind: SegmentKind) -> &'static str {
         SegmentKind::Map => "map",
         SegmentKind::Relocated => "relocated",
         SegmentKind::Checkpoint => "checkpoints",
+        SegmentKind::Shard => "shard",
     }
 }
 
@@ -112,6 +113,7 @@ pub fn contents(id: ChunkId, is_sealed: bool, align: usize, bytes: &[u8]) -> Str
                 .map(|(total, items)| (total, format!("batch of {} items", items.len()))),
             SegmentKind::Checkpoint => checkpoint_at(id, bytes, at, align)
                 .and_then(|(total, state)| Some((total, format!("checkpoint {}", state?.sequence)))),
+            SegmentKind::Shard => Some((bytes.len(), format!("shard {} of a stripe", id.position()))),
         };
         let Some((total, text)) = found else { break };
         line(&mut out, 1, format!("byte {at:>9}, {total:>8} bytes: {text}"));
@@ -172,6 +174,7 @@ pub fn structure_at(id: ChunkId, align: usize, bytes: &[u8], byte: u32) -> Resul
             let state = checkpoint_at(id, bytes, at, align).and_then(|(_, state)| state);
             put_state(&mut out, &state.ok_or_else(|| not_found("no checkpoint".to_owned()))?);
         }
+        SegmentKind::Shard => return Err(not_found("it is a shard of a stripe".to_owned())),
     }
     Ok(out)
 }

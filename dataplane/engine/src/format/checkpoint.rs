@@ -13,6 +13,7 @@ use ashlar_env::units::VolumeId;
 
 use crate::format::compression::Compression;
 use crate::format::lineage::Lineage;
+use crate::format::stripe::StripeMember;
 use crate::format::wire::{Reader, Writer};
 use crate::ids::{Birth, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use crate::log::Position;
@@ -41,6 +42,8 @@ const DUPLICATE_AT: usize = 28;
 const FLAGS_AT: usize = 29;
 const LOST_AT: usize = 30;
 const OPEN: u32 = u32::MAX;
+/// The location code of a segment that is stored in a stripe.
+const ENCODED: u8 = 2;
 const RESTORING: u8 = 1 << 1;
 const PART: u8 = 1 << 2;
 const LISTS_IN_PARTS: u8 = 1 << 3;
@@ -205,6 +208,8 @@ pub struct SegmentRecord {
     pub kind: SegmentKind,
     /// The relocation targets, if the segment no longer has chunks of its own.
     pub targets: Option<Vec<SegmentId>>,
+    /// The stripe that stores the segment instead of replicas. A relocated segment has none.
+    pub stripe: Option<StripeMember>,
     /// The length in bytes, once the segment is sealed.
     pub sealed: Option<u32>,
     /// The birth of the first data written to the segment.
@@ -238,7 +243,9 @@ impl SegmentRecord {
     /// Returns the encoded size, in bytes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        SEGMENT_BYTES + self.targets.as_ref().map_or(0, |targets| 4 + 4 * targets.len())
+        SEGMENT_BYTES
+            + self.targets.as_ref().map_or(0, |targets| 4 + 4 * targets.len())
+            + self.stripe.as_ref().map_or(0, StripeMember::bytes)
     }
 }
 
@@ -296,9 +303,13 @@ impl Checkpoint {
         }
         out.u32(self.segments.len() as u32);
         for segment in &self.segments {
-            out.u32(segment.id.0).u8(segment.kind as u8).u8(u8::from(segment.targets.is_some()));
+            out.u32(segment.id.0).u8(segment.kind as u8);
             if let Some(targets) = &segment.targets {
-                targets.iter().fold(out.u32(targets.len() as u32), |out, target| out.u32(target.0));
+                targets.iter().fold(out.u8(1).u32(targets.len() as u32), |out, target| out.u32(target.0));
+            } else if let Some(member) = &segment.stripe {
+                member.encode(out.u8(ENCODED));
+            } else {
+                out.u8(0);
             }
             out.u32(segment.sealed.unwrap_or(OPEN));
             out.u32(segment.birth.0).u64(segment.live as u64);
@@ -340,6 +351,7 @@ impl Checkpoint {
     /// Returns true if the record has contents that earlier versions cannot express.
     fn needs_version_8(&self) -> bool {
         self.deduplicated_counts().any(|count| count != 0) || !self.lineage.is_empty()
+            || self.segments.iter().any(|segment| segment.stripe.is_some())
     }
 
     /// Returns the number of deduplicated blocks of each volume, and then of each volume in each snapshot.
@@ -545,17 +557,30 @@ fn discarded(fields: &mut Reader<'_>) -> Option<DiscardedVersionRecord> {
 
 fn segment(fields: &mut Reader<'_>, version: u32) -> Option<SegmentRecord> {
     let id = SegmentId(fields.u32()?);
-    let kind = SegmentKind::from_code(fields.u8()?)?;
+    let kind = SegmentKind::from_code(fields.u8()?).filter(|kind| *kind != SegmentKind::Shard)?;
     let target = |fields: &mut Reader<'_>| fields.u32().map(SegmentId);
+    let mut stripe = None;
     let targets = match fields.u8()? {
         0 => None,
+        ENCODED if version > VERSION_WITHOUT_LISTS => {
+            stripe = Some(StripeMember::decode(fields)?);
+            None
+        }
         count if version <= VERSION_BEFORE_PARTS => {
             Some((1..count).map(|_| target(fields)).collect::<Option<_>>()?)
         }
         _ => Some(list(fields, 4, target)?),
     };
     let sealed = Some(fields.u32()?).filter(|len| *len != OPEN);
-    Some(SegmentRecord { id, kind, targets, sealed, birth: Birth(fields.u32()?), live: fields.u64()? as i64 })
+    Some(SegmentRecord {
+        id,
+        kind,
+        targets,
+        stripe,
+        sealed,
+        birth: Birth(fields.u32()?),
+        live: fields.u64()? as i64,
+    })
 }
 
 fn reflinks(fields: &mut Reader<'_>) -> Option<ReflinkRecord> {
@@ -638,6 +663,7 @@ pub(crate) mod tests {
                     id: SegmentId(1),
                     kind: SegmentKind::Log,
                     targets: Some(vec![SegmentId(5), SegmentId(6)]),
+                    stripe: None,
                     sealed: Some(65536),
                     birth: Birth(1),
                     live: 40,
@@ -646,6 +672,7 @@ pub(crate) mod tests {
                     id: SegmentId(7),
                     kind: SegmentKind::Log,
                     targets: None,
+                    stripe: None,
                     sealed: None,
                     birth: Birth(1),
                     live: 0,
@@ -701,6 +728,24 @@ pub(crate) mod tests {
             assert_eq!(record.encode()[8], 8);
             assert_eq!(Checkpoint::decode(&record.encode()), Some(record));
         }
+    }
+
+    #[test]
+    fn an_encoded_segment_round_trips_in_version_8() {
+        let code = ashlar_erasure::Code::new(2, 1).unwrap();
+        let stripe = crate::format::stripe::StripeRecord {
+            number: SegmentId(9),
+            code,
+            length: 8192,
+            checksums: vec![1, 2, 3],
+        };
+        let member = StripeMember { stripe: stripe.into(), index: 1 };
+        let mut record = sample();
+        record.segments[1].stripe = Some(member.clone());
+        assert_eq!(verified(&record.encode()).unwrap().0, VERSION);
+        assert_eq!(Checkpoint::decode(&record.encode()), Some(record.clone()));
+        record.segments[1].stripe = Some(StripeMember { index: 2, ..member });
+        assert_eq!(Checkpoint::decode(&record.encode()), None, "a parity shard stores no segment");
     }
 
     #[test]

@@ -13,5 +13,6 @@ pub mod map_page;
 pub mod record;
 pub mod relocation_index;
 pub mod store;
+pub mod stripe;
 pub mod translation;
 pub(crate) mod wire;

@@ -128,6 +128,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             inner.env.spawn(Rc::clone(&inner).run_repairs());
             inner.env.spawn(Rc::clone(&inner).watch_reads());
         }
+        if inner.segments.stripes().has_stores() {
+            inner.env.spawn(Rc::clone(&inner).run_encoder());
+            inner.env.spawn(Rc::clone(&inner).maintain_shards());
+        }
         if inner.segments.is_shared() {
             for replica_index in inner.segments.all().iter() {
                 inner.env.spawn(Rc::clone(&inner).watch_store(replica_index));
@@ -349,6 +353,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if full {
             self.readdress().await?;
             self.checkpoint_and_reclaim().await?;
+        }
+        if self.encoder.take_conversion_request() && !space {
+            return self.compact_and_checkpoint(Victims::Outdated).await;
+        }
+        // Encoding frees space without relocating anything.
+        if (space || self.is_low_on_space()) && self.encode_for_space().await {
+            return self.checkpoint_log().await;
         }
         let compacts = space
             || self.is_low_on_space()

@@ -53,6 +53,8 @@ pub struct LaneConfig {
     pub shared_blocks_max: usize,
     /// The limits of the lane's block store, if it has one.
     pub dedup: DedupConfig,
+    /// The time for which a sealed segment stays replicated before it is erasure-coded, unless space is short.
+    pub encode_delay: Duration,
     /// Deliberate bugs that the tests must detect.
     #[doc(hidden)]
     pub planted: Planted,
@@ -101,6 +103,7 @@ impl Default for LaneConfig {
             scrub_bytes_per_second: 0,
             shared_blocks_max: 256 << 10,
             dedup: DedupConfig::default(),
+            encode_delay: Duration::from_secs(10),
             planted: Planted::default(),
         }
     }
@@ -130,4 +133,6 @@ pub struct Planted {
     pub position_ahead: bool,
     /// Reports a replica as complete without its draining members before it has been rebuilt.
     pub release_early: bool,
+    /// Deletes the replicas of encoded segments although their parity shards are not sealed.
+    pub free_before_parity: bool,
 }

@@ -5,6 +5,7 @@
 //! * `checkpoint`, `recovery`: saving the state, and loading it after a restart or crash.
 //! * `compaction`: garbage collection.
 //! * `dedup`: deduplication, as a member of a domain or as its block store.
+//! * `erasure`: encoding sealed segments, and repairing their shards.
 //! * `volumes`: creating, resizing and deleting volumes.
 //! * `snapshot`: snapshots, clones, restores, and the reclamation of deleted versions.
 //! * `space`: space reservation, write throttling and usage reports.
@@ -17,6 +18,7 @@ mod checkpoint;
 mod compaction;
 mod config;
 mod dedup;
+mod erasure;
 mod error;
 mod integrity;
 mod io;
@@ -46,6 +48,7 @@ use self::background::Scheduler;
 use self::checkpoint::Checkpointer;
 use self::compaction::Compactor;
 use self::dedup::Dedup;
+use self::erasure::Encoder;
 use self::integrity::repair::Repair;
 use self::integrity::scrub::Scrub;
 use self::io::Pools;
@@ -68,7 +71,7 @@ pub use self::io::parent::{Parent, ParentReply};
 pub(crate) use self::io::rw_lock::RwLock;
 pub(crate) use self::io::volume_disk::disk_error;
 pub use self::io::volume_disk::{VolumeDisk, disk_info};
-pub use self::recovery::Recovery;
+pub use self::recovery::{Recovery, Stores};
 pub(crate) use self::recovery::{issue_epoch, may_hold_data};
 pub use self::snapshot::multi_lane;
 pub(crate) use self::space::budget::Usage;
@@ -111,6 +114,7 @@ pub(crate) struct Inner<E: Env, C: Chunks> {
     checkpointer: Checkpointer<C>,
     compactor: Compactor<C>,
     dedup: Dedup<E, C>,
+    encoder: Encoder,
     reservation: SpaceReservation,
     throttle: WriteThrottle,
     repair: Repair,
@@ -299,6 +303,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             checkpointer,
             compactor: Compactor::new(),
             dedup: Dedup::default(),
+            encoder: Encoder::default(),
             reservation: SpaceReservation::default(),
             repair: Repair::default(),
             scrub: RefCell::default(),

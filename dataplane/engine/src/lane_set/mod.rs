@@ -23,14 +23,15 @@ use crate::dedup::Domains;
 use crate::ids::{Epoch, LaneId, LaneKey, SegmentKind, SnapshotNumber};
 use crate::lane::{
     Compression, Lane, LaneConfig, LaneError, LaneReport, RebuildBudget, Recovery, ReplicationStatus,
-    ScrubProgress, VolumeDisk, issue_epoch,
+    ScrubProgress, Stores, VolumeDisk, issue_epoch,
 };
 use crate::log::{Coordinator, LocalCoordinator};
 use crate::remote::{AnyPool, AnyStore, PeerPools, ReadHandles, RemotePool};
 use crate::segment::REPLICAS_MAX;
 use crate::store::ChunkStore;
 use crate::store::pool::{Added, Pool, PoolError};
-pub use shared::{SharedLane, SharedMember};
+use crate::stripe::{Code, ShardRole, ShardStore};
+pub use shared::{ShardNode, SharedLane, SharedMember};
 use unwritten::Unwritten;
 pub use unwritten::{UnwrittenDisk, UnwrittenLane};
 
@@ -76,6 +77,8 @@ struct Inner<E: Env, D: Disk> {
     shared: RefCell<BTreeMap<LaneKey, SharedLane>>,
     peer_pools: RefCell<Option<Rc<dyn PeerPools>>>,
     domains: RefCell<Option<Rc<dyn Domains>>>,
+    /// The erasure codes of the lanes that have not been materialized.
+    pending_codes: RefCell<BTreeMap<LaneKey, Code>>,
 }
 
 impl<E: Env, D: Disk> LaneSet<E, D> {
@@ -109,6 +112,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             shared,
             peer_pools,
             domains,
+            pending_codes: RefCell::default(),
         });
         inner.env.spawn(budget::run(inner.env.clone(), Rc::downgrade(&inner)));
         if config.scrub_bytes_per_second > 0 {
@@ -224,7 +228,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             attempts += 1;
             let (env, stores) = (inner.env.clone(), inner.pool.register_lane(lane_of(key), replicas).await);
             let replicas = stores.len();
-            let coordinator = self.coordinator();
+            let (coordinator, stores) = (self.coordinator(), self.with_shard_store(key, stores).await);
             match Lane::open_with(env, stores, lane_of(key), coordinator, inner.config).await {
                 // A device failed during recovery. Retry without it.
                 Err(LaneError::Store(error))
@@ -372,6 +376,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             self.discard(key).await?;
             stores = inner.pool.register_lane(lane_of(key), Some(replicas)).await;
         }
+        let stores = self.with_shard_store(key, stores).await;
         let created = Lane::create_with(env, stores, lane_of(key), self.coordinator(), inner.config).await;
         let lane = match created {
             Ok(lane) => lane,
@@ -394,6 +399,29 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         self.inner.lanes.borrow_mut().insert(key, lane.clone());
         lane.set_leaves_max(self.inner.initial_leaves());
         self.inner.domains.borrow().iter().for_each(|domains| lane.set_domains(Rc::clone(domains)));
+        if let Some(code) = self.inner.pending_codes.borrow_mut().remove(&key) {
+            lane.set_erasure_code(Some(code));
+        }
+    }
+
+    /// Adds the pool as the store for shards to the `replicas` of a lane that is not shared, if there are several.
+    async fn with_shard_store(&self, key: LaneKey, replicas: Vec<AnyStore<E, D>>) -> Stores<AnyStore<E, D>> {
+        if replicas.len() < 2 {
+            return replicas.into();
+        }
+        // As one of several replicas, the store avoids unresponsive devices.
+        let store = self.inner.pool.register_lane(lane_of(key).shards(), Some(2)).await.swap_remove(0);
+        Stores { replicas, shards: vec![ShardStore { store, role: ShardRole::All, has_replica: true }] }
+    }
+
+    /// Calls [`Lane::set_erasure_code`] for an open lane, or once it has been materialized.
+    pub fn set_erasure_code(&self, key: LaneKey, code: Option<Code>) {
+        let mut pending = self.inner.pending_codes.borrow_mut();
+        pending.remove(&key);
+        match self.lane(key) {
+            Some(lane) => lane.set_erasure_code(code),
+            None => pending.extend(code.filter(|_| self.is_open(key)).map(|code| (key, code))),
+        }
     }
 
     /// Removes a lane from the set, and returns it unless it was never written. The caller closes it.
@@ -401,6 +429,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if self.unwritten_when_idle(key).await.is_some() {
             self.inner.unwritten.borrow_mut().remove(&key);
         }
+        self.inner.pending_codes.borrow_mut().remove(&key);
         self.inner.lanes.borrow_mut().remove(&key)
     }
 

@@ -11,10 +11,11 @@ use ashlar_env::{Disk, Env};
 use super::{LANE_REPLICAS_MAX, LaneSet, PoolLane, lane_of};
 use crate::chunks::{Chunks, StoreError};
 use crate::ids::LaneKey;
-use crate::lane::{Lane, LaneConfig, LaneError, Recovery};
+use crate::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
 use crate::log::Coordinator;
 use crate::remote::{AnyStore, PeerPools};
 use crate::span::SpanStore;
+use crate::stripe::{ShardRole, ShardStore};
 
 /// The stores and the coordinator of a shared lane.
 #[derive(Clone)]
@@ -23,6 +24,8 @@ pub struct SharedLane {
     pub nodes: Vec<u64>,
     /// The further members of the replica indexes.
     pub members: Vec<SharedMember>,
+    /// The nodes that store its shards.
+    pub shards: Vec<ShardNode>,
     /// The number of replicas below which writes wait.
     pub min_replicas: usize,
     /// The coordinator of this opening of the lane. It must issue epochs.
@@ -38,6 +41,15 @@ pub struct SharedMember {
     pub replica_index: u8,
     /// True if its chunks are to be rebuilt on the other members; false if it takes new chunks too.
     pub is_draining: bool,
+}
+
+/// A node that stores shards of a lane. It may store a replica too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ShardNode {
+    /// The node.
+    pub node: u64,
+    /// The shards that belong on it.
+    pub role: ShardRole,
 }
 
 impl SharedLane {
@@ -149,7 +161,7 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         &self,
         key: LaneKey,
         shared: &SharedLane,
-    ) -> Result<Vec<AnyStore<E, D>>, LaneError> {
+    ) -> Result<Stores<AnyStore<E, D>>, LaneError> {
         let pools = self.inner.peer_pools.borrow().clone();
         let pools = pools.ok_or_else(|| LaneError::Unavailable("other nodes are not accessible".into()))?;
         let local =
@@ -173,6 +185,16 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
             let stores = |nodes: Vec<u64>| nodes.into_iter().map(member).collect();
             AnyStore::Span(SpanStore::new(self.inner.env.clone(), stores(active), stores(draining)))
         };
-        Ok((0..).zip(local).map(store).collect())
+        let (replicas, mut shards) = ((0..).zip(local).map(store).collect(), Vec::new());
+        for &ShardNode { node, role } in &shared.shards {
+            let lane = lane_of(key).shards();
+            // A shard is open only while it is being written, so a drain need not ask for new segments.
+            let store = match pools.store(node, lane, 0, Rc::new(|| {})) {
+                Some(peer) => AnyStore::Peer(peer),
+                None => self.inner.pool.register_shared(lane, 1, pools.chunk_bytes()).await.swap_remove(0),
+            };
+            shards.push(ShardStore { store, role, has_replica: shared.nodes.contains(&node) });
+        }
+        Ok(Stores { replicas, shards })
     }
 }

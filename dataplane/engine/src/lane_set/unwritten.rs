@@ -79,6 +79,8 @@ impl Unwritten {
             live_bytes: 0,
             physical_bytes: 0,
             redundancy_bytes: 0,
+            shard_bytes: 0,
+            parity_bytes: 0,
             reclaimable_bytes: 0,
             replicas: spec.replicas as u8,
             reserved_segments: 0,

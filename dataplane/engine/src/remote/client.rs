@@ -215,7 +215,7 @@ impl RemotePool {
     }
 
     pub(super) async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
-        self.0.lanes.borrow_mut().remove(&lane);
+        self.0.lanes.borrow_mut().retain(|other, _| other.key != lane.key);
         self.0.request_status(Request::Discard { lane }).await
     }
 

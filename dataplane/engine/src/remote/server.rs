@@ -19,7 +19,6 @@ use super::{
 };
 use crate::chunks::{Chunk, Chunks, Inventory, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId};
-use crate::segment::REPLICAS_MAX;
 use crate::store::pool::{Pool, PoolChunk, ReplicaStore};
 
 /// Maximum number of requests executing concurrently. Further requests are queued.
@@ -211,6 +210,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             }
             Request::Discard { lane } => {
                 self.unregister_lane(lane);
+                self.unregister_lane(lane.shards());
                 Response::Done(Box::pin(self.pool.discard(lane)).await)
             }
         }
@@ -242,7 +242,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     async fn create(&self, id: ChunkId, epoch: Epoch, from_reserve: bool) -> Result<(), StoreError> {
         let store = {
             let lanes = self.lanes.borrow();
-            let replica_index = usize::from(id.replica_index) % REPLICAS_MAX;
+            let replica_index = usize::from(id.store_index());
             lanes.get(&id.lane).and_then(|lane| lane.replicas.get(replica_index)).cloned()
         };
         let store = store.ok_or(StoreError::NotFound)?;

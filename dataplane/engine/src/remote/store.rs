@@ -12,7 +12,6 @@ use crate::chunks::{
     Chunk, ChunkStat, Chunks, GcResponse, Inventory, Reservation, Seal, StoreError, StoreInfo,
 };
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::segment::REPLICAS_MAX;
 
 /// The store of one replica index of a lane. Clones refer to the same store.
 #[derive(Clone)]
@@ -139,7 +138,7 @@ impl Chunks for RemoteStore {
             return Vec::new();
         }
         let mut all = self.cache.list();
-        all.retain(|stat| stat.id.replica_index % REPLICAS_MAX as u8 == self.replica_index);
+        all.retain(|stat| stat.id.store_index() == self.replica_index);
         all
     }
 

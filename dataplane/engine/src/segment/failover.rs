@@ -202,16 +202,19 @@ impl<C: Chunks> Segments<C> {
 
 impl<C: Chunks> Inner<C> {
     /// Marks the device of `chunk` as unresponsive.
-    fn mark_unresponsive(&self, chunk: &C::Chunk) {
+    pub(super) fn mark_unresponsive(&self, chunk: &C::Chunk) {
         if chunk.device().is_some_and(|device| self.watchdog.set_unresponsive(device, true)) {
             self.unprobed.borrow_mut().push(chunk.clone());
             self.watchdog.started.notify();
         }
     }
 
-    /// Returns true if a healthy, responsive device other than `device` has the segment.
+    /// Returns true if a healthy, responsive device other than `device` has the segment, or if it can be decoded.
     fn has_other_replica(&self, segment: SegmentId, device: Uuid) -> bool {
         let registry = self.registry.borrow();
+        if let Some((stripe, _)) = self.stripes.of(segment).filter(|_| !registry.contains_key(&segment)) {
+            return self.can_decode_without(&stripe, Some(device));
+        }
         let mut chunks = registry
             .get(&segment)
             .into_iter()

@@ -8,8 +8,12 @@
 //! nothing is repaired in place. A rebuilt replica is written under an alternate ID
 //! ([`Segments::alternate_id`]) and replaces the original once it is sealed, so redundancy never decreases.
 //! Log recovery rebuilds replicas this way, as does the lane's repair of missing or corrupt replicas.
+//!
+//! An *encoded* segment is stored in a [stripe](crate::stripe). Once its replicas are deleted it is no longer
+//! registered here, and only the read methods know it.
 
 mod availability;
+mod degraded;
 mod failover;
 mod fencing;
 mod replica_set;
@@ -33,9 +37,11 @@ use smallvec::SmallVec;
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, StoreError};
 use crate::ids::{ChunkId, Epoch, LaneId, SegmentId, SegmentKind};
+use crate::stripe::{ShardStore, Stripes};
 use crate::timeout::with_deadline;
 
 use availability::LagTimeout;
+use degraded::DecodeBuffers;
 use failover::ReadWatchdog;
 use fencing::Fencing;
 pub(crate) use fencing::{FenceMode, Listings, ReserveNumbers, probe};
@@ -95,6 +101,8 @@ struct Inner<C: Chunks> {
     /// The segments that are being created, and so are not registered yet.
     creating: RefCell<Vec<SegmentId>>,
     registry: RefCell<FxHashMap<SegmentId, SegmentHandles<C::Chunk>>>,
+    stripes: Stripes<C>,
+    decode_buffers: DecodeBuffers,
     timer_factory: RefCell<Option<TimerFactory>>,
     watchdog: ReadWatchdog,
     /// One chunk for each newly unresponsive device that is not being probed yet.
@@ -170,6 +178,18 @@ impl<C: Chunks> Segments<C> {
     /// If there is no store, or more than [`REPLICAS_MAX`].
     #[must_use]
     pub fn new(lane: LaneId, stores: Vec<C>) -> Self {
+        Self::with_shards(lane, stores, Vec::new(), BufPool::on_heap)
+    }
+
+    /// Creates a segment table like [`Self::new`], with stores for shards. `make_pool` provides the buffers for
+    /// degraded reads.
+    pub(crate) fn with_shards(
+        lane: LaneId,
+        stores: Vec<C>,
+        shards: Vec<ShardStore<C>>,
+        make_pool: impl FnOnce(PoolPlan) -> BufPool,
+    ) -> Self {
+        let plan = if shards.is_empty() { PoolPlan { limits: [0; 5] } } else { DecodeBuffers::PLAN };
         assert!((1..=REPLICAS_MAX).contains(&stores.len()), "{} replicas", stores.len());
         let seen = stores.iter().flat_map(|store| store.list(Some(lane.key)));
         let last = seen.filter(|stat| stat.id.lane == lane).map(|stat| stat.id.segment.0).max();
@@ -190,6 +210,8 @@ impl<C: Chunks> Segments<C> {
             next,
             creating: RefCell::default(),
             registry,
+            stripes: Stripes::new(lane, shards),
+            decode_buffers: DecodeBuffers::new(make_pool(plan)),
             timer_factory: RefCell::default(),
             watchdog: ReadWatchdog::default(),
             unprobed: RefCell::default(),
@@ -252,6 +274,11 @@ impl<C: Chunks> Segments<C> {
         &self.inner.stores
     }
 
+    /// Returns the lane's stripes.
+    pub(crate) fn stripes(&self) -> &Stripes<C> {
+        &self.inner.stripes
+    }
+
     /// Returns the set of all stores.
     #[must_use]
     pub fn all(&self) -> ReplicaSet {
@@ -284,7 +311,7 @@ impl<C: Chunks> Segments<C> {
 
     /// Allocates a segment number. Fails with [`StoreError::Full`] if they are exhausted, which takes 64 PiB
     /// of writes to one lane or a device that reports such a number.
-    async fn allocate_number(&self) -> Result<SegmentId, StoreError> {
+    pub(crate) async fn allocate_number(&self) -> Result<SegmentId, StoreError> {
         self.reserve_number().await?;
         let number = self.inner.next.get();
         self.inner.next.set(number.checked_add(1).ok_or(StoreError::Full)?);
@@ -604,7 +631,8 @@ impl<C: Chunks> Segments<C> {
     /// Fills `buf` from byte `offset` of the segment's `nth` replica in read order, wrapping around after the
     /// last. Callers increment `nth` after a read error or a checksum mismatch.
     ///
-    /// Fails with [`StoreError::NotFound`] if there is no replica.
+    /// An encoded segment is read from its source `nth`. Fails with [`StoreError::NotFound`] if there is neither a
+    /// replica nor a stripe.
     pub fn read_from(
         &self,
         segment: SegmentId,
@@ -613,22 +641,30 @@ impl<C: Chunks> Segments<C> {
         buf: BufMut,
     ) -> impl Future<Output = Result<BufMut, StoreError>> + use<C> {
         let replica = self.inner.nth(segment, nth);
-        let others = self.is_replicated().then(|| self.clone());
+        let others = (self.is_replicated() || replica.is_none()).then(|| self.clone());
         async move {
             match (replica, others) {
                 (Some(replica), None) => replica.chunk.read(offset, buf).await,
                 (Some(replica), Some(others)) => {
                     others.read_with_failover(segment, nth, replica, offset, buf).await
                 }
-                (None, _) => Err(StoreError::NotFound),
+                // Boxed, so that it does not enlarge the future of every read.
+                (None, Some(segments)) => Box::pin(segments.read_encoded(segment, nth, offset, buf)).await,
+                (None, None) => Err(StoreError::NotFound),
             }
         }
     }
 
-    /// Returns the chunk of the first replica in read order.
+    /// Returns the number of values of `nth` with which a caller must try [`Self::read_from`] before it gives up.
+    #[must_use]
+    pub fn read_attempts(&self, segment: SegmentId) -> usize {
+        self.source_count(segment).max(self.stores().len())
+    }
+
+    /// Returns the chunk of the first replica in read order, or the healthy data shard of an encoded segment.
     #[must_use]
     pub fn first(&self, segment: SegmentId) -> Option<C::Chunk> {
-        self.inner.nth(segment, 0).map(|replica| replica.chunk)
+        self.inner.nth(segment, 0).map(|replica| replica.chunk).or_else(|| self.inner.data_shard(segment))
     }
 
     /// Synchronously fills `out` from byte `offset` of the first replica in read order. Returns false unless
@@ -637,7 +673,10 @@ impl<C: Chunks> Segments<C> {
     pub fn read_now(&self, segment: SegmentId, offset: u32, out: &mut [u8]) -> bool {
         let registry = self.inner.registry.borrow();
         let first = registry.get(&segment).and_then(|entry| entry.nth(0, &self.inner));
-        first.is_some_and(|replica| replica.chunk.read_now(offset, out))
+        match first {
+            Some(replica) => replica.chunk.read_now(offset, out),
+            None => self.inner.data_shard(segment).is_some_and(|chunk| chunk.read_now(offset, out)),
+        }
     }
 
     /// Returns the replica index that [`Self::read_from`] uses for `nth`.
@@ -738,11 +777,16 @@ impl<C: Chunks> Segments<C> {
         for segment in segments {
             let deadline: Timer = match has_timed_out {
                 true => Box::pin(ready(())),
-                false => self.lag_timer(1).unwrap_or_else(|| self.timer()),
+                false => self.delete_timer(),
             };
             has_timed_out |= !self.delete_until(deadline, segment, epoch).await?;
         }
         Ok(())
+    }
+
+    /// Returns a timer after which a deletion no longer waits for a store.
+    pub(crate) fn delete_timer(&self) -> Timer {
+        self.lag_timer(1).unwrap_or_else(|| self.timer())
     }
 
     /// Deletes a segment. Once `deadline` has completed and one store has responded, the remaining deletes

@@ -113,7 +113,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
             || self.table.borrow().lane_chunks(Some(id.lane.key)).any(|entry| is_writing(entry.stat()));
         match id.kind {
             SegmentKind::Log if !is_running() => Priority::Recovery,
-            SegmentKind::Log | SegmentKind::Relocated => Priority::Reclaim,
+            SegmentKind::Log | SegmentKind::Relocated | SegmentKind::Shard => Priority::Reclaim,
             SegmentKind::Map | SegmentKind::Checkpoint => Priority::Checkpoint,
         }
     }

@@ -27,7 +27,7 @@ impl<E, D> Inner<E, D> {
         match kind {
             // Compaction and changes that free space release no slots until the next checkpoint, so there
             // must always be space for one.
-            SegmentKind::Relocated | SegmentKind::Log => {
+            SegmentKind::Relocated | SegmentKind::Shard | SegmentKind::Log => {
                 let left = CHECKPOINT_SLOTS_MIN.min(all / 3);
                 all.saturating_sub(COMPACTED_SLOTS_MIN.max(all / 3)).max(left)
             }
@@ -45,7 +45,7 @@ impl<E, D> Inner<E, D> {
         let reserve = self.reserve_slots.get();
         match kind {
             SegmentKind::Log => {}
-            SegmentKind::Relocated => {
+            SegmentKind::Relocated | SegmentKind::Shard => {
                 self.borrowed_slots.set((self.borrowed_slots.get() + 1).min(reserve / 2))
             }
             SegmentKind::Map | SegmentKind::Checkpoint => {

@@ -65,7 +65,7 @@ impl<'a> Volume<'a> {
         self.cluster
             .node(self.owner)
             .lanes
-            .share(KEY, SharedLane { nodes, members, min_replicas: 2, coordinator });
+            .share(KEY, SharedLane { nodes, members, shards: Vec::new(), min_replicas: 2, coordinator });
     }
 
     fn disk(&self) -> impl Disk + use<> {

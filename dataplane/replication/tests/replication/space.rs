@@ -21,7 +21,10 @@ const PIECE_BYTES: u64 = 32 << 10;
 async fn create(cluster: &Cluster, owner: usize) -> impl Disk + use<> {
     let (lanes, key) = (cluster.node(owner).lanes.clone(), LaneKey(owner as u64 + 1));
     let (volume, coordinator) = (VolumeId(uuid::Uuid::max()), Rc::new(LocalCoordinator::issuing()));
-    lanes.share(key, SharedLane { nodes: vec![2], members: Vec::new(), min_replicas: 1, coordinator });
+    lanes.share(
+        key,
+        SharedLane { nodes: vec![2], members: Vec::new(), shards: Vec::new(), min_replicas: 1, coordinator },
+    );
     lanes.create_volume(key, volume, 64 << 20, Compression::None).await.unwrap();
     lanes.disk(key, volume, 4096).unwrap()
 }

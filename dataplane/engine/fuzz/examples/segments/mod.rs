@@ -187,6 +187,7 @@ fn checkpoint() -> Checkpoint {
     let volume =
         VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, deduplicated: 0, root };
     let segment = |id, kind, hosts, sealed| SegmentRecord {
+        stripe: None,
         id,
         kind,
         targets: hosts,

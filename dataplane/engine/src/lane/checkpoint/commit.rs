@@ -144,11 +144,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let mut unneeded = self.checkpointer.take_obsolete_segments();
         let dead = self.take_dead_segments();
         let reclaimed_bytes = dead.len() as i64 * i64::from(self.segments.segment_bytes());
-        unneeded.extend(dead);
+        unneeded.extend(&dead);
         // A crash may leave any of them behind, which is harmless: no valid checkpoint refers to them.
         self.segments.delete_all(unneeded, self.epoch).await?;
         self.compactor.add_reclaimed(reclaimed_bytes);
-        Ok(())
+        self.free_encoded(&dead).await
     }
 
     /// Takes the dead segments for deletion; none while snapshot reclamation may still read their pages.

@@ -253,6 +253,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Builds the checkpoint record for the barrier. All maps in `frozen` must have been saved.
     fn build_record(&self, frozen: &Frozen) -> Checkpoint {
         self.state().table.save();
+        self.encoder.checkpoint_built();
         let lost = self.lost_segment_count();
         let interim = self.checkpointer.interim.borrow();
         let state = self.state();
@@ -311,7 +312,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             discarded: discarded.collect(),
-            segments: state.table.sorted().into_iter().map(segment_record).collect(),
+            segments: state.table.sorted().into_iter().map(|entry| self.segment_record(entry)).collect(),
             reflinks: state.table.reflinks.at_barrier().collect(),
             thick: frozen.volumes.iter().filter(|volume| volume.thick).map(|volume| volume.number).collect(),
             open: self.unsealed_segments(),
@@ -320,6 +321,32 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             removed_segments: Vec::new(),
             delta: Vec::new(),
             lineage: frozen.lineage.clone(),
+        }
+    }
+
+    /// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
+    /// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
+    /// checkpoint is durable.
+    pub(super) fn segment_record(&self, (id, segment): (SegmentId, &Segment)) -> SegmentRecord {
+        let is_referenced = segment.saved > 0 || segment.live.now() > 0;
+        SegmentRecord {
+            id,
+            kind: segment.kind,
+            targets: match &segment.location {
+                Location::OwnChunks => None,
+                Location::Relocated { targets, .. } if is_referenced => {
+                    Some(targets.iter().map(|(target, _)| *target).collect())
+                }
+                Location::Relocated { .. } => Some(Vec::new()),
+            },
+            stripe: self
+                .segments
+                .stripes()
+                .member(id)
+                .filter(|_| matches!(segment.location, Location::OwnChunks)),
+            sealed: segment.sealed,
+            birth: segment.birth,
+            live: segment.saved,
         }
     }
 
@@ -349,25 +376,4 @@ fn root_of(tree: &Tree) -> Root {
 fn at_barrier(space: Option<Space>) -> (i64, i64, i64) {
     let space = space.unwrap_or_default();
     (space.mapped.at_barrier(), space.stored.at_barrier(), space.deduplicated.at_barrier())
-}
-
-/// Builds the checkpoint entry of a segment. Relocation targets are listed only if the segment has live data
-/// now or had some at the last full checkpoint, because an unreferenced target may be deleted as soon as the
-/// checkpoint is durable.
-pub(super) fn segment_record((id, segment): (SegmentId, &Segment)) -> SegmentRecord {
-    let is_referenced = segment.saved > 0 || segment.live.now() > 0;
-    SegmentRecord {
-        id,
-        kind: segment.kind,
-        targets: match &segment.location {
-            Location::OwnChunks => None,
-            Location::Relocated { targets, .. } if is_referenced => {
-                Some(targets.iter().map(|(target, _)| *target).collect())
-            }
-            Location::Relocated { .. } => Some(Vec::new()),
-        },
-        sealed: segment.sealed,
-        birth: segment.birth,
-        live: segment.saved,
-    }
 }

@@ -24,7 +24,6 @@ use ashlar_env::Env;
 use crate::chunks::Chunks;
 use crate::format::checkpoint::{Checkpoint, CheckpointAddress};
 use crate::ids::{SegmentId, SegmentKind};
-use crate::lane::checkpoint::full::segment_record;
 use crate::lane::state::LaneState;
 use crate::lane::{Inner, LaneError};
 use crate::log::Position;
@@ -178,6 +177,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Builds the record of an incremental checkpoint: the base plus `delta`, which leads to `position`.
     fn build_incremental(&self, position: Position, delta: Vec<u8>) -> Checkpoint {
+        self.encoder.checkpoint_built();
         let lost = self.lost_segment_count();
         let base = self.checkpointer.base.borrow();
         let written = self.checkpointer.records.borrow();
@@ -186,7 +186,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         for (id, segment) in state.table.changed() {
             match segment {
                 // Record the base's live count: recovery accounts for the deltas when it applies them.
-                Some(segment) => segments.push(segment_record((id, segment))),
+                Some(segment) => segments.push(self.segment_record((id, segment))),
                 None => removed_segments.push(id),
             }
         }

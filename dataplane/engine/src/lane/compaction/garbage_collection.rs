@@ -58,6 +58,8 @@ pub(crate) enum Victims {
     Best,
     /// Those that free space soonest, regardless of long-term write amplification.
     Emptiest,
+    /// The members of stripes whose erasure code is not the lane's, however little garbage they have.
+    Outdated,
 }
 
 /// The working state of a compaction round.
@@ -150,6 +152,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns the segments to compact, best first. On a large store, tries the cached candidates before it
     /// scores all segments, because a recent good candidate is still a good one.
     async fn choose_victims(&self, choice: Victims) -> Vec<SegmentId> {
+        if choice == Victims::Outdated {
+            return self.with_whole_stripes(self.outdated_victims(), self.victims_per_round());
+        }
         let is_large = self.segments.slots() as usize > SCORED_PER_YIELD;
         let known = self.compactor.candidates.take();
         if choice != Victims::Emptiest && known.len() >= 2 * self.config.victims_max {
@@ -178,14 +183,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             }
         }
         scored.sort_unstable_by(|one, other| other.0.total_cmp(&one.0).then(one.1.cmp(&other.1)));
-        // Space is freed only at the end of a round, so keep rounds short when few slots are free.
-        let victims_max = self.config.victims_max.min(VICTIMS_MIN.max(self.free_slots() as usize));
         let mut best = scored.into_iter().map(|(_, id)| id);
-        let victims = best.by_ref().take(victims_max).collect();
+        let victims = self.with_whole_stripes(best.by_ref(), self.victims_per_round());
         if cache_candidates {
             self.compactor.candidates.replace(best.take(CANDIDATES_MAX).collect());
         }
         victims
+    }
+
+    /// Returns the number of victims of a round. Space is freed only at its end, so it is short when few slots are
+    /// free.
+    fn victims_per_round(&self) -> usize {
+        self.config.victims_max.min(VICTIMS_MIN.max(self.free_slots() as usize))
     }
 
     /// Appends each of `segments` that can be compacted to `scored`, with its score; higher is better. For
@@ -204,26 +213,34 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let position = self.log().position().segment;
         let pages = self.checkpointer.page_stream().map(|stream| stream.segment);
         let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
-        let (batch, payload) = self.batch_capacity();
         for id in segments.iter().copied() {
             let Some(segment) = state.table.get(id) else { continue };
             let replayed = segment.kind == SegmentKind::Log && id >= position;
             if segment.sealed.is_none() || !state.table.has_chunks(id) || replayed || pages == Some(id) {
                 continue;
             }
-            if self.compactor.excluded.borrow().contains(&id) {
+            let live = match self.segments.stripes().of(id) {
+                Some((stripe, _)) => self.live_per_member(&state, &stripe),
+                None => (!self.compactor.is_excluded(id)).then(|| state.table.live_in(id).max(0)),
+            };
+            let Some(live) = live.and_then(|live| self.size_as_victim(live, Some(share_min))) else {
                 continue;
-            }
-            // The size after relocation, including the overhead of batch headers and items.
-            let live = (state.table.live_in(id).max(0) * batch / payload).min(capacity);
-            if (capacity - live) * i64::from(WHOLE) < capacity * i64::from(share_min) {
-                continue;
-            }
+            };
             let age = self.segments.next_number() - id.0;
             let score =
                 if choice == Victims::Emptiest { -(live as f64) } else { cost_benefit(live, capacity, age) };
             scored.push((score, id));
         }
+    }
+
+    /// Returns the granules that `live` ones take after relocation, including batch headers and items. Returns `None`
+    /// if a segment with them has less garbage than `share_min`, or than any victim must have.
+    pub(crate) fn size_as_victim(&self, live: i64, share_min: Option<u32>) -> Option<i64> {
+        let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
+        let (batch, payload) = self.batch_capacity();
+        let size = (live * batch / payload).min(capacity);
+        let share_min = share_min.unwrap_or(GARBAGE_SHARE_MIN);
+        ((capacity - size) * i64::from(WHOLE) >= capacity * i64::from(share_min)).then_some(size)
     }
 
     /// Returns the size of a relocation batch and the size of its block payload, both in bytes.

@@ -71,6 +71,11 @@ impl<C: Chunks> Compactor<C> {
         self.excluded.borrow_mut().insert(segment);
     }
 
+    /// Returns true if `segment` is kept from being a victim.
+    pub(crate) fn is_excluded(&self, segment: SegmentId) -> bool {
+        self.excluded.borrow().contains(&segment)
+    }
+
     /// Allows the repaired `segment` to be a victim again.
     pub(crate) fn include(&self, segment: SegmentId) {
         self.excluded.borrow_mut().remove(&segment);

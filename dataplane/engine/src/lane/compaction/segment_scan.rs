@@ -9,7 +9,7 @@ use crate::format::control::Control;
 use crate::format::record::{Extent, decode_header};
 use crate::format::translation::granules;
 use crate::ids::{Birth, SegmentId, SegmentKind};
-use crate::lane::{Inner, LaneError};
+use crate::lane::{Inner, LaneError, RebuildBudget};
 use crate::map::Address;
 
 /// Bytes read between yields.
@@ -26,8 +26,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     ) -> Result<(), LaneError> {
         let sealed = self.state().table.get(segment).and_then(|segment| segment.sealed);
         let len = sealed.unwrap_or_else(|| self.segments.segment_bytes()) as usize;
-        if let Some(assembled) = self.read_from_any_replica(segment).await {
-            *bytes = assembled;
+        let verified = match self.segments.stripes().of(segment) {
+            Some(shard) => self.read_whole_shard(&shard, &RebuildBudget::default()).await,
+            None => self.read_from_any_replica(segment).await,
+        };
+        if let Some(verified) = verified {
+            *bytes = verified;
+            bytes.truncate(len);
             return Ok(());
         }
         bytes.truncate(len);

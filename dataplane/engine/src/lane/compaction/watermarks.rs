@@ -92,7 +92,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let free = (u64::from(info.free) * u64::from(WHOLE)).checked_div(info.slots.into())? as u32;
             (free < HIGH_WATERMARK).then(|| (free * (WHOLE / HIGH_WATERMARK)).max(GARBAGE_SHARE_MIN))
         };
-        self.segments.infos().filter(|_| self.config.free_share_min > 0).filter_map(required).min()
+        let infos = self.segments.infos().chain(self.segments.stripes().infos());
+        infos.filter(|_| self.config.free_share_min > 0).filter_map(required).min()
     }
 
     /// Returns true if a store is below a watermark, and the lane may have victims.

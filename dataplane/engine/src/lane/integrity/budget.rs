@@ -31,7 +31,7 @@ impl RebuildBudget {
     }
 
     /// Waits until the caller may copy `bytes`. Callers are served in order, and idle time is not saved up.
-    pub(super) async fn acquire(&self, clock: &impl Clock, bytes: u32) {
+    pub(crate) async fn acquire(&self, clock: &impl Clock, bytes: u32) {
         let rate = self.0.bytes_per_second.load(Ordering::Relaxed);
         let Some(cost) = (u64::from(bytes) * 1_000_000_000).checked_div(rate) else { return };
         let now = clock.now().0;

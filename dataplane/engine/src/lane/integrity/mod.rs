@@ -2,7 +2,7 @@
 
 pub(super) mod budget;
 pub(super) mod offline_check;
-mod rebuild;
+pub(super) mod rebuild;
 pub(super) mod repair;
 pub(super) mod scrub;
 pub(super) mod verify;

@@ -18,10 +18,35 @@ use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
-use crate::segment::ReplicaSet;
+use crate::segment::REPLICAS_MAX;
+use crate::stripe::ShardRef;
 
-/// The number of replicas that one rebuild copies concurrently. Each holds 2 buffers of 1 MiB.
+/// The number of replicas that one rebuild copies concurrently. Each holds 2 buffers of 1 MiB. A shard
+/// is held in memory as a whole.
 const REPLICAS_IN_FLIGHT: usize = 4;
+
+/// A chunk to rebuild.
+enum Work<K> {
+    Replica(MissingReplica),
+    Shard(ShardRef<K>),
+}
+
+impl<K: Chunk> Work<K> {
+    fn bytes(&self) -> u64 {
+        match self {
+            Self::Replica(replica) => replica.len.into(),
+            Self::Shard((stripe, _)) => stripe.record().length.into(),
+        }
+    }
+
+    /// Returns a bit that identifies the store to which the chunk goes.
+    fn store_bit(&self) -> u32 {
+        match self {
+            Self::Replica(replica) => 1 << replica.replica_index,
+            Self::Shard((_, index)) => 1 << (REPLICAS_MAX + usize::from(*index)),
+        }
+    }
+}
 
 impl<E: Env, C: Chunks> Lane<E, C> {
     /// Rebuilds like [`Self::rebuild_within`], without a limit on the bandwidth.
@@ -32,7 +57,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.rebuild_within(&RebuildBudget::default(), progress).await
     }
 
-    /// Rebuilds every replica that is missing, has failed or is on a draining member, if a device is available
+    /// Rebuilds every replica and shard that is missing, has failed or is on a draining member, if a device is available
     /// for it. Starts with the segments that have the fewest replicas. Calls `progress` with the bytes copied
     /// and their expected total, which shrinks when a replica is skipped. Returns the number of replicas rebuilt.
     /// The future may be dropped at any time.
@@ -52,24 +77,30 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         inner.list_draining(inner.segments.all()).await;
         inner.roll_degraded_streams().await?;
         inner.reconcile_chunks(inner.segments.all()).await;
-        let to_rebuild = inner.to_rebuild();
-        let total: Cell<u64> = Cell::new(to_rebuild.iter().map(|replica| u64::from(replica.len)).sum());
+        if !inner.segments.stripes().is_empty() {
+            inner.refresh_shard_stores(true).await;
+        }
+        // Replicas come first: they include the maps, without which no stripe can be read.
+        let replicas = inner.to_rebuild().into_iter().map(Work::Replica);
+        let to_rebuild: Vec<_> =
+            replicas.chain(inner.shards_to_rebuild().into_iter().map(Work::Shard)).collect();
+        let total: Cell<u64> = Cell::new(to_rebuild.iter().map(Work::bytes).sum());
         let (queue, progress) = (RefCell::new(to_rebuild.into_iter()), RefCell::new(progress));
         let next = || queue.borrow_mut().next();
-        let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(ReplicaSet::EMPTY));
+        let (done, rebuilt_count, full) = (Cell::new(0u64), Cell::new(0u64), Cell::new(0u32));
         let copy_all = async || {
             let mut result: Result<(), LaneError> = Ok(());
-            while let Some(replica) = next() {
-                if !full.get().contains(replica.replica_index) {
+            while let Some(work) = next() {
+                let is_full = || full.get() & work.store_bit() != 0;
+                if let (Work::Replica(replica), false) = (&work, is_full()) {
                     inner.wait_for_rebuild_space(replica.replica_index).await;
                 }
-                // Check again: the intended device may have become unresponsive.
-                let wanted = inner.missing_replicas(replica.segment).without(full.get());
-                let copied = match wanted.contains(replica.replica_index) {
-                    true => inner.copy_replica(replica, budget).await,
-                    false => Ok(false),
+                let copied = match &work {
+                    _ if is_full() => Ok(false),
+                    Work::Replica(replica) => inner.copy_replica(*replica, budget).await,
+                    Work::Shard(shard) => inner.rebuild_shard(shard, budget).await,
                 };
-                let bytes = u64::from(replica.len);
+                let bytes = work.bytes();
                 if copied == Ok(true) {
                     rebuilt_count.set(rebuilt_count.get() + 1);
                     done.set(done.get() + bytes);
@@ -79,9 +110,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 // Continue after an error: the remaining replicas may go to other devices.
                 match copied {
                     Ok(_) => {}
-                    Err(LaneError::Full) => {
-                        full.set(full.get().with(ReplicaSet::single(replica.replica_index)))
-                    }
+                    Err(LaneError::Full) => full.set(full.get() | work.store_bit()),
                     Err(error) => result = result.and(Err(error)),
                 }
                 (progress.borrow_mut())(done.get(), total.get());
@@ -91,7 +120,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             result
         };
         join((0..REPLICAS_IN_FLIGHT).map(|_| copy_all())).await.into_iter().collect::<Result<(), _>>()?;
-        if full.get().is_empty() { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
+        if full.get() == 0 { Ok(rebuilt_count.get()) } else { Err(LaneError::Full) }
     }
 
     /// Verifies that the lane does not depend on the draining members of `replica_index`, whether or not they
@@ -142,6 +171,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Rebuilds a replica, by streaming if possible. Returns true if it was rebuilt.
     async fn copy_replica(&self, what: MissingReplica, budget: &RebuildBudget) -> Result<bool, LaneError> {
+        // Check again: the intended device may have become unresponsive.
+        if !self.missing_replicas(what.segment).contains(what.replica_index) {
+            return Ok(false);
+        }
         if self.replace_replica(what, Source::Nearest(budget)).await? {
             return Ok(true);
         }
@@ -175,7 +208,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Some((offset, piece)) => segments.with_timeout(target.append(self.epoch, offset, &[piece])).await,
             None => Ok(()),
         };
-        let mut verifier = Verifier { lane: self, what, verified: 0, partial: Vec::new() };
+        let mut verifier = Verifier::new(self, segment, what.kind, len);
         let (mut offset, mut previous) = (0, None);
         while offset < len {
             let (appended, piece) = join_two(append(previous.take()), read(offset)).await;
@@ -189,12 +222,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             yield_now().await;
         }
         append(previous).await?;
-        Ok(verifier.verified >= len)
+        Ok(verifier.is_complete())
     }
 }
 
 /// Runs two futures concurrently.
-async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
+pub(crate) async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
     let (mut first_output, mut second_output) = (None, None);
     {
         let first = pin!(async { first_output = Some(first.await) });
@@ -206,19 +239,31 @@ async fn join_two<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::O
 }
 
 /// Verifies the records or batches of a segment that is read in consecutive pieces.
-struct Verifier<'a, E: Env, C: Chunks> {
+pub(crate) struct Verifier<'a, E: Env, C: Chunks> {
     lane: &'a Inner<E, C>,
-    what: MissingReplica,
+    segment: SegmentId,
+    kind: SegmentKind,
+    len: u32,
     /// The length of the verified prefix, in bytes.
     verified: u32,
     /// The start of the record or batch that continues in the next piece. Only these bytes are copied.
     partial: Vec<u8>,
 }
 
-impl<E: Env, C: Chunks> Verifier<'_, E, C> {
+impl<'a, E: Env, C: Chunks> Verifier<'a, E, C> {
+    /// Creates a verifier for a sealed segment of `len` bytes.
+    pub(crate) fn new(lane: &'a Inner<E, C>, segment: SegmentId, kind: SegmentKind, len: u32) -> Self {
+        Self { lane, segment, kind, len, verified: 0, partial: Vec::new() }
+    }
+
+    /// Returns true once the whole segment has been verified.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.verified >= self.len
+    }
+
     /// Returns false if a record or batch that ends in `piece` is corrupt.
-    fn verify(&mut self, mut piece: &[u8]) -> bool {
-        let MissingReplica { segment, kind, len, .. } = self.what;
+    pub(crate) fn verify(&mut self, mut piece: &[u8]) -> bool {
+        let Self { segment, kind, len, .. } = *self;
         while self.verified < len {
             let is_in_place = self.partial.is_empty();
             let bytes = if is_in_place { piece } else { &self.partial };

@@ -28,6 +28,7 @@ use crate::ids::{ChunkId, GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::{Inner, Lane, LaneError};
 use crate::segment::{REPLICAS_MAX, Replica, ReplicaSet, timeout_error};
+use crate::stripe::ShardStatus;
 
 /// Size of each read and write of an assembled segment, in bytes.
 const PIECE_BYTES: usize = 256 << 10;
@@ -69,6 +70,11 @@ pub struct ReplicationStatus {
     pub repaired: u64,
     /// Rebuilds that failed because no replica had the corrupt part intact.
     pub unrepaired: u64,
+    /// The state of the stripes. It is included in `replicas_min`, in the counts of degraded and rebuildable
+    /// segments, and in the bytes that are degraded, to rebuild and moving.
+    pub shards: ShardStatus,
+    /// The space that the shards with one index need after compaction, in bytes.
+    pub shard_bytes: u64,
 }
 
 /// The repair state of a lane.
@@ -90,6 +96,14 @@ impl Repair {
     /// Wakes the repair task, so that it sees that the lane has stopped.
     pub(crate) fn wake(&self) {
         self.work.notify();
+    }
+
+    pub(crate) fn count_repaired(&self) {
+        self.repaired.update(|count| count + 1);
+    }
+
+    pub(crate) fn count_unrepaired(&self) {
+        self.unrepaired.update(|count| count + 1);
     }
 
     /// Returns the exclusive right to write a replica, unless another task has it.
@@ -206,6 +220,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             + u64::from(inner.has_under_replicated_stream() || inner.has_obsolete_degraded_segment());
         let draining = segments.with_draining_members().iter();
         status.releasable = draining.filter(|at| inner.is_complete_without_draining(*at)).collect();
+        inner.add_shard_status(&mut status);
         status
     }
 
@@ -256,6 +271,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// a substitute, because it may be unreadable.
     pub async fn has_unreachable_data(&self) -> bool {
         let inner = &*self.0;
+        if inner.has_unreachable_stripe().await {
+            return true;
+        }
         for segment in
             inner.segments.ids().into_iter().filter(|segment| inner.healthy_replicas(*segment).is_empty())
         {
@@ -279,6 +297,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             state.table.has_chunks(*id)
                 && self.0.healthy_replicas(*id).is_empty()
                 && !segments.replica_set(*id).iter().any(is_present)
+                && (segments.stripes().of(*id).is_none() || self.0.is_undecodable(*id))
                 && !state.table.is_empty(*id)
         };
         state.table.all().filter(is_lost).count()
@@ -294,6 +313,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         {
             self.repair.suspects.borrow_mut().insert((segment, replica_index));
             self.repair.work.notify();
+        } else if let Some((stripe, _)) = self.segments.stripes().of(segment).filter(|it| it.0.is_decodable())
+        {
+            self.segments.stripes().suspect(&stripe);
         }
     }
 
@@ -363,6 +385,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Rebuilds the corrupt replica of `segment` on `replica_index`. Returns true on success.
     pub(super) async fn repair_replica(&self, segment: SegmentId, replica_index: u8) -> bool {
+        if !self.segments.contains(segment) {
+            return self.repair_encoded(segment).await;
+        }
         let Some((kind, len)) = self.sealed_at(segment) else { return false };
         let healthy = self.healthy_replicas(segment);
         let has_device =
@@ -528,8 +553,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             {
                 return Err(timeout_error().into());
             }
-            if self.sealed_at(segment).is_some() {
-                self.repair.unrepaired.update(|count| count + 1);
+            if self.sealed_at(segment).is_some() && self.segments.contains(segment) {
+                self.repair.count_unrepaired();
             }
             return Ok(false);
         };
@@ -592,7 +617,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         }
         self.segments.replace(segment, Replica { replica_index, chunk });
         self.compactor.include(segment);
-        self.repair.repaired.update(|count| count + 1);
+        self.repair.count_repaired();
         if old != name && !keeps_old {
             // On a failed device the old chunk remains, and is recognised as stale when the device returns.
             let _ = self.segments.with_timeout(store.delete(old, self.epoch)).await;
@@ -638,7 +663,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         Ok(Some(chunk))
     }
 
-    async fn append_all(&self, chunk: &C::Chunk, bytes: &[u8]) -> Result<(), StoreError> {
+    pub(crate) async fn append_all(&self, chunk: &C::Chunk, bytes: &[u8]) -> Result<(), StoreError> {
         let align = self.segments.align_bytes() as usize;
         let mut offset = 0;
         for part in bytes.chunks(PIECE_BYTES) {

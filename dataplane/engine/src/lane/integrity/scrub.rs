@@ -10,11 +10,12 @@
 //! verifies their blocks.
 //!
 //! Every replica of a segment is verified, and a corrupt one is rebuilt from the others. An open segment is
-//! closed first.
+//! closed first. The shards of a stripe are compared with their checksums in the checkpoint.
 //!
 //! Checkpoints are not read but rewritten to a new segment, because all of their contents are in memory.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_codec::crc32c;
@@ -27,11 +28,13 @@ use crate::chunks::{Chunks, StoreError};
 use crate::debug::scan::{CorruptRange, scan};
 use crate::format::batch::{self, HEADER_BYTES};
 use crate::format::record::{FIXED_BYTES, RecordError, decode_header, verify_payload};
+use crate::format::stripe::StripeRecord;
 use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
 use crate::lane::background::Request;
 use crate::lane::state::VolumeNumber;
 use crate::lane::{Inner, Lane};
 use crate::segment::timeout_error;
+use crate::stripe::Stripe;
 
 /// Maximum size of one read, in bytes.
 const PIECE_BYTES: usize = 64 << 10;
@@ -126,11 +129,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// [`Self::report`] has the findings.
     pub async fn scrub(&self, bytes_per_second: u64) {
         let inner = &*self.0;
-        let segments = inner.to_scrub();
+        let (segments, stripes) = (inner.to_scrub(), inner.segments.stripes().all());
+        let bytes_of = |record: &StripeRecord| u64::from(record.length) * record.code.shards() as u64;
         {
             let mut scrub = inner.scrub.borrow_mut();
-            (scrub.segments, scrub.segments_done) = (segments.len() as u64, 0);
-            let total_bytes = segments.iter().map(|(.., bytes)| bytes).sum();
+            (scrub.segments, scrub.segments_done) = ((segments.len() + stripes.len()) as u64, 0);
+            let stripe_bytes = stripes.iter().map(|stripe| bytes_of(stripe.record()));
+            let total_bytes = segments.iter().map(|(.., bytes)| *bytes).chain(stripe_bytes).sum();
             let ended = scrub.progress.ended;
             scrub.progress = ScrubProgress { running: true, total_bytes, ended, ..ScrubProgress::default() };
         }
@@ -139,20 +144,25 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 let pass = Pass { inner, segment, kind, len, replica_index, bytes_per_second };
                 pass.run().await;
             }
-            if inner.check().is_err() {
-                let progress = &mut inner.scrub.borrow_mut().progress;
-                *progress = ScrubProgress { ended: progress.ended, ..ScrubProgress::default() };
+            if !inner.continue_scrub(bytes).await {
                 return;
             }
-            inner.scrub.borrow_mut().segment_done(bytes);
-            yield_now().await;
         }
+        for stripe in stripes {
+            inner.scrub_stripe(&stripe, bytes_per_second).await;
+            if !inner.continue_scrub(bytes_of(stripe.record())).await {
+                return;
+            }
+        }
+        inner.segments.stripes().request_sweep();
         inner.checkpointer.close_record_segment();
         // A failure means that the lane has failed or is out of space. The next pass retries.
         let _ = inner.request(Request::Checkpoint).await;
         let mut scrub = inner.scrub.borrow_mut();
         scrub.progress = ScrubProgress { ended: Some(inner.env.now()), ..ScrubProgress::default() };
-        scrub.corruptions.retain(|(segment, ..), _| inner.state().table.has_chunks(*segment));
+        scrub.corruptions.retain(|(segment, ..), _| {
+            inner.state().table.has_chunks(*segment) || inner.segments.stripes().get(*segment).is_some()
+        });
         scrub.passes += 1;
     }
 
@@ -172,6 +182,42 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Records a completed segment or stripe of `bytes` bytes. Returns false, and ends the pass, if the lane has
+    /// stopped.
+    async fn continue_scrub(&self, bytes: u64) -> bool {
+        if self.check().is_err() {
+            let progress = &mut self.scrub.borrow_mut().progress;
+            *progress = ScrubProgress { ended: progress.ended, ..ScrubProgress::default() };
+            return false;
+        }
+        self.scrub.borrow_mut().segment_done(bytes);
+        yield_now().await;
+        true
+    }
+
+    /// Verifies the data and parity shards of `stripe`, and reports those that cannot be repaired.
+    async fn scrub_stripe(&self, stripe: &Rc<Stripe<C::Chunk>>, bytes_per_second: u64) {
+        let pace = async |len: usize, took: Duration| {
+            self.scrub.borrow_mut().bytes += len as u64;
+            let rest = read_time(len, bytes_per_second).saturating_sub(took);
+            self.env.sleep_until(self.env.now().plus(rest)).await;
+        };
+        let (segment, corrupt) = (stripe.record().number, self.verify_and_repair_stripe(stripe, pace).await);
+        self.scrub.borrow_mut().corruptions.retain(|(other, ..), _| *other != segment);
+        for replica in corrupt {
+            let what = format!("shard {replica} of stripe {} is corrupt", segment.0);
+            self.record_corruption(ScrubCorruption {
+                volume: None,
+                number: None,
+                block: None,
+                segment,
+                replica,
+                byte: 0,
+                what,
+            });
+        }
+    }
+
     /// Returns the segments to scrub: (number, kind, length in bytes, total bytes of all replicas).
     fn to_scrub(&self) -> Vec<(SegmentId, SegmentKind, usize, u64)> {
         let open = self.durable();
@@ -229,6 +275,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     }
 }
 
+/// Returns the time that a read of `len` bytes must take at the given rate.
+fn read_time(len: usize, bytes_per_second: u64) -> Duration {
+    Duration::from_nanos((len as u128 * 1_000_000_000 / u128::from(bytes_per_second.max(1))) as u64)
+}
+
 /// The verification of one replica of a segment.
 struct Pass<'a, E: Env, C: Chunks> {
     inner: &'a Inner<E, C>,
@@ -244,8 +295,8 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
         let verified = match self.kind {
             SegmentKind::Log => self.records().await,
             SegmentKind::Map | SegmentKind::Relocated => self.batches().await,
-            // Checkpoint segments are not in the segment table.
-            SegmentKind::Checkpoint => Ok(()),
+            // These are not in the segment table.
+            SegmentKind::Checkpoint | SegmentKind::Shard => Ok(()),
         };
         let is_corrupt = matches!(verified, Err(Stop::Corrupt));
         let found = match verified {
@@ -360,8 +411,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             .read_replica_with_timeout(self.segment, self.replica_index, from as u32, buf)
             .await;
         inner.scrub.borrow_mut().bytes += len as u64;
-        let nanos = (len as u128 * 1_000_000_000 / u128::from(self.bytes_per_second.max(1))) as u64;
-        inner.env.sleep_until(began.plus(Duration::from_nanos(nanos))).await;
+        inner.env.sleep_until(began.plus(read_time(len, self.bytes_per_second))).await;
         if inner.check().is_err() || !inner.state().table.has_chunks(self.segment) {
             return Err(Stop::Gone);
         }

@@ -234,8 +234,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Reads and verifies a map page, retrying across replicas.
     pub(crate) async fn read_page(&self, page: Entry) -> Result<BufMut, LaneError> {
         let mut last = Fault::Checksum;
-        for attempts in 0..ATTEMPTS_MAX {
-            let replica = attempts % self.segments.all().len().max(1);
+        let location = self.state().table.resolve(page.address());
+        let sources = location.map_or(1, |location| self.segments.read_attempts(location.segment));
+        for attempts in 0..ATTEMPTS_MAX.max(sources) {
+            let replica = attempts % sources.max(self.segments.all().len());
             match self.read_stored(page, replica).await {
                 Ok(bytes) => return Ok(bytes),
                 Err(fault) => {
@@ -278,6 +280,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             return (buf, Some(Fault::Store(StoreError::NotFound)));
         };
         if let [run] = &runs[..]
+            && (replica == 0 || self.segments.stripes().of(run.segment).is_none())
             && run.count == entries.len()
             && run.end - run.start == buf.len()
             && self.aligned_range(run.start, run.end) == (run.start, run.end)
@@ -294,7 +297,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             let entries = &entries[run.first..run.first + run.count];
             let mut fetched = self.fetch_run(entries, run, out, replica).await;
             // The intact replica may differ from run to run.
-            for nth in 1..self.segments.all().len() {
+            for nth in 1..self.segments.read_attempts(run.segment) {
                 if fetched.is_ok() {
                     break;
                 }

@@ -52,6 +52,7 @@ use crate::log::recover::{Event, RecoverError, recover};
 use crate::log::{CheckpointMin, Coordinator, Inventory, LocalCoordinator, Log};
 use crate::map::Shape;
 use crate::segment::{ReplicaSet, Segments, heap_buffer};
+use crate::stripe::ShardStore;
 use crate::timeout::{pause_tolerant_sleep, with_deadline};
 
 /// Relocation targets whose indexes are read concurrently.
@@ -66,6 +67,21 @@ const SKIPPED_EPOCHS_MAX: u64 = 1024;
 
 /// Maximum number of takeovers with which one call tries to open a shared lane.
 const TAKEOVERS_MAX: u32 = 3;
+
+/// The stores of a lane.
+#[derive(Clone)]
+pub struct Stores<C> {
+    /// The store of each replica index.
+    pub replicas: Vec<C>,
+    /// The stores for shards. A lane that has any must have at least 2 replicas.
+    pub shards: Vec<ShardStore<C>>,
+}
+
+impl<C> From<Vec<C>> for Stores<C> {
+    fn from(replicas: Vec<C>) -> Self {
+        Self { replicas, shards: Vec::new() }
+    }
+}
 
 /// Statistics of a lane's recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -117,7 +133,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     ///
     /// # Errors
     /// Any error from the stores. Call [`Self::discard`] to delete the partially created lane.
-    pub async fn create(env: E, stores: Vec<C>, id: LaneId, config: LaneConfig) -> Result<Self, LaneError> {
+    pub async fn create(
+        env: E,
+        stores: impl Into<Stores<C>>,
+        id: LaneId,
+        config: LaneConfig,
+    ) -> Result<Self, LaneError> {
         Self::create_with(env, stores, id, Rc::new(LocalCoordinator::default()), config).await
     }
 
@@ -128,12 +149,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// and [`LaneError::Unavailable`] if the coordinator cannot commit.
     pub async fn create_with(
         env: E,
-        stores: Vec<C>,
+        stores: impl Into<Stores<C>>,
         id: LaneId,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        let segments = segments_of(&env, stores, id, &config);
+        let segments = segments_of(&env, stores.into(), id, &config);
         let takeover = take_over(&env, &segments, &coordinator, &config).await?;
         let is_stored = || segments.list().iter().any(|(_, stat)| stat.id.kind == SegmentKind::Checkpoint);
         if takeover.is_some() && (is_stored() || committed_checkpoint(&*coordinator, id).is_some()) {
@@ -156,6 +177,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 for store in segments.stores() {
                     store.fence(segments.lane().key, Epoch(1)).await?;
                 }
+                segments.stripes().reveal_stores(Inventory::Complete);
                 (Epoch(1), 0)
             }
         };
@@ -180,7 +202,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// otherwise any error from the stores. Data in checkpoints and in the log is left unchanged.
     pub async fn open(
         env: E,
-        stores: Vec<C>,
+        stores: impl Into<Stores<C>>,
         id: LaneId,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
@@ -194,12 +216,12 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// coordinator cannot commit. Otherwise the errors of [`Self::open`]. No data is lost in either case.
     pub async fn open_with(
         env: E,
-        stores: Vec<C>,
+        stores: impl Into<Stores<C>>,
         id: LaneId,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<(Self, Recovery), LaneError> {
-        Self::open_retrying(env, stores, id, coordinator, config, false).await
+        Self::open_retrying(env, stores.into(), id, coordinator, config, false).await
     }
 
     /// Opens a shared lane that the control state records as never written. Creates it unless an earlier
@@ -209,18 +231,18 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// As for [`Self::open_with`] and [`Self::create_with`].
     pub async fn open_or_create(
         env: E,
-        stores: Vec<C>,
+        stores: impl Into<Stores<C>>,
         id: LaneId,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
     ) -> Result<Self, LaneError> {
-        Self::open_retrying(env, stores, id, coordinator, config, true).await.map(|(lane, _)| lane)
+        Self::open_retrying(env, stores.into(), id, coordinator, config, true).await.map(|(lane, _)| lane)
     }
 
     /// Opens the lane. Repeats a takeover that may succeed with a different set of stores.
     async fn open_retrying(
         env: E,
-        stores: Vec<C>,
+        stores: Stores<C>,
         id: LaneId,
         coordinator: Rc<dyn Coordinator>,
         config: LaneConfig,
@@ -345,6 +367,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             let epochs = (epoch.0 - record.epoch.0).min(SKIPPED_EPOCHS_MAX) as u32;
             segments.skip_to(record.next_segment.saturating_add(epochs * SEGMENTS_PER_EPOCH));
         }
+        inner.load_stripes(record, inventory)?;
         inner.load_segment_table(record, inventory).await?;
 
         // Recovery now seals and deletes by this checkpoint, which invalidates any newer one on a missing
@@ -383,7 +406,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let shared = Rc::clone(&inner.shared);
         let log = Log::resume(env, segments, coordinator, epoch, config.log, shared, recovered);
         assert!(inner.log.set(log).is_ok(), "the log is set once");
-        if inner.segments.is_shared() && inner.should_release_empty_log_segments() {
+        if (inner.segments.is_shared() && inner.should_release_empty_log_segments())
+            || inner.has_dead_stripe()
+        {
             inner.submit_request(Request::Checkpoint);
         }
         Ok((Self::start(inner), recovery))
@@ -399,8 +424,13 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 /// Creates the segment set of a lane. With several stores, an unresponsive one gets the log's timeout.
-fn segments_of<E: Env, C: Chunks>(env: &E, stores: Vec<C>, id: LaneId, config: &LaneConfig) -> Segments<C> {
-    let segments = Segments::new(id, stores);
+fn segments_of<E: Env, C: Chunks>(
+    env: &E,
+    stores: Stores<C>,
+    id: LaneId,
+    config: &LaneConfig,
+) -> Segments<C> {
+    let segments = Segments::with_shards(id, stores.replicas, stores.shards, |plan| env.pool(plan));
     segments.set_min_replicas(config.log.min_replicas);
     if let Some(time) = config.log.lag_timeout {
         segments.set_lag_timeout(env.clone(), time);
@@ -492,8 +522,11 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn load_segment_table(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
         self.segments.skip_to(record.next_segment.saturating_sub(1));
         let mut all_targets = BTreeSet::new();
-        for SegmentRecord { id, kind, targets, sealed, birth, live } in record.segments.iter().cloned() {
+        for SegmentRecord { id, kind, targets, stripe, sealed, birth, live } in
+            record.segments.iter().cloned()
+        {
             let location = match targets {
+                None if stripe.is_some() => Location::OwnChunks,
                 None => {
                     let replica_set = self.usable_replicas(id, kind, sealed);
                     if self.segments.open(id, kind, replica_set) == 0 {
@@ -540,6 +573,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Fails if devices are missing and a segment with live data has no valid replica. Log recovery checks
     /// the segments from the checkpoint's position on.
     fn check_reachable(&self, record: &Checkpoint, inventory: Inventory) -> Result<(), LaneError> {
+        self.check_stripes_reachable()?;
         if inventory != Inventory::Partial {
             return Ok(());
         }
@@ -547,6 +581,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let is_unreachable = |(id, segment): &(SegmentId, &Segment)| {
             let is_replayed = segment.kind == SegmentKind::Log && *id >= record.position.segment;
             let has_replica = match segment.sealed {
+                _ if self.segments.stripes().of(*id).is_some() => true,
                 Some(length) => !self.sealed_replicas(*id, segment.kind, length).is_empty(),
                 None => !self.segments.replica_set(*id).is_empty(),
             };
@@ -587,7 +622,12 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         durable: Option<u32>,
         inventory: Inventory,
     ) -> Result<Vec<(SegmentId, Runs)>, LaneError> {
-        if self.segments.replica_set(target) == ReplicaSet::EMPTY {
+        let inventory = match self.segments.stripes().of(target) {
+            // Lost shards can be put back, so the stripe stays in the table.
+            Some(_) => self.shard_inventory().max(Inventory::UnidentifiedSlots),
+            None => inventory,
+        };
+        if self.segments.source_count(target) == 0 || self.is_undecodable(target) {
             return match inventory {
                 Inventory::Complete => Ok(Vec::new()),
                 Inventory::UnidentifiedSlots => {
@@ -621,7 +661,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// replica has a valid one.
     async fn read_index(&self, target: SegmentId, end: u32) -> Option<Vec<(SegmentId, Runs)>> {
         let len = self.index_bytes_max().min(end as usize);
-        for nth in 0..self.segments.replica_set(target).len() {
+        for nth in 0..self.segments.source_count(target) {
             let buf = self.pools.device().alloc(len).await;
             let read = self.segments.read_from(target, nth, end - len as u32, buf).await;
             if let Some(decoded) = read.ok().and_then(|tail| relocation_index::decode(&tail, target)) {
@@ -651,7 +691,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         while at + align <= limit {
             let mut found = Ok(None);
             // Read a single replica twice: one transient bad read would otherwise lose all following batches.
-            for nth in 0..self.segments.replica_set(segment).len().max(2) {
+            for nth in 0..self.segments.source_count(segment).max(2) {
                 match self.batch_at(segment, nth, at, limit).await {
                     // Keep an earlier read error: that replica may have the batch.
                     Ok(None) => {}
@@ -699,6 +739,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// Returns an upper bound on a segment's length in bytes: the sealed length of a replica, if any is
     /// sealed.
     fn length_max(&self, segment: SegmentId) -> u32 {
+        if let Some((_, length)) = self.segments.stripes().of(segment).and(self.sealed_at(segment)) {
+            return length;
+        }
         let kind = self.state().table.get(segment).map(|segment| segment.kind);
         let replica_set = self.segments.replica_set(segment);
         let sealed =
@@ -808,7 +851,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     && !self.segments.is_replica(replica_index, id)
             };
             let is_orphan = |replica_index: u8, id: ChunkId| {
-                let is_known = state.table.has_chunks(id.segment) && !is_stale(replica_index, id);
+                let is_known = state.table.has_chunks(id.segment)
+                    && !is_stale(replica_index, id)
+                    && self.segments.stripes().of(id.segment).is_none();
                 id.kind != SegmentKind::Checkpoint && id.segment != new && !is_known
             };
             let chunks = self.segments.list().into_iter();

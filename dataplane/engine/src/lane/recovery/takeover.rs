@@ -70,6 +70,9 @@ pub(super) async fn take_over<E: Env, C: Chunks>(
         let why = "the group's replicas in another site are unreachable, although their nodes are up";
         return Err(LaneError::Unavailable(why.into()));
     }
+    let lag = pause_tolerant_sleep(env.clone(), config.log.fence_timeout);
+    listings.has_timed_out |=
+        segments.stripes().refresh_stores(epoch, true, lag, fence_deadline(env, config)).await?;
     let newest = newest_epoch(segments);
     if newest >= epoch {
         return Err(StoreError::Fenced { fence: newest.0 }.into());
@@ -136,6 +139,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         segments.join_stores(segments.timer(), listings).await;
         self.0.list_draining(present).await;
         self.0.adopt_listings(present);
+        self.0.refresh_shard_stores(true).await;
     }
 
     /// Deletes all chunks of a lane that is not open, under the caller's `epoch`. The fences remain.
@@ -150,7 +154,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         epoch: Epoch,
         config: LaneConfig,
     ) -> Result<(), LaneError> {
-        let segments = segments_of(&env, stores.clone(), id, &config);
+        let segments = segments_of(&env, stores.clone().into(), id, &config);
         segments.share(epoch, Box::new(|_| unreachable!("no segment is created")), false);
         let deadline = fence_deadline(&env, &config);
         let mut listings = match segments.fence(segments.all(), FenceMode::List, pending(), deadline).await {

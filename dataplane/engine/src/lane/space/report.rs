@@ -66,10 +66,14 @@ pub struct LaneReport {
     pub snapshots: Vec<SnapshotReport>,
     /// Live bytes in the lane's segments, including shared blocks and map pages.
     pub live_bytes: u64,
-    /// Bytes that the lane's segments occupy on devices, over all replicas.
+    /// Bytes that the lane's segments occupy on devices, over all replicas and shards.
     pub physical_bytes: u64,
     /// The part of `physical_bytes` beyond one copy of each segment.
     pub redundancy_bytes: u64,
+    /// The part of `physical_bytes` that is in data and parity shards.
+    pub shard_bytes: u64,
+    /// The part of `shard_bytes` that is parity.
+    pub parity_bytes: u64,
     /// The part of `physical_bytes` that compaction can release for other lanes.
     pub reclaimable_bytes: u64,
     /// The configured number of replicas.
@@ -158,7 +162,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let listed = self.0.segments.list();
         let chunks = listed.len() as u64;
         let segments = listed.iter().map(|(_, stat)| stat.id.segment).collect::<BTreeSet<_>>().len() as u64;
-        let reclaimable_chunks = self.0.reclaimable_chunks(chunks);
+        let reclaimable_chunks = self.0.reclaimable_chunks(chunks) + self.0.reclaimable_stripes().1;
+        let (shards, stripes) =
+            (self.0.segments.stripes().chunk_count() as u64, self.0.segments.stripes().all());
+        let parity = shards.min(stripes.iter().map(|stripe| stripe.record().code.parity() as u64).sum());
         let state = self.0.state();
         let volumes = state.volumes.iter().map(|(&number, volume)| {
             let (mapped_bytes, stored_bytes) = bytes(volume.space);
@@ -200,8 +207,10 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             volumes: volumes.collect(),
             snapshots: snapshots.collect(),
             live_bytes: state.table.live().max(0) as u64 * GRANULE_BYTES as u64,
-            physical_bytes: chunks * u64::from(self.0.segments.segment_bytes()),
-            redundancy_bytes: (chunks - segments) * u64::from(self.0.segments.segment_bytes()),
+            redundancy_bytes: (chunks - segments + parity) * u64::from(self.0.segments.segment_bytes()),
+            physical_bytes: (chunks + shards) * u64::from(self.0.segments.segment_bytes()),
+            shard_bytes: shards * u64::from(self.0.segments.segment_bytes()),
+            parity_bytes: parity * u64::from(self.0.segments.segment_bytes()),
             reclaimable_bytes: reclaimable_chunks * u64::from(self.0.segments.segment_bytes()),
             replicas: self.0.segments.stores().len() as u8,
             reserved_segments: self.0.reservation.segments(),
@@ -251,10 +260,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Returns by how many segments compaction can shrink the lane. Open segments do not count however empty
+    /// Returns by how many replicated segments compaction can shrink the lane. Open segments do not count however empty
     /// they are.
     pub(crate) fn reclaimable_segments(&self) -> u64 {
-        let segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
+        let mut segments: Vec<_> = self.state().table.all().map(|(id, _)| id).collect();
+        segments.retain(|id| self.segments.stripes().of(*id).is_none());
         let mut victims = Vec::new();
         self.score_victims(&segments, Victims::Emptiest, &mut victims);
         let live_bytes = victims.iter().map(|(score, _)| -score as u64).sum::<u64>() * GRANULE_BYTES as u64;

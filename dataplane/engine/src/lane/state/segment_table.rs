@@ -127,7 +127,12 @@ impl Table {
         self.segments.get_mut(&id)
     }
 
-    /// Returns true if the segment's data is in its own chunks.
+    /// Makes the next incremental checkpoint list segment `id`.
+    pub fn mark_changed(&mut self, id: SegmentId) {
+        self.changed.insert(id);
+    }
+
+    /// Returns true if the segment's data is in its own chunks: its replicas, or a shard.
     #[must_use]
     pub fn has_chunks(&self, id: SegmentId) -> bool {
         self.segments.get(&id).is_some_and(|segment| matches!(segment.location, Location::OwnChunks))

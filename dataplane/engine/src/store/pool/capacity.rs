@@ -8,7 +8,7 @@ use uuid::Uuid;
 use super::Pool;
 use super::reservation::{max_additional_segments, max_segments};
 use crate::chunks::Chunks;
-use crate::ids::LaneKey;
+use crate::ids::{LaneId, LaneKey};
 
 /// The capacity of a pool for one replica count, in raw device bytes (all replicas counted). It excludes the
 /// part of a large device for which the other devices cannot hold the remaining replicas.
@@ -53,7 +53,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let mut bytes_by_device = BTreeMap::new();
         for (id, location) in locations.iter() {
             let Some(bytes) = bytes_by_group.get(&id.lane.key) else { continue };
-            let share = bytes.div_ceil(locations.chunk_count(id.lane).into());
+            let lane = LaneId { index: 0, ..id.lane };
+            let share =
+                bytes.div_ceil((locations.chunk_count(lane) + locations.chunk_count(lane.shards())).into());
             *bytes_by_device.entry(location.device.get()).or_default() += share;
         }
         bytes_by_device

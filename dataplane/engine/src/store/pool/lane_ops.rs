@@ -6,14 +6,13 @@ use super::Pool;
 use super::timeouts::DeviceTimeouts;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::ids::{Epoch, LaneId};
-use crate::segment::REPLICAS_MAX;
 
 impl<E: Env, D: Disk> Pool<E, D> {
     /// Returns the replica count of `lane`, as inferred from its chunks.
     #[must_use]
     pub fn replica_count(&self, lane: LaneId) -> usize {
         let chunks = self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane);
-        chunks.map(|stat| usize::from(stat.id.replica_index) % REPLICAS_MAX).max().unwrap_or(0) + 1
+        chunks.map(|stat| usize::from(stat.id.store_index())).max().unwrap_or(0) + 1
     }
 
     /// Deletes all remaining chunks of a closed lane, which must be the only lane with its key. Also removes
@@ -29,7 +28,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
     pub async fn discard(&self, lane: LaneId) -> Result<(), StoreError> {
         let (mut timeouts, mut result) = (DeviceTimeouts::new(&self.inner.env), Ok(()));
         // Continue after an error: an open chunk that remains on a working device would block its drain.
-        for stat in self.list(Some(lane.key)).into_iter().filter(|stat| stat.id.lane == lane) {
+        for stat in self.list(Some(lane.key)) {
             if let Some(chunk) = self.open(stat.id) {
                 let deleted = timeouts.wait(chunk.device(), self.discard_chunk(&stat)).await;
                 result = result.and(deleted.unwrap_or(Ok(())));

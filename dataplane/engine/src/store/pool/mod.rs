@@ -43,7 +43,6 @@ use super::{ChunkStore, LocalChunk};
 use crate::chunks::{Chunk, ChunkStat, Chunks, GcResponse, Reservation, Seal, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
-use crate::segment::REPLICAS_MAX;
 use crate::timeout::pause_tolerant_sleep;
 pub use capacity::Capacity;
 pub use drain::{Drained, Progress};
@@ -618,7 +617,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         hint.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
     }
 
-    /// Returns the devices that hold other replicas of the segment. A replica's two possible IDs count as one
+    /// Returns the devices that hold other replicas of the segment, or other shards of the stripe. A replica's two possible IDs count as one
     /// replica.
     fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
         if self.shared.contains(id.lane.key) {
@@ -627,9 +626,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
         }
         let locations = self.locations.borrow();
         let replica_set = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
-        let own = id.replica_index % REPLICAS_MAX as u8;
-        let others =
-            locations.range(replica_set).filter(|(other, _)| other.replica_index % REPLICAS_MAX as u8 != own);
+        let others = locations.range(replica_set).filter(|(other, _)| other.position() != id.position());
         others
             .flat_map(|(_, location)| [Some(location.device.get()), location.pending_device.get()])
             .flatten()

@@ -12,7 +12,6 @@ use ashlar_env::{Disk, Env};
 use super::Pool;
 use crate::chunks::{ChunkStat, Chunks, StoreError};
 use crate::ids::{ChunkId, LaneKey};
-use crate::segment::REPLICAS_MAX;
 use crate::store::ChunkStore;
 
 impl<E: Env, D: Disk> Pool<E, D> {
@@ -40,10 +39,9 @@ impl<E: Env, D: Disk> Pool<E, D> {
 
     /// Returns true if the chunk missed appends, if its segment was deleted, or if it has been replaced.
     fn is_obsolete(&self, stat: &ChunkStat) -> bool {
-        let replica_index = |id: &ChunkId| usize::from(id.replica_index) % REPLICAS_MAX;
         let locations = self.inner.locations.borrow();
         let segment = ChunkId { replica_index: 0, ..stat.id }..=ChunkId { replica_index: u8::MAX, ..stat.id };
-        let present: Vec<_> = locations.range(segment).map(|(id, _)| replica_index(id)).collect();
-        stat.sealed.is_none() || present.is_empty() || present.contains(&replica_index(&stat.id))
+        let present: Vec<_> = locations.range(segment).map(|(id, _)| id.position()).collect();
+        stat.sealed.is_none() || present.is_empty() || present.contains(&stat.id.position())
     }
 }

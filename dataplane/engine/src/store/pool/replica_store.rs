@@ -59,8 +59,7 @@ impl<E: Env, D: Disk> Inner<E, D> {
     pub(super) fn is_rebuild(&self, id: ChunkId) -> bool {
         let ids = ChunkId { replica_index: 0, ..id }..=ChunkId { replica_index: u8::MAX, ..id };
         let locations = self.locations.borrow();
-        usize::from(id.replica_index) >= REPLICAS_MAX
-            || locations.range(ids).any(|(_, location)| is_sealed(location))
+        id.replica_index != id.position() || locations.range(ids).any(|(_, location)| is_sealed(location))
     }
 
     /// Returns the log chunks, other than `new`, that the writer of `epoch` may still append to, newest
@@ -142,7 +141,7 @@ impl<E: Env, D: Disk> ReplicaStore<E, D> {
     /// Returns true if `id` has this store's replica index, under either of the two IDs that a replica may
     /// have.
     fn is_own(&self, id: ChunkId) -> bool {
-        id.replica_index % REPLICAS_MAX as u8 == self.replica_index
+        id.store_index() == self.replica_index
     }
 }
 

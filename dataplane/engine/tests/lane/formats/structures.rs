@@ -446,7 +446,7 @@ fn checkpoint() -> Checkpoint {
     };
     let segment = |id, targets, sealed, birth, live| {
         let (id, kind) = (SegmentId(id), SegmentKind::Log);
-        SegmentRecord { id, kind, targets, sealed, birth, live }
+        SegmentRecord { id, kind, targets, stripe: None, sealed, birth, live }
     };
     Checkpoint {
         lane: LANE,

@@ -20,6 +20,7 @@ const NONE: Planted = Planted {
     ignore_grants: false,
     ignore_pending_grants: false,
     replace_blindly: false,
+    free_before_parity: false,
     delete_early: false,
     ignore_snapshots: false,
     skip_checksums: false,

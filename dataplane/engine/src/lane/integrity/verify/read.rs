@@ -5,17 +5,18 @@ use std::time::Duration;
 
 use ashlar_codec::crc32c;
 use ashlar_env::Env;
+use ashlar_env::buf::BufMut;
 use ashlar_env::disk::DiskError;
 use ashlar_env::join::join;
 use ashlar_env::spawn::yield_now;
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use crate::chunks::{Chunk, Chunks, StoreError};
 use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::integrity::scrub::ScrubCorruption;
 use crate::lane::{Inner, LaneError};
 use crate::map::{Address, Entry};
-use crate::segment::ReplicaSet;
+use crate::segment::{REPLICAS_MAX, ReplicaSet};
 
 use super::{ATTEMPTS_MAX, CORRUPTIONS_MAX, Corruption, CorruptionLocation, Pass, Reference, Version};
 
@@ -68,7 +69,7 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             let began = self.inner.env.now();
             let inner = self.inner;
             let reads = group.iter().flat_map(|piece| {
-                let replica_set = inner.segments.read_order(piece.segment);
+                let replica_set = inner.copies_of(piece.segment);
                 replica_set.into_iter().map(move |replica_index| async move {
                     (replica_index, inner.read_piece(piece, replica_index, items).await)
                 })
@@ -76,9 +77,9 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
             for (replica_index, wrong) in join(reads).await {
                 suspects.extend(wrong.into_iter().map(|at| (at, replica_index)));
             }
-            let bytes = group.iter().map(|piece| {
-                (piece.end - piece.start) as u64 * inner.segments.replica_set(piece.segment).len() as u64
-            });
+            let bytes = group
+                .iter()
+                .map(|piece| (piece.end - piece.start) as u64 * inner.copies_of(piece.segment).len() as u64);
             self.throttle(began, bytes.sum()).await;
             self.inner.check()?;
         }
@@ -317,12 +318,33 @@ impl<E: Env, C: Chunks> Pass<'_, E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns the replica indexes of `segment` in read order. An encoded segment counts as replica 0.
+    fn copies_of(&self, segment: SegmentId) -> SmallVec<[u8; REPLICAS_MAX]> {
+        match self.segments.contains(segment) || self.segments.stripes().of(segment).is_none() {
+            true => self.segments.read_order(segment),
+            false => smallvec![0],
+        }
+    }
+
+    /// Reads from a replica of `segment`, or from its stripe if it has none any more.
+    async fn read_copy(
+        &self,
+        segment: SegmentId,
+        replica_index: u8,
+        offset: u32,
+        buf: BufMut,
+    ) -> Result<BufMut, StoreError> {
+        match self.segments.contains(segment) {
+            true => self.segments.read_replica(segment, replica_index, offset, buf).await,
+            false => self.segments.read_from(segment, 0, offset, buf).await,
+        }
+    }
+
     /// Reads `piece` from one replica, and returns the indexes of its corrupt or unreadable items.
     async fn read_piece(&self, piece: &Piece, replica_index: u8, items: &[Reference]) -> Vec<usize> {
         let (from, to) = self.aligned_range(piece.start, piece.end);
         let buf = self.pools.device().alloc(to - from).await;
-        let Ok(bytes) = self.segments.read_replica(piece.segment, replica_index, from as u32, buf).await
-        else {
+        let Ok(bytes) = self.read_copy(piece.segment, replica_index, from as u32, buf).await else {
             return piece.items.iter().map(|(at, _)| *at).collect();
         };
         let is_wrong = |(at, start): &&(usize, usize)| {
@@ -337,7 +359,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let start = place.position as usize * GRANULE_BYTES;
         let (from, to) = self.aligned_range(start, start + bytes_of(entry));
         let buf = self.pools.device().alloc(to - from).await;
-        match self.segments.read_replica(place.segment, replica_index, from as u32, buf).await {
+        match self.read_copy(place.segment, replica_index, from as u32, buf).await {
             Ok(bytes) if crc32c(&bytes[start - from..][..bytes_of(entry)]) == entry.crc() => {
                 ReadOutcome::Valid
             }

@@ -1,0 +1,59 @@
+//! The description of a stripe, which a checkpoint stores with each of its member segments.
+
+use std::sync::Arc;
+
+use ashlar_erasure::Code;
+
+use super::wire::{Reader, Writer};
+use crate::ids::{CHUNK_GRANULES_MAX, GRANULE_BYTES, SegmentId};
+
+/// Maximum number of parity shards. The log of a lane has one replica more.
+pub const PARITY_MAX: usize = crate::segment::REPLICAS_MAX - 1;
+
+/// Encoded size of a [`StripeMember`] without its checksums, in bytes.
+const FIXED_BYTES: usize = 11;
+
+/// A stripe: k segments, each stored in a data shard, and m parity shards. It never changes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StripeRecord {
+    /// The stripe's number, which is allocated like that of a segment.
+    pub number: SegmentId,
+    /// The erasure code.
+    pub code: Code,
+    /// The length of every shard, in bytes. Shorter segments are padded with zeros.
+    pub length: u32,
+    /// The CRC of each shard.
+    pub checksums: Vec<u32>,
+}
+
+/// The position of a segment in a stripe.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StripeMember {
+    /// The stripe.
+    pub stripe: Arc<StripeRecord>,
+    /// The index of the data shard that stores the segment.
+    pub index: u8,
+}
+
+impl StripeMember {
+    /// Returns the encoded size, in bytes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        FIXED_BYTES + 4 * self.stripe.checksums.len()
+    }
+
+    pub(super) fn encode(&self, out: &mut Writer) {
+        let StripeRecord { number, code, length, checksums } = &*self.stripe;
+        out.u32(number.0).u8(code.data() as u8).u8(code.parity() as u8).u8(self.index).u32(*length);
+        checksums.iter().fold(out, |out, checksum| out.u32(*checksum));
+    }
+
+    pub(super) fn decode(fields: &mut Reader<'_>) -> Option<Self> {
+        let number = SegmentId(fields.u32()?);
+        let code = Code::new(fields.u8()?, fields.u8()?).filter(|code| code.parity() <= PARITY_MAX)?;
+        let index = fields.u8().filter(|index| usize::from(*index) < code.data())?;
+        let length = fields.u32().filter(|length| *length <= CHUNK_GRANULES_MAX * GRANULE_BYTES as u32)?;
+        let checksums = (0..code.shards()).map(|_| fields.u32()).collect::<Option<_>>()?;
+        Some(Self { stripe: Arc::new(StripeRecord { number, code, length, checksums }), index })
+    }
+}

@@ -1,0 +1,243 @@
+//! Writes stripes.
+//!
+//! The members are streamed from their replicas and verified on the way, so parity is never computed from corrupt
+//! data. A stripe enters the segment table once all of its shards are sealed.
+
+use std::time::Duration;
+
+use ashlar_codec::crc32c_append;
+use ashlar_env::Env;
+use ashlar_env::buf::{Buf, BufMut, BufPool, CLASS_BYTES, PoolPlan};
+use ashlar_env::join::join;
+use ashlar_env::spawn::yield_now;
+
+use super::Encoder;
+use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::format::stripe::StripeRecord;
+use crate::ids::{GRANULE_BYTES, SegmentId, SegmentKind};
+use crate::lane::integrity::rebuild::{Verifier, join_two};
+use crate::lane::{Inner, LaneError};
+use crate::segment::REPLICAS_MAX;
+use crate::stripe::{Code, is_outage};
+
+/// Maximum number of stripes that are written before a checkpoint frees the replicas of their members.
+const STRIPES_PER_CHECKPOINT: usize = 4;
+
+/// A segment is left to compaction if its live data is below its capacity divided by this.
+const LIVE_DIVISOR: i64 = 4;
+
+/// A segment is no longer encoded after it was unreadable this many times. Each attempt reads another replica.
+const READ_FAILURES_MAX: usize = 2 * REPLICAS_MAX;
+
+/// The time for which no stripe is written after a store has failed. Writers that are short of space wait for
+/// each attempt.
+const PAUSE: Duration = Duration::from_secs(5);
+
+/// Lets the next task write stripes when it is dropped.
+struct Busy<'a>(&'a Encoder);
+
+impl Drop for Busy<'_> {
+    fn drop(&mut self) {
+        self.0.is_busy.set(false);
+        self.0.changed.notify();
+    }
+}
+
+/// A segment that is being encoded.
+struct Member<'a, E: Env, C: Chunks> {
+    segment: SegmentId,
+    len: u32,
+    verifier: Verifier<'a, E, C>,
+}
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Returns the lane's code, if a stripe can be written now. The reservation of a thick volume covers only replicas.
+    pub(super) fn writable_code(&self) -> Option<Code> {
+        let is_paused = self.encoder.paused_until.get().is_some_and(|until| self.env.now() < until);
+        let is_possible = |code: &Code| self.segments.stripes().can_place(*code);
+        self.encoder.code().filter(|_| !is_paused && !self.reservation.is_active()).filter(is_possible)
+    }
+
+    /// Returns the segments below `horizon` that are worth encoding, oldest first. Segments of similar age tend to
+    /// become garbage together.
+    pub(super) fn encodable(&self, horizon: SegmentId) -> Vec<SegmentId> {
+        let (state, failures) = (self.state(), self.encoder.read_failures.borrow());
+        let live_min = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64 / LIVE_DIVISOR;
+        let is_encodable = |id: &SegmentId| {
+            let is_final = state.table.get(*id).is_some_and(|segment| match segment.kind {
+                SegmentKind::Log => segment.sealed.is_some() && *id < self.checkpointer.replay_start(),
+                kind => segment.sealed.is_some() && kind == SegmentKind::Relocated,
+            });
+            *id < horizon
+                && is_final
+                && state.table.has_chunks(*id)
+                && state.table.live_in(*id) >= live_min
+                && self.segments.stripes().of(*id).is_none()
+                && !self.segments.replica_set(*id).is_empty()
+                && failures.get(id).is_none_or(|count| *count < READ_FAILURES_MAX)
+        };
+        self.segments.ids().into_iter().filter(is_encodable).collect()
+    }
+
+    /// Writes a few stripes of segments below `horizon`, and returns their number.
+    pub(super) async fn encode_some(&self, horizon: SegmentId) -> Result<usize, LaneError> {
+        let encoder = &self.encoder;
+        if self.writable_code().is_none() {
+            return Ok(0);
+        }
+        encoder.changed.wait_until(|| !encoder.is_busy.replace(true)).await;
+        let _busy = Busy(encoder);
+        let Some(code) = self.writable_code() else { return Ok(0) };
+        encoder.read_failures.borrow_mut().retain(|segment, _| self.segments.contains(*segment));
+        let mut count = 0;
+        for members in self.encodable(horizon).chunks_exact(code.data()).take(STRIPES_PER_CHECKPOINT) {
+            let written = self.write_stripe(code, members).await;
+            if written.is_err() {
+                encoder.paused_until.set(Some(self.env.now().plus(PAUSE)));
+            }
+            match self.check_fence(written) {
+                Ok(is_written) => count += usize::from(is_written),
+                Err(error) if count == 0 => return Err(error),
+                Err(_) => break,
+            }
+            // Only a checkpoint makes room for the next stripe.
+            if self.is_low_on_space() {
+                break;
+            }
+        }
+        self.check().map(|()| count)
+    }
+
+    /// Writes and registers a stripe of `segments`. Returns false if one of them is unreadable or has been freed.
+    async fn write_stripe(&self, code: Code, segments: &[SegmentId]) -> Result<bool, StoreError> {
+        let member = |&segment: &SegmentId| {
+            let (kind, len) = self.sealed_at(segment)?;
+            Some(Member { segment, len, verifier: Verifier::new(self, segment, kind, len) })
+        };
+        let Some(mut members) = segments.iter().map(member).collect::<Option<Vec<_>>>() else {
+            return Ok(false);
+        };
+        let longest = members.iter().map(|member| member.len).max().expect("a stripe has members");
+        let length = longest.next_multiple_of(self.segments.align_bytes());
+        let number = self.segments.allocate_number().await?;
+        let claims = self.segments.stripes().claim_all(number, code).ok_or(StoreError::NoDevice)?;
+        let is_urgent = self.is_low_on_space() || self.free_bytes() == 0;
+        let chunks = self.on_shards(claims.iter().map(|claim| claim.create(self.epoch, is_urgent))).await?;
+        let Some(checksums) = self.fill_shards(code, &mut members, &chunks, length).await? else {
+            return Ok(false);
+        };
+        let sealed =
+            if self.config.planted.free_before_parity { &chunks[..code.data()] } else { &chunks[..] };
+        self.on_shards(sealed.iter().map(|chunk| chunk.seal(self.epoch, Seal { length, next: None })))
+            .await?;
+        // Compaction may have freed some members meanwhile.
+        let left: Vec<_> =
+            (0..).zip(segments.iter().copied()).filter(|(_, id)| self.sealed_at(*id).is_some()).collect();
+        let record = StripeRecord { number, code, length, checksums };
+        self.segments.stripes().insert(record, claims.into_iter().zip(chunks).collect(), &left);
+        for (_, segment) in &left {
+            self.state().table.mark_changed(*segment);
+            self.encoder.unrecorded.borrow_mut().push(*segment);
+        }
+        Ok(!left.is_empty())
+    }
+
+    /// Appends the members and their parity to `chunks`, reading each piece while the previous one is written.
+    /// Returns the checksum of each shard, or `None` if a member is unreadable or the lane has stopped.
+    async fn fill_shards(
+        &self,
+        code: Code,
+        members: &mut [Member<'_, E, C>],
+        chunks: &[C::Chunk],
+        length: u32,
+    ) -> Result<Option<Vec<u32>>, StoreError> {
+        // A slow store must not hold the lane's buffers, which compaction needs.
+        let pool = self.env.pool(PoolPlan { limits: [2 * code.shards(); CLASS_BYTES.len()] });
+        let append = async |(offset, pieces): (u32, Vec<Buf>)| {
+            let appends =
+                chunks.iter().zip(pieces.chunks(1)).map(|(chunk, piece)| chunk.append(self.epoch, offset, piece));
+            self.on_shards(appends).await.map(drop)
+        };
+        let (encoder, mut checksums) = (code.encoder(), vec![0; code.shards()]);
+        let mut previous = (0, Vec::new());
+        for offset in (0..length).step_by(self.piece_bytes()) {
+            let len = self.piece_bytes().min((length - offset) as usize);
+            let reads = join(members.iter_mut().map(|member| self.read_member(member, offset, len, &pool)));
+            let (appended, read) = join_two(append(std::mem::take(&mut previous)), reads).await;
+            appended?;
+            let Some(mut pieces) =
+                read.into_iter().collect::<Option<Vec<_>>>().filter(|_| self.check().is_ok())
+            else {
+                return Ok(None);
+            };
+            for _ in 0..code.parity() {
+                pieces.push(pool.alloc(len).await);
+            }
+            let (data, parity) = pieces.split_at_mut(code.data());
+            let data: Vec<&[u8]> = data.iter().map(|piece| &piece[..]).collect();
+            encoder.apply(&data, &mut parity.iter_mut().map(|piece| &mut piece[..]).collect::<Vec<_>>());
+            for (checksum, piece) in checksums.iter_mut().zip(&pieces) {
+                yield_now().await;
+                *checksum = crc32c_append(*checksum, piece);
+            }
+            previous = (offset, pieces.into_iter().map(BufMut::freeze).collect());
+        }
+        append(previous).await?;
+        Ok(members.iter().all(|member| member.verifier.is_complete()).then_some(checksums))
+    }
+
+    /// Reads and verifies `len` bytes at `offset` of a member, padded with zeros beyond its end.
+    async fn read_member(
+        &self,
+        member: &mut Member<'_, E, C>,
+        offset: u32,
+        len: usize,
+        pool: &BufPool,
+    ) -> Option<BufMut> {
+        let (segments, segment) = (&self.segments, member.segment);
+        let stored = len.min(member.len.saturating_sub(offset) as usize);
+        let mut piece = pool.alloc(len).await;
+        if stored > 0 {
+            let nth = self.encoder.read_failures.borrow().get(&segment).copied().unwrap_or(0);
+            let source = segments.replica_index_of(segment, nth)?;
+            let aligned = stored.next_multiple_of(self.align_bytes);
+            let read = async |buf| {
+                let read = segments.read_replica(segment, source, offset, buf);
+                segments.read_unless_unresponsive(segment, source, read).await
+            };
+            let read = if aligned == len {
+                read(piece).await?
+            } else {
+                read(crate::segment::heap_buffer(aligned).await).await?.map(|tail| {
+                    piece[..stored].copy_from_slice(&tail[..stored]);
+                    piece
+                })
+            };
+            piece = match read {
+                Ok(piece) if member.verifier.verify(&piece[..stored]) => piece,
+                Err(error) if is_outage(&error) => return None,
+                _ => {
+                    *self.encoder.read_failures.borrow_mut().entry(segment).or_default() += 1;
+                    self.suspect(segment, nth);
+                    return None;
+                }
+            };
+        }
+        piece[stored..].fill(0);
+        Some(piece)
+    }
+
+    /// Returns the size of each read and write of a shard, in bytes.
+    pub(super) fn piece_bytes(&self) -> usize {
+        (self.config.batch_bytes / self.align_bytes).max(1) * self.align_bytes
+    }
+
+    /// Runs one operation on each of several shards, and fails if any fails or times out.
+    async fn on_shards<T>(
+        &self,
+        operations: impl Iterator<Item = impl Future<Output = Result<T, StoreError>>>,
+    ) -> Result<Vec<T>, StoreError> {
+        let results = join(operations.map(|operation| self.segments.with_timeout(operation))).await;
+        results.into_iter().collect()
+    }
+}

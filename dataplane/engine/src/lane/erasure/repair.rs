@@ -1,0 +1,206 @@
+//! Verification and rebuild of shards.
+//!
+//! The checkpoint has the checksum of each whole shard. A shard is decoded in memory and compared with it before
+//! anything is written, so a corrupt source never becomes a valid shard.
+
+use std::future::pending;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ashlar_codec::crc32c_append;
+use ashlar_env::Env;
+use ashlar_env::spawn::yield_now;
+
+use crate::chunks::{Chunk, Chunks, Seal, StoreError};
+use crate::ids::SegmentId;
+use crate::lane::integrity::budget::RebuildBudget;
+use crate::lane::{Inner, LaneError};
+use crate::segment::heap_buffer;
+use crate::stripe::{Shard, ShardRef, Stripe, is_outage};
+use crate::timeout::pause_tolerant_sleep;
+
+/// The pause after each round of listing, sweeping and verifying, in the log's retry intervals.
+const PAUSE_INTERVALS: u32 = 3;
+
+impl<E: Env, C: Chunks> Inner<E, C> {
+    /// Takes returning stores into use, deletes garbage and repairs suspect stripes, until the lane is closed or has
+    /// failed.
+    pub(crate) async fn maintain_shards(self: Rc<Self>) {
+        let stripes = self.segments.stripes();
+        let maintain = async || {
+            stripes.wait_for_work().await;
+            if stripes.has_invisible_store() {
+                self.refresh_shard_stores(false).await;
+            }
+            let _ = self.check_fence(stripes.sweep(self.epoch, || self.segments.timer()).await);
+            if let Some(stripe) = stripes.next_suspect() {
+                self.verify_and_repair_stripe(&stripe, async |_, _| {}).await;
+            }
+            let pause = self.config.log.create_retry_interval * PAUSE_INTERVALS;
+            self.env.sleep_until(self.env.now().plus(pause)).await;
+        };
+        while self.unless_stopped(maintain()).await {}
+    }
+
+    /// Lists `all` stores for shards again, or only those that are not in use, and locates the shards.
+    pub(crate) async fn refresh_shard_stores(&self, all: bool) {
+        let stripes = self.segments.stripes();
+        if !self.segments.is_shared() {
+            return stripes.locate_all();
+        }
+        let lag = async {
+            match all {
+                true => pause_tolerant_sleep(self.env.clone(), self.config.log.fence_timeout).await,
+                // Nothing waits for a returning store.
+                false => pending().await,
+            }
+        };
+        let _ = self.check_fence(stripes.refresh_stores(self.epoch, all, lag, self.segments.timer()).await);
+    }
+
+    /// Returns true if a stripe cannot be decoded because devices have left the pool with its shards.
+    pub(crate) async fn has_unreachable_stripe(&self) -> bool {
+        for stripe in self.segments.stripes().all().into_iter().filter(|stripe| !stripe.is_decodable()) {
+            for shard in stripe.indexes().filter_map(|index| stripe.shard(index)) {
+                if shard.chunk.device_slot().await.is_none() && !stripe.members().is_empty() {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+
+    /// Returns the shards that can be rebuilt now, those of the most endangered stripes first.
+    pub(crate) fn shards_to_rebuild(&self) -> Vec<ShardRef<C::Chunk>> {
+        let stripes = self.segments.stripes();
+        let mut all = stripes.all();
+        all.sort_by_cached_key(|it| it.count(Shard::is_healthy).saturating_sub(it.record().code.data()));
+        let shards =
+            all.iter().flat_map(|stripe| stripe.indexes().map(move |index| (Rc::clone(stripe), index)));
+        shards.filter(|(stripe, index)| stripes.is_rebuildable(stripe, *index)).collect()
+    }
+
+    /// Writes a shard that is missing, corrupt or on a draining store. Returns true if it has done so.
+    pub(crate) async fn rebuild_shard(
+        &self,
+        shard: &ShardRef<C::Chunk>,
+        budget: &RebuildBudget,
+    ) -> Result<bool, LaneError> {
+        let (stripes, (stripe, index)) = (self.segments.stripes(), shard);
+        let is_due = || !stripe.members().is_empty() && stripes.is_rebuildable(stripe, *index);
+        stripes.locate(stripe);
+        if !is_due() {
+            return Ok(false);
+        }
+        let Some(bytes) = self.read_whole_shard(shard, budget).await else {
+            if is_due() && self.check().is_ok() {
+                self.repair.count_unrepaired();
+            }
+            return Ok(false);
+        };
+        let Some(claim) = stripes.claim(stripe.record().number, *index).filter(|_| is_due()) else {
+            return Ok(false);
+        };
+        self.check()?;
+        let written = async {
+            let chunk = self.segments.with_timeout(claim.create(self.epoch, false)).await?;
+            self.append_all(&chunk, &bytes).await?;
+            let seal = Seal { length: stripe.record().length, next: None };
+            self.segments.with_timeout(chunk.seal(self.epoch, seal)).await.map(|()| chunk)
+        };
+        let chunk = match written.await {
+            Err(StoreError::NoDevice | StoreError::Exists | StoreError::NotFound) => return Ok(false),
+            written => self.check_fence(written)?,
+        };
+        claim.replace(stripe, chunk);
+        stripe.members().iter().for_each(|member| self.compactor.include(*member));
+        self.repair.count_repaired();
+        Ok(true)
+    }
+
+    /// Returns the verified contents of a shard, decoded from the others if necessary.
+    pub(crate) async fn read_whole_shard(
+        &self,
+        shard: &ShardRef<C::Chunk>,
+        budget: &RebuildBudget,
+    ) -> Option<Vec<u8>> {
+        let (stripe, record) = (&shard.0, shard.0.record());
+        let read = async || {
+            let (mut bytes, mut checksum) = (Vec::with_capacity(record.length as usize), 0);
+            while bytes.len() < record.length as usize {
+                let len = self.piece_bytes().min(record.length as usize - bytes.len());
+                budget.acquire(&self.env, len as u32).await;
+                let piece =
+                    self.segments.read_shard(shard, 0, bytes.len() as u32, heap_buffer(len).await).await;
+                let piece = piece.ok().filter(|_| self.check().is_ok())?;
+                checksum = crc32c_append(checksum, &piece);
+                bytes.extend_from_slice(&piece);
+                yield_now().await;
+            }
+            Some((checksum == record.checksums[usize::from(shard.1)]).then_some(bytes))
+        };
+        if let Some(bytes) = read().await? {
+            return Some(bytes);
+        }
+        // The next attempt avoids the shards that turn out to be corrupt.
+        self.verify_stripe(stripe, async |_, _| {}).await;
+        read().await?
+    }
+
+    /// Verifies every reachable shard of `stripe`, and rebuilds the corrupt ones. Calls `pace` with the size and the
+    /// duration of each read. Returns the indexes of the shards that remain corrupt.
+    pub(crate) async fn verify_and_repair_stripe(
+        &self,
+        stripe: &Rc<Stripe<C::Chunk>>,
+        pace: impl AsyncFn(usize, Duration),
+    ) -> Vec<u8> {
+        self.verify_stripe(stripe, pace).await;
+        let is_corrupt = |index: &u8| stripe.shard(*index).is_some_and(|shard| shard.is_corrupt);
+        for index in stripe.indexes().filter(is_corrupt) {
+            // The rebuild retries.
+            let _ = self.rebuild_shard(&(Rc::clone(stripe), index), &RebuildBudget::default()).await;
+        }
+        stripe.indexes().filter(|index| is_corrupt(index) && !stripe.members().is_empty()).collect()
+    }
+
+    /// Verifies the stripe of the encoded `segment`. Returns true if its data shard is healthy afterwards.
+    pub(crate) async fn repair_encoded(&self, segment: SegmentId) -> bool {
+        let Some((stripe, index)) = self.segments.stripes().of(segment) else { return false };
+        self.verify_and_repair_stripe(&stripe, async |_, _| {}).await;
+        stripe.shard(index).is_some_and(|shard| shard.is_healthy())
+    }
+
+    /// Compares each shard on a working device with its checksum, and marks it accordingly.
+    async fn verify_stripe(&self, stripe: &Stripe<C::Chunk>, pace: impl AsyncFn(usize, Duration)) {
+        let record = stripe.record();
+        for (index, expected) in stripe.indexes().zip(&record.checksums) {
+            let Some(shard) = stripe.shard(index).filter(|shard| !shard.chunk.is_failing()) else { continue };
+            let is_corrupt = match self.checksum_of(&shard.chunk, record.length, &pace).await {
+                Ok(checksum) => checksum != *expected,
+                Err(error @ StoreError::Disk(_)) if !is_outage(&error) => true,
+                Err(_) => continue,
+            };
+            stripe.set_corrupt(index, &shard, is_corrupt);
+        }
+    }
+
+    async fn checksum_of(
+        &self,
+        chunk: &C::Chunk,
+        length: u32,
+        pace: &impl AsyncFn(usize, Duration),
+    ) -> Result<u32, StoreError> {
+        let mut checksum = 0;
+        for offset in (0..length).step_by(self.piece_bytes()) {
+            if self.check().is_err() {
+                return Err(StoreError::NotFound);
+            }
+            let (len, began) = (self.piece_bytes().min((length - offset) as usize), self.env.now());
+            let piece = self.segments.with_timeout(chunk.read(offset, heap_buffer(len).await)).await?;
+            checksum = crc32c_append(checksum, &piece);
+            pace(len, self.env.now().since(began)).await;
+            yield_now().await;
+        }
+        Ok(checksum)
+    }
+}

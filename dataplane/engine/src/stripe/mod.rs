@@ -1,0 +1,335 @@
+//! Stripes: the erasure-coded form of sealed segments.
+//!
+//! A stripe stores k segments, its *members*, in k data shards, and adds m parity shards. Each shard is a chunk.
+//! A member keeps its number and its offsets, so no map changes when it is encoded.
+//!
+//! `Stripes` knows the stripes of a lane and where their shards are. [`crate::segment`] reads through them, and the
+//! lane decides when to write them. `docs/design/erasure-coding.md` has the design.
+
+mod status;
+mod stores;
+mod write;
+
+use std::cell::{Ref, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ashlar_env::join::join;
+use ashlar_env::sync::WaitList;
+use rustc_hash::FxHashMap;
+
+use crate::chunks::{Chunk, Chunks, Inventory, StoreError, StoreInfo};
+use crate::format::stripe::{StripeMember, StripeRecord};
+use crate::ids::{ChunkId, Epoch, LaneId, SegmentId};
+use crate::timeout::with_deadline;
+
+pub use ashlar_erasure::{Code, SHARDS_MAX};
+pub use status::ShardStatus;
+use stores::TrackedStore;
+pub(crate) use stores::is_outage;
+pub use stores::{ShardRole, ShardStore};
+
+/// The chunk that stores a shard.
+#[derive(Clone)]
+pub(crate) struct Shard<K> {
+    pub chunk: K,
+    /// The position of its store in the lane's list.
+    store: usize,
+    id: ChunkId,
+    /// True once it has failed verification. Its intact parts are still read as a last resort.
+    pub is_corrupt: bool,
+}
+
+impl<K: Chunk> Shard<K> {
+    /// Returns true if the shard counts as redundancy.
+    pub fn is_healthy(&self) -> bool {
+        !self.is_corrupt && !self.chunk.is_failing()
+    }
+
+    fn is_same(&self, other: &Self) -> bool {
+        (self.store, self.id) == (other.store, other.id)
+    }
+}
+
+/// A stripe and the current location of its shards.
+pub(crate) struct Stripe<K> {
+    record: Arc<StripeRecord>,
+    /// The members that have not been freed.
+    members: RefCell<Vec<SegmentId>>,
+    shards: RefCell<Vec<Option<Shard<K>>>>,
+}
+
+impl<K: Chunk> Stripe<K> {
+    fn new(record: Arc<StripeRecord>, shards: Vec<Option<Shard<K>>>) -> Rc<Self> {
+        Rc::new(Self { record, members: RefCell::default(), shards: RefCell::new(shards) })
+    }
+
+    pub fn record(&self) -> &StripeRecord {
+        &self.record
+    }
+
+    /// Returns the members that have not been freed. The stripe is deleted with the last one.
+    pub fn members(&self) -> Ref<'_, [SegmentId]> {
+        Ref::map(self.members.borrow(), Vec::as_slice)
+    }
+
+    /// Returns the indexes of all shards.
+    pub fn indexes(&self) -> std::ops::Range<u8> {
+        0..self.record.code.shards() as u8
+    }
+
+    /// Returns shard `index`, unless no visible store has it.
+    pub fn shard(&self, index: u8) -> Option<Shard<K>> {
+        self.shards.borrow()[usize::from(index)].clone()
+    }
+
+    /// Returns the number of shards that satisfy `condition`.
+    pub fn count(&self, condition: impl Fn(&Shard<K>) -> bool) -> usize {
+        self.shards.borrow().iter().flatten().filter(|shard| condition(shard)).count()
+    }
+
+    /// Returns true if at least k shards are on working devices. Some may be partly corrupt.
+    pub fn is_decodable(&self) -> bool {
+        self.count(|shard| !shard.chunk.is_failing()) >= self.record.code.data()
+    }
+
+    /// Records the result of verifying `shard`, unless it has been replaced since.
+    pub fn set_corrupt(&self, index: u8, shard: &Shard<K>, is_corrupt: bool) {
+        let current = &mut self.shards.borrow_mut()[usize::from(index)];
+        if let Some(current) = current.as_mut().filter(|current| current.is_same(shard)) {
+            current.is_corrupt = is_corrupt;
+        }
+    }
+}
+
+/// A stripe, and the index of one of its shards.
+pub(crate) type ShardRef<K> = (Rc<Stripe<K>>, u8);
+
+/// The stripes of a lane.
+pub(crate) struct Stripes<C: Chunks> {
+    /// The lane ID in the names of the shards.
+    lane: LaneId,
+    stores: Vec<TrackedStore<C>>,
+    all: RefCell<BTreeMap<SegmentId, Rc<Stripe<C::Chunk>>>>,
+    by_member: RefCell<FxHashMap<SegmentId, ShardRef<C::Chunk>>>,
+    /// The shards that are being written, by stripe number and index. None of their chunks is garbage.
+    claimed: RefCell<BTreeSet<(SegmentId, u8)>>,
+    /// The stripes that have returned corrupt data or a read error, and await verification.
+    suspects: RefCell<BTreeSet<SegmentId>>,
+    /// Notified when there is a new suspect, or new garbage.
+    work: WaitList,
+}
+
+impl<C: Chunks> Stripes<C> {
+    /// Creates the empty set of the stripes of `lane`. No store is visible yet.
+    pub fn new(lane: LaneId, stores: Vec<ShardStore<C>>) -> Self {
+        let (all, by_member, claimed, suspects, work) = Default::default();
+        let stores = stores.into_iter().map(TrackedStore::new).collect();
+        Self { lane: lane.shards(), stores, all, by_member, claimed, suspects, work }
+    }
+
+    /// Returns true if the lane has stores for shards.
+    pub fn has_stores(&self) -> bool {
+        !self.stores.is_empty()
+    }
+
+    /// Makes all stores visible without fencing them, because the lane has no concurrent writer.
+    pub fn reveal_stores(&self, inventory: Inventory) {
+        self.stores.iter().for_each(|store| store.reveal(inventory, self.lane));
+    }
+
+    /// Fences and lists the stores of a shared lane: `all`, or only the invisible ones. Waits until `deadline`, or
+    /// until `lag` completes, which starts once most stores are visible. Returns true if a store has not
+    /// responded by then.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
+    pub async fn refresh_stores(
+        &self,
+        epoch: Epoch,
+        all: bool,
+        lag: impl Future<Output = ()>,
+        deadline: impl Future<Output = ()>,
+    ) -> Result<bool, StoreError> {
+        let (fenced, responded) = (RefCell::new(None), WaitList::default());
+        let visible = || self.stores.iter().filter(|store| store.is_visible()).count();
+        let visible_before = visible();
+        let refresh = async |store: &TrackedStore<C>| {
+            if let Err(error @ StoreError::Fenced { .. }) = store.refresh(self.lane, epoch).await {
+                fenced.replace(Some(error));
+            }
+            responded.notify();
+        };
+        let lagging = async {
+            responded.wait_until(|| visible() * 2 > self.stores.len()).await;
+            lag.await;
+        };
+        let expiry = async { _ = with_deadline(deadline, lagging).await };
+        let stores: Vec<_> = self.stores.iter().filter(|store| all || !store.is_visible()).collect();
+        if stores.is_empty() {
+            return Ok(false);
+        }
+        let has_timed_out = with_deadline(expiry, join(stores.into_iter().map(refresh))).await.is_none();
+        if all || visible() > visible_before {
+            self.locate_all();
+            self.work.notify();
+        }
+        fenced.take().map_or(Ok(has_timed_out), Err)
+    }
+
+    /// Returns true if a store has not been fenced and listed yet.
+    pub fn has_invisible_store(&self) -> bool {
+        self.stores.iter().any(|store| !store.is_visible())
+    }
+
+    /// Returns how complete the listings of the stores are together.
+    pub fn inventory(&self) -> Inventory {
+        self.stores.iter().map(TrackedStore::inventory).max().unwrap_or_default()
+    }
+
+    /// Returns the highest stripe number on any visible store.
+    pub fn last_number(&self) -> u32 {
+        let chunks = self.stores.iter().flat_map(|store| store.list(self.lane));
+        chunks.map(|stat| stat.id.segment.0).max().unwrap_or(0)
+    }
+
+    /// Returns the number of chunks on the visible stores.
+    pub fn chunk_count(&self) -> usize {
+        self.stores.iter().map(|store| store.list(self.lane).len()).sum()
+    }
+
+    /// Returns the state of the working stores on which compaction of the stripes would free space.
+    pub fn infos(&self) -> impl Iterator<Item = StoreInfo> {
+        let stores = if self.is_empty() { &[] } else { &self.stores[..] };
+        let homes = stores.iter().filter(|it| matches!(it.role, ShardRole::Home(_)) && it.store.can_hold(0));
+        homes.map(|it| it.store.info())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.all.borrow().is_empty()
+    }
+
+    /// Returns the stripes, in ascending order.
+    pub fn all(&self) -> Vec<Rc<Stripe<C::Chunk>>> {
+        self.all.borrow().values().cloned().collect()
+    }
+
+    /// Returns stripe `number`, unless it has been freed.
+    pub fn get(&self, number: SegmentId) -> Option<Rc<Stripe<C::Chunk>>> {
+        self.all.borrow().get(&number).cloned()
+    }
+
+    /// Returns the data shard that stores `segment`, if it is encoded.
+    pub fn of(&self, segment: SegmentId) -> Option<ShardRef<C::Chunk>> {
+        self.by_member.borrow().get(&segment).cloned()
+    }
+
+    /// Returns the checkpoint's description of `segment`, if it is encoded.
+    pub fn member(&self, segment: SegmentId) -> Option<StripeMember> {
+        self.of(segment).map(|(stripe, index)| StripeMember { stripe: Arc::clone(&stripe.record), index })
+    }
+
+    /// Registers a member that a checkpoint lists, and locates the shards of its stripe. Returns false if it
+    /// contradicts another member.
+    pub fn restore(&self, segment: SegmentId, member: &StripeMember) -> bool {
+        let stripe = self.get(member.stripe.number).unwrap_or_else(|| {
+            let stripe = Stripe::new(Arc::clone(&member.stripe), vec![None; member.stripe.code.shards()]);
+            self.locate(&stripe);
+            stripe
+        });
+        let is_consistent = stripe.record == member.stripe && self.of(segment).is_none();
+        if is_consistent {
+            self.add_member(&stripe, member.index, segment);
+        }
+        is_consistent
+    }
+
+    fn add_member(&self, stripe: &Rc<Stripe<C::Chunk>>, index: u8, segment: SegmentId) {
+        stripe.members.borrow_mut().push(segment);
+        self.all.borrow_mut().insert(stripe.record.number, Rc::clone(stripe));
+        let previous = self.by_member.borrow_mut().insert(segment, (Rc::clone(stripe), index));
+        assert!(previous.is_none(), "segment {} is encoded twice", segment.0);
+    }
+
+    /// Looks for all shards again, which finds those on stores and devices that have returned.
+    pub fn locate_all(&self) {
+        self.all.borrow().values().for_each(|stripe| self.locate(stripe));
+    }
+
+    /// Chooses the best chunk for each shard of `stripe`. Retains the last handle of a shard that no store lists.
+    pub fn locate(&self, stripe: &Stripe<C::Chunk>) {
+        let StripeRecord { number, length, .. } = *stripe.record;
+        for (index, current) in (0..).zip(stripe.shards.borrow_mut().iter_mut()) {
+            let stores = self.stores.iter().enumerate().filter(|(_, store)| store.may_have(index));
+            let names =
+                [false, true].map(|is_alternate| ChunkId::shard(self.lane, number, index, is_alternate));
+            let found = stores.flat_map(|store| names.map(|id| (store, id))).filter_map(|((at, it), id)| {
+                it.store.stat(id)?.sealed.filter(|seal| seal.length == length)?;
+                let mut shard = Shard { chunk: it.store.open(id)?, store: at, id, is_corrupt: false };
+                let same = current.as_ref().filter(|current| current.is_same(&shard));
+                shard.is_corrupt = same.is_some_and(|same| same.is_corrupt);
+                Some(((shard.is_healthy(), it.is_home_of(index), same.is_some()), shard))
+            });
+            // The writer of a claimed shard decides which chunk is used.
+            if let Some((_, best)) = found.max_by_key(|(rank, _)| *rank)
+                && !self.claimed.borrow().contains(&(number, index))
+            {
+                *current = Some(best);
+            }
+        }
+    }
+
+    /// Returns true if shard `index` of `stripe` needs no rebuild: it is healthy, and on the store where it belongs.
+    pub fn is_placed(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
+        let shard = &stripe.shards.borrow()[usize::from(index)];
+        shard.as_ref().is_some_and(|shard| shard.is_healthy() && self.stores[shard.store].is_home_of(index))
+    }
+
+    /// Returns the position of the visible store for new shards with `index`.
+    fn home(&self, index: u8) -> Option<usize> {
+        self.stores.iter().position(|store| store.is_home_of(index) && store.is_visible())
+    }
+
+    /// Returns true if a device is available for shard `index` of a stripe that has `others` shards already.
+    fn has_device(&self, index: u8, others: usize) -> bool {
+        self.home(index).is_some_and(|home| self.stores[home].store.can_hold(others))
+    }
+
+    /// Returns true if there is a device for every shard of a new stripe. Ignores free space.
+    pub fn can_place(&self, code: Code) -> bool {
+        (0..code.shards()).all(|index| self.has_device(index as u8, index))
+    }
+
+    /// Returns true if shard `index` of `stripe` needs a rebuild, for which a source and a device are available.
+    pub fn is_rebuildable(&self, stripe: &Stripe<C::Chunk>, index: u8) -> bool {
+        if self.is_placed(stripe, index) {
+            return false;
+        }
+        let is_working = |shard: &Shard<C::Chunk>| !shard.chunk.is_failing();
+        let own = stripe.shard(index).filter(is_working);
+        let others = stripe.count(is_working) - usize::from(own.is_some());
+        let has_source = others >= stripe.record.code.data() || own.is_some_and(|shard| !shard.is_corrupt);
+        has_source && self.has_device(index, others)
+    }
+
+    /// Queues `stripe` for verification and repair.
+    pub fn suspect(&self, stripe: &Stripe<C::Chunk>) {
+        self.suspects.borrow_mut().insert(stripe.record.number);
+        self.work.notify();
+    }
+
+    /// Takes the next stripe that awaits verification.
+    pub fn next_suspect(&self) -> Option<Rc<Stripe<C::Chunk>>> {
+        std::iter::from_fn(|| self.suspects.borrow_mut().pop_first()).find_map(|number| self.get(number))
+    }
+
+    /// Waits until a stripe awaits verification, or a store must be listed or swept.
+    pub async fn wait_for_work(&self) {
+        let needs_care = |store: &TrackedStore<C>| !store.is_visible() || store.may_have_garbage.get();
+        self.work
+            .wait_until(|| !self.suspects.borrow().is_empty() || self.stores.iter().any(needs_care))
+            .await;
+    }
+}

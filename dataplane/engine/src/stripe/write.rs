@@ -1,0 +1,212 @@
+//! Creation, replacement and deletion of shards.
+//!
+//! A chunk that no stripe uses is garbage, whichever crash or error has left it. A sweep of its store deletes it.
+
+use std::future::Future;
+use std::sync::Arc;
+
+use ashlar_env::join::join;
+
+use super::{Code, Shard, Stripe, Stripes, TrackedStore, is_outage};
+use crate::chunks::{ChunkStat, Chunks, StoreError};
+use crate::format::stripe::StripeRecord;
+use crate::ids::{ChunkId, Epoch, SegmentId};
+use crate::segment::timeout_error;
+use crate::timeout::with_deadline;
+
+/// Maximum number of deletions in flight.
+const CONCURRENT_DELETES: usize = 24;
+
+/// The exclusive right to write one shard on the store where it belongs.
+pub(crate) struct Claim<'a, C: Chunks> {
+    stripes: &'a Stripes<C>,
+    id: ChunkId,
+    store: usize,
+    /// True if the claim leaves a chunk that no stripe uses: the new one, or the one that it replaces.
+    leaves_garbage: bool,
+}
+
+impl<C: Chunks> Drop for Claim<'_, C> {
+    fn drop(&mut self) {
+        self.stripes.claimed.borrow_mut().remove(&(self.id.segment, self.id.position()));
+        if self.leaves_garbage {
+            self.stripes.note_garbage(self.store);
+        }
+    }
+}
+
+impl<C: Chunks> Claim<'_, C> {
+    /// Durably creates the shard's chunk. With `is_urgent`, it may use the GC reserve of a store with a replica.
+    pub async fn create(&self, epoch: Epoch, is_urgent: bool) -> Result<C::Chunk, StoreError> {
+        let TrackedStore { store, has_replica, .. } = &self.stripes.stores[self.store];
+        if store.stat(self.id).is_some() {
+            // Left by an earlier attempt. On a failed device it causes no conflict.
+            match store.delete(self.id, epoch).await {
+                Ok(()) | Err(StoreError::NotFound | StoreError::Disk(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        match is_urgent && *has_replica {
+            true => store.create_reserved(self.id, epoch).await,
+            false => store.create(self.id, epoch).await,
+        }
+    }
+
+    /// Makes the sealed `chunk` the shard of `stripe`, in place of any other.
+    pub fn replace(mut self, stripe: &Stripe<C::Chunk>, chunk: C::Chunk) {
+        let old = stripe.shards.borrow_mut()[usize::from(self.id.position())].replace(self.shard(chunk));
+        self.leaves_garbage = old.is_some_and(|old| old.store == self.store) || stripe.members().is_empty();
+    }
+
+    fn shard(&self, chunk: C::Chunk) -> Shard<C::Chunk> {
+        Shard { chunk, store: self.store, id: self.id, is_corrupt: false }
+    }
+}
+
+impl<C: Chunks> Stripes<C> {
+    /// Claims shard `index` of stripe `number`, under a name that the chunk in use does not have. Returns `None`
+    /// if another task has claimed it, or if its store is not visible.
+    pub fn claim(&self, number: SegmentId, index: u8) -> Option<Claim<'_, C>> {
+        let store = self.home(index)?;
+        let current = self.get(number).and_then(|stripe| stripe.shard(index));
+        let primary = ChunkId::shard(self.lane, number, index, false);
+        let is_alternate = current.is_some_and(|shard| shard.store == store && shard.id == primary);
+        let id = ChunkId::shard(self.lane, number, index, is_alternate);
+        let is_free = self.claimed.borrow_mut().insert((number, index));
+        is_free.then(|| Claim { stripes: self, id, store, leaves_garbage: true })
+    }
+
+    /// Claims all shards of the new stripe `number`.
+    pub fn claim_all(&self, number: SegmentId, code: Code) -> Option<Vec<Claim<'_, C>>> {
+        (0..code.shards() as u8).map(|index| self.claim(number, index)).collect()
+    }
+
+    /// Registers a new stripe whose `shards` are all sealed. `members` are its segments that still exist, each with
+    /// the index of its data shard.
+    pub fn insert(
+        &self,
+        record: StripeRecord,
+        shards: Vec<(Claim<'_, C>, C::Chunk)>,
+        members: &[(u8, SegmentId)],
+    ) {
+        let shard = |(mut claim, chunk): (Claim<'_, C>, _)| {
+            claim.leaves_garbage = members.is_empty();
+            Some(claim.shard(chunk))
+        };
+        let stripe = Stripe::new(Arc::new(record), shards.into_iter().map(shard).collect());
+        members.iter().for_each(|(index, segment)| self.add_member(&stripe, *index, *segment));
+    }
+
+    /// Frees the encoded ones of `segments`, which no valid checkpoint may need, and deletes the stripes that have no
+    /// member left. Waits for an unresponsive store until a `timer` completes.
+    ///
+    /// # Errors
+    /// [`StoreError::Fenced`] if a newer writer has taken over.
+    pub async fn free<T: Future<Output = ()>>(
+        &self,
+        segments: &[SegmentId],
+        epoch: Epoch,
+        timer: impl Fn() -> T,
+    ) -> Result<(), StoreError> {
+        let mut chunks = Vec::new();
+        for segment in segments {
+            let Some((stripe, _)) = self.by_member.borrow_mut().remove(segment) else { continue };
+            stripe.members.borrow_mut().retain(|member| member != segment);
+            if !stripe.members().is_empty() {
+                continue;
+            }
+            self.all.borrow_mut().remove(&stripe.record.number);
+            for (at, store) in self.stores.iter().enumerate() {
+                let indexes = stripe.indexes().filter(|index| store.may_have(*index));
+                let name = |index, is_alternate| {
+                    ChunkId::shard(self.lane, stripe.record.number, index, is_alternate)
+                };
+                let names = indexes.flat_map(|index| [name(index, false), name(index, true)]);
+                chunks.extend(names.filter(|id| store.store.stat(*id).is_some()).map(|id| (at, id)));
+            }
+        }
+        self.delete(&chunks, epoch, timer).await
+    }
+
+    /// Has the next sweep examine all stores.
+    pub fn request_sweep(&self) {
+        (0..self.stores.len()).for_each(|store| self.note_garbage(store));
+    }
+
+    fn note_garbage(&self, store: usize) {
+        self.stores[store].may_have_garbage.set(true);
+        self.work.notify();
+    }
+
+    /// Deletes the chunks that no stripe needs. All stripes of the committed checkpoint must be registered.
+    ///
+    /// # Errors
+    /// As [`Self::free`].
+    pub async fn sweep<T: Future<Output = ()>>(
+        &self,
+        epoch: Epoch,
+        timer: impl Fn() -> T,
+    ) -> Result<(), StoreError> {
+        for (at, store) in self.stores.iter().enumerate() {
+            if !store.may_have_garbage.take() {
+                continue;
+            }
+            for stat in store.list(self.lane) {
+                // A rebuild may take the name into use during the previous deletion.
+                if self.is_garbage(at, &stat) {
+                    self.delete(&[(at, stat.id)], epoch, &timer).await?;
+                    if store.may_have_garbage.get() {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns true if no stripe needs the chunk `stat` of the store at position `store`.
+    ///
+    /// The source of a move is not garbage: a deposed owner may be moving the shard in the other direction.
+    fn is_garbage(&self, store: usize, stat: &ChunkStat) -> bool {
+        let (number, index) = (stat.id.segment, stat.id.position());
+        if self.claimed.borrow().contains(&(number, index)) {
+            return false;
+        }
+        let stripe = self.get(number).filter(|stripe| stripe.indexes().contains(&index));
+        let Some(stripe) = stripe.filter(|_| self.stores[store].may_have(index)) else { return true };
+        match stripe.shard(index) {
+            Some(shard) if (shard.store, shard.id) == (store, stat.id) => false,
+            Some(shard) if shard.store == store && shard.is_healthy() => true,
+            _ => self.stores[store].store.stat(stat.id).is_some_and(|stat| stat.sealed.is_none()),
+        }
+    }
+
+    /// Deletes `chunks`, each given with the position of its store. Leaves those of an unresponsive store to a sweep.
+    async fn delete<T: Future<Output = ()>>(
+        &self,
+        chunks: &[(usize, ChunkId)],
+        epoch: Epoch,
+        timer: impl Fn() -> T,
+    ) -> Result<(), StoreError> {
+        let mut unresponsive = Vec::new();
+        for batch in chunks.chunks(CONCURRENT_DELETES) {
+            let batch = batch.iter().filter(|(store, _)| !unresponsive.contains(store));
+            let deletes = batch.map(|&(store, id)| {
+                let deleted = with_deadline(timer(), self.stores[store].store.delete(id, epoch));
+                async move { (store, deleted.await.unwrap_or_else(|| Err(timeout_error()))) }
+            });
+            for (store, deleted) in join(deletes).await {
+                match deleted {
+                    Err(fenced @ StoreError::Fenced { .. }) => return Err(fenced),
+                    Err(error) if is_outage(&error) => {
+                        unresponsive.push(store);
+                        self.note_garbage(store);
+                    }
+                    // A failed device keeps its chunks until it is drained.
+                    _ => {}
+                }
+            }
+        }
+        Ok(())
+    }
+}
