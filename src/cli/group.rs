@@ -19,7 +19,7 @@ pub(crate) enum GroupCommand {
         /// The group
         group: String,
     },
-    /// Change a group's compression, replication or dedup domain, while hosts use it
+    /// Change a group's compression, replication, erasure code or dedup domain, while hosts use it
     Set(Set),
     /// Rename a group with all its volumes and snapshots; attached hosts do not notice
     Rename {
@@ -67,7 +67,7 @@ pub(crate) enum GroupCommand {
 #[derive(Args, Debug)]
 #[command(group(
     ArgGroup::new("change").required(true).multiple(true)
-        .args(["compress", "replicas", "min_replicas", "failure_domain", "dedup"])
+        .args(["compress", "replicas", "ec", "min_replicas", "failure_domain", "dedup"])
 ))]
 pub(crate) struct Set {
     /// The group
@@ -78,6 +78,10 @@ pub(crate) struct Set {
     /// Number of replicas, each on a different node; new ones are filled in the background
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
+    /// Convert to an erasure code with K data and M parity shards, such as 4+2, in the background; --replicas
+    /// converts back
+    #[arg(long, value_name = "K+M", conflicts_with = "replicas")]
+    ec: Option<String>,
     /// Writes wait while fewer replicas than this accept them; returns to its default if only --replicas changes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
     min_replicas: Option<u8>,
@@ -102,17 +106,28 @@ pub(crate) fn run(command: GroupCommand, global: &Global) -> Result<(), CliError
     match command {
         GroupCommand::List => output::show(global.output, &client.groups()?, list_table),
         GroupCommand::Show { group } => output::show(global.output, &client.group(&group)?, show_table),
-        GroupCommand::Set(Set { group, compress, replicas, min_replicas, failure_domain, dedup }) => {
+        GroupCommand::Set(Set { group, compress, replicas, ec, min_replicas, failure_domain, dedup }) => {
             let changes_replication = replicas.or(min_replicas).is_some() || failure_domain.is_some();
-            let request =
-                UpdateGroupRequest { compression: compress, replicas, min_replicas, failure_domain, dedup };
+            let changes_code = ec.is_some();
+            let request = UpdateGroupRequest {
+                compression: compress,
+                replicas,
+                erasure_code: ec,
+                min_replicas,
+                failure_domain,
+                dedup,
+            };
             let group = client.update_group(&group, &request)?;
             output::show(global.output, &group, |group| {
                 let compression = format!("compression of {}: {}", group.name, group.compression.as_str());
                 let replicas = format!("replicas of {}: {}", group.name, replication(group));
-                let domain =
-                    request.dedup.as_ref().map(|domain| format!("dedup domain of {}: {domain}", group.name));
-                let lines = [compress.map(|_| compression), changes_replication.then_some(replicas), domain];
+                let code = erasure_code(group).map(|code| format!("erasure code of {}: {code}", group.name));
+                let lines = [
+                    compress.map(|_| compression),
+                    code.filter(|_| changes_code),
+                    changes_replication.then_some(replicas),
+                    request.dedup.as_ref().map(|domain| format!("dedup domain of {}: {domain}", group.name)),
+                ];
                 lines.into_iter().flatten().collect::<Vec<_>>().join("\n")
             })
         }
@@ -162,6 +177,15 @@ fn replication(group: &GroupView) -> String {
     format!("{} on {nodes}; at least {} for writes, spread by {domain}", group.replicas, group.min_replicas)
 }
 
+/// Formats the erasure code, if there is one, and the placement of the shards.
+fn erasure_code(group: &GroupView) -> Option<String> {
+    let code = group.erasure_code.as_ref()?;
+    Some(match group.shard_nodes.is_empty() {
+        true => format!("{code} across devices"),
+        false => format!("{code} on {}", group.shard_nodes.join(", ")),
+    })
+}
+
 fn list_table(list: &GroupList) -> String {
     let rows = list.groups.iter().map(|group| {
         [
@@ -170,7 +194,7 @@ fn list_table(list: &GroupList) -> String {
             Bytes::new(group.size_bytes).rounded(),
             group.snapshots.to_string(),
             group.compression.as_str().to_owned(),
-            group.replicas.to_string(),
+            group.erasure_code.clone().unwrap_or_else(|| group.replicas.to_string()),
             group.health.as_str().to_owned(),
             bytes_or_dash(group.space.logical_bytes),
             bytes_or_dash(group.space.physical_bytes),
@@ -207,9 +231,13 @@ fn show_table(group: &GroupView) -> String {
     let role = if group.is_block_store { "Block store of" } else { "Dedup domain" };
     rows.extend(group.dedup.clone().map(|domain| (role, domain)));
     rows.extend(group.pinned.clone().map(|node| ("Pinned to", node)));
+    rows.extend(erasure_code(group).map(|code| ("Erasure code", code)));
+    let stripes = Some(group.outdated_stripes).filter(|stripes| *stripes > 0);
+    rows.extend(stripes.map(|stripes| ("Converting", format!("{stripes} stripes left"))));
     for (name, nodes) in [
         ("Extended on", &group.extension_nodes),
         ("Moving off", &group.draining_nodes),
+        ("Shards leaving", &group.draining_shard_nodes),
         ("Clones", &group.clones),
     ] {
         rows.extend((!nodes.is_empty()).then(|| (name, nodes.join(", "))));

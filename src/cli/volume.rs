@@ -121,6 +121,10 @@ pub(crate) struct Create {
     /// existing group; otherwise one per storage node, up to 3
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=4))]
     replicas: Option<u8>,
+    /// Erasure-code the volume's group with K data and M parity shards, such as 4+2, each in a different failure
+    /// domain. It survives M failures
+    #[arg(long, value_name = "K+M", conflicts_with_all = ["backing", "replicas", "thick"])]
+    ec: Option<String>,
     /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
     /// 2 for 3 replicas on different nodes, else 1
     #[arg(long, value_name = "N", conflicts_with = "backing", value_parser = clap::value_parser!(u8).range(1..=4))]
@@ -240,6 +244,7 @@ impl Create {
             read_only: self.read_only,
             compression: self.compress,
             replicas: self.replicas,
+            erasure_code: self.ec,
             min_replicas: self.min_replicas,
             failure_domain: self.failure_domain,
             lanes: self.lanes,

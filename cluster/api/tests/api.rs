@@ -23,6 +23,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         read_only: false,
         compression: None,
         replicas: None,
+        erasure_code: None,
         min_replicas: None,
         failure_domain: None,
         lanes: None,

@@ -81,7 +81,7 @@ pub(crate) struct Index {
     pub group_numbers: Numbers,
     pub groups: MultiMap<NodeId, Name>,
     pub log_groups: MultiMap<NodeId, Name>,
-    /// Shared groups by primary and further member.
+    /// Shared groups by each of their [`Group::nodes`].
     pub stored_groups: MultiMap<NodeId, Name>,
     /// The provisioned size of the replicas on each node, in bytes.
     pub stored_bytes: Map<NodeId, u128>,
@@ -190,10 +190,14 @@ impl Index {
                 }
                 (usage.log_volumes, usage.log_bytes) = (1, size_bytes);
                 self.log_volumes.set(node, id, present);
-                for index in 0..usize::from(group.policy.replicas) {
-                    let node = group.replica_nodes.get(index).copied().unwrap_or(node);
+                let (nodes, bytes) = match group.policy.erasure_code {
+                    Some(code) => (&group.shard_nodes, size_bytes / u128::from(code.data())),
+                    None => (&group.replica_nodes, size_bytes),
+                };
+                for index in 0..usize::from(group.policy.width()) {
+                    let node = nodes.get(index).copied().unwrap_or(node);
                     self.rerank(node, |it| {
-                        it.stored_bytes.update(node, |total| count(total, size_bytes, present))
+                        it.stored_bytes.update(node, |total| count(total, bytes, present))
                     });
                 }
                 let had_any = self.log_volume_counts.contains_key(&group.id);
@@ -227,7 +231,7 @@ impl Index {
     /// The entries of a group that depend on more than its id and its nodes.
     fn group_details(&mut self, name: &Name, group: &Group, present: bool) {
         self.load(group, present);
-        if group.draining_indexes() != 0 {
+        if group.is_moving() {
             self.moving_groups.set(name.clone(), present);
         }
         if group.preferred_owner().is_some_and(|node| node != group.owner) {
@@ -242,10 +246,18 @@ impl Index {
     }
 
     fn load(&mut self, group: &Group, present: bool) {
-        let replica_bytes = self.replica_bytes(group);
-        if !group.is_shared() && replica_bytes > 0 {
-            let bytes = u128::from(replica_bytes) * u128::from(group.policy.replicas);
+        let (replica_bytes, shard_bytes) = (self.replica_bytes(group), u128::from(group.usage.shard_bytes));
+        if !group.is_shared() {
+            let bytes = u128::from(replica_bytes) * u128::from(group.policy.replicas)
+                + shard_bytes * u128::from(group.policy.width());
             self.loads.update(group.owner, |load| count(&mut load.bytes, bytes, present));
+        }
+        for node in &group.shard_nodes {
+            self.loads.update(*node, |load| count(&mut load.bytes, shard_bytes, present));
+        }
+        for member in &group.draining_shards {
+            self.loads
+                .update(member.node, |load| count(&mut load.draining_bytes, member.bytes.into(), present));
         }
         for node in group.nodes() {
             let bytes = u128::from(group.share_bytes(replica_bytes, node));
@@ -351,7 +363,7 @@ impl Index {
                 self.reserved_ids.update(volume.0, |total| count(total, 1, present));
                 self.reserved_groups.update((group, node), |total| count(total, 1, present));
             }
-            Tombstone::Replicas { group, .. } => {
+            Tombstone::Replicas { group, .. } | Tombstone::Shards { group, .. } => {
                 self.reserved_groups.update((group, node), |total| count(total, 1, present));
             }
             Tombstone::Device { device } => {

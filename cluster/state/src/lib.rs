@@ -84,6 +84,7 @@ pub use storage::dedup::{BLOCK_STORE_BYTES, DedupRole};
 pub use storage::device::{
     DEVICE_BYTES_MIN, DEVICES_MAX, Device, DeviceState, FAILURE_BYTES_MAX, is_same_disk,
 };
+pub use storage::erasure::{ErasureCode, PARITY_SHARDS_MAX, SHARDS_MAX};
 pub use storage::group::{Compression, Group, GroupId, LANES_MAX, Policy, REPLICAS_MAX};
 pub use storage::lane::{LANE_SEALS_MAX, LaneRecord, LaneSeal, LaneUpdate, LaneWriter, RESERVED_SEGMENTS};
 pub use storage::location::DiskIdentity;

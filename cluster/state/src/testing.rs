@@ -35,6 +35,7 @@ pub fn new_volume(text: &str) -> NewVolume {
         read_only: false,
         compression: None,
         replicas: None,
+        erasure_code: None,
         min_replicas: None,
         failure_domain: None,
         lanes: None,
@@ -69,6 +70,7 @@ pub fn set_compression(group: &str, compression: Option<Compression>) -> Action 
         group: name(group),
         compression,
         replicas: None,
+        erasure_code: None,
         min_replicas: None,
         failure_domain: None,
     }

@@ -16,6 +16,33 @@ use ashlar_env::{Buf, BufMut, Env};
 
 use crate::chunks::{Chunk, ChunkStat, Chunks, Seal, StoreError, StoreInfo};
 use crate::ids::{ChunkId, Epoch, LaneKey};
+use crate::stripe::Code;
+
+/// Returns true if `shards` are all shards of a stripe with `code`. Recomputes the parity from the formula in
+/// `FORMATS.md`, without the library that has written it.
+#[must_use]
+pub fn is_valid_stripe(code: Code, shards: &[&[u8]]) -> bool {
+    let multiply = |mut left: u8, right: u8| {
+        (0..8).fold(0, |product, bit| {
+            let term = left * (right >> bit & 1);
+            left = left << 1 ^ (0x1d * (left >> 7));
+            product ^ term
+        })
+    };
+    let is_valid = |row: usize| {
+        let mut sum = shards[row].to_vec();
+        for (column, data) in shards[..code.data()].iter().enumerate() {
+            let inverse =
+                (1..=255).find(|it| multiply(*it, (row ^ column) as u8) == 1).expect("it is not zero");
+            let products: [u8; 256] = std::array::from_fn(|byte| multiply(byte as u8, inverse));
+            sum.iter_mut().zip(*data).for_each(|(sum, byte)| *sum ^= products[usize::from(*byte)]);
+        }
+        sum.iter().all(|byte| *byte == 0)
+    };
+    shards.len() == code.shards()
+        && shards.iter().all(|shard| shard.len() == shards[0].len())
+        && (code.data()..code.shards()).all(is_valid)
+}
 
 /// The faults that a medium injects.
 #[derive(Clone, Copy, Debug, Default)]

@@ -243,6 +243,7 @@ fn another_file_is_served_as_an_image_only_when_accepted() {
         read_only: false,
         compression: None,
         replicas: None,
+        erasure_code: None,
         min_replicas: None,
         failure_domain: None,
         lanes: None,

@@ -314,6 +314,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         read_only: false,
         compression: None,
         replicas: None,
+        erasure_code: None,
         min_replicas: None,
         failure_domain: None,
         lanes: None,

@@ -15,7 +15,7 @@ use ashlar_control::api::{
     UpdateGroupRequest,
 };
 use ashlar_control::service::{ControlHandle, Scope, group_view, operation_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, FailureDomain, Name, Operation, OperationKind};
+use ashlar_state::{Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, Operation, OperationKind};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
@@ -67,7 +67,7 @@ async fn show(
     view(&control, &parse(Name::parse(&name), &what)?, &what).await
 }
 
-/// Change a group's compression, replication or dedup domain
+/// Change a group's compression, replication, erasure code or dedup domain
 #[utoipa::path(
     patch, path = "/v1/groups/{name}", operation_id = "update_group",
     tag = "groups", request_body = UpdateGroupRequest,
@@ -94,6 +94,7 @@ async fn update(
         group: group.clone(),
         compression: request.compression,
         replicas: request.replicas,
+        erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
     };

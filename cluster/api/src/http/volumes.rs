@@ -16,7 +16,7 @@ use ashlar_control::api::{
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, DedupRole, FailureDomain, Name, NewVolume, Reason, VolumeId,
+    Action, ApiError, ApiErrorKind, Backing, DedupRole, ErasureCode, FailureDomain, Name, NewVolume, Reason, VolumeId,
     VolumeName, round_up_to_block,
 };
 
@@ -106,6 +106,7 @@ async fn create(
         read_only: request.read_only,
         compression: request.compression,
         replicas: request.replicas,
+        erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
         min_replicas: request.min_replicas,
         failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
         lanes: request.lanes,

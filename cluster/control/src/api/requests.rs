@@ -34,6 +34,10 @@ pub struct CreateVolumeRequest {
     /// failure domain up to 3, or 1 if the failure domain is `device`. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// Erasure code of the volume's group, such as `4+2`, in place of a replica count. Log-structured thin volumes
+    /// only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<String>,
     /// Writes wait while fewer replicas than this accept them. By default that of the existing group; otherwise
     /// 2 for 3 replicas on different nodes, else 1. Log-structured volumes only.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -117,9 +117,12 @@ pub struct UpdateGroupRequest {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Compression>,
     /// Replica count, 1 to 4. New replicas are filled in the background. Raising it from 1 spreads a group with
-    /// the failure domain `device` over the nodes.
+    /// the failure domain `device` over the nodes. An erasure-coded group is converted to replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// The erasure code to convert to in the background, such as `4+2`, in place of a replica count.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<String>,
     /// Writes wait while fewer replicas than this accept them. Returns to its default if only the replica count
     /// changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -162,7 +165,11 @@ pub struct GroupView {
     pub owner: String,
     /// How blocks are compressed.
     pub compression: Compression,
-    /// Number of replicas, each in a different failure domain.
+    /// Its erasure code, such as `4+2`; null if all its data is replicated.
+    #[serde(default)]
+    pub erasure_code: Option<String>,
+    /// Number of replicas, each in a different failure domain. With an erasure code, only recent writes and metadata
+    /// are replicated.
     #[serde(default = "one")]
     pub replicas: u8,
     /// Writes wait while fewer replicas than this accept them.
@@ -181,6 +188,15 @@ pub struct GroupView {
     /// Names of the nodes whose data of the group is being copied to others.
     #[serde(default)]
     pub draining_nodes: Vec<String>,
+    /// Names of the nodes that store its shards, by shard index. Empty if the failure domain is `device`.
+    #[serde(default)]
+    pub shard_nodes: Vec<String>,
+    /// Names of the nodes whose shards are being moved to others, or converted.
+    #[serde(default)]
+    pub draining_shard_nodes: Vec<String>,
+    /// Number of stripes of an earlier erasure code that have yet to be converted.
+    #[serde(default)]
+    pub outdated_stripes: u64,
     /// Name of the node to which it is pinned; null if it is not pinned.
     #[serde(default)]
     pub pinned: Option<String>,

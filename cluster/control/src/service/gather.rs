@@ -70,6 +70,7 @@ fn retain_owned(state: &State, node: NodeId, mut live: Live) -> Live {
     storage.unavailable.retain(|id, _| owns_group(id));
     storage.scrubs.retain(|id, _| owns_group(id));
     storage.moving.retain(|id, _| owns_group(id));
+    storage.outdated_stripes.retain(|id, _| owns_group(id));
     storage.rebuilds.retain(|id, _| owns_group(id));
     live
 }
@@ -116,6 +117,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
         low_space_percent,
         tightest_pool,
         moving,
+        outdated_stripes,
         rebuilds,
         rebuilt_bytes,
     } = storage;
@@ -128,6 +130,7 @@ fn add_storage(total: &mut LiveStorage, storage: LiveStorage) {
     total.unavailable.extend(unavailable);
     total.scrubs.extend(scrubs);
     total.moving.extend(moving);
+    total.outdated_stripes.extend(outdated_stripes);
     total.rebuilds.extend(rebuilds);
     total.rebuilt_bytes = total.rebuilt_bytes.saturating_add(rebuilt_bytes);
     for (operation, progress) in operations {

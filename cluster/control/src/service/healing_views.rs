@@ -28,7 +28,7 @@ pub fn rebuild_view(state: &State, live: &Live, now_ms: u64) -> Option<RebuildVi
         groups.insert(group.id);
         left_bytes += bytes_left(live, group);
         let draining = group.members.iter().filter(|member| member.role == MemberRole::Draining);
-        for member in draining {
+        for member in draining.chain(&group.draining_shards) {
             causes.extend((!causes.contains(&member.cause)).then_some(member.cause));
         }
     }
@@ -221,6 +221,7 @@ pub fn explanation_view(
                 group.policy.replicas, group.policy.min_replicas
             ));
         }
+        reasons.extend(shard_reasons(state, group));
     }
     if let Some(bytes) = live.storage.degraded.get(&group.id).filter(|bytes| **bytes > 0) {
         reasons.push(format!("{} MiB of its data lack a replica", bytes.div_ceil(1 << 20)));
@@ -296,20 +297,39 @@ fn placement_reasons(state: &State, name: &Name, group: &Group) -> Vec<String> {
     vec![policy, format!("{preference} node {}, {outcome}", state.node_name(node))]
 }
 
+/// Explains where the shards of a shared group are, and which of them move.
+fn shard_reasons(state: &State, group: &Group) -> Vec<String> {
+    let placement = group.policy.erasure_code.map(|code| {
+        let nodes: Vec<_> = group.shard_nodes.iter().map(|node| state.node_name(*node)).collect();
+        let (nodes, intact, needed) = (nodes.join(", "), state.complete_shards(group), code.data());
+        format!("its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; reads need {needed}")
+    });
+    let moves = group.draining_shards.iter().map(|member| {
+        let (index, from, cause) = (member.index, state.node_name(member.node), cause_text(member.cause));
+        format!("shard {index} leaves node {from}, because {cause}")
+    });
+    placement.into_iter().chain(moves).collect()
+}
+
+fn cause_text(cause: MoveCause) -> &'static str {
+    match cause {
+        MoveCause::Heal => "that node was lost",
+        MoveCause::Return => "the former node has returned",
+        MoveCause::Drain => "that node is being drained",
+        MoveCause::Full => "that node is nearly full",
+        MoveCause::Locality => "the group is wanted there",
+        MoveCause::Balance => "this evens out the utilization",
+        MoveCause::Convert => "the group is being converted",
+    }
+}
+
 /// Explains why a node of a group gives up its data or cannot be used, if that is so.
 fn node_reason(state: &State, live: &Live, group: &Group, node: NodeId) -> Option<String> {
     let (record, name) = (&state.nodes()[&node], state.node_name(node));
     let member = group.members.iter().find(|member| member.node == node);
     let is_down = state.incarnation_of(node).is_none();
     if let Some(member) = member.filter(|member| member.role == MemberRole::Draining) {
-        let cause = match member.cause {
-            MoveCause::Heal => "that node was lost",
-            MoveCause::Return => "the former node has returned",
-            MoveCause::Drain => "that node is being drained",
-            MoveCause::Full => "that node is nearly full",
-            MoveCause::Locality => "the group is wanted there",
-            MoveCause::Balance => "this evens out the utilization",
-        };
+        let cause = cause_text(member.cause);
         let to = state.node_name(group.replica_nodes[usize::from(member.index)]);
         Some(format!("replica {} moves from node {name} to node {to}, because {cause}", member.index))
     } else if is_down {

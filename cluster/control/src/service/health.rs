@@ -42,9 +42,12 @@ fn placement_health(state: &State, live: &Live, name: &Name, group: &Group) -> H
         false if state.has_log_volume(name) => usable_devices(state, live, group.owner),
         false => return Health::Ok,
     };
+    let needed = if group.is_shared() { group.policy.replicas } else { group.policy.width() };
     if usable < group.policy.min_replicas.into() || !state.has_live_owner(group) {
         Health::Unavailable
-    } else if usable < group.policy.replicas.into() {
+    } else if usable < needed.into()
+        || !group.shard_nodes.iter().all(|it| has_usable_replicas(state, live, *it))
+    {
         Health::Degraded
     } else {
         Health::Ok
@@ -147,8 +150,12 @@ pub(super) fn group_warnings(state: &State, live: &Live) -> Vec<String> {
         if let Some(why) = storage.unavailable.get(&group.id) {
             warnings.push(format!("group {name} is unavailable: {why}"));
         } else if let Some(bytes) = storage.degraded.get(&group.id) {
-            let missing =
-                format!("{bytes} bytes of its data have fewer than {} replicas", group.policy.replicas);
+            let missing = match group.policy.erasure_code {
+                Some(_) => format!("{bytes} bytes of its data lack a shard or a replica"),
+                None => {
+                    format!("{bytes} bytes of its data have fewer than {} replicas", group.policy.replicas)
+                }
+            };
             warnings.push(match (group.is_shared(), bytes) {
                 (true, 1..) if storage.rebuilds.contains_key(&group.id) => {
                     format!("group {name} is degraded: {missing}. They are being rebuilt")

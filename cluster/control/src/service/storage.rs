@@ -171,6 +171,9 @@ pub struct LiveStorage {
     /// Bytes that have all their replicas, but one of them on a draining member, by group.
     #[serde(default)]
     pub moving: BTreeMap<GroupId, u64>,
+    /// Stripes that await conversion to the group's erasure code or to replicas, by group.
+    #[serde(default)]
+    pub outdated_stripes: BTreeMap<GroupId, u64>,
     /// The progress of each group whose rebuild is running or queued.
     #[serde(default)]
     pub rebuilds: BTreeMap<GroupId, Progress>,
@@ -461,7 +464,9 @@ pub(super) async fn delete(storage: &dyn Storage, tombstone: &Tombstone) {
     match *tombstone {
         Tombstone::Volume { group, volume } => storage.delete_volume(group, volume).await,
         Tombstone::Snapshot { group, snapshot } => storage.delete_snapshot(group, snapshot).await,
-        Tombstone::Replicas { group, lanes } => storage.delete_replicas(group, lanes).await,
+        Tombstone::Replicas { group, lanes } | Tombstone::Shards { group, lanes } => {
+            storage.delete_replicas(group, lanes).await
+        }
         Tombstone::Device { device } => storage.close_device(device).await,
         // The process that prepared the intent has undone it. If that process crashed, startup has.
         Tombstone::UnlistedSnapshots { .. } | Tombstone::Growth { .. } => {}

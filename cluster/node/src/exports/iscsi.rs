@@ -218,6 +218,7 @@ mod tests {
             read_only: false,
             compression: None,
             replicas: None,
+            erasure_code: None,
             min_replicas: None,
             failure_domain: None,
             lanes: None,

@@ -47,9 +47,15 @@ impl<P: Platform> SharedGroups<P> {
         let Some(after) = after.filter(|after| after.epoch != group.epoch && after.is_shared()) else {
             return Ok(());
         };
+        let lanes = self.host.storage.shared();
         let released = match (group.is_shared(), action) {
             (false, _) => self.release_resident(state, name).await,
-            (true, Action::ReleaseDraining { index, .. }) => self.release_members(group, *index).await,
+            (true, Action::ReleaseDraining { index, .. }) => {
+                self.release_members(group, lanes.verify_release(group.id, *index)).await
+            }
+            (true, Action::ReleaseShards { indexes, .. }) => {
+                self.release_members(group, lanes.verify_shard_release(group.id, *indexes)).await
+            }
             (true, Action::ReplaceMember { cause: MoveCause::Heal | MoveCause::Full, .. }) => {
                 self.release_impaired(group).await
             }
@@ -82,11 +88,14 @@ impl<P: Platform> SharedGroups<P> {
         self.close_and_hold(&task, group.epoch, CloseMode::Abandon).await
     }
 
-    /// Verifies that a group no longer needs the draining members of replica `index`, and closes it.
-    async fn release_members(&self, group: &Group, index: u8) -> Result<(), Reason> {
+    /// Closes a group, once `verified` has shown that it no longer needs the draining nodes to be released.
+    async fn release_members(
+        &self,
+        group: &Group,
+        verified: impl Future<Output = Result<(), Reason>>,
+    ) -> Result<(), Reason> {
         let task = self.wake(group.id).ok_or_else(|| unavailable(NOT_OPEN))?;
         let opening = task.opening(group.epoch).ok_or_else(|| unavailable(NOT_OPEN))?;
-        let verified = self.host.storage.shared().verify_release(group.id, index);
         let verified = within(&self.host.env, RELEASE_TIMEOUT, verified).await;
         verified.ok_or_else(|| unavailable("the group was not verified in time"))??;
         // A recovery may write to the draining members again. The hold prevents any later one in this epoch.

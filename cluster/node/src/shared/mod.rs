@@ -170,7 +170,7 @@ impl<P: Platform> SharedGroups<P> {
                 self.wake(id);
                 let Some((_, group)) = state.group_by_id(id) else { continue };
                 affects_paths |= is_attached(&state, id);
-                if group.replica_index(state.local_node()).is_some() {
+                if group.is_stored_on(state.local_node()) {
                     self.host.storage.count_replicas(group);
                     self.host.storage.retry_rebuild_of(group);
                 }
@@ -189,7 +189,7 @@ impl<P: Platform> SharedGroups<P> {
 
     /// Has the groups with draining members look for those that have returned, which count as redundancy again.
     fn refresh_draining(&self, state: &State) {
-        let moving = state.owned_shared_groups().filter(|(_, group)| group.draining_indexes() != 0);
+        let moving = state.owned_shared_groups().filter(|(_, group)| group.is_moving());
         moving.filter_map(|(_, group)| self.wake(group.id)).for_each(|task| task.notify_replicas_changed());
     }
 

@@ -19,7 +19,7 @@ use ashlar_state::{Group, GroupId, Name, Policy, Reason, State};
 
 use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
-use super::engine::{SharedInventory, compression_of};
+use super::engine::{SharedInventory, code_of, compression_of};
 use super::error::first_error;
 use super::multi_lane;
 use super::ownership::{self, lane_keys};
@@ -409,11 +409,12 @@ impl<P: Platform> Groups<P> {
         }
     }
 
-    /// Applies `policy` to future writes of a group.
+    /// Applies `policy` to future writes of a group, and starts the conversion of its existing data.
     pub async fn set_policy(&self, group: GroupId, policy: Policy) {
         let compression = compression_of(policy.compression);
         let results = self.dispatcher.on_group(group, async move |engine, lane| {
             engine.lanes().compress_unwritten(lane.key, compression).await;
+            engine.lanes().set_erasure_code(lane.key, code_of(policy));
             match engine.lanes().lane(lane.key) {
                 Some(lane) if lane.report().compression != compression => {
                     lane.set_compression(compression).await

@@ -412,7 +412,7 @@ impl<P: Platform> Storage for NodeStorage<P> {
     fn check_drain<'a>(&'a self, state: &'a State, device: Uuid) -> LocalBoxFuture<'a, Result<(), Reason>> {
         Box::pin(async move {
             let groups = self.devices.groups_on(state, device).await?;
-            let local = groups.iter().filter(|group| !group.is_shared()).map(|group| group.policy.replicas);
+            let local = groups.iter().filter(|group| !group.is_shared()).map(|group| group.policy.width());
             // A shared group has one replica on this node.
             let replicas = local.chain(state.stored_groups().next().map(|_| 1)).max().unwrap_or(0);
             self.drainer.admit(device, replicas.into()).await

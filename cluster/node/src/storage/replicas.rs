@@ -1,4 +1,4 @@
-//! Deletion of the replicas of shared groups that this node no longer stores.
+//! Deletion of the replicas and shards of shared groups that this node no longer stores.
 //!
 //! A tombstone orders the deletion. It misses the chunks on a missing device, and those that the owner creates
 //! before it has closed the group, so a sweep follows. A deposed owner that was paused can create chunks at any later
@@ -10,7 +10,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_engine::ids::{Epoch, LaneKey};
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::{Epoch, LaneId, LaneKey};
+use ashlar_engine::lane_set::lane_of;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{GroupId, State};
@@ -25,6 +27,19 @@ const SWEEP_DELAY: Duration = Duration::from_secs(10);
 
 /// The longest time between two sweeps. One that finds nothing does no I/O.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Maximum number of consecutive attempts to delete only the replicas or only the shards of a lane.
+const PART_ATTEMPTS: usize = 4;
+
+/// Returns the part of a shared lane that does not belong on this node, if the other part does.
+fn lost_part(state: &State, key: LaneKey) -> Option<LaneId> {
+    let (_, group) = state.group_of_lane(GroupId(key.0))?;
+    match (group.replica_index(state.local_node()), group.shard_index(state.local_node())) {
+        (None, Some(_)) => Some(lane_of(key)),
+        (Some(_), None) => Some(lane_of(key).shards()),
+        _ => None,
+    }
+}
 
 /// Deletes this node's chunks of shared groups.
 pub(super) struct StoredReplicas<P: Platform> {
@@ -51,8 +66,12 @@ impl<P: Platform> StoredReplicas<P> {
     pub async fn delete(&self, group: GroupId, lanes: u8) {
         let state = self.control.state();
         for key in (0..u64::from(lanes)).map(|index| LaneKey(group.0 + index)) {
-            self.discard(&state, key).await;
-            self.deleted.borrow_mut().insert(key);
+            if state.stores_lane(GroupId(key.0)) {
+                self.discard_lost_part(key).await;
+            } else {
+                self.discard(&state, key).await;
+                self.deleted.borrow_mut().insert(key);
+            }
         }
         self.request_sweep();
     }
@@ -84,9 +103,11 @@ impl<P: Platform> StoredReplicas<P> {
             let stored = pool.chunks().lane_keys();
             let shared: BTreeSet<_> =
                 stored.iter().copied().filter(|key| pool.chunks().is_shared(*key)).collect();
-            (stored, shared)
+            let chunks = shared.iter().flat_map(|key| pool.chunks().list(Some(*key)));
+            let parts: BTreeSet<_> = chunks.map(|stat| stat.id.lane).collect();
+            (stored, shared, parts)
         });
-        let Ok((mut stored, shared)) = listing.await else { return true };
+        let Ok((mut stored, shared, parts)) = listing.await else { return true };
         let is_garbage = |state: &State, key: &LaneKey| match state.group_of_lane(GroupId(key.0)) {
             Some((_, group)) => group.is_shared() && !state.stores_lane(GroupId(key.0)),
             // A request that is repeated with the same volume UUID creates a group with the same id.
@@ -96,7 +117,8 @@ impl<P: Platform> StoredReplicas<P> {
             }
         };
         let state = self.control.state();
-        stored.retain(|key| deleted.contains(key) || is_garbage(&state, key));
+        let has_lost_part = |key: &LaneKey| lost_part(&state, *key).is_some_and(|part| parts.contains(&part));
+        stored.retain(|key| deleted.contains(key) || is_garbage(&state, key) || has_lost_part(key));
         if stored.is_empty() || self.rollback.is_rolled_back() || state.is_pool_unconfirmed() {
             return true;
         }
@@ -109,11 +131,37 @@ impl<P: Platform> StoredReplicas<P> {
             let state = self.control.state();
             if is_garbage(&state, &key) {
                 is_complete &= self.discard(&state, key).await;
+            } else if has_lost_part(&key) {
+                is_complete &= self.discard_lost_part(key).await;
             } else {
                 is_complete &= state.stores_lane(GroupId(key.0));
             }
         }
         is_complete
+    }
+
+    /// Deletes the replicas of a lane of which this node keeps shards, or the reverse. Returns false after a failure.
+    async fn discard_lost_part(&self, key: LaneKey) -> bool {
+        // The owner still uses this node, so each of its epochs interrupts the deletion.
+        for _ in 0..PART_ATTEMPTS {
+            if self.control.read_barrier().await.is_err() {
+                return false;
+            }
+            let state = self.control.state();
+            let Some(part) = lost_part(&state, key) else { return true };
+            let last_epoch = Epoch(state.lane_writer(GroupId(key.0), 0).epoch);
+            let deleted =
+                self.dispatcher.on_pool(async move |pool| pool.chunks().discard_part(part, last_epoch).await);
+            match deleted.await {
+                Ok(Ok(false)) => {}
+                Ok(Ok(true)) | Err(_) => return true,
+                Ok(Err(error)) => {
+                    tracing::warn!(group = ?key, "cannot delete former chunks of a group, will retry: {error}");
+                    return false;
+                }
+            }
+        }
+        false
     }
 
     /// Deletes a lane that does not belong on this node in `state`. Returns false after a failure.

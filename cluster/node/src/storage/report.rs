@@ -96,6 +96,7 @@ struct LaneStatus {
     degraded_bytes: Option<u64>,
     /// The bytes that have all replicas, but one of them on a draining member.
     moving_bytes: u64,
+    outdated_stripes: u64,
     outage: Option<String>,
 }
 
@@ -114,6 +115,10 @@ impl LaneStatus {
             let cause = "writes wait for a replica in another site, whose nodes are up but do not respond";
             replication.filter(|it| it.lacks_site).map(|_| cause.to_owned())
         });
+        let unreadable = replication.map(|it| it.shards.unreadable_stripes).filter(|count| *count > 0);
+        let unreadable = unreadable.map(|count| {
+            format!("{count} of its stripes have too few shards. Some reads fail until their nodes or devices return")
+        });
         let is_degraded = |it: &ReplicationStatus| it.degraded_segments > 0 || !it.absent.is_empty();
         Some(Self {
             key,
@@ -126,7 +131,8 @@ impl LaneStatus {
             scrub: scrub.map(|scrub| scrub_view(scrub, engine.env().now())),
             degraded_bytes: replication.filter(is_degraded).map(|it| it.degraded_bytes),
             moving_bytes: replication.map_or(0, |it| it.moving_bytes),
-            outage: lane.and_then(outage::<P>).or(too_few),
+            outdated_stripes: replication.map_or(0, |it| it.shards.outdated_stripes),
+            outage: lane.and_then(outage::<P>).or(too_few).or(unreadable),
         })
     }
 
@@ -169,6 +175,9 @@ impl LaneStatus {
         }
         if self.moving_bytes > 0 {
             *live.moving.entry(group).or_default() += self.moving_bytes;
+        }
+        if self.outdated_stripes > 0 {
+            *live.outdated_stripes.entry(group).or_default() += self.outdated_stripes;
         }
         if let Some(cause) = self.outage {
             live.unavailable.insert(group, cause);

@@ -10,7 +10,8 @@ use std::time::Duration;
 use ashlar_control::service::{ControlHandle, LocalBoxFuture};
 use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::LaneError;
-use ashlar_engine::lane_set::{SharedLane, SharedMember};
+use ashlar_engine::lane_set::{ShardNode, SharedLane, SharedMember};
+use ashlar_engine::stripe::ShardRole;
 use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_state::{
@@ -82,19 +83,17 @@ impl<P: Platform> SharedLanes<P> {
             is_draining: it.role == MemberRole::Draining,
         };
         let members: Vec<_> = group.members.iter().map(member).collect();
+        let homes = (0..).zip(&group.shard_nodes).map(|(index, node)| (node, ShardRole::Home(index)));
+        let draining = group.draining_shards.iter().map(|it| (&it.node, ShardRole::Draining(it.index)));
+        let shards: Vec<_> =
+            homes.chain(draining).map(|(node, role)| ShardNode { node: node.0, role }).collect();
         let min_replicas = group.policy.min_replicas.into();
         let (control, inventory) = (self.control.clone(), self.inventory.clone());
         let declared = self.dispatcher.on_group(id, async move |engine, lane| {
             let coordinator = ControlCoordinator::shared(engine.env().clone(), control, inventory, epoch);
             engine.lanes().share(
                 lane.key,
-                SharedLane {
-                    nodes,
-                    members,
-                    shards: Vec::new(),
-                    min_replicas,
-                    coordinator: Rc::new(coordinator),
-                },
+                SharedLane { nodes, members, shards, min_replicas, coordinator: Rc::new(coordinator) },
             );
         });
         declared.await?;
@@ -215,10 +214,12 @@ impl<P: Platform> SharedLanes<P> {
     /// Verifies that no lane of an open group needs the draining members of replica `index`. That holds until the
     /// group is opened again.
     pub async fn verify_release(&self, id: GroupId, index: u8) -> Result<(), Reason> {
-        let verified = self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?;
-        let verified: Result<(), _> =
-            verified.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
-        verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
+        all_verified(self.on_lanes(id, async move |lane| lane.verify_release(index).await).await?)
+    }
+
+    /// Like [`Self::verify_release`], for the draining nodes of the shards in the bit mask `indexes`.
+    pub async fn verify_shard_release(&self, id: GroupId, indexes: u32) -> Result<(), Reason> {
+        all_verified(self.on_lanes(id, async move |lane| lane.verify_shard_release(indexes).await).await?)
     }
 
     /// Returns false while the control state may be older than the data on this node's devices. No data is moved or
@@ -318,6 +319,12 @@ impl<P: Platform> SharedLanes<P> {
             .on_group(id, async move |engine, lane| Some(task(&engine.lanes().lane(lane.key)?).await));
         Ok(results.await?)
     }
+}
+
+/// Returns the first error among the lanes' `results`. A closed lane is an error too.
+fn all_verified(results: Vec<Option<Result<(), LaneError>>>) -> Result<(), Reason> {
+    let verified = results.into_iter().try_for_each(|it| it.unwrap_or(Err(LaneError::Closed)));
+    verified.map_err(|error| Reason::new(ApiErrorKind::Unavailable, error.to_string()))
 }
 
 /// Closes a lane. Returns false if it is not complete as `mode` demands.

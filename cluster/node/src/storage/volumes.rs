@@ -61,7 +61,7 @@ impl<P: Platform> LogVolumes<P> {
     async fn create_parts(&self, new: LogVolume) -> Result<(), Reason> {
         if new.is_lazy {
             let devices = self.dispatcher.on_pool(async |pool| pool.chunks().writable_devices()).await?;
-            if devices < new.policy.replicas.into() {
+            if devices < new.policy.width().into() {
                 return Err(reason(StoreError::NoDevice.into()));
             }
         }
@@ -192,6 +192,7 @@ async fn create_part<P: Platform>(
     if new.is_lazy {
         let volumes = BTreeMap::from([(id, size_bytes)]);
         lanes.declare_unwritten(lane.key, UnwrittenLane { replicas, compression, volumes });
+        lanes.set_erasure_code(lane.key, code_of(new.policy));
         return Ok(());
     }
     if !new.is_first && !lanes.is_open(lane.key) {
@@ -205,6 +206,7 @@ async fn create_part<P: Platform>(
     } else {
         lanes.create_replicated_volume(lane.key, replicas, id, size_bytes, compression).await
     };
+    lanes.set_erasure_code(lane.key, code_of(new.policy));
     created.map_err(|error| growth_reason(error, lane.stripes.parts(), 0))
 }
 

@@ -74,6 +74,7 @@ pub fn set_replicas(group: &Name, replicas: u8, min_replicas: u8) -> Action {
         group: group.clone(),
         compression: None,
         replicas: Some(replicas),
+        erasure_code: None,
         min_replicas: Some(min_replicas),
         failure_domain: None,
     }

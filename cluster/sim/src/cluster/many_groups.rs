@@ -130,6 +130,7 @@ async fn create_idle_group(bed: &Testbed, machine: &Machine, owner: NodeId, numb
         read_only: false,
         compression: None,
         replicas: Some(3),
+        erasure_code: None,
         min_replicas: None,
         failure_domain: Some(FailureDomain::Node),
         lanes: Some(1),

@@ -63,6 +63,7 @@ async fn audit_on(script: &Script, survivor: &Rc<Machine>) {
             group,
             compression: None,
             replicas,
+            erasure_code: None,
             min_replicas,
             failure_domain: None,
         })

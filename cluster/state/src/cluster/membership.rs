@@ -58,6 +58,12 @@ impl State {
             owner: one(it.owner),
             replica_nodes: it.replica_nodes.iter().copied().map(one).collect(),
             members: it.members.iter().map(|member| Member { node: one(member.node), ..*member }).collect(),
+            shard_nodes: it.shard_nodes.iter().copied().map(one).collect(),
+            draining_shards: it
+                .draining_shards
+                .iter()
+                .map(|it| Member { node: one(it.node), ..*it })
+                .collect(),
             pinned: it.pinned.map(one),
             follows: it.follows.map(one),
             usage: GroupUsage {

@@ -44,6 +44,8 @@ impl Action {
         match self {
             Self::CreateVolume(NewVolume { parent: Some(_), .. } | NewVolume { dedup: Some(_), .. })
             | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,
+            Self::CreateVolume(NewVolume { erasure_code: Some(_), .. })
+            | Self::SetGroupPolicy { erasure_code: Some(_), .. } => 3,
             Self::CreateVolume(NewVolume { replicas: Some(4), .. })
             | Self::SetGroupPolicy { replicas: Some(4), .. } => 2,
             Self::RaiseClusterVersion { .. } => 1,

@@ -108,6 +108,9 @@ impl State {
         if let Action::ReplaceMember { group, from, cause, .. } = action {
             return self.groups.get(group).is_some_and(|group| group.needs_handover(*from, *cause));
         }
+        if let Action::ReplaceShard { cause, .. } = action {
+            return !cause.is_urgent();
+        }
         let may_invalidate = matches!(
             action,
             Action::AttachVolume { .. }

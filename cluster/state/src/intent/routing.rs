@@ -66,12 +66,15 @@ impl Action {
                 | Self::LoseVolume { .. }
                 | Self::MoveGroup { .. }
                 | Self::ReleaseDraining { .. }
+                | Self::ReleaseShards { .. }
                 | Self::ReopenDevice { .. }
                 | Self::ReopenVolume { .. }
                 | Self::ReplaceMember { .. }
+                | Self::ReplaceShard { .. }
                 | Self::ResizeVolume { .. }
                 | Self::RestoreSnapshot { .. }
                 | Self::SetGroupPolicy { replicas: Some(_), .. }
+                | Self::SetGroupPolicy { erasure_code: Some(_), .. }
                 | Self::SetGroupPolicy { failure_domain: Some(_), .. }
         )
     }
@@ -82,7 +85,9 @@ impl Action {
         match self {
             Self::MoveGroup { group, .. }
             | Self::ReleaseDraining { group, .. }
+            | Self::ReleaseShards { group, .. }
             | Self::ReplaceMember { group, .. }
+            | Self::ReplaceShard { group, .. }
             | Self::SetGroupPolicy { group, .. } => Some(group),
             _ => None,
         }
@@ -123,7 +128,9 @@ impl State {
             | Action::PinGroup { group, .. }
             | Action::ReleaseDraining { group, .. }
             | Action::RenameGroup { group, .. }
+            | Action::ReleaseShards { group, .. }
             | Action::ReplaceMember { group, .. }
+            | Action::ReplaceShard { group, .. }
             | Action::SetGroupPolicy { group, .. } => Some(group.clone()),
             Action::LoseVolume { volume, .. }
             | Action::ReopenVolume { volume }
@@ -237,7 +244,8 @@ impl State {
             let (devices, capacity_bytes) = active
                 .fold((0, 0), |(count, bytes), device| (count + 1, bytes + u128::from(device.size_bytes)));
             // If no node has enough devices, the one with the most yields the most helpful error.
-            let usable = usize::min(devices, new.replicas.unwrap_or(1).into());
+            let needed = new.erasure_code.map(|code| code.shards()).or(new.replicas).unwrap_or(1);
+            let usable = usize::min(devices, needed.into());
             (
                 Reverse(usable),
                 self.is_avoided(node),

@@ -39,8 +39,15 @@ pub enum Tombstone {
         /// The volume.
         volume: VolumeId,
     },
-    /// Delete the node's replicas of a shared group, and its fences.
+    /// Delete the node's replicas of a shared group and, unless it still stores shards, its fences.
     Replicas {
+        /// The group, which may have been deleted.
+        group: GroupId,
+        /// Its lane count.
+        lanes: u8,
+    },
+    /// Delete the node's shards of a shared group.
+    Shards {
         /// The group, which may have been deleted.
         group: GroupId,
         /// Its lane count.
@@ -61,6 +68,10 @@ pub enum Tombstone {
 impl Tombstone {
     pub(crate) fn of_replicas(group: &Group) -> Self {
         Self::Replicas { group: group.id, lanes: group.policy.lanes }
+    }
+
+    pub(crate) fn of_shards(group: &Group) -> Self {
+        Self::Shards { group: group.id, lanes: group.policy.lanes }
     }
 
     /// Returns the tombstone of the data that `event` deletes.
@@ -98,6 +109,9 @@ impl Tombstone {
         match self {
             Self::Replicas { group, .. } => {
                 state.group_by_id(*group).is_some_and(|(_, group)| group.replica_index(node).is_some())
+            }
+            Self::Shards { group, .. } => {
+                state.group_by_id(*group).is_some_and(|(_, group)| group.shard_index(node).is_some())
             }
             Self::Snapshot { group, snapshot } => {
                 state.group_by_id(*group).is_some_and(|(_, group)| group.snapshots.contains_key(snapshot))

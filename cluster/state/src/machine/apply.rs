@@ -106,15 +106,29 @@ impl State {
             Action::SetChap { host, secret, mutual, user } => {
                 self.set_chap(host, secret.as_ref(), mutual.as_ref(), user.as_ref())
             }
-            Action::SetGroupPolicy { group, compression, replicas, min_replicas, failure_domain } => {
-                self.set_group_policy(group, *compression, *replicas, *min_replicas, failure_domain.as_ref())
-            }
+            Action::SetGroupPolicy {
+                group,
+                compression,
+                replicas,
+                erasure_code,
+                min_replicas,
+                failure_domain,
+            } => self.set_group_policy(
+                group,
+                *compression,
+                *replicas,
+                *erasure_code,
+                *min_replicas,
+                failure_domain.as_ref(),
+            ),
             Action::MoveGroup { group, to } => self.move_group(group, *to),
             Action::ReplaceMember { group, from, to, cause } => {
                 self.replace_member(group, *from, *to, *cause)
             }
             Action::ExtendReplica { group, index, node } => self.extend_replica(group, *index, *node),
             Action::ReleaseDraining { group, index } => self.release_draining(group, *index),
+            Action::ReplaceShard { group, from, to, cause } => self.replace_shard(group, *from, *to, *cause),
+            Action::ReleaseShards { group, indexes } => self.release_shards(group, *indexes),
             Action::ReportUsage { capacity_bytes, groups } => self.report_usage(*capacity_bytes, groups),
             Action::FollowHost { group, node } => self.set_preference(group, *node, |it| &mut it.follows),
             Action::PinGroup { group, node } => self.set_preference(group, *node, |it| &mut it.pinned),

@@ -18,7 +18,8 @@ use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
 use crate::{
-    Cluster, FailureDomain, MoveCause, NewNode, NewToken, NodeChange, NodeId, SecretHash, UsageReport,
+    Cluster, ErasureCode, FailureDomain, MoveCause, NewNode, NewToken, NodeChange, NodeId, SecretHash,
+    UsageReport,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -56,6 +57,9 @@ pub struct NewVolume {
     /// domain, up to 3, and any other 1. Log-structured volumes only.
     #[serde(rename = "copies", default, skip_serializing_if = "Option::is_none")]
     pub replicas: Option<u8>,
+    /// Erasure code of the group, in place of a replica count. Log-structured volumes only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<ErasureCode>,
     /// Minimum replica count of the group; by default that of the existing group, otherwise 2 for a shared
     /// group with 3 replicas and 1 for any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -540,9 +544,13 @@ pub enum Action {
         group: Name,
         /// Compression of future writes.
         compression: Option<Compression>,
-        /// The replica count. A higher one makes a group shared if several nodes have devices.
+        /// The replica count. A higher one makes a group shared if several nodes have devices. It converts an
+        /// erasure-coded group to replicas.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         replicas: Option<u8>,
+        /// The erasure code to convert to, in place of a replica count.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        erasure_code: Option<ErasureCode>,
         /// The minimum replica count. It returns to its default if only the replica count changes.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         min_replicas: Option<u8>,
@@ -583,6 +591,24 @@ pub enum Action {
         group: Name,
         /// The replica index.
         index: u8,
+    },
+    /// Make another node the home of a shard index. The former home drains.
+    ReplaceShard {
+        /// The group.
+        group: Name,
+        /// The present home.
+        from: NodeId,
+        /// A node that stores no other shard index of the group.
+        to: NodeId,
+        /// Why it moves.
+        cause: MoveCause,
+    },
+    /// Drop draining nodes of shards, once the owner has verified that no stripe needs them.
+    ReleaseShards {
+        /// The group.
+        group: Name,
+        /// Bit mask of the shard indexes.
+        indexes: u32,
     },
     /// Record the capacity of a node and the usage of the groups that it owns. Submitted by the node.
     ReportUsage {
@@ -742,6 +768,8 @@ impl Action {
             Action::ReleaseDraining { group, .. } => {
                 format!("complete the move of a replica of group {group}")
             }
+            Action::ReplaceShard { group, .. } => format!("move a shard of group {group}"),
+            Action::ReleaseShards { group, .. } => format!("complete the move of shards of group {group}"),
             Action::ReportUsage { .. } => "record the usage of the node".to_owned(),
             Action::FollowHost { group, .. } => format!("let group {group} follow its host"),
             Action::PinGroup { group, node: Some(_) } => format!("pin group {group}"),
@@ -822,6 +850,8 @@ impl Action {
             Action::ReplaceMember { .. } => "replace_member",
             Action::ExtendReplica { .. } => "extend_replica",
             Action::ReleaseDraining { .. } => "release_draining",
+            Action::ReplaceShard { .. } => "replace_shard",
+            Action::ReleaseShards { .. } => "release_shards",
             Action::ReportUsage { .. } => "report_usage",
             Action::FollowHost { .. } => "follow_host",
             Action::PinGroup { .. } => "pin_group",

@@ -24,6 +24,10 @@ impl State {
             ensure((1..=group.policy.replicas).contains(&group.policy.min_replicas), || {
                 format!("group {name} has a minimum of {} replicas", group.policy.min_replicas)
             })?;
+            ensure(
+                group.policy.erasure_code.is_none_or(|it| it.replicas() == group.policy.replicas),
+                || format!("the replica count of group {name} does not suit its erasure code"),
+            )?;
             ensure((1..=LANES_MAX).contains(&group.policy.lanes), || {
                 format!("group {name} has {} lanes", group.policy.lanes)
             })?;

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use super::destination::{Request, Search};
+use super::destination::{Part, Request, Search};
 use super::pass::{NodeView, POINT, Pass, level};
 use super::repair::order_by_fit;
 use crate::shared::usage::saturate;
@@ -48,7 +48,7 @@ impl Pass<'_> {
         }
     }
 
-    /// Moves one replica off `node` if that improves the balance. With `is_direct`, only if both nodes approach the
+    /// Moves one shard or replica off `node` if that improves the balance. With `is_direct`, only if both nodes approach the
     /// `mean` utilisation, and neither ends up far beyond it.
     fn shed(&mut self, node: NodeId, mean: u64, is_direct: bool) {
         let (state, source) = (self.state, self.node(node));
@@ -57,17 +57,17 @@ impl Pass<'_> {
             return;
         }
         let floor = mean.saturating_sub(SPREAD_LEVEL / 2);
-        let mut replicas = self.replicas_on(node);
-        order_by_fit(&mut replicas, source.load.bytes.saturating_sub(source.load.bytes_at(mean / POINT)));
-        for (bytes, name, group) in replicas {
+        let (mut shards, mut replicas) = (self.shards_on(node), self.replicas_on(node));
+        let excess_bytes = source.load.bytes.saturating_sub(source.load.bytes_at(mean / POINT));
+        order_by_fit(&mut shards, excess_bytes);
+        order_by_fit(&mut replicas, excess_bytes);
+        let shards = shards.into_iter().map(|it| (Part::Shard, it));
+        for (part, (bytes, name, group)) in shards.chain(replicas.into_iter().map(|it| (Part::Replica, it))) {
             let after = level(&source.load, source.load.bytes.saturating_sub(bytes));
             // The primary of an extended replica is meant to be full.
             let is_extended = !group.members.is_empty();
-            if bytes == 0
-                || (is_direct && after < floor)
-                || is_extended
-                || group.preferred_owner() == Some(node)
-            {
+            let must_stay = part == Part::Replica && (is_extended || group.preferred_owner() == Some(node));
+            if bytes == 0 || (is_direct && after < floor) || must_stay {
                 continue;
             }
             if !self.may_optimise(name, group) || !self.is_at_rest(group) {
@@ -80,7 +80,7 @@ impl Pass<'_> {
                     && (!is_direct || raised <= mean + SPREAD_LEVEL / 2)
             };
             let request = self.request(group, node, MoveCause::Balance, FULL_PERCENT);
-            let request = Request { level_max: high.saturating_sub(SPREAD_LEVEL), ..request };
+            let request = Request { part, bytes, level_max: high.saturating_sub(SPREAD_LEVEL), ..request };
             if let Search::Found(to) = self.search(request, improves) {
                 let reason = format!(
                     "node {} is {} % full, and node {} {} %",
@@ -89,7 +89,7 @@ impl Pass<'_> {
                     state.node_name(to),
                     self.node(to).load.percent()
                 );
-                return self.replace(name, (node, to), MoveCause::Balance, reason);
+                return self.replace_part(name, request, to, reason);
             }
         }
     }

@@ -14,10 +14,18 @@ pub(super) struct Domains<'a> {
     required: Option<&'a str>,
 }
 
-/// A replica, or a part of one, that needs a node.
+/// The kind of data that moves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Part {
+    Replica,
+    Shard,
+}
+
+/// A replica, a part of one, or a shard that needs a node.
 #[derive(Clone, Copy)]
 pub(super) struct Request<'a> {
     pub group: &'a Group,
+    pub part: Part,
     /// The member that is replaced or, with `extends`, relieved.
     pub from: NodeId,
     pub extends: bool,
@@ -30,6 +38,17 @@ pub(super) struct Request<'a> {
     pub level_max: u64,
     /// Whether the limit of moves in flight applies.
     pub may_wait: bool,
+}
+
+impl Request<'_> {
+    /// Returns the part of the data that `node` still has as a draining member, in bytes.
+    pub fn kept_bytes(&self, node: NodeId) -> u64 {
+        let member = match self.part {
+            Part::Replica => self.group.member(node),
+            Part::Shard => self.group.draining_shard(node),
+        };
+        member.map_or(0, |member| member.bytes)
+    }
 }
 
 /// The result of a search for a destination.
@@ -51,6 +70,7 @@ impl<'a> Pass<'a> {
         let bytes = self.state.share_bytes(group, from);
         Request {
             group,
+            part: Part::Replica,
             from,
             extends: false,
             cause,
@@ -93,7 +113,7 @@ impl<'a> Pass<'a> {
                 return Search::Busy;
             }
             let is_busy = may_wait && view.receiving.ahead_of(cause) >= limit;
-            let kept_bytes = request.group.member(node).map_or(0, |member| member.bytes);
+            let kept_bytes = request.kept_bytes(node);
             let draining_bytes = view.load.draining_bytes.saturating_sub(kept_bytes);
             if !is_busy && view.free_bytes(percent_max) >= bytes.saturating_add(draining_bytes) {
                 return Search::Found(node);
@@ -126,6 +146,9 @@ impl<'a> Pass<'a> {
     pub fn is_permitted(&self, request: Request<'_>, node: NodeId) -> bool {
         let Request { group, from, extends, cause, .. } = request;
         match group.writable_index(from).filter(|_| extends) {
+            _ if request.part == Part::Shard => {
+                self.state.with_shard_replacement(group, from, node, cause).is_ok()
+            }
             Some(index) => self.state.with_extension(group, index, node).is_ok(),
             None => self.state.with_replacement(group, from, node, cause).is_ok(),
         }
@@ -134,6 +157,9 @@ impl<'a> Pass<'a> {
     /// Returns false for the members of the group, apart from those of the same replica that can take its data.
     fn may_join(&self, request: Request<'_>, node: NodeId) -> bool {
         let Request { group, from, extends, cause, .. } = request;
+        if request.part == Part::Shard {
+            return group.shard_index(node).is_none();
+        }
         let may_merge = !extends && node != from && matches!(cause, MoveCause::Heal | MoveCause::Drain);
         group.replica_index(node).is_none_or(|index| may_merge && Some(index) == group.replica_index(from))
     }
@@ -153,6 +179,12 @@ impl<'a> Pass<'a> {
         let of = |node: NodeId| {
             Some(&state.nodes[&node]).filter(|it| !it.removed).and_then(|it| group.failure_domain.of(it))
         };
+        if request.part == Part::Shard {
+            let others = group.shard_nodes.iter().copied().filter(|node| *node != request.from);
+            let mut taken: Vec<_> = others.filter_map(of).collect();
+            taken.sort_unstable();
+            return Domains { label: Some(label), taken, required: None };
+        }
         let limit = group.failure_domain.replicas_per_domain(group.policy.replicas);
         let own = group.replica_index(request.from).unwrap_or(0);
         let others = (0..group.replica_nodes.len()).filter(|index| *index != own);

@@ -131,10 +131,14 @@ impl State {
     }
 
     fn risk_of_loss(&self, name: &Name, group: &Group) -> Option<(Name, Risk)> {
+        let spare =
+            group.policy.erasure_code.map(|code| self.complete_shards(group).checked_sub(code.data()));
         let reason = match self.complete_replicas(group) {
             0 => "no complete replica is left",
+            _ if spare == Some(None) => "too few complete shards are left",
             left if left < group.policy.min_replicas => "writes wait until a replica has been replaced",
             1 => "it has no redundancy until it has been rebuilt",
+            _ if spare == Some(Some(0)) => "its stripes have no redundancy until they have been rebuilt",
             _ => return None,
         };
         Some(risk(name, self.complete_replicas(group), reason))
@@ -238,6 +242,11 @@ impl State {
                 has_changed |=
                     self.dispatch(&Action::ReleaseDraining { group: name.clone(), index }, 0).is_ok();
             }
+            let group = &self.groups[name];
+            let homes = group.shard_nodes.iter().enumerate().filter(|(_, home)| !self.is_working(**home));
+            let indexes = homes.fold(group.draining_shard_indexes(), |mask, (index, _)| mask & !(1 << index));
+            let release = Action::ReleaseShards { group: name.clone(), indexes };
+            has_changed |= indexes != 0 && self.dispatch(&release, 0).is_ok();
         }
         self.complete_pending_work();
         has_changed
@@ -293,12 +302,17 @@ impl State {
                 after.incarnations.remove(&other);
             }
             let (left, needed) = (after.complete_replicas(group), group.policy.min_replicas);
-            if left < needed {
-                let cause =
-                    format!("group {name} would have {left} complete replicas, but writes need {needed}");
-                return Err(Reason::new(ApiErrorKind::Conflict, cause)
-                    .hint("wait until `ashlar status` is ok, and no other node is in maintenance"));
-            }
+            let (shards, data) =
+                (after.complete_shards(group), group.policy.erasure_code.map_or(0, |it| it.data()));
+            let cause = if left < needed {
+                format!("group {name} would have {left} complete replicas, but writes need {needed}")
+            } else if shards < data {
+                format!("group {name} would have {shards} complete shards, but reads need {data}")
+            } else {
+                continue;
+            };
+            return Err(Reason::new(ApiErrorKind::Conflict, cause)
+                .hint("wait until `ashlar status` is ok, and no other node is in maintenance"));
         }
         Ok(())
     }
@@ -344,7 +358,7 @@ impl State {
         for (_, group) in self.stored_groups_of(lost).filter(|(_, it)| it.writable_index(lost).is_some()) {
             let (kind, bytes) =
                 ((&group.failure_domain, group.policy.replicas), self.share_bytes(group, lost));
-            for node in group.nodes() {
+            for node in group.replica_holders() {
                 let total = barred.entry(node).or_default();
                 *total = total.saturating_add(bytes);
             }

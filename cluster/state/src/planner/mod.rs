@@ -9,6 +9,7 @@ mod destination;
 pub(super) mod forecast;
 mod pass;
 mod repair;
+mod shards;
 
 use std::collections::{BTreeMap, BTreeSet};
 

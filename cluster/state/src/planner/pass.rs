@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::destination::Domains;
+use super::destination::{Domains, Part, Request};
 use super::{Move, Observations, PlannerSettings};
 use crate::{Action, Group, MoveCause, Name, NodeId, NodeLoad, State};
 
@@ -107,6 +107,7 @@ impl<'a> Pass<'a> {
         pass.view_nodes();
         pass.count_moves_in_flight();
         pass.heal();
+        pass.heal_shards();
         pass.swap_back();
         pass.hand_over();
         pass.drain();
@@ -158,11 +159,20 @@ impl<'a> Pass<'a> {
                     self.count_move(group.owner, group.replica_nodes[index], cause);
                 }
             }
+            for member in &group.draining_shards {
+                let home = group.shard_nodes.get(usize::from(member.index));
+                if let Some(&home) = home.filter(|home| self.node(**home).is_working) {
+                    self.count_move(group.owner, home, member.cause);
+                }
+            }
         }
         for intent in state.intents.values() {
             match (&intent.action, state.group_of(&intent.action)) {
                 (&Action::ReplaceMember { from, to, cause, .. }, Some(group)) => {
-                    self.count_replacement(group, from, to, cause);
+                    self.count_replacement(self.request(group, from, cause, 0), to);
+                }
+                (&Action::ReplaceShard { from, to, cause, .. }, Some(group)) => {
+                    self.count_replacement(self.shard_request(group, from, cause, 0), to);
                 }
                 (Action::MoveGroup { to, .. }, Some(group)) => self.count_handover(group.owner, *to),
                 _ => {}
@@ -176,8 +186,7 @@ impl<'a> Pass<'a> {
         self.most_urgent = Some(self.most_urgent.map_or(cause, |other| other.min(cause)));
     }
 
-    fn count_replacement(&mut self, group: &Group, from: NodeId, to: NodeId, cause: MoveCause) {
-        let bytes = self.state.share_bytes(group, from);
+    fn count_replacement(&mut self, Request { group, from, cause, bytes, .. }: Request<'_>, to: NodeId) {
         self.update(from, |it| {
             it.load.bytes = it.load.bytes.saturating_sub(bytes);
             it.load.draining_bytes = it.load.draining_bytes.saturating_add(bytes);
@@ -225,9 +234,11 @@ impl<'a> Pass<'a> {
         group.writable_nodes(index).all(|node| self.node(node).is_working)
     }
 
-    /// Returns true if `group` has all its replicas, and none of them is moving.
+    /// Returns true if `group` has all its replicas and shards, and none of them is moving.
     pub fn is_at_rest(&self, group: &Group) -> bool {
-        group.draining_indexes() == 0 && self.state.complete_replicas(group) == group.policy.replicas
+        !group.is_moving()
+            && self.state.complete_replicas(group) == group.policy.replicas
+            && usize::from(self.state.complete_shards(group)) == group.shard_nodes.len()
     }
 
     /// Returns true if this pass may still choose a move of the group `name`, and the rules would consider it.
@@ -260,11 +271,18 @@ impl<'a> Pass<'a> {
         cause: MoveCause,
         reason: String,
     ) {
-        let group = &self.state.groups[name];
-        let kept_bytes = group.member(to).map_or(0, |member| member.bytes);
-        let bytes = self.state.share_bytes(group, from).saturating_sub(kept_bytes);
-        self.count_replacement(group, from, to, cause);
-        let action = Action::ReplaceMember { group: name.clone(), from, to, cause };
+        self.replace_part(name, self.request(&self.state.groups[name], from, cause, 0), to, reason);
+    }
+
+    /// Chooses `to` as the destination of `request`, which the rules must permit.
+    pub fn replace_part(&mut self, name: &'a Name, request: Request<'_>, to: NodeId, reason: String) {
+        let (Request { from, cause, .. }, group) = (request, name.clone());
+        let bytes = request.bytes.saturating_sub(request.kept_bytes(to));
+        self.count_replacement(request, to);
+        let action = match request.part {
+            Part::Replica => Action::ReplaceMember { group, from, to, cause },
+            Part::Shard => Action::ReplaceShard { group, from, to, cause },
+        };
         self.push(
             Some(name),
             Move { action, cause, group: None, from: Some(from), to: Some(to), bytes, reason },
@@ -301,8 +319,7 @@ impl State {
     /// Returns the number of replicas of `group` that are complete as far as the state knows, and whose nodes are
     /// all up and have a working device.
     pub fn complete_replicas(&self, group: &Group) -> u8 {
-        let is_working =
-            |node| self.incarnation_of(node).is_some() && self.node_load(node).capacity_bytes > 0;
+        let is_working = |node| self.is_working(node);
         let is_complete = |index: &usize| {
             group.usage.incomplete >> index & 1 == 0
                 && group.writable_nodes(*index).chain(group.draining_nodes(*index)).all(is_working)

@@ -6,9 +6,9 @@ use crate::{Action, FULL_PERCENT, Group, MoveCause, Name, NodeId};
 
 /// The utilisation up to which a node takes replicas that could stay elsewhere, in percent. The distance to
 /// [`FULL_PERCENT`] keeps them from being moved on at once.
-const SPARE_PERCENT: u64 = 80;
+pub(super) const SPARE_PERCENT: u64 = 80;
 /// The utilisation up to which redundancy takes precedence over free space, in percent.
-const HEAL_PERCENT: u64 = 95;
+pub(super) const HEAL_PERCENT: u64 = 95;
 /// Maximum number of queued handovers of a node that enters maintenance.
 const HANDOVERS_MAX: usize = 32;
 
@@ -41,20 +41,24 @@ impl<'a> Pass<'a> {
             if !self.may_change(name) || state.index.group_intents.get(name).any(is_queued) {
                 continue;
             }
-            let reason = match state.incarnation_of(node) {
-                None => format!("node {} is down", state.node_name(node)),
-                Some(_) => format!("node {} has no working device", state.node_name(node)),
-            };
             // Writes are stalled until the group has its minimum again.
             let may_wait = present >= group.policy.min_replicas.into();
             let request = Request { may_wait, ..self.request(group, node, MoveCause::Heal, FULL_PERCENT) };
-            self.evacuate(name, request, reason);
+            self.evacuate(name, request, self.loss_reason(node));
+        }
+    }
+
+    /// Describes why `node` is not working.
+    pub fn loss_reason(&self, node: NodeId) -> String {
+        match self.state.incarnation_of(node) {
+            None => format!("node {} is down", self.state.node_name(node)),
+            Some(_) => format!("node {} has no working device", self.state.node_name(node)),
         }
     }
 
     /// Returns whether all replicas of a node that is not working must be healed, or only those of groups without
     /// redundancy; or `None` if none may be healed yet.
-    fn is_lost(&self, node: NodeId) -> Option<bool> {
+    pub fn is_lost(&self, node: NodeId) -> Option<bool> {
         // The destination of a queued move may have left the cluster.
         let (record, settings) = (self.state.nodes.get(&node)?, self.settings);
         let is_up = self.state.incarnation_of(node).is_some();
@@ -91,7 +95,7 @@ impl<'a> Pass<'a> {
         }
     }
 
-    fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
+    pub fn can_take_back(&self, request: Request<'_>, node: NodeId) -> bool {
         let view = self.node(node);
         view.is_eligible && view.free_bytes(HEAL_PERCENT) >= request.bytes && self.is_permitted(request, node)
     }
@@ -160,6 +164,7 @@ impl<'a> Pass<'a> {
                     );
                 }
             }
+            self.drain_shards(node, &reason);
         }
     }
 
@@ -197,6 +202,7 @@ impl<'a> Pass<'a> {
                 excess_bytes = excess_bytes.saturating_sub(bytes);
                 self.extend_if_needed(name, group, node, &reason);
             }
+            excess_bytes = self.relieve_shards(node, excess_bytes, &reason);
             order_by_fit(&mut replicas, excess_bytes);
             replicas.sort_by_key(|(bytes, _, group)| (*bytes == 0, group.preferred_owner() == Some(node)));
             let mut immovable = Vec::new();

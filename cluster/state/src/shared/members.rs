@@ -37,9 +37,16 @@ pub enum MoveCause {
     Locality,
     /// Utilisation or ownership is uneven.
     Balance,
+    /// The group's new erasure code, if any, does not have the shard index.
+    Convert,
 }
 
 impl MoveCause {
+    /// Returns true if the move does not wait for a checkpoint, which may be impossible without it.
+    pub(crate) fn is_urgent(self) -> bool {
+        matches!(self, Self::Heal | Self::Full)
+    }
+
     /// Returns the name used on the command line and in JSON.
     pub fn as_str(self) -> &'static str {
         match self {
@@ -49,6 +56,7 @@ impl MoveCause {
             Self::Full => "full",
             Self::Locality => "locality",
             Self::Balance => "balance",
+            Self::Convert => "convert",
         }
     }
 }
@@ -70,8 +78,18 @@ pub struct Member {
 }
 
 impl Group {
-    /// Returns all nodes that store chunks of a shared group: the primaries, then the further members.
+    /// Returns all nodes that store chunks of a shared group: those with a replica, then those with only shards.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.replica_holders().chain(self.shard_holders().filter(|node| self.replica_index(*node).is_none()))
+    }
+
+    /// Returns true if `node` is one of the [`Group::nodes`].
+    pub fn is_stored_on(&self, node: NodeId) -> bool {
+        self.replica_index(node).or(self.shard_index(node)).is_some()
+    }
+
+    /// Returns the nodes that store replicas: the primaries, then the further members.
+    pub fn replica_holders(&self) -> impl Iterator<Item = NodeId> {
         self.replica_nodes.iter().copied().chain(self.members.iter().map(|member| member.node))
     }
 
@@ -123,7 +141,7 @@ impl Group {
     /// Returns true if the owner must close the group before `from` is replaced. An urgent replacement of another
     /// node does not wait for that, because a checkpoint may be impossible without it.
     pub(crate) fn needs_handover(&self, from: NodeId, cause: MoveCause) -> bool {
-        from == self.owner || !matches!(cause, MoveCause::Heal | MoveCause::Full)
+        from == self.owner || !cause.is_urgent()
     }
 
     /// Removes the further members that match, and returns their nodes.
@@ -154,11 +172,11 @@ impl Member {
     }
 }
 
-fn conflict(cause: String) -> Reason {
+pub(super) fn conflict(cause: String) -> Reason {
     Reason::new(ApiErrorKind::Conflict, cause)
 }
 
-fn unavailable(cause: impl Into<String>) -> Reason {
+pub(super) fn unavailable(cause: impl Into<String>) -> Reason {
     Reason::new(ApiErrorKind::Unavailable, cause).hint("retry later")
 }
 
@@ -194,10 +212,15 @@ impl State {
     /// Checks that `node` can take new chunks of the replica `index`.
     fn check_newcomer(&self, group: &Group, index: usize, node: NodeId) -> Result<(), Reason> {
         self.check_member(node)?;
-        let name = || self.node_name(node);
         if group.replica_index(node).is_some_and(|own| own != index) {
-            return Err(conflict(format!("node {} stores another replica of it", name())));
+            return Err(conflict(format!("node {} stores another replica of it", self.node_name(node))));
         }
+        self.check_destination(node, Tombstone::of_replicas(group))
+    }
+
+    /// Checks that the member `node` can take the data that `tombstone` would delete.
+    pub(super) fn check_destination(&self, node: NodeId, tombstone: Tombstone) -> Result<(), Reason> {
+        let name = || self.node_name(node);
         if self.node_load(node).capacity_bytes == 0 {
             return Err(conflict(format!("node {} has no working device", name())));
         }
@@ -208,7 +231,7 @@ impl State {
             return Err(conflict(format!("node {} is draining or in maintenance", name())));
         }
         // The node would delete its new replica together with its former one.
-        if self.tombstones.contains(&node, &Tombstone::of_replicas(group)) {
+        if self.tombstones.contains(&node, &tombstone) {
             return Err(unavailable(format!("node {} is still deleting its former replica", name())));
         }
         Ok(())
@@ -307,9 +330,7 @@ impl State {
             return Ok(Vec::new());
         }
         after.usage.incomplete &= !(1 << index);
-        if after.draining_indexes() == 0 && after.usage.incomplete == 0 {
-            after.usage.rebuild_bytes = 0;
-        }
+        after.settle_usage();
         self.commit_members(name, after, true)
     }
 
@@ -331,10 +352,13 @@ impl State {
             }
             true => self.fail_waiting_intents(name, CAUSE),
         };
-        for node in before.nodes().filter(|node| after.replica_index(*node).is_none()) {
+        for node in before.replica_holders().filter(|node| after.replica_index(*node).is_none()) {
             events.extend(self.add_tombstone_of(node, Tombstone::of_replicas(&after)));
         }
-        let is_new = |node: &NodeId| before.replica_index(*node).is_none() && *node != before.owner;
+        for node in before.shard_holders().filter(|node| after.shard_index(*node).is_none()) {
+            events.extend(self.add_tombstone_of(node, Tombstone::of_shards(&after)));
+        }
+        let is_new = |node: &NodeId| !before.is_stored_on(*node) && *node != before.owner;
         for node in after.nodes().filter(is_new) {
             self.advance_generation_of(node);
         }

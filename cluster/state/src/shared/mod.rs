@@ -6,4 +6,5 @@ pub(super) mod members;
 mod ownership;
 pub(super) mod placement;
 mod replication;
+mod shards;
 pub(super) mod usage;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::machine::invariants::ensure;
+use crate::storage::erasure::requested_replicas;
 use crate::storage::group::{FIRST_EPOCH, REPLICAS_DEFAULT, check_replica_counts, default_min_replicas};
 use crate::{
     Action, ApiErrorKind, Event, FailureDomain, Group, GroupId, MEMBERS_MAX, MemberRole, Name, NewVolume,
@@ -19,20 +20,21 @@ pub(crate) struct Plan {
     policy: Policy,
     /// The first is the owner.
     pub replica_nodes: Vec<NodeId>,
+    shard_nodes: Vec<NodeId>,
 }
 
 impl State {
-    /// Returns the shared groups that have a replica on the local node, ordered by name.
+    /// Returns the shared groups that have a replica or shards on the local node, ordered by name.
     pub fn stored_groups(&self) -> impl Iterator<Item = (&Name, &Group)> {
         self.stored_groups_of(self.local_node())
     }
 
-    /// Returns the shared groups that have a replica on `node`, ordered by name.
+    /// Returns the shared groups that have a replica or shards on `node`, ordered by name.
     pub fn stored_groups_of(&self, node: NodeId) -> impl Iterator<Item = (&Name, &Group)> {
         self.index.stored_groups.get(&node).map(|name| (name, &self.groups[name]))
     }
 
-    /// Returns the number of shared groups that have a replica on `node`.
+    /// Returns the number of shared groups that have a replica or shards on `node`.
     pub fn stored_group_count(&self, node: NodeId) -> usize {
         self.index.stored_groups.count(&node)
     }
@@ -40,7 +42,7 @@ impl State {
     /// Returns true if the chunks of `lane` belong on the local node's devices.
     pub fn stores_lane(&self, lane: GroupId) -> bool {
         self.group_of_lane(lane).is_some_and(|(name, group)| match group.is_shared() {
-            true => group.replica_index(self.local_node()).is_some(),
+            true => group.is_stored_on(self.local_node()),
             false => group.owner == self.local_node() && self.has_log_volume(name),
         })
     }
@@ -84,7 +86,9 @@ impl State {
             return Ok(None);
         }
         self.check_may_share()?;
-        let replicas = new.replicas.unwrap_or_else(|| {
+        let erasure_code = new.erasure_code;
+        erasure_code.map_or(Ok(()), |code| self.check_domain_count(code, &failure_domain))?;
+        let replicas = requested_replicas(new.replicas, erasure_code)?.unwrap_or_else(|| {
             let mut seen = BTreeSet::new();
             let domains = self.storage_nodes().filter_map(|node| failure_domain.of(node));
             domains.filter(|domain| seen.insert(*domain)).take(REPLICAS_DEFAULT.into()).count().max(1) as u8
@@ -116,8 +120,11 @@ impl State {
                 .sort_by_key(|node| (!is_up(*node), self.is_avoided(*node), self.index.groups.count(node)));
         }
         let (compression, lanes) = (new.compression.unwrap_or_default(), new.lanes.unwrap_or(1));
-        let policy = Policy { compression, replicas, min_replicas, lanes };
-        Ok(Some(Plan { failure_domain, policy, replica_nodes }))
+        let policy = Policy { compression, replicas, min_replicas, lanes, erasure_code };
+        let mut group = Group { failure_domain, replica_nodes, ..self.new_group(new.id, policy) };
+        self.assign_shard_nodes(&mut group, is_up)?;
+        let Group { failure_domain, replica_nodes, shard_nodes, .. } = group;
+        Ok(Some(Plan { failure_domain, policy, replica_nodes, shard_nodes }))
     }
 
     /// Refuses shared groups on a single node, whose I/O path has no lease check.
@@ -207,8 +214,8 @@ impl State {
             if let Action::CreateVolume(new) = &intent.action
                 && let Some(group) = self.groups.get(&new.name.group())
             {
-                for node in &group.replica_nodes {
-                    *bytes.entry(*node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
+                for node in group.nodes().filter(|node| group.member(*node).is_none()) {
+                    *bytes.entry(node).or_default() += u128::from(new.size_bytes.unwrap_or(0));
                 }
             }
         }
@@ -218,18 +225,17 @@ impl State {
     /// Creates a shared group without volumes, so that its nodes are committed before they store anything. The
     /// caller must queue the intent that creates the volume `first`.
     pub(crate) fn create_shared_group(&mut self, name: Name, first: VolumeId, plan: Plan) -> Event {
-        let Plan { failure_domain, policy, replica_nodes } = plan;
-        for node in &replica_nodes {
-            self.advance_generation_of(*node);
-        }
+        let Plan { failure_domain, policy, replica_nodes, shard_nodes } = plan;
         let group = Group {
             // Reports about a group that does not exist have the first epoch.
             epoch: FIRST_EPOCH + 1,
             owner: replica_nodes[0],
             failure_domain,
             replica_nodes,
+            shard_nodes,
             ..self.new_group(first, policy)
         };
+        group.nodes().for_each(|node| self.advance_generation_of(node));
         let groups = vec![group.id];
         self.insert_group(name, group);
         self.groups_reassigned(groups)
@@ -257,6 +263,7 @@ impl State {
             let keeps_sites = || group.site_masks(record) == self.site_masks(group);
             group
                 .check_domains(record)
+                .and_then(|()| group.check_shard_domains(record))
                 .and_then(|()| ensure(keeps_sites(), || "its sites would change".into()))
                 .map_err(|rule| {
                     let cause = format!("group {name} would lose its failure domains: {rule}");
@@ -274,7 +281,9 @@ impl State {
             false => group.nodes().next().is_none() && self.is_storage_node(group.owner),
             true => {
                 nodes.len() == usize::from(group.policy.replicas)
-                    && group.nodes().collect::<BTreeSet<_>>().len() == nodes.len() + group.members.len()
+                    && group.replica_holders().collect::<BTreeSet<_>>().len()
+                        == nodes.len() + group.members.len()
+                    && group.has_valid_shard_nodes()
                     && group.members.len() <= MEMBERS_MAX
                     && group.members.iter().all(|member| member.index < group.policy.replicas)
                     && nodes.contains(&group.owner)

@@ -1,8 +1,11 @@
 //! Changes of a group's policy and of its replica nodes.
 
 use crate::machine::apply::Outcome;
+use crate::storage::erasure::{requested_replicas, thick_conflict};
 use crate::storage::group::{check_replica_counts, default_min_replicas};
-use crate::{ApiErrorKind, Compression, Event, FailureDomain, Group, Name, NodeId, Policy, Reason, State};
+use crate::{
+    ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, Name, NodeId, Policy, Reason, State,
+};
 
 impl State {
     pub(crate) fn set_group_policy(
@@ -10,12 +13,15 @@ impl State {
         name: &Name,
         compression: Option<Compression>,
         replicas: Option<u8>,
+        erasure_code: Option<ErasureCode>,
         min_replicas: Option<u8>,
         domain: Option<&FailureDomain>,
     ) -> Outcome {
+        let replicas = requested_replicas(replicas, erasure_code)?;
         let is_intent = replicas.is_some() || domain.is_some();
         let group = self.find_group(name)?;
         let before = group.policy;
+        let erasure_code = if replicas.is_some() { erasure_code } else { before.erasure_code };
         let replicas = replicas.unwrap_or(before.replicas);
         let spreads =
             !group.is_shared() && replicas > before.replicas && self.storage_nodes().nth(1).is_some();
@@ -26,7 +32,7 @@ impl State {
             false => default_min_replicas(&domain, replicas),
         });
         let compression = compression.unwrap_or(before.compression);
-        let policy = Policy { compression, replicas, min_replicas, ..before };
+        let policy = Policy { compression, replicas, min_replicas, erasure_code, ..before };
         if policy == before && domain == group.failure_domain {
             return Ok(Vec::new());
         }
@@ -36,14 +42,22 @@ impl State {
             return Err(no_log_volume(name));
         }
         let changed = Event::GroupPolicyChanged { group: name.clone() };
-        if policy == (Policy { compression, ..before }) && domain == group.failure_domain {
-            self.groups.get_mut(name).expect("found above").policy = policy;
+        self.check_conversion(group, &policy, &domain)?;
+        // The shards of a group that is not shared need no assignment.
+        let erasure_code = if group.is_shared() { before.erasure_code } else { erasure_code };
+        if policy == (Policy { compression, erasure_code, ..before }) && domain == group.failure_domain {
+            self.reindex_group(name, |group| group.policy = policy);
             return Ok(vec![changed]);
         }
         check_replica_counts(replicas, min_replicas)?;
         let mut after = Group { failure_domain: domain, policy, ..group.clone() };
         after.remove_members(|member| member.index >= replicas);
         self.assign_replica_nodes(name, &mut after)?;
+        self.assign_shard_nodes(&mut after, |node| self.incarnation_of(node).is_some())?;
+        after.check_shard_domains(|node| &self.nodes[&node]).map_err(|rule| {
+            let cause = format!("its shards would not be in distinct failure domains: {rule}");
+            Reason::new(ApiErrorKind::Conflict, cause).hint("set labels with `ashlar node set`")
+        })?;
         if !after.replica_nodes.contains(&after.owner) {
             after.owner = self.successor(&after).ok_or_else(|| {
                 Reason::new(ApiErrorKind::Unavailable, "the nodes of the remaining replicas are down")
@@ -54,6 +68,24 @@ impl State {
         added.for_each(|index| self.mark_stale(&after, index));
         events.push(changed);
         Ok(events)
+    }
+
+    /// Checks that `group` can be converted to the erasure code of `policy`, or to its replicas.
+    fn check_conversion(&self, group: &Group, policy: &Policy, domain: &FailureDomain) -> Result<(), Reason> {
+        match policy.erasure_code {
+            // The engine reads stripes only in replicated lanes.
+            None if policy.replicas == 1 && group.shard_holders().next().is_some() => Err(Reason::new(
+                ApiErrorKind::Conflict,
+                "a group with erasure-coded data needs at least 2 replicas",
+            )
+            .hint("convert it with --replicas 2, and wait until `ashlar group show` lists no shards")),
+            Some(_) if self.index.thick_bytes.contains_key(&group.id) => Err(thick_conflict()),
+            Some(code) if group.policy.erasure_code != Some(code) => match domain.is_device() {
+                true => self.check_devices_for(code, group.owner),
+                false => self.check_domain_count(code, domain),
+            },
+            _ => Ok(()),
+        }
     }
 
     /// Sets the primaries of `after`, which is the group `name` with another replica count or failure domain. A
@@ -67,10 +99,11 @@ impl State {
         }
         if domain.is_device() {
             let cause = "the replication of a group whose failure domain is device cannot be changed";
-            return refuse(
-                cause.into(),
-                "add nodes to replicate a group with 1 replica across them, or create a new group",
-            );
+            let hint = match after.policy.erasure_code.or(group.policy.erasure_code) {
+                Some(_) => "a group with N replicas converts to and from codes with N-1 parity shards",
+                None => "add nodes to replicate a group with 1 replica across them, or create a new group",
+            };
+            return refuse(cause.into(), hint);
         }
         let mut nodes = group.replica_nodes.clone();
         if !group.is_shared() {
@@ -180,14 +213,19 @@ impl State {
     fn replace_replicas(&mut self, lost: NodeId, events: &mut Vec<Event>) {
         let mut groups = Vec::new();
         for name in self.index.stored_groups.get(&lost).cloned().collect::<Vec<_>>() {
-            let Some(after) = self.without_abandoned(&self.groups[&name], lost) else { continue };
+            let group = &self.groups[&name];
+            let replaced = self.without_abandoned(group, lost);
+            let without_shards = self.without_abandoned_shards(replaced.as_ref().unwrap_or(group), lost);
+            let Some(after) = without_shards.or(replaced) else { continue };
             let started = self.next_intent(after.owner).map(|intent| intent.id);
             events.extend(self.fail_group_intents(&name, started, "a replica of its group was replaced"));
             let Some(group) = self.groups.get(&name).cloned() else { continue };
-            for node in after.nodes().filter(|node| group.replica_index(*node).is_none()) {
+            for node in after.nodes().filter(|node| !group.is_stored_on(*node)) {
                 self.advance_generation_of(node);
             }
-            self.mark_stale(&group, group.replica_index(lost).expect("the node stores the group"));
+            if let Some(index) = group.replica_index(lost).filter(|_| after.replica_index(lost).is_none()) {
+                self.mark_stale(&group, index);
+            }
             groups.push(self.start_epoch(&name, |group| *group = after, events));
         }
         if !groups.is_empty() {

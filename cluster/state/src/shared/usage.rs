@@ -31,6 +31,12 @@ pub struct GroupUsage {
     /// The part of `bytes` that is on each extension. The primary has the rest.
     #[serde(with = "pairs", skip_serializing_if = "BTreeMap::is_empty")]
     pub extension_bytes: BTreeMap<NodeId, u64>,
+    /// The space that the shards with one index need after compaction, in bytes. It is not part of `bytes`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub shard_bytes: u64,
+    /// Bit mask of the shard indexes that lack data. Shards on a reachable draining node are not lacking.
+    #[serde(skip_serializing_if = "is_default")]
+    pub incomplete_shards: u32,
 }
 
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -51,14 +57,20 @@ mod pairs {
 }
 
 impl GroupUsage {
+    /// Returns true if other replicas or shards are incomplete than in `other`.
+    pub fn lacks_other_data_than(&self, other: &Self) -> bool {
+        (self.incomplete, self.incomplete_shards) != (other.incomplete, other.incomplete_shards)
+    }
+
     /// Returns true if the difference to the `committed` usage is worth a report.
     pub fn differs_from(&self, committed: &Self) -> bool {
         let exceeds = |one: u64, other: u64, fraction: u64| {
-            one.abs_diff(other) > CHANGE_BYTES_MIN.max(committed.bytes / fraction)
+            one.abs_diff(other) > CHANGE_BYTES_MIN.max(committed.bytes.max(committed.shard_bytes) / fraction)
         };
         let on = |usage: &Self, node: &NodeId| usage.extension_bytes.get(node).copied().unwrap_or(0);
         let mut extensions = self.extension_bytes.keys().chain(committed.extension_bytes.keys());
-        self.incomplete != committed.incomplete
+        self.lacks_other_data_than(committed)
+            || exceeds(self.shard_bytes, committed.shard_bytes, 32)
             || (self.rebuild_bytes == 0) != (committed.rebuild_bytes == 0)
             || exceeds(self.bytes, committed.bytes, 32)
             || exceeds(self.rebuild_bytes, committed.rebuild_bytes, 8)
@@ -111,6 +123,13 @@ pub(crate) fn saturate(bytes: u128) -> u64 {
 }
 
 impl Group {
+    /// Clears the estimate of the data to copy, if nothing is moving or incomplete.
+    pub(super) fn settle_usage(&mut self) {
+        if !self.is_moving() && !self.usage.lacks_other_data_than(&GroupUsage::default()) {
+            self.usage.rebuild_bytes = 0;
+        }
+    }
+
     /// Returns the part of a replica of `replica_bytes` that is on `node`.
     pub(crate) fn share_bytes(&self, replica_bytes: u64, node: NodeId) -> u64 {
         let on = |node: NodeId| self.usage.extension_bytes.get(&node).copied().unwrap_or(0);
@@ -133,6 +152,11 @@ impl State {
             bytes: saturate(stored.bytes),
             draining_bytes: saturate(stored.draining_bytes),
         }
+    }
+
+    /// Returns true if `node` is up and has a working device.
+    pub(crate) fn is_working(&self, node: NodeId) -> bool {
+        self.incarnation_of(node).is_some() && self.node_load(node).capacity_bytes > 0
     }
 
     /// Returns the capacity that `node` last reported, in bytes.

@@ -13,8 +13,8 @@ use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
 use crate::shared::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId, Reason, State,
-    Volume,
+    ApiErrorKind, Backing, ErasureCode, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId, Reason,
+    State, Volume,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.
@@ -89,6 +89,17 @@ pub struct Policy {
     /// group is created.
     #[serde(default = "one", skip_serializing_if = "is_one")]
     pub lanes: u8,
+    /// The erasure code of data that is no longer recent. `replicas` then applies to the log and the metadata, and is
+    /// [`ErasureCode::replicas`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<ErasureCode>,
+}
+
+impl Policy {
+    /// Returns the number of failure domains that the group needs for full redundancy.
+    pub fn width(&self) -> u8 {
+        self.erasure_code.map_or(self.replicas, ErasureCode::shards)
+    }
 }
 
 /// Maximum replica count of a group.
@@ -116,7 +127,13 @@ fn is_one(number: &u8) -> bool {
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { compression: Compression::default(), replicas: 1, min_replicas: 1, lanes: 1 }
+        Self {
+            compression: Compression::default(),
+            replicas: 1,
+            min_replicas: 1,
+            lanes: 1,
+            erasure_code: None,
+        }
     }
 }
 
@@ -176,6 +193,12 @@ pub struct Group {
     /// The further nodes that store its chunks; at most [`MEMBERS_MAX`](crate::MEMBERS_MAX).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
+    /// The home of each shard index. Empty unless the group is shared and erasure-coded.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shard_nodes: Vec<NodeId>,
+    /// The former homes, whose shards have yet to be moved or converted.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub draining_shards: Vec<Member>,
     /// The node that an operator wants to own it. It may have left the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned: Option<NodeId>,
@@ -278,6 +301,7 @@ impl State {
 
     /// Checks that a new volume's options are compatible with its group's policy.
     pub(crate) fn check_policy(&self, new: &NewVolume) -> Result<(), Reason> {
+        self.check_erasure_code(&new.name.group(), new)?;
         self.check_replicas(new)?;
         self.check_lanes(new)?;
         self.check_dedup_role(new)?;
@@ -315,7 +339,8 @@ impl State {
             return Err(Reason::new(ApiErrorKind::Conflict, cause).hint("choose another group"));
         }
         let policy = group.map_or_else(Policy::default, |group| group.policy);
-        let replicas = new.replicas.unwrap_or(policy.replicas);
+        let replicas =
+            new.replicas.or(new.erasure_code.map(ErasureCode::replicas)).unwrap_or(policy.replicas);
         check_replica_counts(replicas, new.min_replicas.unwrap_or(1))?;
         let differs = |what: &str, value: &dyn std::fmt::Display, option: &str| {
             Err(Reason::new(ApiErrorKind::Conflict, format!("group {name} has {what} {value}")).hint(
@@ -401,6 +426,8 @@ impl State {
             failure_domain: FailureDomain::Device,
             replica_nodes: Vec::new(),
             members: Vec::new(),
+            shard_nodes: Vec::new(),
+            draining_shards: Vec::new(),
             pinned: None,
             follows: None,
             usage: GroupUsage::default(),

@@ -3,6 +3,7 @@
 pub(super) mod clone;
 pub(super) mod dedup;
 pub(super) mod device;
+pub(super) mod erasure;
 pub(super) mod group;
 pub(super) mod lane;
 pub(super) mod location;

@@ -1,6 +1,7 @@
 //! Rules for volumes and the groups they form.
 
 use super::device::{is_absolute, truncate_failure};
+use super::erasure::requested_replicas;
 use super::group::{Group, Policy, check_stripes};
 use super::snapshot::name_in_group;
 use crate::machine::apply::{Outcome, not_found};
@@ -118,7 +119,9 @@ impl State {
 
         let policy = Policy {
             compression: new.compression.unwrap_or_default(),
-            replicas: new.replicas.unwrap_or(Policy::default().replicas),
+            replicas: requested_replicas(new.replicas, new.erasure_code)?
+                .unwrap_or(Policy::default().replicas),
+            erasure_code: new.erasure_code,
             lanes: new.lanes.unwrap_or(Policy::default().lanes),
             ..Policy::default()
         };

@@ -155,6 +155,7 @@ fn commands_round_trip() {
             group: name("db"),
             compression: Some(Compression::Lz4),
             replicas: None,
+            erasure_code: None,
             min_replicas: None,
             failure_domain: None,
         },

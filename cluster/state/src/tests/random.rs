@@ -46,6 +46,7 @@ fn new_volumes() -> impl Strategy<Value = Action> {
     (ids(), volume_names(), backings, sizes, blocks, any::<bool>(), compressions, replicas, lanes).prop_map(
         |(id, name, backing, size_bytes, block_size_bytes, read_only, compression, replicas, lanes)| {
             Action::CreateVolume(NewVolume {
+                erasure_code: None,
                 min_replicas: None,
                 failure_domain: None,
                 id: VolumeId(id),

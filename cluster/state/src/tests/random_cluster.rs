@@ -104,7 +104,10 @@ impl Bench {
                     Tombstone::UnlistedSnapshots { group } => {
                         engine.snapshots.retain(|it| it.0 != group || listed.snapshots.contains(it));
                     }
-                    Tombstone::Growth { .. } | Tombstone::Device { .. } | Tombstone::Replicas { .. } => {}
+                    Tombstone::Growth { .. }
+                    | Tombstone::Device { .. }
+                    | Tombstone::Replicas { .. }
+                    | Tombstone::Shards { .. } => {}
                 }
             }
             self.propose(node, Change::ClearTombstones { tombstones });

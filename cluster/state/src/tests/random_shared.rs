@@ -140,6 +140,7 @@ impl Bench {
                 group,
                 compression: None,
                 replicas: count,
+                erasure_code: None,
                 min_replicas: Some(self.pick(6) as u8).filter(|count| *count < 3),
                 failure_domain: domain.filter(|_| self.pick(3) == 0),
             },

@@ -23,7 +23,14 @@ fn cluster_with_db(nodes: u64) -> State {
 
 fn set(replicas: Option<u8>, min_replicas: Option<u8>, domain: Option<&str>) -> Action {
     let failure_domain = domain.map(|domain| domain.parse().unwrap());
-    Action::SetGroupPolicy { group: name("db"), compression: None, replicas, min_replicas, failure_domain }
+    Action::SetGroupPolicy {
+        group: name("db"),
+        compression: None,
+        replicas,
+        erasure_code: None,
+        min_replicas,
+        failure_domain,
+    }
 }
 
 fn label(node: NodeId, rack: Option<&str>) -> Action {

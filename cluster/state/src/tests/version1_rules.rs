@@ -52,6 +52,7 @@ impl History {
                 group,
                 compression: None,
                 replicas,
+                erasure_code: None,
                 min_replicas,
                 failure_domain: domain,
             },

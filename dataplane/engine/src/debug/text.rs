@@ -383,7 +383,10 @@ fn segment_text(segment: &SegmentRecord) -> String {
         format!(", relocated to {}", if targets.is_empty() { "none".into() } else { targets.join(", ") })
     });
     let (id, kind, live) = (segment.id.0, kind(segment.kind), segment.live);
-    format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{target}", segment.birth)
+    let stripe = segment.stripe.as_ref().map_or(String::new(), |member| {
+        format!(", shard {} of stripe {} ({})", member.index, member.stripe.number.0, member.stripe.code)
+    });
+    format!("segment {id} ({kind}), {length}, {live} granules live, birth {}{target}{stripe}", segment.birth)
 }
 
 /// Prints the metadata delta of a checkpoint.

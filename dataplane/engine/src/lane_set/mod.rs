@@ -677,6 +677,8 @@ async fn scrub<E: Env, D: Disk>(env: E, lane_set: Weak<Inner<E, D>>, bytes_per_s
     }
 }
 
-const fn lane_of(key: LaneKey) -> LaneId {
+/// Returns the lane ID in the names of the replicas of `key`.
+#[must_use]
+pub const fn lane_of(key: LaneKey) -> LaneId {
     LaneId { key, index: 0 }
 }

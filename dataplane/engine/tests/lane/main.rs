@@ -6,6 +6,7 @@ mod dedup;
 mod devices;
 #[path = "../common/epochs.rs"]
 mod epochs;
+mod erasure;
 mod formats;
 mod harness;
 mod recovery;

@@ -427,6 +427,7 @@ fn engine_deletes_only_after_the_commit() {
             group: name("db"),
             compression: Some(ashlar_state::Compression::Lz4),
             replicas: None,
+            erasure_code: None,
             min_replicas: None,
             failure_domain: None,
         };

@@ -326,6 +326,11 @@ impl ProgressTable {
     }
 }
 
+/// Returns the engine's erasure code for `policy`.
+pub(super) fn code_of(policy: ashlar_state::Policy) -> Option<ashlar_engine::stripe::Code> {
+    policy.erasure_code.and_then(|code| ashlar_engine::stripe::Code::new(code.data(), code.parity()))
+}
+
 /// Converts a group's compression policy to the engine's type.
 pub(super) fn compression_of(policy: ashlar_state::Compression) -> Compression {
     match policy {

@@ -19,7 +19,7 @@ pub(super) struct Releases {
 }
 
 impl Releases {
-    /// Starts to release one index of each group that looks complete, unless earlier releases are still running.
+    /// Starts to release a replica index, or the shards, of each group that look complete, unless earlier releases are still running.
     pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         if self.task.is_running() {
             return;
@@ -27,14 +27,19 @@ impl Releases {
         self.backoff
             .retain(|(id, epoch)| survey.state.group_by_id(*id).is_some_and(|(_, it)| it.epoch == *epoch));
         let mut due = Vec::new();
-        for (name, group) in survey.served_groups().filter(|(_, group)| group.draining_indexes() != 0) {
+        for (name, group) in survey.served_groups().filter(|(_, group)| group.is_moving()) {
             let Some(lanes) = survey.lanes_of(group) else { continue };
             let draining = ReplicaSet(group.draining_indexes());
-            if let Some(index) =
-                lanes.iter().fold(draining, |set, lane| set.and(lane.releasable)).iter().next()
-                && self.backoff.is_due((group.id, group.epoch), env.now())
-            {
-                due.push((name.clone(), group.epoch, index));
+            let index = lanes.iter().fold(draining, |set, lane| set.and(lane.releasable)).iter().next();
+            let indexes =
+                lanes.iter().fold(group.draining_shard_indexes(), |mask, it| mask & !it.shards.unplaced);
+            let release = match index {
+                Some(index) => Action::ReleaseDraining { group: name.clone(), index },
+                None if indexes != 0 => Action::ReleaseShards { group: name.clone(), indexes },
+                None => continue,
+            };
+            if self.backoff.is_due((group.id, group.epoch), env.now()) {
+                due.push((name.clone(), group.epoch, release));
             }
         }
         if due.is_empty() {
@@ -42,10 +47,10 @@ impl Releases {
         }
         let control = control.clone();
         self.task.spawn(env, async move {
-            for (group, epoch, index) in due {
+            for (group, epoch, release) in due {
                 if control.state().groups().get(&group).is_some_and(|group| group.epoch == epoch) {
                     // The control plane logs the outcome.
-                    let _ = control.submit(Action::ReleaseDraining { group, index }).await;
+                    let _ = control.submit(release).await;
                 }
             }
         });

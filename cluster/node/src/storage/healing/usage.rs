@@ -52,7 +52,7 @@ impl UsageReporter {
         for (_, group) in survey.served_groups().chain(ownership::log_groups(state)) {
             let Some(usage) = measure(dispatcher, survey, group).await? else { continue };
             if usage.differs_from(&group.usage) {
-                let list = if usage.incomplete == group.usage.incomplete { &mut others } else { &mut urgent };
+                let list = if usage.lacks_other_data_than(&group.usage) { &mut urgent } else { &mut others };
                 list.push(UsageReport { group: group.id, epoch: group.epoch, usage });
             }
         }
@@ -80,8 +80,12 @@ async fn measure<P: Platform>(
     if !group.is_shared() {
         // A lane that was never written has no status.
         let written = (0..).zip(lane_keys(group)).filter(|(index, _)| !group.unwritten_lanes.contains(index));
-        let bytes: Option<u64> = written.map(|(_, key)| Some(survey.lanes.get(&key)?.compacted_bytes)).sum();
-        return Ok(bytes.map(|bytes| GroupUsage { bytes, ..GroupUsage::default() }));
+        let lanes: Option<Vec<_>> = written.map(|(_, key)| survey.lanes.get(&key)).collect();
+        return Ok(lanes.map(|lanes| GroupUsage {
+            bytes: lanes.iter().map(|lane| lane.compacted_bytes).sum(),
+            shard_bytes: lanes.iter().map(|lane| lane.shard_bytes).sum(),
+            ..GroupUsage::default()
+        }));
     }
     let Some(lanes) = survey.lanes_of(group) else { return Ok(None) };
     let sum = |field: fn(&ReplicationStatus) -> u64| lanes.iter().map(|lane| field(lane)).sum();
@@ -89,6 +93,8 @@ async fn measure<P: Platform>(
         bytes: sum(|lane| lane.compacted_bytes),
         incomplete: lanes.iter().fold(0, |mask, lane| mask | lane.incomplete.0),
         rebuild_bytes: sum(|lane| lane.rebuild_bytes),
+        shard_bytes: sum(|lane| lane.shard_bytes),
+        incomplete_shards: lanes.iter().fold(0, |mask, lane| mask | lane.shards.incomplete),
         ..GroupUsage::default()
     };
     let mut extensions =

@@ -319,6 +319,7 @@ impl Tenant {
         NewVolume {
             compression: Some(self.plan.compression),
             replicas: is_first.then_some(self.plan.replicas),
+            erasure_code: None,
             min_replicas: is_first.then_some(self.plan.min_replicas),
             failure_domain: is_first.then_some(domain),
             dedup: self.dedup.clone(),

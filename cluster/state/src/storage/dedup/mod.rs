@@ -166,7 +166,8 @@ impl State {
             size_bytes: Some(BLOCK_STORE_BYTES),
             block_size_bytes: Some(4096),
             compression: Some(compression),
-            replicas: Some(model.policy.replicas),
+            replicas: Some(model.policy.replicas).filter(|_| model.policy.erasure_code.is_none()),
+            erasure_code: model.policy.erasure_code,
             min_replicas: Some(model.policy.min_replicas),
             failure_domain: Some(model.failure_domain.clone()),
             dedup: Some(DedupRole::Store(domain.clone())),
@@ -291,10 +292,13 @@ fn strengthen<'a>(
     let has_label = matches!(store.failure_domain, FailureDomain::Label(_));
     let widens = model.is_shared() && !has_label && store.failure_domain != model.failure_domain;
     let grows = replicas > store.policy.replicas;
+    // A wider form of the store's own code might not fit into the cluster.
+    let erasure_code = model.policy.erasure_code.filter(|code| grows && code.replicas() == replicas);
     (widens || grows || min_replicas > store.policy.min_replicas).then(|| Action::SetGroupPolicy {
         group: name.clone(),
         compression: None,
-        replicas: grows.then_some(replicas),
+        replicas: (grows && erasure_code.is_none()).then_some(replicas),
+        erasure_code,
         min_replicas: Some(min_replicas),
         failure_domain: widens.then(|| model.failure_domain.clone()),
     })

@@ -154,8 +154,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         // A slow store must not hold the lane's buffers, which compaction needs.
         let pool = self.env.pool(PoolPlan { limits: [2 * code.shards(); CLASS_BYTES.len()] });
         let append = async |(offset, pieces): (u32, Vec<Buf>)| {
-            let appends =
-                chunks.iter().zip(pieces.chunks(1)).map(|(chunk, piece)| chunk.append(self.epoch, offset, piece));
+            let appends = chunks
+                .iter()
+                .zip(pieces.chunks(1))
+                .map(|(chunk, piece)| chunk.append(self.epoch, offset, piece));
             self.on_shards(appends).await.map(drop)
         };
         let (encoder, mut checksums) = (code.encoder(), vec![0; code.shards()]);

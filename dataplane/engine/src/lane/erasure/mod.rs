@@ -112,17 +112,19 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         }
     }
 
-    /// Verifies that the lane does not depend on the draining stores of shard `index`. New shards never go there, so
-    /// the caller may commit their release.
+    /// Verifies that the lane does not depend on the draining stores of the shards in the bit mask `indexes`. New
+    /// shards never go there, so the caller may commit their release.
     ///
     /// # Errors
     /// [`LaneError::Unavailable`] if the rebuild or the conversion is not finished.
-    pub async fn verify_shard_release(&self, index: u8) -> Result<(), LaneError> {
+    pub async fn verify_shard_release(&self, indexes: u32) -> Result<(), LaneError> {
         self.0.refresh_shard_stores(true).await;
         self.0.check()?;
-        match self.0.segments.stripes().status().unplaced >> index & 1 {
+        match self.0.segments.stripes().status().unplaced & indexes {
             0 => Ok(()),
-            _ => Err(LaneError::Unavailable(format!("shard {index} of the group is not complete yet"))),
+            left => {
+                Err(LaneError::Unavailable(format!("shard {} is not complete yet", left.trailing_zeros())))
+            }
         }
     }
 }

@@ -138,19 +138,7 @@ impl<E: Env, D: Disk> Pool<E, D> {
         let mut timeouts = DeviceTimeouts::new(&self.inner.env);
         let is_in_use = || self.fence_of(key) > last_epoch;
         let unfinished = || StoreError::Disk(DiskError::Medium("the lane still has chunks".into()));
-        self.share(key);
-        for stat in self.list(Some(key)) {
-            if is_in_use() {
-                return Ok(());
-            }
-            let Some(chunk) = self.open(stat.id) else { continue };
-            match timeouts.wait(chunk.device(), self.delete(stat.id, last_epoch)).await {
-                None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
-                // A failed device keeps its chunks until it is drained or returns.
-                Some(Err(_)) if chunk.local().is_ok_and(|local| local.store().info().failed) => {}
-                Some(Err(error)) => return Err(error),
-            }
-        }
+        self.delete_shared(key, last_epoch, |_| true, &mut timeouts).await?;
         for store in self.stores().into_iter().filter(|store| !store.info().failed) {
             if is_in_use() {
                 return Ok(());
@@ -162,6 +150,41 @@ impl<E: Env, D: Disk> Pool<E, D> {
         if !is_in_use() {
             self.inner.shared.forget(key);
             let _ = self.inner.reserve_space(LaneId { key, index: 0 }, Reservation::default(), false);
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::discard_shared`], but deletes only the replicas or only the shards, which are the chunks of `lane`.
+    /// Returns false if a later owner has interrupted that.
+    ///
+    /// # Errors
+    /// The first error from a store.
+    pub async fn discard_part(&self, lane: LaneId, last_epoch: Epoch) -> Result<bool, StoreError> {
+        let mut timeouts = DeviceTimeouts::new(&self.inner.env);
+        self.delete_shared(lane.key, last_epoch, |other| other == lane, &mut timeouts).await?;
+        Ok(self.fence_of(lane.key) <= last_epoch)
+    }
+
+    /// Deletes the chunks of `key` that match, until an owner with an epoch above `last_epoch` fences the lane.
+    async fn delete_shared(
+        &self,
+        key: LaneKey,
+        last_epoch: Epoch,
+        matches: impl Fn(LaneId) -> bool,
+        timeouts: &mut DeviceTimeouts<'_, E>,
+    ) -> Result<(), StoreError> {
+        self.share(key);
+        for stat in self.list(Some(key)).into_iter().filter(|stat| matches(stat.id.lane)) {
+            if self.fence_of(key) > last_epoch {
+                break;
+            }
+            let Some(chunk) = self.open(stat.id) else { continue };
+            match timeouts.wait(chunk.device(), self.delete(stat.id, last_epoch)).await {
+                None | Some(Ok(()) | Err(StoreError::NotFound | StoreError::Fenced { .. })) => {}
+                // A failed device keeps its chunks until it is drained or returns.
+                Some(Err(_)) if chunk.local().is_ok_and(|local| local.store().info().failed) => {}
+                Some(Err(error)) => return Err(error),
+            }
         }
         Ok(())
     }

@@ -3,7 +3,7 @@
 //! accounting adds up, and nothing leaks after the lane is closed.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,6 +15,7 @@ use ashlar_engine::format::store::{
 use ashlar_engine::ids::{ChunkId, SegmentId, SegmentKind};
 use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_engine::store::pool::Pool;
+use ashlar_engine::testing::is_valid_stripe;
 use ashlar_env::Clock;
 use ashlar_sim::{DiskImage, Profile, Sim, SimEnv};
 
@@ -62,6 +63,9 @@ async fn recover_and_check(world: &World, env: &SimEnv) -> Result<MapHashes, Str
     // Delete the stale chunks whose ids were shared with chunks still being written at the first call.
     pool.delete_shadowed(LANE.key).await;
     check_replicas_match(world)?;
+    if has_all_devices {
+        check_stripes(world, &lane)?;
+    }
     check_space_accounting(&lane, &pool, has_all_devices).await?;
     lane.close().await.map_err(|error| format!("close: {error}"))?;
     drop((lane, pool));
@@ -84,10 +88,12 @@ async fn rebuild_all(env: &SimEnv, lane: &SimLane) -> Result<(), String> {
 }
 
 /// A sealed chunk on a disk.
-struct Sealed {
-    id: ChunkId,
+pub struct Sealed {
+    pub id: ChunkId,
     seal: Seal,
-    bytes: Vec<u8>,
+    /// The offset of `bytes` on the disk.
+    pub start: u64,
+    pub bytes: Vec<u8>,
     align_bytes: usize,
 }
 
@@ -106,7 +112,7 @@ impl Sealed {
 }
 
 /// Returns the sealed chunks on a disk.
-fn sealed(image: &DiskImage) -> Vec<Sealed> {
+pub fn sealed(image: &DiskImage) -> Vec<Sealed> {
     let superblock: [u8; SUPERBLOCK_BYTES] =
         image.read(0, SUPERBLOCK_BYTES).try_into().expect("it has this length");
     let geometry = Superblock::decode(&superblock).expect("it was formatted").geometry;
@@ -118,8 +124,15 @@ fn sealed(image: &DiskImage) -> Vec<Sealed> {
         });
         let header = copies.max_by_key(|header| header.sequence);
         if let Some(Content::Sealed(label, seal)) = header.map(|header| header.content) {
-            let bytes = image.read(geometry.data_start(slot), seal.length as usize);
-            chunks.push(Sealed { id: label.id, seal, bytes, align_bytes: geometry.align_bytes as usize });
+            let start = geometry.data_start(slot);
+            let bytes = image.read(start, seal.length as usize);
+            chunks.push(Sealed {
+                id: label.id,
+                seal,
+                start,
+                bytes,
+                align_bytes: geometry.align_bytes as usize,
+            });
         }
     }
     chunks
@@ -156,6 +169,32 @@ fn check_replicas_match(world: &World) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that the disks hold exactly the lane's stripes, each with correct parity and on distinct devices.
+pub fn check_stripes(world: &World, lane: &SimLane) -> Result<(), String> {
+    let mut stripes: BTreeMap<SegmentId, Vec<Sealed>> = BTreeMap::new();
+    for at in (0..world.disks.len()).filter(|at| !world.absent.borrow().contains(at)) {
+        let (chunks, mut seen) = (sealed(&world.control.image(world.disks[at])), BTreeSet::new());
+        for chunk in chunks.into_iter().filter(|chunk| chunk.id.lane == LANE.shards()) {
+            if !seen.insert(chunk.id.segment) {
+                return Err(format!("disk {at} has two shards of stripe {}", chunk.id.segment.0));
+            }
+            stripes.entry(chunk.id.segment).or_default().push(chunk);
+        }
+    }
+    for (number, shards) in &mut stripes {
+        shards.sort_by_key(|shard| shard.id.position());
+        let bytes: Vec<_> = shards.iter().map(|shard| &shard.bytes[..]).collect();
+        if !world.codes.iter().any(|code| is_valid_stripe(*code, &bytes)) {
+            let ids: Vec<_> = shards.iter().map(|shard| shard.id.replica_index).collect();
+            return Err(format!("stripe {} with shards {ids:?} is incomplete or has wrong parity", number.0));
+        }
+    }
+    match lane.replication_status().shards.stripes {
+        count if count == stripes.len() as u64 => Ok(()),
+        count => Err(format!("the lane has {count} stripes, but the disks have {}", stripes.len())),
+    }
+}
+
 /// Checks the space accounting: every slot is accounted for, live data fits into its segments, and the data
 /// exclusive to each version does not exceed the live data.
 async fn check_space_accounting(
@@ -173,7 +212,7 @@ async fn check_space_accounting(
                 held.len()
             ));
         }
-        chunks += held.iter().filter(|stat| stat.id.lane == LANE).count() as u64;
+        chunks += held.iter().filter(|stat| stat.id.lane.key == LANE.key).count() as u64;
     }
     let report = lane.report();
     let chunk_bytes = u64::from(pool.info().chunk_bytes);
@@ -190,7 +229,7 @@ async fn check_space_accounting(
     for snapshot in &report.snapshots {
         exclusive += lane.exclusive_bytes(snapshot.number).await.map_err(|error| error.to_string())?;
     }
-    let copies = if has_all_devices { u64::from(report.replicas) } else { 1 };
+    let copies = if has_all_devices && report.shard_bytes == 0 { u64::from(report.replicas) } else { 1 };
     if exclusive > report.live_bytes || report.live_bytes * copies > report.physical_bytes {
         return Err(format!(
             "{exclusive} exclusive bytes with {copies} replicas exceed the totals: {report:?}"

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use ashlar_engine::chunks::{Chunks, StoreError};
 use ashlar_engine::ids::{ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind};
-use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery};
+use ashlar_engine::lane::{Lane, LaneConfig, LaneError, Recovery, Stores};
 use ashlar_engine::lane_set::reserve_slots;
 use ashlar_engine::log::{
     CheckpointMin, CommitError, Coordinator, Decision, Inventory, LocalCoordinator, LogConfig,
@@ -18,6 +18,7 @@ use ashlar_engine::map::Shape;
 use ashlar_engine::remote::{AnyPool, AnyStore, PoolServer, ReadHandles, RemotePool, StoreMessage};
 use ashlar_engine::store::pool::Pool;
 use ashlar_engine::store::{ChunkStore, FormatOptions};
+use ashlar_engine::stripe::{Code, ShardRole, ShardStore};
 use ashlar_env::mesh::{Mesh, ReactorId};
 use ashlar_env::{Clock, Rng, Spawn};
 use ashlar_sim::{Control, Crash, DiskGeometry, DiskId, NodeId, SimEnv};
@@ -89,6 +90,7 @@ pub fn tiny(seed: u64) -> LaneConfig {
         table_bytes_max: [1500, 4 << 20][(seed / 2 % 2) as usize],
         free_share_min: 64,
         victims_max: 4,
+        encode_delay: Duration::from_millis(5),
         ..LaneConfig::default()
     }
 }
@@ -156,6 +158,10 @@ pub struct World {
     devices: Rc<RefCell<Vec<Uuid>>>,
     /// Number of replicas of each segment.
     pub replicas: usize,
+    /// The erasure codes that the lane may use. If there are none, it has no store for shards.
+    pub codes: Vec<Code>,
+    /// The erasure code that is set whenever the lane is opened.
+    pub code: Rc<Cell<Option<Code>>>,
     pub decisions: LocalCoordinator,
     pub config: LaneConfig,
     pub slot_bytes: u32,
@@ -190,6 +196,8 @@ impl World {
             blank: Rc::default(),
             devices: Rc::new(RefCell::new(disks.iter().map(|disk| device_of(disk.0)).collect())),
             replicas: 1,
+            codes: Vec::new(),
+            code: Rc::default(),
             decisions: LocalCoordinator::default(),
             disks,
             config,
@@ -215,6 +223,8 @@ impl World {
         }
         copy.absent.borrow_mut().clone_from(&self.absent.borrow());
         copy.replicas = self.replicas;
+        copy.codes.clone_from(&self.codes);
+        copy.code.set(self.code.get());
         copy.may_be_unreadable = self.may_be_unreadable;
         let known = self.decisions.checkpoint(LANE).into_iter().collect();
         copy.decisions = LocalCoordinator::with_commits(self.decisions.decisions(), known);
@@ -322,6 +332,16 @@ impl World {
         if self.reactor == 0 || lane == LANE { stores.to_vec() } else { self.register_remote(lane).await }
     }
 
+    /// Adds the store for the shards of `lane` to its `replicas`, if it may have any.
+    async fn with_shards(&self, replicas: Vec<Store>, lane: LaneId) -> Stores<Store> {
+        let store = match self.reactor {
+            _ if self.codes.is_empty() => return replicas.into(),
+            0 => replicas[0].clone(),
+            _ => self.remote().register_lane(lane.shards(), Some(2)).await.swap_remove(0),
+        };
+        Stores { replicas, shards: vec![ShardStore { store, role: ShardRole::All, has_replica: true }] }
+    }
+
     /// Formats all disks and returns the stores of [`LANE`].
     pub async fn format(&self) -> Vec<Store> {
         self.lane_stores(self.format_pool().await).await
@@ -364,9 +384,15 @@ impl World {
     }
 
     pub async fn create_lane(&self, stores: &[Store], lane: LaneId) -> SimLane {
-        let stores = self.stores_for(stores, lane).await;
+        let stores = self.with_shards(self.stores_for(stores, lane).await, lane).await;
         let created = Lane::create_with(self.env(), stores, lane, self.coordinator(), self.config).await;
-        created.expect("there is space")
+        created.inspect(|lane| self.set_code(lane)).expect("there is space")
+    }
+
+    fn set_code(&self, lane: &SimLane) {
+        if !self.codes.is_empty() {
+            lane.set_erasure_code(self.code.get());
+        }
     }
 
     pub async fn open_lane(&self, stores: &[Store], lane: LaneId) -> Result<SimLane, LaneError> {
@@ -414,7 +440,7 @@ impl World {
     pub async fn open_on(&self, pool: &Pool<SimEnv, TestDisk>) -> Result<(SimLane, Recovery), LaneError> {
         let mut tries = 0;
         loop {
-            let stores = self.lane_stores(pool.clone()).await;
+            let stores = self.with_shards(self.lane_stores(pool.clone()).await, LANE).await;
             match Lane::open_with(self.env(), stores, LANE, self.coordinator(), self.config).await {
                 // A device failed during recovery. Retry without it, as [`ashlar_engine::lane_set`] does.
                 Err(LaneError::Store(error))
@@ -430,7 +456,7 @@ impl World {
                         // `LaneSet` also deletes these chunks, because they would block rebuilds.
                         pool.delete_shadowed(LANE.key).await;
                     }
-                    return opened;
+                    return opened.inspect(|(lane, _)| self.set_code(lane));
                 }
             }
         }

@@ -78,12 +78,26 @@ impl Run {
         if self.env.random_below(2) == 0 { Crash::Power } else { Crash::Process }
     }
 
+    /// Sometimes converts a lane that may have stripes to another code, or to replicas.
+    fn change_code(&self, lane: &SimLane) {
+        let World { codes, code, control, .. } = &self.workload.world;
+        if codes.is_empty() || self.env.random_below(2) == 0 {
+            return;
+        }
+        code.set(codes.get(self.env.random_below(codes.len() as u64 + 1) as usize).copied());
+        lane.set_erasure_code(code.get());
+        if lane.replication_status().shards.outdated_stripes > 0 {
+            control.marks().hit("stripes were outdated");
+        }
+    }
+
     /// Runs a workload with a device fault or a crash in the middle. Returns the reopened lane.
     async fn round(&self, lane: SimLane) -> Option<SimLane> {
         let (env, workload) = (&self.env, &self.workload);
         let busy = workload.work(&lane);
         let stop = rebuild_in_background(workload, &lane);
         env.sleep_until(env.now().plus(Duration::from_micros(env.random_below(40_000)))).await;
+        self.change_code(&lane);
         let device = env.random_below(workload.world.disks.len() as u64) as usize;
         // If slow devices are dropped, new data may have a single replica, so inject only hangs and delays.
         let faults = if self.waits_for_slow_devices { &FAULTS[..] } else { &FAULTS[..2] };
@@ -113,6 +127,9 @@ impl Run {
             workload.world.absent.borrow_mut().insert(device);
         }
         let mut lane = self.reopen(self.power()).await?;
+        if lane.replication_status().shards.degraded_stripes > 0 {
+            workload.world.control.marks().hit("stripes were degraded");
+        }
         workload.audit(&lane, env).await;
         if is_removed {
             let busy = workload.work(&lane);
@@ -149,6 +166,16 @@ impl Run {
 
 /// Runs one seed.
 pub fn run(seed: u64, devices: usize, replicas: usize, marks: &mut Marks) -> Result<(), Failure> {
+    run_with(seed, devices, marks, |world| world.replicas = replicas)
+}
+
+/// Runs one seed in a world that `configure` has changed.
+pub fn run_with(
+    seed: u64,
+    devices: usize,
+    marks: &mut Marks,
+    configure: impl FnOnce(&mut World),
+) -> Result<(), Failure> {
     let mut rng = Prng::split(seed, "replicas", 0);
     let mut profile = Profile::swarm(seed);
     profile.pool = Profile::fault_free().pool;
@@ -166,7 +193,7 @@ pub fn run(seed: u64, devices: usize, replicas: usize, marks: &mut Marks) -> Res
     }
     let control = sim.control();
     let mut world = World::with_disks(&control, config, &vec![geometry; devices]);
-    world.replicas = replicas;
+    configure(&mut world);
     let hosts = vec![Host::new(&world, 1, 512, 8 * 30), Host::new(&world, 2, 4096, 40)];
     for host in &hosts {
         host.first_writer.set(u32::from(host.number == 2) * 16);

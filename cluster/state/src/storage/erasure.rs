@@ -1,0 +1,160 @@
+//! The erasure code of a group, and the rules for choosing one. `docs/design/erasure-coding.md` has the design.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use crate::names::object::parsed_text;
+use crate::{ApiErrorKind, Backing, Name, NameError, NewVolume, NodeId, REPLICAS_MAX, Reason, State};
+
+/// Maximum number of shards of a stripe.
+pub const SHARDS_MAX: u8 = 20;
+/// Maximum number of parity shards. Data that is not encoded yet has one replica more.
+pub const PARITY_SHARDS_MAX: u8 = REPLICAS_MAX - 1;
+
+/// A Reed-Solomon code with k data shards and m parity shards, written `k+m`. Any k shards recover the data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct ErasureCode {
+    data: u8,
+    parity: u8,
+}
+
+impl ErasureCode {
+    /// Parses a code such as `4+2`.
+    ///
+    /// # Errors
+    /// If `text` has another form, or a number is out of range.
+    pub fn parse(text: &str) -> Result<Self, NameError> {
+        let invalid =
+            |why: String| Err(NameError::new(format!("{text:?} is not a valid erasure code: {why}")));
+        let number = |text: &str| text.parse::<u32>().ok().filter(|_| !text.starts_with('+'));
+        match text.split_once('+').and_then(|(data, parity)| number(data).zip(number(parity))) {
+            None => invalid("expected DATA+PARITY, such as 4+2".into()),
+            Some((..2, _)) => invalid("it needs at least 2 data shards; use replicas instead".into()),
+            Some((_, parity)) if !(1..=PARITY_SHARDS_MAX.into()).contains(&parity) => {
+                invalid(format!("it needs 1 to {PARITY_SHARDS_MAX} parity shards"))
+            }
+            Some((data, parity)) if data.saturating_add(parity) > SHARDS_MAX.into() => {
+                invalid(format!("it may have at most {SHARDS_MAX} shards in total"))
+            }
+            Some((data, parity)) => Ok(Self { data: data as u8, parity: parity as u8 }),
+        }
+    }
+
+    /// Returns k.
+    pub fn data(self) -> u8 {
+        self.data
+    }
+
+    /// Returns m.
+    pub fn parity(self) -> u8 {
+        self.parity
+    }
+
+    /// Returns k + m.
+    pub fn shards(self) -> u8 {
+        self.data + self.parity
+    }
+
+    /// Returns the replica count that survives as many failures.
+    pub fn replicas(self) -> u8 {
+        self.parity + 1
+    }
+}
+
+parsed_text!(ErasureCode);
+
+impl From<ErasureCode> for String {
+    fn from(code: ErasureCode) -> Self {
+        code.to_string()
+    }
+}
+
+impl fmt::Display for ErasureCode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}+{}", self.data, self.parity)
+    }
+}
+
+/// Returns the replica count that a request asks for, directly or by its erasure code.
+pub(crate) fn requested_replicas(
+    replicas: Option<u8>,
+    code: Option<ErasureCode>,
+) -> Result<Option<u8>, Reason> {
+    if replicas.is_some() && code.is_some() {
+        return Err(Reason::new(
+            ApiErrorKind::Invalid,
+            "a group has either a replica count or an erasure code",
+        )
+        .hint("omit --replicas or --ec"));
+    }
+    Ok(replicas.or(code.map(ErasureCode::replicas)))
+}
+
+/// Builds the error for a thick volume in an erasure-coded group.
+pub(crate) fn thick_conflict() -> Reason {
+    Reason::new(ApiErrorKind::Conflict, "an erasure-coded group cannot have thick volumes")
+        .hint("use thin volumes, or a replicated group")
+}
+
+impl State {
+    /// Checks that the group of `new` has, or can be created with, the requested erasure code.
+    pub(super) fn check_erasure_code(&self, name: &Name, new: &NewVolume) -> Result<(), Reason> {
+        let existing = self.groups.get(name).map(|group| group.policy.erasure_code);
+        if new.erasure_code.is_some() && !new.backing.is_log() {
+            return Err(Reason::new(
+                ApiErrorKind::Invalid,
+                "only log-structured volumes can be erasure-coded",
+            )
+            .hint("omit --ec"));
+        }
+        let is_requested = requested_replicas(new.replicas, new.erasure_code)?.is_some();
+        if let Some(code) = existing.filter(|code| is_requested && *code != new.erasure_code) {
+            let actual =
+                code.map_or("is not erasure-coded".to_owned(), |it| format!("has the erasure code {it}"));
+            return Err(Reason::new(ApiErrorKind::Conflict, format!("group {name} {actual}")).hint(
+                "omit --ec and --replicas, or choose another group; `ashlar group set` changes a group",
+            ));
+        }
+        if existing.unwrap_or(new.erasure_code).is_some() && new.backing == (Backing::Log { thick: true }) {
+            return Err(thick_conflict());
+        }
+        new.erasure_code
+            .filter(|_| existing.is_none())
+            .map_or(Ok(()), |it| self.check_devices_for(it, self.local_node()))
+    }
+
+    /// Checks that `node` has a device for each shard of `code`.
+    pub(crate) fn check_devices_for(&self, code: ErasureCode, node: NodeId) -> Result<(), Reason> {
+        let devices =
+            self.devices_of(node).filter(|device| device.state == crate::DeviceState::Active).count();
+        if devices >= code.shards().into() {
+            return Ok(());
+        }
+        let (needed, name) = (code.shards(), self.node_name(node));
+        let cause = format!(
+            "the erasure code {code} needs {needed} nodes, or {needed} active devices on one node, but node {name} has \
+             {devices}"
+        );
+        Err(Reason::new(ApiErrorKind::Conflict, cause)
+            .hint("add nodes, add devices with `ashlar device add PATH`, or choose a code with fewer shards"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn codes_are_parsed_and_validated() {
+        for text in ["2+1", "4+2", "17+3", "19+1"] {
+            assert_eq!(ErasureCode::parse(text).unwrap().to_string(), text);
+        }
+        for text in
+            ["", "4", "4+", "+2", "4++2", "4+2+1", "-4+2", "1+2", "4+0", "4+4", "19+2", "4294967295+2"]
+        {
+            assert!(ErasureCode::parse(text).is_err(), "{text}");
+        }
+    }
+}

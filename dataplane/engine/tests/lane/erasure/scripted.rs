@@ -1,0 +1,318 @@
+//! Encoding, degraded reads, repair, compaction and conversion, one at a time.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::time::Duration;
+
+use ashlar_engine::chunks::Chunks;
+use ashlar_engine::ids::ChunkId;
+use ashlar_engine::lane::{LaneError, VerifyReport};
+use ashlar_engine::store::pool::Pool;
+use ashlar_engine::stripe::{Code, ShardStatus};
+use ashlar_env::disk::{Disk, DiskError, Durability};
+use ashlar_env::{Buf, Clock, Env};
+use ashlar_sim::{Crash, DiskGeometry, Prng, Profile, Sim, SimEnv};
+
+use crate::harness::cold_start::{self, check_stripes};
+use crate::harness::faulty_disk::TestDisk;
+use crate::harness::helpers::{id, pool};
+use crate::harness::world::{LANE, SimLane, World, tiny};
+use crate::seeds::reproducible;
+
+const BLOCK_BYTES: usize = 4096;
+const SLOTS: u64 = 200;
+
+fn code(data: u8, parity: u8) -> Code {
+    Code::new(data, parity).unwrap()
+}
+
+/// Returns the contents of a block, which no other block or version has.
+fn contents(block: usize, version: u64) -> Buf {
+    let (mut buf, mut rng) =
+        (pool().try_alloc(BLOCK_BYTES).unwrap(), Prng::split(version, "block", block as u64));
+    buf.chunks_exact_mut(4).for_each(|word| word.copy_from_slice(&(rng.below(1 << 32) as u32).to_le_bytes()));
+    buf.freeze()
+}
+
+/// A lane with one volume.
+struct Fixture {
+    world: World,
+    env: SimEnv,
+    pool: Pool<SimEnv, TestDisk>,
+    lane: SimLane,
+    /// The version of each block.
+    versions: Vec<u64>,
+}
+
+/// Runs `body` on a lane with `blocks` encoded blocks. The first of `codes` is in use.
+fn run<F: Future<Output = ()>>(
+    devices: usize,
+    codes: &[Code],
+    blocks: usize,
+    body: impl FnOnce(Fixture) -> F + 'static,
+) {
+    let sim = reproducible(Sim::new(7, Profile::fault_free()));
+    let control = sim.control();
+    let mut world =
+        World::with_disks(&control, tiny(2), &vec![DiskGeometry::of_bytes((SLOTS + 1) << 16); devices]);
+    world.codes = codes.to_vec();
+    world.code.set(Some(codes[0]));
+    world.replicas = codes[0].parity() + 1;
+    control.goal_on(control.node("driver", 1), 0, move |env| async move {
+        let lane = world.create(&world.format().await).await;
+        assert_eq!(lane.create_volume(id(1), (blocks * BLOCK_BYTES) as u64).await, Ok(1));
+        drop(lane);
+        world.restart(Crash::Power);
+        let pool = world.open_pool().await;
+        let lane = world.open_on(&pool).await.unwrap().0;
+        let mut fixture = Fixture { world, env, pool, lane, versions: vec![0; blocks] };
+        fixture.overwrite(0..blocks).await;
+        fixture.lane.encode_all().await.unwrap();
+        assert!(fixture.shards().stripes > 0);
+        body(fixture).await;
+    });
+    sim.run().unwrap_or_else(|failure| panic!("{failure}"));
+}
+
+impl Fixture {
+    async fn overwrite(&mut self, blocks: impl Iterator<Item = usize>) {
+        for block in blocks {
+            self.versions[block] += 1;
+            let (start, data) = ((block * BLOCK_BYTES) as u64, contents(block, self.versions[block]));
+            self.lane.disk(1, 512).write(start, data, Durability::Fua).await.unwrap();
+        }
+    }
+
+    /// Reads every block, and returns the errors. Panics on wrong data.
+    async fn read_errors(&self) -> Vec<DiskError> {
+        let (mut errors, pool) = (Vec::new(), pool());
+        for (block, version) in self.versions.iter().enumerate() {
+            let buf = pool.try_alloc(BLOCK_BYTES).unwrap();
+            match self.lane.disk(1, 512).read((block * BLOCK_BYTES) as u64, buf).await {
+                Ok(read) => assert!(read[..] == contents(block, *version)[..], "block {block} is wrong"),
+                Err(error) => errors.push(error),
+            }
+        }
+        errors
+    }
+
+    /// Checks the data, the parity, and a recovery from the disks as they are.
+    async fn audit(&self) {
+        assert_eq!(self.read_errors().await, []);
+        self.settle().await;
+        assert_eq!(check_stripes(&self.world, &self.lane), Ok(()));
+        cold_start::start(&self.world).unwrap();
+    }
+
+    async fn settle(&self) {
+        self.env.sleep_until(self.env.now().plus(Duration::from_secs(30))).await;
+    }
+
+    /// Cuts the power, and starts again without the disks in `absent`.
+    async fn restart(&mut self, absent: &[usize]) -> Result<(), LaneError> {
+        *self.world.absent.borrow_mut() = absent.iter().copied().collect();
+        self.world.restart(Crash::Power);
+        self.pool = self.world.open_pool().await;
+        self.lane = self.world.open_on(&self.pool).await?.0;
+        Ok(())
+    }
+
+    fn shards(&self) -> ShardStatus {
+        self.lane.replication_status().shards
+    }
+
+    /// Returns the raw bytes per byte of the volume.
+    fn overhead(&self) -> f64 {
+        self.lane.report().physical_bytes as f64 / (self.versions.len() * BLOCK_BYTES) as f64
+    }
+
+    /// Returns the shards on each disk.
+    fn placement(&self) -> Vec<Vec<ChunkId>> {
+        let ids =
+            self.pool.stores().into_iter().map(|store| store.list(None).into_iter().map(|stat| stat.id));
+        ids.map(|ids| ids.filter(|id| id.lane == LANE.shards()).collect()).collect()
+    }
+
+    /// Flips a bit in every sector of shard `index` of the oldest stripe.
+    async fn corrupt(&self, index: u8) {
+        let placement = self.placement();
+        let oldest = placement.iter().flatten().map(|id| id.segment).min().unwrap();
+        let is_wanted = |id: &ChunkId| id.segment == oldest && id.position() == index;
+        let at = placement.iter().position(|ids| ids.iter().any(is_wanted)).unwrap();
+        let chunks = cold_start::sealed(&self.world.control.image(self.world.disks[at]));
+        let chunk =
+            chunks.into_iter().find(|chunk| chunk.id.lane == LANE.shards() && is_wanted(&chunk.id)).unwrap();
+        let env = self.world.env();
+        let mut buf = env.buffers().alloc(chunk.bytes.len()).await;
+        buf.copy_from_slice(&chunk.bytes);
+        buf.iter_mut().skip(usize::from(index)).step_by(512).for_each(|byte| *byte ^= 1);
+        env.open_disk(self.world.disks[at]).write(chunk.start, buf.freeze(), Durability::Fua).await.unwrap();
+    }
+
+    async fn convert(&self, code: Option<Code>) {
+        self.world.code.set(code);
+        self.lane.set_erasure_code(code);
+        while self.shards().outdated_stripes > 0 {
+            self.settle().await;
+        }
+        self.audit().await;
+    }
+}
+
+#[test]
+fn encoding_halves_the_space_of_three_replicas() {
+    run(6, &[code(4, 2)], 2400, async |fixture| {
+        fixture.audit().await;
+        let (encoded, report) = (fixture.overhead(), fixture.lane.report());
+        assert_eq!(report.parity_bytes * 3, report.shard_bytes);
+        let verified = RefCell::<VerifyReport>::default();
+        fixture.lane.verify(u64::MAX, &verified).await.unwrap();
+        assert!(verified.borrow().is_valid() && verified.borrow().corruptions.is_empty(), "{verified:?}");
+        assert!(report.shard_bytes * 4 > report.physical_bytes * 3, "{encoded}: {report:?}");
+    });
+}
+
+#[test]
+fn every_block_is_readable_without_any_two_devices() {
+    run(6, &[code(4, 2)], 200, async |mut fixture| {
+        for absent in (0..6).flat_map(|one| (0..one).map(move |other| [one, other])) {
+            fixture.restart(&absent).await.unwrap();
+            assert_eq!(fixture.read_errors().await, [], "without {absent:?}");
+            assert_eq!((fixture.shards().spare_min, fixture.shards().rebuildable_shards), (Some(0), 0));
+            fixture.restart(&[]).await.unwrap();
+            fixture.lane.rebuild(|_, _| {}).await.unwrap();
+        }
+        fixture.audit().await;
+    });
+}
+
+#[test]
+fn the_widest_code_survives_three_missing_devices() {
+    run(20, &[code(17, 3)], 600, async |mut fixture| {
+        fixture.restart(&[0, 7, 19]).await.unwrap();
+        assert_eq!(fixture.read_errors().await, []);
+    });
+}
+
+#[test]
+fn reads_fail_while_too_many_shards_are_gone() {
+    run(6, &[code(4, 2)], 200, async |mut fixture| {
+        fixture.world.disk_states[..3].iter().for_each(|state| state.gone.set(true));
+        assert!(!fixture.read_errors().await.is_empty());
+        fixture.world.disk_states.iter().for_each(|state| state.gone.set(false));
+        let refused = fixture.restart(&[0, 1, 2]).await;
+        assert!(matches!(refused, Err(LaneError::Unavailable(_))), "{refused:?}");
+        fixture.restart(&[]).await.unwrap();
+        fixture.audit().await;
+    });
+}
+
+#[test]
+fn reads_avoid_hung_devices() {
+    run(6, &[code(4, 2)], 200, async |fixture| {
+        fixture.world.disk_states[..2].iter().for_each(|state| state.hangs.set(true));
+        let started = fixture.env.now();
+        assert_eq!(fixture.read_errors().await, []);
+        assert!(fixture.env.now().since(started) < Duration::from_secs(20));
+    });
+}
+
+#[test]
+fn a_read_repairs_corrupt_shards() {
+    run(6, &[code(4, 2)], 200, async |fixture| {
+        // The first decoding uses the other corrupt shard.
+        fixture.corrupt(0).await;
+        fixture.corrupt(4).await;
+        fixture.audit().await;
+        assert_eq!(fixture.lane.replication_status().repaired, 2);
+    });
+}
+
+#[test]
+fn a_scrub_repairs_corrupt_parity() {
+    run(6, &[code(4, 2)], 200, async |fixture| {
+        fixture.corrupt(5).await;
+        assert!(check_stripes(&fixture.world, &fixture.lane).is_err());
+        fixture.lane.scrub(1 << 40).await;
+        assert_eq!(
+            (fixture.lane.report().scrub.corruptions, fixture.lane.replication_status().repaired),
+            (vec![], 1)
+        );
+        fixture.audit().await;
+    });
+}
+
+#[test]
+fn too_many_corrupt_shards_cause_errors_and_are_reported() {
+    run(3, &[code(2, 1)], 200, async |fixture| {
+        fixture.corrupt(0).await;
+        fixture.corrupt(2).await;
+        let errors = fixture.read_errors().await.len();
+        assert!((1..16).contains(&errors), "{errors}");
+        fixture.lane.scrub(1 << 40).await;
+        assert!(!fixture.lane.report().scrub.corruptions.is_empty());
+        assert_eq!(
+            (fixture.read_errors().await.len(), fixture.lane.replication_status().repaired),
+            (errors, 0)
+        );
+    });
+}
+
+#[test]
+fn a_rebuild_writes_only_the_lost_shards() {
+    run(7, &[code(4, 2)], 400, async |mut fixture| {
+        fixture.settle().await;
+        let mut before = fixture.placement();
+        let lost = before.remove(0);
+        fixture.restart(&[0]).await.unwrap();
+        assert_eq!(fixture.shards().rebuildable_shards, lost.len() as u64);
+        fixture.lane.rebuild(|_, _| {}).await.unwrap();
+        assert_eq!(fixture.shards().degraded_stripes, 0);
+        for (before, after) in before.iter().zip(fixture.placement()) {
+            assert!(before.iter().all(|id| after.contains(id)), "a healthy shard has moved");
+        }
+        fixture.audit().await;
+        fixture.restart(&[0, 1, 2]).await.unwrap();
+        assert_eq!(fixture.read_errors().await, []);
+    });
+}
+
+#[test]
+fn compaction_frees_stripes_under_random_overwrites() {
+    // Three replicas of the volume would not fit.
+    const BLOCKS: usize = 3000;
+    run(4, &[code(2, 2)], BLOCKS, async |mut fixture| {
+        let mut rng = Prng::split(1, "overwrites", 0);
+        fixture.overwrite((0..3 * BLOCKS).map(|_| rng.below(BLOCKS as u64) as usize)).await;
+        fixture.audit().await;
+    });
+}
+
+#[test]
+fn a_lane_converts_between_codes_and_replicas() {
+    run(5, &[code(2, 1), code(4, 1)], 600, async |fixture| {
+        let narrow = fixture.overhead();
+        fixture.convert(Some(code(4, 1))).await;
+        let report = fixture.lane.report();
+        assert!(report.parity_bytes > 0 && report.parity_bytes * 5 == report.shard_bytes);
+        fixture.convert(None).await;
+        assert_eq!(fixture.lane.report().shard_bytes, 0);
+        assert!(fixture.overhead() > narrow);
+        fixture.convert(Some(code(2, 1))).await;
+        assert!(fixture.shards().stripes > 0);
+    });
+}
+
+#[test]
+fn data_stays_replicated_while_a_device_is_missing() {
+    run(3, &[code(2, 1)], 200, async |mut fixture| {
+        fixture.restart(&[1]).await.unwrap();
+        fixture.overwrite(0..200).await;
+        assert!(matches!(fixture.lane.encode_all().await, Err(LaneError::Unavailable(_))));
+        assert_eq!(fixture.read_errors().await, []);
+        fixture.restart(&[]).await.unwrap();
+        fixture.lane.encode_all().await.unwrap();
+        assert!(fixture.shards().stripes > 0);
+        fixture.audit().await;
+    });
+}
