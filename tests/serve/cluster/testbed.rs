@@ -61,6 +61,18 @@ impl Testbed {
         self.nodes.remove(name).unwrap().0.crash();
     }
 
+    /// Kills a node, and returns its directory.
+    pub fn stop(&mut self, name: &str) -> NodeDir {
+        let (node, dir) = self.nodes.remove(name).unwrap();
+        node.crash();
+        dir
+    }
+
+    /// Starts a node that was stopped.
+    pub fn restart(&mut self, name: &str, dir: NodeDir) {
+        self.nodes.insert(name.to_owned(), (dir.start(), dir));
+    }
+
     /// Drains and removes a node.
     pub fn remove(&mut self, name: &str) {
         run_eventually(self.api(), &format!("node remove {name} --yes --watch"));
@@ -79,12 +91,14 @@ impl Testbed {
 
     /// Creates and fills volumes with 3 replicas.
     pub fn fill(&mut self, volumes: u64, volume_bytes: u64) {
+        self.fill_with(volumes, volume_bytes, "--replicas 3");
+    }
+
+    /// Creates volumes with the command line `options`, and fills them.
+    pub fn fill_with(&mut self, volumes: u64, volume_bytes: u64, options: &str) {
         (self.volumes, self.volume_bytes) = (volumes, volume_bytes >> 20 << 20);
         for (number, node) in (0..volumes).zip(self.nodes_with(NodeRole::Storage).into_iter().cycle()) {
-            run_eventually(
-                node,
-                &format!("volume create v{number} --size {} --replicas 3", self.volume_bytes),
-            );
+            run_eventually(node, &format!("volume create v{number} --size {} {options}", self.volume_bytes));
             run(node, &format!("target create v{number} --any-host"));
             run(node, &format!("target attach v{number} v{number}"));
         }
@@ -186,15 +200,20 @@ impl Testbed {
         }
     }
 
-    /// Verifies all data on all replicas, and that no device has a chunk that does not belong there.
-    pub fn finish(mut self) {
-        self.verify_load();
-        self.loads.clear();
+    /// Reads and compares every block that the volumes were filled with.
+    pub fn verify_data(&self) {
         self.for_each_piece(|call, lba, piece| {
             let blocks = (piece.len() / BLOCK_BYTES) as u32;
             let data = call(io::read(1, lba, blocks), Data::FromController(piece.len() as u32), &[]);
             assert!(data == piece, "wrong data at block {lba}");
         });
+    }
+
+    /// Verifies all data on all replicas, and that no device has a chunk that does not belong there.
+    pub fn finish(mut self) {
+        self.verify_load();
+        self.loads.clear();
+        self.verify_data();
         self.wait_until_settled("the cluster is at rest", |_| true);
         run_eventually(self.api(), "debug check");
         // No node must notice that the others die.

@@ -16,7 +16,7 @@ use ashlar_state::{ApiErrorKind, GroupId, Reason};
 
 use super::devices::MissingDevices;
 use super::dispatch::Dispatcher;
-use super::engine::{Engine, compression_of, snapshot_number};
+use super::engine::{Engine, code_of, compression_of, snapshot_number};
 use super::error::{first_error, growth_reason, reason};
 use super::groups::Groups;
 use super::placement::GroupLane;

@@ -60,6 +60,7 @@ pub(super) fn group_plan(replicas: u8, min_replicas: u8, lanes: u8) -> GroupPlan
     GroupPlan {
         replicas,
         min_replicas,
+        erasure_code: None,
         label: None,
         is_thin: false,
         lanes,

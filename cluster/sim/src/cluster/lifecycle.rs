@@ -22,6 +22,7 @@ use crate::nodes::tenant::Tenant;
 const SMALL_GROUP: GroupPlan = GroupPlan {
     replicas: 3,
     min_replicas: 2,
+    erasure_code: None,
     label: None,
     is_thin: false,
     lanes: 1,

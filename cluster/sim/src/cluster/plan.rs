@@ -94,6 +94,7 @@ impl Plan {
             GroupPlan {
                 replicas: storage_nodes.min(replicas),
                 min_replicas: if storage_nodes < replicas { 1 } else { min_replicas },
+                erasure_code: None,
                 label: None,
                 is_thin: false,
                 lanes: rng.between(1, reactors_min) as u8,

@@ -1,9 +1,11 @@
 //! The parameters of a run, derived from its seed.
 
+use std::time::Duration;
+
 use ashlar_config::{Placement, Repair};
 use ashlar_engine::lane::LaneConfig;
 use ashlar_sim::{DiskGeometry, Prng, Rate};
-use ashlar_state::{Compression, NodeRole};
+use ashlar_state::{Compression, ErasureCode, NodeRole};
 
 /// Coverage marks: states that a range of seeds must reach between them.
 pub const MARKS: &[&str] = &[
@@ -89,6 +91,8 @@ pub enum Membership {
 pub struct GroupPlan {
     pub replicas: u8,
     pub min_replicas: u8,
+    /// The initial erasure code, which `replicas` must suit.
+    pub erasure_code: Option<ErasureCode>,
     /// The label that is the failure domain of a shared group. By default, that is the node.
     pub label: Option<&'static str>,
     pub lanes: u8,
@@ -115,6 +119,7 @@ impl NodePlan {
         let group = |rng: &mut Prng| GroupPlan {
             replicas: rng.between(replicas_min, 3.min(replicas_min + 1)) as u8,
             min_replicas: 1,
+            erasure_code: None,
             label: None,
             is_thin: false,
             lanes: rng.between(1, 2.min(reactors.into())) as u8,
@@ -143,6 +148,8 @@ impl NodePlan {
             batch_bytes: 64 << 10,
             // Hosts write too little to fill the devices, so compaction must start early.
             free_share_min: if rng.hits(Rate::percent(50)) { 250 } else { 1 },
+            encode_delay: Duration::from_secs(1),
+            encode_live_percent_min: 0,
             ..LaneConfig::default()
         };
         lanes.log.record_bytes_max = 96 << 10;

@@ -7,7 +7,7 @@ use ashlar_cluster_sim::cluster::healing::{MARKS, run, scripts};
 use crate::cluster::{FAILOVER_MAX, assert_race_detects, assert_within};
 
 /// The checks that notice lost data: a read returns other data, fails, or never completes.
-const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
+pub const DATA_LOSS: &[&str] = &["register", "status", "liveness"];
 
 #[test]
 fn healing_at_random() {

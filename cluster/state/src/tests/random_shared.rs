@@ -102,7 +102,8 @@ impl Bench {
         } else if !tombstones.is_empty() {
             for tombstone in &tombstones {
                 if let Tombstone::Replicas { group, .. } = tombstone {
-                    assert!(!self.state.seen_from(node).stores_lane(*group));
+                    let stored = self.state.group_by_id(*group).map(|(_, group)| group);
+                    assert!(stored.is_none_or(|it| it.replica_index(node).is_none()));
                     self.chunks.remove(&(node, *group));
                 }
             }
@@ -123,10 +124,13 @@ impl Bench {
         let domain = ["node", "node", "rack", "device"][self.pick(4) as usize].parse().ok();
         let group = name(&group);
         let (other, index) = (NodeId(1 + self.pick(NODES)), self.pick(3) as u8);
-        match self.pick(32) {
+        let erasure_code = ["2+1", "2+2", "3+1", "", "", ""][self.pick(6) as usize].parse().ok();
+        let count = count.filter(|_| erasure_code.is_none());
+        match self.pick(36) {
             0..=3 => Action::CreateVolume(NewVolume {
                 id: VolumeId(Uuid::from_u128(self.number().into())),
                 replicas: count.filter(|_| self.pick(3) == 0),
+                erasure_code,
                 failure_domain: domain.filter(|_| self.pick(3) == 0),
                 ..log_volume(volume.as_str())
             }),
@@ -140,7 +144,7 @@ impl Bench {
                 group,
                 compression: None,
                 replicas: count,
-                erasure_code: None,
+                erasure_code,
                 min_replicas: Some(self.pick(6) as u8).filter(|count| *count < 3),
                 failure_domain: domain.filter(|_| self.pick(3) == 0),
             },
@@ -160,6 +164,11 @@ impl Bench {
                 Action::CloneVolume(NewClone::base(id, SnapshotVolumeName { snapshot, volume: None }))
             }
             26..=31 => self.action_with_base(volume, group),
+            32..=34 => {
+                let cause = [MoveCause::Heal, MoveCause::Drain, MoveCause::Balance][usize::from(index)];
+                Action::ReplaceShard { group, from: other, to: node, cause }
+            }
+            35 => Action::ReleaseShards { group, indexes: self.pick(16) as u32 },
             _ => Action::ReplaceNode { node },
         }
     }

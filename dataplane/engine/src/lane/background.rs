@@ -151,10 +151,11 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         self.0.request(Request::Space).await
     }
 
-    /// Does the background work now: reclaims deleted snapshots and volumes, and compacts until that gains nothing.
+    /// Does the background work now: reclaims deleted snapshots and volumes, compacts until that gains nothing, and
+    /// erasure-codes what it can.
     ///
     /// # Errors
-    /// Any error from a checkpoint.
+    /// Any error from a checkpoint, or from [`Self::encode_all`].
     pub async fn optimize(&self) -> Result<(), LaneError> {
         let inner = &*self.0;
         inner.request(Request::Checkpoint).await?;
@@ -167,7 +168,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
                 break;
             }
         }
-        Ok(())
+        self.encode_all().await
     }
 
     /// Does most of the work of [`Self::close`] and of the next recovery while hosts keep writing: saves the

@@ -55,6 +55,8 @@ pub struct LaneConfig {
     pub dedup: DedupConfig,
     /// The time for which a sealed segment stays replicated before it is erasure-coded, unless space is short.
     pub encode_delay: Duration,
+    /// A segment with less live data than this share of its capacity is left to compaction, and not encoded.
+    pub encode_live_percent_min: u8,
     /// Deliberate bugs that the tests must detect.
     #[doc(hidden)]
     pub planted: Planted,
@@ -103,6 +105,7 @@ impl Default for LaneConfig {
             scrub_bytes_per_second: 0,
             shared_blocks_max: 256 << 10,
             dedup: DedupConfig::default(),
+            encode_live_percent_min: 25,
             encode_delay: Duration::from_secs(10),
             planted: Planted::default(),
         }

@@ -119,9 +119,10 @@ impl<'a> Admin<'a> {
         }
     }
 
-    /// Returns true if `machines` can hold all replicas and 3 votes, without the devices of `excluded`.
+    /// Returns true if `machines` can hold all replicas, all shards and 3 votes, without the devices of `excluded`.
     fn suffice(&self, machines: &[Rc<Machine>], excluded: Option<&Rc<Machine>>) -> bool {
         let replicas = self.plan.groups().map(|group| group.replicas).max().expect("there is a group");
+        let width = self.plan.codes.iter().map(|code| code.shards()).fold(replicas, u8::max);
         let mut domains = BTreeMap::<_, usize>::new();
         for machine in machines.iter().filter(|it| excluded.is_none_or(|excluded| excluded.id != it.id)) {
             let has_disks = !machine.is_member() || !machine.bays.disks().is_empty();
@@ -133,7 +134,7 @@ impl<'a> Admin<'a> {
             Some(_) => nodes.min(replicas_per_domain(replicas)),
             None => nodes,
         };
-        domains.into_iter().map(places).sum::<usize>() >= replicas.into()
+        domains.into_iter().map(places).sum::<usize>() >= width.into()
             && machines.iter().filter(|it| it.plan.roles.contains(&NodeRole::Control)).count() >= 3
     }
 
@@ -222,6 +223,7 @@ impl<'a> Admin<'a> {
             let mut groups = state.groups().values();
             groups.any(|group| {
                 (0..group.replica_nodes.len()).any(|it| group.draining_nodes(it).any(|it| it == node))
+                    || group.draining_shards.iter().any(|member| member.node == node)
             })
         };
         let replaced = self.await_state(|state| is_draining(state).then_some(()));

@@ -49,22 +49,31 @@ impl<'a> Ballast<'a> {
         }
     }
 
+    /// Slowly writes more and reads everything, so that encoding and degraded reads overlap with faults.
+    pub async fn churn(&mut self) {
+        for _ in 0..2 {
+            self.append(1 << 20, Duration::from_millis(200)).await;
+            self.read(Duration::from_millis(100)).await;
+        }
+    }
+
     /// Reads and checks one random block of each piece.
     pub async fn verify(&self) {
+        self.bed.in_time("reading the ballast", self.read(Duration::ZERO)).await;
+    }
+
+    async fn read(&self, pause: Duration) {
         let mut link = None;
-        let read = async {
-            for piece in 0..self.pieces {
-                let blocks = self.first_block(piece)..self.first_block(piece + 1);
-                let lba = self.bed.choose(blocks).expect("a piece is not empty");
-                if self.send(&mut link, &Request::Read(lba)).await != Answer::Data(self.block(lba)) {
-                    return self
-                        .bed
-                        .fail("register", format!("block {lba} of the ballast has changed"))
-                        .await;
-                }
+        for piece in 0..self.pieces {
+            let blocks = self.first_block(piece)..self.first_block(piece + 1);
+            let lba = self.bed.choose(blocks).expect("a piece is not empty");
+            if self.send(&mut link, &Request::Read(lba)).await != Answer::Data(self.block(lba)) {
+                return self.bed.fail("register", format!("block {lba} of the ballast has changed")).await;
             }
-        };
-        self.bed.in_time("reading the ballast", read).await;
+            if !pause.is_zero() {
+                self.bed.sleep(pause).await;
+            }
+        }
     }
 
     fn first_block(&self, piece: u64) -> u64 {

@@ -5,10 +5,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use ashlar_control::service::Scope;
-use ashlar_engine::chunks::Chunks;
+use ashlar_engine::chunks::{Chunk, ChunkStat, Chunks};
 use ashlar_engine::ids::{ChunkId, SegmentKind};
 use ashlar_engine::segment::REPLICAS_MAX;
 use ashlar_engine::store::ChunkStore;
+use ashlar_engine::stripe::Code;
+use ashlar_engine::testing::is_valid_stripe;
+use ashlar_env::Env;
 use ashlar_sim::Profile;
 use ashlar_state::{FailureDomain, Group, GroupId, NodeRole, State};
 
@@ -62,7 +65,8 @@ pub async fn await_quiet(bed: &Testbed) {
     .await;
 }
 
-/// Waits until the disks of all members hold one chunk for each replica of each segment, and no other chunk.
+/// Waits until the disks of all members hold one chunk for each replica of each segment, one for each shard
+/// of each stripe, and no other chunk. Recomputes the parity of all stripes.
 pub async fn await_exact_chunks(bed: &Testbed) {
     await_solution(bed, "chunks", async || chunk_problem(bed).await).await;
 }
@@ -74,9 +78,9 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
     }
     for (name, group) in state.groups().iter() {
         if let Some(problem) = placement_problem(bed, &state, group) {
-            let Group { owner, replica_nodes, members, usage, .. } = group;
+            let Group { owner, replica_nodes, members, shard_nodes, draining_shards, usage, .. } = group;
             return Some(format!(
-                "group {name} {problem}: {owner}, {replica_nodes:?}, {members:?}, {usage:?}"
+                "group {name} {problem}: {owner}, {replica_nodes:?}, {members:?}, {shard_nodes:?}, {draining_shards:?}, {usage:?}"
             ));
         }
     }
@@ -95,14 +99,21 @@ fn placement_problem(bed: &Testbed, state: &State, group: &Group) -> Option<&'st
     if group.replica_nodes.len() != usize::from(group.policy.replicas) {
         return Some("has the wrong number of replicas");
     }
-    if group.draining_indexes() != 0 {
+    if group.is_moving() {
         return Some("has a draining member");
     }
     if group.nodes().collect::<BTreeSet<_>>().len() < group.nodes().count() {
         return Some("lists a node twice");
     }
     let mut domains = BTreeMap::<_, BTreeSet<_>>::new();
-    for node in group.nodes() {
+    let Some(homes) = group.shard_nodes.iter().map(|node| usable(*node)).collect::<Option<Vec<_>>>() else {
+        return Some("has shards on a node that is lost or draining");
+    };
+    let labels: BTreeSet<_> = homes.iter().map(|machine| machine.plan.label).collect();
+    if matches!(group.failure_domain, FailureDomain::Label(_)) && labels.len() < homes.len() {
+        return Some("has two shards in one failure domain");
+    }
+    for node in group.replica_holders() {
         let Some(machine) = usable(node) else { return Some("uses a node that is lost or draining") };
         domains.entry(machine.plan.label).or_default().insert(group.replica_index(node));
     }
@@ -136,14 +147,24 @@ pub async fn redundancy_problem(bed: &Testbed) -> Option<String> {
     Some(format!("group {name} is not known to be healthy: {:?}, {:?}", group.replica_nodes, group.members))
 }
 
-/// Lists the chunks in the durable contents of the machine's disks.
-async fn chunks_on(bed: &Testbed, machine: &Machine) -> Vec<ChunkId> {
+/// Lists the chunks in the durable contents of the machine's disks, with the data of each sealed shard.
+async fn chunks_on(bed: &Testbed, machine: &Machine) -> Vec<(ChunkId, Vec<u8>)> {
     let mut chunks = Vec::new();
     for disk in machine.bays.disks() {
         let copy = bed.control.disk_from("copy", machine.plan.disk, &bed.control.image(disk));
         bed.control.set_disk_faults(copy, Some(Profile::fault_free().disk));
         match ChunkStore::open(bed.env.clone(), bed.env.open_disk(copy)).await {
-            Ok(store) => chunks.extend(store.list(None).iter().map(|stat| stat.id)),
+            Ok(store) => {
+                for ChunkStat { id, sealed, .. } in store.list(None) {
+                    let mut data = Vec::new();
+                    if let Some(seal) = sealed.filter(|_| id.kind == SegmentKind::Shard) {
+                        let buf = bed.env.buffers().alloc(seal.length as usize).await;
+                        let read = store.open(id).expect("it is listed").read(0, buf).await;
+                        data = read.expect("the copy has no faults").to_vec();
+                    }
+                    chunks.push((id, data));
+                }
+            }
             Err(error) => bed.fail("chunks", format!("a disk of {}: {error}", machine.name)).await,
         }
     }
@@ -153,18 +174,36 @@ async fn chunks_on(bed: &Testbed, machine: &Machine) -> Vec<ChunkId> {
 async fn chunk_problem(bed: &Testbed) -> Option<String> {
     let state = bed.state().expect("the nodes are running");
     let mut segments = BTreeMap::<_, (u8, Vec<_>)>::new();
+    let mut stripes = BTreeMap::<_, (Code, Vec<_>)>::new();
     for machine in bed.with_role(NodeRole::Storage) {
         let node = state.find_node(&machine.name).expect("a member has a record").node_id;
-        for chunk in chunks_on(bed, &machine).await {
+        for (chunk, data) in chunks_on(bed, &machine).await {
             let group = state.group_of_lane(GroupId(chunk.lane.key.0)).map(|(_, group)| group);
+            let home = group.filter(|it| it.shard_nodes.get(usize::from(chunk.position())) == Some(&node));
+            if let Some(code) = home.and_then(|it| it.policy.erasure_code).filter(|_| !data.is_empty()) {
+                let code = Code::new(code.data(), code.parity()).expect("a valid code");
+                let entry = stripes.entry((chunk.lane.key, chunk.segment));
+                entry.or_insert((code, Vec::new())).1.push((chunk.position(), data));
+                continue;
+            }
             // A rebuilt replica may have its alternate name.
             let index = chunk.replica_index % REPLICAS_MAX as u8;
+            let group = group.filter(|_| chunk.kind != SegmentKind::Shard);
             let Some(group) = group.filter(|it| it.replica_index(node) == Some(index.into())) else {
                 return Some(format!("{} has the orphan {chunk:?}", machine.name));
             };
             let entry = segments.entry((chunk.lane.key, chunk.segment, chunk.kind));
             entry.or_insert((group.policy.replicas, Vec::new())).1.push(index);
         }
+    }
+    for (stripe, (code, mut shards)) in stripes {
+        shards.sort_unstable();
+        let (indexes, data): (Vec<u8>, Vec<_>) =
+            shards.iter().map(|(index, data)| (*index, &data[..])).unzip();
+        if !is_valid_stripe(code, &data) {
+            return Some(format!("{stripe:?} with the shards {indexes:?} is not a valid {code} stripe"));
+        }
+        bed.env.marks().hit("erasure: parity checked");
     }
     let logs = segments.keys().filter(|(.., kind)| *kind == SegmentKind::Log);
     let preallocated: BTreeMap<_, _> = logs.map(|segment| (segment.0, *segment)).collect();

@@ -7,11 +7,12 @@
 //! 3. **Audit.** The operator removes the records of lost nodes and devices. The rest is as in the cluster
 //!    scenario.
 //!
-//! [`scripts`] has the directed runs.
+//! [`scripts`] has the directed runs, and [`erasure`] those with erasure coding.
 
 mod admin;
 mod ballast;
 mod checks;
+pub mod erasure;
 mod plan;
 pub mod scripts;
 
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use ashlar_sim::conformance::join_all;
 use ashlar_sim::{Failure, Report};
-use futures_lite::future::or;
+use futures_lite::future::{or, zip};
 
 use super::Scenario;
 use super::testbed::{Testbed, simulate};
@@ -75,9 +76,22 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
         let volume = tenant.set_up().await;
         Ballast::write(bed, &tenant, &volume, *bytes).await
     }));
-    let ballast = bed.in_time("writing the ballast", ballast).await;
+    let mut ballast = bed.in_time("writing the ballast", ballast).await;
     scenario
-        .work_under_faults(async |nemesis, disks| Admin::new(bed, plan, nemesis, disks).run().await)
+        .work_under_faults(async |nemesis, disks| {
+            let admin = async {
+                match plan.cluster.has_disk_events {
+                    true => super::admin::run(bed, &plan.cluster, disks).await,
+                    false => Admin::new(bed, plan, nemesis, disks).run().await,
+                }
+            };
+            let encoded = ballast.iter_mut().filter(|_| !plan.codes.is_empty());
+            zip(
+                zip(admin, erasure::convert_at_random(bed, &plan.codes)),
+                join_all(encoded.map(Ballast::churn)),
+            )
+            .await;
+        })
         .await;
     scenario.calm_disks();
     checks::await_quiet(bed).await;
@@ -100,10 +114,14 @@ async fn mark_moves(bed: &Testbed) {
         bed.sleep(Duration::from_millis(200)).await;
         let Some(state) = bed.state() else { continue };
         let groups = state.groups().values();
-        let current: Vec<_> =
-            groups.flat_map(|group| group.members.iter().map(|it| (group.id, it.node, it.cause))).collect();
-        for (.., cause) in current.iter().filter(|member| !previous.contains(*member)) {
-            bed.env.marks().hit(&format!("move: {cause:?}"));
+        let members = groups.flat_map(|group| {
+            let shards = group.draining_shards.iter().map(|it| ("shard", it));
+            let all = group.members.iter().map(|it| ("move", it)).chain(shards);
+            all.map(|(kind, it)| (group.id, it.node, kind, it.cause))
+        });
+        let current: Vec<_> = members.collect();
+        for (.., kind, cause) in current.iter().filter(|member| !previous.contains(*member)) {
+            bed.env.marks().hit(&format!("{kind}: {cause:?}"));
         }
         previous = current;
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ashlar_config::{Bytes, Placement, Repair};
 use ashlar_sim::{Prng, Rate};
+use ashlar_state::ErasureCode;
 use ashlar_state::NodeRole::{self, Control, Gateway, Storage};
 
 use crate::cluster::directed::group_plan;
@@ -95,18 +96,62 @@ const LAYOUTS: [Layout; 5] = [
     },
 ];
 
+/// The layouts of the runs with erasure coding, each with the codes that it converts between.
+const ERASURE_LAYOUTS: [(&Layout, &[&str]); 5] = [
+    (&LAYOUTS[1], &["2+1", "3+1"]),
+    (&LAYOUTS[1], &["2+2"]),
+    (&LAYOUTS[2], &["2+2"]),
+    (&LAYOUTS[3], &["2+1"]),
+    (&SEVEN_NODES, &["4+2", "2+2", "3+2"]),
+];
+
+const SEVEN_NODES: Layout = Layout {
+    name: "7 nodes",
+    label: None,
+    nodes: &[
+        (ALL, 0, Initial),
+        (ALL, 0, Initial),
+        (ALL, 0, Initial),
+        (&[Storage, Control], 0, Initial),
+        (&[Storage], 0, Initial),
+        (&[Storage], 0, Initial),
+        (&[Storage], 0, Spare),
+    ],
+};
+
 #[derive(Clone, Debug)]
 pub struct HealingPlan {
     pub layout: &'static str,
     pub cluster: Plan,
     /// The groups that hold only ballast, each with its size in bytes.
     pub ballast: Vec<(GroupPlan, u64)>,
+    /// The erasure codes that the groups may have, all with the same number of parity shards.
+    pub codes: Vec<ErasureCode>,
 }
 
 impl HealingPlan {
     pub fn random(seed: u64) -> Self {
+        Self::with_layout(seed, &LAYOUTS[(seed % LAYOUTS.len() as u64) as usize])
+    }
+
+    pub fn erasure_coded(seed: u64) -> Self {
+        let rng = &mut Prng::split(seed, "erasure", 0);
+        let (layout, codes) = ERASURE_LAYOUTS[(seed % ERASURE_LAYOUTS.len() as u64) as usize];
+        let mut plan = Self::with_layout(seed, layout);
+        plan.codes = codes.iter().map(|text| ErasureCode::parse(text).expect("a valid code")).collect();
+        plan.ballast.truncate(1);
+        for group in plan.cluster.groups.iter_mut().chain(plan.ballast.iter_mut().map(|(group, _)| group)) {
+            let code = plan.codes[rng.index(codes.len())];
+            (group.replicas, group.min_replicas, group.is_thin) = (code.replicas(), 2, true);
+            group.erasure_code = Some(code).filter(|_| rng.hits(Rate::percent(80)));
+        }
+        plan.cluster.has_disk_events = seed % 2 == 1;
+        plan.cluster.nodes.iter_mut().for_each(|node| node.redundancy = 1);
+        plan
+    }
+
+    fn with_layout(seed: u64, layout: &Layout) -> Self {
         let rng = &mut Prng::split(seed, "plan", 0);
-        let layout = &LAYOUTS[(seed % LAYOUTS.len() as u64) as usize];
         let policies: &[_] = match layout.label {
             Some("site") => &[(4, 2)],
             // Nothing is destroyed in these runs.
@@ -159,7 +204,7 @@ impl HealingPlan {
             has_dedup: false,
             profile: profile(seed, rng),
         };
-        Self { layout: layout.name, cluster, ballast }
+        Self { layout: layout.name, cluster, ballast, codes: Vec::new() }
     }
 
     pub fn groups(&self) -> impl Iterator<Item = &GroupPlan> {

@@ -318,8 +318,8 @@ impl Tenant {
         };
         NewVolume {
             compression: Some(self.plan.compression),
-            replicas: is_first.then_some(self.plan.replicas),
-            erasure_code: None,
+            replicas: Some(self.plan.replicas).filter(|_| is_first && self.plan.erasure_code.is_none()),
+            erasure_code: self.plan.erasure_code.filter(|_| is_first),
             min_replicas: is_first.then_some(self.plan.min_replicas),
             failure_domain: is_first.then_some(domain),
             dedup: self.dedup.clone(),

@@ -108,7 +108,7 @@ impl World {
     }
 
     /// Runs the planner to its end, and returns the bytes that were moved.
-    fn settle(&mut self) -> u64 {
+    pub fn settle(&mut self) -> u64 {
         let start = self.moves.len();
         for _ in 0..2000 {
             if self.step().is_empty() && !self.state.complete_rebuilds() {

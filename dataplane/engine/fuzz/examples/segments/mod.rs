@@ -13,11 +13,13 @@ use ashlar_engine::format::lineage::Lineage;
 use ashlar_engine::format::map_page;
 use ashlar_engine::format::record::{BlockChecksum, Extent, Header, encode_header};
 use ashlar_engine::format::relocation_index::RelocationIndex;
+use ashlar_engine::format::stripe::{StripeMember, StripeRecord};
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, GRANULE_BYTES, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
 use ashlar_engine::segment::ReplicaSet;
+use ashlar_engine::stripe::Code;
 use ashlar_engine_fuzz::{ALIGN, LANE, SEGMENT};
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
@@ -186,6 +188,8 @@ fn checkpoint() -> Checkpoint {
     let id = VolumeId(Uuid::from_u128(8));
     let volume =
         VolumeRecord { number: VOLUME, id, size_bytes, origin, mapped, stored, deduplicated: 0, root };
+    let code = Code::new(2, 1).expect("a valid code");
+    let stripe = StripeRecord { number: SegmentId(3), code, length: 65536, checksums: vec![1, 2, 3] };
     let segment = |id, kind, hosts, sealed| SegmentRecord {
         stripe: None,
         id,
@@ -229,7 +233,10 @@ fn checkpoint() -> Checkpoint {
         segments: vec![
             segment(SegmentId(1), SegmentKind::Log, Some(vec![SegmentId(6)]), Some(65536)),
             segment(SegmentId(2), SegmentKind::Log, None, None),
-            segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536)),
+            SegmentRecord {
+                stripe: Some(StripeMember { stripe: stripe.into(), index: 1 }),
+                ..segment(SegmentId(6), SegmentKind::Relocated, None, Some(65536))
+            },
         ],
         reflinks: vec![ReflinkRecord {
             address: entry(64).address(),

@@ -23,9 +23,6 @@ use crate::stripe::{Code, is_outage};
 /// Maximum number of stripes that are written before a checkpoint frees the replicas of their members.
 const STRIPES_PER_CHECKPOINT: usize = 4;
 
-/// A segment is left to compaction if its live data is below its capacity divided by this.
-const LIVE_DIVISOR: i64 = 4;
-
 /// A segment is no longer encoded after it was unreadable this many times. Each attempt reads another replica.
 const READ_FAILURES_MAX: usize = 2 * REPLICAS_MAX;
 
@@ -62,7 +59,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     /// become garbage together.
     pub(super) fn encodable(&self, horizon: SegmentId) -> Vec<SegmentId> {
         let (state, failures) = (self.state(), self.encoder.read_failures.borrow());
-        let live_min = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64 / LIVE_DIVISOR;
+        let capacity = i64::from(self.segments.segment_bytes()) / GRANULE_BYTES as i64;
+        let live_min = (capacity * i64::from(self.config.encode_live_percent_min) / 100).max(1);
         let is_encodable = |id: &SegmentId| {
             let is_final = state.table.get(*id).is_some_and(|segment| match segment.kind {
                 SegmentKind::Log => segment.sealed.is_some() && *id < self.checkpointer.replay_start(),

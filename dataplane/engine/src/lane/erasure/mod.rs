@@ -64,7 +64,8 @@ impl Encoder {
         self.wants_conversion.take()
     }
 
-    fn code(&self) -> Option<Code> {
+    /// Returns the code of new stripes, if the lane should have any.
+    pub fn code(&self) -> Option<Code> {
         match self.layout.get() {
             Layout::Encoded(code) => Some(code),
             Layout::Unknown | Layout::Replicated => None,

@@ -180,6 +180,21 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         guard.end(written)
     }
 
+    /// Writes `data` as two operations. A record never spans segments, so 1 MiB records would leave 1/16 of every
+    /// shard unused.
+    async fn write_halves(
+        this: &Rc<Self>,
+        volume: VolumeNumber,
+        start: u64,
+        data: Buf,
+    ) -> Result<(), LaneError> {
+        let middle = (start + data.len() as u64 / 2).next_multiple_of(BLOCK_BYTES as u64);
+        let half = (middle - start) as usize;
+        let halves = [(start, data.slice(0, half)), (middle, data.slice(half, data.len() - half))];
+        let writes = halves.map(|(start, data)| Self::write_bytes(this, volume, start, data));
+        ashlar_env::join::join(writes).await.into_iter().collect()
+    }
+
     /// Writes at most [`MAX_BYTES`] bytes of blocks. The caller must hold their range lock.
     async fn write_locked(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
         let is_aligned = is_block_aligned(start, data.len());
@@ -331,9 +346,15 @@ impl<E: Env, C: Chunks> Disk for VolumeDisk<E, C> {
     ) -> impl Future<Output = Result<(), DiskError>> + 'static {
         let (inner, volume) = (Rc::clone(&self.lane.0), self.volume);
         let checked = self.check(start, data.len() as u64);
+        let may_split =
+            data.len() > atomic_bytes(self.block_bytes) as usize && inner.encoder.code().is_some();
         let write = async move {
             checked.map_err(disk_error)?;
-            Inner::write_bytes(&inner, volume, start, data).await.map_err(|error| inner.host_error(error))
+            let written = match may_split {
+                true => Box::pin(Inner::write_halves(&inner, volume, start, data)).await,
+                false => Inner::write_bytes(&inner, volume, start, data).await,
+            };
+            written.map_err(|error| inner.host_error(error))
         };
         self.lane.0.pools.writes.store_future(write)
     }

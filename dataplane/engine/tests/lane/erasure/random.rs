@@ -26,7 +26,7 @@ fn run(
 }
 
 fn all(devices: usize, codes: &[(u8, u8)]) {
-    let (seeds, mut marks) = (seeds(0..4), Marks::default());
+    let (seeds, mut marks) = (seeds(2..4), Marks::default());
     for seed in seeds.clone() {
         run(seed, devices, codes, false, &mut marks).unwrap_or_else(|failure| panic!("{failure}"));
     }

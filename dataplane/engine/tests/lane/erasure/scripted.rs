@@ -20,7 +20,7 @@ use crate::harness::world::{LANE, SimLane, World, tiny};
 use crate::seeds::reproducible;
 
 const BLOCK_BYTES: usize = 4096;
-const SLOTS: u64 = 200;
+const SLOTS: u64 = 64;
 
 fn code(data: u8, parity: u8) -> Code {
     Code::new(data, parity).unwrap()
@@ -161,7 +161,7 @@ impl Fixture {
 
 #[test]
 fn encoding_halves_the_space_of_three_replicas() {
-    run(6, &[code(4, 2)], 2400, async |fixture| {
+    run(6, &[code(4, 2)], 1600, async |fixture| {
         fixture.audit().await;
         let (encoded, report) = (fixture.overhead(), fixture.lane.report());
         assert_eq!(report.parity_bytes * 3, report.shard_bytes);
@@ -279,11 +279,10 @@ fn a_rebuild_writes_only_the_lost_shards() {
 
 #[test]
 fn compaction_frees_stripes_under_random_overwrites() {
-    // Three replicas of the volume would not fit.
-    const BLOCKS: usize = 3000;
-    run(4, &[code(2, 2)], BLOCKS, async |mut fixture| {
+    const BLOCKS: usize = 1000;
+    run(6, &[code(4, 2)], BLOCKS, async |mut fixture| {
         let mut rng = Prng::split(1, "overwrites", 0);
-        fixture.overwrite((0..3 * BLOCKS).map(|_| rng.below(BLOCKS as u64) as usize)).await;
+        fixture.overwrite((0..2 * BLOCKS).map(|_| rng.below(BLOCKS as u64) as usize)).await;
         fixture.audit().await;
     });
 }

@@ -17,11 +17,13 @@ use ashlar_engine::format::relocation_index::{RelocationIndex, bytes_max};
 use ashlar_engine::format::store::{
     Content, FENCE_PAGE_ENTRIES, FenceEntry, FencePage, Geometry, Label, SlotHeader, Superblock,
 };
+use ashlar_engine::format::stripe::{StripeMember, StripeRecord};
 use ashlar_engine::ids::{Birth, ChunkId, Epoch, LaneId, LaneKey, SegmentId, SegmentKind, SnapshotNumber};
 use ashlar_engine::lane::Compression;
 use ashlar_engine::log::{BlockChecksum, BlockLocation, Position};
 use ashlar_engine::map::{Address, Entry};
 use ashlar_engine::segment::ReplicaSet;
+use ashlar_engine::stripe::Code;
 use ashlar_env::units::VolumeId;
 use uuid::Uuid;
 
@@ -659,4 +661,27 @@ fn exactly_the_documented_checkpoint_versions_are_decoded() {
     assert_eq!((multipart.wide("version"), multipart.get("flags")), (*versions.end(), 2 | 4 | 8));
     let counts = multipart.list("deduplicated").iter().map(|count| count.get("blocks"));
     assert_eq!(counts.collect::<Vec<_>>(), [0, 84]);
+}
+
+#[test]
+fn stripe_of_a_segment() {
+    let (number, code) = (SegmentId(91), Code::new(2, 1).unwrap());
+    let stripe = StripeRecord { number, code, length: 92, checksums: vec![93, 94, 95] }.into();
+    let mut record = checkpoint();
+    record.segments[1].stripe = Some(StripeMember { stripe, index: 1 });
+    record.segments[1].sealed = Some(90);
+    let values = read("checkpoint", &record.encode());
+    let member = &values.list("segments")[1];
+    assert_eq!([values.get("version"), member.get("relocated"), member.get("length")], [8, 2, 90]);
+    let expected = [
+        ("number", 91),
+        ("data", 2),
+        ("parity", 1),
+        ("index", 1),
+        ("length", 92),
+        ("data checksums 0 crc", 93),
+        ("data checksums 1 crc", 94),
+        ("parity checksums 0 crc", 95),
+    ];
+    assert_fields(&member.list("stripe")[0], &expected);
 }

@@ -1,0 +1,98 @@
+//! The healing scenario with erasure-coded groups, which are converted while the faults last. Half of the runs have
+//! the disk faults of the cluster scenario in place of changes of the nodes.
+
+use std::time::Duration;
+
+use ashlar_env::Rng;
+use ashlar_sim::{Crash, Failure, Report};
+use ashlar_state::{Action, ErasureCode, Name};
+
+use super::checks::{await_exact_chunks, await_repair};
+use super::plan::HealingPlan;
+use crate::cluster::admin::set_replicas;
+use crate::cluster::directed::run_adjusted;
+use crate::cluster::testbed::Testbed;
+use crate::nodes::Planted;
+use crate::nodes::plan::{GroupPlan, NodePlan};
+
+/// Coverage marks: states that a range of seeds must reach between them.
+pub const MARKS: &[&str] = &[
+    "admin: disk event",
+    "erasure: converted to a code",
+    "erasure: converted to replicas",
+    "erasure: parity checked",
+    "healing: node lost",
+    "shard: Convert",
+    "shard: Heal",
+];
+
+/// Runs one seed.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run(seed: u64) -> Result<Report, Failure> {
+    super::simulate_plan("erasure_at_random", seed, HealingPlan::erasure_coded(seed))
+}
+
+fn set_code(group: &Name, code: ErasureCode) -> Action {
+    Action::SetGroupPolicy {
+        group: group.clone(),
+        compression: None,
+        replicas: None,
+        erasure_code: Some(code),
+        min_replicas: Some(2),
+        failure_domain: None,
+    }
+}
+
+/// Converts random groups to one of `codes`, or to as many replicas as those have. A conversion may be refused.
+pub(super) async fn convert_at_random(bed: &Testbed, codes: &[ErasureCode]) {
+    for _ in 0..codes.len().min(1) * 4 {
+        bed.sleep_below(Duration::from_secs(8)).await;
+        let Some(group) = bed.state().and_then(|state| bed.choose(state.groups().keys().cloned())) else {
+            continue;
+        };
+        let (action, mark) = match codes.get(bed.env.random_below(codes.len() as u64 + 1) as usize) {
+            Some(code) => (set_code(&group, *code), "erasure: converted to a code"),
+            None => (set_replicas(&group, codes[0].replicas(), 2), "erasure: converted to replicas"),
+        };
+        if bed.submit(action).await == Some(Ok(())) {
+            bed.env.marks().hit(mark);
+        }
+    }
+}
+
+/// Cuts the power of 4 nodes with a 2+2 group, as soon as it has stripes. The node with its first data shard returns
+/// only after the data has been read. The group is then converted to 3+1 and to replicas.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn power_failure(test: &str, seed: u64, planted: Planted) -> Result<Report, Failure> {
+    let code = |text| ErasureCode::parse(text).expect("a valid code");
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.erasure_code, group.is_thin) = (Some(code("2+2")), true);
+        nodes.iter_mut().for_each(|node| node.lanes.checkpoint_bytes = 512 << 10);
+    };
+    let measured = run_adjusted(test, seed, 4, planted, adjust, async move |script| {
+        let (bed, group) = (&script.bed, script.tenant.name());
+        let ballast = script.ballast(3 << 20).await;
+        bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
+        let lost = bed.machine_of(script.group().shard_nodes[0]).expect("the node exists");
+        bed.machines.iter().for_each(|machine| machine.crash(Crash::Power));
+        script.all_but(std::slice::from_ref(&lost)).iter().for_each(|machine| machine.start());
+        ballast.verify().await;
+        lost.start();
+        for conversion in [set_code(group, code("3+1")), set_replicas(group, 3, 2)] {
+            await_repair(bed).await;
+            await_exact_chunks(bed).await;
+            while bed.submit(conversion.clone()).await != Some(Ok(())) {
+                bed.sleep(Duration::from_secs(1)).await;
+            }
+            ballast.verify().await;
+        }
+        await_repair(bed).await;
+        await_exact_chunks(bed).await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}

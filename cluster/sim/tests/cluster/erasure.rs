@@ -1,0 +1,18 @@
+//! Erasure-coded groups and their conversions.
+
+use ashlar_cluster_sim::cluster::healing::erasure::{MARKS, power_failure, run};
+
+use crate::cluster::assert_race_detects;
+use crate::healing::DATA_LOSS;
+
+#[test]
+fn erasure_at_random() {
+    crate::run_seeds(12, MARKS, run);
+}
+
+#[test]
+fn erasure_planted_deletion_before_parity_is_found() {
+    assert_race_detects("erasure_planted", power_failure, DATA_LOSS, |planted| {
+        planted.engine.free_before_parity = true;
+    });
+}

@@ -1,0 +1,138 @@
+//! The placement, conversion and healing of erasure-coded groups.
+
+use super::planner::{GIB, World};
+use crate::testing::*;
+use crate::*;
+
+fn code(text: &str) -> Option<ErasureCode> {
+    Some(ErasureCode::parse(text).unwrap())
+}
+
+fn create(text: &str, domain: &str) -> Action {
+    Action::CreateVolume(NewVolume { erasure_code: code(text), ..volume_in_domain("db", domain) })
+}
+
+fn convert(replicas: Option<u8>, erasure_code: Option<ErasureCode>) -> Action {
+    let (compression, min_replicas, failure_domain) = Default::default();
+    Action::SetGroupPolicy {
+        group: name("db"),
+        compression,
+        replicas,
+        erasure_code,
+        min_replicas,
+        failure_domain,
+    }
+}
+
+fn refusal(world: &mut World, action: Action) -> String {
+    submit(&mut world.state, N1, action).unwrap_err().cause
+}
+
+/// Returns a cluster with a 4+2 group that has 10 GiB in each shard.
+fn filled(capacities: &[u64]) -> World {
+    let mut world = World::of(capacities);
+    world.run(create("4+2", "node"));
+    world.report("db", GroupUsage { shard_bytes: 10 * GIB, ..GroupUsage::default() });
+    world
+}
+
+#[test]
+fn a_code_that_cannot_be_placed_is_refused_with_what_it_needs() {
+    let mut world = World::of(&[100; 5]);
+    assert!(refusal(&mut world, create("4+2", "node")).contains("4+2 needs 6 nodes with an active device"));
+    assert!(refusal(&mut world, create("2+1", "device")).contains("3 active devices"));
+    world.label("aabbc");
+    assert!(refusal(&mut world, create("2+2", "site")).contains("needs 4 storage nodes"));
+    world.run(create("2+1", "site"));
+    assert!(refusal(&mut world, convert(None, code("3+1"))).contains("but the cluster has 3"));
+    assert!(refusal(&mut world, convert(Some(3), code("2+1"))).contains("either"));
+    assert!(refusal(&mut world, convert(Some(1), None)).contains("at least 2 replicas"));
+    let thick = NewVolume { backing: Backing::Log { thick: true }, ..log_volume("db/thick") };
+    assert!(refusal(&mut world, Action::CreateVolume(thick)).contains("thick"));
+}
+
+#[test]
+fn erasure_coding_needs_cluster_version_3() {
+    let mut world = World::of(&[100; 3]);
+    world.state = world.state.limited_to(2);
+    assert!(refusal(&mut world, create("2+1", "node")).contains("cluster version 3"));
+    world.create(N1, "db", ("node", 3), GIB);
+    assert!(refusal(&mut world, convert(None, code("2+1"))).contains("cluster version 3"));
+}
+
+#[test]
+fn a_conversion_keeps_the_homes_and_drains_the_surplus() {
+    let mut world = filled(&[100; 6]);
+    let wide = world.group("db").clone();
+    assert_eq!((wide.policy.replicas, wide.policy.min_replicas, wide.shard_nodes.len()), (3, 2, 6));
+    assert_eq!(State::decode(&world.state.encode()).unwrap().groups(), world.state.groups());
+
+    world.run(convert(None, code("2+1")));
+    assert_eq!(world.group("db").shard_nodes, wide.shard_nodes[..3]);
+    assert_eq!(world.group("db").draining_shard_indexes(), 0b11_1000);
+    // It has lost its replica, but keeps its shards.
+    let tombstones: Vec<_> = world.state.tombstones_of(wide.replica_nodes[2]).copied().collect();
+    assert!(tombstones.iter().all(|it| matches!(it, Tombstone::Replicas { .. })));
+    world.run(convert(None, code("4+2")));
+    assert_eq!((&world.group("db").shard_nodes, world.group("db").is_moving()), (&wide.shard_nodes, false));
+
+    world.run(convert(Some(3), None));
+    assert_eq!(world.group("db").draining_shard_indexes(), 0b11_1111);
+    assert_eq!(world.settle(), 0);
+    assert_eq!(world.group("db").nodes().count(), 3);
+}
+
+#[test]
+fn a_seventh_node_takes_over_the_shards_of_a_lost_one() {
+    let mut world = filled(&[100; 7]);
+    let lost = world.group("db").shard_nodes[5];
+    world.stop(lost, 60_000);
+    assert_eq!(world.settle(), 0);
+    world.stop(lost, 600_000);
+    assert_eq!(world.settle(), 10 * GIB);
+    assert!(!world.group("db").is_stored_on(lost));
+    assert_eq!(world.state.complete_shards(world.group("db")), 6);
+}
+
+#[test]
+fn stripes_without_redundancy_are_healed_at_once() {
+    let mut world = filled(&[100; 7]);
+    let homes = world.group("db").shard_nodes.clone();
+    world.stop(homes[4], 10_000);
+    assert!(world.state.check_maintenance(homes[5]).is_ok());
+    world.stop(homes[5], 10_000);
+    assert!(world.state.check_maintenance(homes[3]).unwrap_err().cause.contains("3 complete shards"));
+    assert_eq!(world.settle(), 10 * GIB);
+}
+
+#[test]
+fn a_drain_moves_shards_or_is_refused() {
+    let world = filled(&[100; 6]);
+    assert!(world.state.check_drain(world.group("db").shard_nodes[5]).unwrap_err().cause.contains("shard"));
+    let mut world = filled(&[100; 7]);
+    let node = world.group("db").shard_nodes[1];
+    world.state.check_drain(node).unwrap();
+    world.run(Action::DrainNode { node, draining: true });
+    assert_eq!(world.settle(), 10 * GIB);
+    assert_eq!(world.state.stored_group_count(node), 0);
+}
+
+#[test]
+fn shards_leave_full_and_uneven_nodes() {
+    for small_gib in [11, 20] {
+        let mut world = filled(&[small_gib, 100, 100, 100, 100, 100, 100]);
+        assert_eq!(world.group("db").shard_index(N1), Some(0));
+        assert_eq!(world.settle(), 10 * GIB);
+        assert_eq!(world.group("db").shard_index(N1), None);
+    }
+}
+
+#[test]
+fn an_abandoned_node_is_replaced_without_a_draining_member() {
+    let mut world = filled(&[100; 7]);
+    let lost = world.group("db").shard_nodes[2];
+    world.state.remove_node(lost, TIME_MS);
+    world.run(Action::ReplaceNode { node: lost });
+    assert!(!world.state.nodes().contains_key(&lost) && !world.group("db").is_moving());
+    assert_eq!((world.group("db").usage.incomplete_shards, world.state.check()), (0b100, Ok(())));
+}
