@@ -106,6 +106,7 @@ impl NewVolume {
             read_only: false,
             compression: None,
             replicas: None,
+            erasure_code: None,
             min_replicas: None,
             failure_domain: None,
             lanes: None,

@@ -13,8 +13,8 @@ use crate::model::VolumeId;
 use crate::names::object::{Name, VolumeName};
 use crate::shared::usage::is_default;
 use crate::{
-    ApiErrorKind, Backing, ErasureCode, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId, Reason,
-    State, Volume,
+    ApiErrorKind, Backing, ErasureCode, Event, FailureDomain, GroupUsage, Map, Member, NewVolume, NodeId,
+    Reason, State, Volume,
 };
 
 /// Identifies a group in the storage engine. Unchanged by a rename, and never reused.

@@ -350,7 +350,8 @@ impl Checkpoint {
 
     /// Returns true if the record has contents that earlier versions cannot express.
     fn needs_version_8(&self) -> bool {
-        self.deduplicated_counts().any(|count| count != 0) || !self.lineage.is_empty()
+        self.deduplicated_counts().any(|count| count != 0)
+            || !self.lineage.is_empty()
             || self.segments.iter().any(|segment| segment.stripe.is_some())
     }
 

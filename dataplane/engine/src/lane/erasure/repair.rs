@@ -170,6 +170,23 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         stripe.shard(index).is_some_and(|shard| shard.is_healthy())
     }
 
+    /// Verifies all stripes without repairing them, and describes each corrupt shard.
+    pub(crate) async fn find_corrupt_shards(&self) -> Vec<String> {
+        let mut found = Vec::new();
+        for stripe in self.segments.stripes().all() {
+            self.verify_stripe(&stripe, async |_, _| {}).await;
+            let corrupt =
+                stripe.indexes().filter(|index| stripe.shard(*index).is_some_and(|it| it.is_corrupt));
+            // A stripe that was freed meanwhile may have been overwritten.
+            let corrupt = corrupt.filter(|_| !stripe.members().is_empty());
+            let number = stripe.record().number.0;
+            found.extend(
+                corrupt.map(|index| format!("shard {index} of stripe {number} has a checksum mismatch")),
+            );
+        }
+        found
+    }
+
     /// Compares each shard on a working device with its checksum, and marks it accordingly.
     async fn verify_stripe(&self, stripe: &Stripe<C::Chunk>, pace: impl AsyncFn(usize, Duration)) {
         let record = stripe.record();

@@ -146,6 +146,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         for version in inner.versions() {
             inner.check_version(&version, &mut report, &mut counts).await;
         }
+        report.corruptions.extend(inner.find_corrupt_shards().await);
         let state = inner.state();
         counts.compare_shared(&state, &mut report);
         let mut counts = counts.granules;

@@ -233,6 +233,7 @@ fn a_scrub_repairs_corrupt_parity() {
     run(6, &[code(4, 2)], 200, async |fixture| {
         fixture.corrupt(5).await;
         assert!(check_stripes(&fixture.world, &fixture.lane).is_err());
+        assert_eq!(fixture.lane.check().await.unwrap().corruptions.len(), 1);
         fixture.lane.scrub(1 << 40).await;
         assert_eq!(
             (fixture.lane.report().scrub.corruptions, fixture.lane.replication_status().repaired),
