@@ -104,6 +104,10 @@ impl Bench {
                 if let Tombstone::Replicas { group, .. } = tombstone {
                     let stored = self.state.group_by_id(*group).map(|(_, group)| group);
                     assert!(stored.is_none_or(|it| it.replica_index(node).is_none()));
+                }
+                if let Tombstone::Replicas { group, .. } | Tombstone::Shards { group, .. } = tombstone
+                    && !self.state.seen_from(node).stores_lane(*group)
+                {
                     self.chunks.remove(&(node, *group));
                 }
             }

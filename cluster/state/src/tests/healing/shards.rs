@@ -121,6 +121,7 @@ fn a_drain_moves_shards_or_is_refused() {
 fn shards_leave_full_and_uneven_nodes() {
     for small_gib in [11, 20] {
         let mut world = filled(&[small_gib, 100, 100, 100, 100, 100, 100]);
+        world.report("db", GroupUsage { bytes: 2 * GIB, shard_bytes: 10 * GIB, ..GroupUsage::default() });
         assert_eq!(world.group("db").shard_index(N1), Some(0));
         assert_eq!(world.settle(), 10 * GIB);
         assert_eq!(world.group("db").shard_index(N1), None);
