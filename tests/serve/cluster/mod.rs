@@ -2,6 +2,7 @@
 
 mod clones;
 mod dedup;
+mod erasure;
 mod failover;
 mod faults;
 mod gateways;

@@ -28,11 +28,20 @@ pub struct Testbed {
     /// The volumes are `v0`, `v1` and so on, each with a group and a target of its own.
     volumes: u64,
     volume_bytes: u64,
+    /// The size of the requests that fill and verify the volumes.
+    pub request_bytes: usize,
 }
 
 impl Testbed {
     pub fn new(grace: Duration) -> Self {
-        Self { grace, loads: Vec::new(), nodes: BTreeMap::new(), volumes: 0, volume_bytes: 0 }
+        Self {
+            grace,
+            loads: Vec::new(),
+            nodes: BTreeMap::new(),
+            volumes: 0,
+            volume_bytes: 0,
+            request_bytes: TRANSFER_BYTES,
+        }
     }
 
     pub fn api(&self) -> &Node {
@@ -115,11 +124,14 @@ impl Testbed {
         let visit_volume = |number: u64, gateway: &Node| {
             let target = format!("v{number}");
             wait_until_exported(gateway, &target);
-            let (mut host, mut random, mut piece) =
-                (gateway.connect(&target), Random::new(number), Vec::new());
-            for offset in (LOAD_BYTES..self.volume_bytes).step_by(TRANSFER_BYTES) {
+            let (mut host, mut random, mut piece) = (
+                Host::connect_for(&gateway.host(&target), self.request_bytes).unwrap(),
+                Random::new(number),
+                Vec::new(),
+            );
+            for offset in (LOAD_BYTES..self.volume_bytes).step_by(self.request_bytes) {
                 piece.clear();
-                while piece.len() < TRANSFER_BYTES {
+                while piece.len() < self.request_bytes {
                     piece.extend_from_slice(&random.next().to_le_bytes().repeat(BLOCK_BYTES / 8));
                 }
                 let mut call = |sqe, data, payload: &[u8]| retry(gateway, &mut host, sqe, data, payload);

@@ -336,9 +336,14 @@ pub const TRANSFER_BYTES: usize = 64 << 10;
 
 impl Host {
     pub fn connect(options: &HostOptions) -> ashlar_perf::client::Result<Self> {
+        Self::connect_for(options, TRANSFER_BYTES)
+    }
+
+    /// Connects with a queue for transfers of up to `transfer_bytes`.
+    pub fn connect_for(options: &HostOptions, transfer_bytes: usize) -> ashlar_perf::client::Result<Self> {
         let mut controller = Controller::connect(options)?;
         controller.request_io_queues(1)?;
-        let queue = controller.io_queue(1, 16, TRANSFER_BYTES, true)?;
+        let queue = controller.io_queue(1, 16, transfer_bytes, true)?;
         Ok(Self { controller, queue })
     }
 

@@ -15,7 +15,9 @@ use ashlar_control::api::{
     UpdateGroupRequest,
 };
 use ashlar_control::service::{ControlHandle, Scope, group_view, operation_view};
-use ashlar_state::{Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, Operation, OperationKind};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, ErasureCode, FailureDomain, Name, Operation, OperationKind,
+};
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()

@@ -16,8 +16,8 @@ use ashlar_control::api::{
 };
 use ashlar_control::service::{Applied, ControlHandle, Scope, volume_view};
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Backing, DedupRole, ErasureCode, FailureDomain, Name, NewVolume, Reason, VolumeId,
-    VolumeName, round_up_to_block,
+    Action, ApiError, ApiErrorKind, Backing, DedupRole, ErasureCode, FailureDomain, Name, NewVolume, Reason,
+    VolumeId, VolumeName, round_up_to_block,
 };
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
