@@ -18,7 +18,7 @@ fn encoded_cluster(grace: Duration, volume_mib: u64) -> (Testbed, f64) {
     });
     bed.request_bytes = 1 << 20;
     bed.fill_with(1, volume_mib << 20, "--ec 4+2");
-    run_eventually(bed.api(), "group optimize v0");
+    run_eventually(bed.api(), "group optimize v0 --watch");
     let space = bed.api().client.group("v0").unwrap().space;
     let ratio = space.physical_bytes.unwrap() as f64 / space.logical_bytes.unwrap() as f64;
     println!("{ratio:.3} bytes per byte: {space:?}");
@@ -88,7 +88,7 @@ fn a_single_node_encodes_across_its_devices() {
     }
     assert_fails(bed.api(), "volume create v0 --size 1GiB --ec 2+4", 2, "1 to 3 parity shards");
     bed.fill_with(1, 44 << 20, "--ec 2+1");
-    run(bed.api(), "group optimize v0");
+    run(bed.api(), "group optimize v0 --watch");
     assert!(run(bed.api(), "group show v0").contains("2+1 across devices"));
     let node = bed.stop("a");
     std::fs::rename(&disks[0], dir.path("away")).unwrap();
@@ -100,7 +100,7 @@ fn a_single_node_encodes_across_its_devices() {
     bed.wait_until_settled("the device is back", |_| true);
     run(bed.api(), "group set v0 --replicas 2");
     assert!(bed.api().client.group("v0").unwrap().outdated_stripes > 0);
-    run(bed.api(), "group optimize v0");
+    run(bed.api(), "group optimize v0 --watch");
     assert_eq!(bed.api().client.group("v0").unwrap().outdated_stripes, 0);
     bed.verify_data();
 }

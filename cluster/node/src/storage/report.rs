@@ -142,7 +142,7 @@ impl LaneStatus {
         for (volume, &shared) in lane.volumes.iter().zip(&self.shared_bytes) {
             exclusive_bytes =
                 exclusive_bytes.zip(shared).map(|(sum, shared)| sum + volume.stored_bytes - shared);
-            add_space(&mut live.volumes, VolumeId(volume.id.0), volume_space(volume, shared, lane.replicas));
+            add_space(&mut live.volumes, VolumeId(volume.id.0), volume_space(volume, shared, lane));
         }
         let sum = |field: fn(&VolumeReport) -> u64| lane.volumes.iter().map(field).sum::<u64>();
         let (logical_bytes, stored_bytes) =
@@ -197,7 +197,7 @@ fn outage<P: Platform>(lane: &Lane<P>) -> Option<String> {
     }
 }
 
-fn volume_space(volume: &VolumeReport, shared_bytes: Option<u64>, replicas: u8) -> SpaceView {
+fn volume_space(volume: &VolumeReport, shared_bytes: Option<u64>, lane: &LaneReport) -> SpaceView {
     let exclusive_bytes = volume.stored_bytes - shared_bytes.unwrap_or(0);
     SpaceView {
         logical_bytes: Some(volume.mapped_bytes),
@@ -207,10 +207,19 @@ fn volume_space(volume: &VolumeReport, shared_bytes: Option<u64>, replicas: u8) 
         compression_saved_bytes: Some(
             volume.mapped_bytes.saturating_sub(volume.deduplicated_bytes + volume.stored_bytes),
         ),
-        physical_bytes: shared_bytes.map(|_| exclusive_bytes * u64::from(replicas)),
+        physical_bytes: shared_bytes.map(|_| with_redundancy(exclusive_bytes, lane)),
         reserved_bytes: Some(volume.reserved_bytes),
         ..SpaceView::default()
     }
+}
+
+/// Returns the device space of `bytes` of a lane's data. With stripes, that is the average over the lane.
+fn with_redundancy(bytes: u64, lane: &LaneReport) -> u64 {
+    if lane.shard_bytes == 0 {
+        return bytes * u64::from(lane.replicas);
+    }
+    let one_copy_bytes = (lane.physical_bytes - lane.redundancy_bytes).max(1);
+    (u128::from(bytes) * u128::from(lane.physical_bytes) / u128::from(one_copy_bytes)) as u64
 }
 
 /// Adds one lane's share to the space of `key`.

@@ -136,6 +136,7 @@ impl State {
                         group: name.clone(),
                         compression: Some(compression),
                         replicas: None,
+                        erasure_code: None,
                         min_replicas: None,
                         failure_domain: None,
                     };

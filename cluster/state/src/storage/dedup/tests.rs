@@ -106,6 +106,7 @@ fn a_block_store_cannot_be_exposed_weakened_or_deleted() {
             group: name("dedup.vms"),
             compression: None,
             replicas: Some(2),
+            erasure_code: None,
             min_replicas: None,
             failure_domain: None,
         },
