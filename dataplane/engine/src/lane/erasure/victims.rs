@@ -64,8 +64,9 @@ impl<E: Env, C: Chunks> Inner<E, C> {
 
     /// Returns true if the replicas' stores can take the data of one more stripe without becoming short of space.
     pub(super) fn has_room_to_convert(&self) -> bool {
-        !self.is_low_on_space()
-            && self.segments.infos().all(|info| info.free > info.slots / CONVERSION_FREE_DIVISOR)
+        let widest =
+            self.segments.stripes().all().iter().map(|it| it.members().len() as u32).max().unwrap_or(0);
+        self.segments.infos().all(|info| info.free > widest + info.slots / CONVERSION_FREE_DIVISOR)
     }
 
     /// Returns by how many stripes, and by how many shards, compaction can shrink the lane.
