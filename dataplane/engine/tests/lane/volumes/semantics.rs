@@ -93,7 +93,8 @@ fn snapshots_clones_and_restore() {
         write(&lane, clone, 4096, 4096, 3).await;
         assert_eq!(read(&lane, volume, 4096, 4096).await, &filled(8192, 2)[4096..]);
         assert!(matches!(lane.delete_snapshot(first).await, Err(LaneError::InUse(_))));
-        assert!(matches!(lane.restore(first).await, Err(LaneError::InUse(_))));
+        lane.restore(first).await.unwrap();
+        assert_eq!(read(&lane, volume, 0, 64 << 10).await, &filled(64 << 10, 1)[..]);
 
         write(&lane, volume, 0, 64 << 10, 4).await;
         lane.restore(second).await.unwrap();
