@@ -39,12 +39,13 @@ pub fn run(seed: u64) -> Result<Report, Failure> {
     simulate_plan("healing_at_random", seed, HealingPlan::random(seed))
 }
 
-/// Runs one seed with clones in any group.
+/// Runs one seed with clones in any group. With an odd seed, the groups are erasure-coded.
 ///
 /// # Errors
 /// Returns the first checker failure, with the command that reproduces it.
 pub fn run_with_clones(seed: u64) -> Result<Report, Failure> {
-    let mut plan = HealingPlan::random(seed);
+    let mut plan =
+        if seed % 2 == 1 { HealingPlan::erasure_coded(seed / 2) } else { HealingPlan::random(seed) };
     plan.cluster.has_clones = true;
     simulate_plan("clones_during_healing", seed, plan)
 }
