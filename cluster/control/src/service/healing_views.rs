@@ -302,7 +302,10 @@ fn shard_reasons(state: &State, group: &Group) -> Vec<String> {
     let placement = group.policy.erasure_code.map(|code| {
         let nodes: Vec<_> = group.shard_nodes.iter().map(|node| state.node_name(*node)).collect();
         let (nodes, intact, needed) = (nodes.join(", "), state.complete_shards(group), code.data());
-        format!("its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; reads need {needed}")
+        format!(
+            "its {code} stripes are on nodes {nodes}; {intact} shards are complete and reachable; \
+             reads need {needed}"
+        )
     });
     let moves = group.draining_shards.iter().map(|member| {
         let (index, from, cause) = (member.index, state.node_name(member.node), cause_text(member.cause));

@@ -48,8 +48,8 @@ impl Pass<'_> {
         }
     }
 
-    /// Moves one shard or replica off `node` if that improves the balance. With `is_direct`, only if both nodes approach the
-    /// `mean` utilisation, and neither ends up far beyond it.
+    /// Moves one shard or replica off `node` if that improves the balance. With `is_direct`, only if both nodes
+    /// approach the `mean` utilisation, and neither ends up far beyond it.
     fn shed(&mut self, node: NodeId, mean: u64, is_direct: bool) {
         let (state, source) = (self.state, self.node(node));
         let high = source.level();

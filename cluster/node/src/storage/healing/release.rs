@@ -19,7 +19,7 @@ pub(super) struct Releases {
 }
 
 impl Releases {
-    /// Starts to release a replica index, or the shards, of each group that look complete, unless earlier releases are still running.
+    /// Starts to release what looks complete in each group, unless earlier releases are still running.
     pub fn propose(&mut self, env: &impl Env, control: &ControlHandle, survey: &Survey) {
         if self.task.is_running() {
             return;

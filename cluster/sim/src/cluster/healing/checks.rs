@@ -80,7 +80,8 @@ async fn repair_problem(bed: &Testbed) -> Option<String> {
         if let Some(problem) = placement_problem(bed, &state, group) {
             let Group { owner, replica_nodes, members, shard_nodes, draining_shards, usage, .. } = group;
             return Some(format!(
-                "group {name} {problem}: {owner}, {replica_nodes:?}, {members:?}, {shard_nodes:?}, {draining_shards:?}, {usage:?}"
+                "group {name} {problem}: {owner}, {replica_nodes:?}, {members:?}, {shard_nodes:?}, \
+                 {draining_shards:?}, {usage:?}"
             ));
         }
     }

@@ -617,7 +617,8 @@ impl<E: Env, D: Disk> Inner<E, D> {
         hint.log.map_or_else(Vec::new, |(epoch, _)| self.open_log_chunks(id, epoch))
     }
 
-    /// Returns the devices that hold other replicas of the segment, or other shards of the stripe. A replica's two possible IDs count as one
+    /// Returns the devices that hold other replicas of the segment, or other shards of the stripe.
+    /// A replica's two possible IDs count as one
     /// replica.
     fn siblings(&self, id: ChunkId) -> Vec<Uuid> {
         if self.shared.contains(id.lane.key) {
