@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use crate::machine::apply::Outcome;
 use crate::machine::invariants::ensure;
 use crate::{
-    Action, ApiErrorKind, Compression, Event, FailureDomain, Group, Name, NewVolume, NodeId, OperationKind,
-    Reason, State, Volume, VolumeId, VolumeName,
+    Action, ApiErrorKind, Compression, ErasureCode, Event, FailureDomain, Group, Name, NewVolume, NodeId,
+    OperationKind, Reason, State, Volume, VolumeId, VolumeName,
 };
 
 /// The size of a block store's volume, in bytes. It is thin, and its block numbers are not reused.
@@ -235,9 +235,11 @@ impl State {
             | Action::RenameVolume { .. }
             | Action::ResizeVolume { .. } => true,
             Action::DeleteVolume { .. } => members.next().is_some(),
-            Action::SetGroupPolicy { group, replicas: Some(replicas), .. } => {
-                *replicas < self.groups[group].policy.replicas
-                    && members.any(|(_, member)| member.policy.replicas > *replicas)
+            Action::SetGroupPolicy { group, replicas, erasure_code, .. } => {
+                replicas.or(erasure_code.map(ErasureCode::replicas)).is_some_and(|replicas| {
+                    replicas < self.groups[group].policy.replicas
+                        && members.any(|(_, member)| member.policy.replicas > replicas)
+                })
             }
             _ => false,
         };

@@ -90,6 +90,17 @@ fn a_block_store_becomes_as_redundant_as_every_member() {
 }
 
 #[test]
+fn a_block_store_takes_the_erasure_code_of_its_most_redundant_member() {
+    let mut state = storage_cluster_of(4);
+    for (group, code) in [("a", "2+1"), ("b", "2+2")] {
+        let erasure_code = ErasureCode::parse(code).ok();
+        create(&mut state, NewVolume { replicas: None, erasure_code, ..member(group, 0) });
+        maintain(&mut state);
+        assert_eq!(store(&state).policy.erasure_code, erasure_code);
+    }
+}
+
+#[test]
 fn a_block_store_cannot_be_exposed_weakened_or_deleted() {
     let mut state = storage_cluster_of(3);
     create(&mut state, member("a", 3));
