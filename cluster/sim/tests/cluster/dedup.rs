@@ -16,3 +16,8 @@ fn dedup_without_faults() {
 fn dedup_during_healing() {
     crate::run_seeds(1, &[], healing::run_with_dedup);
 }
+
+#[test]
+fn dedup_with_erasure_coding() {
+    crate::run_seeds(1, &[], healing::run_with_dedup_and_erasure);
+}

@@ -60,6 +60,16 @@ pub fn run_with_dedup(seed: u64) -> Result<Report, Failure> {
     simulate_plan("dedup_during_healing", seed, plan)
 }
 
+/// Runs one seed with erasure-coded groups in a dedup domain, whose block store also takes the ballast.
+///
+/// # Errors
+/// Returns the first checker failure, with the command that reproduces it.
+pub fn run_with_dedup_and_erasure(seed: u64) -> Result<Report, Failure> {
+    let mut plan = HealingPlan::erasure_coded(seed);
+    plan.cluster = plan.cluster.with_dedup(seed);
+    simulate_plan("dedup_with_erasure_coding", seed, plan)
+}
+
 fn simulate_plan(test: &str, seed: u64, plan: HealingPlan) -> Result<Report, Failure> {
     tracing::info!(seed, ?plan);
     let (profile, nodes) = (plan.cluster.profile, plan.cluster.nodes.clone());
@@ -73,7 +83,9 @@ async fn run_plan(bed: &Testbed, plan: &HealingPlan) {
     let mut scenario = Scenario::new(bed, &plan.cluster).await;
     let ballast = join_all((1..).zip(&plan.ballast).map(async |(number, (group, bytes))| {
         let tolerance = Tolerance { path_errors: true, ..Tolerance::default() };
-        let mut tenant = bed.tenant(&format!("ballast{number}"), *group, tolerance);
+        let tenant = bed.tenant(&format!("ballast{number}"), *group, tolerance);
+        let mut tenant =
+            if plan.cluster.has_dedup && !plan.codes.is_empty() { tenant.with_dedup() } else { tenant };
         let volume = tenant.set_up().await;
         Ballast::write(bed, &tenant, &volume, *bytes).await
     }));
