@@ -136,6 +136,27 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         join(reads).await.into_iter().collect()
     }
 
+    /// Waits for an answer of the store, if one of the blocks `first..end` of `volume` is deduplicated.
+    pub(crate) async fn await_block_store(
+        &self,
+        volume: VolumeNumber,
+        (first, end): (u64, u64),
+    ) -> Result<(), LaneError> {
+        if self.dedup.caller.get().is_none_or(|caller| caller.domains.membership(self.id.key).is_none()) {
+            return Ok(());
+        }
+        let entries = self.lookup(volume, first, (end - first) as usize).await?;
+        let Some(entry) = entries.iter().copied().find(|it| it.store_block().is_some()) else {
+            return Ok(());
+        };
+        // Boxed so that it does not enlarge the requests of other groups.
+        match Box::pin(self.read_deduplicated(&[entry], &mut vec![0; BLOCK_BYTES])).await {
+            // The caller's own read tells whether the entry is current.
+            Err(LaneError::Corrupt(_)) => Ok(()),
+            result => result,
+        }
+    }
+
     async fn read_run(&self, first: u64, entries: &[Entry], out: &mut [u8]) -> Result<(), LaneError> {
         // A path error, which hosts retry.
         let unavailable = || LaneError::Store(StoreError::Disk(DiskError::Gone));

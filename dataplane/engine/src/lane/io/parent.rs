@@ -62,15 +62,16 @@ impl<E: Env, C: Chunks> Lane<E, C> {
 }
 
 impl<E: Env, C: Chunks> Inner<E, C> {
-    /// Waits for an answer of the parent, if `volume` inherits one of the blocks `first..end`.
+    /// Waits for an answer of the parent and of the block store, if they have one of the blocks `first..end`.
     ///
     /// A write that must read them calls this before it is admitted. It would otherwise delay the next barrier, and
-    /// with it all writes of the lane, for as long as the parent is unreachable.
-    pub(super) async fn await_parent(
+    /// with it all writes of the lane, for as long as the other lane is unreachable.
+    pub(super) async fn await_other_lanes(
         &self,
         volume: VolumeNumber,
         (first, end): (u64, u64),
     ) -> Result<(), LaneError> {
+        self.await_block_store(volume, (first, end)).await?;
         let Ok(parent) = self.parents.get(volume) else { return Ok(()) };
         let found =
             self.lookup(volume, first, (end - first) as usize).await?.iter().position(|it| it.is_inherited());

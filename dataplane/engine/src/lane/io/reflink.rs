@@ -110,7 +110,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         target: u64,
         blocks: u64,
     ) -> Result<(), LaneError> {
-        self.await_parent(piece.from, (source, source + blocks)).await?;
+        self.await_other_lanes(piece.from, (source, source + blocks)).await?;
         let _admitted = self.admit_write().await?;
         let len = blocks << BLOCK_SHIFT;
         self.check_bounds(piece.from, piece.start, len)?;

@@ -199,7 +199,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
     async fn write_locked(&self, volume: VolumeNumber, start: u64, data: Buf) -> Result<(), LaneError> {
         let is_aligned = is_block_aligned(start, data.len());
         if !is_aligned {
-            Box::pin(self.await_parent(volume, blocks(start, start + data.len() as u64))).await?;
+            Box::pin(self.await_other_lanes(volume, blocks(start, start + data.len() as u64))).await?;
         }
         let _admitted = self.admit_write().await?;
         self.check_bounds(volume, start, data.len() as u64)?;
@@ -264,7 +264,7 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         how: Clear,
     ) -> Result<(), LaneError> {
         if whole_blocks(start, end) != (start, end) {
-            self.await_parent(volume, blocks(start, end)).await?;
+            self.await_other_lanes(volume, blocks(start, end)).await?;
         }
         let _admitted = self.admit_write().await?;
         self.check_bounds(volume, start, end - start)?;

@@ -1,6 +1,7 @@
 //! Scripted deduplication: what is shared and freed when, and what it costs.
 
 use std::future::Future;
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -10,6 +11,7 @@ use ashlar_engine::ids::LaneKey;
 use ashlar_engine::lane::{Compression, LaneConfig};
 use ashlar_env::disk::{Disk, DiskError, Durability};
 use ashlar_env::{Buf, Clock};
+use ashlar_sim::conformance::within;
 use ashlar_sim::{Crash, DiskGeometry, Profile, Sim};
 
 use super::{BLOCK, Content, Domain, STORE, block_of, range, read, sleep, write};
@@ -176,6 +178,22 @@ fn without_the_store_writes_continue_and_reads_of_its_blocks_fail() {
         assert_image(&domain, (3, 1), &image(1)).await;
         assert_eq!(read(&lane, 1, 0, 1).await, Err(DiskError::Gone));
         domain.unreachable.take();
+        assert_image(&domain, (1, 1), &image(1)).await;
+    });
+}
+
+#[test]
+fn a_partial_write_that_waits_for_the_store_delays_no_snapshot() {
+    run(1 << 20, |domain| async move {
+        share_image(&domain).await;
+        domain.unreachable.borrow_mut().insert(STORE);
+        let (env, lane, second) = (domain.world.env(), domain.lane(1), Duration::from_secs(1));
+        let disk = lane.disk(1, 512);
+        let mut partial = pin!(disk.write(3584, Buf::from_heap(vec![0_u8; 512].into()), Durability::Fua));
+        assert_eq!(within(&env, second, &mut partial).await, None);
+        within(&env, second, lane.snapshot()).await.expect("the snapshot does not wait").unwrap();
+        domain.unreachable.take();
+        partial.await.unwrap();
         assert_image(&domain, (1, 1), &image(1)).await;
     });
 }
