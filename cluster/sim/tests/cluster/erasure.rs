@@ -7,7 +7,7 @@ use crate::healing::DATA_LOSS;
 
 #[test]
 fn erasure_at_random() {
-    crate::run_seeds(12, MARKS, run);
+    crate::run_seeds(14, MARKS, run);
 }
 
 #[test]
