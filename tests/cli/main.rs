@@ -23,6 +23,7 @@ fn volume(name: &str, size: u64) -> Value {
         "block_size_bytes": 512, "backing": { "type": "image", "path": "/srv/disk.raw" }, "read_only": false,
         "created_ms": 0, "snapshots": 0, "attached": [{ "target": "vm", "nsid": 1 }],
         "space": { "logical_bytes": null, "stored_bytes": null, "shared_bytes": null, "compression_saved_bytes": null,
+                   "deduplicated_bytes": null, "clone_saved_bytes": null, "overhead_bytes": null, "redundancy_bytes": null,
                    "physical_bytes": null, "reserved_bytes": null },
     })
 }
@@ -305,6 +306,7 @@ iSCSI     127.0.0.1:3260
 Volumes   1, 1 GiB provisioned
 Devices   0
 Capacity  0 B
+Space     unknown
 Targets   1
 Hosts     0; 1 controller, 2 sessions, 3 connections
 Warnings  one

@@ -495,7 +495,7 @@ fn generated_sequences_cover_every_action() {
         }
     }
     let rare: Vec<_> = successes.iter().filter(|(_, count)| **count < 10).collect();
-    assert!(rare.is_empty() && successes.len() == 47, "{rare:?} of {successes:?}");
+    assert!(rare.is_empty() && successes.len() == 49, "{rare:?} of {successes:?}");
 }
 
 proptest! {
