@@ -83,7 +83,7 @@ impl<P: Platform> Node<P> {
             Rc::new(Monitor::new(disks.clone(), storage.clone(), volumes.clone(), &control, &settings));
 
         let peers = port.as_ref().map(|port| PeerSetup::new(port, settings.config.cluster.encrypt_data));
-        let common = Common::new(&settings, control.clone(), &reactors, peers);
+        let common = Common::new(&settings, control.clone(), exports.access_lease(), &reactors, peers);
         for (id, inbox) in reactors.ids().zip(inboxes) {
             let (all, common, engine) = (reactors.clone(), common.clone(), storage.engine_setup());
             platform.spawn_on(
@@ -160,6 +160,7 @@ impl<P: Platform> Node<P> {
         }
         // Recovery may have taken minutes, during which other nodes may have revoked a host's access.
         let addresses = self.exports.start(&self.control.state()).await?;
+        self.platform.env().spawn(self.exports.clone().publish_access_lease());
         if self.settings.config.publishes_addresses() {
             self.record_addresses().await;
         }

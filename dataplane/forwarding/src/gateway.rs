@@ -13,7 +13,7 @@ use ashlar_env::volume::{Issuer, Operation, Outcome, VolumeInfo};
 use ashlar_env::{BufPool, Env, Instant, Volume, VolumeError};
 use ashlar_peer::{CallError, Client, Outgoing, ReplySpace, ServiceId};
 use ashlar_volume::check::check;
-use ashlar_volume::{OperationFuture, Start};
+use ashlar_volume::{Lease, OperationFuture, Start};
 use futures_lite::future::or;
 
 use crate::order::updated_range;
@@ -60,6 +60,8 @@ struct Shared<E, L> {
     futures: PooledDetacher,
     /// Replaces the reactor's pool for the data of reads.
     read_pool: OnceCell<BufPool>,
+    /// See [`Forwarded::set_access_lease`].
+    access_lease: OnceCell<Lease>,
 }
 
 /// The bytes that a volume's unanswered requests occupy.
@@ -135,6 +137,7 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
             next_id,
             futures,
             read_pool: OnceCell::new(),
+            access_lease: OnceCell::new(),
         }))
     }
 
@@ -142,6 +145,12 @@ impl<E: Env, L: Volume> Forwarded<E, L> {
     /// wait. Later calls have no effect.
     pub fn set_read_pool(&self, pool: BufPool) {
         self.0.read_pool.get_or_init(|| pool);
+    }
+
+    /// Sends and confirms operations for another node only while `lease` is valid. It must not be valid while the
+    /// caller may have missed a detach or a revocation of access. Later calls have no effect.
+    pub fn set_access_lease(&self, lease: Lease) {
+        self.0.access_lease.get_or_init(|| lease);
     }
 
     /// Redirects all operations. With a higher epoch that includes those in flight.
@@ -355,6 +364,9 @@ impl<E: Env, L: Volume> Execution<E, L> {
         };
         let occupied = async { Some(shared.window.occupy(bytes.max(OPERATION_BYTES_MIN)).await) };
         let _occupied = or(self.superseded(epoch), occupied).await.ok_or(Failure::NotExecuted)?;
+        if !matches!(operation, Operation::Barrier) && !self.is_access_current() {
+            return Err(Failure::NotExecuted);
+        }
         let client = link.client(shared.reactor.get()).ok_or(Failure::NotExecuted)?;
         let target = Target { volume: shared.info.get().id, epoch };
         let request =
@@ -362,7 +374,7 @@ impl<E: Env, L: Volume> Execution<E, L> {
         let mut reply = self.call(epoch, &client, OPERATIONS, &request, operation).await?;
         if let Reply::Confirm { ticket } = reply {
             let answer = or(self.confirm(), self.superseded(epoch)).await;
-            let is_confirmed = answer == Some(true) && !self.is_aborted();
+            let is_confirmed = answer == Some(true) && !self.is_aborted() && self.is_access_current();
             let decide = Request::Decide { ticket, is_confirmed };
             let decided = self.call(epoch, &client, CONTROL, &decide, operation).await;
             if answer == Some(false) {
@@ -478,6 +490,10 @@ impl<E: Env, L: Volume> Execution<E, L> {
             Poll::Pending
         })
         .await;
+    }
+
+    fn is_access_current(&self) -> bool {
+        self.shared.access_lease.get().is_none_or(|lease| lease.is_valid(&self.shared.env))
     }
 
     fn is_aborted(&self) -> bool {

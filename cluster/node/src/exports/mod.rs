@@ -16,13 +16,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use ashlar_control::service::ControlHandle;
-use ashlar_env::Clock;
 use ashlar_env::sync::WaitList;
 use ashlar_env::units::VolumeId;
+use ashlar_env::{Clock, Instant};
 use ashlar_iscsi::view::Portal;
 use ashlar_nvmeof::view::{Port, addresses_on};
 use ashlar_state::{AnaState, GroupId, Node, State};
 use ashlar_volume::qos::Limits;
+use ashlar_volume::{Lease, LeasePublisher};
 
 pub(crate) use self::iscsi::port_group_change;
 use self::listen::PendingAddress;
@@ -53,6 +54,7 @@ pub(crate) struct Exports<P: Platform> {
     offline: RefCell<BTreeSet<GroupId>>,
     /// True while the node is cut off from its cluster.
     is_isolated: Cell<bool>,
+    access_lease: LeasePublisher,
     throttles: ThrottleTable,
     updates: Updates,
 }
@@ -110,6 +112,7 @@ impl<P: Platform> Exports<P> {
             limits: RefCell::default(),
             offline: RefCell::default(),
             is_isolated: Cell::new(false),
+            access_lease: LeasePublisher::default(),
             throttles: ThrottleTable::default(),
             updates: Updates::default(),
         })
@@ -204,6 +207,31 @@ impl<P: Platform> Exports<P> {
             });
             known = changed.await;
             self.update_targets().await;
+        }
+    }
+
+    /// Returns the lease under which this node may forward the operations of its hosts.
+    pub fn access_lease(&self) -> Lease {
+        self.access_lease.lease()
+    }
+
+    /// Copies the node's lease to [`Self::access_lease`], but that of a new incarnation only once the targets have
+    /// the state that created it. Revocations do not wait for a node that is between two incarnations.
+    pub async fn publish_access_lease(self: Rc<Self>) {
+        let (mut known, mut applied) = (None, None);
+        loop {
+            known = self.control.ownership().next_lease(known).await;
+            if known.map(|lease| lease.incarnation) != applied {
+                self.access_lease.publish(Instant(0));
+                let incarnation = |state: &State| state.incarnation_of(state.local_node());
+                applied = incarnation(&self.control.state());
+                if has_peers(&self.control.state()) {
+                    self.update_targets().await;
+                }
+            }
+            if let Some(lease) = known.filter(|lease| Some(lease.incarnation) == applied) {
+                self.access_lease.publish(lease.expires);
+            }
         }
     }
 

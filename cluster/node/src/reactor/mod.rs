@@ -30,6 +30,7 @@ use ashlar_iscsi::scsi::space::Space;
 use ashlar_iscsi::server::SessionReport;
 use ashlar_nvmeof::controller_manager::{ControllerReport, ManagerConfig};
 use ashlar_state::State;
+use ashlar_volume::Lease;
 use ashlar_volume::remote;
 use ashlar_volume::striped::FifoMutex;
 
@@ -74,6 +75,7 @@ pub(crate) struct Common {
     limits: TargetLimits,
     first_session: u64,
     control: ControlHandle,
+    access_lease: Lease,
     scsi: Arc<Shared>,
     cross_stripe_lock: FifoMutex,
     rejection_log: RejectionLog,
@@ -85,6 +87,7 @@ impl Common {
     pub fn new<P: Platform>(
         settings: &Settings,
         control: ControlHandle,
+        access_lease: Lease,
         reactors: &Reactors<P>,
         peers: Option<PeerSetup>,
     ) -> Self {
@@ -96,6 +99,7 @@ impl Common {
             limits: settings.targets.clone(),
             first_session: settings.first_session,
             control,
+            access_lease,
             scsi,
             cross_stripe_lock: FifoMutex::default(),
             rejection_log: RejectionLog::default(),
@@ -136,8 +140,17 @@ impl<P: Platform> Reactor<P> {
         engine: EngineSetup<P>,
         inbox: Inbox<P>,
     ) {
-        let Common { limits, first_session, control, scsi, cross_stripe_lock, rejection_log, peers, planted } =
-            common;
+        let Common {
+            limits,
+            first_session,
+            control,
+            access_lease,
+            scsi,
+            cross_stripe_lock,
+            rejection_log,
+            peers,
+            planted,
+        } = common;
         let peers = Peers::new(env, control.clone(), peers);
         let manager = (mesh.local_id() == MANAGER_REACTOR).then(|| ManagerConfig {
             limits: limits.nvmeof.clone(),
@@ -175,6 +188,7 @@ impl<P: Platform> Reactor<P> {
             boot: BootId(first_session),
             control: control.clone(),
             hosts: Rc::new(hosts::NodeHosts::new(reactors.clone(), Arc::clone(&scsi), planted)),
+            access_lease,
             peers: Rc::clone(&peers),
             scsi: Arc::clone(&scsi),
             cross_stripe_lock,
@@ -302,8 +316,7 @@ impl<P: Platform> Reactor<P> {
         self.nvme.set_cntlids(controller_ids);
         // The configuration may be derived from a state that this reactor has not applied yet.
         self.apply_state(&self.control.state());
-        let namespaces = nvmeof.subsystems.values().flat_map(|subsystem| subsystem.namespaces.values());
-        self.volumes.set_attached(namespaces.map(|namespace| namespace.volume.id).collect());
+        self.volumes.set_targets(nvmeof);
         self.nvme.set_targets(nvmeof, |id| self.volumes.exported(id));
         self.iscsi.set_targets(iscsi, |id| self.volumes.exported(id));
         if self.volumes.routing().has_paths() {

@@ -77,6 +77,8 @@ pub(super) struct Context<P: Platform> {
     pub boot: BootId,
     pub control: ControlHandle,
     pub hosts: Rc<dyn Hosts>,
+    /// Valid while the targets have every revocation that the cluster has acknowledged.
+    pub access_lease: Lease,
     pub peers: Rc<Peers<P::Env>>,
     pub scsi: Arc<Shared>,
     pub exchange: VolumeExchange<P>,
@@ -175,8 +177,11 @@ impl<P: Platform> Routing<P> {
     pub fn add_path(&self, state: &State, volume: &state::Volume) -> Option<Routed<P>> {
         let info =
             if self.has_had_peers.get() { log_info(state, volume) } else { routed_info(state, volume) }?;
-        let Context { env, boot, hosts, .. } = &self.context;
+        let Context { env, boot, hosts, access_lease, .. } = &self.context;
         let handle = Forwarded::new(env.clone(), *boot, Rc::clone(hosts), info);
+        if !volume.is_base() {
+            handle.set_access_lease(access_lease.clone());
+        }
         let path = Path {
             handle: handle.clone(),
             route: Cell::new(None),

@@ -13,6 +13,7 @@ use ashlar_env::volume::{Issuer, Operation, VolumeInfo};
 use ashlar_env::{BufPool, Mesh, ReactorId, Volume};
 use ashlar_forwarding::{BootId, Hosts};
 use ashlar_iscsi::scsi::Shared;
+use ashlar_nvmeof::view::Targets;
 use ashlar_state::State;
 use ashlar_volume::qos::{FairShare, Limited, Limits, Throttle};
 use ashlar_volume::remote::{self, Exchange};
@@ -101,6 +102,7 @@ pub(super) struct TableSetup<P: Platform> {
     pub boot: BootId,
     pub control: ControlHandle,
     pub hosts: Rc<dyn Hosts>,
+    pub access_lease: Lease,
     pub peers: Rc<Peers<P::Env>>,
     pub scsi: Arc<Shared>,
     /// The same on all reactors of the node.
@@ -132,6 +134,8 @@ pub(crate) struct VolumeTable<P: Platform> {
     watcher: Watcher,
     fair_share: FairShare,
     reflink_group: ReflinkGroup<P::Env, NodeDisk<P>, ControlReservationStore<P::Env>>,
+    /// The argument of the last [`Self::set_targets`].
+    targets: RefCell<Option<Arc<Targets>>>,
     scratch: BufPool,
     cross_stripe_lock: FifoMutex,
     assembly_pool: BufPool,
@@ -140,7 +144,7 @@ pub(crate) struct VolumeTable<P: Platform> {
 impl<P: Platform> VolumeTable<P> {
     /// Creates an empty table.
     pub(super) fn new(env: &P::Env, mesh: &P::Mesh, setup: TableSetup<P>) -> Self {
-        let TableSetup { boot, control, hosts, peers, scsi, cross_stripe_lock } = setup;
+        let TableSetup { boot, control, hosts, access_lease, peers, scsi, cross_stripe_lock } = setup;
         let exchange = Exchange::new(mesh.clone(), remote::Limits::default());
         let (throttle, watcher) =
             (Throttle::new(env.clone()), Watcher::new(scsi.tokens.watch(), env.clone()));
@@ -150,6 +154,7 @@ impl<P: Platform> VolumeTable<P> {
             boot,
             control: control.clone(),
             hosts,
+            access_lease,
             peers,
             scsi,
             exchange: exchange.clone(),
@@ -159,6 +164,7 @@ impl<P: Platform> VolumeTable<P> {
         Self {
             env: env.clone(),
             reactor: mesh.local_id(),
+            targets: RefCell::default(),
             exchange,
             control: control.clone(),
             volumes: RefCell::default(),
@@ -375,10 +381,19 @@ impl<P: Platform> VolumeTable<P> {
         Some(handle)
     }
 
-    /// Sets the volumes that targets export. Throttled operations on a volume that was detached fail, so that
-    /// they cannot overwrite the data of its next user or of a restored snapshot.
-    pub(super) fn set_attached(&self, attached: BTreeSet<VolumeId>) {
-        for (id, mut handle) in self.exported.borrow_mut().extract_if(.., |id, _| !attached.contains(id)) {
+    /// Replaces the targets. Pending operations on a volume that has none of its former attachments fail, so that
+    /// they cannot overwrite the data of its next user or of a restored snapshot. The volume may already be
+    /// attached again, because a node that lags applies several changes at once.
+    pub(super) fn set_targets(&self, targets: &Arc<Targets>) {
+        let before = self.targets.replace(Some(Arc::clone(targets)));
+        let mut retained = BTreeSet::new();
+        for (nqn, subsystem) in &targets.subsystems {
+            let Some(former) = before.as_ref().and_then(|it| it.subsystems.get(nqn)) else { continue };
+            let volumes = subsystem.namespaces.iter().map(|(nsid, namespace)| (nsid, namespace.volume.id));
+            let is_unchanged = |nsid, id| former.namespaces.get(nsid).is_some_and(|it| it.volume.id == id);
+            retained.extend(volumes.filter(|(nsid, id)| is_unchanged(*nsid, *id)).map(|(_, id)| id));
+        }
+        for (id, mut handle) in self.exported.borrow_mut().extract_if(.., |id, _| !retained.contains(id)) {
             handle.volume_mut().withdraw();
             if self.routing.remove_path(id) {
                 self.detached.borrow_mut().insert(id);

@@ -9,7 +9,7 @@ use ashlar_sim::{Crash, Prng, Profile};
 use ashlar_state::{Action, QosChange, SnapshotName};
 use futures_lite::future::{or, zip};
 
-use super::directed::{Measured, Script, group_plan, run, run_adjusted};
+use super::directed::{Measured, Script, Victim, group_plan, run, run_adjusted};
 use super::probe::Probes;
 use super::testbed::{Cut, simulate};
 use crate::host::{Answer, Tolerance};
@@ -136,6 +136,34 @@ pub fn detach(test: &str, seed: u64) -> Measured {
         let (_, before) = zip(writes, reattached).await;
         let message = format!("{before} writes completed before the detach, and {} in all", written.get());
         script.ensure("detach", before < links.len() && written.get() == before, message).await;
+        Duration::ZERO
+    })
+}
+
+/// Detaches a volume and attaches it under another namespace id while a gateway is paused with a write in its socket.
+/// Checks that the write fails, although the gateway never sees a state without the volume.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn detach_while_paused(test: &str, seed: u64) -> Measured {
+    run(test, seed, 3, Planted::default(), async |script| {
+        let (bed, target, host) = (&script.bed, script.tenant.name().clone(), script.host().await);
+        let gateway = script.arrange(Victim::Replica).await;
+        let link = script.link(&host, &gateway).await;
+        script.write(&link, 0).await;
+        let volume = bed.state().and_then(|state| Some(state.volumes().values().next()?.name.clone()));
+        let volume = volume.expect("there is a volume");
+        bed.pause(&gateway, Duration::from_secs(4));
+        let reattached = async {
+            bed.sleep(Duration::from_secs(2)).await;
+            let detach = Action::DetachVolume { target: target.clone(), volume: volume.clone() };
+            for action in [detach, Action::AttachVolume { target, volume, nsid: Some(2) }] {
+                let result = script.owner().call(async |control| control.submit(action).await.is_ok()).await;
+                script.ensure("command", result == Some(true), format!("{result:?}")).await;
+            }
+        };
+        let (written, ()) = zip(link.write(0), reattached).await;
+        script.ensure("detach", written.is_err(), "a write to the former namespace succeeded").await;
         Duration::ZERO
     })
 }

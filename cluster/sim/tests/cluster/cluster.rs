@@ -113,6 +113,12 @@ fn directed_detach_with_throttled_writes() {
 }
 
 #[test]
+fn directed_detach_with_a_paused_gateway() {
+    let test = "directed_detach_with_a_paused_gateway";
+    assert_within(Duration::MAX, |seed| paths::detach_while_paused(test, seed));
+}
+
+#[test]
 fn directed_revocation_on_a_busy_node() {
     assert_within(Duration::MAX, |seed| paths::revocation("directed_revocation_on_a_busy_node", seed));
 }
