@@ -26,7 +26,7 @@ use crate::lane::{LaneConfig, Planted, RwLock};
 /// Maximum number of headers that one task reads at a time.
 const HEADER_READS_MAX: usize = 16;
 
-/// The buffers for reading headers.
+/// The buffers for reading headers and single blocks.
 const HEADER_POOL: PoolPlan = PoolPlan { limits: [4 * HEADER_READS_MAX, 0, 0, 0, 0] };
 
 /// A block store.
@@ -150,7 +150,16 @@ impl<D: Disk> BlockStore<D> {
             }
             self.find_cached(fingerprints, &mut found);
         }
-        found.into_iter().map(|block| block.filter(|block| self.grant(*block))).collect()
+        let granted: Vec<_> =
+            found.into_iter().map(|block| block.filter(|block| self.grant(*block))).collect();
+        join(granted.into_iter().zip(fingerprints).map(|(block, it)| self.verified(block, it))).await
+    }
+
+    /// Returns `block` if it is readable and has `fingerprint`. A corrupt block must not replace an intact copy.
+    async fn verified(&self, block: Option<u64>, fingerprint: &Fingerprint) -> Option<u64> {
+        let block = block?;
+        let data = self.disk.read(block << BLOCK_SHIFT, self.buffers.alloc(BLOCK_BYTES).await).await.ok()?;
+        (Fingerprint::of(self.key, &data) == *fingerprint).then_some(block)
     }
 
     fn find_cached(&self, fingerprints: &[Fingerprint], found: &mut [Option<u64>]) {
@@ -290,7 +299,11 @@ impl<D: Disk> Collection<'_, D> {
             store.index.borrow_mut().remove_hint(&fingerprint, extent);
         }
         // Written even if unchanged, because the write of a failed insertion may still be in the log's queue.
-        store.write_header(&header).await?;
+        match store.write_header(&header).await {
+            // An empty header takes no space. The live blocks stay readable, and only gain no further references.
+            Err(DiskError::NoSpace) => store.write_header(&ExtentHeader::empty(extent)).await?,
+            written => written?,
+        }
         let runs = blocks.chunk_by(|block, next| block + 1 == *next);
         join(runs.map(|run| store.disk.discard(bytes_of(run[0], run.len() as u64))))
             .await

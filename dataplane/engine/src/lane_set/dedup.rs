@@ -38,6 +38,10 @@ impl<E: Env, D: Disk> LaneSet<E, D> {
         if self.unwritten(key).is_none() {
             return self.lane(key).ok_or(CallError::Unavailable)?.serve(request).await;
         }
+        // The lane may have data that a restored control state does not record.
+        if self.lane(key).is_some() {
+            return Err(CallError::Unavailable);
+        }
         // A lane that was never written has no blocks and no references.
         let reply = match Request::decode(request).ok_or_else(CallError::invalid)? {
             Request::Status => Reply::Status(Status::default(), SegmentId(0)),

@@ -168,7 +168,8 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             Err(CallError::Unavailable) => return Err(unavailable()),
             Err(CallError::Failed(why)) => return Err(LaneError::Corrupt(format!("block store: {why}"))),
         };
-        let is_valid = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc();
+        // The store has no block of zeros. It returns them for a freed block, whose CRC may have been forged.
+        let is_valid = |(entry, block): (&Entry, &[u8])| crc32c(block) == entry.crc() && !is_zero(block);
         if data.len() != out.len() || !entries.iter().zip(data.chunks_exact(BLOCK_BYTES)).all(is_valid) {
             return Err(LaneError::Corrupt(format!("block store, near block {first}: checksum mismatch")));
         }

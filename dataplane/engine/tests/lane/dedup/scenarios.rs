@@ -208,6 +208,10 @@ fn wrong_data_in_the_store_is_not_returned_and_verification_finds_it() {
         assert!(matches!(read(&domain.lane(1), 1, 0, 8).await, Err(DiskError::Medium(_))));
         let corruptions = domain.verify(1).await.corruptions;
         assert_eq!(corruptions.iter().map(|it| it.blocks.clone()).collect::<Vec<_>>(), [0..=0]);
+        // The corrupt block replaces no intact copy, inline or in a scan.
+        write_image(&domain, 3, 0, &image(1)).await;
+        domain.optimize().await.unwrap();
+        assert_image(&domain, (3, 1), &image(1)).await;
     });
 }
 
@@ -248,6 +252,19 @@ fn colliding(block: &[u8]) -> Vec<u8> {
     let mut other = block.to_vec();
     product.iter().enumerate().for_each(|(at, bit)| other[at / 8] ^= u8::from(*bit) << (at % 8));
     other
+}
+
+#[test]
+fn a_freed_block_with_the_crc_of_zeros_is_not_read_as_zeros() {
+    run(1 << 20, |domain| async move {
+        let forged = Buf::from_heap(colliding(&[0; BLOCK]).into());
+        for member in [1, 2] {
+            domain.lane(member).disk(1, 4096).write(0, forged.clone(), Durability::Fua).await.unwrap();
+        }
+        domain.optimize().await.unwrap();
+        domain.lane(STORE.0).disk(1, 4096).discard(range(1, 1)).await.unwrap();
+        assert!(matches!(read(&domain.lane(1), 1, 0, 1).await, Err(DiskError::Medium(_))));
+    });
 }
 
 #[test]
