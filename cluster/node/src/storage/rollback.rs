@@ -126,7 +126,10 @@ impl<P: Platform> RollbackDetector<P> {
                 listed.is_some_and(|listed| stored.size_bytes <= part.part_bytes(listed.size_bytes))
             });
             let mut snapshots = report.snapshots.iter().filter(|snapshot| !snapshot.deleted);
-            Some(has_volumes && snapshots.all(|it| group.snapshots.contains_key(&u64::from(it.number))))
+            let has_snapshots = snapshots.all(|it| group.snapshots.contains_key(&u64::from(it.number)));
+            let has_domain =
+                group.dedup.is_some() || report.volumes.iter().all(|it| it.deduplicated_bytes == 0);
+            Some(has_volumes && has_snapshots && has_domain)
         });
         let Ok(are_listed) = are_listed.await else { return };
         if are_listed.contains(&Some(false)) {

@@ -49,7 +49,7 @@ impl Group {
     /// Returns true if the group survives the failures that `other` survives.
     pub fn is_as_redundant_as(&self, other: &Group) -> bool {
         let covers_domain = match &other.failure_domain {
-            FailureDomain::Device => true,
+            FailureDomain::Device => self.is_shared() || self.owner == other.owner,
             FailureDomain::Node => self.is_shared(),
             label @ FailureDomain::Label(_) => self.failure_domain == *label,
         };
@@ -103,9 +103,11 @@ impl State {
             && (self.index.block_stores.is_empty() || !self.groups[&volume.group()].is_block_store())
     }
 
-    /// Returns false after the loss of a quorum, while the state may lack groups that have data.
+    /// Returns false after the loss of a quorum, while the state may lack groups that have data, or the
+    /// domain of a group.
     pub fn lists_all_groups(&self) -> bool {
         self.unconfirmed_pool.is_none()
+            && self.groups.values().all(|it| !it.is_unconfirmed || it.dedup.is_some())
     }
 
     /// Returns the actions that the block stores need, each with the node that must own a new store.

@@ -38,6 +38,19 @@ fn refusal(state: &mut State, action: Action) -> ApiError {
 }
 
 #[test]
+fn an_unshared_store_does_not_cover_a_member_on_another_node() {
+    let mut state = storage_cluster_of(3);
+    let unshared =
+        |text| NewVolume { dedup: Some(DedupRole::Member(name("vms"))), ..volume_in_domain(text, "device") };
+    create(&mut state, unshared("a"));
+    maintain(&mut state);
+    perform(&mut state, N2, Action::CreateVolume(unshared("b")));
+    maintain(&mut state);
+    let is_covered = |text| store(&state).is_as_redundant_as(&state.groups()[&name(text)]);
+    assert_eq!([is_covered("a"), is_covered("b")], [true, false]);
+}
+
+#[test]
 fn a_block_store_exists_while_its_domain_has_a_member() {
     let mut state = storage_cluster_of(3);
     create(&mut state, log_volume("dedup.vms"));
