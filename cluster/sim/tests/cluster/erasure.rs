@@ -1,6 +1,6 @@
 //! Erasure-coded groups and their conversions.
 
-use ashlar_cluster_sim::cluster::healing::erasure::{MARKS, power_failure, run};
+use ashlar_cluster_sim::cluster::healing::erasure::{MARKS, loss_while_narrowing, power_failure, run};
 
 use crate::cluster::assert_race_detects;
 use crate::healing::DATA_LOSS;
@@ -15,4 +15,9 @@ fn erasure_planted_deletion_before_parity_is_found() {
     assert_race_detects("erasure_planted", power_failure, DATA_LOSS, |planted| {
         planted.engine.free_before_parity = true;
     });
+}
+
+#[test]
+fn erasure_heals_during_a_narrowing_conversion() {
+    crate::run_seeds(2, &[], |seed| loss_while_narrowing("erasure_heals_during", seed));
 }

@@ -52,7 +52,7 @@ mod grow;
 mod mkfs;
 mod open;
 pub mod pool;
-mod reserve;
+pub(crate) mod reserve;
 mod table;
 mod trim;
 

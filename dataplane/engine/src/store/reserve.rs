@@ -15,6 +15,11 @@ const COMPACTED_SLOTS_MIN: u32 = 9;
 /// compacted segments needs them.
 const CHECKPOINT_SLOTS_MIN: u32 = 3;
 
+/// Returns the number of slots that compaction may use of a reserve of `reserve_slots`.
+pub(crate) fn compaction_slots(reserve_slots: u32) -> u32 {
+    COMPACTED_SLOTS_MIN.max(reserve_slots / 3)
+}
+
 impl<E, D> Inner<E, D> {
     /// Returns the number of free slots currently withheld from host writes.
     pub fn withheld_slots(&self) -> u32 {
@@ -29,7 +34,7 @@ impl<E, D> Inner<E, D> {
             // must always be space for one.
             SegmentKind::Relocated | SegmentKind::Shard | SegmentKind::Log => {
                 let left = CHECKPOINT_SLOTS_MIN.min(all / 3);
-                all.saturating_sub(COMPACTED_SLOTS_MIN.max(all / 3)).max(left)
+                all.saturating_sub(compaction_slots(all)).max(left)
             }
             SegmentKind::Map | SegmentKind::Checkpoint => 0,
         }

@@ -9,6 +9,7 @@ use ashlar_state::{Action, ErasureCode, Name};
 
 use super::checks::{await_exact_chunks, await_repair};
 use super::plan::HealingPlan;
+use super::scripts::destroy;
 use crate::cluster::admin::set_replicas;
 use crate::cluster::directed::run_adjusted;
 use crate::cluster::testbed::Testbed;
@@ -92,6 +93,31 @@ pub fn power_failure(test: &str, seed: u64, planted: Planted) -> Result<Report, 
         }
         await_repair(bed).await;
         await_exact_chunks(bed).await;
+        Duration::ZERO
+    });
+    measured.map(|(report, _)| report)
+}
+
+/// Converts a 2+2 group on 4 nodes to 2+1, and loses the home of its first shard at once. The only possible successor
+/// is the node that the conversion drains.
+///
+/// # Errors
+/// Returns the first checker failure.
+pub fn loss_while_narrowing(test: &str, seed: u64) -> Result<Report, Failure> {
+    let code = |text| ErasureCode::parse(text).expect("a valid code");
+    let adjust = |nodes: &mut [NodePlan], group: &mut GroupPlan| {
+        (group.erasure_code, group.is_thin) = (Some(code("2+2")), true);
+        for node in nodes {
+            (node.lanes.checkpoint_bytes, node.repair.grace) = (512 << 10, Duration::from_secs(3));
+        }
+    };
+    let measured = run_adjusted(test, seed, 4, Planted::default(), adjust, async move |script| {
+        let (bed, ballast) = (&script.bed, script.ballast(3 << 20).await);
+        bed.in_time("encoding", bed.wait_until(|| script.group().usage.shard_bytes > 0)).await;
+        script.submit(set_code(script.tenant.name(), code("2+1"))).await;
+        destroy(&bed.machine_of(script.group().shard_nodes[0]).expect("the node exists"));
+        await_repair(bed).await;
+        ballast.verify().await;
         Duration::ZERO
     });
     measured.map(|(report, _)| report)

@@ -72,7 +72,7 @@ impl Script {
     }
 }
 
-fn destroy(machine: &Machine) {
+pub(super) fn destroy(machine: &Machine) {
     machine.set_member(false);
     machine.crash(Crash::Power);
 }

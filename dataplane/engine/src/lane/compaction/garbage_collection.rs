@@ -264,6 +264,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         if self.state().table.live_in(victim) == 0 {
             return Ok(Vec::new());
         }
+        if self.state().table.is_unindexed(victim) {
+            // Without the index, its live blocks would pass for dead.
+            return Err(LaneError::Corrupt(format!(
+                "the relocation index of segment {} is not loaded",
+                victim.0
+            )));
+        }
         self.read_segment(victim, bytes).await?;
         self.throttle.step();
         let items = self.parse_items(victim, bytes)?;

@@ -186,7 +186,10 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                 continue;
             }
             let before = self.outdated_members();
-            if before == 0 || !self.can_reach_layout() || !self.has_room_to_convert() {
+            // A wider stripe pins draining nodes, which may be the only successors of a lost home.
+            let width = self.encoder.code().map_or(0, Code::shards);
+            let pins_nodes = self.segments.stripes().all().iter().any(|it| it.record().code.shards() > width);
+            if before == 0 || !(pins_nodes || self.can_reach_layout()) || !self.has_room_to_convert() {
                 return Ok(());
             }
             self.encoder.wants_conversion.set(true);

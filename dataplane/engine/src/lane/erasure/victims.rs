@@ -10,6 +10,8 @@ use crate::chunks::Chunks;
 use crate::ids::{GRANULE_BYTES, SegmentId};
 use crate::lane::Inner;
 use crate::lane::state::LaneState;
+use crate::lane_set::reserve_slots;
+use crate::store::reserve::compaction_slots;
 use crate::stripe::Stripe;
 
 /// A conversion pauses while less than the slots of a replica's store divided by this are free.
@@ -21,9 +23,18 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         let live: i64 = stripe.members().iter().map(|member| state.table.live_in(*member).max(0)).sum();
         // Until it is encoded again, the live data takes more slots on each replica's store than the stripe did.
         let gains_space = live * GRANULE_BYTES as i64 <= i64::from(self.segments.segment_bytes())
-            || self.writable_code().is_some()
+            || self.writable_code().is_some() && self.can_relocate(live)
             || !self.is_low_on_space();
         (gains_space && self.can_dissolve(stripe)).then(|| live / stripe.record().code.data() as i64)
+    }
+
+    /// Returns true if `live` granules fit in the free slots and in compaction's share of the GC reserve. A stripe
+    /// frees nothing until its last member has moved.
+    fn can_relocate(&self, live: i64) -> bool {
+        // Two slots remain for the log.
+        let share = compaction_slots(reserve_slots(self.segments.slots())) - 2;
+        live as u64 * GRANULE_BYTES as u64
+            <= self.free_bytes() + u64::from(share) * u64::from(self.segments.segment_bytes())
     }
 
     fn can_dissolve(&self, stripe: &Stripe<C::Chunk>) -> bool {

@@ -623,6 +623,13 @@ impl<E: Env, C: Chunks> Inner<E, C> {
         inventory: Inventory,
     ) -> Result<Vec<(SegmentId, Runs)>, LaneError> {
         let inventory = match self.segments.stripes().of(target) {
+            // An unreachable shard may return while the lane is open, and only a recovery loads the index.
+            Some((stripe, _))
+                if !stripe.is_decodable()
+                    && stripe.count(|it| !it.chunk.is_local() && it.chunk.is_failing()) > 0 =>
+            {
+                Inventory::Partial
+            }
             // Lost shards can be put back, so the stripe stays in the table.
             Some(_) => self.shard_inventory().max(Inventory::UnidentifiedSlots),
             None => inventory,

@@ -308,6 +308,12 @@ impl Table {
         self.unindexed.remove(&target);
     }
 
+    /// Returns true if recovery could not load the relocation index of `target`.
+    #[must_use]
+    pub fn is_unindexed(&self, target: SegmentId) -> bool {
+        self.unindexed.contains(&target)
+    }
+
     /// Records that the data of segment `source` is now at the locations in `runs`.
     pub fn move_to(&mut self, source: SegmentId, runs: Runs) {
         let mut targets = runs.targets();
