@@ -76,6 +76,16 @@ impl<P: Platform> Snapshots<P> {
     /// Restores all lanes of a group to `snapshot`, or none.
     pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         let number = snapshot_number(snapshot);
+        if !self.control.state().has_data_reduction() {
+            // A later orphan would make the snapshot a branch point, which earlier releases cannot read.
+            let check = async move |lane: &Lane<P>| {
+                let later = lane.report().snapshots.into_iter().find(|it| it.number > number && !it.deleted);
+                later.map_or(Ok(()), |it| {
+                    Err(LaneError::InUse(format!("the later snapshot {} awaits deletion", it.number)))
+                })
+            };
+            self.on_lanes(group, check).await?;
+        }
         if self.is_striped(group) {
             return self.restore_striped(group, number).await;
         }
