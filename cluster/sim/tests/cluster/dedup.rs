@@ -21,3 +21,9 @@ fn dedup_during_healing() {
 fn dedup_with_erasure_coding() {
     crate::run_seeds(1, &[], healing::run_with_dedup_and_erasure);
 }
+
+/// An interrupted rebuild left a second sealed chunk of one replica.
+#[test]
+fn dedup_seeds_that_have_failed() {
+    healing::run_with_dedup_and_erasure(0xc393).unwrap_or_else(|failure| panic!("{failure}"));
+}

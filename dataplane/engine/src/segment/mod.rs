@@ -557,14 +557,24 @@ impl<C: Chunks> Segments<C> {
         Creation(&self.inner.creating, segment)
     }
 
-    /// Returns true if chunk `id` of store `replica_index` belongs to no registered segment, or if it is unsealed
-    /// and the replica in use is a sealed chunk on a working device of the same store.
+    /// Returns true if chunk `id` of store `replica_index` belongs to no registered segment, or if the replica in use
+    /// is another sealed chunk on a working device of the same store. An interrupted rebuild leaves such a chunk.
     pub(crate) fn is_garbage(&self, replica_index: u8, id: ChunkId) -> bool {
-        let is_sealed = |id| self.store(replica_index).stat(id).is_some_and(|stat| stat.sealed.is_some());
+        let seal_of = |id| self.store(replica_index).stat(id).and_then(|stat| stat.sealed);
+        // A draining member keeps its chunks for the reads in flight.
+        let is_second_copy = || {
+            let names = [Self::chunk_id, Self::alternate_id]
+                .map(|name| name(self, id.segment, id.kind, replica_index));
+            let other = names[usize::from(names[0] == id)];
+            !self.inner.draining.contains(replica_index)
+                && !self.is_replica(replica_index, id)
+                && self.is_replica(replica_index, other)
+                && seal_of(other) == seal_of(id)
+        };
         let is_working = |it: &Replica<C::Chunk>| it.replica_index == replica_index && !it.chunk.is_failing();
         let is_superseded = || {
-            !is_sealed(id)
-                && is_sealed(self.find(id.segment, id.kind, replica_index))
+            (seal_of(id).is_none() || is_second_copy())
+                && seal_of(self.find(id.segment, id.kind, replica_index)).is_some()
                 && self.replicas(id.segment).iter().any(is_working)
         };
         !self.inner.creating.borrow().contains(&id.segment) && (!self.contains(id.segment) || is_superseded())

@@ -296,7 +296,14 @@ impl<E: Env, C: Chunks> Inner<E, C> {
             if self.check().is_err() || !is_reachable || !self.segments.is_garbage(replica_index, stat.id) {
                 continue;
             }
-            let deleted = self.segments.store(replica_index).delete(stat.id, self.epoch);
+            let (store, segment) = (self.segments.store(replica_index), stat.id.segment);
+            if stat.sealed.is_some() && self.segments.contains(segment) {
+                // The handle in use may lead to either copy.
+                let retained = store.open(self.segments.find(segment, stat.id.kind, replica_index));
+                let Some(chunk) = retained.filter(|chunk| !chunk.is_failing()) else { continue };
+                self.segments.replace(segment, Replica { replica_index, chunk });
+            }
+            let deleted = store.delete(stat.id, self.epoch);
             match self.segments.with_timeout(deleted).await {
                 Ok(()) | Err(StoreError::NotFound) => {}
                 Err(fenced @ StoreError::Fenced { .. }) => return drop(self.fail(fenced.into())),
