@@ -19,17 +19,33 @@ struct Shared<E, V> {
     volume: V,
     is_closed: Cell<bool>,
     admits_writes: Cell<bool>,
-    running: Cell<usize>,
-    drained: WaitList,
+    running: Rc<Running>,
     futures: PooledDetacher,
+}
+
+/// The operations that a gate and its predecessors have started.
+#[derive(Default)]
+struct Running {
+    count: Cell<usize>,
+    drained: WaitList,
 }
 
 impl<E, V> Gated<E, V> {
     /// Wraps `volume` in an open gate.
     pub fn new(env: E, volume: V) -> Self {
-        let (is_closed, running, drained, futures) = Default::default();
-        let admits_writes = Cell::new(true);
-        Self(Rc::new(Shared { env, volume, is_closed, admits_writes, running, drained, futures }))
+        Self::with_running(env, volume, Rc::default())
+    }
+
+    /// Closes this gate, and wraps `volume` in an open one whose [`Self::drained`] also waits for this one's operations.
+    #[must_use]
+    pub fn replace(&self, env: E, volume: V) -> Self {
+        self.close();
+        Self::with_running(env, volume, Rc::clone(&self.0.running))
+    }
+
+    fn with_running(env: E, volume: V, running: Rc<Running>) -> Self {
+        let (is_closed, futures) = Default::default();
+        Self(Rc::new(Shared { env, volume, is_closed, admits_writes: Cell::new(true), running, futures }))
     }
 
     /// Returns the wrapped volume.
@@ -56,7 +72,7 @@ impl<E, V> Gated<E, V> {
 
     /// Waits until no operation is running.
     pub async fn drained(&self) {
-        self.0.drained.wait_until(|| self.0.running.get() == 0).await;
+        self.0.running.drained.wait_until(|| self.0.running.count.get() == 0).await;
     }
 }
 
@@ -67,11 +83,11 @@ impl<E: Env, V: Volume> Start for Gated<E, V> {
             if gate.is_closed.get() || !gate.admits_writes.get() && operation.is_write() {
                 return Err(VolumeError::NotServed);
             }
-            gate.running.update(|count| count + 1);
+            gate.running.count.update(|count| count + 1);
             let result = gate.volume.execute(issuer, operation).await;
-            gate.running.update(|count| count - 1);
-            if gate.running.get() == 0 {
-                gate.drained.notify();
+            gate.running.count.update(|count| count - 1);
+            if gate.running.count.get() == 0 {
+                gate.running.drained.notify();
             }
             result
         };

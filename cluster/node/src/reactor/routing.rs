@@ -209,9 +209,11 @@ impl<P: Platform> Routing<P> {
 
     /// Serves `volume` through a new gate. The operations that wait before the previous one never start.
     fn open_gate(&self, id: VolumeId, volume: Guarded<P>, epoch: u64) {
-        self.gate(id).iter().for_each(Gated::close);
         let Context { env, throttle, watcher, exchange, control, .. } = &self.context;
-        let gate = Gated::new(env.clone(), volume);
+        let gate = match self.gate(id) {
+            Some(previous) => previous.replace(env.clone(), volume),
+            None => Gated::new(env.clone(), volume),
+        };
         let owned = |throttle| Watched::new(Limited::new(gate.clone(), throttle), watcher.clone());
         // The operations of this node's hosts have passed the rate limits on their own reactors.
         let local = self.owner.serve_split(owned(throttle.clone()), owned(Throttle::new(env.clone())), epoch);

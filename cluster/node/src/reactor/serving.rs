@@ -40,6 +40,15 @@ impl<P: Platform> Reactors<P> {
         join(self.ids().map(drain)).await;
     }
 
+    /// Waits for the operations that had started on `volumes` before they were detached.
+    pub async fn drain_detached(&self, volumes: &[VolumeId]) {
+        for &id in volumes {
+            let drain =
+                |reactor| self.call(reactor, move |it| async move { it.volumes().drain_detached(id).await });
+            join(self.ids().map(drain)).await;
+        }
+    }
+
     /// Returns the volumes that this node does not serve yet, although a host on any gateway is waiting for it.
     pub async fn awaited_volumes(&self) -> Vec<VolumeId> {
         self.run_on_all(|it| it.volumes().routing().awaited_volumes()).await.concat()

@@ -449,6 +449,20 @@ impl<P: Platform> VolumeTable<P> {
         Ok(info)
     }
 
+    /// Waits for the operations that had started on a volume before it was detached, if this reactor is its home.
+    pub(super) async fn drain_detached(&self, id: VolumeId) {
+        let at_home = self.volumes.borrow().get(&id).filter(|(home, _)| *home == self.reactor).cloned();
+        let Some((_, volume)) = at_home else { return };
+        if self.routing.gate(id).is_some() {
+            self.routing.update(&self.control.state());
+        }
+        match self.routing.gate(id) {
+            Some(gate) => gate.drained().await,
+            // It fails only if the volume has been closed.
+            None => _ = volume.execute(Issuer::new(HostId::default(), 0), Operation::Barrier).await,
+        }
+    }
+
     /// Makes all completed writes to this reactor's volumes durable, for a clean shutdown.
     pub async fn flush(&self) {
         let issuer = Issuer::new(HostId::default(), 0);

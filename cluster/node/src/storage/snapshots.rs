@@ -70,12 +70,24 @@ impl<P: Platform> Snapshots<P> {
 
     /// Waits until a restore to `snapshot` would complete quickly.
     pub async fn prepare_restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
+        self.drain_detached(group).await;
         self.on_lanes(group, async move |lane| lane.prepare_restore(snapshot_number(snapshot)).await).await
+    }
+
+    /// Waits for the writes that had started before the volumes of a group were detached. One that waits for a lock,
+    /// a parent or a block store would otherwise change the restored volume.
+    async fn drain_detached(&self, group: GroupId) {
+        let state = self.control.state();
+        let volumes = state.group_by_id(group).into_iter().flat_map(|(name, _)| state.volumes_of(name));
+        let detached = volumes.filter(|it| !it.is_base() && state.attachments(it.id).is_empty());
+        let ids: Vec<_> = detached.map(|it| ashlar_env::units::VolumeId(it.id.0)).collect();
+        self.dispatcher.reactors().drain_detached(&ids).await;
     }
 
     /// Restores all lanes of a group to `snapshot`, or none.
     pub async fn restore(&self, group: GroupId, snapshot: u64) -> Result<(), Reason> {
         let number = snapshot_number(snapshot);
+        self.drain_detached(group).await;
         if !self.control.state().has_data_reduction() {
             // A later orphan would make the snapshot a branch point, which earlier releases cannot read.
             let check = async move |lane: &Lane<P>| {

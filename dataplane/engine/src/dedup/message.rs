@@ -93,7 +93,7 @@ pub struct Offered {
     pub is_replaceable: bool,
 }
 
-/// What the store knows about a block.
+/// The store's answer for one fingerprint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// No other copy is known.

@@ -50,7 +50,7 @@ pub struct Rounds<E, D> {
     changed: WaitList,
 }
 
-/// What the task remembers between rounds.
+/// The state that the task retains between rounds.
 #[derive(Default)]
 struct History {
     members: BTreeMap<LaneKey, Scanned>,

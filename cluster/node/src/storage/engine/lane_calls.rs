@@ -51,7 +51,7 @@ pub(crate) const fn lane_call_service(encryption: Encryption) -> Service {
     Service { id: SERVICE, window_bytes: 32 << 20, encryption }
 }
 
-/// What the control reactor knows about the node's lanes, for the data reactors. Clones share state.
+/// The control reactor's view of the node's lanes, for the data reactors. Clones share state.
 #[derive(Clone, Default)]
 pub(in crate::storage) struct LaneDirectory(Arc<Directory>);
 
