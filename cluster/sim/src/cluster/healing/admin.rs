@@ -199,13 +199,6 @@ impl<'a> Admin<'a> {
             return;
         }
         self.await_redundancy().await;
-        // A node probes its devices only while it stores a group, and a conversion may leave it without one.
-        if !self.plan.codes.is_empty() {
-            let node = self.id_of(&machine).await;
-            if self.bed.state().is_none_or(|state| state.stored_group_count(node) == 0) {
-                return;
-            }
-        }
         self.hit("healing: device lost");
         let admin = self.disks.iter_mut().find(|admin| admin.machine().id == machine.id);
         admin.expect("a storage node has an administrator").lose_disk();
