@@ -22,8 +22,10 @@ fn dedup_with_erasure_coding() {
     crate::run_seeds(1, &[], healing::run_with_dedup_and_erasure);
 }
 
-/// An interrupted rebuild left a second sealed chunk of one replica.
+/// In the first, an interrupted rebuild left a second sealed chunk of one replica. In the second, a reference cycle of
+/// the block store kept a removed disk open.
 #[test]
 fn dedup_seeds_that_have_failed() {
     healing::run_with_dedup_and_erasure(0xc393).unwrap_or_else(|failure| panic!("{failure}"));
+    healing::run_with_dedup(0xc75c).unwrap_or_else(|failure| panic!("{failure}"));
 }

@@ -9,7 +9,7 @@ mod references;
 mod scan;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 
 use ashlar_env::buf::{BufPool, PoolPlan};
 use ashlar_env::{Buf, Env};
@@ -34,8 +34,8 @@ pub(crate) struct Dedup<E: Env, C: Chunks> {
     grants: Grants,
     /// The walk that the store's running collection continues.
     walk: Cell<Option<Walk>>,
-    /// Set from the start of the block store until the lane stops.
-    store: RefCell<Option<Rc<Store<E, C>>>>,
+    /// The running block store. It refers to the lane, so only its task owns it.
+    store: RefCell<Weak<Store<E, C>>>,
     /// The buffers for the members' reads of the block store. They are held until the reply is sent.
     replies: OnceCell<BufPool>,
 }
@@ -62,7 +62,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
     /// Starts the block store if the lane has one that is not running.
     pub fn start_block_store(&self) {
         let inner = &self.0;
-        if inner.dedup.store.borrow().is_some() || inner.check().is_err() {
+        if inner.dedup.store.borrow().strong_count() > 0 || inner.check().is_err() {
             return;
         }
         let Some((caller, volume)) = inner.dedup.caller.get().zip(inner.store_volume()) else { return };
@@ -70,12 +70,9 @@ impl<E: Env, C: Chunks> Lane<E, C> {
             (self.disk(volume, BLOCK_BYTES as u32), inner.segments.segment_bytes() / 4);
         let store = BlockStore::new(&inner.env, inner.id.key, disk, write_bytes_max as usize, &inner.config);
         let store = Rc::new(Rounds::new(caller.clone(), store, inner.config.dedup));
-        inner.dedup.store.replace(Some(Rc::clone(&store)));
+        inner.dedup.store.replace(Rc::downgrade(&store));
         let lane = Rc::clone(inner);
-        inner.env.spawn(async move {
-            lane.unless_stopped(store.run()).await;
-            lane.dedup.store.take();
-        });
+        inner.env.spawn(async move { _ = lane.unless_stopped(store.run()).await });
     }
 
     /// Executes an encoded [`Request`] of another lane, and returns the reply.
@@ -103,7 +100,7 @@ impl<E: Env, C: Chunks> Lane<E, C> {
         let inner = &self.0;
         let store = || {
             self.start_block_store();
-            inner.dedup.store.borrow().clone().ok_or(CallError::Unavailable)
+            inner.dedup.store.borrow().upgrade().ok_or(CallError::Unavailable)
         };
         Ok(match request {
             Request::Read { .. } => return Err(CallError::invalid()),
