@@ -530,6 +530,7 @@ fn openapi_document_covers_every_client_request() {
         ("/v1/groups/{name}", "get"),
         ("/v1/groups/{name}", "patch"),
         ("/v1/groups/{name}/rename", "post"),
+        ("/v1/groups/{name}/optimize", "post"),
         ("/v1/groups/{name}/move", "post"),
         ("/v1/groups/{name}/pin", "put"),
         ("/v1/groups/{name}/pin", "delete"),
