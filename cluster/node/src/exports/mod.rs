@@ -223,9 +223,9 @@ impl<P: Platform> Exports<P> {
             known = self.control.ownership().next_lease(known).await;
             if known.map(|lease| lease.incarnation) != applied {
                 self.access_lease.publish(Instant(0));
-                let incarnation = |state: &State| state.incarnation_of(state.local_node());
-                applied = incarnation(&self.control.state());
-                if has_peers(&self.control.state()) {
+                let state = self.control.state();
+                applied = state.incarnation_of(state.local_node());
+                if has_peers(&state) {
                     self.update_targets().await;
                 }
             }

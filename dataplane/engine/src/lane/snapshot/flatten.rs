@@ -196,6 +196,6 @@ impl<E: Env, C: Chunks> Inner<E, C> {
                     .await
             }
         };
-        ashlar_env::join::join(runs.into_iter().map(|run| replace(run))).await.into_iter().collect()
+        ashlar_env::join::join(runs.into_iter().map(replace)).await.into_iter().collect()
     }
 }

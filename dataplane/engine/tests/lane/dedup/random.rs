@@ -158,8 +158,8 @@ async fn live(world: World, driver: SimEnv) {
     let clients: Vec<_> = (1..=MEMBERS).map(client).collect();
     for life in 1..=LIVES {
         domain.is_unreliable.set(true);
-        for client in clients.iter().cloned() {
-            let env = domain.world.env();
+        for client in &clients {
+            let (client, env) = (client.clone(), domain.world.env());
             domain.world.env().spawn(async move {
                 loop {
                     client.step(&env).await;
