@@ -1,0 +1,1 @@
+//! Provisions volumes and attaches them to a Linux host.
