@@ -375,6 +375,8 @@ impl<E: Env, D: Disk> Pool<E, D> {
         // leaves the chunk at its source.
         left.retain(|location| location.device.get() == device);
         inner.members.borrow_mut().retain(|member| member.store.device() != device);
+        // If the device returns, its chunks may be the only ones.
+        inner.shadowed.borrow_mut().retain(|(other, _)| *other != device);
         let mut locations = inner.locations.borrow_mut();
         let removed: Vec<_> = left.iter().filter_map(|location| locations.remove(&location.id)).collect();
         drop(locations);

@@ -11,10 +11,11 @@ use std::hash::{Hash, Hasher};
 use ashlar_env::disk::DiskError;
 use ashlar_env::{Disk, Env};
 use rustc_hash::FxHasher;
+use uuid::Uuid;
 
 use super::timeouts::DeviceTimeouts;
 use super::{Inner, Pool};
-use crate::chunks::{Chunks, Inventory, Reservation, StoreError, StoreInfo};
+use crate::chunks::{Chunk, Chunks, Inventory, Reservation, StoreError, StoreInfo};
 use crate::format::store::FenceEntry;
 use crate::ids::{ChunkId, Epoch, LaneId, LaneKey};
 
@@ -187,6 +188,23 @@ impl<E: Env, D: Disk> Pool<E, D> {
             }
         }
         Ok(())
+    }
+
+    /// Starts to delete the chunks of shared lanes that are shadowed by a sealed chunk on a working device. Listings
+    /// omit them, so the sweep of a lane's owner cannot find them.
+    pub fn sweep_shadowed(&self) {
+        let is_superseded = |(device, id): &mut (Uuid, ChunkId)| {
+            self.is_shared(id.lane.key)
+                && self.stat(*id).is_some_and(|stat| stat.sealed.is_some())
+                && self.open(*id).is_some_and(|chunk| chunk.device() != *device && !chunk.is_failing())
+        };
+        let superseded: Vec<_> = self.inner.shadowed.borrow_mut().extract_if(.., is_superseded).collect();
+        for (device, id) in superseded {
+            let Ok(member) = self.inner.member(device) else { continue };
+            let deletion = member.store.evict(id);
+            // An error means that the store has failed. The chunk is found when it is added again.
+            self.inner.env.spawn(async move { _ = deletion.await });
+        }
     }
 
     /// Returns the inventory for a listing of a shared lane with chunks of `chunk_bytes`.
