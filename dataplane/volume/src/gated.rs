@@ -19,6 +19,8 @@ struct Shared<E, V> {
     volume: V,
     is_closed: Cell<bool>,
     admits_writes: Cell<bool>,
+    /// True while new operations must wait for the running ones.
+    is_held: Cell<bool>,
     running: Rc<Running>,
     futures: PooledDetacher,
 }
@@ -44,8 +46,13 @@ impl<E, V> Gated<E, V> {
     }
 
     fn with_running(env: E, volume: V, running: Rc<Running>) -> Self {
-        let (is_closed, futures) = Default::default();
-        Self(Rc::new(Shared { env, volume, is_closed, admits_writes: Cell::new(true), running, futures }))
+        let ((is_closed, is_held, futures), admits_writes) = (Default::default(), Cell::new(true));
+        Self(Rc::new(Shared { env, volume, is_closed, admits_writes, is_held, running, futures }))
+    }
+
+    /// Delays new operations until the running ones have ended, including those of replaced gates.
+    pub fn hold_until_drained(&self) {
+        self.0.is_held.set(true);
     }
 
     /// Returns the wrapped volume.
@@ -68,6 +75,7 @@ impl<E, V> Gated<E, V> {
     /// Starts no more operations, permanently.
     pub fn close(&self) {
         self.0.is_closed.set(true);
+        self.0.running.drained.notify();
     }
 
     /// Waits until no operation is running.
@@ -80,6 +88,12 @@ impl<E: Env, V: Volume> Start for Gated<E, V> {
     fn start(&self, issuer: Issuer, operation: Operation) -> impl OperationFuture + use<E, V> {
         let gate = Rc::clone(&self.0);
         let run = async move {
+            if gate.is_held.get() {
+                let may_proceed =
+                    || !gate.is_held.get() || gate.is_closed.get() || gate.running.count.get() == 0;
+                gate.running.drained.wait_until(may_proceed).await;
+                gate.is_held.set(false);
+            }
             if gate.is_closed.get() || !gate.admits_writes.get() && operation.is_write() {
                 return Err(VolumeError::NotServed);
             }

@@ -307,7 +307,11 @@ impl<P: Platform> Routing<P> {
                 detached.push((*id, gate.volume().clone(), serving.epoch));
             }
         }
-        detached.into_iter().for_each(|(id, volume, epoch)| self.open_gate(id, volume, epoch));
+        for (id, volume, epoch) in detached {
+            self.open_gate(id, volume, epoch);
+            // The next host must not read blocks that a write of the previous one is about to change.
+            self.gate(id).iter().for_each(Gated::hold_until_drained);
+        }
     }
 
     /// Notifies the holders of SPC-2 reservations that a new epoch has lost, or that owners release because this

@@ -82,6 +82,29 @@ fn a_closed_gate_starts_nothing_and_drains_what_has_started() {
 }
 
 #[test]
+fn a_held_gate_waits_for_the_operations_of_its_predecessor() {
+    run(async |_, env, _| {
+        let context = &mut Context::from_waker(Waker::noop());
+        let successor = |gate: &Gated<_, _>| {
+            let gate = gate.replace(env.clone(), volume(&env, Lease::unlimited(), false));
+            gate.hold_until_drained();
+            gate
+        };
+        let first = Gated::new(env.clone(), volume(&env, Lease::unlimited(), true));
+        let mut running = pin!(first.execute(issuer(1), read()));
+        assert!(running.as_mut().poll(context).is_pending());
+        let second = successor(&first);
+        let mut refused = pin!(second.execute(issuer(2), read()));
+        assert!(refused.as_mut().poll(context).is_pending());
+        let third = successor(&second);
+        assert_eq!(refused.await.err(), Some(VolumeError::NotServed));
+        let mut held = pin!(third.execute(issuer(3), read()));
+        assert!(held.as_mut().poll(context).is_pending());
+        assert!(running.await.is_ok() && held.await.is_ok());
+    });
+}
+
+#[test]
 fn the_lease_is_checked_after_the_operation() {
     run(async |control, env, publisher| {
         publisher.publish(env.now().plus(SECOND));
