@@ -660,3 +660,44 @@ fn a_drain_survives_a_crash_and_a_failure_at_any_operation() {
         drained_with(at, Some((at, InjectedFault::Fail { done: at % 2 == 0 })));
     }
 }
+
+/// Replaces an open chunk while its device is offline, and brings that device back. Returns its store.
+async fn shadow_a_chunk(env: &SimEnv, pool: &TestPool, id: ChunkId) -> Store {
+    write(env, pool, id, 4096, None).await.unwrap();
+    let first = pool.stores().into_iter().find(|store| store.stat(id).is_some()).unwrap();
+    pool.remove(first.device(), true).unwrap();
+    write(env, pool, id, 8192, None).await.unwrap();
+    assert_eq!(pool.add(first.clone()).await.unwrap().differing, [id]);
+    first
+}
+
+#[test]
+fn a_shadowed_chunk_of_a_shared_lane_is_swept_once_its_replacement_is_sealed() {
+    with(&[geometry(), geometry()], |env, pool, _| async move {
+        let id = chunk_id(1, 0);
+        pool.share(id.lane.key);
+        let returned = shadow_a_chunk(&env, &pool, id).await;
+        let survives_a_sweep = async || {
+            pool.sweep_shadowed();
+            env.sleep_until(env.now().plus(Duration::from_secs(1))).await;
+            returned.stat(id).is_some()
+        };
+        assert!(survives_a_sweep().await);
+        pool.open(id).unwrap().seal(Epoch(1), Seal { length: 8192, next: None }).await.unwrap();
+        assert!(!survives_a_sweep().await);
+        assert!(is_intact(&env, &pool, id, 8192).await);
+    });
+}
+
+#[test]
+fn a_formerly_shadowed_chunk_is_retained_if_it_returns_as_the_only_one() {
+    with(&[geometry(), geometry()], |env, pool, stores| async move {
+        let id = chunk_id(1, 0);
+        let returned = shadow_a_chunk(&env, &pool, id).await;
+        stores.iter().for_each(|store| drop(pool.remove(store.device(), true)));
+        pool.add(returned).await.unwrap();
+        pool.open(id).unwrap().seal(Epoch(1), Seal { length: 4096, next: None }).await.unwrap();
+        pool.delete_shadowed(id.lane.key).await;
+        assert!(is_intact(&env, &pool, id, 4096).await);
+    });
+}
