@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ashlar_config::{Bytes, duration};
-use ashlar_control::api::CreateJoinTokenRequest;
+use ashlar_control::api::{CreateJoinTokenRequest, JoinTokenList};
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -16,11 +16,17 @@ use super::{Global, output};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Print a token with which one node can join the cluster
+    /// Print a token with which a node can join the cluster, or list or revoke such tokens
     ///
     /// Pass it to `ashlar serve --join` on the new node. Its holder gains full control of the cluster.
+    #[command(args_conflicts_with_subcommands = true)]
     JoinToken {
-        /// Lifetime of the token, from 1s to 168h; by default 1h
+        #[command(subcommand)]
+        command: Option<JoinTokenCommand>,
+        /// Admit any number of nodes, until the token expires or is revoked, or a node is removed
+        #[arg(long)]
+        reusable: bool,
+        /// Lifetime of the token, from 1s to 168h; by default 1h. With --reusable up to 8760h; by default 24h
         #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
         valid_for: Option<Duration>,
     },
@@ -30,6 +36,18 @@ pub(crate) enum ClusterCommand {
     Backup {
         /// The file to create, with mode 0600; it must not exist
         file: PathBuf,
+    },
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum JoinTokenCommand {
+    /// List the tokens that have not expired, and the nodes that have joined with them
+    #[command(visible_alias = "ls")]
+    List,
+    /// Revoke a token; the nodes that have joined with it remain members
+    Revoke {
+        /// The token's id, from `ashlar cluster join-token list`
+        id: String,
     },
 }
 
@@ -43,9 +61,16 @@ struct Backup {
 pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliError> {
     let client = global.client();
     match command {
-        ClusterCommand::JoinToken { valid_for } => {
+        ClusterCommand::JoinToken { command: Some(JoinTokenCommand::List), .. } => {
+            output::show(global.output, &client.join_tokens()?, token_table)
+        }
+        ClusterCommand::JoinToken { command: Some(JoinTokenCommand::Revoke { id }), .. } => {
+            let revoked = client.revoke_join_token(&id)?;
+            output::show(global.output, &revoked, |token| format!("revoked join token {}", token.id))
+        }
+        ClusterCommand::JoinToken { command: None, reusable, valid_for } => {
             let valid_for_ms = valid_for.map(|time| u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-            let created = client.create_join_token(&CreateJoinTokenRequest { valid_for_ms })?;
+            let created = client.create_join_token(&CreateJoinTokenRequest { valid_for_ms, reusable })?;
             output::show(global.output, &created, |created| created.token.clone())
         }
         ClusterCommand::Backup { file } => {
@@ -66,6 +91,15 @@ pub(crate) fn run(command: ClusterCommand, global: &Global) -> Result<(), CliErr
             })
         }
     }
+}
+
+fn token_table(list: &JoinTokenList) -> String {
+    let rows = list.tokens.iter().map(|token| {
+        let kind = if token.reusable { "reusable" } else { "one-time" };
+        let nodes = output::or_dash(token.nodes.join(","));
+        [token.id.clone(), kind.to_owned(), output::time_until(token.expires_at_ms), nodes]
+    });
+    output::table(["ID", "KIND", "EXPIRES", "NODES"], &[], rows.collect())
 }
 
 /// Durably creates a file that only its owner can read. Removes it if it cannot be written in full.

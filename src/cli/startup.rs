@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 use std::fmt;
 use std::io::ErrorKind;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use ashlar_config::Config;
 use ashlar_control::service::Startup;
@@ -21,6 +21,9 @@ pub(crate) struct StartupArgs {
     #[arg(long, value_name = "TOKEN", env = "ASHLAR_JOIN_TOKEN", hide_env_values = true)]
     #[arg(value_parser = |text: &str| Ok::<_, Infallible>(Secret(text.trim().to_owned())))]
     join: Option<Secret>,
+    /// Like --join, with the token in a file
+    #[arg(long, value_name = "FILE")]
+    join_file: Option<PathBuf>,
     /// Make this node the only member of its cluster, after the permanent loss of a quorum
     ///
     /// Stop all other nodes first. They cannot return, and their volumes become unavailable. No data is deleted.
@@ -47,7 +50,9 @@ impl fmt::Debug for Secret {
 impl StartupArgs {
     /// Validates the options. A rebuild needs confirmation, unless `yes` is set.
     pub(crate) fn resolve(self, config: &Config, yes: bool) -> Result<Startup, CliError> {
-        if let Some(Secret(text)) = self.join {
+        let from_file = self.join_file.map(|file| read(&file, "join token")).transpose()?;
+        let from_file = from_file.map(|bytes| Secret(String::from_utf8_lossy(&bytes).trim().to_owned()));
+        if let Some(Secret(text)) = self.join.or(from_file) {
             let error = |cause: &dyn fmt::Display, help: &str| {
                 CliError::new(Exit::Usage, format_args!("cannot join the cluster: {cause}"), help)
             };
@@ -59,10 +64,7 @@ impl StartupArgs {
             }
             Ok(Startup::Join(token))
         } else if let Some(file) = self.restore {
-            std::fs::read(&file).map(Startup::Restore).map_err(|error| {
-                let exit = if error.kind() == ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
-                CliError::new(exit, format_args!("cannot read the backup {}: {error}", file.display()), "")
-            })
+            read(&file, "backup").map(Startup::Restore)
         } else if self.rebuild_quorum {
             let effect = "All other nodes will be removed from the cluster for good, and their volumes will be \
                           unavailable. They must be stopped.";
@@ -71,4 +73,11 @@ impl StartupArgs {
             Ok(Startup::Normal)
         }
     }
+}
+
+fn read(file: &Path, what: &str) -> Result<Vec<u8>, CliError> {
+    std::fs::read(file).map_err(|error| {
+        let exit = if error.kind() == ErrorKind::NotFound { Exit::NotFound } else { Exit::Failed };
+        CliError::new(exit, format_args!("cannot read the {what} {}: {error}", file.display()), "")
+    })
 }

@@ -15,11 +15,11 @@ use ashlar_control::api::{
     CheckRequest, CheckView, CloneVolumeRequest, CreateHostRequest, CreateJoinTokenRequest,
     CreateSnapshotRequest, CreateTargetRequest, CreateTokenRequest, CreateVolumeRequest, CreatedTokenView,
     DeviceList, DeviceView, DiffView, ErrorBody, ExplanationView, GroupList, GroupView, HostList, HostView,
-    JoinTokenView, LoadView, MaintenanceRequest, MemberList, MemberView, MoveGroupRequest, OperationList,
-    OperationView, PinGroupRequest, PlanView, PlannedChange, RenameGroupRequest, ReopenVolumeRequest,
-    RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView, TargetList, TargetView, TokenList,
-    TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest, UpdateTargetRequest,
-    UpdateVolumeRequest, VolumeList, VolumeView,
+    JoinTokenList, JoinTokenSummary, JoinTokenView, LoadView, MaintenanceRequest, MemberList, MemberView,
+    MoveGroupRequest, OperationList, OperationView, PinGroupRequest, PlanView, PlannedChange,
+    RenameGroupRequest, ReopenVolumeRequest, RestoreSnapshotRequest, SnapshotList, SnapshotView, StatusView,
+    TargetList, TargetView, TokenList, TokenView, UpdateGroupRequest, UpdateHostRequest, UpdateNodeRequest,
+    UpdateTargetRequest, UpdateVolumeRequest, VolumeList, VolumeView,
 };
 use ashlar_state::{ApiError, ApiErrorKind};
 
@@ -172,6 +172,17 @@ impl Client {
     /// `POST /v1/cluster/join-tokens`
     pub fn create_join_token(&self, request: &CreateJoinTokenRequest) -> Reply<JoinTokenView> {
         self.send(Method::POST, "/v1/cluster/join-tokens", request)
+    }
+
+    /// `GET /v1/cluster/join-tokens`
+    pub fn join_tokens(&self) -> Reply<JoinTokenList> {
+        self.get("/v1/cluster/join-tokens")
+    }
+
+    /// `DELETE /v1/cluster/join-tokens/{id}`
+    pub fn revoke_join_token(&self, id: &str) -> Reply<JoinTokenSummary> {
+        let path = format!("/v1/cluster/join-tokens/{}", segment(id));
+        self.parse(&path, &self.request(Method::DELETE, &path, Vec::new())?)
     }
 
     /// `GET /v1/cluster/backup`: returns the control state, including its secrets.

@@ -577,7 +577,9 @@ fn openapi_document_covers_every_client_request() {
         ("/v1/nodes/{name}", "get"),
         ("/v1/nodes/{name}", "patch"),
         ("/v1/nodes/{name}", "delete"),
+        ("/v1/cluster/join-tokens", "get"),
         ("/v1/cluster/join-tokens", "post"),
+        ("/v1/cluster/join-tokens/{id}", "delete"),
         ("/v1/cluster/backup", "get"),
         ("/v1/tokens", "get"),
         ("/v1/tokens", "post"),
@@ -651,7 +653,7 @@ fn a_legacy_store_is_imported_once() {
 fn any_node_answers_and_only_diagnostics_work_without_a_quorum() {
     let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let mut voter = Server::start_member(directories[0].path(), "a", Startup::Normal);
-    let (token, _) = block_on(voter.control.create_join_token(Duration::from_secs(600))).unwrap();
+    let (token, _) = block_on(voter.control.create_join_token(Duration::from_secs(600), false)).unwrap();
     let learner = Server::start_member(directories[1].path(), "b", Startup::Join(token));
     learner.client().create_volume(&memory("db")).unwrap();
     assert_eq!(volume_names(&voter), ["db"]);

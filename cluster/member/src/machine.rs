@@ -22,10 +22,11 @@ pub trait Machine: StateMachine<Output: 'static> + Default + 'static {
     /// Returns the authority that [`Self::found`] recorded.
     fn authority(&self) -> Option<Authority>;
 
-    /// Returns the join token with this hash.
-    fn token(&self, hash: &[u8; 32]) -> Option<Token>;
+    /// Returns the join token with this hash, as it applies to a joiner with `key`. A reusable token counts as
+    /// unused unless that key has used it.
+    fn token(&self, hash: &[u8; 32], key: &[u8; 32]) -> Option<Token>;
 
-    /// Records a node, and binds `token` to its key and id. The token is unused and has not expired.
+    /// Records a node, and binds `token` to its key and id. [`Self::token`] reports it as unused and valid.
     /// [`Notice::Joined`](crate::Notice::Joined) follows.
     ///
     /// # Errors
@@ -96,7 +97,8 @@ pub struct NewNode {
 
 /// Returns the node that has joined with this token and key, or `None` if the token is still unused.
 pub(crate) fn check_token(machine: &impl Machine, admission: &Admission) -> Result<Option<NodeId>, Refusal> {
-    let Token { expires_at_ms, used_by } = machine.token(&admission.token).ok_or(Refusal::UnknownToken)?;
+    let Token { expires_at_ms, used_by } =
+        machine.token(&admission.token, &admission.key).ok_or(Refusal::UnknownToken)?;
     let used_by = used_by.map(|(key, node)| (PublicKey(key), peer_id(node)));
     // No node has id 0.
     let unused = ashlar_peer::NodeId(0);

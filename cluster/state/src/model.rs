@@ -26,10 +26,11 @@ use super::storage::snapshot::Origin;
 /// | 5 | failure domain, replica nodes and minimum replica count of groups; incarnations; lane writers; node slots |
 /// | 6 | self-healing |
 /// | 7 | erasure coding, clones in any group, deduplication |
+/// | 8 | reusable join tokens |
 ///
 /// Versions 1 to 4 are upgraded to 5 when read. Later ones follow the [cluster version](crate::State::cluster_version).
 /// An earlier release rejects a later version by its number.
-pub const FORMAT_VERSION: u32 = 7;
+pub const FORMAT_VERSION: u32 = 8;
 /// The oldest supported format version.
 pub const FORMAT_VERSION_MIN: u32 = 1;
 

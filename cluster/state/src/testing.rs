@@ -163,7 +163,11 @@ pub fn cluster_of(count: u64) -> State {
     state.found(new_cluster("cluster"), new_node(N1), TIME_MS).unwrap();
     for node in (2..=count).map(NodeId) {
         let hash = SecretHash::of(&node.0.to_le_bytes());
-        perform(&mut state, N1, Action::CreateJoinToken { hash, expires_at_ms: TIME_MS + 1 });
+        perform(
+            &mut state,
+            N1,
+            Action::CreateJoinToken { hash, expires_at_ms: TIME_MS + 1, reusable: false },
+        );
         perform(&mut state, node, Action::JoinNode { token: hash, node: new_node(node) });
     }
     state

@@ -49,6 +49,36 @@ fn a_token_admits_one_node_with_a_new_name() {
 }
 
 #[test]
+fn a_reusable_token_admits_nodes_until_it_is_revoked_or_a_node_is_removed() {
+    let dirs = ["a", "b", "c"].map(member);
+    let a = dirs[0].start();
+    let create = || run(&a, "cluster join-token --reusable --valid-for 720h");
+    assert_fails(&a, "cluster join-token --valid-for 720h", 2, "7 days");
+    assert_fails(&a, "cluster join-token --reusable --valid-for 8761h", 2, "365 days");
+    let (token, file) = (create(), dirs[0].path("token"));
+    fs::write(&file, &token).unwrap();
+    let start = |dir: &NodeDir| dir.start_with(serve(dir, &["--join-file", file.to_str().unwrap()]));
+    let (b, c) = (start(&dirs[1]), start(&dirs[2]));
+    wait_until_healthy(&a);
+    assert_refused(&member("b"), token.trim(), 1, "name");
+    let list = run(&b, "cluster join-token list");
+    assert!(list.contains("reusable") && list.contains("b,c") && !list.contains(token.trim()), "{list}");
+
+    let revoke = format!("cluster join-token revoke {}", b.client.join_tokens().unwrap().tokens[0].id);
+    run(&b, &revoke);
+    assert_fails(&a, &revoke, 3, "no token has this id");
+    assert_refused(&member("d"), token.trim(), 1, "does not know");
+    // An orchestrator passes the same token at every startup.
+    c.stop();
+    let _c = start(&dirs[2]);
+
+    let token = create();
+    run(&a, "node remove c --yes");
+    assert_refused(&member("c"), token.trim(), 1, "does not know");
+    assert_eq!(node_names(&a), ["a", "b"]);
+}
+
+#[test]
 fn a_node_without_a_cluster_address_admits_no_node() {
     let dir = NodeDir::new();
     let node = dir.start();

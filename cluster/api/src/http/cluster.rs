@@ -1,6 +1,5 @@
 //! `/v1/nodes`, `/v1/cluster`
 
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use axum::Json;
@@ -13,24 +12,24 @@ use utoipa_axum::routes;
 
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
+use super::healing::now_ms;
 use super::{REPORT_TIMEOUT, parse};
 use ashlar_control::api::{
-    CreateJoinTokenRequest, ErrorBody, JoinTokenView, MemberList, MemberView, UpdateNodeRequest,
+    CreateJoinTokenRequest, ErrorBody, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList,
+    MemberView, UpdateNodeRequest,
 };
 use ashlar_control::service::{ClusterStatus, ControlHandle, member_view, member_views};
-use ashlar_state::{Action, ApiError, ApiErrorKind, Name, Node, NodeChange, NodeId};
+use ashlar_state::{Action, ApiError, ApiErrorKind, JoinToken, Name, Node, NodeChange, NodeId, SecretHash};
 
-/// Default lifetime of a join token.
-const JOIN_TOKEN_LIFETIME: Duration = Duration::from_secs(3600);
-/// Permitted lifetimes of a join token.
-const JOIN_TOKEN_LIFETIMES: RangeInclusive<Duration> =
-    Duration::from_secs(1)..=Duration::from_secs(7 * 86_400);
+const HOUR: Duration = Duration::from_secs(3600);
+const DAY: Duration = Duration::from_secs(86_400);
 
 pub fn routes() -> OpenApiRouter<ControlHandle> {
     OpenApiRouter::new()
         .routes(routes!(list))
         .routes(routes!(show, update, remove))
-        .routes(routes!(create_join_token))
+        .routes(routes!(list_join_tokens, create_join_token))
+        .routes(routes!(revoke_join_token))
         .routes(routes!(backup))
 }
 
@@ -132,7 +131,7 @@ async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Create a token with which one node can join the cluster
+/// Create a token with which nodes can join the cluster
 ///
 /// Only this response contains the token. A node that joins receives all secrets of the cluster.
 #[utoipa::path(
@@ -143,13 +142,59 @@ async fn create_join_token(
     State(control): State<ControlHandle>,
     ApiJson(request): ApiJson<CreateJoinTokenRequest>,
 ) -> Result<(StatusCode, Json<JoinTokenView>), HttpError> {
-    let valid_for = request.valid_for_ms.map_or(JOIN_TOKEN_LIFETIME, Duration::from_millis);
-    if !JOIN_TOKEN_LIFETIMES.contains(&valid_for) {
-        let cause = "its lifetime must be from 1 s to 7 days";
+    let (default, days_max) = if request.reusable { (DAY, 365) } else { (HOUR, 7) };
+    let valid_for = request.valid_for_ms.map_or(default, Duration::from_millis);
+    if !(Duration::from_secs(1)..=DAY * days_max).contains(&valid_for) {
+        let cause = format!("its lifetime must be from 1 s to {days_max} days");
         return Err(ApiError::new(ApiErrorKind::Invalid, "create a join token", cause).into());
     }
-    let (token, expires_at_ms) = control.create_join_token(valid_for).await?;
-    Ok((StatusCode::CREATED, Json(JoinTokenView { token: token.to_string(), expires_at_ms })))
+    let (token, expires_at_ms) = control.create_join_token(valid_for, request.reusable).await?;
+    let id = JoinToken::id(&SecretHash(token.hash().0));
+    Ok((StatusCode::CREATED, Json(JoinTokenView { id, token: token.to_string(), expires_at_ms })))
+}
+
+/// List the join tokens that have not expired, without their secrets
+#[utoipa::path(
+    get, path = "/v1/cluster/join-tokens", tag = "cluster", responses((status = 200, body = JoinTokenList))
+)]
+async fn list_join_tokens(State(control): State<ControlHandle>) -> Json<JoinTokenList> {
+    let (state, now_ms) = (control.state(), now_ms());
+    let valid = state.join_tokens().iter().filter(|(_, token)| now_ms < token.expires_at_ms);
+    let mut tokens: Vec<_> = valid.map(|(hash, token)| summary(&state, hash, token)).collect();
+    tokens.sort_by_key(|token| token.expires_at_ms);
+    Json(JoinTokenList { tokens })
+}
+
+/// Revoke a join token
+///
+/// The nodes that have joined with it remain members.
+#[utoipa::path(
+    delete, path = "/v1/cluster/join-tokens/{id}", tag = "cluster",
+    params(("id" = String, Path, description = "Identifier of the token")),
+    responses((status = 200, body = JoinTokenSummary), (status = 404, body = ErrorBody), (status = 409, body = ErrorBody))
+)]
+async fn revoke_join_token(
+    State(control): State<ControlHandle>,
+    ApiPath(id): ApiPath<String>,
+) -> Result<Json<JoinTokenSummary>, HttpError> {
+    let state = control.state();
+    let (hash, token) =
+        state.join_tokens().iter().find(|(hash, _)| JoinToken::id(hash) == id).ok_or_else(|| {
+            // The id is not quoted, because the caller may have passed the secret by mistake.
+            ApiError::new(ApiErrorKind::NotFound, "revoke a join token", "no token has this id")
+                .hint("`ashlar cluster join-token list` shows the ids")
+        })?;
+    control.submit(Action::RevokeJoinToken { hash: *hash }).await?;
+    Ok(Json(summary(&state, hash, token)))
+}
+
+fn summary(state: &ashlar_state::State, hash: &SecretHash, token: &JoinToken) -> JoinTokenSummary {
+    JoinTokenSummary {
+        id: JoinToken::id(hash),
+        reusable: token.is_reusable(),
+        expires_at_ms: token.expires_at_ms,
+        nodes: token.nodes().map(|node| state.node_name(node)).collect(),
+    }
 }
 
 /// Download a backup of the control state

@@ -127,14 +127,41 @@ pub struct UpdateNodeRequest {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateJoinTokenRequest {
-    /// Lifetime of the token in milliseconds, from 1 s to 7 days; by default 1 hour.
+    /// Lifetime of the token in milliseconds, from 1 s to 7 days; by default 1 hour. A reusable token may last up
+    /// to 365 days; by default 24 hours.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub valid_for_ms: Option<u64>,
+    /// Whether the token admits any number of nodes instead of one.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub reusable: bool,
 }
 
-/// A token with which one node can join the cluster.
+/// A join token, without its secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct JoinTokenSummary {
+    /// Public identifier, with which the token is revoked.
+    pub id: String,
+    /// Whether it admits any number of nodes instead of one.
+    pub reusable: bool,
+    /// When it expires, in milliseconds since 1970 UTC.
+    pub expires_at_ms: u64,
+    /// Names of the nodes that have joined with it.
+    pub nodes: Vec<String>,
+}
+
+/// The join tokens that have not expired.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct JoinTokenList {
+    /// The tokens, ordered by expiry.
+    pub tokens: Vec<JoinTokenSummary>,
+}
+
+/// A new join token.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct JoinTokenView {
+    /// Public identifier, with which the token is revoked.
+    #[serde(default)]
+    pub id: String,
     /// The token. It is a secret, and cannot be shown again.
     pub token: String,
     /// When it expires, in milliseconds since 1970 UTC.

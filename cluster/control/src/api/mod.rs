@@ -16,7 +16,8 @@ mod views;
 
 pub use check::{CheckRequest, CheckView, CheckedGroupView, CorruptionView};
 pub use cluster::{
-    CreateJoinTokenRequest, JoinTokenView, MemberList, MemberState, MemberView, UpdateNodeRequest,
+    CreateJoinTokenRequest, JoinTokenList, JoinTokenSummary, JoinTokenView, MemberList, MemberState,
+    MemberView, UpdateNodeRequest,
 };
 pub use healing::{
     ExplanationView, MaintenanceRequest, MoveView, NodePlanView, PinGroupRequest, PlanView, PlannedChange,

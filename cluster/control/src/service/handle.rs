@@ -82,7 +82,7 @@ pub(super) enum Query {
     Status(Reply<ClusterStatus>),
     RemoveNode { node: NodeId, force: bool, reply: Reply<Result<(), ApiError>> },
     Backup(Reply<Result<Vec<u8>, ApiError>>),
-    JoinToken { valid_for: Duration, reply: Reply<Result<(JoinToken, u64), ApiError>> },
+    JoinToken { valid_for: Duration, reusable: bool, reply: Reply<Result<(JoinToken, u64), ApiError>> },
 }
 
 /// The control task's ends of the queues.
@@ -359,10 +359,14 @@ impl ControlHandle {
         self.query(Query::Status).await
     }
 
-    /// Creates a token with which one node can join the cluster within `valid_for`. Also returns its expiry,
-    /// in milliseconds since 1970 UTC.
-    pub async fn create_join_token(&self, valid_for: Duration) -> Result<(JoinToken, u64), ApiError> {
-        let created = self.query(|reply| Query::JoinToken { valid_for, reply }).await;
+    /// Creates a token with which one node, or any number if it is `reusable`, can join the cluster within
+    /// `valid_for`. Also returns its expiry, in milliseconds since 1970 UTC.
+    pub async fn create_join_token(
+        &self,
+        valid_for: Duration,
+        reusable: bool,
+    ) -> Result<(JoinToken, u64), ApiError> {
+        let created = self.query(|reply| Query::JoinToken { valid_for, reusable, reply }).await;
         created.map_err(|reason| reason.into_error("create a join token"))?
     }
 

@@ -139,9 +139,10 @@ impl Machine for ControlMachine {
         })
     }
 
-    fn token(&self, hash: &[u8; 32]) -> Option<Token> {
+    fn token(&self, hash: &[u8; 32], key: &[u8; 32]) -> Option<Token> {
         let token = self.state.join_tokens().get(&SecretHash(*hash))?;
-        let used_by = token.used_by.map(|(key, node)| (key.0, member_id(node)));
+        let used_by =
+            self.state.earlier_join(token, &PublicKey(*key)).map(|(key, node)| (key.0, member_id(node)));
         Some(Token { expires_at_ms: token.expires_at_ms, used_by })
     }
 

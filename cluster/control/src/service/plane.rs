@@ -172,14 +172,14 @@ impl<E: Env> ControlPlane<E> {
                 };
                 respond(reply, backup).await;
             }
-            Query::JoinToken { valid_for, reply } => {
+            Query::JoinToken { valid_for, reusable, reply } => {
                 let create = async {
                     check_not_rolled_back(data_plane)?;
                     let generated = replica.member().generate_token();
                     let (token, hash) = generated.map_err(|error| explain(&error, "create a join token"))?;
                     let valid_ms = u64::try_from(valid_for.as_millis()).unwrap_or(u64::MAX);
                     let expires_at_ms = replica.env().wall_ms().saturating_add(valid_ms);
-                    let action = Action::CreateJoinToken { hash: SecretHash(hash), expires_at_ms };
+                    let action = Action::CreateJoinToken { hash: SecretHash(hash), expires_at_ms, reusable };
                     replica.handle().submit(action).await?;
                     Ok((token, expires_at_ms))
                 };

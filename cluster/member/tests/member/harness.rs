@@ -136,7 +136,7 @@ impl Machine for Ledger {
         self.authority.clone()
     }
 
-    fn token(&self, hash: &[u8; 32]) -> Option<Token> {
+    fn token(&self, hash: &[u8; 32], _: &[u8; 32]) -> Option<Token> {
         self.tokens.get(hash).copied()
     }
 

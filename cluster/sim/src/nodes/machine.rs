@@ -123,7 +123,7 @@ impl Machine {
 
     pub async fn create_join_token(&self) -> Option<JoinToken> {
         const LIFETIME: Duration = Duration::from_secs(600);
-        Some(self.call(async |control| control.create_join_token(LIFETIME).await).await?.ok()?.0)
+        Some(self.call(async |control| control.create_join_token(LIFETIME, false).await).await?.ok()?.0)
     }
 
     /// Starts the node as a new member of the cluster that issued `token`.

@@ -1,4 +1,6 @@
-//! Join tokens, each of which admits one node.
+//! Join tokens, which admit one node or, if reusable, any number.
+
+use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
@@ -14,13 +16,38 @@ use crate::{
 pub const JOIN_TOKENS_MAX: usize = 1024;
 
 /// The record of a join token.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinToken {
     /// The time from which the token is refused, in milliseconds since 1970 UTC.
     pub expires_at_ms: u64,
-    /// The key and the id of the node that has used the token.
+    /// The key and the id of the node that has used a one-time token.
     pub used_by: Option<(PublicKey, NodeId)>,
+    /// The nodes that a reusable token has admitted; `None` for a one-time token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub admitted: Option<BTreeSet<NodeId>>,
+}
+
+impl JoinToken {
+    /// Returns the record of an unused token.
+    pub fn new(expires_at_ms: u64, reusable: bool) -> Self {
+        Self { expires_at_ms, used_by: None, admitted: reusable.then(BTreeSet::new) }
+    }
+
+    /// Returns the public identifier of the token with this hash.
+    pub fn id(hash: &SecretHash) -> String {
+        hex::encode(&hash.0[..8])
+    }
+
+    /// Returns true if the token admits any number of nodes.
+    pub fn is_reusable(&self) -> bool {
+        self.admitted.is_some()
+    }
+
+    /// Returns the nodes that have joined with the token.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.admitted.iter().flatten().copied().chain(self.used_by.map(|(_, node)| node))
+    }
 }
 
 /// A node to be registered.
@@ -42,7 +69,7 @@ pub struct NewNode {
 /// Why a node may not join.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// The token was never created, or has expired and was dropped.
+    /// The token was never created, was revoked, or has expired and was dropped.
     #[error("the cluster does not know the join token")]
     UnknownToken,
     /// A node with another key has used the token.
@@ -82,6 +109,13 @@ impl State {
         &self.join_tokens
     }
 
+    /// Returns the earlier use of `token` that decides a request with `key`: the only use of a one-time token,
+    /// or the use of a reusable token with the same key.
+    pub fn earlier_join(&self, token: &JoinToken, key: &PublicKey) -> Option<(PublicKey, NodeId)> {
+        let has_key = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.public_key == Some(*key));
+        token.used_by.or_else(|| Some((*key, token.nodes().find(has_key)?)))
+    }
+
     /// Checks whether the node with this key, name and UUID may join at `now_ms`. Returns its id if it has
     /// already joined with `token`, so that a node whose reply was lost can retry until the token expires.
     ///
@@ -96,7 +130,7 @@ impl State {
         now_ms: u64,
     ) -> Result<Option<NodeId>, JoinError> {
         let token = self.join_tokens.get(token).ok_or(JoinError::UnknownToken)?;
-        match token.used_by {
+        match self.earlier_join(token, key) {
             Some((first, _)) if first != *key => Err(JoinError::TokenUsed),
             _ if now_ms >= token.expires_at_ms => Err(JoinError::TokenExpired),
             Some((_, node)) => Ok(Some(node)),
@@ -109,13 +143,8 @@ impl State {
         }
     }
 
-    pub(crate) fn create_join_token(
-        &mut self,
-        hash: SecretHash,
-        expires_at_ms: u64,
-        time_ms: u64,
-    ) -> Outcome {
-        if expires_at_ms <= time_ms {
+    pub(crate) fn create_join_token(&mut self, hash: SecretHash, token: JoinToken, time_ms: u64) -> Outcome {
+        if token.expires_at_ms <= time_ms {
             return Err(Reason::new(ApiErrorKind::Invalid, "the token would already be expired"));
         }
         if self.join_tokens.contains_key(&hash) {
@@ -125,13 +154,23 @@ impl State {
         let expired: Vec<_> = expired.map(|(hash, _)| *hash).collect();
         if self.join_tokens.len() - expired.len() >= JOIN_TOKENS_MAX {
             let cause = format!("the limit of {JOIN_TOKENS_MAX} join tokens has been reached");
-            return Err(Reason::new(ApiErrorKind::Limit, cause).hint("wait until a token expires"));
+            return Err(
+                Reason::new(ApiErrorKind::Limit, cause).hint("revoke a token, or wait until one expires")
+            );
         }
         for hash in &expired {
             self.join_tokens.remove(hash);
         }
-        self.join_tokens.insert(hash, JoinToken { expires_at_ms, used_by: None });
+        self.join_tokens.insert(hash, token);
         Ok(vec![Event::JoinTokenCreated])
+    }
+
+    pub(crate) fn revoke_join_token(&mut self, hash: &SecretHash) -> Outcome {
+        if !self.join_tokens.contains_key(hash) {
+            return Err(JoinError::UnknownToken.into());
+        }
+        self.join_tokens.remove(hash);
+        Ok(vec![Event::JoinTokenRevoked { hash: *hash }])
     }
 
     pub(crate) fn join_node(&mut self, token: &SecretHash, new: &NewNode, time_ms: u64) -> Outcome {
@@ -146,15 +185,20 @@ impl State {
             return Err(JoinError::AlreadyMember.into());
         }
         self.store_node(Node::joined(new.clone(), self.free_slot(), time_ms))?;
-        self.join_tokens.get_mut(token).expect("checked above").used_by = Some((public_key, node_id));
+        let token = self.join_tokens.get_mut(token).expect("checked above");
+        match &mut token.admitted {
+            Some(nodes) => _ = nodes.insert(node_id),
+            None => token.used_by = Some((public_key, node_id)),
+        }
         Ok(vec![Event::NodeJoined { node: node_id }])
     }
 
     pub(crate) fn check_join_tokens(&self) -> Result<(), String> {
         ensure(self.join_tokens.len() <= JOIN_TOKENS_MAX, || "there are too many join tokens".into())?;
         let has_key = |(key, node)| self.nodes.get(&node).is_some_and(|node| node.public_key == Some(key));
-        ensure(self.join_tokens.values().filter_map(|token| token.used_by).all(has_key), || {
-            "a join token was used by an unknown node".into()
-        })
+        let is_valid = |token: &JoinToken| {
+            token.used_by.is_none_or(has_key) && token.nodes().all(|node| self.nodes.contains_key(&node))
+        };
+        ensure(self.join_tokens.values().all(is_valid), || "a join token was used by an unknown node".into())
     }
 }

@@ -121,7 +121,8 @@ impl State {
                 events.extend(state.revoke_token(&token)?);
             }
             state.drop_tombstones();
-            // A join token tells its holder to trust the nodes that it names.
+            // A join token tells its holder to trust the nodes that it names. A reusable one would also
+            // readmit the removed node as soon as it started with an empty data directory.
             state.join_tokens = Map::default();
             let has_groups = state.local_groups().chain(state.stored_groups()).next().is_some();
             if has_groups || (state.local_devices().next().is_some() && !state.nodes[&node].draining) {

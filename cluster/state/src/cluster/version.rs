@@ -5,6 +5,7 @@
 //! | 1 | 5 | replication, failover and forwarding |
 //! | 2 | 6 | self-healing and rebalancing |
 //! | 3 | 7 | erasure coding, clones in any group, deduplication |
+//! | 4 | 8 | reusable and revocable join tokens |
 //!
 //! A release skips a log entry that it cannot parse. The members therefore agree only if a rule gives the result
 //! of the cluster's version, and if the state has no field of a later one.
@@ -15,7 +16,7 @@ use crate::machine::apply::Outcome;
 use crate::{Action, ApiErrorKind, Event, Map, NewClone, NewVolume, Node, NodeProfile, Reason, State};
 
 /// The cluster versions that this release supports.
-pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=3;
+pub const CLUSTER_VERSIONS: RangeInclusive<u16> = 1..=4;
 /// The format version of a state at cluster version 1. The two rise together.
 pub(crate) const FORMAT_OF_VERSION_1: u32 = 5;
 /// Separates the release from the range of cluster versions in [`NodeProfile::version`]. Version 1 has no field
@@ -36,12 +37,17 @@ const VERSION_1_ACTIONS: &str = "\
 const VERSION_2_ACTIONS: &str = "\
     drain_node extend_replica follow_host pin_group release_draining replace_member report_usage \
     set_maintenance";
+/// The labels of the actions that cluster version 3 has added.
+const VERSION_3_ACTIONS: &str = "\
+    finish_flatten flatten_volume join_dedup_domain optimize_group release_shards rename_group \
+    replace_shard";
 
 impl Action {
     /// Returns the lowest cluster version at which the action may be applied.
     fn cluster_version(&self) -> u16 {
         let is_in = |labels: &str| labels.split(' ').any(|label| label == self.label());
         match self {
+            Self::CreateJoinToken { reusable: true, .. } => 4,
             Self::CreateVolume(NewVolume { parent: Some(_), .. } | NewVolume { dedup: Some(_), .. })
             | Self::CloneVolume(NewClone { is_base: true, .. }) => 3,
             Self::CreateVolume(NewVolume { erasure_code: Some(_), .. })
@@ -51,7 +57,8 @@ impl Action {
             Self::RaiseClusterVersion { .. } => 1,
             _ if is_in(VERSION_1_ACTIONS) => 1,
             _ if is_in(VERSION_2_ACTIONS) => 2,
-            _ => 3,
+            _ if is_in(VERSION_3_ACTIONS) => 3,
+            _ => 4,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use strsim::levenshtein;
 
-use crate::{Action, ApiError, ApiErrorKind, Command, Event, NodeId, Reason, State};
+use crate::{Action, ApiError, ApiErrorKind, Command, Event, JoinToken, NodeId, Reason, State};
 
 /// Result of a rule: the events of its change, or the reason for rejecting it.
 ///
@@ -72,9 +72,10 @@ impl State {
             Action::InitCluster(cluster) => self.init_cluster(cluster),
             Action::RaiseClusterVersion { to } => self.raise_cluster_version(*to),
             Action::InitNode { id, name } => self.init_node(*id, name, time_ms),
-            Action::CreateJoinToken { hash, expires_at_ms } => {
-                self.create_join_token(*hash, *expires_at_ms, time_ms)
+            Action::CreateJoinToken { hash, expires_at_ms, reusable } => {
+                self.create_join_token(*hash, JoinToken::new(*expires_at_ms, *reusable), time_ms)
             }
+            Action::RevokeJoinToken { hash } => self.revoke_join_token(hash),
             Action::JoinNode { token, node } => self.join_node(token, node, time_ms),
             Action::UpdateNode { node, change } => self.update_node(*node, change),
             Action::CreateToken(new) => self.create_token(new, time_ms),

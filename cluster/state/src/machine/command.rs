@@ -18,8 +18,8 @@ use crate::storage::group::{Compression, GroupId};
 use crate::storage::lane::LaneUpdate;
 use crate::storage::location::DiskIdentity;
 use crate::{
-    Cluster, ErasureCode, FailureDomain, MoveCause, NewNode, NewToken, NodeChange, NodeId, SecretHash,
-    UsageReport,
+    Cluster, ErasureCode, FailureDomain, JoinToken, MoveCause, NewNode, NewToken, NodeChange, NodeId,
+    SecretHash, UsageReport,
 };
 
 /// An action and its timestamp. A command carries every input that is not in the state, so applying it is
@@ -369,12 +369,20 @@ pub enum Action {
         /// The new version.
         to: u16,
     },
-    /// Create a token that admits one node, and drop expired ones.
+    /// Create a join token, and drop expired ones.
     CreateJoinToken {
         /// Hash of the secret, which the submitter generates.
         hash: SecretHash,
         /// The time from which the token is refused, in milliseconds since 1970 UTC.
         expires_at_ms: u64,
+        /// Whether it admits any number of nodes instead of one.
+        #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+        reusable: bool,
+    },
+    /// Revoke a join token. The nodes that it has admitted remain members.
+    RevokeJoinToken {
+        /// Hash of the token's secret.
+        hash: SecretHash,
     },
     /// Redeem a join token and register its node. Changes nothing if the same key has already redeemed it.
     JoinNode {
@@ -723,6 +731,7 @@ impl Action {
             Action::RaiseClusterVersion { to } => format!("raise the cluster version to {to}"),
             Action::InitCluster(_) => "initialise the cluster".to_owned(),
             Action::CreateJoinToken { .. } => "create a join token".to_owned(),
+            Action::RevokeJoinToken { hash } => format!("revoke join token {}", JoinToken::id(hash)),
             Action::JoinNode { node, .. } => format!("add node {} to the cluster", node.name),
             Action::UpdateNode { node, .. } => format!("change node {node}"),
             Action::CreateToken(new) => format!("create token {}", new.name),
@@ -821,6 +830,7 @@ impl Action {
             Action::RaiseClusterVersion { .. } => "raise_cluster_version",
             Action::InitCluster(_) => "init_cluster",
             Action::CreateJoinToken { .. } => "create_join_token",
+            Action::RevokeJoinToken { .. } => "revoke_join_token",
             Action::JoinNode { .. } => "join_node",
             Action::UpdateNode { .. } => "update_node",
             Action::CreateToken(_) => "create_token",

@@ -5,7 +5,7 @@ use uuid::Uuid;
 use crate::model::{AnaState, Backing, Volume, VolumeId};
 use crate::names::object::{Name, VolumeName};
 use crate::storage::group::GroupId;
-use crate::{ApiError, NodeId};
+use crate::{ApiError, NodeId, SecretHash};
 
 /// One change. The events of a command must be handled in order. The state that is delivered with them
 /// already reflects all of them.
@@ -205,6 +205,11 @@ pub enum Event {
     },
     /// A join token was created.
     JoinTokenCreated,
+    /// A join token was revoked.
+    JoinTokenRevoked {
+        /// Hash of its secret.
+        hash: SecretHash,
+    },
     /// A node was registered.
     NodeJoined {
         /// The node.

@@ -9,7 +9,7 @@ fn token(text: &str, secret: &str, node: Option<NodeId>) -> Action {
 }
 
 fn join_token(secret: &str, expires_at_ms: u64) -> Action {
-    Action::CreateJoinToken { hash: SecretHash::of(secret.as_bytes()), expires_at_ms }
+    Action::CreateJoinToken { hash: SecretHash::of(secret.as_bytes()), expires_at_ms, reusable: false }
 }
 
 #[test]
@@ -77,12 +77,48 @@ fn join_token_admits_one_key_until_it_expires() {
     assert_eq!(Vec::from_iter(state.nodes().keys().copied()), [N1, N2]);
 }
 
+const REUSABLE: SecretHash = SecretHash([9; 32]);
+
+fn reusable_token() -> Action {
+    Action::CreateJoinToken { hash: REUSABLE, expires_at_ms: TIME_MS + 10, reusable: true }
+}
+
+#[test]
+fn reusable_token_admits_distinct_nodes_until_it_expires() {
+    let mut state = cluster_of(1);
+    run(&mut state, [reusable_token()]);
+    let mut join = |node: NewNode, delay_ms: u64| {
+        let action = Action::JoinNode { token: REUSABLE, node };
+        state.apply(&Command { time_ms: TIME_MS + delay_ms, action }).map_err(|error| error.cause)
+    };
+    let refused = |error: JoinError| Err(error.to_string());
+    assert_eq!(join(new_node(N2), 0), Ok(vec![Event::NodeJoined { node: N2 }]));
+    assert_eq!(join(NewNode { name: name("n2"), ..new_node(N3) }, 0), refused(JoinError::NameTaken));
+    assert_eq!(join(new_node(N1), 0), refused(JoinError::AlreadyMember));
+    assert_eq!(join(new_node(N3), 10), refused(JoinError::TokenExpired));
+    assert_eq!(join(new_node(N3), 9), Ok(vec![Event::NodeJoined { node: N3 }]));
+
+    // A joiner whose reply was lost gets its id again, also after another node has joined.
+    let (state, retry) = (State::decode(&state.encode()).unwrap(), new_node(N2));
+    assert_eq!(state.check_join(&REUSABLE, &retry.public_key, &retry.name, retry.id, TIME_MS), Ok(Some(N2)));
+    assert_eq!(Vec::from_iter(state.join_tokens()[&REUSABLE].nodes()), [N2, N3]);
+}
+
+#[test]
+fn reusable_and_revoked_tokens_need_cluster_version_4() {
+    let mut state = cluster_of(1).limited_to(3);
+    for action in [reusable_token(), Action::RevokeJoinToken { hash: REUSABLE }] {
+        assert!(submit(&mut state, N1, action).unwrap_err().cause.contains("cluster version 4"));
+    }
+    perform(&mut state, N1, join_token("once", TIME_MS + 10));
+}
+
 #[test]
 fn join_tokens_are_bounded_and_expired_ones_are_dropped() {
     let mut state = State::default();
     assert_eq!(expect_error(&mut state, join_token("old", TIME_MS)).kind, ApiErrorKind::Invalid);
     state.join_tokens = (0..JOIN_TOKENS_MAX)
-        .map(|n| (SecretHash::of(&n.to_le_bytes()), JoinToken { expires_at_ms: TIME_MS + 1, used_by: None }))
+        .map(|n| (SecretHash::of(&n.to_le_bytes()), JoinToken::new(TIME_MS + 1, false)))
         .collect();
     assert_eq!(expect_error(&mut state, join_token("new", TIME_MS + 5)).kind, ApiErrorKind::Limit);
     state.apply(&Command { time_ms: TIME_MS + 1, action: join_token("new", TIME_MS + 5) }).unwrap();

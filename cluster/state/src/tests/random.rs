@@ -198,7 +198,10 @@ fn cluster_actions() -> impl Strategy<Value = Action> {
     prop_oneof![
         1 => host_names().prop_map(|name| Action::InitCluster(new_cluster(name.as_str()))),
         2 => (ids(), host_names()).prop_map(|(id, name)| Action::InitNode { id, name }),
-        2 => hashes().prop_map(|hash| Action::CreateJoinToken { hash, expires_at_ms: u64::MAX }),
+        2 => (hashes(), any::<bool>()).prop_map(|(hash, reusable)| {
+            Action::CreateJoinToken { hash, expires_at_ms: u64::MAX, reusable }
+        }),
+        1 => hashes().prop_map(|hash| Action::RevokeJoinToken { hash }),
         3 => (hashes(), nodes()).prop_map(|(token, node)| Action::JoinNode { token, node: new_node(node) }),
         2 => (nodes(), prop::option::of(host_names()), roles).prop_map(|(node, name, roles)| {
             Action::UpdateNode { node, change: NodeChange { name, roles, ..NodeChange::default() } }
@@ -268,6 +271,7 @@ pub(super) fn event_fits(state: &State, event: &Event) -> bool {
         }
         Event::ClusterInitialized => state.cluster().is_some(),
         Event::ClusterVersionRaised { version } => state.cluster_version() == *version,
+        Event::JoinTokenRevoked { hash } => !state.join_tokens().contains_key(hash),
         Event::JoinTokenCreated => !state.join_tokens().is_empty(),
         Event::NodeJoined { node } | Event::NodeChanged { node } => state.nodes().contains_key(node),
         Event::NodeRemoved { node } => state.check_member(*node).is_err(),

@@ -112,7 +112,11 @@ fn digest(seed: u64) -> String {
     state.found(new_cluster("cluster"), new_node(N1), TIME_MS).unwrap();
     for node in (2..=NODES).map(NodeId) {
         let token = SecretHash::of(&node.0.to_le_bytes());
-        perform(&mut state, N1, Action::CreateJoinToken { hash: token, expires_at_ms: TIME_MS + 1 });
+        perform(
+            &mut state,
+            N1,
+            Action::CreateJoinToken { hash: token, expires_at_ms: TIME_MS + 1, reusable: false },
+        );
         perform(&mut state, node, Action::JoinNode { token, node: new_node(node) });
     }
     let (mut history, mut digest) = (History { state, counter: seed << 32 }, [0; 32]);

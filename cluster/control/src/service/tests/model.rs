@@ -281,7 +281,7 @@ impl Cluster {
     }
 
     pub async fn token(&self, index: usize) -> JoinToken {
-        self.process(index).control.create_join_token(Duration::from_secs(600)).await.unwrap().0
+        self.process(index).control.create_join_token(Duration::from_secs(600), false).await.unwrap().0
     }
 
     pub fn start(&self, index: usize, startup: Startup) {

@@ -489,7 +489,7 @@ fn tombstones_survive_a_restart_unless_the_state_was_rolled_back() {
 fn rolled_back_node_admits_no_other() {
     simulate(async |bench| {
         let bench = bench.restart(Recorder { is_rolled_back: true, ..Recorder::default() }).await;
-        let created = bench.control.create_join_token(std::time::Duration::from_secs(60)).await;
+        let created = bench.control.create_join_token(std::time::Duration::from_secs(60), false).await;
         assert!(created.is_err_and(|error| error.cause.contains("older than the data")));
     });
 }
