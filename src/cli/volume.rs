@@ -27,18 +27,7 @@ pub(crate) enum VolumeCommand {
     ///
     /// A clone in another group has that group's owner, snapshots and restores. The snapshot and its volume can be
     /// deleted while clones exist; the blocks that these share stay.
-    Clone {
-        /// The source: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
-        from: String,
-        /// The new volume: GROUP/NAME with any new or existing group, or NAME in the snapshot's group
-        name: String,
-        /// Number of replicas of a new group; by default one per storage node, up to 3
-        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
-        replicas: Option<u8>,
-        /// The node that serves a new group at first
-        #[arg(long)]
-        node: Option<String>,
-    },
+    Clone(CloneArgs),
     /// Make a clone independent of its origin, by copying the shared blocks in the background
     Flatten {
         /// The volume
@@ -145,6 +134,9 @@ pub(crate) struct Create {
     /// node that --api names, or to another one if that node lacks the storage role or enough devices
     #[arg(long)]
     node: Option<String>,
+    /// Like --node for a new group, but another node is chosen if this one is unknown, down, full or draining
+    #[arg(long, value_name = "NODE", conflicts_with = "node", conflicts_with = "backing")]
+    prefer_node: Option<String>,
     /// Logical block size in bytes: 512 or 4096; by default the image's own, or 512
     #[arg(long, value_name = "BYTES", value_parser = parse_block_size)]
     block_size: Option<u32>,
@@ -153,6 +145,35 @@ pub(crate) struct Create {
     read_only: bool,
     #[command(flatten)]
     limits: QosArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct CloneArgs {
+    /// The source: GROUP@SNAPSHOT/VOLUME, or GROUP@SNAPSHOT if the snapshot has only one volume
+    from: String,
+    /// The new volume: GROUP/NAME with any new or existing group, or NAME in the snapshot's group
+    name: String,
+    /// Number of replicas of a new group; by default one per storage node, up to 3
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=4))]
+    replicas: Option<u8>,
+    /// The node that serves a new group at first
+    #[arg(long)]
+    node: Option<String>,
+    /// Like --node for a new group, but another node is chosen if this one is unknown, down, full or draining
+    #[arg(long, value_name = "NODE", conflicts_with = "node")]
+    prefer_node: Option<String>,
+    /// Erasure-code a new group with K data and M parity shards, such as 4+2
+    #[arg(long, value_name = "K+M", conflicts_with = "replicas")]
+    ec: Option<String>,
+    /// Failure domain of a new group: device, node, or a node label such as rack
+    #[arg(long, value_name = "DOMAIN")]
+    failure_domain: Option<String>,
+    /// Compression of a new group; by default that of the source
+    #[arg(long, value_name = "ALGORITHM", value_parser = group::compression_parser())]
+    compress: Option<Compression>,
+    /// Dedup domain of a new group; by default none
+    #[arg(long, value_name = "DOMAIN")]
+    dedup: Option<String>,
 }
 
 #[derive(Args, Debug)]
@@ -193,9 +214,9 @@ pub(crate) fn run(command: VolumeCommand, global: &Global) -> Result<(), CliErro
                 format!("created {}{}", describe(volume), rounding_note(volume))
             })
         }
-        VolumeCommand::Clone { from, name, replicas, node } => {
-            let clone =
-                client.create_clone(&CloneVolumeRequest { from: from.clone(), name, replicas, node })?;
+        VolumeCommand::Clone(arguments) => {
+            let from = arguments.from.clone();
+            let clone = client.create_clone(&arguments.request())?;
             output::show(global.output, &clone, |clone| format!("cloned {from} to {}", describe(clone)))
         }
         VolumeCommand::Flatten { volume, watch } => flatten(&volume, watch, global),
@@ -252,7 +273,24 @@ impl Create {
             limits: self.limits.limits(),
             force: self.force,
             node: self.node,
+            preferred_node: self.prefer_node,
         })
+    }
+}
+
+impl CloneArgs {
+    fn request(self) -> CloneVolumeRequest {
+        CloneVolumeRequest {
+            from: self.from,
+            name: self.name,
+            replicas: self.replicas,
+            node: self.node,
+            preferred_node: self.prefer_node,
+            erasure_code: self.ec,
+            failure_domain: self.failure_domain,
+            dedup: self.dedup,
+            compression: self.compress,
+        }
     }
 }
 

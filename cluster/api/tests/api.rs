@@ -31,6 +31,7 @@ fn memory(name: &str) -> CreateVolumeRequest {
         limits: QosLimits::default(),
         force: false,
         node: None,
+        preferred_node: None,
     }
 }
 

@@ -26,6 +26,7 @@ fn log(name: &str) -> CreateVolumeRequest {
         limits: QosLimits::default(),
         force: false,
         node: None,
+        preferred_node: None,
     }
 }
 

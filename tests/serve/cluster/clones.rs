@@ -25,3 +25,33 @@ fn a_clone_survives_the_deletion_of_its_template_and_the_loss_of_its_owner() {
     third.wait_until("the template is gone", || third.client.groups().is_ok_and(|it| it.groups.len() == 1));
     assert_holds(&third, "vm", 0xA1);
 }
+
+#[test]
+fn a_new_group_gets_its_options_and_its_preferred_node_if_that_is_suitable() {
+    let (_dirs, [first, second, third]) = replicated();
+    let preferred = name_of(&second);
+    write_block(&first, "db", 0xA1);
+    run(&first, "snapshot create db@v1");
+    assert_fails(&first, "volume clone db@v1 copy --ec 2+1", 2, "storage policy");
+    run(
+        &first,
+        &format!("volume clone db@v1 vm/boot --ec 2+1 --dedup vms --compress zstd --prefer-node {preferred}"),
+    );
+    assert_eq!(owner_of(&first, "vm"), preferred);
+    let group = run(&first, "group show vm");
+    assert!(["2+1", "vms", "zstd"].iter().all(|option| group.contains(option)), "{group}");
+    run(&first, "target create vm --any-host");
+    run(&first, "target attach vm vm/boot");
+    assert_holds(&first, "vm", 0xA1);
+
+    let create = |group: &str, hint: &str| {
+        run_eventually(&first, &format!("volume create {group}/new --size 1MiB --prefer-node {hint}"));
+        owner_of(&first, group)
+    };
+    assert_eq!(create("by-host-name", &format!("{}.example.com", preferred.to_uppercase())), preferred);
+    assert_eq!(create("db", &preferred), name_of(&first));
+    assert_eq!(create("unknown", "elsewhere"), name_of(&first));
+    let down = name_of(&third);
+    third.stop();
+    assert_eq!(create("down", &down), name_of(&first));
+}

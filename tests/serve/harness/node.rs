@@ -322,6 +322,7 @@ pub fn volume(name: &str, backing: Backing, size_bytes: Option<u64>) -> CreateVo
         limits: QosLimits::default(),
         force: false,
         node: None,
+        preferred_node: None,
     }
 }
 

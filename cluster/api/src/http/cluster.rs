@@ -19,7 +19,9 @@ use ashlar_control::api::{
     MemberView, UpdateNodeRequest,
 };
 use ashlar_control::service::{ClusterStatus, ControlHandle, member_view, member_views};
-use ashlar_state::{Action, ApiError, ApiErrorKind, JoinToken, Name, Node, NodeChange, NodeId, SecretHash};
+use ashlar_state::{
+    Action, ApiError, ApiErrorKind, JoinToken, Name, NewVolume, Node, NodeChange, NodeId, SecretHash,
+};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -49,6 +51,20 @@ pub(super) fn named_node(
     what: &str,
 ) -> Result<Option<NodeId>, ApiError> {
     name.map(|name| Ok(find(&control.state(), name, what)?.node_id)).transpose()
+}
+
+/// Returns the node that `hint` names, if it is reachable and a suitable owner for the group of `new`.
+pub(super) async fn preferred_owner(
+    control: &ControlHandle,
+    hint: Option<&str>,
+    new: &NewVolume,
+) -> Option<NodeId> {
+    let (hint, state) = (hint?, control.state());
+    let find = |name: &str| state.find_node(&Name::parse(name).ok()?).ok();
+    // The default name of a node is the first label of its host name, in lower case.
+    let node = find(hint).or_else(|| find(&hint.split('.').next()?.to_lowercase()))?;
+    let is_reachable = status(control).await?.members.get(&node.node_id)?.unreachable.is_none();
+    (is_reachable && state.is_suitable_owner(node, new)).then_some(node.node_id)
 }
 
 /// List nodes

@@ -13,7 +13,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::cluster::named_node;
+use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath, ApiQuery};
 use super::{optional, parse, report};
@@ -25,8 +25,8 @@ use ashlar_control::service::{
     Applied, ControlHandle, DiffQuery, Scope, SnapshotSpace, snapshot_view, volume_view,
 };
 use ashlar_state::{
-    Action, ApiError, ApiErrorKind, Group, Name, NewVolume, Snapshot, SnapshotName, SnapshotVolumeName,
-    VolumeId, VolumeName,
+    Action, ApiError, ApiErrorKind, DedupRole, ErasureCode, FailureDomain, Group, Name, NewVolume, Snapshot,
+    SnapshotName, SnapshotVolumeName, VolumeId, VolumeName,
 };
 
 /// Timeout for snapshot space usage, after which the response omits it. Longer than the engine needs to
@@ -294,12 +294,21 @@ async fn clone(
         parse(VolumeName::parse(&format!("{}/{name}", from.snapshot.group)), &what)?
     };
     let node = named_node(&control, request.node.as_deref(), &what)?;
-    if name.group() == from.snapshot.group && (node.is_some() || request.replicas.is_some()) {
-        let cause = "a clone in the snapshot's group has that group's node and replicas";
+    let id = VolumeId(Uuid::new_v4());
+    let plain = NewVolume::thin(id, name);
+    let new = NewVolume {
+        replicas: request.replicas,
+        compression: request.compression,
+        erasure_code: optional(request.erasure_code.as_deref(), ErasureCode::parse, &what)?,
+        failure_domain: optional(request.failure_domain.as_deref(), FailureDomain::parse, &what)?,
+        dedup: optional(request.dedup.as_deref(), Name::parse, &what)?.map(DedupRole::Member),
+        ..plain.clone()
+    };
+    if new.name.group() == from.snapshot.group && (node.is_some() || new != plain) {
+        let cause = "a clone in the snapshot's group has that group's node and storage policy";
         return Err(ApiError::new(ApiErrorKind::Invalid, what, cause).hint("name it GROUP/NAME").into());
     }
-    let id = VolumeId(Uuid::new_v4());
-    let new = NewVolume { replicas: request.replicas, ..NewVolume::thin(id, name) };
+    let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let Applied { state, .. } = control.clone_volume(from, new, node).await?;
     let live = report(&control, &state, Scope::volume(id)).await;
     let volume = state.volumes().get(&id).expect("the command's resulting state contains the volume");

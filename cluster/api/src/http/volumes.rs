@@ -7,7 +7,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::cluster::named_node;
+use super::cluster::{named_node, preferred_owner};
 use super::error::HttpError;
 use super::extract::{ApiJson, ApiPath};
 use super::{optional, parse, report};
@@ -117,6 +117,7 @@ async fn create(
         parent: None,
     };
     let id = new.id;
+    let node = node.or(preferred_owner(&control, request.preferred_node.as_deref(), &new).await);
     let applied = control.submit_on(Action::CreateVolume(new), node).await?;
     Ok((StatusCode::CREATED, report_rounding(view(&control, &applied, id).await?, request.size_bytes)))
 }

@@ -67,6 +67,11 @@ pub struct CreateVolumeRequest {
     /// that has them is used, except for an image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// Name or host name of the node that should own a new log-structured group and store its first replica.
+    /// Ignored if `node` is set, if the group exists, or if the node is unknown, down, full, draining, in maintenance
+    /// or without suitable devices.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred_node: Option<String>,
 }
 
 fn thin() -> Backing {

@@ -268,6 +268,21 @@ pub struct CloneVolumeRequest {
     /// group.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
+    /// The node that should own a new group, as for a new volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub preferred_node: Option<String>,
+    /// Erasure code of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub erasure_code: Option<String>,
+    /// Failure domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failure_domain: Option<String>,
+    /// Dedup domain of the clone's group, as for a new volume. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dedup: Option<String>,
+    /// Compression of a new group; by default that of the source. Not for a clone in the snapshot's group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
 }
 
 /// A snapshot of a group.

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::storage::group::FIRST_EPOCH;
 use crate::{
-    Action, ApiErrorKind, Backing, DeviceState, Group, LaneUpdate, Name, NewVolume, NodeId, Reason, State,
-    VolumeId,
+    Action, ApiErrorKind, Backing, DeviceState, Group, LaneUpdate, Name, NewVolume, Node, NodeId, Reason,
+    State, VolumeId,
 };
 
 /// The proposer's input to the choice of a node.
@@ -231,6 +231,24 @@ impl State {
         }
     }
 
+    /// Returns true if `new` creates a group, and `node` is a suitable owner of it: it has a lease, enough devices
+    /// and a failure domain, and is neither full, draining nor in maintenance.
+    pub fn is_suitable_owner(&self, node: &Node, new: &NewVolume) -> bool {
+        let (id, group) = (node.node_id, new.name.group());
+        let devices = self.devices_of(id).filter(|device| device.state == DeviceState::Active).count();
+        let fits_domain = new.failure_domain.as_ref().is_none_or(|domain| match domain.is_device() {
+            true => devices >= devices_needed(new),
+            false => domain.of(node).is_some(),
+        });
+        let creates_group =
+            new.backing.is_log() && !self.groups.contains_key(&group) && !self.has_intents(&group);
+        creates_group
+            && devices > 0
+            && fits_domain
+            && self.incarnation_of(id).is_some()
+            && !self.is_avoided(id)
+    }
+
     /// Chooses the owner of a new group that is not shared, among the reachable storage nodes: one with enough
     /// devices, then one that is not avoided, then the proposer, then the lowest provisioned share of its capacity, then the fewest volumes,
     /// then the lowest id.
@@ -244,8 +262,7 @@ impl State {
             let (devices, capacity_bytes) = active
                 .fold((0, 0), |(count, bytes), device| (count + 1, bytes + u128::from(device.size_bytes)));
             // If no node has enough devices, the one with the most yields the most helpful error.
-            let needed = new.erasure_code.map(|code| code.shards()).or(new.replicas).unwrap_or(1);
-            let usable = usize::min(devices, needed.into());
+            let usable = usize::min(devices, devices_needed(new));
             (
                 Reverse(usable),
                 self.is_avoided(node),
@@ -277,6 +294,11 @@ impl State {
         }
         load
     }
+}
+
+/// Returns the number of devices that the group of `new` needs if it is not shared.
+fn devices_needed(new: &NewVolume) -> usize {
+    new.erasure_code.map(|code| code.shards()).or(new.replicas).unwrap_or(1).into()
 }
 
 struct Load {
