@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use ashlar_config::{Bytes, Config};
 use ashlar_control::api::Phase;
 use ashlar_control::service::{ControlHandle, DataPlane, DataPort, Live, LocalBoxFuture, Scope, Storage};
 use ashlar_env::counts::VolumeCounts;
@@ -175,6 +176,13 @@ impl<P: Platform> Node<P> {
         env.spawn(self.exports.clone().watch_isolation());
         env.spawn(self.exports.clone().watch_addresses(move || control.phase() == Phase::Ready));
         Ok(addresses)
+    }
+
+    /// Applies the rebuild bandwidth and the devices of `config` to a running node. Devices are added and
+    /// extended in the background, by the same rules as at startup.
+    pub fn reload(&self, config: &Config) {
+        self.storage.set_rebuild_bandwidth(config.repair.bandwidth.map_or(0, Bytes::get));
+        self.monitor.reload(&config.devices);
     }
 
     /// Moves the shared groups to other nodes, for at most 10 s. Then closes all host connections once their

@@ -110,6 +110,7 @@ impl Drop for Queues {
 struct Published {
     state: Arc<State>,
     phase: Phase,
+    healing: HealingConfig,
     /// Whether the cluster has no other member.
     is_alone: bool,
     /// The result of [`ControlHandle::wait_until_current`], once it is known.
@@ -127,7 +128,6 @@ pub struct ControlHandle {
     changed: Arc<event_listener::Event>,
     ownership: Arc<OwnershipFeed>,
     metrics: ControlMetrics,
-    healing: HealingConfig,
     for_startup: bool,
 }
 
@@ -142,8 +142,13 @@ impl ControlHandle {
         let (to_jobs, jobs) = async_channel::bounded(QUEUE_MAX);
         let (to_saves, saves) = async_channel::bounded(QUEUE_MAX);
         let (to_queries, queries) = async_channel::bounded(QUEUE_MAX);
-        let published =
-            Published { state: Arc::default(), phase: Phase::Starting, is_alone: false, recovery: None };
+        let published = Published {
+            state: Arc::default(),
+            phase: Phase::Starting,
+            healing,
+            is_alone: false,
+            recovery: None,
+        };
         let handle = Self {
             jobs: to_jobs,
             saves: to_saves,
@@ -152,7 +157,6 @@ impl ControlHandle {
             changed: Arc::default(),
             ownership: Arc::default(),
             metrics,
-            healing,
             for_startup: false,
         };
         (handle, Queues { jobs, saves, queries })
@@ -320,7 +324,12 @@ impl ControlHandle {
 
     /// Returns this node's rules for automatic moves.
     pub fn healing_config(&self) -> HealingConfig {
-        self.healing
+        self.published().healing
+    }
+
+    /// Replaces this node's rules for automatic moves, from the planner's next pass on.
+    pub fn set_healing_config(&self, config: HealingConfig) {
+        self.published().healing = config;
     }
 
     /// Makes `to` the owner of a group, and waits until it serves it. If it has no replica, it takes that of the

@@ -85,7 +85,6 @@ struct Term {
 pub(super) struct Healer<'a, E: Env> {
     replica: &'a Replica<E>,
     data_plane: &'a dyn DataPlane,
-    config: HealingConfig,
     /// `None` unless this node is the leader.
     term: RefCell<Option<Term>>,
     /// The groups whose moves are being submitted. `None` stands for the moves that concern no group.
@@ -95,7 +94,7 @@ pub(super) struct Healer<'a, E: Env> {
 impl<'a, E: Env> Healer<'a, E> {
     pub fn new(replica: &'a Replica<E>, data_plane: &'a dyn DataPlane) -> Self {
         let (term, submitting) = Default::default();
-        Self { replica, data_plane, config: replica.handle().healing_config(), term, submitting }
+        Self { replica, data_plane, term, submitting }
     }
 
     pub async fn run(&self) -> Infallible {
@@ -170,8 +169,9 @@ impl<'a, E: Env> Healer<'a, E> {
         let reachable = self.replica.reachable_nodes();
         seen.excluded.extend(state.nodes().keys().filter(|node| !reachable.contains(node)));
         term.lost_in_ms = self.lost_in_ms(&state, &seen);
-        let settled_ms = self.config.planner_settings().settle_ms + millis(LINGER);
-        term.is_balance_due = self.config.rebalance && seen.up_ms.values().any(|up_ms| *up_ms < settled_ms);
+        let config = self.replica.handle().healing_config();
+        let settled_ms = config.planner_settings().settle_ms + millis(LINGER);
+        term.is_balance_due = config.rebalance && seen.up_ms.values().any(|up_ms| *up_ms < settled_ms);
         term.track_activity(&state, now);
         term.failures.retain(|_, failure| now < failure.retry_at.plus(BACKOFF_MAX));
         if self.replica.handle().phase() != Phase::Ready || self.data_plane.storage().is_rolled_back() {
@@ -180,7 +180,7 @@ impl<'a, E: Env> Healer<'a, E> {
 
         let failed = term.failures.iter().filter(|(_, failure)| now < failure.retry_at);
         seen.postponed.extend(failed.map(|(group, _)| group.clone()));
-        let mut moves = state.plan(&seen, &self.config.planner_settings());
+        let mut moves = state.plan(&seen, &config.planner_settings());
         let mut submitting = self.submitting.borrow_mut();
         moves
             .retain(|planned| submitting.len() < SUBMISSIONS_MAX && submitting.insert(planned.group.clone()));
@@ -188,7 +188,7 @@ impl<'a, E: Env> Healer<'a, E> {
     }
 
     fn lost_in_ms(&self, state: &State, seen: &Observations) -> BTreeMap<NodeId, u64> {
-        let Some(grace) = self.config.grace else { return BTreeMap::new() };
+        let Some(grace) = self.replica.handle().healing_config().grace else { return BTreeMap::new() };
         let down = seen.down_ms.iter().filter_map(|(node, down_ms)| {
             let maintenance = state.nodes().get(node)?.maintenance_until_ms;
             let maintenance_ms = maintenance.map_or(0, |until_ms| until_ms.saturating_sub(seen.now_ms));

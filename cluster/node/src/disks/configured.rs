@@ -62,6 +62,11 @@ impl<P: Platform> ConfiguredDevices<P> {
         Self { entries: devices.iter().map(entry).collect(), disks, backoff: RefCell::default(), embedded }
     }
 
+    /// Returns a replacement whose entries are `devices`, all pending.
+    pub fn with_entries(&self, devices: &[Device]) -> Self {
+        Self::new(Rc::clone(&self.disks), devices, self.embedded)
+    }
+
     /// Returns the normalized paths of all entries.
     pub fn paths(&self) -> Vec<String> {
         self.entries.iter().map(|entry| entry.path.clone()).collect()

@@ -6,6 +6,7 @@
 //! Adopting a disk overwrites the recorded identity, so it takes positive evidence. Being the only
 //! candidate is not enough: the real disk may not have appeared yet.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -285,13 +286,22 @@ pub(super) fn image_hint(volume: &Volume) -> String {
 pub(super) struct Locator<P: Platform> {
     platform: Rc<P>,
     prober: Rc<Prober<P>>,
-    configured: Vec<String>,
+    configured: RefCell<Vec<String>>,
 }
 
 impl<P: Platform> Locator<P> {
     /// Creates a locator that also searches the `configured` paths.
     pub fn new(platform: Rc<P>, configured: Vec<String>) -> Self {
-        Self { prober: Prober::new(platform.env().clone(), Rc::clone(&platform)), platform, configured }
+        Self {
+            prober: Prober::new(platform.env().clone(), Rc::clone(&platform)),
+            platform,
+            configured: configured.into(),
+        }
+    }
+
+    /// Replaces the configured paths.
+    pub fn set_configured(&self, paths: Vec<String>) {
+        self.configured.replace(paths);
     }
 
     /// Examines and reads the disks at `paths`. Takes at most 5 s.
@@ -333,9 +343,9 @@ impl<P: Platform> Locator<P> {
             paths.extend(unclaimed.into_iter().map(|path| (path, smallest_bytes)));
         }
         if let Some(bytes) = doubtful.iter().map(|disk| read_from_bytes(disk)).min() {
-            let known = RecordedDisk::all(state)
-                .map(RecordedDisk::path)
-                .chain(self.configured.iter().map(String::as_str));
+            let configured = self.configured.borrow();
+            let known =
+                RecordedDisk::all(state).map(RecordedDisk::path).chain(configured.iter().map(String::as_str));
             let former = state.local_devices().flat_map(|device| &device.former_paths).map(String::as_str);
             let named = known.chain(former).filter(|path| !is_pci_path(path));
             paths.extend(named.map(|path| (path.to_owned(), bytes)));
@@ -346,7 +356,7 @@ impl<P: Platform> Locator<P> {
         for disk in wanted {
             locations.push(match certain(disk) {
                 Some(probe) => disk.at(probe),
-                None if !is_pci_path(disk.path()) => disk.choose(&all, &disks, &self.configured),
+                None if !is_pci_path(disk.path()) => disk.choose(&all, &disks, &self.configured.borrow()),
                 // A controller cannot be read without taking it over. It is not followed to the kernel's
                 // block device either: claiming that would make `ashlar device bind` fail.
                 None if self.platform.is_controller_bound(disk.path()).await => disk.unverified(),

@@ -30,7 +30,9 @@ pub(crate) struct Monitor<P: Platform> {
     volumes: Rc<Volumes<P>>,
     control: ControlHandle,
     locator: Locator<P>,
-    configured: ConfiguredDevices<P>,
+    configured: RefCell<Rc<ConfiguredDevices<P>>>,
+    /// The entries of a reloaded configuration, until the next poll adopts them.
+    reloaded: RefCell<Option<ConfiguredDevices<P>>>,
     backoff: RefCell<Backoff<Uuid>>,
     /// Disks whose reported fault is that the search rejected its candidates.
     rejected: RefCell<BTreeSet<Uuid>>,
@@ -52,7 +54,8 @@ impl<P: Platform> Monitor<P> {
             storage,
             volumes,
             control: control.for_startup(),
-            configured,
+            configured: RefCell::new(Rc::new(configured)),
+            reloaded: RefCell::default(),
             backoff: RefCell::default(),
             rejected: RefCell::default(),
         }
@@ -82,11 +85,13 @@ impl<P: Platform> Monitor<P> {
     /// missing identities. The disks are ready afterwards.
     pub async fn finish_startup(&self) {
         self.add_configured().await;
-        let state = self.control.state();
-        for device in state.local_devices() {
-            self.storage.grow_device(device.id, self.configured.size_bytes_min(&device.path).await).await;
-        }
+        self.grow_devices().await;
         self.record_identities().await;
+    }
+
+    /// Replaces the configured devices at the next poll. A device that is no longer listed stays in the pool.
+    pub fn reload(&self, devices: &[ashlar_config::Device]) {
+        self.reloaded.replace(Some(self.configured().with_entries(devices)));
     }
 
     /// Polls once per second until the node stops. May be delayed indefinitely by a disk that hangs.
@@ -96,6 +101,11 @@ impl<P: Platform> Monitor<P> {
             if self.control.phase() != Phase::Ready {
                 return;
             }
+            if let Some(configured) = self.reloaded.take() {
+                self.locator.set_configured(configured.paths());
+                self.configured.replace(Rc::new(configured));
+                self.grow_devices().await;
+            }
             self.reopen_missing().await;
             self.add_configured().await;
             self.record_identities().await;
@@ -104,15 +114,26 @@ impl<P: Platform> Monitor<P> {
 
     /// Returns a sentence for each configured device that could not be added.
     pub fn warnings(&self) -> Vec<String> {
-        self.configured.warnings()
+        self.configured().warnings()
     }
 
     fn now(&self) -> Instant {
         self.platform.env().now()
     }
 
+    fn configured(&self) -> Rc<ConfiguredDevices<P>> {
+        Rc::clone(&self.configured.borrow())
+    }
+
+    async fn grow_devices(&self) {
+        let (state, configured) = (self.control.state(), self.configured());
+        for device in state.local_devices() {
+            self.storage.grow_device(device.id, configured.size_bytes_min(&device.path).await).await;
+        }
+    }
+
     async fn add_configured(&self) {
-        self.configured.add_pending(&self.control, &self.locator, &self.storage.missing_devices()).await;
+        self.configured().add_pending(&self.control, &self.locator, &self.storage.missing_devices()).await;
     }
 
     async fn reopen_missing(&self) {

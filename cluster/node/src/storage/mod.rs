@@ -169,6 +169,11 @@ impl<P: Platform> NodeStorage<P> {
         })
     }
 
+    /// Changes the bandwidth of rebuilds; 0 is unlimited.
+    pub fn set_rebuild_bandwidth(&self, bytes_per_second: u64) {
+        self.rebuilder.set_bandwidth(bytes_per_second);
+    }
+
     /// Returns the parameters for the [`Engine`] of each data reactor.
     pub fn engine_setup(&self) -> EngineSetup<P> {
         self.engine_setup.clone()

@@ -32,6 +32,11 @@ const STALL_TIME: Duration = Duration::from_secs(30);
 /// An upper bound on the size of the segments that are copied concurrently.
 const IN_FLIGHT_BYTES: u64 = 512 << 20;
 
+/// Returns the time without progress after which lanes that copy at `bytes_per_second` have failed.
+fn stall_time(bytes_per_second: u64) -> Duration {
+    STALL_TIME + Duration::from_secs(IN_FLIGHT_BYTES.checked_div(bytes_per_second).unwrap_or(0))
+}
+
 /// The running operation.
 struct Run {
     operation: u64,
@@ -51,7 +56,7 @@ pub(in crate::storage) struct Rebuilder<P: Platform> {
     dispatcher: Rc<Dispatcher<P>>,
     control: ControlHandle,
     budget: RebuildBudget,
-    stall_time: Duration,
+    stall_time: Cell<Duration>,
     queue: RefCell<RebuildQueue>,
     run: RefCell<Option<Run>>,
     /// The bytes copied since startup.
@@ -70,9 +75,15 @@ impl<P: Platform> Rebuilder<P> {
     ) -> Self {
         let (queue, run, rebuilt_bytes, has_changed, changed) = Default::default();
         let budget = RebuildBudget::new(bytes_per_second);
-        let stall_time =
-            STALL_TIME + Duration::from_secs(IN_FLIGHT_BYTES.checked_div(bytes_per_second).unwrap_or(0));
+        let stall_time = Cell::new(stall_time(bytes_per_second));
         Self { env, dispatcher, control, budget, stall_time, queue, run, rebuilt_bytes, has_changed, changed }
+    }
+
+    /// Changes the bandwidth, also for running rebuilds; 0 is unlimited.
+    pub fn set_bandwidth(&self, bytes_per_second: u64) {
+        self.budget.set_rate(bytes_per_second);
+        // Copies that were scheduled at a lower rate still wait for their turn.
+        self.stall_time.set(self.stall_time.get().max(stall_time(bytes_per_second)));
     }
 
     /// Cancels the delays after unsuccessful rebuilds of the lanes for which `is_concerned` holds, because they may
@@ -146,7 +157,7 @@ impl<P: Platform> Rebuilder<P> {
         let (bytes, now) = (self.rebuilt_bytes.load(Ordering::Relaxed), self.env.now());
         if bytes != last_progress.0 {
             *last_progress = (bytes, now);
-        } else if now.since(last_progress.1) > self.stall_time {
+        } else if now.since(last_progress.1) > self.stall_time.get() {
             jobs.values_mut().filter_map(Option::take).for_each(|job| _ = job.send(()));
         }
         let selected = queue.select(now);
